@@ -28,7 +28,7 @@ use crate::session::{Session, SessionInfo};
 use crate::settings::{
     CONNECT_TIMEOUT_DEFAULT, CONNECT_TIMEOUT_MAX, Settings, TTL_DEFAULT, TTL_MAX, TTL_MIN,
 };
-use crate::socket::check_length;
+use crate::socket::{Greeting, check_length};
 use crate::stats::Stats;
 use crate::url::{Target, Url};
 use crate::views::{Owner, SessionId};
@@ -263,7 +263,7 @@ impl Client {
         let reach = async move {
             let Inner { settings, checked, conversations, .. } = &*inner;
             let reach = checked.get_or_try_init(|| async {
-                let first = Conversation::open(settings, until).await?;
+                let first = Conversation::open(settings, Greeting::AsksForCluster, until).await?;
                 let (settings, first) = one_cluster::check(Arc::clone(settings), first).await?;
                 if let Some(first) = first {
                     conversations.keep(first);
@@ -327,10 +327,10 @@ impl Client {
             Current::Session(session) if session.is_usable() => return Ok(Arc::clone(session)),
             Current::Session(_) | Current::None => {}
         }
-        self.inner.conversations.let_go();
         let (session, shared) = Session::new(self.settings())?;
         let background = &self.inner.settings.background;
-        let driver = background.enter(|| Driver::new(Arc::clone(&shared)))?;
+        let driver = background
+            .enter(|| Driver::new(Arc::clone(&shared), self.inner.conversations.hand_over()))?;
         background.spawn_session(&shared, driver.run());
         let session = Arc::new(session);
         *current = Current::Session(Arc::clone(&session));

@@ -39,6 +39,8 @@ pub(crate) struct Driver {
     shared: Arc<Shared>,
     alarm: Box<dyn Alarm>,
     link: Link,
+    /// A connection that the client has just made, used instead of dialing the first one.
+    first: Option<Reached>,
     /// Connections that failed since a heartbeat was last confirmed.
     failures: u32,
     /// How many had failed when a server last said why it can't serve.
@@ -105,7 +107,7 @@ impl Driver {
     /// # Errors
     ///
     /// [`Error::Config`] if the system gives no timer.
-    pub(crate) fn new(shared: Arc<Shared>) -> Result<Self, Error> {
+    pub(crate) fn new(shared: Arc<Shared>, first: Option<Reached>) -> Result<Self, Error> {
         let clock = &shared.settings.clock;
         let alarm = clock
             .alarm()
@@ -115,6 +117,7 @@ impl Driver {
             shared,
             alarm,
             link: Link::Down(now),
+            first,
             failures: 0,
             told: None,
             unserved_since: None,
@@ -293,7 +296,7 @@ impl Driver {
         let mut output = BytesMut::new();
         write_frame(&request, &mut output);
         let (handshake, since) = (request.id, now.boottime);
-        let Reached { socket, input, server } = reached;
+        let Reached { socket, input, server, .. } = reached;
         let session = native::SessionState::default();
         self.unconfirmed.clear();
         let is_flushed = true;

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::error::Error;
 use crate::servers::{Reached, Server, reach};
 use crate::settings::Settings;
-use crate::socket::{Input, Socket, try_write_frame};
+use crate::socket::{FIRST_QUESTION, Greeting, Input, Socket, try_write_frame};
 use crate::views;
 
 /// How long a change may take once it was sent: a new member has to catch up first.
@@ -28,6 +28,9 @@ const HEARD_MS_MAX: u64 = 2_000;
 /// How long the first server may take to answer a question before another is asked. Each next one
 /// has twice as long: all may be far away.
 const TRY_MAX: Duration = Duration::from_secs(3);
+
+/// A connection that has been quiet for longer may be dead, so a session makes its own.
+const FRESH_MAX: Duration = Duration::from_secs(1);
 
 /// What a client keeps between questions.
 #[derive(Default)]
@@ -55,11 +58,14 @@ pub(crate) struct Conversation {
     input: Input,
     server: Server,
     last_id: u64,
+    /// When the server last answered; `None` while a question is open.
+    answered: Option<Instant>,
 }
 
 impl From<Reached> for Conversation {
-    fn from(Reached { socket, input, server }: Reached) -> Self {
-        Self { socket, input, server, last_id: 0 }
+    fn from(Reached { socket, input, server, has_asked }: Reached) -> Self {
+        let answered = (!has_asked).then(Instant::now);
+        Self { socket, input, server, last_id: FIRST_QUESTION, answered }
     }
 }
 
@@ -69,10 +75,12 @@ impl Conversations {
         *self.idle.lock() = Some(conversation);
     }
 
-    /// Lets go of the kept connection: most clients ask no questions beside their locks, and a
-    /// server of ten thousand of them shouldn't hold twenty thousand connections.
-    pub(crate) fn let_go(&self) {
-        self.idle.lock().take();
+    /// Gives up the kept connection, and returns it if a session can go on with it. Most clients
+    /// ask no questions beside their locks, and so have one connection.
+    pub(crate) fn hand_over(&self) -> Option<Reached> {
+        let Conversation { socket, input, server, answered, .. } = self.idle.lock().take()?;
+        let is_fresh = answered?.elapsed() < FRESH_MAX;
+        is_fresh.then_some(Reached { socket, input, server, has_asked: false })
     }
 
     /// Asks until there is an answer: at the next endpoint, after a pause, for `connect_timeout`.
@@ -99,7 +107,7 @@ impl Conversations {
         loop {
             let mut conversation = match next.take() {
                 Some(conversation) => conversation,
-                None => Conversation::open(settings, until).await?,
+                None => Conversation::open(settings, Greeting::Alone, until).await?,
             };
             let limit = until.min(Instant::now() + TRY_MAX * (1 << round.min(8)));
             let answer = conversation.ask_once(body.clone(), kind, limit).await;
@@ -124,7 +132,7 @@ impl Conversations {
 /// known for certain, and such a question waits.
 async fn why_unanswered(settings: &Settings) -> Option<Error> {
     let until = Instant::now() + Kind::PATIENCE;
-    let mut conversation = Conversation::open(settings, until).await.ok()?;
+    let mut conversation = Conversation::open(settings, Greeting::Alone, until).await.ok()?;
     let question = request::Body::ClusterStatus(native::ClusterStatus {});
     let answer = conversation.ask_once(question, Kind::Repeatable, until).await;
     let Ok(response::Body::Cluster(cluster)) = answer else { return None };
@@ -153,10 +161,14 @@ pub(crate) enum Failed {
 
 impl Conversation {
     /// Connects to the first server that can be reached until then.
-    pub(crate) async fn open(settings: &Settings, until: Instant) -> Result<Self, Error> {
+    pub(crate) async fn open(
+        settings: &Settings,
+        greeting: Greeting,
+        until: Instant,
+    ) -> Result<Self, Error> {
         let mut round = 0;
         loop {
-            let why = match reach(settings, until).await {
+            let why = match reach(settings, greeting, until).await {
                 Ok(reached) => return Ok(reached.into()),
                 Err(why) => why,
             };
@@ -175,6 +187,17 @@ impl Conversation {
     /// The server that it is with.
     pub(crate) const fn server(&self) -> &Server {
         &self.server
+    }
+
+    /// What the server of a new connection says of its cluster. Asks, unless the greeting has.
+    pub(crate) async fn cluster(&mut self) -> Option<native::Cluster> {
+        if self.answered.is_some() {
+            self.send(request::Body::ClusterStatus(native::ClusterStatus {})).await.ok()?;
+        }
+        match timeout_at(Instant::now() + Kind::PATIENCE, self.receive()).await {
+            Ok(Ok(response::Body::Cluster(cluster))) => Some(cluster),
+            _ => None,
+        }
     }
 
     pub(crate) async fn ask_once(
@@ -222,6 +245,7 @@ impl Conversation {
     /// Sends one request.
     async fn send(&mut self, body: request::Body) -> Result<(), Error> {
         self.last_id += 1;
+        self.answered = None;
         let mut frame = BytesMut::new();
         let request = Request { id: self.last_id, floor: 0, body: Some(body) };
         try_write_frame(&request, &mut frame)?;
@@ -237,7 +261,10 @@ impl Conversation {
                     Some(response::Body::Goodbye(goodbye)) => {
                         return Err(self.broken(&goodbye.message));
                     }
-                    Some(body) if response.id == self.last_id => return Ok(body),
+                    Some(body) if response.id == self.last_id => {
+                        self.answered = Some(Instant::now());
+                        return Ok(body);
+                    }
                     _ => {}
                 },
             }

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockkeeper_wire::native::{ClusterStatus, request, response};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -17,6 +16,7 @@ use crate::conversation::{Conversation, Kind};
 use crate::error::Error;
 use crate::servers::{Server, greet, look_up};
 use crate::settings::Settings;
+use crate::socket::Greeting;
 use crate::url::Endpoint;
 
 /// How long another server may take to greet: the caller waits for all of them.
@@ -89,15 +89,14 @@ async fn all(settings: &Settings) -> Vec<Server> {
 
 async fn look(settings: Arc<Settings>, server: Server) -> Option<(String, Server)> {
     let until = Instant::now() + settings.dial_limit().min(LOOK_MAX);
-    let reached = greet(&settings, server.clone(), until, &Notify::new()).await;
+    let reached =
+        greet(&settings, server.clone(), Greeting::AsksForCluster, until, &Notify::new()).await;
     let answer = ask(&mut reached.ok()?.into()).await?;
     Some((answer.cluster, server))
 }
 
 async fn ask(conversation: &mut Conversation) -> Option<Answer> {
-    let question = request::Body::ClusterStatus(ClusterStatus {});
-    let answer = conversation.ask_once(question, Kind::Repeatable, Instant::now() + Kind::PATIENCE);
-    let Ok(response::Body::Cluster(cluster)) = answer.await else { return None };
+    let cluster = conversation.cluster().await?;
     let voters = cluster.members.iter().filter(|member| member.is_voter).count();
     Some(Answer { cluster: cluster.cluster_id, voters }).filter(|answer| !answer.cluster.is_empty())
 }

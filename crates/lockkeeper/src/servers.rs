@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::error::{Error, Refused, RefusedCode};
 use crate::settings::Settings;
-use crate::socket::{Input, Socket};
+use crate::socket::{Greeting, Input, Socket};
 use crate::tls;
 use crate::url::Endpoint;
 
@@ -123,17 +123,24 @@ pub(crate) struct Reached {
     pub(crate) socket: Socket,
     pub(crate) input: Input,
     pub(crate) server: Server,
+    /// The question for the server's cluster went with the greeting.
+    pub(crate) has_asked: bool,
 }
 
 type Attempt<'a> = Pin<Box<dyn Future<Output = Result<Reached, Unreached>> + Send + 'a>>;
 
 /// Connects to the first server that greets. Each attempt ends at `until`, or before.
-pub(crate) async fn reach(settings: &Settings, until: Instant) -> Result<Reached, Unreached> {
+pub(crate) async fn reach(
+    settings: &Settings,
+    greeting: Greeting,
+    until: Instant,
+) -> Result<Reached, Unreached> {
     let mut endpoints = settings.target.now().into_owned().endpoints;
     let sound = settings.servers.sort(&mut endpoints);
     let far = Notify::new();
-    let attempt =
-        |endpoint| -> Attempt<'_> { Box::pin(reach_endpoint(settings, endpoint, until, &far)) };
+    let attempt = |endpoint| -> Attempt<'_> {
+        Box::pin(reach_endpoint(settings, endpoint, greeting, until, &far))
+    };
     let attempts = endpoints.into_iter().map(attempt).collect();
     race(&settings.servers, attempts, sound, &far).await
 }
@@ -142,6 +149,7 @@ pub(crate) async fn reach(settings: &Settings, until: Instant) -> Result<Reached
 async fn reach_endpoint(
     settings: &Settings,
     endpoint: Endpoint,
+    greeting: Greeting,
     until: Instant,
     far: &Notify,
 ) -> Result<Reached, Unreached> {
@@ -162,7 +170,7 @@ async fn reach_endpoint(
     }
     let attempt = |address| -> Attempt<'_> {
         let server = Server { endpoint: endpoint.clone(), address };
-        Box::pin(greet(settings, server, until, far))
+        Box::pin(greet(settings, server, greeting, until, far))
     };
     let attempts = addresses.into_iter().map(attempt).collect();
     race(&settings.servers, attempts, sound, far).await
@@ -207,12 +215,14 @@ pub(crate) async fn look_up(
 pub(crate) async fn greet(
     settings: &Settings,
     server: Server,
+    greeting: Greeting,
     until: Instant,
     far: &Notify,
 ) -> Result<Reached, Unreached> {
     let limit = settings.dial_limit();
     let until = until.min(Instant::now() + limit);
     let trial = Trial::begin(settings, server.clone());
+    let has_asked = greeting == Greeting::AsksForCluster && settings.servers.count() > 1;
     let greeted = async {
         let mut socket = Socket::dial(settings, &server, until, far).await?;
         let mut input = Input::new();
@@ -223,7 +233,7 @@ pub(crate) async fn greet(
             Endpoint::Tcp(..) => settings.target.now().credentials.as_ref().and_then(tls::to_show),
             Endpoint::Unix(_) => None,
         };
-        match timeout_at(until, socket.exchange_greetings(&mut input, token)).await {
+        match timeout_at(until, socket.exchange_greetings(&mut input, token, has_asked)).await {
             Ok(Ok(())) => Ok((socket, input)),
             Ok(Err(why)) => Err(why),
             Err(_) => Err((Kind::Silent, format!("no greeting within {} ms", limit.as_millis()))),
@@ -231,7 +241,7 @@ pub(crate) async fn greet(
     };
     let greeted = greeted.await;
     let (socket, input) = trial.end(greeted)?;
-    Ok(Reached { socket, input, server })
+    Ok(Reached { socket, input, server, has_asked })
 }
 
 /// Runs one attempt after the other, each beside those before it; the first success ends them. The

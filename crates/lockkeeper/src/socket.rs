@@ -24,8 +24,21 @@ const READ_BYTES: usize = 64 << 10;
 /// the request fits into a frame.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
-/// The number of the request that shows the token: it is answered before any other is sent.
+/// The number of the request that shows the token: it is answered before any other.
 const LOGIN: u64 = 1;
+
+/// The number of the question that goes with the greeting.
+pub(crate) const FIRST_QUESTION: u64 = 2;
+
+/// What a client sends before it has heard the server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Greeting {
+    /// The greeting, and its token.
+    Alone,
+    /// Also the question for the server's cluster, if there are several servers: it then costs no
+    /// round trip of its own.
+    AsksForCluster,
+}
 
 /// Sends what is in `output`, as far as the connection takes it. Cancel-safe: what was taken is no
 /// longer in `output`, and `is_flushed` says whether the connection may still keep some of it, as
@@ -139,6 +152,7 @@ impl Socket {
         &mut self,
         input: &mut Input,
         token: Option<String>,
+        asks_for_cluster: bool,
     ) -> Result<(), (Kind, String)> {
         let broken = |error: io::Error| (Kind::Silent, error.to_string());
         let mut greeting = BytesMut::new();
@@ -149,6 +163,10 @@ impl Socket {
             let request = Request { id: LOGIN, floor: 0, body: Some(body) };
             try_write_frame(&request, &mut greeting)
                 .map_err(|error| (Kind::Unproved, error.to_string()))?;
+        }
+        if asks_for_cluster {
+            let body = Some(request::Body::ClusterStatus(native::ClusterStatus {}));
+            write_frame(&Request { id: FIRST_QUESTION, floor: 0, body }, &mut greeting);
         }
         self.writer.write_all(&greeting).await.map_err(broken)?;
         self.writer.flush().await.map_err(broken)?;

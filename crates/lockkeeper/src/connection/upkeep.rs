@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::requests::Patience;
 use crate::servers::reach;
 use crate::session::{Phase, State};
-use crate::socket::write_frame;
+use crate::socket::{Greeting, write_frame};
 
 /// Heartbeats per lease. Two may be lost before it is.
 const HEARTBEATS_PER_TTL: u32 = 3;
@@ -71,7 +71,13 @@ impl Driver {
             && now.boottime >= until
         {
             let settings = Arc::clone(&self.shared.settings);
-            let dial = async move { reach(&settings, Instant::now() + REACH_MAX).await };
+            let first = self.first.take();
+            let dial = async move {
+                match first {
+                    Some(reached) => Ok(reached),
+                    None => reach(&settings, Greeting::Alone, Instant::now() + REACH_MAX).await,
+                }
+            };
             self.link = Link::Dialing(Box::pin(dial));
         }
     }

@@ -58,12 +58,16 @@ impl Peer {
 
     /// The next connection, greeted.
     pub(crate) async fn accept(&self) -> Link {
+        let mut link = self.accept_without_greeting().await;
+        link.greet().await;
+        link
+    }
+
+    /// The next connection, on which only the client has greeted.
+    pub(crate) async fn accept_without_greeting(&self) -> Link {
         let accepted = soon("a connection", self.listener.accept()).await;
         let mut stream = accepted.unwrap().0;
         stream.set_nodelay(true).unwrap();
-        let mut greeting = BytesMut::new();
-        native::greet(&mut greeting);
-        stream.write_all(&greeting).await.unwrap();
         let mut input = BytesMut::new();
         while native::take_greeting(&mut input).unwrap().is_none() {
             assert!(stream.read_buf(&mut input).await.unwrap() > 0, "closed before its greeting");
@@ -81,6 +85,12 @@ impl Peer {
 }
 
 impl Link {
+    pub(crate) async fn greet(&mut self) {
+        let mut greeting = BytesMut::new();
+        native::greet(&mut greeting);
+        self.stream.write_all(&greeting).await.unwrap();
+    }
+
     /// The next request that isn't a heartbeat; `None` at the end of the connection.
     pub(crate) async fn try_next(&mut self) -> Option<Request> {
         if let Some(request) = self.put_back.pop_front() {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use lockkeeper::Error;
 use lockkeeper::network::{Connecting, LookingUp, Network, SystemNetwork};
+use lockkeeper_wire::native::{self, request, response};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
@@ -140,4 +141,20 @@ async fn the_nearest_server_is_used_wherever_it_stands_in_the_url() {
         _ = near.accept() => {}
     }
     soon("a client", connecting).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_cold_start_asks_with_its_greeting_and_makes_one_connection() {
+    let (first, other) = (Peer::listen().await, Peer::listen().await);
+    let connecting = Peer::builder(&[&first, &other]).connect();
+    let locking = tokio::spawn(async { connecting.await?.lock("a").acquire().await });
+    let mut link = first.accept_without_greeting().await;
+    let question = link.next().await;
+    assert!(matches!(question.body, Some(request::Body::ClusterStatus(_))), "{question:?}");
+    link.greet().await;
+    link.send(question.id, response::Body::Cluster(native::Cluster::default())).await;
+    link.let_in(native::SessionState::default()).await;
+    let (acquire, _) = link.acquire().await;
+    link.send(acquire, response::Body::Granted(native::Granted { token: 7 })).await;
+    soon("the lock", locking).await.unwrap().unwrap().check().unwrap();
 }
