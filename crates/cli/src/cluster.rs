@@ -265,6 +265,9 @@ fn members(cluster: &ClusterInfo) -> Result<(), Failure> {
     if let Some(preference) = preference(cluster) {
         output::line(preference)?;
     }
+    if let Some(load) = load(cluster) {
+        output::line(load)?;
+    }
     match cluster.leader {
         Some(leader) if !leads && cluster.members.len() > 2 => output::line(format!(
             "Only server {leader}, which leads, knows how the others are: ask it for more."
@@ -301,6 +304,24 @@ fn preference(cluster: &ClusterInfo) -> Option<String> {
             format!("{why}. It takes over once it has answered for a while and lacks no entry.")
         }
     })
+}
+
+/// Where the requests come from, and which server should lead for that. Only the leader counts.
+fn load(cluster: &ClusterInfo) -> Option<String> {
+    let shares = cluster.servers.iter().filter_map(|server| {
+        let percent = server.request_percent.filter(|percent| *percent > 0)?;
+        Some(format!("{percent} % through server {}", server.member.node))
+    });
+    let shares = shares.collect::<Vec<_>>().join(", ");
+    if shares.is_empty() || cluster.servers.len() < 2 {
+        return None;
+    }
+    let better = cluster.servers.iter().find(|server| server.is_better_leader);
+    let verdict = better.map_or_else(String::new, |server| {
+        let node = server.member.node;
+        format!(" Server {node} should lead: they would be faster. It takes over if that lasts.")
+    });
+    Some(format!("Recent requests: {shares}.{verdict}"))
 }
 
 /// How much of the log a member has on its disk. `None` if that isn't known: only the leader can

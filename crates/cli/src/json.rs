@@ -280,6 +280,8 @@ pub(crate) struct Member {
     round_trip_micros: Option<u64>,
     /// The voter with the greatest one should lead; null if the answering server doesn't know it.
     leader_priority: Option<u32>,
+    request_percent: Option<u32>,
+    is_better_leader: bool,
 }
 
 impl From<&views::Owner> for Owner {
@@ -443,6 +445,8 @@ impl From<&views::ServerInfo> for Member {
             matched_index: member.matched_index,
             round_trip_micros: round_trip.map(|micros| u64::try_from(micros).unwrap_or(u64::MAX)),
             leader_priority: server.leader_priority,
+            request_percent: server.request_percent,
+            is_better_leader: server.is_better_leader,
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::members::{
     compatibility, ensemble, joining, leadership_transfer, membership, restore_silence,
 };
 use crate::raft::peer::message::{LeaderAnswer, LeaderRequest};
-use crate::raft::peer::network::ask_client_url;
+use crate::raft::peer::questions::ask_client_url;
 use crate::sink::{Sink, WatchId};
 use crate::storage::disk_space;
 use crate::storage::snapshot::write_image;

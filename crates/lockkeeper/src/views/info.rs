@@ -99,6 +99,11 @@ pub struct ServerInfo {
     /// The voter with the greatest priority should lead, and one with 0 never does. `None` if the
     /// answering server doesn't know it: only the leader knows the others'.
     pub leader_priority: Option<u32>,
+    /// Its share of the clients' recent requests; `None` unless the answering server leads and has
+    /// counted some.
+    pub request_percent: Option<u32>,
+    /// Those requests would be faster under this server, so it is to take over.
+    pub is_better_leader: bool,
 }
 
 /// A transition of a lock.
@@ -189,6 +194,8 @@ impl From<native::Cluster> for ClusterInfo {
             member: member.clone().into(),
             round_trip: member.round_trip_micros.map(Duration::from_micros),
             leader_priority: member.leader_priority,
+            request_percent: member.request_percent,
+            is_better_leader: member.is_better_leader,
         };
         let servers = cluster.members.iter().map(server).collect();
         let cluster = Cluster::from(cluster);

@@ -9,6 +9,7 @@ mod host_port;
 pub(crate) mod joining;
 pub(crate) mod leadership_transfer;
 pub(crate) mod listing;
+mod load_placement;
 pub(crate) mod membership;
 pub(crate) mod old_clusters;
 pub(crate) mod own_address;
@@ -21,6 +22,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
+use self::load_placement::Load;
 use self::own_address::Reachability;
 use crate::commands::Proposer;
 use crate::context::Context;
@@ -45,6 +47,8 @@ pub(crate) struct ClusterAdmin {
     pub(crate) parts_supported_since: Mutex<Option<LogId>>,
     /// The other voters' priorities, as this node last heard them while it led.
     pub(crate) priorities: Mutex<BTreeMap<NodeId, u32>>,
+    /// Where the requests come from, as this node last counted them while it led.
+    pub(crate) load: Mutex<Load>,
     /// The address of the peer listener; set once, right after the start.
     pub(crate) peer_address: OnceLock<String>,
     /// Whether the other servers can connect to this one.
@@ -63,6 +67,7 @@ impl ClusterAdmin {
             membership_lock: Arc::default(),
             parts_supported_since: Mutex::default(),
             priorities: Mutex::default(),
+            load: Mutex::default(),
             peer_address: OnceLock::new(),
             reachability: Reachability::default(),
         }

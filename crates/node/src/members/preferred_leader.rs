@@ -1,5 +1,5 @@
 //! Gives the leadership to the server that should have it: the voter with the greatest
-//! `leader_priority`.
+//! `leader_priority`, and of equals the one that is [best for the load](load_placement).
 //!
 //! Each server knows its own priority. The leader asks the other voters for theirs when its term
 //! begins, when the members change, when a server can be reached again, and from time to time: a
@@ -22,8 +22,8 @@ use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{sleep, timeout};
 
-use crate::members::{ClusterAdmin, leadership_transfer};
-use crate::raft::peer::network::ask_priority;
+use crate::members::{ClusterAdmin, leadership_transfer, load_placement};
+use crate::raft::peer::questions::ask_priority;
 use crate::{Monotonic, NodeId};
 
 /// How long a server must have answered before it takes over, or ten election time-outs if that is
@@ -79,10 +79,19 @@ pub(crate) async fn run(admin: Arc<ClusterAdmin>) {
             continue;
         }
         patience.lead(admin.context.now());
+        load_placement::reset(&admin);
         tokio::select! {
+            () = count_load(&admin, patience.min / 4) => {}
             () = changed => {}
             () = prefer(&admin, &mut patience) => {}
         }
+    }
+}
+
+async fn count_load(admin: &ClusterAdmin, interval: Duration) {
+    loop {
+        sleep(interval).await;
+        load_placement::judge(admin).await;
     }
 }
 
@@ -100,8 +109,7 @@ async fn prefer(admin: &Arc<ClusterAdmin>, patience: &mut Patience) {
         let (_, members_at) = admin.consensus.members();
         ask_all(admin).await;
         let now = admin.context.now();
-        let preferred = preferred(admin);
-        steady = preferred.map(|voter| {
+        steady = preferred(admin).map(|voter| {
             let count = admin.consensus.presence.returns(voter);
             steady
                 .filter(|(last, returns, _)| (*last, *returns) == (voter, count))
@@ -124,11 +132,13 @@ async fn prefer(admin: &Arc<ClusterAdmin>, patience: &mut Patience) {
             () = sleep(pause) => {}
         }
         let Some((voter, _, since)) = steady else { continue };
-        if admin.context.now().since(since) < steady_min {
+        if admin.context.now().since(since) < steady_min || preferred(admin) != Some(voter) {
             continue;
         }
         if leadership_transfer::has_all_entries(admin, voter) {
-            tracing::info!(to = voter, "handing over to the server with the greatest priority");
+            let has_priority = by_priority(admin).is_some();
+            let reason = if has_priority { "greatest priority" } else { "nearer to the requests" };
+            tracing::info!(to = voter, reason, "handing over to the preferred server");
             patience.handed_over = Some(admin.context.now());
             if let Err(error) = leadership_transfer::transfer(admin, Some(voter)).await {
                 tracing::warn!(to = voter, ?error, "the preferred server didn't take over");
@@ -140,8 +150,14 @@ async fn prefer(admin: &Arc<ClusterAdmin>, patience: &mut Patience) {
     }
 }
 
-/// The reachable voter with the greatest priority, if that is greater than this node's.
+/// The reachable voter that should lead instead of this node.
 fn preferred(admin: &ClusterAdmin) -> Option<NodeId> {
+    let by_load = admin.load.lock().better_leader();
+    by_priority(admin).or_else(|| by_load.filter(|voter| admin.consensus.is_heard(*voter)))
+}
+
+/// The reachable voter with the greatest priority, if that is greater than this node's.
+fn by_priority(admin: &ClusterAdmin) -> Option<NodeId> {
     let own = admin.context.config.leader_priority;
     let priorities = admin.priorities.lock();
     let others = priorities

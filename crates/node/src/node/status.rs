@@ -29,11 +29,14 @@ pub(super) fn status(node: &Node) -> Status {
     let leads = leadership.leader == Some(node.context.config.id);
     let can_hear = |id| leads || leadership.leader == Some(id);
     let priorities = if leads { node.admin.priorities.lock().clone() } else { BTreeMap::new() };
+    let load = if leads { node.admin.load.lock().clone() } else { Default::default() };
     let members = members.nodes().map(|(&id, node)| MemberStatus {
         leader_priority: match id == own {
             true => Some(node_priority),
             false => priorities.get(&id).copied(),
         },
+        request_percent: load.percent(id),
+        is_better_leader: load.better_leader() == Some(id),
         member: Member { id, peer_address: node.peer_address.clone() },
         is_voter: voter_ids.contains(&id),
         heard_ms_ago: heard
@@ -150,4 +153,8 @@ pub struct MemberStatus {
     pub matched_index: Option<u64>,
     /// Its priority as a leader: this node's own, and those of the other voters if it leads.
     pub leader_priority: Option<u32>,
+    /// Its share of the clients' recent requests, if the answering node leads and has counted some.
+    pub request_percent: Option<u32>,
+    /// Whether those requests would be faster under this member, so that it is to take over.
+    pub is_better_leader: bool,
 }

@@ -11,7 +11,7 @@ use crate::raft::applier::ApplyHooks;
 use crate::raft::{LogId, StoredMembership, entry, member};
 use crate::storage::meta::Meta;
 use crate::watch::{PendingFlushes, Subscribers};
-use crate::{ClusterMember, Fault, Monotonic, Sink, Unavailable};
+use crate::{ClusterMember, Fault, Monotonic, NodeId, Sink, Unavailable};
 
 /// The state machine and its subscribers. Locked for one entry at a time, and for queries.
 #[derive(Default)]
@@ -21,6 +21,8 @@ pub(crate) struct Replica {
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: StoredMembership,
     pub(crate) subscribers: Subscribers,
+    /// Clients' commands by the server that received them, since the leader last took the count.
+    pub(crate) commands_by_origin: BTreeMap<NodeId, u64>,
     /// Tasks that wait until an index is applied.
     waiting: BTreeMap<u64, Vec<oneshot::Sender<()>>>,
     flushes: PendingFlushes,
@@ -65,7 +67,9 @@ impl Replica {
         let mut events = Vec::new();
         let mut observed = Vec::new();
         let mut rest = batch.commands;
+        let mut count = 0;
         while !rest.is_empty() {
+            count += 1;
             let decoded = Command::decode(rest).ok_or_else(unreadable)?;
             rest = decoded.rest;
             events.clear();
@@ -93,6 +97,9 @@ impl Replica {
         }
         flushes.flush();
         subscribers.flush();
+        if batch.id != entry::BatchId::LEADERS_OWN {
+            *self.commands_by_origin.entry(batch.id.origin).or_default() += count;
+        }
         Ok(observed)
     }
 

@@ -1,4 +1,6 @@
-//! Which server leads, by priority.
+//! Which server leads, by priority and by load.
+
+use std::time::Duration;
 
 use lockkeeper_node::{NodeConfig, NodeId};
 
@@ -59,4 +61,21 @@ fn a_witness_leads_only_to_give_others_what_they_lack() {
     cluster.start(other);
     eventually("it has the lock, and leads", || cluster.leader() == other);
     assert_eq!(cluster.node(other).query(|state, _| state.counts().holds), 1);
+}
+
+#[test]
+fn the_leadership_goes_to_the_server_with_the_requests() {
+    let cluster = Cluster::together(3);
+    let busy = cluster.followers()[0];
+    (1..=3).for_each(|id| cluster.network.slow_down(id, Duration::from_millis(5)));
+    let mut client = Client::open_with_ttl(cluster.node(busy), 600_000);
+    client.take("kept");
+    eventually("the server with the requests leads, and has counted them", || {
+        let (acquire, _) = client.take("busy");
+        client.release(acquire);
+        let members = cluster.node(busy).status().members;
+        members.iter().any(|it| it.member.id == busy && it.request_percent == Some(100))
+    });
+    assert_eq!(cluster.leader(), busy);
+    assert_eq!(cluster.node(busy).query(|state, _| state.counts().holds), 1, "the lock is held");
 }

@@ -403,6 +403,8 @@ fn whole_cluster_status(node: &NodeHandle) -> wire::Cluster {
         matched_index: member.matched_index,
         round_trip_micros: member.round_trip_micros,
         leader_priority: member.leader_priority,
+        request_percent: member.request_percent,
+        is_better_leader: member.is_better_leader,
     };
     let old_cluster = match node.silence() {
         Some(Unavailable::OldCluster { servers }) => servers,

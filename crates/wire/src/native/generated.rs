@@ -1300,6 +1300,12 @@ pub struct Member {
     /// node, and of the others if it leads.
     #[prost(uint32, optional, tag = "8")]
     pub leader_priority: ::core::option::Option<u32>,
+    /// Its share of the clients' recent requests, if the answering node leads and has counted some.
+    #[prost(uint32, optional, tag = "9")]
+    pub request_percent: ::core::option::Option<u32>,
+    /// Those requests would be faster under this member, so it is to take over.
+    #[prost(bool, tag = "10")]
+    pub is_better_leader: bool,
 }
 /// Streams a WatchEvent for each transition of a lock whose name starts with `prefix`, from the
 /// answer (Done) on. A watch that falls behind is ended with Unavailable, never delayed silently.

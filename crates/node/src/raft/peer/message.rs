@@ -7,6 +7,7 @@ use lockkeeper_core::SessionId;
 use serde::{Deserialize, Serialize};
 
 use crate::raft::codec::{AppendedOnce, StoredVote, Transfer, VoteAnswer, VoteCall};
+use crate::raft::peer::questions::RoundTrips;
 use crate::storage::disk_space::Shortage;
 use crate::storage::meta::Meta;
 use crate::{Member, MembershipError, NodeId, Unavailable};
@@ -168,6 +169,8 @@ pub(crate) enum Call {
     Priority,
     /// The URL at which etcd's clients reach the peer. An earlier release can't decode this either.
     ClientUrl,
+    /// The peer's round trips to all members. An earlier release can't decode this either.
+    RoundTrips,
 }
 
 /// The answer to a call.
@@ -183,6 +186,7 @@ pub(crate) enum CallAnswer {
     HearsLeader(bool),
     Priority(u32),
     ClientUrl(Option<String>),
+    RoundTrips(RoundTrips),
 }
 
 /// The head of a snapshot, sent before its blocks.

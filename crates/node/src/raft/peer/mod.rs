@@ -25,6 +25,7 @@ pub(crate) mod message;
 pub(crate) mod network;
 pub(crate) mod presence;
 pub(crate) mod probes;
+pub(crate) mod questions;
 pub(crate) mod server;
 mod snapshots;
 pub(crate) mod spares;

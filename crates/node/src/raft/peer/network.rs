@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::appends::{Appends, first_request, pipelined};
 use super::dial::{self, Pause};
 use super::frame::{self, Connection, invalid};
-use super::handshake::{self, Purpose};
+use super::handshake::Purpose;
 use super::message::{Call, CallAnswer};
 use super::probes;
 use super::snapshots;
@@ -31,7 +31,7 @@ use crate::raft::election_backoff::VOTE_WAIT;
 use crate::raft::member::MemberRecord;
 use crate::raft::{SnapshotOf, Types, VoteOf, codec};
 use crate::storage::snapshot::SnapshotFile;
-use crate::{LEADER_PRIORITY_DEFAULT, Monotonic, NodeId};
+use crate::{Monotonic, NodeId};
 
 /// See [`Consensus::answer_timeout`].
 const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(5);
@@ -285,58 +285,9 @@ impl Peer {
 pub(super) const APPEND: u8 = 0;
 pub(super) const CALL: u8 = 1;
 
-fn put_call(call: &Call, out: &mut Vec<u8>) {
+pub(super) fn put_call(call: &Call, out: &mut Vec<u8>) {
     out.push(CALL);
     codec::encode_to(call, out);
-}
-
-/// Asks a peer whether it hears a leader. False if it doesn't answer.
-pub(crate) async fn hears_leader(consensus: &Consensus, peer: NodeId, address: &str) -> bool {
-    let answer = ask_once(consensus, peer, address, &Call::HearsLeader).await;
-    matches!(answer, Ok(Some(CallAnswer::HearsLeader(true))))
-}
-
-/// Asks a peer for its priority as a leader. `None` if it can't be reached.
-pub(crate) async fn ask_priority(
-    consensus: &Consensus,
-    peer: NodeId,
-    address: &str,
-) -> Option<u32> {
-    match ask_once(consensus, peer, address, &Call::Priority).await.ok()? {
-        Some(CallAnswer::Priority(priority)) => Some(priority),
-        _ => Some(LEADER_PRIORITY_DEFAULT),
-    }
-}
-
-/// Asks a peer at which URL etcd's clients reach it.
-pub(crate) async fn ask_client_url(
-    consensus: &Consensus,
-    peer: NodeId,
-    address: &str,
-) -> Option<String> {
-    match ask_once(consensus, peer, address, &Call::ClientUrl).await.ok()? {
-        Some(CallAnswer::ClientUrl(url)) => url,
-        _ => None,
-    }
-}
-
-/// Makes one call on a connection of its own. `None` if the peer doesn't know the call, and closes
-/// the connection.
-async fn ask_once(
-    consensus: &Consensus,
-    peer: NodeId,
-    address: &str,
-    call: &Call,
-) -> io::Result<Option<CallAnswer>> {
-    let mut connection = handshake::connect(consensus, peer, address, Purpose::Call).await?;
-    let mut out = Vec::new();
-    frame::put(&mut out, |out| {
-        out.extend_from_slice(&0_u64.to_le_bytes());
-        put_call(call, out);
-    });
-    frame::send(&mut connection.writer, &out).await?;
-    let Ok(frame) = connection.reader.next().await else { return Ok(None) };
-    Ok(frame.get(size_of::<u64>()..).and_then(codec::decode))
 }
 
 pub(super) fn unreachable(error: &io::Error) -> RPCError<Types> {

@@ -21,6 +21,7 @@ use super::frame::{self, Connection, FrameReader, invalid};
 use super::handshake::{self, Caller, Purpose};
 use super::message::{Call, CallAnswer};
 use super::network::{APPEND, CALL};
+use super::questions::measure_round_trips;
 use super::snapshots;
 use crate::raft::codec::{self, Appended, AppendedOnce};
 use crate::raft::consensus::Consensus;
@@ -295,6 +296,7 @@ async fn answer_other(consensus: &Consensus, caller: Caller, call: Call) -> io::
         }
         Call::HearsLeader => CallAnswer::HearsLeader(consensus.hears_leader()),
         Call::Priority => CallAnswer::Priority(consensus.context.config.leader_priority),
+        Call::RoundTrips => CallAnswer::RoundTrips(measure_round_trips(consensus).await),
         Call::ClientUrl => CallAnswer::ClientUrl(consensus.context.config.client_url.clone()),
     })
 }

@@ -1,0 +1,161 @@
+//! Finds the leader under which the clients' requests would take the least time.
+//!
+//! A request takes a round trip from its server to the leader, and one from the leader to the
+//! nearest majority. The leader counts each server's requests, and the voters measure their round
+//! trips. The server with the most requests isn't always the best one: if it is far from the rest,
+//! its clients gain little, and all others lose much.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use crate::NodeId;
+use crate::members::ClusterAdmin;
+use crate::raft::peer::questions::{RoundTrips, ask_round_trips, measure_round_trips};
+
+/// Requests that are counted before they are judged.
+const REQUESTS_MIN: u64 = 20;
+
+/// The least gain for which the leadership moves: within one data centre it never does.
+const GAIN_MIN: Duration = Duration::from_millis(3);
+
+/// The gain must also be this part of the time that a request takes.
+const GAIN_DIVISOR: u32 = 10;
+
+/// Where the requests come from, as the leader has last counted them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Load {
+    /// Requests by the server that received them.
+    requests: BTreeMap<NodeId, u64>,
+    /// The voter under which they would be clearly faster.
+    better_leader: Option<NodeId>,
+    /// The count before this one named the same voter.
+    is_confirmed: bool,
+}
+
+impl Load {
+    /// The voter that two counts in a row have found to be the better leader.
+    pub(crate) fn better_leader(&self) -> Option<NodeId> {
+        self.better_leader.filter(|_| self.is_confirmed)
+    }
+
+    /// A server's share of the requests in percent; `None` before any were counted.
+    pub(crate) fn percent(&self, server: NodeId) -> Option<u32> {
+        let own = self.requests.get(&server).copied().unwrap_or(0);
+        let all: u64 = self.requests.values().sum();
+        u32::try_from((100 * own + all / 2).checked_div(all)?).ok()
+    }
+}
+
+/// Forgets what was counted before this node's term.
+pub(super) fn reset(admin: &ClusterAdmin) {
+    admin.consensus.replica.lock().commands_by_origin.clear();
+    *admin.load.lock() = Load::default();
+}
+
+/// Judges the requests since the last judgement, if there were enough.
+pub(super) async fn judge(admin: &ClusterAdmin) {
+    let requests = {
+        let counted = &mut admin.consensus.replica.lock().commands_by_origin;
+        if counted.values().sum::<u64>() < REQUESTS_MIN {
+            return;
+        }
+        std::mem::take(counted)
+    };
+    let better_leader = find_better_leader(admin, &requests).await;
+    let mut load = admin.load.lock();
+    let is_confirmed = better_leader == load.better_leader;
+    *load = Load { requests, better_leader, is_confirmed };
+}
+
+async fn find_better_leader(
+    admin: &ClusterAdmin,
+    requests: &BTreeMap<NodeId, u64>,
+) -> Option<NodeId> {
+    let (consensus, config) = (&admin.consensus, &admin.context.config);
+    let is_far = |server| consensus.round_trips.lock().get(server) >= Some(&GAIN_MIN);
+    if !requests.keys().any(is_far) {
+        return None;
+    }
+    let mut equals = admin.priorities.lock().clone();
+    equals.retain(|&id, priority| *priority == config.leader_priority && consensus.is_heard(id));
+    if equals.is_empty() {
+        return None;
+    }
+    let asked = equals.into_keys().map(|voter| async move {
+        let address = consensus.address_of(voter)?;
+        Some((voter, ask_round_trips(consensus, voter, &address).await?))
+    });
+    let (own, others) = tokio::join!(measure_round_trips(consensus), join_all(asked));
+    let voters = consensus.voters()?.into_iter().collect();
+    choose(requests, &voters, &own, others.into_iter().flatten())
+}
+
+/// The best of `others`, if it is clearly better than the leader, whose round trips are `own`.
+fn choose(
+    requests: &BTreeMap<NodeId, u64>,
+    voters: &BTreeSet<NodeId>,
+    own: &RoundTrips,
+    others: impl Iterator<Item = (NodeId, RoundTrips)>,
+) -> Option<NodeId> {
+    let now = mean_time(requests, voters, own)?;
+    let reaches_as_many = |(_, its): &(_, RoundTrips)| own.keys().all(|id| its.contains_key(id));
+    let time = |(voter, its)| Some((mean_time(requests, voters, &its)?, voter));
+    let (then, voter) = others.filter(reaches_as_many).filter_map(time).min()?;
+    (now.saturating_sub(then) >= GAIN_MIN.max(now / GAIN_DIVISOR)).then_some(voter)
+}
+
+/// The mean time of a request under a leader with these round trips; `None` if it doesn't reach a
+/// majority and all servers with requests.
+fn mean_time(
+    requests: &BTreeMap<NodeId, u64>,
+    voters: &BTreeSet<NodeId>,
+    round_trips: &RoundTrips,
+) -> Option<Duration> {
+    let mut to_voters: Vec<_> = voters.iter().filter_map(|id| round_trips.get(id)).collect();
+    to_voters.sort_unstable();
+    let commit = **to_voters.get(voters.len() / 2)?;
+    let weighted = |(id, count)| Some(round_trips.get(id)?.as_micros() * u128::from(count));
+    let sum: Option<u128> = requests.iter().map(|(id, count)| weighted((id, *count))).sum();
+    let mean = sum?.checked_div(requests.values().sum::<u64>().into())?;
+    commit.checked_add(Duration::from_micros(u64::try_from(mean).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SITES: [[u64; 3]; 3] = [[0, 12, 70], [12, 0, 80], [70, 80, 0]];
+    const CUT: u64 = u64::MAX;
+
+    fn next_leader(sites: [[u64; 3]; 3], leader: NodeId, requests: [u64; 3]) -> Option<NodeId> {
+        let of_site = |row: [u64; 3]| -> RoundTrips {
+            let reached = (1..).zip(row).filter(|(_, ms)| *ms != CUT);
+            reached.map(|(id, ms)| (id, Duration::from_millis(ms))).collect()
+        };
+        let mut others: BTreeMap<NodeId, _> = (1..).zip(sites.map(of_site)).collect();
+        let own = others.remove(&leader).unwrap();
+        let requests = (1..).zip(requests).filter(|(_, count)| *count > 0).collect();
+        choose(&requests, &[1, 2, 3].into(), &own, others.into_iter())
+    }
+
+    #[test]
+    fn the_leader_goes_where_the_requests_come_from() {
+        assert_eq!(next_leader(SITES, 3, [90, 5, 5]), Some(1));
+        assert_eq!(next_leader(SITES, 1, [10, 90, 0]), Some(2));
+        assert_eq!(next_leader(SITES, 1, [0, 0, 100]), Some(3));
+    }
+
+    #[test]
+    fn the_leader_stays_without_a_clear_gain() {
+        assert_eq!(next_leader(SITES, 1, [45, 55, 0]), None);
+        assert_eq!(next_leader(SITES, 1, [40, 0, 60]), None, "54 ms would become 98");
+        assert_eq!(next_leader([[0, 1, 1], [1, 0, 1], [1, 1, 0]], 1, [0, 100, 0]), None);
+    }
+
+    #[test]
+    fn a_voter_with_a_broken_link_does_not_take_over() {
+        assert_eq!(next_leader([[0, 12, 70], [12, 0, CUT], [70, CUT, 0]], 1, [0, 100, 0]), None);
+    }
+}

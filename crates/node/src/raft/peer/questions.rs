@@ -1,0 +1,117 @@
+//! Questions to a peer that aren't Raft's, each on a connection of its own.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use crate::raft::codec;
+use crate::raft::consensus::Consensus;
+use crate::raft::peer::frame::{self, Connection};
+use crate::raft::peer::handshake::{self, Purpose};
+use crate::raft::peer::message::{Call, CallAnswer};
+use crate::raft::peer::network::put_call;
+use crate::{LEADER_PRIORITY_DEFAULT, NodeId};
+
+/// One server's round trips to the members that it reaches, itself included.
+pub(crate) type RoundTrips = BTreeMap<NodeId, Duration>;
+
+/// Round trips of one measurement.
+const SAMPLES: u32 = 5;
+
+/// Asks a peer whether it hears a leader. False if it doesn't answer.
+pub(crate) async fn hears_leader(consensus: &Consensus, peer: NodeId, address: &str) -> bool {
+    let answer = ask_once(consensus, peer, address, &Call::HearsLeader).await;
+    matches!(answer, Ok(Some(CallAnswer::HearsLeader(true))))
+}
+
+/// Asks a peer for its priority as a leader. `None` if it can't be reached.
+pub(crate) async fn ask_priority(
+    consensus: &Consensus,
+    peer: NodeId,
+    address: &str,
+) -> Option<u32> {
+    match ask_once(consensus, peer, address, &Call::Priority).await.ok()? {
+        Some(CallAnswer::Priority(priority)) => Some(priority),
+        _ => Some(LEADER_PRIORITY_DEFAULT),
+    }
+}
+
+/// Asks a peer at which URL etcd's clients reach it.
+pub(crate) async fn ask_client_url(
+    consensus: &Consensus,
+    peer: NodeId,
+    address: &str,
+) -> Option<String> {
+    match ask_once(consensus, peer, address, &Call::ClientUrl).await.ok()? {
+        Some(CallAnswer::ClientUrl(url)) => url,
+        _ => None,
+    }
+}
+
+/// Asks a peer to measure its round trips.
+pub(crate) async fn ask_round_trips(
+    consensus: &Consensus,
+    peer: NodeId,
+    address: &str,
+) -> Option<RoundTrips> {
+    let asked = ask_once(consensus, peer, address, &Call::RoundTrips);
+    match timeout(2 * measure_timeout(consensus), asked).await.ok()?.ok()? {
+        Some(CallAnswer::RoundTrips(round_trips)) => Some(round_trips),
+        _ => None,
+    }
+}
+
+/// Measures this node's round trips to the members that answer.
+pub(crate) async fn measure_round_trips(consensus: &Consensus) -> RoundTrips {
+    let (members, own) = (consensus.members().0, consensus.context.config.id);
+    let others = members.nodes().filter(|(id, _)| **id != own);
+    let measured: Vec<_> =
+        others.map(|(id, node)| measure(consensus, *id, &node.peer_address)).collect();
+    join_all(measured).await.into_iter().flatten().chain([(own, Duration::ZERO)]).collect()
+}
+
+/// The shortest of some round trips: the longer ones have waited for a busy server.
+async fn measure(consensus: &Consensus, peer: NodeId, address: &str) -> Option<(NodeId, Duration)> {
+    let measured = async {
+        let mut connection =
+            handshake::connect(consensus, peer, address, Purpose::Call).await.ok()?;
+        let mut shortest = Duration::MAX;
+        for _ in 0..SAMPLES {
+            let sent = consensus.context.now();
+            ask(&mut connection, &Call::Priority).await.ok()??;
+            shortest = shortest.min(consensus.context.now().since(sent));
+        }
+        Some((peer, shortest))
+    };
+    timeout(measure_timeout(consensus), measured).await.ok()?
+}
+
+fn measure_timeout(consensus: &Consensus) -> Duration {
+    SAMPLES * consensus.context.config.timers.election_max
+}
+
+/// Makes one call on a connection of its own. `None` if the peer doesn't know the call, and closes
+/// the connection.
+async fn ask_once(
+    consensus: &Consensus,
+    peer: NodeId,
+    address: &str,
+    call: &Call,
+) -> io::Result<Option<CallAnswer>> {
+    let mut connection = handshake::connect(consensus, peer, address, Purpose::Call).await?;
+    ask(&mut connection, call).await
+}
+
+async fn ask(connection: &mut Connection, call: &Call) -> io::Result<Option<CallAnswer>> {
+    let mut out = Vec::new();
+    frame::put(&mut out, |out| {
+        out.extend_from_slice(&0_u64.to_le_bytes());
+        put_call(call, out);
+    });
+    frame::send(&mut connection.writer, &out).await?;
+    let Ok(frame) = connection.reader.next().await else { return Ok(None) };
+    Ok(frame.get(size_of::<u64>()..).and_then(codec::decode))
+}
