@@ -22,8 +22,11 @@ impl Keys {
             newest.insert(&version.key, version);
         }
         ensure(bytes == self.bytes, "the bytes of keys are miscounted")?;
-        let own = self.newest.iter();
-        ensure(own.eq(newest.iter().map(|(key, version)| (*key, *version))), "a key is missing")?;
+        for (own, is_deleted) in [(&self.live, false), (&self.deleted, true)] {
+            let all = newest.iter().map(|(key, version)| (*key, *version));
+            let is_same = own.iter().eq(all.filter(|(_, it)| it.is_deleted() == is_deleted));
+            ensure(is_same, "a key is missing")?;
+        }
         let mut leases = BTreeMap::<SessionId, usize>::new();
         let mut leased: Vec<(SessionId, &Arc<[u8]>)> = Vec::new();
         for (key, version) in newest.into_iter().filter(|(_, it)| it.lease != SessionId(0)) {

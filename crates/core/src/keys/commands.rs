@@ -40,6 +40,17 @@ impl StateMachine {
         &self.key_users
     }
 
+    /// The name of a user whose password is still the one that it has logged in with.
+    ///
+    /// # Errors
+    ///
+    /// [`UserError::NoUser`], [`UserError::OldUser`].
+    pub fn known_user<'a>(&self, user: Option<(&'a str, u64)>) -> Result<&'a str, UserError> {
+        let (user, changed) = user.ok_or(UserError::NoUser)?;
+        let is_known = self.key_users.password(user).is_some_and(|(_, now)| now == changed);
+        if is_known { Ok(user) } else { Err(UserError::OldUser) }
+    }
+
     /// Whether a user may do this with keys; `None`: a client that hasn't logged in.
     ///
     /// # Errors
@@ -51,14 +62,11 @@ impl StateMachine {
         command: &Command<'_>,
     ) -> Result<(), UserError> {
         let users = &self.key_users;
-        // A lease is worth nothing without keys, and some clients show no token for it.
+        // A lease is worth nothing without keys.
         if !users.are_checked() || matches!(command, Command::GrantLease { .. }) {
             return Ok(());
         }
-        let (user, changed) = user.ok_or(UserError::NoUser)?;
-        if users.password(user).is_none_or(|(_, now)| now != changed) {
-            return Err(UserError::OldUser);
-        }
+        let user = self.known_user(user)?;
         let is_allowed = match command {
             Command::Keys(txn) => users.may_run(user, txn, &self.keys),
             Command::RevokeLease { lease } => {

@@ -53,9 +53,9 @@ impl Keys {
             }
             if version.is_deleted() && place.revision < self.compacted {
                 self.forget(place);
-                let newest = self.newest.get(named(&version.key));
+                let newest = self.deleted.get(named(&version.key));
                 if newest.is_some_and(|(_, newest)| newest.place == place) {
-                    self.newest.remove(named(&version.key));
+                    self.deleted.remove(named(&version.key));
                 }
             }
         }

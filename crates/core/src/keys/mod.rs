@@ -49,8 +49,11 @@ pub struct Keys {
     revision: i64,
     /// What was before it is forgotten.
     compacted: i64,
-    /// The newest version of each key, also of deleted ones until they are forgotten.
-    newest: Pages<Arc<[u8]>, Arc<KeyVersion>>,
+    /// The newest version of each key that is there.
+    live: Pages<Arc<[u8]>, Arc<KeyVersion>>,
+    /// That of each deleted key, until it is forgotten. Each hold of a lock leaves one, and a look
+    /// at the lock's queue must not walk past them.
+    deleted: Pages<Arc<[u8]>, Arc<KeyVersion>>,
     /// Every version, the oldest first.
     history: Pages<KeyPlace, Arc<KeyVersion>>,
     /// The keys that hang on leases.
@@ -70,7 +73,8 @@ impl Default for Keys {
         Self {
             revision: 1,
             compacted: -1,
-            newest: Pages::default(),
+            live: Pages::default(),
+            deleted: Pages::default(),
             history: Pages::default(),
             leased: Pages::default(),
             leases: Pages::default(),
@@ -100,16 +104,16 @@ impl Keys {
         self.bytes
     }
 
-    /// How many there are, with those that were deleted and aren't forgotten.
+    /// How many there are.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.newest.len()
+        self.live.len()
     }
 
     /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.newest.is_empty()
+        self.live.is_empty()
     }
 
     /// The servers with an alarm for lack of room: nothing is written while there is one.
@@ -165,17 +169,24 @@ impl Keys {
     /// The key as it is now, if it is there.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&Arc<KeyVersion>> {
-        let (_, version) = self.newest.get(named(key))?;
-        Some(version).filter(|version| !version.is_deleted())
+        self.live.get(named(key)).map(|(_, version)| version)
+    }
+
+    /// The newest version of a key, which may be its deletion.
+    #[must_use]
+    pub fn newest(&self, key: &[u8]) -> Option<&Arc<KeyVersion>> {
+        self.get(key).or_else(|| Some(self.deleted.get(named(key))?.1))
+    }
+
+    /// A key as it is stored, for sharing, and its newest version.
+    fn stored(&self, key: &[u8]) -> (Arc<[u8]>, Option<Arc<KeyVersion>>) {
+        let newest = self.newest(key).cloned();
+        (newest.as_ref().map_or_else(|| key.into(), |old| Arc::clone(&old.key)), newest)
     }
 
     /// Adds a version at the end of the history.
     fn write(&mut self, place: KeyPlace, new: New<'_>) {
-        let old = self.newest.get(named(new.key)).map(|(key, old)| (Arc::clone(key), old));
-        let (key, previous) = match old {
-            Some((key, old)) => (key, Some(Arc::clone(old))),
-            None => (new.key.into(), None),
-        };
+        let (key, previous) = self.stored(new.key);
         let live = previous.as_ref().filter(|old| !old.is_deleted());
         let old_lease = live.map_or(SessionId(0), |old| old.lease);
         if old_lease != new.lease {
@@ -196,7 +207,14 @@ impl Keys {
         self.bytes += size(&version);
         let version = Arc::new(version);
         let key = Arc::clone(&version.key);
-        self.newest.insert(Arc::clone(&key), Arc::clone(&version), named(&key));
+        let (into, other) = match version.is_deleted() {
+            true => (&mut self.deleted, &mut self.live),
+            false => (&mut self.live, &mut self.deleted),
+        };
+        let old = into.insert(Arc::clone(&key), Arc::clone(&version), named(&key));
+        if old.is_none() && version.previous.is_some() {
+            other.remove(named(&key));
+        }
         let place = version.place;
         self.history.insert(place, version, at(place));
     }

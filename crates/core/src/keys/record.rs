@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{KeyPlace, KeyVersion, Keys, named};
+use super::{KeyPlace, KeyVersion, Keys};
 use crate::SessionId;
 use crate::tree::octets;
 
@@ -68,10 +68,7 @@ impl Keys {
                 if !lies_right || !is_right {
                     return Err(format!("a version of the key {:?} can't be", key.escape_ascii()));
                 }
-                let (key, previous): (Arc<[u8]>, _) = match self.newest.get(named(key)) {
-                    Some((key, old)) => (Arc::clone(key), Some(Arc::clone(old))),
-                    None => (key.into(), None),
-                };
+                let (key, previous) = self.stored(key);
                 if let Some(old) = &previous {
                     self.detach(old.lease, &key);
                 }

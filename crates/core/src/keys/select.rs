@@ -39,10 +39,16 @@ impl Keys {
         }
         if is_sorted {
             let is_descending = select.order == KeyOrder::Descending;
-            keys.sort_by(|one, other| {
+            let order = |one: &&Arc<KeyVersion>, other: &&Arc<KeyVersion>| {
                 let order = compare(one, other, select.by);
                 if is_descending { order.reverse() } else { order }
-            });
+            };
+            // A lock's clients ask for the first of a long queue.
+            if select.limit == 1 {
+                has_more |= keys.len() > 1;
+                keys = keys.into_iter().min_by(order).into_iter().collect();
+            }
+            keys.sort_by(order);
         }
         if select.limit > 0 && keys.len() > select.limit {
             has_more = true;
@@ -61,7 +67,7 @@ impl Keys {
     /// [`KeyError::Compacted`] and [`KeyError::Future`].
     pub fn hash(&self, revision: i64) -> Result<u32, KeyError> {
         let revision = self.readable(revision)?;
-        let versions = self.newest.iter().map(|(_, newest)| newest);
+        let versions = self.newest_in(KeyRange { start: b"", end: KeyRange::OPEN }, true);
         let mut hash = 0;
         for newest in versions {
             let mut next = Some(newest);
@@ -100,10 +106,30 @@ impl Keys {
         range: KeyRange<'a>,
         revision: i64,
     ) -> impl Iterator<Item = &'a Arc<KeyVersion>> {
-        let from_start = self.newest.iter_from(named(range.start)).map(|(_, newest)| newest);
-        from_start
-            .take_while(move |newest| !range.ends_before(&newest.key))
-            .filter_map(move |newest| self.as_of(newest, revision))
+        let newest = self.newest_in(range, revision <= self.revision);
+        newest.filter_map(move |newest| self.as_of(newest, revision))
+    }
+
+    /// Whether a question looks at fewer than `count` keys.
+    #[must_use]
+    pub fn looks_at_fewer(&self, select: &KeySelect<'_>, count: usize) -> bool {
+        self.newest_in(select.range, select.revision > 0).take(count).count() < count
+    }
+
+    /// The newest versions of the keys of a range, in order.
+    fn newest_in<'a>(
+        &'a self,
+        range: KeyRange<'a>,
+        with_deleted: bool,
+    ) -> impl Iterator<Item = &'a Arc<KeyVersion>> {
+        let mut live = self.live.iter_from(named(range.start)).peekable();
+        let deleted = with_deleted.then(|| self.deleted.iter_from(named(range.start)));
+        let mut deleted = deleted.into_iter().flatten().peekable();
+        let merged = std::iter::from_fn(move || {
+            let is_next = |(key, _): &(&Arc<[u8]>, _)| live.peek().is_none_or(|it| *key < it.0);
+            deleted.next_if(is_next).or_else(|| live.next())
+        });
+        merged.take_while(move |(key, _)| !range.ends_before(key)).map(|(_, newest)| newest)
     }
 
     /// What a key was at this revision; `newest` is its newest version.

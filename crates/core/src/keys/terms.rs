@@ -77,6 +77,12 @@ impl KeyVersion {
     pub const fn is_deleted(&self) -> bool {
         self.version == 0
     }
+
+    /// Whether the key had an earlier version, or an earlier life, that wasn't forgotten then.
+    #[must_use]
+    pub const fn has_previous(&self) -> bool {
+        self.previous.is_some()
+    }
 }
 
 impl fmt::Debug for KeyVersion {
