@@ -22,4 +22,6 @@ pub use client::{ALPN, Credentials, Unproved, server_name, sni_of};
 pub use explain::{explain, explain_tls, is_plain_answer};
 pub use files::{FileError, Files, Pem, Stamp, is_of_cluster};
 pub use token::{Pin, Token, TokenError};
-pub use verifier::{AnyClient, CLUSTER_SUBJECT, SERVER_NAME, ServersOnly, Trust, provider};
+pub use verifier::{
+    AnyClient, AnyServer, CLUSTER_SUBJECT, SERVER_NAME, ServersOnly, Trust, provider,
+};
