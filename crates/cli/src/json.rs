@@ -240,6 +240,8 @@ pub(crate) struct Event {
     reason: String,
     /// As a holder has it.
     proven: Option<String>,
+    /// Of etcd's locks `waited_ms` and `held_ms` aren't known, and are 0.
+    kind: Kind,
 }
 
 /// `cluster status` and `status`.
@@ -358,11 +360,7 @@ impl From<&views::LockInfo> for Lock {
             holder_count: lock.holder_count,
             waiters: lock.waiters.iter().map(Into::into).collect(),
             waiter_count: lock.waiter_count,
-            kind: match lock.protocol {
-                views::Protocol::ZooKeeper => Kind::ZooKeeper,
-                views::Protocol::Etcd => Kind::Etcd,
-                _ => Kind::Native,
-            },
+            kind: lock.protocol.into(),
         }
     }
 }
@@ -391,6 +389,16 @@ impl From<&views::SessionDetails> for Session {
     }
 }
 
+impl From<views::Protocol> for Kind {
+    fn from(protocol: views::Protocol) -> Self {
+        match protocol {
+            views::Protocol::ZooKeeper => Self::ZooKeeper,
+            views::Protocol::Etcd => Self::Etcd,
+            _ => Self::Native,
+        }
+    }
+}
+
 impl From<&views::LockChange> for Event {
     fn from(change: &views::LockChange) -> Self {
         let event = &change.event;
@@ -406,6 +414,7 @@ impl From<&views::LockChange> for Event {
             place: event.place,
             reason: event.reason.clone(),
             proven: change.proven.clone(),
+            kind: change.protocol.into(),
         }
     }
 }

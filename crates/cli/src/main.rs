@@ -9,6 +9,7 @@
 
 mod access;
 mod advice;
+mod as_etcd;
 mod bench;
 mod cert;
 mod cluster;
@@ -53,6 +54,9 @@ use crate::guardian::Post;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
+    if let Some(arguments) = as_etcd::arguments() {
+        return exit_code(block_on(as_etcd::run(arguments)));
+    }
     if let Err(error) = connect::hide_token() {
         eprint(&format!("lockkeeper: the URL's token can't be hidden from other users: {error}"));
         return ExitCode::from(Reason::Internal.exit_code());
@@ -68,7 +72,16 @@ fn main() -> ExitCode {
         Some(_) => Post::take_up().map(Some),
         None => Ok(None),
     };
-    match post.map_err(Into::into).and_then(|post| run(cli, post)) {
+    exit_code(post.map_err(Into::into).and_then(|post| run(cli, post)))
+}
+
+/// One thread is enough: a client waits most of the time, and a node is made for one.
+fn block_on(command: impl Future<Output = Result<u8, Failure>>) -> Result<u8, Failure> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(command)
+}
+
+fn exit_code(outcome: Result<u8, Failure>) -> ExitCode {
+    match outcome {
         Ok(code) => ExitCode::from(code),
         Err(failure) => {
             failure.print();
@@ -82,9 +95,7 @@ fn run(cli: Cli, post: Option<Post>) -> Result<u8, Failure> {
     // Servers say in their own configuration what they log.
     let is_server = matches!(command, Command::Server(_) | Command::Dev(_) | Command::EmbeddedNode);
     let _logs = if is_server { None } else { logs::start_for_client(&global)? };
-    // One thread is enough: a client waits most of the time, and a node is made for one.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async {
+    block_on(async {
         let hold = async |wanted| {
             let post = post.ok_or_else(|| io::Error::other("a lock is held by a guardian"))?;
             lock::run(&global, wanted, post).await

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use lockkeeper::views::LockChange;
+use lockkeeper::views::{LockChange, Protocol};
 use lockkeeper::{Client, Error, Watch as Events};
 use tokio::time::sleep;
 
@@ -73,10 +73,17 @@ fn sentence(change: &LockChange) -> String {
     if let Some(id) = &change.proven {
         line.push_str(&format!("{}: ", Printable(id)));
     }
-    line.push_str(&event.owner.to_string());
+    let is_etcd = change.protocol == Protocol::Etcd;
+    line.push_str(&if is_etcd {
+        format!("etcd lease {}", event.session)
+    } else {
+        event.owner.to_string()
+    });
     let token = event.token.map_or_else(String::new, |token| format!(", token {token}"));
     let told = match event.event.as_str() {
         "queued" => format!("place {}", event.place),
+        // Keys have no times.
+        _ if is_etcd => format!("{}{token}", event.reason).trim_start_matches(", ").to_owned(),
         "granted" => format!("after {}{token}", clock(event.waited)),
         "released" => format!("held for {}{token}", clock(event.held)),
         "lost" => format!("{}; held for {}{token}", event.reason, clock(event.held)),

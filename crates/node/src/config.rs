@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 /// A node's id in its cluster: 1 or more. It belongs to one data directory until its member is
 /// removed.
 pub type NodeId = u64;
@@ -65,9 +67,17 @@ pub struct NodeConfig {
     /// The reachable voter with the greatest priority should lead. One with 0 leads only when
     /// nothing else is possible.
     pub leader_priority: u32,
-    /// The URL at which etcd's clients reach this server: other servers tell theirs. `None`: they
-    /// don't.
-    pub client_url: Option<String>,
+    /// What etcd's clients are shown of this server; `None`: it doesn't serve them.
+    pub etcd_profile: Option<EtcdProfile>,
+}
+
+/// What etcd's clients are shown of a server. Each server knows its own.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EtcdProfile {
+    /// Its name.
+    pub name: String,
+    /// Where they reach it.
+    pub client_urls: Vec<String>,
 }
 
 /// The priority of a server that has no other one.
@@ -134,7 +144,7 @@ impl NodeConfig {
             silence_min: Duration::ZERO,
             tick: Duration::ZERO,
             leader_priority: LEADER_PRIORITY_DEFAULT,
-            client_url: None,
+            etcd_profile: None,
         }
     }
 }

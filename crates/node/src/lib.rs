@@ -42,7 +42,7 @@ mod storage;
 mod system;
 mod watch;
 
-pub use config::{LEADER_PRIORITY_DEFAULT, Member, NodeConfig, NodeId, Start, Timers};
+pub use config::{EtcdProfile, LEADER_PRIORITY_DEFAULT, Member, NodeConfig, NodeId, Start, Timers};
 pub use env::{
     Applied, BoxFuture, Clock, DirectoryGuard, Disk, DiskFile, DiskStep, Environment, Monotonic,
     Observer, PeerStream, Random, Threads, Transport, TransportListener,
@@ -53,8 +53,10 @@ pub use node::{
     Attached, ClientConnection, Events, KeyNews, LeaseMargins, MemberStatus, NodeHandle,
     ObservedEvent, Status,
 };
+pub use raft::entry::COMMAND_BYTES_MAX;
 pub use raft::member::{ClientAddresses, ClusterMember, Role};
 pub use raft::peer::handshake::refusal_without_tls;
 pub use restore::{Backup, OldClients, Restored};
 pub use sessions::readiness::Readiness;
 pub use sink::{Sink, WatchId};
+pub use storage::identity::member_in;

@@ -17,13 +17,13 @@ use crate::members::{
     compatibility, ensemble, joining, leadership_transfer, membership, restore_silence,
 };
 use crate::raft::peer::message::{LeaderAnswer, LeaderRequest};
-use crate::raft::peer::questions::ask_client_url;
+use crate::raft::peer::questions::ask_etcd_profile;
 use crate::sink::{Sink, WatchId};
 use crate::storage::disk_space;
 use crate::storage::snapshot::write_image;
 use crate::{
-    ClusterMember, Ensemble, Environment, Fault, Member, MembershipError, NodeConfig, NodeId,
-    Readiness, ReconfigureError, StartError, Unavailable,
+    ClusterMember, Ensemble, Environment, EtcdProfile, Fault, Member, MembershipError, NodeConfig,
+    NodeId, Readiness, ReconfigureError, Role, StartError, Unavailable,
 };
 
 mod client_connection;
@@ -206,20 +206,21 @@ impl NodeHandle {
         self.node.key_news.subscribe()
     }
 
-    /// Where etcd's clients reach each member, as far as the members answer.
-    pub async fn client_urls(&self) -> Vec<(Member, Option<String>)> {
+    /// What etcd's clients are shown of each member, as far as the members answer.
+    pub async fn etcd_profiles(&self) -> Vec<(MemberStatus, Option<EtcdProfile>)> {
         /// How long a member may take to answer.
         const TIMEOUT: Duration = Duration::from_secs(1);
 
         let consensus = &self.node.consensus;
-        let members = self.status().members.into_iter().map(|member| member.member);
-        let asked = members.map(async |member| {
+        let members = self.status().members.into_iter();
+        let asked = members.map(async |status| {
+            let member = &status.member;
             if member.id == self.node.context.config.id {
-                return (member, self.node.context.config.client_url.clone());
+                return (status, self.node.context.config.etcd_profile.clone());
             }
-            let asked = ask_client_url(consensus, member.id, &member.peer_address);
-            let url = timeout(TIMEOUT, asked).await.ok().flatten();
-            (member, url)
+            let asked = ask_etcd_profile(consensus, member.id, &member.peer_address);
+            let profile = timeout(TIMEOUT, asked).await.ok().flatten();
+            (status, profile)
         });
         join_all(asked).await
     }
@@ -313,6 +314,18 @@ impl NodeHandle {
     pub async fn add_learner(&self, member: Member) -> Result<(), MembershipError> {
         let Member { id, peer_address } = member;
         let request = LeaderRequest::AddLearner { id, peer_address };
+        membership::ask(&self.node.admin, request).await.map(|_| ())
+    }
+
+    /// Adds a learner that needn't run yet, or gives one another address. As [`Role::Voter`] it
+    /// gets its vote once it runs and has caught up. All members must read new kinds of entries.
+    ///
+    /// # Errors
+    ///
+    /// [`MembershipError`].
+    pub async fn expect_member(&self, member: Member, role: Role) -> Result<(), MembershipError> {
+        let Member { id, peer_address } = member;
+        let request = LeaderRequest::Expect { id, peer_address, votes: role == Role::Voter };
         membership::ask(&self.node.admin, request).await.map(|_| ())
     }
 

@@ -35,6 +35,10 @@ pub trait Sink: Send + Sync + 'static {
         let _ = shared;
         self.event(Some(watch), event, state, now);
     }
+    /// For a watch of the tree: a command has made a revision of etcd's keys, and caused `events`.
+    fn keys_changed(&self, events: &[Event], state: &StateMachine, now: Stamp) {
+        let _ = (events, state, now);
+    }
     /// A watch was dropped, because the watches of this node cause too many events.
     fn shed(&self, watch: WatchId) {
         let _ = watch;

@@ -155,6 +155,19 @@ impl Subscribers {
         }
     }
 
+    /// Tells the watches of the tree that a command has changed etcd's keys.
+    pub(crate) fn publish_keys(
+        &self,
+        events: &[Event],
+        state: &StateMachine,
+        flushes: &mut PendingFlushes,
+    ) {
+        for sink in self.tree_watches.values() {
+            sink.keys_changed(events, state, state.stamp());
+            flushes.add(sink);
+        }
+    }
+
     /// Sends an event to the session that it concerns, and to the watches of the lock's name or the
     /// tree.
     pub(crate) fn publish(

@@ -34,6 +34,8 @@ pub(crate) struct Acceptor {
 pub(crate) struct Route {
     pub(crate) frontend: Arc<dyn Frontend>,
     pub(crate) has_http: bool,
+    /// False if only health and metrics are served.
+    pub(crate) has_api: bool,
     /// Where connections of HTTP/2 go, if there is HTTP.
     pub(crate) http2: Option<Arc<dyn Frontend>>,
     /// For this machine's administrators.
@@ -178,7 +180,13 @@ async fn serve(
     };
     let frontend = match first_bytes {
         FirstBytes::Http => {
-            return acceptor.http.hand_over(stream, input, identities, admission).await;
+            return acceptor
+                .http
+                .hand_over(stream, input, identities, route.has_api, admission)
+                .await;
+        }
+        _ if !route.has_api => {
+            return dismiss(stream, &http::refusal("this port has only health and metrics")).await;
         }
         FirstBytes::Http2 => match &route.http2 {
             Some(frontend) => frontend,
@@ -282,7 +290,7 @@ async fn serve_health_check(
     match read_first_bytes(&mut stream, &mut input, deadline).await {
         Some(FirstBytes::Http) if identities.is_ok() => {
             let identities = identities.unwrap_or_default();
-            acceptor.http.hand_over(stream, input, identities, admission).await;
+            acceptor.http.hand_over(stream, input, identities, route.has_api, admission).await;
         }
         _ => {
             acceptor.connections.rejected();

@@ -27,6 +27,7 @@ pub use variables::misspelt_variable;
 
 use crate::access::Enforcement;
 use crate::etcd::EtcdSettings;
+use crate::etcd::as_etcd::AsEtcd;
 use crate::limits::{
     CLIENT_BYTES_MAX, CONNECTIONS_MAX, ELECTION_TIMEOUT_MAX, FRAME_TIMEOUT, HANDSHAKE_TIMEOUT,
     HEARTBEAT_INTERVAL_MIN, IDLE_TIMEOUT,
@@ -86,6 +87,8 @@ pub struct ServerConfig {
     pub zookeeper: ZooKeeperSettings,
     /// The settings of the etcd front end; `None`: etcd's clients aren't served.
     pub etcd: Option<EtcdSettings>,
+    /// What etcd's flags say besides, if the server was started with those.
+    pub as_etcd: Option<AsEtcd>,
 }
 
 impl ServerConfig {
@@ -114,6 +117,7 @@ impl ServerConfig {
             ends_sessions_of_earlier_boots: false,
             zookeeper,
             etcd: None,
+            as_etcd: None,
         }
     }
 
@@ -149,7 +153,7 @@ impl ServerConfig {
         Ok(config)
     }
 
-    fn from_settings(settings: Settings) -> Result<Self, ConfigError> {
+    pub(crate) fn from_settings(settings: Settings) -> Result<Self, ConfigError> {
         let members = settings.cluster.unwrap_or_default();
         let joins = settings.join.unwrap_or(false);
         let id = match settings.id {
@@ -209,6 +213,7 @@ impl ServerConfig {
             ends_sessions_of_earlier_boots: false,
             zookeeper,
             etcd: settings.etcd.unwrap_or(false).then(|| settings.etcd_keys.resolve()),
+            as_etcd: None,
         })
     }
 
@@ -234,6 +239,7 @@ impl ServerConfig {
             }
         }
         self.zookeeper.check()?;
+        self.etcd.iter().try_for_each(EtcdSettings::check)?;
         if let Some(address) = &self.node.listen_peer {
             self.check_peer_listener(address)?;
         }

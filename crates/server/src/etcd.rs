@@ -10,29 +10,33 @@
 //! - A watcher hears of every change of its keys once, in order, for as long as it lives.
 //! - A client that doesn't read its events slows no other one, and costs no memory for them.
 
+use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
+use futures_util::future::join;
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::{Service, service_fn};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use lockkeeper_node::{BoxFuture, ClientConnection, Clock, NodeHandle, Random};
+use lockkeeper_node::{BoxFuture, Clock, EtcdProfile, NodeConfig, NodeHandle, NodeId, Random};
 use lockkeeper_wire::etcd as wire;
+use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
-use tokio::io::AsyncReadExt;
-use tokio::sync::{Semaphore, watch};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::sync::watch;
 use tonic::body::Body;
 
-use crate::access::{ADDRESS_SCHEME, AccessLog, Caller, Enforcement};
+use crate::access::{ADDRESS_SCHEME, AccessLog, Enforcement};
 use crate::frontend::{Connection, Context, Frontend, Protocol};
 use crate::http::{Client, Patience};
 use crate::identity::Identity;
 
+pub(crate) mod as_etcd;
 mod auth;
 mod call;
 mod cluster;
@@ -40,6 +44,7 @@ mod convert;
 mod election;
 mod errors;
 mod gateway;
+mod grpc;
 mod kv;
 mod lease;
 mod lock;
@@ -50,39 +55,37 @@ mod needs;
 mod passwords;
 mod place;
 mod settings;
+mod space;
 mod static_checks;
+mod url;
+mod wakeups;
 mod watch_stream;
 mod watcher;
 
 use call::Call;
+pub use methods::ETCD_METHODS;
 use metrics::{Answered, EtcdMetrics};
 use passwords::Tokens;
 pub use settings::{EtcdKeys, EtcdSettings};
+use wakeups::Wakeups;
 
 /// etcd's API, for [`PROTOCOLS`](crate::frontend::PROTOCOLS).
 pub(crate) const PROTOCOL: Protocol = Protocol { listeners: |_| Vec::new(), start };
 
 fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
     let Context { config, node, clock, random, access_log, .. } = context;
-    Arc::new(Etcd {
+    let settings = config.etcd.clone().unwrap_or_default();
+    let as_etcd = config.as_etcd.as_ref();
+    let etcd = Etcd {
         is_on: config.etcd.is_some(),
-        settings: config.etcd.clone().unwrap_or_default(),
-        node: (*node).clone(),
-        random: Arc::clone(random),
-        clock: Arc::clone(clock),
-        tokens: Tokens::default(),
-        answered: Answered::default(),
+        certificates_are_users: as_etcd.is_some_and(|it| it.certificates_are_users),
+        has_peer_tls: config.tls.is_some() || as_etcd.is_some_and(|it| it.peer_tls.is_some()),
         enforcement: config.enforcement(),
         access_log: Arc::clone(access_log),
-        stopping: watch::Sender::new(false),
-        pages: OnceLock::new(),
-        leader_patience: 3 * config.node.timers.election_max,
-        id: config.node.id,
-    })
+        ..Etcd::new((*node).clone(), &config.node, settings, Arc::clone(clock), Arc::clone(random))
+    };
+    etcd.start()
 }
-
-/// Requests of one connection that are received at the same time: each may have two megabytes.
-const RECEIVED_MAX: usize = 32;
 
 /// Calls and streams of one connection. Kubernetes has a watch for each kind of object on one.
 const STREAMS_MAX: u32 = 100_000;
@@ -95,8 +98,14 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The front end without its listener, which is that of the native protocol.
-struct Etcd {
+pub struct Etcd {
     is_on: bool,
+    /// The common name in a client's certificate is a user of the keys.
+    certificates_are_users: bool,
+    has_peer_tls: bool,
+    /// What the members last said of themselves.
+    profiles: Mutex<BTreeMap<NodeId, EtcdProfile>>,
+    wakeups: Wakeups,
     /// The node's id.
     id: u64,
     settings: EtcdSettings,
@@ -115,6 +124,54 @@ struct Etcd {
 }
 
 impl Etcd {
+    /// The front end of a node, without rules of who may do what.
+    #[must_use]
+    pub fn new(
+        node: NodeHandle,
+        config: &NodeConfig,
+        settings: EtcdSettings,
+        clock: Arc<dyn Clock>,
+        random: Arc<dyn Random>,
+    ) -> Self {
+        Self {
+            is_on: true,
+            certificates_are_users: false,
+            has_peer_tls: false,
+            profiles: Mutex::default(),
+            wakeups: Wakeups::default(),
+            id: config.id,
+            settings,
+            node,
+            random,
+            clock,
+            tokens: Tokens::default(),
+            answered: Answered::default(),
+            enforcement: Enforcement::Off,
+            access_log: Arc::default(),
+            stopping: watch::Sender::new(false),
+            pages: OnceLock::new(),
+            leader_patience: 3 * config.timers.election_max,
+        }
+    }
+
+    /// Starts its tasks on the node's runtime.
+    #[must_use]
+    pub fn start(self) -> Arc<Self> {
+        let etcd = Arc::new(self);
+        if etcd.is_on {
+            tokio::spawn(Arc::clone(&etcd).follow_keys());
+        }
+        etcd
+    }
+
+    async fn follow_keys(self: Arc<Self>) {
+        let mut stopping = self.stopping.subscribe();
+        tokio::select! {
+            _ = join(self.wakeups.follow(&self.node), space::compact_by_age(&self)) => {}
+            _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
+        }
+    }
+
     /// The cluster and this server, as headers have them.
     fn header(&self) -> wire::ResponseHeader {
         let (cluster_id, member_id) = (self.cluster_id(), self.member_id(self.id));
@@ -145,32 +202,27 @@ impl Etcd {
         answer.map(Body::new)
     }
 
-    async fn serve(self: Arc<Self>, connection: Connection) {
-        let Connection { stream, input, mut identities, address, .. } = connection;
-        identities.extend(address.map(|at| Identity::new(ADDRESS_SCHEME, &at.to_string())));
+    /// Serves one connection of HTTP/2, whose transport has proved `identities`.
+    pub async fn serve_stream(
+        self: Arc<Self>,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        identities: Vec<Identity>,
+    ) {
         let mut stopping = self.stopping.subscribe();
         let client = Client::new(&identities);
-        let call = Call {
-            caller: Arc::new(Caller::new(self.enforcement, &self.access_log, identities)),
-            connection: Arc::new(ClientConnection::new(self.node.clone())),
-            receiving: Arc::new(Semaphore::new(RECEIVED_MAX)),
-            user: None,
-            has_old_token: false,
-            etcd: self,
-        };
+        let call = Call::new(self, identities);
         let service = service_fn(move |request| {
             let (call, client) = (call.clone(), client.clone());
             async move {
                 Ok::<_, std::convert::Infallible>(match is_grpc(&request) {
                     true => methods::answer(call, request).await,
-                    false => call.etcd.page(client, request).await,
+                    false => Box::pin(call.etcd.page(client, request)).await,
                 })
             }
         });
-        let (reader, writer) = tokio::io::split(stream);
-        let stream = tokio::io::join(Cursor::new(input).chain(reader), writer);
         let mut http = http2::Builder::new(TokioExecutor::new());
         http.timer(TokioTimer::new())
+            .auto_date_header(false)
             .max_concurrent_streams(STREAMS_MAX)
             .initial_connection_window_size(WINDOW_BYTES)
             .initial_stream_window_size(WINDOW_BYTES)
@@ -194,7 +246,11 @@ fn is_grpc(request: &Request<Incoming>) -> bool {
 
 impl Frontend for Etcd {
     fn serve(self: Arc<Self>, connection: Connection) -> BoxFuture<'static, ()> {
-        Box::pin(self.serve(connection))
+        let Connection { stream, input, mut identities, address, .. } = connection;
+        identities.extend(address.map(|at| Identity::new(ADDRESS_SCHEME, &at.to_string())));
+        let (reader, writer) = tokio::io::split(stream);
+        let stream = tokio::io::join(Cursor::new(input).chain(reader), writer);
+        Box::pin(self.serve_stream(stream, identities))
     }
 
     fn serves_http2(&self) -> bool {

@@ -75,6 +75,7 @@ impl Handle {
         stream: Stream,
         read: BytesMut,
         identities: Vec<Identity>,
+        has_api: bool,
         admission: Admission,
     ) {
         let stream = match stream {
@@ -83,7 +84,8 @@ impl Handle {
         };
         if let Ok(stream) = stream {
             // It fails once the thread has ended.
-            let _ = self.sender.send(HandedOver { stream, read, identities, admission }).await;
+            let _ =
+                self.sender.send(HandedOver { stream, read, identities, has_api, admission }).await;
         }
     }
 }
@@ -118,12 +120,14 @@ pub(crate) fn start(
     let (sender, receiver) = mpsc::channel(QUEUED_MAX);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let scrapes = ScanQueue::default();
-    let router = router(AppState { node: rules.node.clone(), metrics, scrapes }, pages, rules);
+    let api = pages.api.clone();
+    let without_api = router(AppState { node: rules.node.clone(), metrics, scrapes }, pages, rules);
+    let router = without_api.clone().merge(api);
     let shared = router.clone();
     thread::Builder::new().name("http".to_owned()).spawn(move || {
         runtime.block_on(async {
             tokio::select! {
-                () = serve(receiver, request_timeout, router) => {}
+                () = serve(receiver, request_timeout, router, without_api) => {}
                 _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
             }
         });
@@ -138,6 +142,7 @@ async fn serve(
     mut receiver: mpsc::Receiver<HandedOver>,
     request_timeout: Duration,
     router: Router,
+    without_api: Router,
 ) {
     while let Some(mut handed_over) = receiver.recv().await {
         let mut http = http1::Builder::new();
@@ -146,6 +151,7 @@ async fn serve(
         http.half_close(handed_over.read.starts_with(b"GET "));
         http.max_buf_size(HTTP_HEADER_BYTES_MAX);
         let client = Client(std::mem::take(&mut handed_over.identities).into());
+        let router = if handed_over.has_api { &router } else { &without_api };
         let Ok(connection) = Connection::new(handed_over, request_timeout) else { continue };
         let patience = Extension(Arc::clone(&connection.patience));
         let router = router.clone().layer(Extension(client)).layer(patience);
@@ -178,7 +184,7 @@ fn router(state: AppState, pages: Pages, rules: Rules) -> Router {
         .fallback(not_found);
     let checked = Router::new().route("/metrics", get(metrics)).with_state(state.clone());
     let checked = checked.merge(pages.checked).route_layer(from_fn_with_state(rules, rules::check));
-    open.with_state(state).merge(checked).merge(pages.api)
+    open.with_state(state).merge(checked)
 }
 
 async fn livez(RawQuery(query): RawQuery) -> String {
@@ -273,6 +279,8 @@ impl Drop for Waits {
 
 /// A connection that the node's thread hands over.
 struct HandedOver {
+    /// Whether it is served the front ends' APIs, too.
+    has_api: bool,
     stream: Moving,
     read: BytesMut,
     /// What the transport has proved.

@@ -1,4 +1,4 @@
-//! The front ends of a node: the native protocol with HTTP for health and metrics on one port, and
+//! The front ends of a node: the native protocol with etcd's API and HTTP on one port, and
 //! ZooKeeper's protocol.
 //!
 //! [`Server`] starts a node and its listeners on the current runtime, as [`ServerConfig`] says.
@@ -42,7 +42,8 @@ pub use access::Enforcement;
 pub use config::{
     ConfigError, LogFormat, Network, ServerConfig, Settings, log_filter, misspelt_variable,
 };
-pub use etcd::{EtcdKeys, EtcdSettings};
+pub use etcd::as_etcd::{AsEtcd, EtcdCommand};
+pub use etcd::{ETCD_METHODS, Etcd, EtcdKeys, EtcdSettings};
 pub use identity::Identity;
 pub use native::Native;
 pub use server::Server;

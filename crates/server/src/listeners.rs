@@ -11,7 +11,7 @@ use crate::connections::AddressLimit;
 use crate::frontend::PROTOCOLS;
 use crate::socket::Listener;
 use crate::start_error::StartError;
-use crate::tls::{ClusterTls, Source, TlsSettings, Versions};
+use crate::tls::{ClusterTls, Source, TlsSettings, Versions, self_signed};
 
 /// A listener, as the configuration asks for it.
 pub(crate) struct ListenerSpec {
@@ -28,6 +28,8 @@ pub(crate) struct ListenerSpec {
     pub(crate) is_admin: bool,
     /// Also answers HTTP: health, metrics, and the protocols' pages.
     pub(crate) has_http: bool,
+    /// False for a listener that has only health and metrics.
+    pub(crate) has_api: bool,
     /// Limits the connections from one remote address.
     pub(crate) address_limit: Option<AddressLimit>,
 }
@@ -38,6 +40,8 @@ pub(crate) enum Tls {
     Own(TlsSettings),
     /// With the certificates of the setting `tls`, beside connections without TLS.
     Shared(Versions),
+    /// With a certificate that is made at the start, and nothing else.
+    SelfSigned,
 }
 
 /// Where a listener is bound.
@@ -62,6 +66,7 @@ impl ListenerSpec {
             tls,
             is_admin: false,
             has_http: false,
+            has_api: true,
             address_limit,
         }
     }
@@ -127,6 +132,12 @@ pub(crate) async fn bind(
             }
             Some(Tls::Shared(versions)) => {
                 shared.map(|shared| Source::Cluster(Arc::clone(shared), *versions))
+            }
+            Some(Tls::SelfSigned) => {
+                let made = self_signed::for_clients(spec.has_api);
+                Some(Source::SelfSigned(
+                    made.map_err(|reason| StartError::tls(spec.setting, reason))?,
+                ))
             }
             None => None,
         };

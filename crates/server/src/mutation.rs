@@ -11,11 +11,22 @@ use std::cell::Cell;
 pub enum Mutation {
     /// ZooKeeper's clients are answered although their session hasn't been confirmed lately.
     AnswerUnconfirmed,
+    /// etcd's clients read keys without a read index.
+    ReadKeysLocally,
+    /// A watch of etcd's clients begins one revision late.
+    SkipFirstRevision,
+    /// A lease of etcd's clients is said to be renewed without a word to the leader.
+    RenewLocally,
 }
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 1] = [Self::AnswerUnconfirmed];
+    pub const ALL: [Self; 4] = [
+        Self::AnswerUnconfirmed,
+        Self::ReadKeysLocally,
+        Self::SkipFirstRevision,
+        Self::RenewLocally,
+    ];
 
     /// Runs `work` with this mutation, on this thread alone.
     pub fn during<T>(self, work: impl FnOnce() -> T) -> T {

@@ -31,6 +31,7 @@ use tokio::time::Instant;
 
 use crate::access::{ADDRESS_SCHEME, AccessLog, Enforcement};
 use crate::config::ServerConfig;
+use crate::etcd::as_etcd::AsEtcd;
 use crate::frontend::{Connection, Context, Frontend, Protocol};
 use crate::identity::Identity;
 use crate::limits::{FRAME_TIMEOUT, HANDSHAKE_TIMEOUT, IDLE_TIMEOUT};
@@ -42,14 +43,15 @@ use crate::tls::Versions;
 mod access;
 mod connection;
 mod convert;
+mod key_lock_events;
 mod key_locks;
 mod once;
 mod operators;
 mod outbox;
 mod queries;
+mod recipe_watches;
 mod requests;
 mod watch_pacer;
-mod znode_locks;
 
 /// The native protocol, for [`PROTOCOLS`](crate::frontend::PROTOCOLS).
 pub(crate) const PROTOCOL: Protocol = Protocol { listeners, start };
@@ -61,6 +63,7 @@ fn listeners(config: &ServerConfig) -> Vec<ListenerSpec> {
         tls: config.tls.is_some().then_some(Tls::Shared(Versions::New)),
         ..ListenerSpec::new("listen", ListenAddress::Tcp(address.clone()))
     });
+    let tcp = config.as_etcd.as_ref().map_or_else(|| Vec::from_iter(tcp), AsEtcd::listeners);
     let unix = config.listen_unix.as_ref();
     let unix = unix.map(|path| ListenerSpec::new("listen_unix", ListenAddress::Unix(path.clone())));
     let admin = config.admin_socket().map(|path| ListenerSpec {
@@ -75,6 +78,7 @@ fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
     let port = addresses.tcp("listen").map(|address| address.port());
     Arc::new(Native {
         enforcement: config.enforcement(),
+        yields_to_key_users: config.as_etcd.is_some(),
         invitation: Arc::new(Invitation { host: config.host(), port, tls: tls.cloned() }),
         access_log: Arc::clone(access_log),
         idle_timeout: config.idle_timeout,
@@ -93,12 +97,14 @@ pub struct Native {
     pub(crate) stopping: watch::Sender<bool>,
     pub(crate) metrics: Arc<LockMetrics>,
     pub(crate) enforcement: Enforcement,
+    /// No remote client is served while etcd's users are checked: they are this server's only guard.
+    pub(crate) yields_to_key_users: bool,
     pub(crate) access_log: Arc<AccessLog>,
     pub(crate) invitation: Arc<Invitation>,
     /// Runs long queries one at a time.
     pub(crate) scans: ScanQueue,
-    /// The watches that may match locks of ZooKeeper's clients.
-    pub(crate) znode_locks: Arc<ZnodeLocks>,
+    /// The watches that may match locks of ZooKeeper's and etcd's clients.
+    pub(crate) recipe_watches: Arc<RecipeWatches>,
     /// The clock for the ages of holds and waits in answers. Without it, ages end at the newest log
     /// entry, which is hours old in a quiet cluster.
     pub(crate) clock: Option<Arc<dyn Clock>>,
@@ -116,11 +122,12 @@ impl Native {
             frame_timeout: FRAME_TIMEOUT,
             stopping: watch::Sender::new(false),
             metrics: Arc::default(),
+            yields_to_key_users: false,
             enforcement: Enforcement::Off,
             access_log: Arc::default(),
             invitation: Arc::default(),
             scans: ScanQueue::default(),
-            znode_locks: Arc::default(),
+            recipe_watches: Arc::default(),
             clock: None,
         }
     }
@@ -187,7 +194,7 @@ impl std::fmt::Debug for Native {
 }
 
 pub(crate) use access::Invitation;
+pub(crate) use recipe_watches::RecipeWatches;
 pub(crate) use watch_pacer::WatchPacer;
-pub(crate) use znode_locks::ZnodeLocks;
 
 pub(crate) use convert::{end_reason, hold, loss_reason, wire_mode};

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::socket::linger;
-use crate::tls::{self, ClusterTls, TlsThread};
+use crate::tls::{self, PeerSource, TlsThread};
 
 /// Incoming connections in the handshake. One more ends the oldest.
 const HANDSHAKES_MAX: usize = 128;
@@ -46,7 +46,7 @@ pub(crate) struct PeersInTls {
 }
 
 struct Shared {
-    tls: Arc<ClusterTls>,
+    tls: PeerSource,
     thread: Arc<TlsThread>,
     /// Peers may speak without TLS, too.
     is_plain_allowed: bool,
@@ -56,7 +56,7 @@ struct Shared {
 impl PeersInTls {
     pub(crate) fn new(
         inner: Arc<dyn Transport>,
-        tls: Arc<ClusterTls>,
+        tls: PeerSource,
         thread: Arc<TlsThread>,
         is_plain_allowed: bool,
     ) -> Self {
@@ -70,7 +70,7 @@ impl Transport for PeersInTls {
         Box::pin(async move {
             let stream = self.inner.connect(address).await?;
             let shared = &self.shared;
-            let Some(peers) = shared.tls.now().peers.clone() else {
+            let Some(peers) = shared.tls.now(Some(address)) else {
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, NO_PEER_NAME));
             };
             let connector = TlsConnector::from(peers.connects);
@@ -167,7 +167,7 @@ impl Shared {
             linger(&mut stream).await;
             return Err(denied("it speaks without TLS: start it with the same --tls".to_owned()));
         }
-        let peers = self.tls.now().peers.clone().ok_or_else(|| denied(NO_PEER_NAME.to_owned()))?;
+        let peers = self.tls.now(None).ok_or_else(|| denied(NO_PEER_NAME.to_owned()))?;
         let acceptor = TlsAcceptor::from(peers.accepts);
         let shaking = async move { acceptor.accept(stream).await };
         let stream = self.thread.shake(shaking).await?.map_err(explained)?;

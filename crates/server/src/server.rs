@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use lockkeeper_node::{BoxFuture, Environment, Fault, NodeConfig, NodeHandle};
+use lockkeeper_node::{BoxFuture, Environment, EtcdProfile, Fault, NodeConfig, NodeHandle};
 use lockkeeper_tls::Pin;
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
@@ -19,6 +19,7 @@ use crate::accept::{self, Acceptor, Plain, Route};
 use crate::access::{AccessLog, AccessMetrics};
 use crate::config::{ConfigError, ServerConfig};
 use crate::connections::Connections;
+use crate::etcd::as_etcd::Certificates;
 use crate::frontend::{Context, Frontend, PROTOCOLS};
 use crate::limits::{CLOSE_TIMEOUT, CONNECTIONS_MAX, HANDOVER_TIMEOUT};
 use crate::listeners::{self, Addresses, BoundListener, ListenerSpec};
@@ -26,7 +27,9 @@ use crate::lock_metrics::LockMetrics;
 use crate::metrics::Metrics;
 use crate::peers::PeersInTls;
 use crate::start_error::StartError;
-use crate::tls::{self, CertificateMetrics, ClusterTls, Handshakes, Source, TlsThread};
+use crate::tls::{
+    self, CertificateMetrics, ClusterTls, Handshakes, PeerSource, Source, TlsThread, self_signed,
+};
 use crate::{boot_id, file_limit, http, lock_events};
 
 /// A running node with its front ends.
@@ -76,11 +79,15 @@ impl Server {
         let addresses = Addresses::of(&listeners);
         let (clock, random) = (Arc::clone(&environment.clock), Arc::clone(&environment.random));
         let tls_handshakes = Arc::new(Handshakes::default());
-        let tls_thread = start_tls_thread(&listeners, tls.as_ref(), &tls_handshakes)?;
-        let peers_tls = tls.clone().zip(tls_thread.clone());
-        let environment = with_peers_in_tls(environment, peers_tls, config.insecure);
-        let client_url = client_url(&config, &addresses);
-        let node = NodeConfig { client_url, ..config.node.clone() };
+        let peer_tls = peer_tls(&config, tls.as_ref())?;
+        let has_tls = peer_tls.is_some() || listeners.iter().any(|it| it.tls.is_some());
+        let tls_thread =
+            has_tls.then(|| start_tls_thread(tls.as_ref(), &tls_handshakes)).transpose()?;
+        let peer_tls = peer_tls.zip(tls_thread.clone());
+        let environment =
+            with_peers_in_tls(environment, peer_tls, config.insecure && tls.is_some());
+        let etcd_profile = etcd_profile(&config, &addresses);
+        let node = NodeConfig { etcd_profile, ..config.node.clone() };
         let node = NodeHandle::start(node, environment).await?;
         listeners::bind_admin(&mut listeners).await?;
         if config.ends_sessions_of_earlier_boots {
@@ -230,7 +237,7 @@ impl fmt::Debug for Server {
 /// The environment of a node that speaks with the others in TLS, if there is `tls`.
 fn with_peers_in_tls(
     environment: Environment,
-    tls: Option<(Arc<ClusterTls>, Arc<TlsThread>)>,
+    tls: Option<(PeerSource, Arc<TlsThread>)>,
     insecure: bool,
 ) -> Environment {
     let Some((tls, thread)) = tls else { return environment };
@@ -238,12 +245,29 @@ fn with_peers_in_tls(
     Environment { transport: Arc::new(peers), ..environment }
 }
 
-/// Where etcd's clients reach this server, for the list of members that they ask for.
-fn client_url(config: &ServerConfig, addresses: &Addresses) -> Option<String> {
+/// The certificates for connections between servers.
+fn peer_tls(
+    config: &ServerConfig,
+    tls: Option<&Arc<ClusterTls>>,
+) -> Result<Option<PeerSource>, StartError> {
+    let source = match config.as_etcd.as_ref().and_then(|it| it.peer_tls.as_ref()) {
+        Some(Certificates::Files(files)) => files.load().map(Box::new).map(PeerSource::Files),
+        Some(Certificates::SelfSigned) => self_signed::for_peers().map(PeerSource::SelfSigned),
+        None => return Ok(tls.cloned().map(PeerSource::Cluster)),
+    };
+    source.map(Some).map_err(|reason| StartError::tls("listen_peer", reason))
+}
+
+/// What etcd's clients are shown of this server in the list of members.
+fn etcd_profile(config: &ServerConfig, addresses: &Addresses) -> Option<EtcdProfile> {
     config.etcd.as_ref()?;
+    if let Some(as_etcd) = &config.as_etcd {
+        return Some(as_etcd.profile.clone());
+    }
     let port = addresses.tcp("listen")?.port();
     let scheme = if config.tls.is_some() { "https" } else { "http" };
-    Some(format!("{scheme}://{}:{port}", config.host()?))
+    let client_urls = vec![format!("{scheme}://{}:{port}", config.host()?)];
+    Some(EtcdProfile { name: format!("server-{}", config.node.id), client_urls })
 }
 
 /// The metrics and HTTP pages of the front ends that have a listener.
@@ -274,21 +298,16 @@ fn of_access(
     [refusals].into_iter().chain(certificates)
 }
 
-/// Starts the thread for TLS handshakes, if there will be any, and the watch over the files of the
-/// setting `tls`.
+/// Starts the thread for TLS handshakes, and the watch over the files of the setting `tls`.
 fn start_tls_thread(
-    listeners: &[BoundListener],
     tls: Option<&Arc<ClusterTls>>,
     handshakes: &Arc<Handshakes>,
-) -> Result<Option<Arc<TlsThread>>, StartError> {
-    if tls.is_none() && listeners.iter().all(|listener| listener.tls.is_none()) {
-        return Ok(None);
-    }
+) -> Result<Arc<TlsThread>, StartError> {
     let thread = TlsThread::start(Arc::clone(handshakes)).map_err(StartError::TlsThread)?;
     if let Some(tls) = tls {
         thread.spawn(Arc::clone(tls).watch());
     }
-    Ok(Some(Arc::new(thread)))
+    Ok(Arc::new(thread))
 }
 
 /// Starts a task for each listening socket. `plain` is for those with the certificates of the
@@ -307,13 +326,14 @@ fn accept_from(
         let plain = match &tls {
             None => Plain::Everybody,
             Some(Source::Cluster(..)) => plain,
-            Some(Source::Listener(_)) => Plain::Nobody,
+            Some(Source::Listener(_) | Source::SelfSigned(_)) => Plain::Nobody,
         };
         let tls = tls.zip(tls_thread.cloned());
         let tls = tls.map(|(source, thread)| tls::Acceptor { source, thread });
-        let ListenerSpec { has_http, is_admin, address_limit, .. } = spec;
+        let ListenerSpec { has_http, has_api, is_admin, address_limit, .. } = spec;
         let (log, http2) = (Arc::clone(access_log), http2.clone());
-        let route = Route { frontend, has_http, http2, is_admin, tls, plain, log, address_limit };
+        let route =
+            Route { frontend, has_http, has_api, http2, is_admin, tls, plain, log, address_limit };
         let route = Arc::new(route);
         for socket in sockets {
             tasks.push(tokio::spawn(accept::run(socket, Arc::clone(&route), Arc::clone(acceptor))));

@@ -8,23 +8,25 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use lockkeeper_tls::explain;
+use lockkeeper_tls::{ALPN, explain, server_name};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-pub(crate) use cluster::{ClusterTls, ClusterTlsSettings, Setup};
+pub(crate) use cluster::{ClusterTls, ClusterTlsSettings, Peers, Setup};
 pub(crate) use listener_files::ReloadingFiles;
 pub use listener_files::{ClientAuth, TlsError, TlsSettings};
 pub(crate) use metrics::CertificateMetrics;
 pub(crate) use thread::{Handshakes, TlsThread};
 
+use crate::config::host_and_port;
 use crate::identity::Identity;
 
 mod cluster;
 mod listener_files;
 mod metrics;
+pub(crate) mod self_signed;
 mod thread;
 
 /// The first byte of a TLS connection. No protocol here begins with it.
@@ -37,6 +39,41 @@ pub(crate) enum Source {
     Listener(Arc<ReloadingFiles>),
     /// The setting `tls`.
     Cluster(Arc<ClusterTls>, Versions),
+    /// A certificate that was made at the start.
+    SelfSigned(Arc<rustls::ServerConfig>),
+}
+
+/// Where the certificates for connections between servers come from.
+pub(crate) enum PeerSource {
+    /// The setting `tls`.
+    Cluster(Arc<ClusterTls>),
+    /// Files for the peers alone. A server's certificate has the host by which it is called.
+    Files(Box<ReloadingFiles>),
+    /// A certificate that was made at the start.
+    SelfSigned(Peers),
+}
+
+impl PeerSource {
+    /// What a new connection uses, which calls `address` or is accepted. `None` if servers can't be
+    /// told from clients.
+    pub(crate) fn now(&self, address: Option<&str>) -> Option<Peers> {
+        match self {
+            Self::Cluster(tls) => tls.now().peers.clone(),
+            Self::SelfSigned(peers) => Some(peers.clone()),
+            Self::Files(files) => {
+                let host =
+                    address.and_then(host_and_port).map(|(host, _)| host.trim_matches(['[', ']']));
+                let name = host.and_then(|host| host.to_owned().try_into().ok());
+                let (accepts, connects) = (Arc::clone(files.now().config()), files.connects()?);
+                Some(Peers { accepts, connects, name: name.unwrap_or_else(server_name) })
+            }
+        }
+    }
+}
+
+/// What a listener offers that speaks gRPC, HTTP and the native protocol.
+fn protocols_with_http2() -> Vec<Vec<u8>> {
+    vec![ALPN.to_vec(), b"h2".to_vec(), b"http/1.1".to_vec()]
 }
 
 /// Which versions of TLS a listener speaks.
@@ -68,11 +105,12 @@ impl Acceptor {
         deadline: Instant,
     ) -> Option<Accepted> {
         let setup = match &self.source {
-            Source::Listener(_) => None,
+            Source::Listener(_) | Source::SelfSigned(_) => None,
             Source::Cluster(tls, _) => Some(tls.now()),
         };
         let acceptor = match (&self.source, &setup) {
             (Source::Listener(files), _) => files.now(),
+            (Source::SelfSigned(config), _) => Arc::clone(config).into(),
             (Source::Cluster(_, Versions::New), Some(setup)) => Arc::clone(&setup.native).into(),
             (Source::Cluster(..), Some(setup)) => Arc::clone(&setup.zookeeper).into(),
             (Source::Cluster(..), None) => return None,

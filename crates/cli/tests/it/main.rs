@@ -3,6 +3,7 @@
 #![expect(clippy::print_stderr, reason = "what a failed test has to tell")]
 
 mod access;
+mod as_etcd;
 mod backup;
 mod bench;
 mod children;

@@ -112,6 +112,8 @@ pub struct ServerInfo {
 pub struct LockChange {
     /// What happened.
     pub event: LockEvent,
+    /// Whose lock it is. Of etcd's locks the times waited and held aren't known, and are zero.
+    pub protocol: Protocol,
     /// Who the client has proved to be, as a holder has it.
     pub proven: Option<String>,
 }
@@ -138,15 +140,18 @@ deref!(LockChange, event: LockEvent);
 
 // ------------------------------------------------------------------ from the wire
 
+const fn protocol(kind: Kind) -> Protocol {
+    match kind {
+        Kind::Native => Protocol::Native,
+        Kind::Zookeeper => Protocol::ZooKeeper,
+        Kind::Etcd => Protocol::Etcd,
+    }
+}
+
 impl From<native::Lock> for LockInfo {
     fn from(lock: native::Lock) -> Self {
-        let protocol = match lock.kind() {
-            Kind::Native => Protocol::Native,
-            Kind::Zookeeper => Protocol::ZooKeeper,
-            Kind::Etcd => Protocol::Etcd,
-        };
         Self {
-            protocol,
+            protocol: protocol(lock.kind()),
             name: lock.name,
             holders: lock.holds.into_iter().map(Into::into).collect(),
             holder_count: lock.hold_count,
@@ -206,7 +211,7 @@ impl From<native::Cluster> for ClusterInfo {
 impl From<native::WatchEvent> for LockChange {
     fn from(mut event: native::WatchEvent) -> Self {
         let proven = proven(&mut event.proven);
-        Self { event: event.into(), proven }
+        Self { protocol: protocol(event.kind()), event: event.into(), proven }
     }
 }
 

@@ -68,7 +68,7 @@ impl Drop for Etcd {
 }
 
 /// From the path, or from where `make tools` puts it.
-fn program(name: &str) -> PathBuf {
+pub(crate) fn program(name: &str) -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let tools = Path::new(env!("CARGO_TARGET_TMPDIR")).join("../tools/bin");
     let mut folders = std::env::split_paths(&path).chain([tools]);

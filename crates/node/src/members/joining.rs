@@ -75,6 +75,9 @@ pub(crate) async fn add(
     }
     if votes {
         let (members, seen_at) = admin.consensus.members();
+        if members.get_node(&id).is_none_or(MemberRecord::is_removed) {
+            return Err(ChangeError::Refused(format!("server {id} was removed meanwhile")).into());
+        }
         let voters: BTreeSet<NodeId> = members.voter_ids().chain([id]).collect();
         quorum_check::check(admin, &voters, &format!("server {id} can't get a vote")).await?;
         commit(admin, ChangeMembers::AddVoterIds([id].into()), seen_at).await?;

@@ -12,7 +12,9 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::commands::link::{Route, ask_leader};
-use crate::members::{ClusterAdmin, ensemble, joining, leadership_transfer, listing, quorum_check};
+use crate::members::{
+    ClusterAdmin, ensemble, expected, joining, leadership_transfer, listing, quorum_check,
+};
 use crate::raft::member::MemberRecord;
 use crate::raft::peer::message::{ChangeError, LeaderAnswer, LeaderRequest};
 use crate::raft::{LogId, Types};
@@ -102,6 +104,9 @@ pub(crate) async fn change(
         }
         LeaderRequest::AddLearner { id, peer_address } => {
             answer(joining::add(admin, id, peer_address, false).await)
+        }
+        LeaderRequest::Expect { id, peer_address, votes } => {
+            answer(expected::add(admin, id, peer_address, votes).await)
         }
         LeaderRequest::RemoveMember { id, again } => answer(remove(admin, id, again).await),
         LeaderRequest::TransferLeadership { to, term }

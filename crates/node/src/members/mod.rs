@@ -3,6 +3,7 @@
 
 pub(crate) mod compatibility;
 pub(crate) mod ensemble;
+pub(crate) mod expected;
 mod first_start;
 pub(crate) mod founding;
 mod host_port;

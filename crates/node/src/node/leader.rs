@@ -184,6 +184,7 @@ pub(super) async fn answer(node: &Arc<Node>, request: LeaderRequest) -> LeaderAn
         | LeaderRequest::RemoveMember { .. }
         | LeaderRequest::TransferLeadership { .. }
         | LeaderRequest::Reconfigure { .. }
+        | LeaderRequest::Expect { .. }
         | LeaderRequest::List { .. }
         | LeaderRequest::AddLearner { .. } => {
             LeaderAnswer::Change(membership::change(&node.admin, request).await)

@@ -10,7 +10,7 @@ use crate::commands::batcher::Batcher;
 use crate::commands::{Proposer, busy_poll, group_commit, reads};
 use crate::context::Context;
 use crate::members::founding::{self, KnownMembers};
-use crate::members::{ClusterAdmin, own_address, preferred_leader};
+use crate::members::{ClusterAdmin, expected, own_address, preferred_leader};
 use crate::node::{Node, leader, leader_duties, once_time, remaining_work, terms, watchdog};
 use crate::raft::applier::{Applier, ApplyHooks};
 use crate::raft::consensus::Consensus;
@@ -273,6 +273,7 @@ fn run_tasks(node: &Arc<Node>, listener: Option<Box<dyn TransportListener>>) {
     node.context.spawn(watchdog::watch_disk_space(Arc::clone(node)));
     node.context.spawn(watchdog::take_snapshots(Arc::clone(node)));
     node.context.spawn(leader_duties::run(Arc::clone(node)));
+    node.context.spawn(expected::give_votes(Arc::clone(&node.admin)));
     node.context.spawn(preferred_leader::run(Arc::clone(&node.admin)));
     node.context.spawn(preferred_leader::stand_in(Arc::clone(&node.admin)));
 }

@@ -39,6 +39,7 @@ pub(super) fn status(node: &Node) -> Status {
         is_better_leader: load.better_leader() == Some(id),
         member: Member { id, peer_address: node.peer_address.clone() },
         is_voter: voter_ids.contains(&id),
+        awaits_vote: node.is_expected() && !voter_ids.contains(&id),
         heard_ms_ago: heard
             .get(&id)
             .filter(|_| can_hear(id))
@@ -144,6 +145,8 @@ pub struct MemberStatus {
     pub member: Member,
     /// Whether it votes; a learner doesn't.
     pub is_voter: bool,
+    /// Whether it is a learner that gets its vote once it has caught up.
+    pub awaits_vote: bool,
     /// Milliseconds since the answering node heard from it; `None`: never, or neither of the two
     /// leads, so they exchange no messages.
     pub heard_ms_ago: Option<u64>,

@@ -23,7 +23,7 @@ pub(crate) const BATCH_BYTES: usize = 64 << 10;
 
 /// The most bytes of one command. Lock commands are far shorter; a tree command holds one frame of
 /// a ZooKeeper client, which is less than 1 MiB, and the client's authentication ids.
-pub(crate) const COMMAND_BYTES_MAX: usize = 1_536 << 10;
+pub const COMMAND_BYTES_MAX: usize = 1_536 << 10;
 
 /// The most bytes of an entry, from the limits above.
 pub(crate) const ENTRY_BYTES_MAX: usize = HEADER_BYTES + BATCH_BYTES + COMMAND_BYTES_MAX;

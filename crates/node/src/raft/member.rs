@@ -80,10 +80,13 @@ enum Note {
     Clients(ClientAddresses),
     /// The member is being removed. Earlier releases ignore the word.
     Removed,
+    /// The member is to get its vote once it has caught up.
+    Expected,
     /// Written by a later release, and kept as it is.
     Unknown(String),
 }
 
+const EXPECTED: &str = "expected";
 const REMOVED: &str = "removed";
 
 impl MemberRecord {
@@ -100,6 +103,7 @@ impl MemberRecord {
         let note = match listing {
             Some(listing) => Note::Clients(ClientAddresses { zookeeper: Some(listing) }),
             None if note == REMOVED => Note::Removed,
+            None if note == EXPECTED => Note::Expected,
             None => Note::Unknown(note.to_owned()),
         };
         Self { peer_address: peer_address.to_owned(), note }
@@ -109,7 +113,7 @@ impl MemberRecord {
     pub(crate) fn listing(&self) -> Option<&Listing> {
         match &self.note {
             Note::Clients(clients) => clients.zookeeper.as_ref(),
-            Note::Removed | Note::Unknown(_) => None,
+            Note::Removed | Note::Expected | Note::Unknown(_) => None,
         }
     }
 
@@ -127,6 +131,16 @@ impl MemberRecord {
     /// The member marked as removed: this entry informs it before it gets no more entries.
     pub(crate) fn removed(&self) -> Self {
         Self { peer_address: self.peer_address.clone(), note: Note::Removed }
+    }
+
+    /// A learner that is to get its vote once it has caught up.
+    pub(crate) fn expected_at(peer_address: String) -> Self {
+        Self { peer_address, note: Note::Expected }
+    }
+
+    /// Whether the member was added so.
+    pub(crate) fn is_expected(&self) -> bool {
+        self.note == Note::Expected
     }
 
     /// Whether the member is marked as removed.
@@ -149,6 +163,7 @@ impl fmt::Display for MemberRecord {
             Note::Clients(ClientAddresses { zookeeper: None }) => Ok(()),
             Note::Clients(ClientAddresses { zookeeper: Some(listing) }) => write!(f, ";{listing}"),
             Note::Removed => write!(f, ";{REMOVED}"),
+            Note::Expected => write!(f, ";{EXPECTED}"),
             Note::Unknown(note) => write!(f, ";{note}"),
         }
     }
@@ -185,6 +200,7 @@ mod tests {
             ("[::1]:2888", "[::1]:2888", None),
             ("", "", None),
             ("a:2888;removed", "a:2888", None),
+            ("a:2888;expected", "a:2888", None),
             ("a:2888;", "a:2888", None),
             ("a:2888;03888;b:1", "a:2888", None),
             ("a:2888;a word of a later release", "a:2888", None),

@@ -73,10 +73,14 @@ impl Replica {
             let decoded = Command::decode(rest).ok_or_else(unreadable)?;
             rest = decoded.rest;
             events.clear();
+            let key_revision = state.keys().revision();
             let reply = state.apply(batch.stamp, &decoded.command, &mut events);
             let now = state.stamp();
             for event in &events {
                 subscribers.publish(event, state, now, flushes);
+            }
+            if state.keys().revision() != key_revision {
+                subscribers.publish_keys(&events, state, flushes);
             }
             context.hooks.note_events(&events, state, context.now);
             if context.is_observed {

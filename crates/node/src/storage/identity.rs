@@ -18,6 +18,7 @@ use std::sync::Arc;
 use lockkeeper_core::ClusterId;
 use parking_lot::Mutex;
 
+use crate::storage::cluster_id;
 use crate::{Disk, NodeId, Random, StartError};
 
 const FORMAT: u64 = 1;
@@ -179,6 +180,13 @@ pub(crate) fn server_of(directory: &Path, disk: &dyn Disk) -> Result<NodeId, Sta
     let record = found.ok_or_else(|| "it has no identity".to_owned()).and_then(|it| parse(&it));
     let foreign = |reason| StartError::ForeignDirectory { directory: name, reason };
     Ok(record.map_err(foreign)?.node)
+}
+
+/// The id of the member whose data a directory has; `None` if it has none of a founded cluster.
+#[must_use]
+pub fn member_in(directory: &Path, disk: &dyn Disk) -> Option<NodeId> {
+    let record = parse(&read(directory, disk).ok()??).ok()?;
+    record.cluster.is_some_and(cluster_id::is_founded).then_some(record.node)
 }
 
 fn read(directory: &Path, disk: &dyn Disk) -> io::Result<Option<String>> {

@@ -114,6 +114,17 @@ impl Caller {
         Self { enforcement, log: Arc::clone(log), proved: Mutex::new(Arc::new(proved)) }
     }
 
+    /// The same client, whose further proofs don't count for this one.
+    pub(crate) fn fork(&self) -> Self {
+        let (log, proved) = (Arc::clone(&self.log), Mutex::new(self.proved()));
+        Self { enforcement: self.enforcement, log, proved }
+    }
+
+    /// Whether the client came over the network.
+    pub(crate) fn is_remote(&self) -> bool {
+        self.proved().address().is_some()
+    }
+
     pub(crate) fn proved(&self) -> Arc<Proved> {
         Arc::clone(&self.proved.lock())
     }

@@ -1,4 +1,4 @@
-//! What every call needs: its caller, the node, and gRPC around both.
+//! What every call needs: its caller and the node.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -6,29 +6,29 @@ use std::time::Duration;
 
 use futures_util::stream::{BoxStream, StreamExt, unfold};
 use hyper::HeaderMap;
-use hyper::body::Incoming;
-use hyper::{Request, Response};
 use lockkeeper_core::{
-    Command, KeyTxn, KeyTxnReply, Keys, Refusal, Reply, StateMachine, UserError,
+    Command, KeyRange, KeyTxn, KeyTxnReply, Keys, Refusal, Reply, StateMachine, UserError,
 };
-use lockkeeper_node::{ClientConnection, Unavailable};
+use lockkeeper_node::{COMMAND_BYTES_MAX, ClientConnection, Unavailable};
 use lockkeeper_tls::Token;
 use lockkeeper_wire::etcd as wire;
-use prost::Message;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
-use tonic::body::Body;
-use tonic::server::{Grpc, StreamingService, UnaryService};
-use tonic::{Code, Status, Streaming};
-use tonic_prost::ProstCodec;
+use tonic::{Code, Status};
 
-use super::needs::Need;
-use super::passwords::User;
-use super::{Etcd, errors};
+use super::needs::{Need, read};
+use super::passwords::{User, common_name};
+use super::{Etcd, errors, space};
 use crate::access::Caller;
+use crate::identity::Identity;
+#[cfg(feature = "mutations")]
+use crate::mutation::{Mutation, mutated};
 
 /// Bytes of a request that are received at all: what is a little too long gets etcd's own error.
 pub(super) const RECEIVED_BYTES_MAX: usize = 4 << 20;
+
+/// Requests of one connection that are received at the same time: each may have two megabytes.
+const RECEIVED_MAX: usize = 32;
 
 /// Answers of a stream that wait for their reader.
 const ANSWERS_MAX: usize = 16;
@@ -49,98 +49,61 @@ pub(super) struct Call {
     /// The user of the keys that the client has proved to be.
     pub(super) user: Option<User>,
     /// It has shown a token that isn't valid: that is said where one is needed.
-    pub(super) has_old_token: bool,
+    has_old_token: bool,
+    /// The name in its certificate, if that is a user's.
+    certified_user: Option<Arc<str>>,
 }
 
 /// The requests of a stream.
-pub(super) type Requests<Q> = BoxStream<'static, Result<Q, Status>>;
+pub(super) type Requests<Q> = BoxStream<'static, Q>;
 
 /// The answers of a stream, from the task that makes them.
 pub(super) type Answers<A> = mpsc::Sender<Result<A, Status>>;
 
 impl Call {
-    /// Serves a call with one request and one answer.
-    pub(super) async fn unary<Q, A, F>(
-        mut self,
-        request: Request<Incoming>,
-        answer: impl Fn(Self, Q) -> F,
-    ) -> Response<Body>
-    where
-        Q: Message + Default + 'static,
-        A: Message + Default + 'static,
-        F: Future<Output = Result<A, Status>>,
-    {
-        if let Err(status) = self.admit(request.headers()) {
-            return status.into_http();
+    /// What the calls of one connection share. Its transport has proved `identities`.
+    pub(super) fn new(etcd: Arc<Etcd>, identities: Vec<Identity>) -> Self {
+        let certified = identities.iter().find_map(common_name);
+        Self {
+            certified_user: certified.filter(|_| etcd.certificates_are_users).map(Arc::from),
+            caller: Arc::new(Caller::new(etcd.enforcement, &etcd.access_log, identities)),
+            connection: Arc::new(ClientConnection::new(etcd.node.clone())),
+            receiving: Arc::new(Semaphore::new(RECEIVED_MAX)),
+            user: None,
+            has_old_token: false,
+            etcd,
         }
-        let path = request.uri().path().to_owned();
-        let mut receiving = Arc::clone(&self.receiving).acquire_owned().await.ok();
-        let service = |request: tonic::Request<Q>| {
-            // Its bytes are here.
-            drop(receiving.take());
-            let answer = answer(self.clone(), request.into_inner());
-            let (etcd, path) = (&self.etcd, &path);
-            async move {
-                let answer = answer.await;
-                let code = answer.as_ref().map_or_else(Status::code, |_| Code::Ok);
-                etcd.answered.count(path, code);
-                Ok(tonic::Response::new(answer?))
-            }
-        };
-        let grpc = Grpc::new(ProstCodec::<A, Q>::default());
-        let mut grpc = grpc.max_decoding_message_size(RECEIVED_BYTES_MAX);
-        grpc.unary(Function(service), request).await
     }
 
-    /// Serves a call with any number of requests and answers: `serve` runs in a task of its own,
-    /// until it has ended or the client has.
-    pub(super) async fn stream<Q, A, F>(
-        mut self,
-        request: Request<Incoming>,
-        serve: impl Fn(Self, Requests<Q>, Answers<A>) -> F + Sync,
-    ) -> Response<Body>
-    where
-        Q: Message + Default + 'static,
-        A: Message + Default + 'static,
-        F: Future<Output = ()> + Send + 'static,
-    {
-        if let Err(status) = self.admit(request.headers()) {
-            return status.into_http();
-        }
-        let needs_leader = needs_leader(request.headers());
-        let service = |request: tonic::Request<Streaming<Q>>| {
-            let answers = self.clone().begin(request.into_inner().boxed(), &serve, needs_leader);
-            async move { Ok(tonic::Response::new(answers)) }
-        };
-        let grpc = Grpc::new(ProstCodec::<A, Q>::default());
-        let mut grpc = grpc.max_decoding_message_size(RECEIVED_BYTES_MAX);
-        grpc.streaming(Function(service), request).await
-    }
-
-    /// Begins to serve a stream; dropping the answers ends it.
+    /// Begins to serve a stream; dropping the answers ends it, and so does a malformed request.
     pub(super) fn begin<Q, A, F>(
         self,
-        requests: Requests<Q>,
+        requests: BoxStream<'static, Result<Q, Status>>,
         serve: impl Fn(Self, Requests<Q>, Answers<A>) -> F,
         needs_leader: bool,
     ) -> BoxStream<'static, Result<A, Status>>
     where
+        Q: Send + 'static,
         A: Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
         let (answers, answered) = mpsc::channel(ANSWERS_MAX);
         let failed = answers.clone();
-        let served = serve(self.clone(), requests, answers);
+        let (malformed, mut is_malformed) = mpsc::channel(1);
+        let requests = requests.scan(malformed, |malformed, request| {
+            std::future::ready(request.map_err(|status| malformed.try_send(status)).ok())
+        });
+        let served = serve(self.clone(), requests.boxed(), answers);
         tokio::spawn(async move {
-            tokio::select! {
-                () = served => {}
-                () = failed.closed() => {}
-                () = self.stopping() => {
-                    let _ = failed.send(Err(errors::stopped())).await;
-                }
-                () = self.leader_lost(), if needs_leader => {
-                    let _ = failed.send(Err(errors::no_leader())).await;
-                }
+            let failure = tokio::select! {
+                () = served => is_malformed.try_recv().ok(),
+                Some(status) = is_malformed.recv() => Some(status),
+                () = failed.closed() => None,
+                () = self.stopping() => Some(errors::stopped()),
+                () = self.leader_lost(), if needs_leader => Some(errors::no_leader()),
+            };
+            if let Some(status) = failure {
+                let _ = failed.send(Err(status)).await;
             }
         });
         let next = |mut answered: mpsc::Receiver<_>| async move {
@@ -149,13 +112,51 @@ impl Call {
         unfold(answered, next).boxed()
     }
 
-    /// Looks at what came with a call: a client's token, and whether it wants a leader.
-    pub(super) fn admit(&mut self, headers: &HeaderMap) -> Result<(), Status> {
-        if let Some(token) = token(headers) {
-            self.show(token)?;
+    /// Lets a call in whose client has what every caller of its method needs.
+    pub(super) async fn admit(
+        mut self,
+        need: Need<'_>,
+        headers: &HeaderMap,
+    ) -> Result<Self, Status> {
+        if needs_leader(headers) && !self.etcd.node.readiness().borrow().is_ready {
+            return Err(errors::no_leader());
         }
-        let has_leader = self.etcd.node.readiness().borrow().is_ready;
-        if needs_leader(headers) && !has_leader { Err(errors::no_leader()) } else { Ok(()) }
+        let judged = self.identify(headers).and_then(|()| self.judge(&need));
+        // This server may not have heard of a new token or rule yet, or that one was withdrawn.
+        if judged.is_err() || matches!(need, Need::Admin) {
+            self.read_index().await.or_else(|why| judged.and(Err(why)))?;
+            self.identify(headers)?;
+            self.judge(&need)?;
+        }
+        Ok(self)
+    }
+
+    /// Whether the client may do this, as this server knows it.
+    pub(super) fn judge(&self, need: &Need<'_>) -> Result<(), Status> {
+        self.etcd.node.query(|state, _| need.judge(self, state))
+    }
+
+    /// Whether the cluster's rules still let a stream's client read. Users of the keys are judged
+    /// only when their watch is created, as etcd does.
+    pub(super) fn may_still_read(&self, range: KeyRange<'_>) -> Result<(), Status> {
+        let (caller, node) = (&self.caller, &self.etcd.node);
+        let may_read =
+            || node.query(|state, _| state.may_run(&caller.proved().ids(), &read(range)));
+        let is_allowed = !caller.is_checked() || (caller.has_valid_token(node) && may_read());
+        if is_allowed { Ok(()) } else { Err(errors::permission_denied()) }
+    }
+
+    /// Notes who the client is: by the call's token, or else by its certificate.
+    fn identify(&mut self, headers: &HeaderMap) -> Result<(), Status> {
+        if let Some(token) = token(headers) {
+            return self.show(token);
+        }
+        if let Some(name) = &self.certified_user {
+            let changed =
+                self.etcd.node.query(|state, _| Some(state.key_users().password(name)?.1));
+            self.user = changed.map(|changed| (name.to_string(), changed));
+        }
+        Ok(())
     }
 
     /// Notes whose token is shown: one of the cluster's clients, or a user of the keys.
@@ -163,6 +164,8 @@ impl Call {
         let Etcd { node, tokens, clock, settings, .. } = &*self.etcd;
         let invalid = || errors::status(Code::Unauthenticated, "invalid auth token");
         if let Ok(token) = token.parse::<Token>() {
+            // A token is shown for one call: a proxy's connection has those of many clients.
+            self.caller = Arc::new(self.caller.fork());
             let show = |state: &StateMachine, _| {
                 self.caller.show_token(token.secret_sum(), state.access())
             };
@@ -181,7 +184,7 @@ impl Call {
         Ok(())
     }
 
-    async fn stopping(&self) {
+    pub(super) async fn stopping(&self) {
         // The sender lives as long as the front end.
         let _ = self.etcd.stopping.subscribe().wait_for(|is_stopping| *is_stopping).await;
     }
@@ -214,7 +217,7 @@ impl Call {
 
     /// Waits until this server may serve keys. After a restore it behaves as if there were no
     /// majority.
-    async fn ready(&self) -> Result<(), Status> {
+    pub(super) async fn ready(&self) -> Result<(), Status> {
         let node = &self.etcd.node;
         if let Some(why) = node.silence() {
             return Err(errors::unavailable(&why));
@@ -249,9 +252,16 @@ impl Call {
         Ok(())
     }
 
+    /// A copy of the keys as this server has them, for a client that was judged.
+    pub(super) fn local_keys(&self) -> Keys {
+        self.etcd.node.query(|state, _| state.keys().clone())
+    }
+
     /// A copy of the keys; `is_local`: as this server has them, which may be old.
     pub(super) async fn keys(&self, is_local: bool, need: Need<'_>) -> Result<Keys, Status> {
         self.ready().await?;
+        #[cfg(feature = "mutations")]
+        let is_local = is_local || mutated(Mutation::ReadKeysLocally);
         if !is_local {
             self.read_index().await?;
         }
@@ -279,11 +289,13 @@ impl Call {
     pub(super) fn refused(&self, error: UserError) -> Status {
         errors::of_user(match error {
             UserError::NoUser if self.has_old_token => UserError::OldUser,
+            UserError::NoUser if self.certified_user.is_some() => UserError::NotAllowed,
             error => error,
         })
     }
 
     pub(super) async fn change(&self, txn: KeyTxn<'_>) -> Result<KeyTxnReply, Status> {
+        space::check_quota(self, &txn).await?;
         match self.execute(&Command::Keys(txn)).await? {
             Reply::Keys(reply) => Ok(reply),
             other => Err(Status::unknown(format!("etcdserver: {other:?}"))),
@@ -308,6 +320,9 @@ impl Call {
         let reply = loop {
             match self.connection.execute(command).await {
                 Ok(reply) => break reply,
+                Err(Unavailable::Overloaded { .. }) if is_too_long(command) => {
+                    return Err(errors::invalid("request is too large"));
+                }
                 Err(why) => self.try_again(why, since).await?,
             }
         };
@@ -319,43 +334,19 @@ impl Call {
     }
 }
 
+/// Whether a command fits into no entry of the log: it may be longer than its request.
+fn is_too_long(command: &Command<'_>) -> bool {
+    let mut bytes = Vec::new();
+    command.encode(&mut bytes);
+    bytes.len() > COMMAND_BYTES_MAX
+}
+
 /// etcd's clients send a token as `token`, its gateway's as `authorization`.
 fn token(headers: &HeaderMap) -> Option<&str> {
     let value = headers.get("token").or_else(|| headers.get("authorization"))?.to_str().ok()?;
     Some(value.strip_prefix("Bearer ").unwrap_or(value))
 }
 
-fn needs_leader(headers: &HeaderMap) -> bool {
+pub(super) fn needs_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
-}
-
-/// A function as tonic's service.
-struct Function<F>(F);
-
-impl<F, Q, A, R> UnaryService<Q> for Function<F>
-where
-    F: FnMut(tonic::Request<Q>) -> R,
-    R: Future<Output = Result<tonic::Response<A>, Status>>,
-{
-    type Response = A;
-    type Future = R;
-
-    fn call(&mut self, request: tonic::Request<Q>) -> R {
-        (self.0)(request)
-    }
-}
-
-impl<F, Q, A, R, S> StreamingService<Q> for Function<F>
-where
-    F: FnMut(tonic::Request<Streaming<Q>>) -> R,
-    R: Future<Output = Result<tonic::Response<S>, Status>>,
-    S: futures_util::Stream<Item = Result<A, Status>>,
-{
-    type Response = A;
-    type ResponseStream = S;
-    type Future = R;
-
-    fn call(&mut self, request: tonic::Request<Streaming<Q>>) -> R {
-        (self.0)(request)
-    }
 }

@@ -1,25 +1,44 @@
-//! The Cluster service: which servers there are. New ones are added by `lockkeeper cluster add`,
-//! which knows more of them than this API can say.
+//! The Cluster service: which servers there are, and changes of that.
 
+use lockkeeper_node::{EtcdProfile, Member, MemberStatus, MembershipError, Role};
 use lockkeeper_wire::etcd as wire;
 use tonic::{Code, Status};
 
 use super::call::Call;
 use super::errors;
 use super::needs::Need;
+use super::url::Url;
 
+/// Members without a vote at which no further one is added.
+const LEARNERS_MAX: usize = 16;
+
+/// A member that doesn't answer is shown as it last did. A learner that never has is without a
+/// name, which `etcdctl` shows as "unstarted".
 async fn members(call: &Call) -> Vec<wire::Member> {
-    let status = call.etcd.node.status();
-    let is_learner = |id| status.members.iter().any(|it| it.member.id == id && !it.is_voter);
-    let members = call.etcd.node.client_urls().await.into_iter();
-    let member = |(member, url): (lockkeeper_node::Member, Option<String>)| wire::Member {
-        id: call.etcd.member_id(member.id),
-        name: format!("server-{}", member.id),
-        peer_ur_ls: vec![format!("http://{}", member.peer_address)],
-        client_ur_ls: url.into_iter().collect(),
-        is_learner: is_learner(member.id),
+    let etcd = &call.etcd;
+    let answers = etcd.node.etcd_profiles().await;
+    let mut known = etcd.profiles.lock();
+    known.retain(|id, _| answers.iter().any(|(status, _)| status.member.id == *id));
+    let member = |(status, profile): (MemberStatus, Option<EtcdProfile>)| {
+        let Member { id, peer_address: address } = status.member;
+        known.extend(profile.map(|profile| (id, profile)));
+        let EtcdProfile { name, client_urls } = known.get(&id).cloned().unwrap_or_default();
+        wire::Member {
+            id: etcd.member_id(id),
+            name: if name.is_empty() && status.is_voter { format!("server-{id}") } else { name },
+            peer_ur_ls: vec![Url { has_tls: etcd.has_peer_tls, address }.to_string()],
+            client_ur_ls: client_urls,
+            is_learner: !status.is_voter && !status.awaits_vote,
+        }
     };
-    members.map(member).collect()
+    answers.into_iter().map(member).collect()
+}
+
+/// The members once this server has a change that was made.
+async fn members_after_change(call: &Call) -> Vec<wire::Member> {
+    // It fails on a server that was just removed, and the change is made all the same.
+    let _ = call.etcd.node.read_index().await;
+    members(call).await
 }
 
 /// Without a revision, as etcd has it.
@@ -32,7 +51,7 @@ pub(super) async fn list(
     request: wire::MemberListRequest,
 ) -> Result<wire::MemberListResponse, Status> {
     if request.linearizable {
-        call.look(Need::AnyRight, |_| ()).await?;
+        call.look(Need::User, |_| ()).await?;
     }
     Ok(wire::MemberListResponse { header: header(&call), members: members(&call).await })
 }
@@ -41,30 +60,98 @@ pub(super) async fn add(
     call: Call,
     request: wire::MemberAddRequest,
 ) -> Result<wire::MemberAddResponse, Status> {
-    call.look(Need::Everything, |_| ()).await?;
-    let is_url = |url: &String| {
-        let rest = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
-        rest.and_then(|rest| rest.split_once(':'))
-            .is_some_and(|(_, port)| port.parse::<u16>().is_ok())
-    };
-    if request.peer_ur_ls.is_empty() || !request.peer_ur_ls.iter().all(is_url) {
-        return Err(errors::invalid("given member URLs are invalid"));
+    let url = peer_url(&request.peer_ur_ls)?;
+    let (id, now) = (url.joining_id(), call.etcd.node.status().members);
+    if now.iter().any(|it| it.member.id == id) {
+        let is_there = now.iter().any(|it| it.member.peer_address == url.address);
+        return Err(refused(if is_there { URL_EXISTS } else { "member ID already exist" }));
     }
-    Err(Status::unimplemented(
-        "start the new server with --join, and add it with `lockkeeper cluster add ID=HOST:PORT`",
-    ))
+    if now.iter().filter(|it| !it.is_voter).count() >= LEARNERS_MAX {
+        return Err(refused("too many learner members in cluster"));
+    }
+    expect(&call, Member { id, peer_address: url.address }, !request.is_learner).await?;
+    let members = members_after_change(&call).await;
+    let member = members.iter().find(|it| it.id == call.etcd.member_id(id)).cloned();
+    let member = Some(member.ok_or_else(errors::timed_out)?);
+    Ok(wire::MemberAddResponse { header: header(&call), member, members })
+}
+
+pub(super) async fn update(
+    call: Call,
+    request: wire::MemberUpdateRequest,
+) -> Result<wire::MemberUpdateResponse, Status> {
+    let peer_address = peer_url(&request.peer_ur_ls)?.address;
+    let found = find(&call, request.id)?;
+    expect(&call, Member { id: found.member.id, peer_address }, found.awaits_vote).await?;
+    let members = members_after_change(&call).await;
+    Ok(wire::MemberUpdateResponse { header: header(&call), members })
+}
+
+pub(super) async fn promote(
+    call: Call,
+    request: wire::MemberPromoteRequest,
+) -> Result<wire::MemberPromoteResponse, Status> {
+    let found = find(&call, request.id)?;
+    if found.is_voter || found.awaits_vote {
+        return Err(refused("can only promote a learner member"));
+    }
+    call.etcd.node.add_member(found.member).await.map_err(|error| match error {
+        MembershipError::Unreachable { .. } => {
+            refused("can only promote a learner member which is in sync with leader")
+        }
+        error => failed(&error),
+    })?;
+    let members = members_after_change(&call).await;
+    Ok(wire::MemberPromoteResponse { header: header(&call), members })
 }
 
 pub(super) async fn remove(
     call: Call,
     request: wire::MemberRemoveRequest,
 ) -> Result<wire::MemberRemoveResponse, Status> {
-    call.look(Need::Admin, |_| ()).await?;
-    let node = &call.etcd.node;
-    let ids = node.status().members.into_iter().map(|member| member.member.id);
-    let found = ids.into_iter().find(|id| call.etcd.member_id(*id) == request.id);
-    let found = found.ok_or_else(|| errors::status(Code::NotFound, "member not found"))?;
-    let removed = node.remove_member(found).await;
-    removed.map_err(|error| errors::status(Code::FailedPrecondition, &error.to_string()))?;
-    Ok(wire::MemberRemoveResponse { header: header(&call), members: members(&call).await })
+    let (node, found) = (&call.etcd.node, find(&call, request.id)?);
+    if found.is_voter && node.status().members.iter().filter(|it| it.is_voter).count() == 1 {
+        return Err(refused("re-configuration failed due to not enough started members"));
+    }
+    node.remove_member(found.member.id).await.map_err(|error| failed(&error))?;
+    let mut members = members(&call).await;
+    members.retain(|member| member.id != request.id);
+    Ok(wire::MemberRemoveResponse { header: header(&call), members })
+}
+
+const URL_EXISTS: &str = "Peer URLs already exists";
+
+async fn expect(call: &Call, member: Member, votes: bool) -> Result<(), Status> {
+    // A leader of an earlier release doesn't know the request.
+    call.ready().await?;
+    let mut others = call.etcd.node.status().members.into_iter().map(|it| it.member);
+    if others.any(|other| other.id != member.id && other.peer_address == member.peer_address) {
+        return Err(refused(URL_EXISTS));
+    }
+    let role = if votes { Role::Voter } else { Role::Learner };
+    call.etcd.node.expect_member(member, role).await.map_err(|error| failed(&error))
+}
+
+/// A member has one address for its peers.
+fn peer_url(urls: &[String]) -> Result<Url, Status> {
+    let url = if let [only] = urls { Url::parse(only).ok() } else { None };
+    url.ok_or_else(|| errors::invalid("given member URLs are invalid"))
+}
+
+fn find(call: &Call, id: u64) -> Result<MemberStatus, Status> {
+    let mut members = call.etcd.node.status().members.into_iter();
+    let found = members.find(|it| call.etcd.member_id(it.member.id) == id);
+    found.ok_or_else(|| errors::status(Code::NotFound, "member not found"))
+}
+
+fn refused(why: &str) -> Status {
+    errors::status(Code::FailedPrecondition, why)
+}
+
+fn failed(error: &MembershipError) -> Status {
+    match error {
+        MembershipError::Unknown => errors::timed_out(),
+        MembershipError::Unavailable(why) => errors::unavailable(why),
+        error => refused(&error.to_string()),
+    }
 }

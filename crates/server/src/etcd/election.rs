@@ -4,28 +4,24 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lockkeeper_core::{KeyOp, KeyPut, KeyRange, KeyTxn, KeyVersion, SessionId};
+use lockkeeper_core::{KeyOp, KeyVersion};
 use lockkeeper_wire::etcd as wire;
 use tonic::Status;
 
 use super::call::{Answers, Call, Requests};
-use super::convert;
 use super::needs::Need;
-use super::place::{Line, Place, made_at};
+use super::place::{Again, Line, Place, delete, made_at, only_if, put};
+use super::{convert, kv};
 
 /// Answers once the candidate is the leader. One that gives up loses its place.
 pub(super) async fn campaign(
     call: Call,
     request: wire::CampaignRequest,
 ) -> Result<wire::CampaignResponse, Status> {
+    kv::check_size(&call, &request)?;
     let wire::CampaignRequest { name, lease, value } = request;
-    let (place, revision) = Place::take(&call, &name, lease, &value).await?;
-    let (rev, lease) = (place.created, place.lease);
-    if place.old_value.as_ref().is_some_and(|old| **old != *value) {
-        let key = Bytes::copy_from_slice(&place.key);
-        let leader = Some(wire::LeaderKey { name: name.clone(), key, rev, lease });
-        proclaim(call.clone(), wire::ProclaimRequest { leader, value }).await?;
-    }
+    let place = Place::take(call.clone(), name.clone(), lease, value, Again::SameKey).await?;
+    let (rev, lease, revision) = (place.created, place.lease, place.revision);
     place.first_in_line().await?;
     let leader = wire::LeaderKey { name, key: Bytes::from(place.keep()), rev, lease };
     Ok(wire::CampaignResponse { header: call.header(revision), leader: Some(leader) })
@@ -39,14 +35,9 @@ pub(super) async fn proclaim(
     call: Call,
     request: wire::ProclaimRequest,
 ) -> Result<wire::ProclaimResponse, Status> {
+    kv::check_size(&call, &request)?;
     let leader = leader_of(request.leader)?;
-    let put = KeyPut {
-        key: &leader.key,
-        value: Some(&request.value),
-        lease: Some(SessionId(leader.lease.cast_unsigned())),
-        wants_previous: false,
-    };
-    let reply = if_it_leads(&call, &leader, KeyOp::Put(put)).await?;
+    let reply = if_it_leads(&call, &leader, put(&leader.key, &request.value, leader.lease)).await?;
     if !reply.has_held {
         return Err(Status::unknown("election: not leader"));
     }
@@ -58,8 +49,7 @@ pub(super) async fn resign(
     request: wire::ResignRequest,
 ) -> Result<wire::ResignResponse, Status> {
     let leader = leader_of(request.leader)?;
-    let delete = KeyOp::Delete { range: KeyRange::one(&leader.key), wants_previous: false };
-    let reply = if_it_leads(&call, &leader, delete).await?;
+    let reply = if_it_leads(&call, &leader, delete(&leader.key)).await?;
     Ok(wire::ResignResponse { header: call.header(reply.revision) })
 }
 
@@ -68,8 +58,7 @@ async fn if_it_leads(
     leader: &wire::LeaderKey,
     op: KeyOp<'_>,
 ) -> Result<lockkeeper_core::KeyTxnReply, Status> {
-    let conditions = vec![made_at(&leader.key, leader.rev)];
-    call.change(KeyTxn { conditions, then: vec![op], otherwise: Vec::new() }).await
+    call.change(only_if(vec![made_at(&leader.key, leader.rev)], op)).await
 }
 
 pub(super) async fn leader(
@@ -93,30 +82,31 @@ pub(super) async fn observe(
     answers: Answers<wire::LeaderResponse>,
 ) {
     use futures_util::StreamExt;
-    let Some(Ok(request)) = requests.next().await else { return };
+    let Some(request) = requests.next().await else { return };
     let line = Line::of(&request.name);
-    let mut news = call.etcd.node.key_news();
     let mut told: Option<Arc<KeyVersion>> = None;
     if let Err(status) = call.keys(false, Need::Read(line.range())).await {
         let _ = answers.send(Err(status)).await;
         return;
     }
     loop {
-        news.mark_unchanged();
-        let keys = call.etcd.node.query(|state, _| state.keys().clone());
-        let first = line.first(&keys);
+        if let Err(status) = call.may_still_read(line.range()) {
+            return drop(answers.send(Err(status)).await);
+        }
+        let (first, revision) = {
+            let keys = call.local_keys();
+            (line.first(&keys), keys.revision())
+        };
         let is_new = first
             .as_ref()
             .is_some_and(|first| told.as_ref().is_none_or(|told| told.place != first.place));
         if let Some(first) = first.filter(|_| is_new) {
-            let answer = answer(&call, keys.revision(), &first);
+            let answer = answer(&call, revision, &first);
             told = Some(first);
             if answers.send(Ok(answer)).await.is_err() {
                 return;
             }
         }
-        if news.changed().await.is_err() {
-            return;
-        }
+        call.etcd.wakeups.changed(line.range(), revision).await;
     }
 }

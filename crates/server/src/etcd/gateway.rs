@@ -10,19 +10,17 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use axum::routing::{MethodRouter, post};
 use axum::{Router, http::header};
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, BytesMut};
 use futures_util::StreamExt;
-use futures_util::stream::unfold;
-use lockkeeper_node::ClientConnection;
+use futures_util::stream::{BoxStream, unfold};
 use lockkeeper_wire::etcd::DESCRIPTOR;
 use prost::{Message, Name};
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, SerializeOptions};
-use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
 use super::call::{Answers, Call, RECEIVED_BYTES_MAX, Requests};
-use super::{Etcd, auth, cluster, election, kv, lease, lock, maintenance, watch_stream};
-use crate::access::Caller;
+use super::needs::Need;
+use super::{Etcd, methods};
 use crate::http::{Client, Patience};
 
 /// A request in JSON has a third more bytes than in gRPC.
@@ -33,91 +31,46 @@ static MESSAGES: LazyLock<DescriptorPool> =
 
 /// The pages, below each of the prefixes that etcd has had.
 pub(super) fn pages(etcd: &Arc<Etcd>) -> Router {
-    let pages = Router::new()
-        .route("/kv/range", one(kv::range))
-        .route("/kv/put", one(kv::put))
-        .route("/kv/deleterange", one(kv::delete_range))
-        .route("/kv/txn", one(kv::txn))
-        .route("/kv/compaction", one(kv::compact))
-        .route("/watch", many(watch_stream::serve))
-        .route("/lease/grant", one(lease::grant))
-        .route("/lease/revoke", one(lease::revoke))
-        .route("/kv/lease/revoke", one(lease::revoke))
-        .route("/lease/keepalive", many(lease::keep_alive))
-        .route("/lease/timetolive", one(lease::time_to_live))
-        .route("/kv/lease/timetolive", one(lease::time_to_live))
-        .route("/lease/leases", one(lease::leases))
-        .route("/kv/lease/leases", one(lease::leases))
-        .route("/maintenance/status", one(maintenance::status))
-        .route("/maintenance/defragment", one(maintenance::defragment))
-        .route("/maintenance/hash", one(maintenance::hash))
-        .route("/maintenance/hashkv", one(maintenance::hash_kv))
-        .route("/maintenance/alarm", one(maintenance::alarm))
-        .route("/maintenance/snapshot", many(maintenance::snapshot))
-        .route("/maintenance/transfer-leadership", one(maintenance::move_leader))
-        .route("/maintenance/downgrade", one(maintenance::downgrade))
-        .route("/cluster/member/list", one(cluster::list))
-        .route("/cluster/member/add", one(cluster::add))
-        .route("/cluster/member/remove", one(cluster::remove))
-        .merge(auth_pages())
-        .route("/lock/lock", one(lock::lock))
-        .route("/lock/unlock", one(lock::unlock))
-        .route("/election/campaign", one(election::campaign))
-        .route("/election/proclaim", one(election::proclaim))
-        .route("/election/leader", one(election::leader))
-        .route("/election/observe", many(election::observe))
-        .route("/election/resign", one(election::resign));
-    let pages = pages.with_state(Arc::clone(etcd));
+    let pages = methods::pages().with_state(Arc::clone(etcd));
     Router::new().nest("/v3", pages.clone()).nest("/v3beta", pages)
 }
 
-fn auth_pages() -> Router<Arc<Etcd>> {
-    Router::new()
-        .route("/auth/enable", one(auth::enable))
-        .route("/auth/disable", one(auth::disable))
-        .route("/auth/status", one(auth::status))
-        .route("/auth/authenticate", one(auth::authenticate))
-        .route("/auth/user/add", one(auth::add_user))
-        .route("/auth/user/get", one(auth::get_user))
-        .route("/auth/user/list", one(auth::list_users))
-        .route("/auth/user/delete", one(auth::delete_user))
-        .route("/auth/user/changepw", one(auth::change_password))
-        .route("/auth/user/grant", one(auth::grant_role))
-        .route("/auth/user/revoke", one(auth::revoke_role))
-        .route("/auth/role/add", one(auth::add_role))
-        .route("/auth/role/get", one(auth::get_role))
-        .route("/auth/role/list", one(auth::list_roles))
-        .route("/auth/role/delete", one(auth::delete_role))
-        .route("/auth/role/grant", one(auth::allow))
-        .route("/auth/role/revoke", one(auth::forbid))
-}
-
 /// A page with one request and one answer.
-fn one<Q, A, F>(answer: impl Fn(Call, Q) -> F + Clone + Send + Sync + 'static) -> Page
+pub(super) fn unary<Q, A, F>(
+    need: Need<'static>,
+    answer: impl Fn(Call, Q) -> F + Clone + Send + Sync + 'static,
+) -> Page
 where
     Q: Message + Name + Default,
     A: Message + Name + Send,
     F: Future<Output = Result<A, Status>> + Send,
 {
-    post(async move |State(etcd), client, Extension(patience), headers, body| {
-        let _waits = Patience::wait(&patience);
-        let answered = async {
-            let call = call(&etcd, client, &headers)?;
-            let body = to_bytes(body, BODY_BYTES_MAX).await;
-            let body = body.map_err(|error| Status::invalid_argument(error.to_string()))?;
-            // Many clients send nothing for a message without fields.
-            let body = if body.is_empty() { b"{}" } else { &body[..] };
-            to_json(&answer(call, from_json(body)?).await?)
-        };
-        match answered.await {
-            Ok(text) => json(StatusCode::OK, Body::from(text)),
-            Err(status) => failure(&status),
-        }
-    })
+    post(
+        async move |State(etcd),
+                    client: Extension<Client>,
+                    Extension(patience),
+                    headers: HeaderMap,
+                    body| {
+            let _waits = Patience::wait(&patience);
+            let answered = async {
+                let call = Call::new(etcd, client.identities()).admit(need, &headers).await?;
+                let body = to_bytes(body, BODY_BYTES_MAX).await;
+                let body = body.map_err(|error| Status::invalid_argument(error.to_string()))?;
+                // Many clients send nothing for a message without fields.
+                let body = if body.is_empty() { b"{}" } else { &body[..] };
+                to_json(&answer(call, from_json(body)?).await?)
+            };
+            match answered.await {
+                Ok(text) => json(StatusCode::OK, Body::from(text)),
+                Err(status) => failure(&status),
+            }
+        },
+    )
 }
 
 /// A page with any number of both: one JSON object after the other, and one on each line.
-fn many<Q, A, F>(
+pub(super) fn stream<Q, A, F>(
+    need: Need<'static>,
     serve: impl Fn(Call, Requests<Q>, Answers<A>) -> F + Clone + Send + Sync + 'static,
 ) -> Page
 where
@@ -125,48 +78,38 @@ where
     A: Message + Name + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
-    post(async move |State(etcd), client, Extension(patience), headers, body: Body| {
-        let call = match call(&etcd, client, &headers) {
-            Ok(call) => call,
-            Err(status) => return failure(&status),
-        };
-        let answers = call.begin(objects(body.into_data_stream()), &serve, false);
-        let waits = Patience::wait(&patience);
-        let lines = answers.map(move |answer| {
-            let _waits = &waits;
-            let text = answer.and_then(|answer| to_json(&answer));
-            let line = match text {
-                Ok(text) => format!("{{\"result\":{text}}}\n"),
-                Err(status) => format!("{{\"error\":{}}}\n", stream_error(&status)),
+    post(
+        async move |State(etcd),
+                    client: Extension<Client>,
+                    Extension(patience),
+                    headers: HeaderMap,
+                    body: Body| {
+            let call = match Call::new(etcd, client.identities()).admit(need, &headers).await {
+                Ok(call) => call,
+                Err(status) => return failure(&status),
             };
-            Ok::<_, std::convert::Infallible>(line)
-        });
-        json(StatusCode::OK, Body::from_stream(lines))
-    })
+            let answers = call.begin(objects(body.into_data_stream()), &serve, false);
+            let waits = Patience::wait(&patience);
+            let lines = answers.map(move |answer| {
+                let _waits = &waits;
+                let text = answer.and_then(|answer| to_json(&answer));
+                let line = match text {
+                    Ok(text) => format!("{{\"result\":{text}}}\n"),
+                    Err(status) => format!("{{\"error\":{}}}\n", stream_error(&status)),
+                };
+                Ok::<_, std::convert::Infallible>(line)
+            });
+            json(StatusCode::OK, Body::from_stream(lines))
+        },
+    )
 }
 
 type Page = MethodRouter<Arc<Etcd>>;
 
-fn call(
-    etcd: &Arc<Etcd>,
-    Extension(client): Extension<Client>,
-    headers: &HeaderMap,
-) -> Result<Call, Status> {
-    let caller = Caller::new(etcd.enforcement, &etcd.access_log, client.identities());
-    let mut call = Call {
-        caller: Arc::new(caller),
-        connection: Arc::new(ClientConnection::new(etcd.node.clone())),
-        receiving: Arc::new(Semaphore::new(1)),
-        user: None,
-        has_old_token: false,
-        etcd: Arc::clone(etcd),
-    };
-    call.admit(headers)?;
-    Ok(call)
-}
-
 /// The objects of a body, as they come.
-fn objects<Q: Message + Name + Default + 'static>(body: BodyDataStream) -> Requests<Q> {
+fn objects<Q: Message + Name + Default + 'static>(
+    body: BodyDataStream,
+) -> BoxStream<'static, Result<Q, Status>> {
     let next = |(mut body, mut came): (BodyDataStream, BytesMut)| async move {
         loop {
             let mut values = serde_json::Deserializer::from_slice(&came).into_iter();
@@ -183,8 +126,12 @@ fn objects<Q: Message + Name + Default + 'static>(body: BodyDataStream) -> Reque
                 }
                 Some(Err(_)) | None => {}
             }
-            let more: Bytes = body.next().await?.ok()?;
-            came.extend_from_slice(&more);
+            let Some(more) = body.next().await else {
+                let is_cut_off = !came.split().trim_ascii().is_empty();
+                let status = Status::invalid_argument("unexpected EOF");
+                return is_cut_off.then_some((Err(status), (body, came)));
+            };
+            came.extend_from_slice(&more.ok()?);
         }
     };
     unfold((body, BytesMut::new()), next).boxed()

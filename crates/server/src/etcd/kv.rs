@@ -9,11 +9,8 @@ use super::call::Call;
 use super::needs::Need;
 use super::{convert, errors, static_checks};
 
-/// Bytes of a request, as etcd's default has it.
-const REQUEST_BYTES_MAX: usize = 1_536 << 10;
-
 /// With more keys, a range is looked at on another thread.
-const SHORT: usize = 1_000;
+const SHORT: usize = 2_000;
 
 pub(super) async fn range(
     call: Call,
@@ -22,20 +19,14 @@ pub(super) async fn range(
     static_checks::range(&request)?;
     let need = Need::Read(convert::range(&request.key, &request.range_end));
     let keys = call.keys(request.serializable, need).await?;
-    let is_short = keys.len() < SHORT || request.range_end.is_empty();
+    let is_short = keys.looks_at_fewer(&convert::select(&request), SHORT);
     let look = move || {
         let select = convert::select(&request);
         let revision = select.revision.max(0);
         let selected = keys.select(&KeySelect { revision, ..select })?;
         Ok::<_, KeyError>(convert::selected(&selected))
     };
-    let answer = if is_short {
-        look()
-    } else {
-        let looked = call.etcd.node.run_blocking(look).await;
-        looked.map_err(|why| errors::unavailable(&why))?
-    };
-    let answer = answer.map_err(errors::of_keys)?;
+    let answer = run(&call, is_short, look).await?;
     let revision = answer.header.map_or(0, |header| header.revision);
     Ok(wire::RangeResponse { header: call.header(revision), ..answer })
 }
@@ -45,7 +36,7 @@ pub(super) async fn put(
     request: wire::PutRequest,
 ) -> Result<wire::PutResponse, Status> {
     static_checks::put(&request)?;
-    check_size(&request)?;
+    check_size(&call, &request)?;
     let put = one(&call, KeyOp::Put(convert::put(&request))).await;
     let (revision, reply) = put.map_err(|status| {
         // Of two mistakes a put is told this one, and a transaction the other.
@@ -68,6 +59,7 @@ pub(super) async fn delete_range(
     request: wire::DeleteRangeRequest,
 ) -> Result<wire::DeleteRangeResponse, Status> {
     static_checks::delete_range(&request)?;
+    check_size(&call, &request)?;
     let (revision, reply) = one(&call, convert::delete(&request)).await?;
     let Some(KeyReply::Deleted { count, previous, .. }) = reply else {
         return Err(Status::unknown("etcdserver: a delete was answered with something else"));
@@ -89,17 +81,39 @@ pub(super) async fn txn(
     call: Call,
     request: wire::TxnRequest,
 ) -> Result<wire::TxnResponse, Status> {
-    static_checks::txn(&request)?;
-    check_size(&request)?;
+    static_checks::txn(&request, call.etcd.settings.txn_ops_max)?;
+    check_size(&call, &request)?;
     let txn = convert::txn(&request);
-    let reply = if txn.is_read_only() {
+    let answer = if txn.is_read_only() {
         let is_local = static_checks::is_serializable(&request);
-        let keys: Keys = call.keys(is_local, Need::Txn(&txn)).await?;
-        keys.look(&txn).map_err(errors::of_keys)?
+        let keys = call.keys(is_local, Need::Txn(&txn)).await?;
+        let is_short = is_short(&keys, &txn);
+        let look = move || Ok(convert::txn_reply(&keys.look(&convert::txn(&request))?));
+        run(&call, is_short, look).await?
     } else {
-        call.change(txn).await?
+        convert::txn_reply(&call.change(txn).await?)
     };
-    Ok(wire::TxnResponse { header: call.header(reply.revision), ..convert::txn_reply(&reply) })
+    let revision = answer.header.map_or(0, |header| header.revision);
+    Ok(wire::TxnResponse { header: call.header(revision), ..answer })
+}
+
+fn is_short(keys: &Keys, txn: &KeyTxn<'_>) -> bool {
+    txn.conditions.iter().all(|it| keys.looks_at_fewer(&KeySelect::all(it.range), SHORT))
+        && txn.then.iter().chain(&txn.otherwise).all(|op| match op {
+            KeyOp::Select(select) => keys.looks_at_fewer(select, SHORT),
+            KeyOp::Txn(inner) => is_short(keys, inner),
+            KeyOp::Put(_) | KeyOp::Delete { .. } => true,
+        })
+}
+
+/// Runs a look at the keys: a long one on another thread.
+async fn run<T: Send + 'static>(
+    call: &Call,
+    is_short: bool,
+    look: impl FnOnce() -> Result<T, KeyError> + Send + 'static,
+) -> Result<T, Status> {
+    let looked = if is_short { Ok(look()) } else { call.etcd.node.run_blocking(look).await };
+    looked.map_err(|why| errors::unavailable(&why))?.map_err(errors::of_keys)
 }
 
 pub(super) async fn compact(
@@ -116,7 +130,7 @@ pub(super) async fn compact(
     Ok(wire::CompactionResponse { header: call.header_now() })
 }
 
-fn check_size(request: &impl Message) -> Result<(), Status> {
-    let is_right = request.encoded_len() <= REQUEST_BYTES_MAX;
+pub(super) fn check_size(call: &Call, request: &impl Message) -> Result<(), Status> {
+    let is_right = request.encoded_len() <= call.etcd.settings.request_bytes_max;
     if is_right { Ok(()) } else { Err(errors::invalid("request is too large")) }
 }

@@ -11,12 +11,18 @@ use tonic::{Code, Status};
 use super::call::{Answers, Call, Requests};
 use super::needs::Need;
 use super::{errors, static_checks};
+#[cfg(feature = "mutations")]
+use crate::mutation::{Mutation, mutated};
 
 /// The program that leases have as their owner.
 const PROGRAM: &str = "etcd client";
 
 /// How long a renewal may take: etcd's limit for a request.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Renewals of one stream that are under way together. A client renews all its leases on one
+/// stream, and each takes a round trip to a majority.
+const RENEWALS_MAX: usize = 1_024;
 
 fn id(id: i64) -> SessionId {
     SessionId(id.cast_unsigned())
@@ -61,14 +67,17 @@ pub(super) async fn revoke(
 /// Answers each request in its turn, also after the client has said its last.
 pub(super) async fn keep_alive(
     call: Call,
-    mut requests: Requests<wire::LeaseKeepAliveRequest>,
+    requests: Requests<wire::LeaseKeepAliveRequest>,
     answers: Answers<wire::LeaseKeepAliveResponse>,
 ) {
-    while let Some(Ok(request)) = requests.next().await {
+    let call = &call;
+    let renewals = requests.map(|request| async move {
         let header = call.header_now();
-        let renewed = renew(&call, id(request.id)).await;
-        let answer =
-            renewed.map(|ttl| wire::LeaseKeepAliveResponse { header, id: request.id, ttl });
+        let renewed = renew(call, id(request.id)).await;
+        renewed.map(|ttl| wire::LeaseKeepAliveResponse { header, id: request.id, ttl })
+    });
+    let mut renewals = renewals.buffered(RENEWALS_MAX).boxed();
+    while let Some(answer) = renewals.next().await {
         let is_over = answer.is_err();
         if answers.send(answer).await.is_err() || is_over {
             return;
@@ -85,7 +94,15 @@ async fn renew(call: &Call, lease: SessionId) -> Result<i64, Status> {
         Some(known) => Some(known),
         None => call.look(Need::AnyRight, |state| state.lease_seconds(lease)).await?,
     };
+    if !call.caller.has_valid_token(node) {
+        return Err(errors::permission_denied());
+    }
+    call.judge(&Need::WriteLease(lease))?;
     let Some(known) = known else { return Ok(0) };
+    #[cfg(feature = "mutations")]
+    if mutated(Mutation::RenewLocally) {
+        return Ok(known.cast_signed());
+    }
     let mut news = node.key_news();
     let ended = async {
         while seconds().is_some() {
@@ -108,7 +125,8 @@ pub(super) async fn time_to_live(
     request: wire::LeaseTimeToLiveRequest,
 ) -> Result<wire::LeaseTimeToLiveResponse, Status> {
     let lease = id(request.id);
-    let found = call.look(Need::AnyRight, |state| {
+    let need = if request.keys { Need::ReadLease(lease) } else { Need::User };
+    let found = call.look(need, |state| {
         let keys = state.keys().of_lease(lease).filter(|_| request.keys);
         let keys = keys.map(|key| bytes::Bytes::copy_from_slice(key)).collect();
         state.lease_seconds(lease).map(|seconds| (seconds.cast_signed(), keys))
@@ -119,7 +137,11 @@ pub(super) async fn time_to_live(
     let ttl = match (found_ttl(granted_ttl), left) {
         (None, _) => -1,
         (Some(_), Some(ms)) => (ms / 1_000).cast_signed(),
-        (Some(_), None) => return Err(errors::no_leader()),
+        // It may have ended in between.
+        (Some(_), None) => match call.look(need, |state| state.lease_seconds(lease)).await? {
+            None => -1,
+            Some(_) => return Err(errors::no_leader()),
+        },
     };
     let (header, id) = (call.header_now(), request.id);
     Ok(wire::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
@@ -133,9 +155,12 @@ pub(super) async fn leases(
     call: Call,
     _: wire::LeaseLeasesRequest,
 ) -> Result<wire::LeaseLeasesResponse, Status> {
-    let mut ids: Vec<i64> = call
-        .look(Need::AnyRight, |state| state.key_leases().map(|it| it.0.cast_signed()).collect())
-        .await?;
+    let listed = call.look(Need::User, |state| {
+        let judged =
+            |lease| Need::ReadLease(lease).judge(&call, state).map(|()| lease.0.cast_signed());
+        state.key_leases().map(judged).collect::<Result<Vec<i64>, Status>>()
+    });
+    let mut ids = listed.await??;
     ids.sort_unstable();
     let leases = ids.into_iter().map(|id| wire::LeaseStatus { id }).collect();
     Ok(wire::LeaseLeasesResponse { header: call.header_now(), leases })

@@ -6,14 +6,16 @@ use tonic::Status;
 
 use super::call::Call;
 use super::kv;
-use super::place::Place;
+use super::place::{Again, Place};
 
 /// Answers once the lock is held. A client that gives up loses its place.
 pub(super) async fn lock(
     call: Call,
     request: wire::LockRequest,
 ) -> Result<wire::LockResponse, Status> {
-    let (place, _) = Place::take(&call, &request.name, request.lease, b"").await?;
+    kv::check_size(&call, &request)?;
+    let wire::LockRequest { name, lease } = request;
+    let place = Place::take(call.clone(), name, lease, Bytes::new(), Again::NewKey).await?;
     let revision = place.first_in_line().await?;
     let header = call.header(revision);
     Ok(wire::LockResponse { header, key: Bytes::from(place.keep()) })

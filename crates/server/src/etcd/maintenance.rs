@@ -1,6 +1,6 @@
 //! What clients ask a server about itself.
 
-use lockkeeper_core::{Command, KEYS_BYTES_MAX, StateMachine};
+use lockkeeper_core::{Command, StateMachine};
 use lockkeeper_wire::etcd as wire;
 use tonic::{Code, Status};
 
@@ -22,11 +22,10 @@ pub(super) async fn status(
     let node = &call.etcd.node;
     // Without a majority it can still be asked.
     let (bytes, alarms) = node.query(|state, _| {
-        Need::AnyRight.judge(&call, state)?;
         let alarms = state.keys().alarms();
         let alarms = alarms.map(|server| format!("memberID:{server} alarm:NOSPACE "));
-        Ok::<_, Status>((state.keys().bytes().cast_signed(), alarms.collect::<Vec<_>>()))
-    })?;
+        (state.keys().bytes().cast_signed(), alarms.collect::<Vec<_>>())
+    });
     let status = node.status();
     let own = status.members.iter().find(|member| member.member.id == status.id);
     let leaderless = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
@@ -43,7 +42,7 @@ pub(super) async fn status(
         db_size_in_use: bytes,
         is_learner: own.is_some_and(|own| !own.is_voter),
         storage_version: "3.6.0".to_owned(),
-        db_size_quota: KEYS_BYTES_MAX.cast_signed(),
+        db_size_quota: call.etcd.settings.quota().cast_signed(),
     })
 }
 
@@ -53,6 +52,7 @@ pub(super) async fn defragment(
     _: wire::DefragmentRequest,
 ) -> Result<wire::DefragmentResponse, Status> {
     call.look(Need::Everything, |_| ()).await?;
+    tracing::info!("defragment: nothing to do, the keys are in memory and have no holes");
     Ok(wire::DefragmentResponse::default())
 }
 
@@ -154,16 +154,19 @@ pub(super) async fn snapshot(
     answers: Answers<wire::SnapshotResponse>,
 ) {
     let taken = async {
-        call.look(Need::Admin, |_| ()).await?;
-        let mut bytes = call.etcd.node.backup().await.map_err(|why| errors::unavailable(&why))?;
-        bytes.resize(bytes.len().next_multiple_of(PAGE_BYTES), 0);
-        let sum = ring::digest::digest(&ring::digest::SHA256, &bytes);
-        bytes.extend_from_slice(sum.as_ref());
-        Ok::<_, Status>(bytes::Bytes::from(bytes))
+        let mut bytes = call.etcd.node.backup().await?;
+        // Summing takes a tenth of a second for a million keys.
+        let sealed = call.etcd.node.run_blocking(move || {
+            bytes.resize(bytes.len().next_multiple_of(PAGE_BYTES), 0);
+            let sum = ring::digest::digest(&ring::digest::SHA256, &bytes);
+            bytes.extend_from_slice(sum.as_ref());
+            bytes::Bytes::from(bytes)
+        });
+        sealed.await
     };
     let mut rest = match taken.await {
         Ok(bytes) => bytes,
-        Err(status) => return drop(answers.send(Err(status)).await),
+        Err(why) => return drop(answers.send(Err(errors::unavailable(&why))).await),
     };
     while !rest.is_empty() {
         let blob = rest.split_to(rest.len().min(SNAPSHOT_PART_BYTES));
@@ -179,7 +182,6 @@ pub(super) async fn move_leader(
     call: Call,
     request: wire::MoveLeaderRequest,
 ) -> Result<wire::MoveLeaderResponse, Status> {
-    call.look(Need::Admin, |_| ()).await?;
     let node = &call.etcd.node;
     if !node.leads() {
         return Err(errors::status(Code::FailedPrecondition, "not leader"));
@@ -201,7 +203,6 @@ pub(super) async fn downgrade(
     call: Call,
     request: wire::DowngradeRequest,
 ) -> Result<wire::DowngradeResponse, Status> {
-    call.look(Need::Admin, |_| ()).await?;
     if request.action() == wire::downgrade_request::DowngradeAction::Cancel {
         return Ok(wire::DowngradeResponse {
             header: call.header_now(),

@@ -1,68 +1,113 @@
-//! The methods of the API, by the paths that gRPC gives them.
+//! The methods of the API: one table for gRPC and the JSON gateway.
+//!
+//! A row has gRPC's path, what every caller [needs](Need), the function, and the gateway's paths.
+//! The need is judged before the request is read. What depends on the request's keys is judged
+//! where they are read or changed.
 
+use std::sync::Arc;
+
+use axum::Router;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
 
 use super::call::Call;
-use super::{auth, cluster, election, kv, lease, lock, maintenance, watch_stream};
+use super::needs::Need;
+use super::{
+    Etcd, auth, cluster, election, gateway, grpc, kv, lease, lock, maintenance, watch_stream,
+};
 
-pub(super) async fn answer(call: Call, request: Request<Incoming>) -> Response<Body> {
-    // A table.
-    match request.uri().path() {
-        "/etcdserverpb.KV/Range" => call.unary(request, kv::range).await,
-        "/etcdserverpb.KV/Put" => call.unary(request, kv::put).await,
-        "/etcdserverpb.KV/DeleteRange" => call.unary(request, kv::delete_range).await,
-        "/etcdserverpb.KV/Txn" => call.unary(request, kv::txn).await,
-        "/etcdserverpb.KV/Compact" => call.unary(request, kv::compact).await,
-        "/etcdserverpb.Watch/Watch" => call.stream(request, watch_stream::serve).await,
-        "/etcdserverpb.Lease/LeaseGrant" => call.unary(request, lease::grant).await,
-        "/etcdserverpb.Lease/LeaseRevoke" => call.unary(request, lease::revoke).await,
-        "/etcdserverpb.Lease/LeaseKeepAlive" => call.stream(request, lease::keep_alive).await,
-        "/etcdserverpb.Lease/LeaseTimeToLive" => call.unary(request, lease::time_to_live).await,
-        "/etcdserverpb.Lease/LeaseLeases" => call.unary(request, lease::leases).await,
-        "/etcdserverpb.Maintenance/Status" => call.unary(request, maintenance::status).await,
-        "/etcdserverpb.Auth/AuthEnable" => call.unary(request, auth::enable).await,
-        "/etcdserverpb.Auth/AuthDisable" => call.unary(request, auth::disable).await,
-        "/etcdserverpb.Auth/AuthStatus" => call.unary(request, auth::status).await,
-        "/etcdserverpb.Auth/Authenticate" => call.unary(request, auth::authenticate).await,
-        "/etcdserverpb.Auth/UserAdd" => call.unary(request, auth::add_user).await,
-        "/etcdserverpb.Auth/UserGet" => call.unary(request, auth::get_user).await,
-        "/etcdserverpb.Auth/UserList" => call.unary(request, auth::list_users).await,
-        "/etcdserverpb.Auth/UserDelete" => call.unary(request, auth::delete_user).await,
-        "/etcdserverpb.Auth/UserChangePassword" => call.unary(request, auth::change_password).await,
-        "/etcdserverpb.Auth/UserGrantRole" => call.unary(request, auth::grant_role).await,
-        "/etcdserverpb.Auth/UserRevokeRole" => call.unary(request, auth::revoke_role).await,
-        "/etcdserverpb.Auth/RoleAdd" => call.unary(request, auth::add_role).await,
-        "/etcdserverpb.Auth/RoleGet" => call.unary(request, auth::get_role).await,
-        "/etcdserverpb.Auth/RoleList" => call.unary(request, auth::list_roles).await,
-        "/etcdserverpb.Auth/RoleDelete" => call.unary(request, auth::delete_role).await,
-        "/etcdserverpb.Auth/RoleGrantPermission" => call.unary(request, auth::allow).await,
-        "/etcdserverpb.Auth/RoleRevokePermission" => call.unary(request, auth::forbid).await,
-        "/etcdserverpb.Cluster/MemberList" => call.unary(request, cluster::list).await,
-        "/etcdserverpb.Cluster/MemberAdd" => call.unary(request, cluster::add).await,
-        "/etcdserverpb.Cluster/MemberRemove" => call.unary(request, cluster::remove).await,
-        "/etcdserverpb.Maintenance/Alarm" => call.unary(request, maintenance::alarm).await,
-        "/etcdserverpb.Maintenance/Snapshot" => call.stream(request, maintenance::snapshot).await,
-        "/etcdserverpb.Maintenance/MoveLeader" => {
-            call.unary(request, maintenance::move_leader).await
+/// What is known of a call before its request.
+#[derive(Clone, Copy)]
+pub(super) struct Method {
+    /// As gRPC has it.
+    pub(super) path: &'static str,
+    pub(super) need: Need<'static>,
+}
+
+macro_rules! methods {
+    ($($path:literal: $need:ident, $kind:ident $serve:path, [$($page:literal),*];)*) => {
+        /// The paths of all gRPC methods of etcd's API.
+        pub const ETCD_METHODS: &[&str] = &[$($path),*];
+
+        /// Serves a call of gRPC. Each future is boxed, so that a call pays only for its own size.
+        pub(super) async fn answer(call: Call, request: Request<Incoming>) -> Response<Body> {
+            match request.uri().path() {
+                $($path => {
+                    let method = Method { path: $path, need: Need::$need };
+                    Box::pin(grpc::$kind(call, method, request, $serve)).await
+                })*
+                path => Status::unimplemented(format!("Lockkeeper doesn't have {path}")).into_http(),
+            }
         }
-        "/etcdserverpb.Maintenance/Downgrade" => call.unary(request, maintenance::downgrade).await,
-        "/etcdserverpb.Maintenance/Defragment" => {
-            call.unary(request, maintenance::defragment).await
+
+        /// The gateway's pages, without their prefix.
+        pub(super) fn pages() -> Router<Arc<Etcd>> {
+            Router::new()$($(.route($page, gateway::$kind(Need::$need, $serve)))*)*
         }
-        "/etcdserverpb.Maintenance/Hash" => call.unary(request, maintenance::hash).await,
-        "/etcdserverpb.Maintenance/HashKV" => call.unary(request, maintenance::hash_kv).await,
-        "/grpc.health.v1.Health/Check" => call.unary(request, maintenance::check_health).await,
-        "/grpc.health.v1.Health/Watch" => call.stream(request, maintenance::watch_health).await,
-        "/v3lockpb.Lock/Lock" => call.unary(request, lock::lock).await,
-        "/v3lockpb.Lock/Unlock" => call.unary(request, lock::unlock).await,
-        "/v3electionpb.Election/Campaign" => call.unary(request, election::campaign).await,
-        "/v3electionpb.Election/Proclaim" => call.unary(request, election::proclaim).await,
-        "/v3electionpb.Election/Leader" => call.unary(request, election::leader).await,
-        "/v3electionpb.Election/Observe" => call.stream(request, election::observe).await,
-        "/v3electionpb.Election/Resign" => call.unary(request, election::resign).await,
-        path => Status::unimplemented(format!("Lockkeeper doesn't have {path}")).into_http(),
-    }
+    };
+}
+
+methods! {
+    "/etcdserverpb.KV/Range": AnyRight, unary kv::range, ["/kv/range"];
+    "/etcdserverpb.KV/Put": AnyRight, unary kv::put, ["/kv/put"];
+    "/etcdserverpb.KV/DeleteRange": AnyRight, unary kv::delete_range, ["/kv/deleterange"];
+    "/etcdserverpb.KV/Txn": AnyRight, unary kv::txn, ["/kv/txn"];
+    "/etcdserverpb.KV/Compact": AnyRight, unary kv::compact, ["/kv/compaction"];
+    "/etcdserverpb.Watch/Watch": AnyRight, stream watch_stream::serve, ["/watch"];
+    "/etcdserverpb.Lease/LeaseGrant": User, unary lease::grant, ["/lease/grant"];
+    "/etcdserverpb.Lease/LeaseRevoke": AnyRight, unary lease::revoke,
+        ["/lease/revoke", "/kv/lease/revoke"];
+    "/etcdserverpb.Lease/LeaseKeepAlive": AnyRight, stream lease::keep_alive, ["/lease/keepalive"];
+    "/etcdserverpb.Lease/LeaseTimeToLive": AnyRight, unary lease::time_to_live,
+        ["/lease/timetolive", "/kv/lease/timetolive"];
+    "/etcdserverpb.Lease/LeaseLeases": User, unary lease::leases,
+        ["/lease/leases", "/kv/lease/leases"];
+    "/etcdserverpb.Auth/AuthEnable": Admin, unary auth::enable, ["/auth/enable"];
+    "/etcdserverpb.Auth/AuthDisable": Admin, unary auth::disable, ["/auth/disable"];
+    "/etcdserverpb.Auth/AuthStatus": Everything, unary auth::status, ["/auth/status"];
+    "/etcdserverpb.Auth/Authenticate": Nothing, unary auth::authenticate, ["/auth/authenticate"];
+    "/etcdserverpb.Auth/UserAdd": Admin, unary auth::add_user, ["/auth/user/add"];
+    "/etcdserverpb.Auth/UserGet": User, unary auth::get_user, ["/auth/user/get"];
+    "/etcdserverpb.Auth/UserList": Everything, unary auth::list_users, ["/auth/user/list"];
+    "/etcdserverpb.Auth/UserDelete": Admin, unary auth::delete_user, ["/auth/user/delete"];
+    "/etcdserverpb.Auth/UserChangePassword": Admin, unary auth::change_password,
+        ["/auth/user/changepw"];
+    "/etcdserverpb.Auth/UserGrantRole": Admin, unary auth::grant_role, ["/auth/user/grant"];
+    "/etcdserverpb.Auth/UserRevokeRole": Admin, unary auth::revoke_role, ["/auth/user/revoke"];
+    "/etcdserverpb.Auth/RoleAdd": Admin, unary auth::add_role, ["/auth/role/add"];
+    "/etcdserverpb.Auth/RoleGet": User, unary auth::get_role, ["/auth/role/get"];
+    "/etcdserverpb.Auth/RoleList": Everything, unary auth::list_roles, ["/auth/role/list"];
+    "/etcdserverpb.Auth/RoleDelete": Admin, unary auth::delete_role, ["/auth/role/delete"];
+    "/etcdserverpb.Auth/RoleGrantPermission": Admin, unary auth::allow, ["/auth/role/grant"];
+    "/etcdserverpb.Auth/RoleRevokePermission": Admin, unary auth::forbid, ["/auth/role/revoke"];
+    "/etcdserverpb.Cluster/MemberList": User, unary cluster::list, ["/cluster/member/list"];
+    "/etcdserverpb.Cluster/MemberAdd": Admin, unary cluster::add, ["/cluster/member/add"];
+    "/etcdserverpb.Cluster/MemberRemove": Admin, unary cluster::remove, ["/cluster/member/remove"];
+    "/etcdserverpb.Cluster/MemberUpdate": Admin, unary cluster::update, ["/cluster/member/update"];
+    "/etcdserverpb.Cluster/MemberPromote": Admin, unary cluster::promote,
+        ["/cluster/member/promote"];
+    "/etcdserverpb.Maintenance/Status": User, unary maintenance::status, ["/maintenance/status"];
+    "/etcdserverpb.Maintenance/Alarm": User, unary maintenance::alarm, ["/maintenance/alarm"];
+    "/etcdserverpb.Maintenance/Snapshot": Admin, stream maintenance::snapshot,
+        ["/maintenance/snapshot"];
+    "/etcdserverpb.Maintenance/MoveLeader": Admin, unary maintenance::move_leader,
+        ["/maintenance/transfer-leadership"];
+    "/etcdserverpb.Maintenance/Downgrade": Admin, unary maintenance::downgrade,
+        ["/maintenance/downgrade"];
+    "/etcdserverpb.Maintenance/Defragment": Everything, unary maintenance::defragment,
+        ["/maintenance/defragment"];
+    "/etcdserverpb.Maintenance/Hash": Everything, unary maintenance::hash, ["/maintenance/hash"];
+    "/etcdserverpb.Maintenance/HashKV": Everything, unary maintenance::hash_kv,
+        ["/maintenance/hashkv"];
+    "/grpc.health.v1.Health/Check": Nothing, unary maintenance::check_health, [];
+    "/grpc.health.v1.Health/Watch": Nothing, stream maintenance::watch_health, [];
+    "/v3lockpb.Lock/Lock": AnyRight, unary lock::lock, ["/lock/lock"];
+    "/v3lockpb.Lock/Unlock": AnyRight, unary lock::unlock, ["/lock/unlock"];
+    "/v3electionpb.Election/Campaign": AnyRight, unary election::campaign, ["/election/campaign"];
+    "/v3electionpb.Election/Proclaim": AnyRight, unary election::proclaim, ["/election/proclaim"];
+    "/v3electionpb.Election/Leader": AnyRight, unary election::leader, ["/election/leader"];
+    "/v3electionpb.Election/Observe": AnyRight, stream election::observe, ["/election/observe"];
+    "/v3electionpb.Election/Resign": AnyRight, unary election::resign, ["/election/resign"];
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use lockkeeper_core::KEYS_BYTES_MAX;
 use lockkeeper_node::NodeHandle;
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
@@ -16,12 +15,12 @@ use crate::metrics::encode_gauge;
 
 /// How often each method was answered with each code.
 #[derive(Debug, Default)]
-pub(super) struct Answered(Mutex<BTreeMap<(String, i32), u64>>);
+pub(super) struct Answered(Mutex<BTreeMap<(&'static str, i32), u64>>);
 
 impl Answered {
     /// `path` is one of the API's.
-    pub(super) fn count(&self, path: &str, code: Code) {
-        *self.0.lock().entry((path.to_owned(), code.into())).or_default() += 1;
+    pub(super) fn count(&self, path: &'static str, code: Code) {
+        *self.0.lock().entry((path, code.into())).or_default() += 1;
     }
 }
 
@@ -45,7 +44,7 @@ impl Collector for EtcdMetrics {
         for (name, value) in [
             ("etcd_server_has_leader", has_leader(&etcd.node)),
             ("etcd_server_is_leader", i64::from(etcd.node.leads())),
-            ("etcd_server_quota_backend_bytes", number(KEYS_BYTES_MAX)),
+            ("etcd_server_quota_backend_bytes", number(etcd.settings.quota())),
             ("etcd_mvcc_db_total_size_in_bytes", number(bytes)),
             ("etcd_mvcc_db_total_size_in_use_in_bytes", number(bytes)),
             ("etcd_debugging_mvcc_current_revision", revision),

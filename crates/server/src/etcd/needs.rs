@@ -2,7 +2,7 @@
 //! users. Changes are judged by the state machine.
 
 use lockkeeper_core::{
-    Command, KeyOp, KeyRange, KeySelect, KeyTxn, Right, StateMachine, UserError,
+    Command, KeyOp, KeyRange, KeySelect, KeyTxn, Right, SessionId, StateMachine, UserError,
 };
 use tonic::Status;
 
@@ -11,11 +11,18 @@ use super::errors;
 use crate::access;
 
 /// What a client needs.
+#[derive(Clone, Copy)]
 pub(super) enum Need<'a> {
     /// Nothing.
     Nothing,
     /// Some right on something.
     AnyRight,
+    /// The same, and to be a user of the keys if those are checked.
+    User,
+    /// To read all keys of a lease.
+    ReadLease(SessionId),
+    /// To change all keys of a lease.
+    WriteLease(SessionId),
     /// To read the keys of a range.
     Read(KeyRange<'a>),
     /// What a transaction needs.
@@ -33,17 +40,30 @@ impl Need<'_> {
     ///
     /// etcd's refusal.
     pub(super) fn judge(&self, call: &Call, state: &StateMachine) -> Result<(), Status> {
-        let of_range;
+        let users = state.key_users();
+        let of_keys;
         let (of_cluster, txn) = match self {
             Self::Nothing => return Ok(()),
-            Self::AnyRight => (access::Need::AnyRight, None),
+            Self::AnyRight | Self::User => (access::Need::AnyRight, None),
             Self::Everything => (access::Need::Everywhere(Right::Read), None),
             Self::Admin => (access::Need::Everywhere(Right::Admin), None),
             Self::Txn(txn) => (access::Need::Nothing, Some(*txn)),
             Self::Read(range) => {
-                let then = vec![KeyOp::Select(KeySelect::all(*range))];
-                of_range = KeyTxn { then, ..KeyTxn::default() };
-                (access::Need::Nothing, Some(&of_range))
+                of_keys = read(*range);
+                (access::Need::Nothing, Some(&of_keys))
+            }
+            Self::ReadLease(lease) | Self::WriteLease(lease) => {
+                if !call.caller.is_checked() && !users.are_checked() {
+                    return Ok(());
+                }
+                let op = |range| match self {
+                    Self::ReadLease(_) => KeyOp::Select(KeySelect::all(range)),
+                    _ => KeyOp::Delete { range, wants_previous: false },
+                };
+                let then =
+                    state.keys().of_lease(*lease).map(|key| op(KeyRange::one(key))).collect();
+                of_keys = KeyTxn { then, ..KeyTxn::default() };
+                (access::Need::AnyRight, Some(&of_keys))
             }
         };
         call.caller.judge(state, of_cluster).map_err(|_| errors::permission_denied())?;
@@ -56,13 +76,16 @@ impl Need<'_> {
                 .judge_user(user, &Command::Keys(txn.clone()))
                 .map_err(|it| call.refused(it));
         }
-        let users = state.key_users();
-        let is_root = || match user {
-            Some((user, _)) if users.is_root(user) => Ok(()),
-            Some(_) => Err(call.refused(UserError::NotAllowed)),
-            None => Err(call.refused(UserError::NoUser)),
-        };
-        let is_for_all = matches!(self, Self::AnyRight);
-        if is_for_all || !users.are_checked() { Ok(()) } else { is_root() }
+        if matches!(self, Self::AnyRight) || !users.are_checked() {
+            return Ok(());
+        }
+        let user = state.known_user(user).map_err(|error| call.refused(error))?;
+        let is_allowed = matches!(self, Self::User) || users.is_root(user);
+        if is_allowed { Ok(()) } else { Err(call.refused(UserError::NotAllowed)) }
     }
+}
+
+/// The transaction that reads a range.
+pub(super) fn read(range: KeyRange<'_>) -> KeyTxn<'_> {
+    KeyTxn { then: vec![KeyOp::Select(KeySelect::all(range))], ..KeyTxn::default() }
 }

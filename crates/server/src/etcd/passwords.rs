@@ -11,6 +11,8 @@ use parking_lot::Mutex;
 use ring::{hmac, pbkdf2};
 use tokio::time::Instant;
 
+use crate::identity::Identity;
+
 /// Makes guessing dear: some hundredths of a second for each try.
 const ROUNDS: NonZeroU32 = NonZeroU32::new(50_000).expect("it isn't zero");
 
@@ -81,6 +83,21 @@ impl Tokens {
     }
 }
 
+/// The common name in a certificate's subject, which is in the form of RFC 2253.
+pub(super) fn common_name(identity: &Identity) -> Option<String> {
+    let mut subject = Some(identity).filter(|identity| identity.scheme == "x509")?.id.chars();
+    let mut part = String::new();
+    while let Some(letter) = subject.next() {
+        match letter {
+            '\\' => part.extend(subject.next()),
+            ',' | '+' if part.starts_with("CN=") => break,
+            ',' | '+' => part.clear(),
+            letter => part.push(letter),
+        }
+    }
+    part.strip_prefix("CN=").map(str::to_owned)
+}
+
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -113,6 +130,14 @@ mod tests {
         for wrong in ["", ".", "junk.1", &token[1..], &token.replace(".7.", ".8."), "é.é"] {
             assert_eq!(user(b"secret", wrong, 1_000), None, "{wrong}");
         }
+    }
+
+    #[test]
+    fn the_common_name_is_a_whole_part_of_the_subject() {
+        let name = |subject| common_name(&Identity::new("x509", subject));
+        assert_eq!(name("OU=a,CN=ann,O=b").as_deref(), Some("ann"));
+        assert_eq!(name(r"CN=root\, junior").as_deref(), Some("root, junior"));
+        assert_eq!(name(r"O=a\,CN=root"), None);
     }
 
     #[test]

@@ -8,9 +8,6 @@ use tonic::{Code, Status};
 
 use super::{convert, errors};
 
-/// Operations of a transaction, as etcd's default has it.
-const OPS_MAX: usize = 128;
-
 pub(super) fn range(range: &wire::RangeRequest) -> Result<(), Status> {
     key(&range.key)?;
     let is_order = range_request::SortOrder::try_from(range.sort_order).is_ok();
@@ -37,8 +34,8 @@ fn key(key: &[u8]) -> Result<(), Status> {
     if key.is_empty() { Err(errors::invalid("key is not provided")) } else { Ok(()) }
 }
 
-pub(super) fn txn(txn: &wire::TxnRequest) -> Result<(), Status> {
-    ops(txn, OPS_MAX)?;
+pub(super) fn txn(txn: &wire::TxnRequest, ops_max: usize) -> Result<(), Status> {
+    ops(txn, ops_max)?;
     writes(&txn.success)?;
     writes(&txn.failure)?;
     Ok(())

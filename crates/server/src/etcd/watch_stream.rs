@@ -1,11 +1,12 @@
 //! A stream of watches. It follows the history of the keys, at the pace of its client: events wait
 //! nowhere, and a server's successor goes on where it was.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use lockkeeper_core::{KeyRange, Keys};
+use lockkeeper_core::KeyRange;
 use lockkeeper_wire::etcd::{self as wire, watch_request::RequestUnion};
 use prost::Message;
 use tokio::sync::mpsc::error::SendError;
@@ -15,10 +16,16 @@ use tonic::Status;
 
 use super::call::{Answers, Call, Requests};
 use super::needs::Need;
+use super::wakeups::Inbox;
 use super::watcher::Watcher;
+#[cfg(feature = "mutations")]
+use crate::mutation::{Mutation, mutated};
 
 /// Bytes of an answer from which on it is split, for watches that ask for that.
 const FRAGMENT_BYTES: usize = 2 << 20;
+
+/// Watchers of one stream.
+const WATCHERS_MAX: usize = 100_000;
 
 /// The id in answers that are about no watcher.
 const NO_WATCHER: i64 = -1;
@@ -36,6 +43,9 @@ struct WatchStream {
     call: Call,
     answers: Answers<wire::WatchResponse>,
     watchers: BTreeMap<i64, Watcher>,
+    /// The watchers that may have events; the others are parked.
+    behind: BTreeSet<i64>,
+    inbox: Arc<Inbox>,
     next_id: i64,
 }
 
@@ -44,38 +54,33 @@ pub(super) async fn serve(
     requests: Requests<wire::WatchRequest>,
     answers: Answers<wire::WatchResponse>,
 ) {
-    let (watchers, next_id) = (BTreeMap::new(), 0);
+    let (watchers, behind, inbox, next_id) = Default::default();
     // It ends with its client.
-    let _ = WatchStream { call, answers, watchers, next_id }.serve(requests).await;
+    let _ = WatchStream { call, answers, watchers, behind, inbox, next_id }.serve(requests).await;
 }
 
 impl WatchStream {
     async fn serve(mut self, mut requests: Requests<wire::WatchRequest>) -> Result<(), Gone> {
-        let mut news = self.call.etcd.node.key_news();
         let every = self.call.etcd.settings.progress_interval;
         let mut progress = interval_at(Instant::now() + every, every);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut is_open = true;
         loop {
-            news.mark_unchanged();
-            let is_behind = self.advance().await?;
+            let behind = std::mem::take(&mut self.behind);
+            self.advance(behind, i64::MAX).await?;
+            let is_behind = !self.behind.is_empty();
             tokio::select! {
                 biased;
                 request = requests.next(), if is_open => match request {
-                    Some(Ok(request)) => self.take(request).await?,
+                    Some(request) => self.take(request).await?,
                     // Its watchers stay.
                     None => is_open = false,
-                    Some(Err(_)) => return Ok(()),
                 },
-                () = yield_now(), if is_behind => {}
-                changed = news.changed() => changed.map_err(|_| Gone)?,
                 _ = progress.tick() => self.tell_progress().await?,
+                woken = self.inbox.woken() => self.behind.extend(woken),
+                () = yield_now(), if is_behind => {}
             }
         }
-    }
-
-    fn keys(&self) -> Keys {
-        self.call.etcd.node.query(|state, _| state.keys().clone())
     }
 
     async fn take(&mut self, request: wire::WatchRequest) -> Result<(), Gone> {
@@ -103,8 +108,7 @@ impl WatchStream {
         if create.key.is_empty() {
             create.key = Bytes::from_static(b"\0");
         }
-        let keys = self.keys();
-        let revision = keys.revision();
+        let revision = self.call.local_keys().revision();
         let created = wire::WatchResponse {
             header: self.call.header(revision),
             created: true,
@@ -128,7 +132,10 @@ impl WatchStream {
         };
         self.answer(wire::WatchResponse { watch_id: id, ..created }).await?;
         let next = if create.start_revision == 0 { revision + 1 } else { create.start_revision };
+        #[cfg(feature = "mutations")]
+        let next = next + i64::from(mutated(Mutation::SkipFirstRevision));
         self.watchers.insert(id, Watcher::new(create, next));
+        self.behind.insert(id);
         Ok(())
     }
 
@@ -138,11 +145,9 @@ impl WatchStream {
             return Err("etcdserver: mvcc: required revision has been compacted".to_owned());
         }
         let range = KeyRange { start: &create.key, end: &create.range_end };
-        let judge = |state: &_, _| Need::Read(range).judge(&self.call, state);
-        if let Err(status) = self.call.etcd.node.query(judge) {
-            // Go's name of the code.
-            let code = format!("{:?}", status.code());
-            return Err(format!("rpc error: code = {code} desc = {}", status.message()));
+        self.call.judge(&Need::Read(range)).map_err(|status| cancel_reason(&status))?;
+        if self.watchers.len() >= WATCHERS_MAX {
+            return Err(format!("this stream has {WATCHERS_MAX} watchers already"));
         }
         let has_end = !range.is_one() && range.end != KeyRange::OPEN;
         if has_end && range.start >= range.end {
@@ -154,52 +159,66 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Tells each watcher its next events. Returns whether there are more.
-    async fn advance(&mut self) -> Result<bool, Gone> {
-        let keys = self.keys();
-        let revision = keys.revision();
-        let behind = self.watchers.iter().filter(|(_, watcher)| watcher.next <= revision);
-        let behind: Vec<i64> = behind.map(|(id, _)| *id).collect();
-        let mut is_behind = false;
-        for id in behind {
-            let Some(watcher) = self.watchers.get_mut(&id) else { continue };
-            if watcher.next < keys.compacted() {
-                self.watchers.remove(&id);
-                let header = self.call.header(0);
-                let compact_revision = keys.compacted();
-                self.answer(wire::WatchResponse {
-                    header,
-                    watch_id: id,
-                    canceled: true,
-                    compact_revision,
-                    ..Default::default()
-                })
-                .await?;
-                continue;
-            }
-            let events = watcher.take(&keys);
-            is_behind |= watcher.next <= revision;
-            if events.is_empty() {
-                continue;
-            }
-            watcher.was_told = true;
-            let fragments = watcher.wants_fragments();
-            let header = self.call.header(revision);
-            let all = wire::WatchResponse { header, watch_id: id, events, ..Default::default() };
-            for answer in if fragments { split(all) } else { vec![all] } {
+    /// Tells watchers their next events, up to the revision `last`.
+    async fn advance(&mut self, ids: impl IntoIterator<Item = i64>, last: i64) -> Result<(), Gone> {
+        for id in ids {
+            for answer in self.next_answers(id, last) {
                 self.answer(answer).await?;
             }
         }
-        Ok(is_behind)
+        Ok(())
+    }
+
+    /// A watcher's next events, or its end. Parks it if there are no more.
+    fn next_answers(&mut self, watch_id: i64, last: i64) -> Vec<wire::WatchResponse> {
+        let Self { call, watchers, behind, inbox, .. } = self;
+        let Some(watcher) = watchers.get_mut(&watch_id) else { return Vec::new() };
+        watcher.resume();
+        let keys = call.local_keys();
+        let revision = keys.revision();
+        let answer = wire::WatchResponse { watch_id, ..Default::default() };
+        let end = match call.may_still_read(watcher.range()) {
+            Err(status) => Some((0, cancel_reason(&status))),
+            Ok(()) => (watcher.next < keys.compacted()).then(|| (keys.compacted(), String::new())),
+        };
+        if let Some((compact_revision, cancel_reason)) = end {
+            watchers.remove(&watch_id);
+            let (header, canceled) = (call.header(0), true);
+            return vec![wire::WatchResponse {
+                header,
+                canceled,
+                compact_revision,
+                cancel_reason,
+                ..answer
+            }];
+        }
+        let events = watcher.take(&keys, last);
+        match watcher.next <= revision {
+            true => _ = behind.insert(watch_id),
+            false => watcher.park(&call.etcd.wakeups, inbox, watch_id),
+        }
+        if events.is_empty() {
+            return Vec::new();
+        }
+        watcher.was_told = true;
+        let all = wire::WatchResponse { header: call.header(revision), events, ..answer };
+        if watcher.wants_fragments() { split(all) } else { vec![all] }
+    }
+
+    /// The newest revision, with all watchers woken that have changes up to it.
+    fn looked_up_revision(&self) -> i64 {
+        let keys = self.call.local_keys();
+        self.call.etcd.wakeups.look_up(&keys);
+        keys.revision()
     }
 
     /// Tells the revision to watches that ask for that and have had no events since the last time.
     async fn tell_progress(&mut self) -> Result<(), Gone> {
-        let revision = self.keys().revision();
+        let revision = self.looked_up_revision();
         let mut told = Vec::new();
         for (id, watcher) in &mut self.watchers {
             let was_told = std::mem::take(&mut watcher.was_told);
-            if watcher.wants_progress() && !was_told && watcher.next == revision + 1 {
+            if watcher.wants_progress() && !was_told && watcher.is_up_to(revision) {
                 told.push(*id);
             }
         }
@@ -212,22 +231,35 @@ impl WatchStream {
 
     /// Says up to which revision all watchers have been told, unless one waits for a later one.
     async fn tell_all_are_up_to_date(&mut self) -> Result<(), Gone> {
-        while self.advance().await? {
-            yield_now().await;
-        }
-        let next = self.watchers.values().map(|watcher| watcher.next);
-        let (Some(least), Some(most)) = (next.clone().min(), next.max()) else { return Ok(()) };
-        if least != most || most > self.keys().revision() + 1 {
+        let revision = self.looked_up_revision();
+        if self.watchers.values().any(|watcher| watcher.next > revision + 1) {
             return Ok(());
         }
-        let header = self.call.header(least - 1);
-        let watch_id = NO_WATCHER;
+        // No later event may come before the answer: a client would get it twice after a reconnect.
+        loop {
+            let behind = self.watchers.iter().filter(|(_, watcher)| !watcher.is_up_to(revision));
+            let behind: Vec<i64> = behind.map(|(id, _)| *id).collect();
+            if behind.is_empty() {
+                break;
+            }
+            self.advance(behind, revision).await?;
+            yield_now().await;
+        }
+        if self.watchers.is_empty() {
+            return Ok(());
+        }
+        let (header, watch_id) = (self.call.header(revision), NO_WATCHER);
         self.answer(wire::WatchResponse { header, watch_id, ..Default::default() }).await
     }
 
     async fn answer(&self, answer: wire::WatchResponse) -> Result<(), Gone> {
         Ok(self.answers.send(Ok::<_, Status>(answer)).await?)
     }
+}
+
+/// An error as Go prints it.
+fn cancel_reason(status: &Status) -> String {
+    format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }
 
 /// Splits a long answer between its events.

@@ -1,9 +1,12 @@
 //! One watcher: which changes it wants, and how far it has been told.
 
+use std::sync::Arc;
+
 use lockkeeper_core::{KeyPlace, KeyRange, KeyVersion, Keys};
 use lockkeeper_wire::etcd::{self as wire, event::EventType, watch_create_request::FilterType};
 
 use super::convert;
+use super::wakeups::{Inbox, Parked, Wakeups};
 
 /// Where a batch of events ends: with the revision in which it has so many events or bytes.
 const EVENTS_MAX: usize = 1_000;
@@ -20,12 +23,37 @@ pub(super) struct Watcher {
     pub(super) next: i64,
     /// It was told something since it was last asked for.
     pub(super) was_told: bool,
+    /// While it waits for a change of its keys; `next` stands still meanwhile.
+    parked: Option<Parked>,
 }
 
 impl Watcher {
     /// The keys and options; its first events are those of `next`.
     pub(super) const fn new(create: wire::WatchCreateRequest, next: i64) -> Self {
-        Self { create, next, was_told: false }
+        Self { create, next, was_told: false, parked: None }
+    }
+
+    pub(super) fn range(&self) -> KeyRange<'_> {
+        convert::range(&self.create.key, &self.create.range_end)
+    }
+
+    /// Lets it wait until `inbox` gets its id.
+    pub(super) fn park(&mut self, wakeups: &Wakeups, inbox: &Arc<Inbox>, id: i64) {
+        let range = (self.create.key.clone(), self.create.range_end.clone());
+        self.parked = Some(wakeups.park(range, self.next, inbox, id));
+    }
+
+    /// Whether it has been told all its changes up to this revision, and waits for no later start.
+    pub(super) fn is_up_to(&self, revision: i64) -> bool {
+        let next = self.parked.as_ref().map_or(self.next, Parked::next);
+        next > revision && self.create.start_revision <= revision + 1
+    }
+
+    /// Ends its wait, and skips the revisions without a change of its keys.
+    pub(super) fn resume(&mut self) {
+        if let Some(parked) = self.parked.take() {
+            self.next = parked.next();
+        }
     }
 
     pub(super) const fn wants_progress(&self) -> bool {
@@ -38,7 +66,7 @@ impl Watcher {
 
     /// The next events, whole revisions of them. Afterwards `next` lies behind the last one that
     /// was looked at.
-    pub(super) fn take(&mut self, keys: &Keys) -> Vec<wire::Event> {
+    pub(super) fn take(&mut self, keys: &Keys, up_to: i64) -> Vec<wire::Event> {
         let range = convert::range(&self.create.key, &self.create.range_end);
         let (mut events, mut bytes, mut looked_at) = (Vec::new(), 0, 0);
         let mut last = self.next - 1;
@@ -49,7 +77,8 @@ impl Watcher {
         let is_full = |events: usize, bytes: usize, looked_at: usize| {
             events >= EVENTS_MAX || bytes >= bytes_max || looked_at >= LOOKED_AT_MAX
         };
-        for change in keys.changes(KeyPlace::first_of(self.next)) {
+        let changes = keys.changes(KeyPlace::first_of(self.next));
+        for change in changes.take_while(|change| change.place.revision <= up_to) {
             if change.place.revision > last && is_full(events.len(), bytes, looked_at) {
                 self.next = change.place.revision;
                 return events;
@@ -58,11 +87,13 @@ impl Watcher {
             looked_at += 1;
             if self.wants(range, change) {
                 bytes += change.key.len() + change.value.len();
-                events.push(self.event(keys, change));
+                let event = self.event(keys, change);
+                bytes += event.prev_kv.as_ref().map_or(0, |previous| previous.value.len());
+                events.push(event);
             }
         }
         // One that waits for a later revision goes on waiting.
-        self.next = self.next.max(keys.revision() + 1);
+        self.next = self.next.max(keys.revision().min(up_to) + 1);
         events
     }
 

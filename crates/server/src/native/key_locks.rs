@@ -67,13 +67,15 @@ pub(super) fn add_to(session: &mut wire::Session, space: &mut ListSpace, state: 
 }
 
 /// The lock for which a client stands in line with this key.
-fn lock_of(key: &[u8], lease: SessionId) -> Option<&str> {
+pub(super) fn lock_of(key: &[u8], lease: SessionId) -> Option<&str> {
     let (name, last) = std::str::from_utf8(key).ok()?.rsplit_once('/')?;
-    (!name.is_empty() && last == format!("{:x}", lease.0)).then_some(name)
+    // The Lock service adds a suffix from a lease's second hold on.
+    let last = last.split_once('.').map_or(last, |(lease, _)| lease);
+    (!name.is_empty() && lease.0 != 0 && last == format!("{:x}", lease.0)).then_some(name)
 }
 
 /// The keys in a lock's line, the holder's first.
-fn line(state: &StateMachine, name: &str) -> Vec<Arc<KeyVersion>> {
+pub(super) fn line(state: &StateMachine, name: &str) -> Vec<Arc<KeyVersion>> {
     // What follows a slash is a zero.
     let (start, end) = (format!("{name}/"), format!("{name}0"));
     let range = KeyRange { start: start.as_bytes(), end: end.as_bytes() };

@@ -1,8 +1,8 @@
-//! Sends events of ZooKeeper clients' locks to the native protocol's watches. To the node these
-//! locks are znodes, and their events are changes of the tree.
+//! Sends events of the locks of ZooKeeper's and etcd's clients to the native protocol's watches. To
+//! the node these locks are znodes and keys.
 //!
-//! [`lock_recipes::queue_change`] interprets a change. A watch of a prefix that no path begins with
-//! costs nothing, and neither does a change of the tree without watches.
+//! [`lock_recipes::queue_change`] and [`key_lock_events`] interpret a change. Without watches a
+//! change costs nothing.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -17,12 +17,12 @@ use lockkeeper_wire::native as wire;
 use parking_lot::Mutex;
 
 use super::outbox::{Outbox, event_body};
-use super::{convert, end_reason};
+use super::{convert, end_reason, key_lock_events};
 use crate::zookeeper::lock_recipes::{self, QueueChange, parent};
 
 /// The watches of one server that may match such locks.
 #[derive(Default)]
-pub(crate) struct ZnodeLocks {
+pub(crate) struct RecipeWatches {
     state: Mutex<State>,
 }
 
@@ -43,7 +43,7 @@ struct Watch {
     outbox: Arc<Outbox>,
 }
 
-impl ZnodeLocks {
+impl RecipeWatches {
     pub(super) fn watch(
         self: &Arc<Self>,
         node: &NodeHandle,
@@ -51,9 +51,6 @@ impl ZnodeLocks {
         id: WatchId,
         outbox: &Arc<Outbox>,
     ) {
-        if !prefix.is_empty() && !prefix.starts_with('/') {
-            return;
-        }
         let watch = Watch { id, outbox: Arc::clone(outbox) };
         self.state.lock().watches.entry(prefix.to_owned()).or_default().push(watch);
         let sink: Arc<dyn Sink> = Arc::clone(self) as _;
@@ -91,10 +88,11 @@ impl State {
         self.watches.keys().any(|prefix| lock.starts_with(prefix.as_str()))
     }
 
-    fn send(&mut self, event: &wire::WatchEvent) {
+    fn send(&mut self, event: &wire::WatchEvent, state: &StateMachine) {
         let body: Bytes = event_body(event.clone());
         let of_lock = self.watches.iter().filter(|(prefix, _)| event.lock.starts_with(*prefix));
-        for watch in of_lock.flat_map(|(_, watches)| watches) {
+        let may_see = |watch: &&Watch| watch.outbox.caller().may_see(state, &event.lock);
+        for watch in of_lock.flat_map(|(_, watches)| watches).filter(may_see) {
             watch.outbox.send_watch_event(watch.id, &body);
             if !self.notified.iter().any(|notified| Arc::ptr_eq(notified, &watch.outbox)) {
                 self.notified.push(Arc::clone(&watch.outbox));
@@ -115,6 +113,7 @@ impl State {
         let event = |kind: &str, session: SessionId, token: Revision| wire::WatchEvent {
             event: kind.to_owned(),
             lock: lock.to_owned(),
+            kind: wire::lock::Kind::Zookeeper.into(),
             session: session.0,
             token: token.0,
             stamp_ms: now.0,
@@ -151,11 +150,11 @@ impl State {
         if has_ended && !has_come {
             self.delayed.append(&mut events);
         } else {
-            events.iter().for_each(|event| self.send(event));
+            events.iter().for_each(|event| self.send(event, state));
         }
     }
 
-    fn session_ended(&mut self, session: SessionId, reason: EndReason) {
+    fn session_ended(&mut self, session: SessionId, reason: EndReason, state: &StateMachine) {
         for mut event in std::mem::take(&mut self.delayed) {
             event.reason = match event.event.as_str() {
                 "lost" if event.session == session.0 => {
@@ -164,7 +163,7 @@ impl State {
                 "cancelled" => end_reason(reason).to_owned(),
                 _ => String::new(),
             };
-            self.send(&event);
+            self.send(&event, state);
         }
     }
 }
@@ -181,7 +180,7 @@ struct Child<'a> {
     zxid: Revision,
 }
 
-impl Sink for ZnodeLocks {
+impl Sink for RecipeWatches {
     fn event(&self, _: Option<WatchId>, event: &Event, state: &StateMachine, now: Stamp) {
         let own = &mut *self.state.lock();
         match *event {
@@ -191,8 +190,15 @@ impl Sink for ZnodeLocks {
                 let child = Child { path, change, owner, token: czxid, since: ctime, zxid };
                 own.child_changed(&child, state, now);
             }
-            Event::SessionEnded { session, reason } => own.session_ended(session, reason),
+            Event::SessionEnded { session, reason } => own.session_ended(session, reason, state),
             _ => {}
+        }
+    }
+
+    fn keys_changed(&self, events: &[Event], state: &StateMachine, _: Stamp) {
+        let own = &mut *self.state.lock();
+        for event in key_lock_events::of_newest_revision(state, events, |it| own.is_watched(it)) {
+            own.send(&event, state);
         }
     }
 

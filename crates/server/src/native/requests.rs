@@ -13,10 +13,14 @@ use tokio::sync::oneshot;
 
 use super::outbox::{Outbox, Target};
 use super::queries::{self, Queries};
-use super::{Invitation, Native, ZnodeLocks, convert, operators};
+use super::{Invitation, Native, RecipeWatches, convert, operators};
 use crate::access::{self, Judged, Need};
 use crate::error::{self, ErrorBody, Subject};
 use crate::limits::{QUERIES_MAX, WATCHES_MAX};
+
+const ONLY_KEY_USERS: &str = "this server runs as etcd with `auth enable`, and Lockkeeper's own \
+                              protocol has no login for etcd's users: use an etcd:// URL, or the \
+                              socket of LOCKKEEPER_LISTEN_UNIX on its machine";
 
 /// Passes one connection's requests to the node. Cheap to clone: each query's task has a clone.
 #[derive(Clone)]
@@ -26,8 +30,9 @@ pub(super) struct Requests {
     /// The outbox as the node's sink.
     sink: Arc<dyn Sink>,
     pub(super) queries: Queries,
-    znode_locks: Arc<ZnodeLocks>,
+    recipe_watches: Arc<RecipeWatches>,
     ttl_ms_max: u32,
+    yields_to_key_users: bool,
     /// Completes once it is known who the client is.
     pub(super) login: Arc<Mutex<Option<oneshot::Receiver<()>>>>,
     /// Changes of the rules that are still coming, and their bytes.
@@ -42,7 +47,8 @@ impl Requests {
             outbox: Arc::clone(outbox),
             sink: Arc::clone(outbox) as Arc<dyn Sink>,
             queries: Queries::new(native, outbox),
-            znode_locks: Arc::clone(&native.znode_locks),
+            recipe_watches: Arc::clone(&native.recipe_watches),
+            yields_to_key_users: native.yields_to_key_users && outbox.caller().is_remote(),
             ttl_ms_max: native.ttl_ms_max,
             login: Arc::default(),
             access_changes: Arc::default(),
@@ -67,7 +73,7 @@ impl Requests {
     pub(super) fn disconnect(&self) {
         self.outbox.discard();
         self.node.detach(&self.sink);
-        self.znode_locks.forget(&self.node, None, &self.outbox);
+        self.recipe_watches.forget(&self.node, None, &self.outbox);
     }
 
     /// Reports that frames were read, which keeps the session alive.
@@ -80,7 +86,7 @@ impl Requests {
     /// Removes a watch that the outbox has ended.
     pub(super) fn forget_watch(&self, id: u64) {
         self.node.unwatch(id, &self.sink);
-        self.znode_locks.forget(&self.node, Some(id), &self.outbox);
+        self.recipe_watches.forget(&self.node, Some(id), &self.outbox);
     }
 
     /// Judges a request, and carries it out.
@@ -89,6 +95,9 @@ impl Requests {
         if !caller.has_valid_token(&self.node) {
             self.outbox.say_goodbye("the token that this client has shown isn't valid any more");
             return Ok(());
+        }
+        if self.yields_to_key_users && self.node.query(|state, _| state.key_users().are_checked()) {
+            return Err(error::not_allowed(ONLY_KEY_USERS.to_owned()));
         }
         let (need, judged) = access::need(&body);
         if judged == Judged::AfterRead && caller.is_checked() {
@@ -398,7 +407,7 @@ impl Requests {
         // The answer is sent before the node adds the watch, so that events follow it.
         self.outbox.answer(id, Body::Done(wire::Done {}));
         self.node.watch(prefix, id, &self.sink);
-        self.znode_locks.watch(&self.node, prefix, id, &self.outbox);
+        self.recipe_watches.watch(&self.node, prefix, id, &self.outbox);
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! The certificate files of one listener: those of ZooKeeper's own port for TLS.
+//! The certificate files of one listener: those of ZooKeeper's own port for TLS, or of etcd's flags.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -6,10 +6,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use lockkeeper_tls::{Certificate, FileError, provider};
 use parking_lot::Mutex;
-use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{NoServerSessionStorage, ServerConfig, WebPkiClientVerifier};
+use rustls::{ClientConfig, RootCertStore};
 use tokio_rustls::TlsAcceptor;
 
 use crate::identity::Identity;
@@ -30,6 +30,8 @@ pub struct TlsSettings {
     pub client_auth: ClientAuth,
     /// Whether changed files are read again, for new connections.
     pub reload: bool,
+    /// Whether clients are offered HTTP/2.
+    pub has_http2: bool,
 }
 
 /// Whether clients must have a certificate.
@@ -66,8 +68,7 @@ impl TlsSettings {
     ///
     /// [`TlsError`], with the file.
     pub(crate) fn load(&self) -> Result<ReloadingFiles, TlsError> {
-        let read =
-            LoadedFiles { stamps: self.stamps(), since: Instant::now(), acceptor: self.read()? };
+        let read = self.read()?;
         Ok(ReloadingFiles { settings: self.clone(), read: Mutex::new(read) })
     }
 
@@ -81,20 +82,24 @@ impl TlsSettings {
         files.into_iter().flatten().map(stamp).collect()
     }
 
-    fn read(&self) -> Result<TlsAcceptor, TlsError> {
-        let provider = provider();
+    fn read(&self) -> Result<LoadedFiles, TlsError> {
+        let (stamps, provider, mut connects) = (self.stamps(), provider(), None);
         let chain = certificates(&self.certificate)?;
         let key = PrivateKeyDer::from_pem_file(&self.key)
             .map_err(|error| file(&self.key, &format!("no private key ({error})")))?;
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| TlsError::Refused(error.to_string()))?;
+            .with_safe_default_protocol_versions()?;
         let builder = match (&self.authorities, self.client_auth) {
             (Some(path), ClientAuth::Want | ClientAuth::Need) => {
                 let mut roots = RootCertStore::empty();
                 for authority in certificates(path)? {
                     roots.add(authority).map_err(|error| file(path, &error.to_string()))?;
                 }
+                let calling = ClientConfig::builder_with_provider(Arc::clone(&provider))
+                    .with_safe_default_protocol_versions()?
+                    .with_root_certificates(roots.clone());
+                connects =
+                    Some(calling.with_client_auth_cert(chain.clone(), key.clone_key())?.into());
                 let verifier =
                     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
                 let verifier = match self.client_auth {
@@ -107,12 +112,19 @@ impl TlsSettings {
             }
             _ => builder.with_no_client_auth(),
         };
-        let config = builder.with_single_cert(chain, key);
-        let mut config = config.map_err(|error| TlsError::Refused(error.to_string()))?;
+        let mut config = builder.with_single_cert(chain, key)?;
         // No session resumption: each handshake verifies the client's certificate.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Ok(TlsAcceptor::from(Arc::new(config)))
+        if self.has_http2 {
+            config.alpn_protocols = super::protocols_with_http2();
+        }
+        Ok(LoadedFiles {
+            stamps,
+            since: Instant::now(),
+            acceptor: Arc::new(config).into(),
+            connects,
+        })
     }
 }
 
@@ -141,9 +153,15 @@ struct LoadedFiles {
     stamps: Vec<Option<(SystemTime, u64)>>,
     since: Instant,
     acceptor: TlsAcceptor,
+    connects: Option<Arc<ClientConfig>>,
 }
 
 impl ReloadingFiles {
+    /// For calls to a server with files of the same authority; `None` without one.
+    pub(super) fn connects(&self) -> Option<Arc<ClientConfig>> {
+        self.read.lock().connects.clone()
+    }
+
     /// Returns the acceptor for a new client, after reading changed files again. Checks them at
     /// most once a second, and keeps the earlier ones if the new ones can't be used.
     pub(super) fn now(&self) -> TlsAcceptor {
@@ -154,8 +172,8 @@ impl ReloadingFiles {
             let stamps = settings.stamps();
             if stamps != read.stamps {
                 match settings.read() {
-                    Ok(acceptor) => {
-                        read.acceptor = acceptor;
+                    Ok(loaded) => {
+                        *read = loaded;
                         tracing::info!("TLS files changed: using the new ones");
                     }
                     Err(error) => {
@@ -166,6 +184,12 @@ impl ReloadingFiles {
             }
         }
         read.acceptor.clone()
+    }
+}
+
+impl From<rustls::Error> for TlsError {
+    fn from(error: rustls::Error) -> Self {
+        Self::Refused(error.to_string())
     }
 }
 

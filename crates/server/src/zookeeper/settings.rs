@@ -121,6 +121,7 @@ impl ZooKeeperSettings {
                 })
             }
             (Some(_), Some(certificate)) => Ok(Some(TlsSettings {
+                has_http2: false,
                 certificate: certificate.clone(),
                 key: self.tls_key.clone().unwrap_or_else(|| certificate.clone()),
                 authorities: self.tls_authorities.clone(),

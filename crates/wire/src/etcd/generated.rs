@@ -1327,6 +1327,72 @@ impl ::prost::Name for MemberRemoveResponse {
         "/etcd.MemberRemoveResponse".into()
     }
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberUpdateRequest {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(string, repeated, tag = "2")]
+    pub peer_ur_ls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for MemberUpdateRequest {
+    const NAME: &'static str = "MemberUpdateRequest";
+    const PACKAGE: &'static str = "etcd";
+    fn full_name() -> ::prost::alloc::string::String {
+        "etcd.MemberUpdateRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/etcd.MemberUpdateRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberUpdateResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    #[prost(message, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<Member>,
+}
+impl ::prost::Name for MemberUpdateResponse {
+    const NAME: &'static str = "MemberUpdateResponse";
+    const PACKAGE: &'static str = "etcd";
+    fn full_name() -> ::prost::alloc::string::String {
+        "etcd.MemberUpdateResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/etcd.MemberUpdateResponse".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberPromoteRequest {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+}
+impl ::prost::Name for MemberPromoteRequest {
+    const NAME: &'static str = "MemberPromoteRequest";
+    const PACKAGE: &'static str = "etcd";
+    fn full_name() -> ::prost::alloc::string::String {
+        "etcd.MemberPromoteRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/etcd.MemberPromoteRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberPromoteResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    #[prost(message, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<Member>,
+}
+impl ::prost::Name for MemberPromoteResponse {
+    const NAME: &'static str = "MemberPromoteResponse";
+    const PACKAGE: &'static str = "etcd";
+    fn full_name() -> ::prost::alloc::string::String {
+        "etcd.MemberPromoteResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/etcd.MemberPromoteResponse".into()
+    }
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DefragmentRequest {}
 impl ::prost::Name for DefragmentRequest {

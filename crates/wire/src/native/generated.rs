@@ -1349,6 +1349,9 @@ pub struct WatchEvent {
     /// as a hold has it
     #[prost(string, tag = "12")]
     pub proven: ::prost::alloc::string::String,
+    /// of etcd's locks `waited_ms` and `held_ms` aren't known, and are 0
+    #[prost(enumeration = "lock::Kind", tag = "13")]
+    pub kind: i32,
 }
 /// Asks the holder to give up a lock; with `now`, passes it on at once. Answered by Done.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

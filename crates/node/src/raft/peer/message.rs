@@ -10,7 +10,7 @@ use crate::raft::codec::{AppendedOnce, StoredVote, Transfer, VoteAnswer, VoteCal
 use crate::raft::peer::questions::RoundTrips;
 use crate::storage::disk_space::Shortage;
 use crate::storage::meta::Meta;
-use crate::{Member, MembershipError, NodeId, Unavailable};
+use crate::{EtcdProfile, Member, MembershipError, NodeId, Unavailable};
 
 /// A follower's message to the leader, on the link.
 #[derive(Debug, Serialize, Deserialize)]
@@ -93,6 +93,13 @@ pub(crate) enum LeaderRequest {
         id: NodeId,
         peer_address: String,
     },
+    /// Adds a learner that needn't run yet, or moves one. With `votes` it gets its vote once it has
+    /// caught up. An earlier release can't decode this.
+    Expect {
+        id: NodeId,
+        peer_address: String,
+        votes: bool,
+    },
 }
 
 /// The leader's answer. `None`: this node no longer leads, or has no quorum.
@@ -167,8 +174,8 @@ pub(crate) enum Call {
     HearsLeader,
     /// The peer's priority as a leader. An earlier release can't decode this either.
     Priority,
-    /// The URL at which etcd's clients reach the peer. An earlier release can't decode this either.
-    ClientUrl,
+    /// What etcd's clients are shown of the peer. An earlier release can't decode this either.
+    EtcdProfile,
     /// The peer's round trips to all members. An earlier release can't decode this either.
     RoundTrips,
 }
@@ -185,7 +192,7 @@ pub(crate) enum CallAnswer {
     /// Whether another node leads this one, and was heard a moment ago.
     HearsLeader(bool),
     Priority(u32),
-    ClientUrl(Option<String>),
+    EtcdProfile(Option<EtcdProfile>),
     RoundTrips(RoundTrips),
 }
 

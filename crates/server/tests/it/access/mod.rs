@@ -14,6 +14,7 @@ use lockkeeper_wire::native::{
 
 use crate::harness::{Client, PATIENCE, Running};
 
+mod etcd;
 mod http;
 mod native;
 mod zookeeper;
@@ -39,6 +40,7 @@ impl Checked {
         let server = Running::start_in(directory, |config| {
             config.tls = Some(file);
             config.zookeeper.listen = Some("127.0.0.1:0".to_owned());
+            config.etcd = Some(Default::default());
             config.zookeeper.reconfig = true;
         });
         let socket = UnixStream::connect(server.data_dir().join("admin.sock")).unwrap();

@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 
+use futures_util::future::join_all;
 use lockkeeper_wire::etcd::{
     self as wire, compare, compare::TargetUnion, range_request, request_op::Request as Op,
     response_op::Response, watch_request::RequestUnion,
@@ -146,6 +147,15 @@ fn bare_txn(answer: &mut wire::TxnResponse) {
     }
 }
 
+fn has_written(answer: &wire::TxnResponse) -> bool {
+    answer.responses.iter().flat_map(|it| &it.response).any(|response| match response {
+        Response::ResponseRange(_) => false,
+        Response::ResponsePut(_) => true,
+        Response::ResponseDeleteRange(it) => it.deleted > 0,
+        Response::ResponseTxn(inner) => has_written(inner),
+    })
+}
+
 struct Pair {
     clients: [Client; 2],
     watches: [Stream<wire::WatchResponse>; 2],
@@ -174,6 +184,26 @@ impl Pair {
         }
         assert_eq!(answers[1], answers[0], "seed {}: {path} {ask:?}", self.seed);
         answers.pop().unwrap().ok()
+    }
+
+    /// Sends transactions to Lockkeeper all at once, and then to etcd in the order that their
+    /// revisions say. Returns the newest revision.
+    async fn ask_together(&mut self, txns: Vec<wire::TxnRequest>) -> i64 {
+        let ask = async |mut client: Client, txn: &wire::TxnRequest| {
+            let mut answer = client.ask("/etcdserverpb.KV/Txn", txn.clone()).await.ok()?;
+            bare_txn(&mut answer);
+            Some(answer)
+        };
+        let answers = join_all(txns.iter().map(|txn| ask(self.clients[1].clone(), txn))).await;
+        // A refusal has no revision. If one had changed something, later answers would differ.
+        let answered = txns.iter().zip(answers).filter_map(|(txn, answer)| Some((txn, answer?)));
+        let mut answered: Vec<_> = answered.collect();
+        answered.sort_by_key(|(_, answer)| (answer.header.unwrap().revision, !has_written(answer)));
+        for (txn, ours) in &answered {
+            let theirs = ask(self.clients[0].clone(), txn).await;
+            assert_eq!(Some(ours), theirs.as_ref(), "seed {}: {txn:?}", self.seed);
+        }
+        answered.last().map_or(0, |(_, answer)| answer.header.unwrap().revision)
     }
 
     /// Compares the events up to a revision.
@@ -225,6 +255,10 @@ async fn run(seed: u64) {
     let (mut pair, _theirs, _ours) = start_both(seed).await;
     let (mut chance, mut newest) = (Chance(seed), 1);
     for _ in 0..400 {
+        if chance.is(20) {
+            let txns = (0..16).map(|_| txn(&mut chance, newest, 0)).collect();
+            newest = newest.max(pair.ask_together(txns).await);
+        }
         let header = match chance.below(20) {
             0..6 => {
                 let put = put(&mut chance);

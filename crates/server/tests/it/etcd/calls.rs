@@ -9,38 +9,38 @@ use super::client::{Client, soon, start};
 use crate::harness::Running;
 
 const LOCK: &str = "/v3lockpb.Lock/Lock";
-const WATCH: &str = "/etcdserverpb.Watch/Watch";
+pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 
-async fn client(server: &Running) -> Client {
+pub(crate) async fn client(server: &Running) -> Client {
     Client::connect(&server.address.to_string()).await
 }
 
-async fn grant(client: &mut Client, ttl: i64) -> i64 {
+pub(crate) async fn grant(client: &mut Client, ttl: i64) -> i64 {
     let granted = client.ask(GRANT, wire::LeaseGrantRequest { ttl, id: 0 }).await;
     let granted: wire::LeaseGrantResponse = granted.unwrap();
     assert_eq!(granted.ttl, ttl);
     granted.id
 }
 
-async fn put(client: &mut Client, key: &'static str, lease: i64) -> i64 {
+pub(crate) async fn put(client: &mut Client, key: &'static str, lease: i64) -> i64 {
     let put = wire::PutRequest { key: key.into(), lease, ..Default::default() };
     let put: wire::PutResponse = client.ask("/etcdserverpb.KV/Put", put).await.unwrap();
     put.header.unwrap().revision
 }
 
-async fn count(client: &mut Client, key: &'static str) -> i64 {
+pub(crate) async fn count(client: &mut Client, key: &'static str) -> i64 {
     let (key, range_end) = (Bytes::from(key), Bytes::from_static(b"\0"));
     let range = wire::RangeRequest { key, range_end, ..Default::default() };
     let range: wire::RangeResponse = client.ask("/etcdserverpb.KV/Range", range).await.unwrap();
     range.count
 }
 
-async fn lock(client: &mut Client, lease: i64) -> Result<wire::LockResponse, Status> {
+pub(crate) async fn lock(client: &mut Client, lease: i64) -> Result<wire::LockResponse, Status> {
     client.ask(LOCK, wire::LockRequest { name: "l".into(), lease }).await
 }
 
-fn watch(create: wire::WatchCreateRequest) -> wire::WatchRequest {
+pub(crate) fn watch(create: wire::WatchCreateRequest) -> wire::WatchRequest {
     wire::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 

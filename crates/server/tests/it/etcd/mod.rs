@@ -1,9 +1,11 @@
 //! etcd's API, through its socket.
 
 mod beside_etcd;
-mod calls;
-mod client;
+pub(crate) mod calls;
+pub(crate) mod client;
 #[expect(dead_code, reason = "other packages' tests send signals")]
 #[path = "../../../../lockkeeper/tests/common/etcd.rs"]
 mod etcd_server;
 mod json;
+mod limits;
+mod locks;

@@ -1,0 +1,182 @@
+//! The program with etcd's flags, operated with the real `etcdctl`.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::net::UnixDatagram;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::etcd_server::program;
+use crate::fleet::Fleet;
+use crate::home::{Ended, Home, Running, wait_for};
+use crate::pki::{Pki, Wanted};
+
+/// Servers named `n1` to `n4`, on loopback addresses of their own, with TLS between them.
+struct Members {
+    home: Home,
+    hosts: [String; 4],
+}
+
+impl Members {
+    fn new() -> Self {
+        let (home, fleet) = (Home::new(), Fleet::new());
+        let hosts = [1, 2, 3, 4].map(|id| fleet.host(id));
+        for name in ["peer", "stranger"] {
+            let made = rcgen::generate_simple_self_signed(hosts.clone()).unwrap();
+            fs::write(home.path(name), made.cert.pem() + &made.signing_key.serialize_pem())
+                .unwrap();
+        }
+        Self { home, hosts }
+    }
+
+    fn address(&self, id: usize, port: u16) -> String {
+        format!("{}:{port}", self.hosts[id - 1])
+    }
+
+    fn peer(&self, id: usize) -> String {
+        format!("https://{}", self.address(id, 12380))
+    }
+
+    fn list(&self, ids: &[usize]) -> String {
+        let members: Vec<_> = ids.iter().map(|id| format!("n{id}={}", self.peer(*id))).collect();
+        format!("--initial-cluster {}", members.join(","))
+    }
+
+    fn command(&self, id: usize, more: &str) -> Command {
+        let (peer, clients) = (self.peer(id), self.address(id, 12379));
+        let flags = format!(
+            "--name n{id} --listen-client-urls http://{clients} --listen-peer-urls {peer} \
+             --initial-advertise-peer-urls {peer} --peer-cert-file peer --peer-key-file peer \
+             --peer-trusted-ca-file peer {more}"
+        );
+        let mut command = self.home.command(&flags.split_whitespace().collect::<Vec<_>>());
+        command.arg0("/usr/bin/etcd");
+        command
+    }
+
+    fn start(&self, id: usize, more: &str) -> Running {
+        self.home.spawn_command(&mut self.command(id, more))
+    }
+
+    fn etcdctl(&self, endpoint: &str, line: &str) -> Ended {
+        let mut command = Command::new(program("etcdctl"));
+        command.current_dir(self.home.path("")).args([
+            "--command-timeout=30s",
+            "--endpoints",
+            endpoint,
+        ]);
+        Ended::run(command.args(line.split_whitespace()))
+    }
+
+    fn ask(&self, id: usize, line: &str) -> String {
+        let ended = self.etcdctl(&self.address(id, 12379), line);
+        ended.assert(0, &[]);
+        ended.stdout
+    }
+
+    fn lockkeeper(&self, id: usize) -> Ended {
+        let url = format!("--url=lockkeeper://{}", self.address(id, 12379));
+        Ended::run(&mut self.home.command(&[&url, "-o", "json", "cluster", "status"]))
+    }
+
+    fn voters(&self, id: usize) -> usize {
+        let status: Value = serde_json::from_str(&self.lockkeeper(id).stdout).unwrap();
+        status["members"].as_array().unwrap().iter().filter(|it| it["is_voter"] == true).count()
+    }
+
+    /// The member id that `etcdctl` shows for a server.
+    fn member_id(&self, asked: usize, id: usize) -> String {
+        let list = self.ask(asked, "member list");
+        let line = list.lines().find(|line| line.contains(&format!("{},", self.peer(id)))).unwrap();
+        line.split(',').next().unwrap().to_owned()
+    }
+}
+
+fn wait_for_words(server: &Running, words: &str) {
+    wait_for(words, || server.said().contains(words).then_some(()));
+}
+
+const READY: &str = "ready to serve client requests";
+const EXISTING: &str = "--initial-cluster-state existing";
+
+#[test]
+fn a_cluster_is_founded_grown_and_shrunk_as_one_of_etcd() {
+    let members = Members::new();
+    let mut founders =
+        [(1, [1, 2]), (2, [2, 1])].map(|(id, list)| members.start(id, &members.list(&list)));
+    founders.iter().for_each(|server| wait_for_words(server, READY));
+    members.ask(1, "put kept yes");
+
+    let added = members.ask(2, &format!("member add n3 --peer-urls {}", members.peer(3)));
+    assert!(added.contains(&format!("n1={}", members.peer(1))), "{added}");
+    assert!(members.ask(1, "member list").contains("unstarted"));
+    assert_eq!(members.voters(1), 2, "it has no vote before it runs");
+    let _third = members.start(3, EXISTING);
+    wait_for("its vote", || (members.voters(1) == 3).then_some(()));
+
+    members.ask(1, &format!("member add n4 --learner --peer-urls {}", members.peer(4)));
+    let promote = format!("member promote {}", members.member_id(1, 4));
+    let mut stranger =
+        members.start(4, &format!("{EXISTING} --peer-cert-file stranger --peer-key-file stranger"));
+    wait_for_words(&stranger, "serving clients");
+    members.etcdctl(&members.address(1, 12379), &promote).assert(1, &["in sync with leader"]);
+    stranger.signal(Signal::TERM);
+    stranger.wait();
+    let fourth = members.start(4, EXISTING);
+    wait_for_words(&fourth, READY);
+    members.ask(1, &promote);
+    members.ask(2, &format!("member remove {}", members.member_id(2, 1)));
+
+    // By its new list it would be the first; its data says otherwise.
+    founders[1].signal(Signal::TERM);
+    assert_eq!(founders[1].wait(), Some(0));
+    let second = members.start(2, &members.list(&[2, 3, 4]));
+    wait_for_words(&second, READY);
+    assert_eq!((&*members.ask(2, "get kept"), members.voters(2)), ("kept\nyes\n", 3));
+}
+
+#[test]
+fn certificates_are_users_and_no_other_port_or_protocol_gets_around_them() {
+    let (members, pki) = (Members::new(), Pki::new());
+    let home = &members.home;
+    pki.write(&home.path("server"), Wanted { names: &[&members.hosts[0]], ..Wanted::SERVER });
+    for user in ["root", "ann"] {
+        pki.write(&home.path(user), Wanted { names: &[user], ..Wanted::CLIENT });
+    }
+    let [plain, secure, metrics] = [12379, 12378, 12381].map(|port| members.address(1, port));
+    let flags = format!(
+        "--listen-client-urls http://{plain},https://{secure} --cert-file server/tls.crt \
+         --key-file server/tls.key --trusted-ca-file server/ca.crt --client-cert-auth \
+         --listen-metrics-urls http://{metrics} --auto-compaction-retention 1s"
+    );
+    let systemd = UnixDatagram::bind(home.path("notify")).unwrap();
+    systemd.set_nonblocking(true).unwrap();
+    let server =
+        home.spawn_command(members.command(1, &flags).env("NOTIFY_SOCKET", home.path("notify")));
+    let mut notice = [0; 7];
+    wait_for("a word to systemd", || systemd.recv(&mut notice).ok());
+    assert_eq!(&notice, b"READY=1");
+
+    for (request, status) in [("GET /metrics", "200 OK"), ("POST /v3/lease/leases", "404")] {
+        let (mut stream, mut answer) = (TcpStream::connect(&metrics).unwrap(), String::new());
+        write!(stream, "{request} HTTP/1.0\r\n\r\n").unwrap();
+        stream.read_to_string(&mut answer).unwrap();
+        assert!(answer.lines().next().unwrap().contains(status), "{answer}");
+    }
+    for line in ["user add root:secret", "user add ann:secret", "auth enable"] {
+        members.ask(1, line);
+    }
+    let put_as = |user| {
+        let line =
+            format!("--cacert {user}/ca.crt --cert {user}/tls.crt --key {user}/tls.key put a b");
+        members.etcdctl(&format!("https://{secure}"), &line)
+    };
+    put_as("root").assert(0, &[]);
+    put_as("ann").assert(1, &["permission denied"]);
+    members.lockkeeper(1).assert(77, &["auth enable"]);
+    wait_for_words(&server, "compacted the keys");
+}

@@ -1,0 +1,63 @@
+//! Members that are added before they run, as etcd's operators do it.
+//!
+//! Such a member is a learner, so a wrong address costs no quorum. If it is to vote, the log says
+//! so, and any leader gives it its vote once it answers and has caught up.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use openraft::ChangeMembers;
+use openraft::async_runtime::WatchReceiver;
+use tokio::time::sleep;
+
+use crate::NodeId;
+use crate::members::membership::{ChangeStop, commit};
+use crate::members::{ClusterAdmin, joining};
+use crate::raft::member::MemberRecord;
+use crate::raft::peer::message::ChangeError;
+
+/// On the leader: adds a learner without calling it, or gives one another address.
+pub(super) async fn add(
+    admin: &Arc<ClusterAdmin>,
+    id: NodeId,
+    address: String,
+    votes: bool,
+) -> Result<NodeId, ChangeStop> {
+    let (members, seen_at) = admin.consensus.members();
+    if members.voter_ids().any(|voter| voter == id) {
+        // A repeated request, or a voter that has moved: that must answer at its new address.
+        return joining::add(admin, id, address, true).await;
+    }
+    if id == 0 {
+        return Err(ChangeError::Refused("a server's id is 1 or more".to_owned()).into());
+    }
+    let node = if votes { MemberRecord::expected_at(address) } else { MemberRecord::at(address) };
+    commit(admin, ChangeMembers::SetNodes(BTreeMap::from([(id, node)])), seen_at).await?;
+    Ok(id)
+}
+
+/// While this node leads: gives the expected members their votes.
+pub(crate) async fn give_votes(admin: Arc<ClusterAdmin>) {
+    let mut changes = admin.consensus.raft().server_metrics();
+    let mut logged = None;
+    while changes.changed().await.is_ok() {
+        while admin.consensus.leading().is_some() && !awaited(&admin).is_empty() {
+            let heard = awaited(&admin).into_iter().find(|(id, _)| admin.consensus.is_heard(*id));
+            if let Some((id, address)) = heard
+                && let Err(ChangeStop::Error(error)) = joining::add(&admin, id, address, true).await
+                && logged.replace(error.clone()).as_ref() != Some(&error)
+            {
+                tracing::warn!(server = id, ?error, "new member can't get its vote yet");
+            }
+            sleep(admin.context.config.timers.election_min).await;
+        }
+    }
+}
+
+/// The learners that are to vote, with their addresses.
+fn awaited(admin: &ClusterAdmin) -> Vec<(NodeId, String)> {
+    let (members, _) = admin.consensus.members();
+    let learners = members.learner_ids().filter_map(|id| Some((id, members.get_node(&id)?)));
+    let expected = learners.filter(|(_, node)| node.is_expected());
+    expected.map(|(id, node)| (id, node.peer_address.clone())).collect()
+}

@@ -1,0 +1,95 @@
+use lockkeeper_node::Start;
+
+use super::*;
+
+fn read(line: &str, variables: &[(&str, &str)]) -> Result<(ServerConfig, Vec<String>), String> {
+    let arguments: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
+    let variables: Vec<_> = variables.iter().map(|&(name, it)| (name.into(), it.into())).collect();
+    match EtcdCommand::read(&arguments, &variables)? {
+        EtcdCommand::Serve { config, warnings } => Ok((*config, warnings)),
+        EtcdCommand::Print(text) => Err(text),
+    }
+}
+
+#[test]
+fn without_flags_the_defaults_are_those_of_etcd() {
+    let (config, warnings) =
+        read("", &[("ETCD_VERSION", "3.6.1"), ("ETCD_DISCOVERY", "")]).unwrap();
+    assert_eq!((config.node.id, config.node.start), (1, Start::Single));
+    assert_eq!(config.node.data_dir, PathBuf::from("default.etcd"));
+    assert_eq!(config.listen.as_deref(), Some("127.0.0.1:2379"));
+    assert_eq!(config.node.timers.election_min, Duration::from_secs(1));
+    assert!(warnings.is_empty(), "{warnings:?}");
+}
+
+#[test]
+fn founders_get_the_same_ids_in_any_order() {
+    let start = |list| {
+        let line =
+            format!("-name b --initial-advertise-peer-urls=http://b:1 --initial-cluster {list}");
+        let node = read(&line, &[]).unwrap().0.node;
+        (node.id, node.start)
+    };
+    let sorted = start("a=http://a:1,b=http://b:1,c=http://c:1");
+    assert_eq!(sorted, start("b=http://b:1,c=http://c:1,a=HTTP://a:1,"));
+    assert_eq!(sorted.0, 2);
+}
+
+#[test]
+fn limits_come_from_flags_and_variables() {
+    let line = "--max-txn-ops 1 --max-txn-ops=7 --unsafe-no-fsync --auto-compaction-retention 2 \
+        --experimental-watch-progress-notify-interval=5s --quota-backend-bytes 8589934592 \
+        --auth-token=jwt,pub-key=a,ttl=3s --enable-v2=false";
+    let variables = [
+        ("ETCD_MAX_TXN_OPS", "9"),
+        ("ETCD_MAX_REQUEST_BYTES", "4096\r"),
+        ("LOCKKEEPER_LEADER_PRIORITY", "5"),
+    ];
+    let (config, warnings) = read(line, &variables).unwrap();
+    let etcd = config.etcd.unwrap();
+    assert_eq!(
+        (etcd.txn_ops_max, etcd.request_bytes_max, etcd.quota()),
+        (7, 4_096, KEYS_BYTES_MAX)
+    );
+    let times = [etcd.retention.unwrap(), etcd.progress_interval, etcd.token_ttl];
+    assert_eq!(times.map(|time| time.as_secs()), [7_200, 5, 3]);
+    assert_eq!(config.node.leader_priority, 5);
+    assert!(warnings[0].contains("--quota-backend-bytes is lowered"), "{warnings:?}");
+    assert!(warnings[1].ends_with("--unsafe-no-fsync"), "{warnings:?}");
+}
+
+#[test]
+fn a_mistake_is_named() {
+    let of_etcd = tempfile::tempdir().unwrap();
+    std::fs::create_dir(of_etcd.path().join("member")).unwrap();
+    let https = "--listen-client-urls https://127.0.0.1:1";
+    for (line, part) in [
+        ("--data-dri x", "did you mean --data-dir?"),
+        ("--name", "--name needs a value"),
+        ("--auto-tls false", "\"false\" is no flag"),
+        ("--listen-client-urls 127.0.0.1:1", "is no URL like"),
+        ("--initial-cluster a=http://a:1", "no member \"default\""),
+        ("--initial-cluster default=http://a:1", "write the same in both"),
+        ("--force-new-cluster", "cluster restore"),
+        ("--peer-cert-allowed-cn a", "more would be let in"),
+        (https, "needs --cert-file"),
+        (&format!("{https} --auto-tls --client-cert-auth"), "needs --cert-file"),
+        (&format!("{https} --cert-file a --key-file a --client-cert-auth"), "--trusted-ca-file"),
+        (&format!("--data-dir {}", of_etcd.path().display()), "has the data of an etcd"),
+    ] {
+        let error = read(line, &[]).unwrap_err();
+        assert!(error.contains(part), "{line}: {error}");
+    }
+}
+
+#[test]
+fn any_value_is_taken_or_refused_in_words() {
+    let pieces =
+        ["", "0", "-1", ",", "=", "é", "4294967295", "99999999999h", "http://", "a:1", "ttl="];
+    for name in flags::USED.split_whitespace().map(|name| name.trim_end_matches('?')) {
+        for (first, second) in pieces.iter().flat_map(|first| pieces.map(|it| (first, it))) {
+            let line = format!("--{name}={first}{second}");
+            assert!(read(&line, &[]).err().is_none_or(|error| error.contains(' ')), "{line}");
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! The URLs by which etcd names listeners and members.
+
+use std::fmt;
+
+use lockkeeper_node::NodeId;
+
+use crate::config::host_and_port;
+
+/// `http://host:port`, or the same with `https`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Url {
+    pub(super) has_tls: bool,
+    /// `host:port`.
+    pub(super) address: String,
+}
+
+impl Url {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let wrong = || format!("{text:?} is no URL like http://host:2379 or https://host:2379");
+        let (scheme, address) = text.trim().split_once("://").ok_or_else(wrong)?;
+        let has_tls = scheme.eq_ignore_ascii_case("https");
+        let is_of_host = |it: char| it.is_ascii_alphanumeric() || ".-_:[]%".contains(it);
+        let is_address = address.len() < 300 && host_and_port(address).is_some();
+        let is_scheme = has_tls || scheme.eq_ignore_ascii_case("http");
+        match is_scheme && is_address && address.chars().all(is_of_host) {
+            true => Ok(Self { has_tls, address: address.to_owned() }),
+            false => Err(wrong()),
+        }
+    }
+
+    /// The id of a member that is added with this peer URL. The cluster and the new server each
+    /// derive it, since etcd's flags have no id; it is above those of founders.
+    pub(super) fn joining_id(&self) -> NodeId {
+        let address = self.address.to_ascii_lowercase();
+        let sum = ring::digest::digest(&ring::digest::SHA256, address.as_bytes());
+        1_000 + sum.as_ref()[..3].iter().fold(0, |id, byte| id << 8 | u64::from(*byte))
+    }
+}
+
+impl fmt::Display for Url {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}://{}", if self.has_tls { "https" } else { "http" }, self.address)
+    }
+}

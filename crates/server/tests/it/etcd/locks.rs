@@ -1,0 +1,98 @@
+//! The Lock service when calls are repeated, and its locks in a watch of the native protocol.
+
+use bytes::Bytes;
+use lockkeeper_wire::etcd as wire;
+use lockkeeper_wire::native::{Watch, request, response};
+use tokio::task::JoinHandle;
+
+use super::calls::{client, count, grant, lock};
+use super::client::{Client, soon, start};
+
+async fn unlock(client: &mut Client, key: &Bytes) {
+    let unlock = wire::UnlockRequest { key: key.clone() };
+    let _: wire::UnlockResponse = client.ask("/v3lockpb.Lock/Unlock", unlock).await.unwrap();
+}
+
+async fn revision(client: &mut Client) -> i64 {
+    let status: wire::StatusResponse =
+        client.ask("/etcdserverpb.Maintenance/Status", ()).await.unwrap();
+    status.header.unwrap().revision
+}
+
+/// Begins a call that has to wait, and returns once it has its place.
+async fn queue(client: &mut Client, lease: i64) -> JoinHandle<Option<Bytes>> {
+    let (mut own, before) = (client.clone(), revision(client).await);
+    let waiting = tokio::spawn(async move { Some(lock(&mut own, lease).await.ok()?.key) });
+    soon("a place", async { while revision(client).await == before {} }).await;
+    waiting
+}
+
+#[tokio::test]
+async fn a_repeated_unlock_frees_no_newer_hold() {
+    let server = start();
+    let mut client = client(&server).await;
+    let lease = grant(&mut client, 600).await;
+    let mut earlier = Vec::new();
+    for _ in 0..3 {
+        let key = lock(&mut client, lease).await.unwrap().key;
+        for key in &earlier {
+            unlock(&mut client, key).await;
+        }
+        assert_eq!(count(&mut client, "l/").await, 1);
+        assert_eq!(lock(&mut client, lease).await.unwrap().key, key, "a lease has one place");
+        unlock(&mut client, &key).await;
+        earlier.push(key);
+    }
+}
+
+#[tokio::test]
+async fn an_abandoned_call_leaves_the_key_to_its_repetition() {
+    let server = start();
+    let mut client = client(&server).await;
+    let leases = [grant(&mut client, 600).await, grant(&mut client, 600).await];
+    let held = lock(&mut client, leases[0]).await.unwrap();
+    let (first, repeated) =
+        (queue(&mut client, leases[1]).await, queue(&mut client, leases[1]).await);
+    first.abort();
+    // Commands of one connection are executed in order, so the clean-up is done after these.
+    for _ in 0..3 {
+        grant(&mut client, 600).await;
+    }
+    unlock(&mut client, &held.key).await;
+    assert!(soon("the lock", repeated).await.unwrap().is_some());
+    assert_eq!(count(&mut client, "l/").await, 1);
+}
+
+#[tokio::test]
+async fn a_native_watch_shows_each_transition() {
+    let server = start();
+    let (mut client, mut native) = (client(&server).await, server.connect());
+    native.ask(1, request::Body::Watch(Watch { prefix: "l".to_owned() }));
+    native.answer(1);
+    let mut leases = [0; 3];
+    for lease in &mut leases {
+        *lease = grant(&mut client, 600).await;
+    }
+    let [a, b, c] = leases;
+    let held = lock(&mut client, a).await.unwrap();
+    let _waiting = (queue(&mut client, b).await, queue(&mut client, c).await);
+    unlock(&mut client, &held.key).await;
+    for id in [c, b] {
+        let () = client
+            .ask("/etcdserverpb.Lease/LeaseRevoke", wire::LeaseRevokeRequest { id })
+            .await
+            .unwrap();
+    }
+    for expected in [
+        ("granted", a, 2, 0),
+        ("queued", b, 0, 1),
+        ("queued", c, 0, 2),
+        ("released", a, 2, 0),
+        ("granted", b, 3, 0),
+        ("cancelled", c, 0, 0),
+        ("lost", b, 3, 0),
+    ] {
+        let response::Body::WatchEvent(it) = native.answer(1) else { panic!("no event") };
+        assert_eq!((&*it.event, it.session.cast_signed(), it.token, it.place), expected);
+    }
+}
