@@ -60,7 +60,7 @@ impl Network {
             append: None,
             returns: self.consensus.presence.returns(id),
             call_link: CallLink::Down,
-            pause: Pause::new(id),
+            pause: Pause::after_others(&self.consensus, id),
         }
     }
 }

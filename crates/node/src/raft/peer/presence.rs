@@ -72,8 +72,8 @@ impl Rhythm {
 #[derive(Default)]
 struct Contact {
     heard: Option<Monotonic>,
-    /// Whether the newest attempt to connect to it failed.
-    is_unreachable: bool,
+    /// When an attempt to connect to it last failed, unless it has returned since.
+    missed: Option<Monotonic>,
     returned: Option<Monotonic>,
     warned: Option<Monotonic>,
 }
@@ -87,10 +87,10 @@ impl Presence {
             let mut contacts = self.contacts.lock();
             let contact = contacts.entry(peer).or_default();
             let silence = contact.heard.replace(now).map(|last| now.since(last));
-            let was_away = contact.is_unreachable || silence.is_none_or(|time| time >= absence);
+            let was_away = contact.missed.is_some() || silence.is_none_or(|time| time >= absence);
             let is_new = contact.returned.is_none_or(|last| now.since(last) >= RETURN_PAUSE);
             if was_away && is_new {
-                contact.is_unreachable = false;
+                contact.missed = None;
                 contact.returned = Some(now);
             }
             (silence, was_away && is_new)
@@ -140,11 +140,17 @@ impl Presence {
     pub(crate) fn miss(&self, peer: NodeId, now: Monotonic, error: &std::io::Error) {
         let mut contacts = self.contacts.lock();
         let contact = contacts.entry(peer).or_default();
-        contact.is_unreachable = true;
+        contact.missed = Some(now);
         if contact.warned.is_none_or(|last| now.since(last) >= WARN_PAUSE) {
             contact.warned = Some(now);
             tracing::warn!(peer, %error, "peer unreachable: retrying");
         }
+    }
+
+    /// When an attempt to connect to a peer last failed, unless it was heard since.
+    pub(crate) fn missed(&self, peer: NodeId) -> Option<Monotonic> {
+        let contacts = self.contacts.lock();
+        contacts.get(&peer).filter(|contact| contact.missed > contact.heard)?.missed
     }
 
     /// When each peer was last heard.
