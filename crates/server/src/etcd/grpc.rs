@@ -1,6 +1,7 @@
 //! gRPC around the functions that serve calls.
 
 use std::future::Future;
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use futures_util::StreamExt;
@@ -8,9 +9,10 @@ use hyper::body::Incoming;
 use hyper::{Request, Response};
 use prost::Message;
 use tonic::body::Body;
+use tonic::codec::{BufferSettings, Codec};
 use tonic::server::{Grpc, StreamingService, UnaryService};
 use tonic::{Code, Status, Streaming};
-use tonic_prost::ProstCodec;
+use tonic_prost::{ProstDecoder, ProstEncoder};
 
 use super::call::{Answers, Call, RECEIVED_BYTES_MAX, Requests, needs_leader};
 use super::methods::Method;
@@ -75,8 +77,30 @@ where
     grpc::<A, Q>().streaming(Function(service), request).await
 }
 
-fn grpc<A: Message + 'static, Q: Message + Default + 'static>() -> Grpc<ProstCodec<A, Q>> {
-    Grpc::new(ProstCodec::default()).max_decoding_message_size(RECEIVED_BYTES_MAX)
+fn grpc<A: Message + 'static, Q: Message + Default + 'static>() -> Grpc<SmallBuffers<A, Q>> {
+    Grpc::new(SmallBuffers(PhantomData)).max_decoding_message_size(RECEIVED_BYTES_MAX)
+}
+
+/// prost's codec with buffers that begin small: tonic's take 16 KiB for each call.
+struct SmallBuffers<A, Q>(PhantomData<fn(A) -> Q>);
+
+fn small_buffer() -> BufferSettings {
+    BufferSettings::new(512, 32 << 10)
+}
+
+impl<A: Message + 'static, Q: Message + Default + 'static> Codec for SmallBuffers<A, Q> {
+    type Encode = A;
+    type Decode = Q;
+    type Encoder = ProstEncoder<A>;
+    type Decoder = ProstDecoder<Q>;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        ProstEncoder::new(small_buffer())
+    }
+
+    fn decoder(&mut self) -> Self::Decoder {
+        ProstDecoder::new(small_buffer())
+    }
 }
 
 /// A function as tonic's service.
