@@ -7,6 +7,8 @@ use std::fmt;
 
 use lockkeeper_core::{Event, Mode, SessionId, Token};
 
+use crate::key_history::KeyHistory;
+
 /// Nanoseconds of true time since the history began.
 pub type Nanos = u64;
 
@@ -29,6 +31,8 @@ pub struct History {
     pub log: Vec<Transition>,
     /// What clients were told and did about work that is done once, in the order of true time.
     pub once: Vec<OnceEntry>,
+    /// What happened to the keys of etcd's clients.
+    pub keys: KeyHistory,
     /// Until then the wall clocks of all machines agreed but for their drift; `None`: to the end.
     pub clocks_agreed: Option<Nanos>,
     /// Stretches of the log in which nothing is granted: the silence after a restore.

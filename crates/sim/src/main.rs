@@ -41,6 +41,9 @@ struct Clusters {
     /// Clients take their locks as on a ZooKeeper that isn't ours
     #[arg(long)]
     through_zookeeper: bool,
+    /// Clients of etcd's API work beside the others
+    #[arg(long)]
+    with_etcd: bool,
     /// Say everything that happens in the replayed world
     #[arg(short, long)]
     verbose: bool,
@@ -81,8 +84,8 @@ fn main() -> anyhow::Result<ExitCode> {
 
 #[expect(clippy::print_stdout, reason = "this is a program for a terminal")]
 fn run_clusters(clusters: &Clusters) -> ExitCode {
-    let Clusters { verbose, through_zookeeper, .. } = *clusters;
-    let options = Options { verbose, through_zookeeper, ..Options::default() };
+    let Clusters { verbose, through_zookeeper, with_etcd, .. } = *clusters;
+    let options = Options { verbose, through_zookeeper, with_etcd, ..Options::default() };
     if let Some(seed) = clusters.seed {
         let outcome = try_seed(seed, &options);
         if let Some(words) = &outcome.words {

@@ -12,6 +12,7 @@ use lockkeeper_node::{Applied, Observer};
 use parking_lot::Mutex;
 
 use crate::history::{Commit, Digest, Leadership, OnceEntry, OnceSeen};
+use crate::key_history::{KeyEntry, KeySeen};
 use crate::world::MachineClock;
 use crate::{Attempt, ClientId, History, Nanos, Seen, Transition, recipe};
 
@@ -72,6 +73,13 @@ impl Recorder {
         let mut book = self.book.lock();
         book.say(at, &(key, &seen));
         book.history.once.push(OnceEntry { at, key: key.to_owned(), every, seen });
+    }
+
+    /// Notes an observation of a client of etcd's API, whose request was sent at `asked`.
+    pub fn see_keys(&self, asked: Nanos, at: Nanos, seen: KeySeen) {
+        let mut book = self.book.lock();
+        book.say(at, &seen);
+        book.history.keys.seen.push(KeyEntry { asked, at, seen });
     }
 
     /// Notes that the wall clock of a machine jumps.
@@ -182,6 +190,7 @@ impl Observer for AtNode {
         match book.log.get(&index) {
             None => {
                 book.log.insert(index, events.to_vec());
+                book.history.keys.applied(self.clock.now(), events, state);
             }
             Some(known) if known == events => {}
             Some(known) => {

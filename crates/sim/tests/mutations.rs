@@ -98,3 +98,13 @@ fn storing_results_when_the_lock_is_lost_is_found() {
     let live = |seed| OfClient::StoreWhenLost.during(|| try_seed(seed, &Options::default()));
     found_within("StoreWhenLost", 400, live);
 }
+
+#[test]
+fn stale_keys_gaps_in_watches_and_early_leases_are_found() {
+    let options = Options { with_etcd: true, ..Options::default() };
+    for mutation in [OfServer::ReadKeysLocally, OfServer::SkipFirstRevision, OfServer::RenewLocally]
+    {
+        let live = |seed| mutation.during(|| try_seed(seed, &options));
+        found_within(&format!("{mutation:?}"), 30, live);
+    }
+}

@@ -72,6 +72,18 @@ fn locks_through_zookeepers_protocol_hold_as_well() {
     });
 }
 
+#[test]
+fn keys_leases_and_watches_of_etcd_hold_and_a_seed_decides_them() {
+    let options = Options { with_etcd: true, ..Options::default() };
+    let [first, again, _] = [1, 1, 2].map(|seed| {
+        let outcome = try_seed(seed, &options);
+        assert!(outcome.verdicts.is_empty(), "{}", report(seed, &outcome.verdicts));
+        assert!(outcome.counts.key_changes > 50, "seed {seed}: {}", outcome.counts);
+        outcome.trace
+    });
+    assert_eq!(first, again);
+}
+
 /// Runs the world of one line of `seeds.txt`.
 fn finds_nothing(line: &str) {
     let seed = line.split_whitespace().next().and_then(|seed| seed.parse().ok());

@@ -20,6 +20,8 @@
 //! | [`endings`] | do sessions that hold much end one at a time? |
 //! | [`ephemerals`] | do znodes go with their sessions? |
 //! | [`once`] | is work that is done once ever repeated in silence, or its result lost? |
+//! | [`keys`] | are etcd's keys linearizable, and their watches without gap or double? |
+//! | [`leases`] | does one of etcd's leases end early, or late? |
 //! | [`raft`] | has each term one leader, and each index one entry? |
 
 use std::fmt;
@@ -32,6 +34,8 @@ pub mod exclusion;
 pub mod fifo;
 mod findings;
 pub mod kept;
+pub mod keys;
+pub mod leases;
 mod ledger;
 pub mod linear;
 pub mod liveness;
@@ -78,7 +82,7 @@ pub fn judge_log(history: &History) -> Vec<Verdict> {
     judges.iter().flat_map(|check| check(history)).collect()
 }
 
-const JUDGES: [fn(&History) -> Vec<Verdict>; 14] = [
+const JUDGES: [fn(&History) -> Vec<Verdict>; 16] = [
     shape::check,
     exclusion::check,
     tokens::check,
@@ -91,6 +95,8 @@ const JUDGES: [fn(&History) -> Vec<Verdict>; 14] = [
     endings::check,
     ephemerals::check,
     once::check,
+    keys::check,
+    leases::check,
     replicas::check,
     raft::check,
 ];

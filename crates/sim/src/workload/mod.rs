@@ -1,5 +1,6 @@
 //! What clients do. Each front end's clients are a file here; the world runs them all.
 
+pub mod etcd;
 pub mod native;
 mod once;
 pub mod zookeeper;

@@ -115,6 +115,7 @@ impl Faults {
             held: count(|seen| matches!(seen, Seen::Held { .. })),
             lost: count(|seen| matches!(seen, Seen::Lost { .. })),
             worked: history.once.iter().filter(|entry| is_effect(&entry.seen)).count() as u64,
+            key_changes: history.keys.log.len() as u64,
             entries: history.commits.iter().map(|commit| commit.index).max().unwrap_or(0),
             terms: terms.len() as u64,
         }

@@ -26,6 +26,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use self::faults::Faults;
 use self::network::{MachineId, Net, Sockets};
 use self::process::{Condition, Machine};
+pub(crate) use self::server::ETCD_PORT;
 use self::server::Server;
 use self::time::TrueTime;
 pub use self::time::{ClientClock, MachineClock};
@@ -86,12 +87,14 @@ pub struct Options {
     /// Native clients take their locks through ZooKeeper's protocol, as on a ZooKeeper that isn't
     /// ours.
     pub through_zookeeper: bool,
+    /// Clients of etcd's API work beside the others.
+    pub with_etcd: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
         let (troubled, calm) = (Duration::from_secs(30), Duration::from_secs(20));
-        Self { troubled, calm, verbose: false, through_zookeeper: false }
+        Self { troubled, calm, verbose: false, through_zookeeper: false, with_etcd: false }
     }
 }
 
@@ -121,6 +124,8 @@ pub struct Counts {
     pub lost: u64,
     /// Effects of work that is done once.
     pub worked: u64,
+    /// Changes of etcd's keys.
+    pub key_changes: u64,
     /// Entries of the log.
     pub entries: u64,
     /// Terms that had a leader.
@@ -137,6 +142,7 @@ impl Counts {
         self.held += other.held;
         self.lost += other.lost;
         self.worked += other.worked;
+        self.key_changes += other.key_changes;
         self.entries += other.entries;
         self.terms += other.terms;
     }
@@ -148,8 +154,8 @@ impl fmt::Display for Counts {
         write!(
             f,
             "{hours:.1} simulated hours, {} entries, {} terms, {} holds, {} of them lost, {} works \
-             done once; faults:",
-            self.entries, self.terms, self.held, self.lost, self.worked
+             done once, {} changes of keys; faults:",
+            self.entries, self.terms, self.held, self.lost, self.worked, self.key_changes
         )?;
         self.faults.iter().try_for_each(|(kind, count)| write!(f, " {kind} {count}"))
     }
@@ -177,17 +183,25 @@ struct World {
     through_zookeeper: bool,
     /// How long each server stands still again and again.
     late: Option<Nanos>,
+    has_slow_disks: bool,
     faults: Faults,
     /// What went wrong that no judge of histories would see.
     complaints: Vec<String>,
 }
 
+/// What the programs of a client's machine speak.
+#[derive(Clone, Copy)]
+enum Protocol {
+    Native,
+    ZooKeeper,
+    Etcd,
+}
+
 /// A machine with a client on it.
 struct ClientMachine {
     machine: MachineId,
-    /// Its programs speak ZooKeeper's protocol.
-    is_zookeeper: bool,
-    /// And they read all the time and never ping.
+    protocol: Protocol,
+    /// Its ZooKeeper clients read all the time and never ping.
     only_reads: bool,
     current: Arc<Mutex<Option<ClientId>>>,
 }
@@ -218,16 +232,23 @@ impl World {
         let (natives, zookeepers) = (chance.between(2, 4), chance.below(3));
         // Only beside other ZooKeeper clients: without them there is nothing to read.
         let has_reader = zookeepers > 0 && Chance::new(seed ^ READER).one_in(2);
-        let clients = (0..natives + zookeepers + u64::from(has_reader))
+        let others = natives + zookeepers + u64::from(has_reader);
+        let clients = (0..others + if options.with_etcd { 3 } else { 0 })
             .map(|count| {
                 let machine = add(format!("c{count}"), &mut chance);
-                let (is_zookeeper, only_reads) = (count >= natives, count >= natives + zookeepers);
-                ClientMachine { machine, is_zookeeper, only_reads, current: Arc::default() }
+                let protocol = match count {
+                    _ if count < natives => Protocol::Native,
+                    _ if count < others => Protocol::ZooKeeper,
+                    _ => Protocol::Etcd,
+                };
+                let only_reads = has_reader && count == natives + zookeepers;
+                ClientMachine { machine, protocol, only_reads, current: Arc::default() }
             })
             .collect();
         let mut faults = Faults::new(chance.fork());
         let mut slow = Chance::new(seed ^ SLOW_DISKS);
-        if slow.one_in(8) {
+        let has_slow_disks = slow.one_in(8);
+        if has_slow_disks {
             // A write and a sync of it take longer than a follower may wait for its leader, and at
             // times longer than a second.
             let slowness = Duration::from_millis(slow.between(30, 150) * slow.pick(&[1, 4, 1]));
@@ -257,6 +278,7 @@ impl World {
             works_once,
             through_zookeeper: options.through_zookeeper,
             late,
+            has_slow_disks,
             faults,
             complaints: Vec::new(),
         }
@@ -358,7 +380,7 @@ impl World {
         servers.rotate_left(first);
         let servers = servers.join(",");
         let zookeepers = (1..=NODES_MAX as NodeId).map(server::zookeeper_address).collect();
-        let (is_zookeeper, only_reads) = (client.is_zookeeper, client.only_reads);
+        let (protocol, only_reads) = (client.protocol, client.only_reads);
         let (has_crowd, works_once) = (self.has_crowd, self.works_once);
         let through_zookeeper = self.through_zookeeper;
         // Two of them are enough.
@@ -380,10 +402,10 @@ impl World {
                 current,
             };
             async move {
-                if is_zookeeper {
-                    workload::zookeeper::run(around).await;
-                } else {
-                    workload::native::run(around).await;
+                match protocol {
+                    Protocol::Native => workload::native::run(around).await,
+                    Protocol::ZooKeeper => workload::zookeeper::run(around).await,
+                    Protocol::Etcd => workload::etcd::run(around).await,
                 }
             }
         });
@@ -465,6 +487,7 @@ impl World {
         }
         let Record { mut history, contradictions, trace, words } = self.recorder.finish();
         history.bound = Some(options.calm.as_nanos() as Nanos * 3 / 4);
+        history.keys.has_slow_servers = self.has_slow_disks || self.late.is_some();
         let mut verdicts = judge::judge_all(&history);
         if self.through_zookeeper {
             // These compare what clients hold with the log's own locks, and theirs are znodes.
@@ -474,9 +497,13 @@ impl World {
         verdicts.extend(others);
         let complaints = self.complaints.drain(..);
         verdicts.extend(complaints.map(|what| Verdict { judge: "processes", what }));
-        if self.through_zookeeper && !verdicts.is_empty() {
-            let what = "to replay this world, add --through-zookeeper".to_owned();
-            verdicts.push(Verdict { judge: "note", what });
+        for (flag, is_on) in
+            [("through-zookeeper", self.through_zookeeper), ("with-etcd", options.with_etcd)]
+        {
+            if is_on && !verdicts.is_empty() {
+                let what = format!("to replay this world, add --{flag}");
+                verdicts.push(Verdict { judge: "note", what });
+            }
         }
         let counts = self.faults.counts(&history, self.now);
         Outcome { verdicts, trace, words, counts }

@@ -8,7 +8,9 @@ use std::time::Duration;
 use lockkeeper_node::{
     Environment, Member, NodeConfig, NodeHandle, NodeId, Random, Start, Threads, Timers,
 };
-use lockkeeper_server::{Native, ZooKeeper, ZooKeeperClient, ZooKeeperSettings};
+use lockkeeper_server::{
+    Etcd, EtcdSettings, Native, ZooKeeper, ZooKeeperClient, ZooKeeperSettings,
+};
 use parking_lot::Mutex;
 
 use super::disk;
@@ -19,6 +21,8 @@ use crate::recorder::Recorder;
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
+/// A port of its own: the simulator has no listener that tells protocols apart.
+pub(crate) const ETCD_PORT: u16 = 2378;
 const ZOOKEEPER_PORT: u16 = 2181;
 
 /// The longest lease that servers grant.
@@ -215,7 +219,7 @@ async fn serve(
 ) -> String {
     let ttl_max = config.ttl_max;
     let (clock, random) = (Arc::clone(&environment.clock), Arc::clone(&environment.random));
-    let node = match NodeHandle::start(config, environment).await {
+    let node = match NodeHandle::start(config.clone(), environment).await {
         Ok(node) => node,
         Err(error) => return format!("it doesn't start: {error}"),
     };
@@ -229,6 +233,15 @@ async fn serve(
         while let Ok((stream, _)) = accept.next().await {
             let native = Arc::clone(&native);
             tokio::spawn(async move { native.serve(stream).await });
+        }
+    };
+    let settings = EtcdSettings { progress_interval: Duration::from_secs(1), ..Default::default() };
+    let etcd = Etcd::new(node.clone(), &config, settings, Arc::clone(&clock), Arc::clone(&random));
+    let accepting_etcd = async {
+        let Ok(mut accept) = sockets.bind(ETCD_PORT) else { return };
+        let etcd = etcd.start();
+        while let Ok((stream, _)) = accept.next().await {
+            tokio::spawn(Arc::clone(&etcd).serve_stream(stream, Vec::new()));
         }
     };
     let zookeeper = ZooKeeper::new(node.clone(), zookeeper_settings(), clock, random);
@@ -248,6 +261,7 @@ async fn serve(
         biased;
         fault = node.fault() => format!("unfit: {fault}"),
         () = accepting => "its listener ended".to_owned(),
+        () = accepting_etcd => "its listener for etcd's clients ended".to_owned(),
         () = accepting_zookeeper => "its listener for ZooKeeper's clients ended".to_owned(),
     }
 }

@@ -1,0 +1,92 @@
+//! gRPC over the world's network.
+
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::Stream;
+use hyper::body::Incoming;
+use hyper::client::conn::http2::{self, SendRequest};
+use hyper::http::uri::PathAndQuery;
+use hyper::{Request, Response, Uri};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tonic::Streaming;
+use tonic::body::Body;
+use tonic::client::Grpc;
+use tonic::codegen::{BoxFuture, Service};
+use tonic_prost::ProstCodec;
+
+use crate::world::{ClientNetwork, ETCD_PORT};
+
+/// How long a client waits for an answer before it goes to another server.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// The same for a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A connection to one server. Its methods return `None` for any failure.
+pub(super) struct Connection {
+    grpc: Grpc<Sender>,
+    /// Has the socket. Ending it closes the connection at once, without resetting each stream,
+    /// which h2 would remember by the real clock.
+    _socket: JoinSet<()>,
+}
+
+impl Connection {
+    pub(super) async fn open(network: &ClientNetwork, host: &str) -> Option<Self> {
+        let (reader, writer) =
+            timeout(CONNECT_TIMEOUT, network.reach(host, ETCD_PORT)).await.ok()?.ok()?;
+        let (near, mut far) = tokio::io::duplex(64 << 10);
+        let mut socket = JoinSet::new();
+        socket.spawn(async move {
+            let _ =
+                tokio::io::copy_bidirectional(&mut far, &mut tokio::io::join(reader, writer)).await;
+        });
+        let (sender, driver) =
+            soon(http2::handshake(TokioExecutor::new(), TokioIo::new(near))).await?;
+        tokio::spawn(driver);
+        let grpc = Grpc::with_origin(Sender(sender), Uri::from_static("http://etcd"));
+        Some(Self { grpc, _socket: socket })
+    }
+
+    /// Makes a call with one request, and returns the first answer.
+    pub(super) async fn ask<A: Message + Default + 'static>(
+        &mut self,
+        path: &'static str,
+        request: impl Message + 'static,
+    ) -> Option<A> {
+        let (request, path) = (tonic::Request::new(request), PathAndQuery::from_static(path));
+        Some(soon(self.grpc.unary(request, path, ProstCodec::default())).await?.into_inner())
+    }
+
+    pub(super) async fn stream<Q: Message + 'static, A: Message + Default + 'static>(
+        &mut self,
+        path: &'static str,
+        requests: impl Stream<Item = Q> + Send + 'static,
+    ) -> Option<Streaming<A>> {
+        let (requests, path) = (tonic::Request::new(requests), PathAndQuery::from_static(path));
+        Some(soon(self.grpc.streaming(requests, path, ProstCodec::default())).await?.into_inner())
+    }
+}
+
+pub(super) async fn soon<T, E>(answer: impl Future<Output = Result<T, E>>) -> Option<T> {
+    timeout(PATIENCE, answer).await.ok()?.ok()
+}
+
+struct Sender(SendRequest<Body>);
+
+impl Service<Request<Body>> for Sender {
+    type Response = Response<Incoming>;
+    type Error = hyper::Error;
+    type Future = BoxFuture<Self::Response, Self::Error>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.0.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        Box::pin(self.0.send_request(request))
+    }
+}
