@@ -8,13 +8,13 @@ export PATH := $(TOOLS)/bin:$(PATH)
 # In CI only failures are of interest.
 QUIET := $(if $(CI),--quiet)
 
-.PHONY: test tools format lints documentation licences build tests computations zookeeper-short
+.PHONY: test tools format lints documentation licences build tests computations zookeeper-short etcd-examples
 
 ## Everything that guards a change: within a quarter of an hour on two cores from a fresh clone. Tests
 ## that only compute run beside those that wait for servers, and give way to them.
 test: tools
 	@$(MAKE) --no-print-directory format lints documentation licences build
-	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target CLIENTS_AFTER=tests computations tests zookeeper-short
+	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target CLIENTS_AFTER=tests computations tests zookeeper-short etcd-examples
 
 ## cargo-nextest, cargo-deny, PostgreSQL, etcd and ZooKeeper, unless they are there.
 tools:
@@ -71,6 +71,12 @@ zookeeper-short: | $(CLIENTS_AFTER)
 	@printf "\n=== ZooKeeper's clients\n"
 	@LOCKKEEPER_BIN=$(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper) compat/zookeeper/all.sh --short
 
+## Programs that were written for etcd.
+etcd-examples: | $(CLIENTS_AFTER)
+	@printf "\n=== etcd's clients\n"
+	@cd bench/etcd && go vet .
+	@examples/etcd/run.sh $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper)
+
 # --- longer ---------------------------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log
@@ -88,12 +94,13 @@ proof:
 	cargo test --profile hunt --package lockkeeper-sim --features mutations --test mutations --test core_mutations
 
 ## After a change of core, node or client: whole clusters, seed after seed, with two threads; then a tenth
-## as many whose clients take their locks as on a ZooKeeper. A finding is followed by the line that replays
-## it. make hunt SEEDS=2000 [FROM=…]
+## as many whose clients take their locks as on a ZooKeeper, and a quarter with etcd's clients. A finding is
+## followed by the line that replays it. make hunt SEEDS=2000 [FROM=…]
 SEEDS ?= 2000
 hunt:
 	$(SIM) --seeds $(SEEDS) $(if $(FROM),--from $(FROM)) --threads 2
 	$(SIM) --seeds $$(( $(SEEDS) / 10 )) $(if $(FROM),--from $(FROM)) --threads 2 --through-zookeeper
+	$(SIM) --seeds $$(( $(SEEDS) / 4 )) $(if $(FROM),--from $(FROM)) --threads 2 --with-etcd
 
 ## After a change of core: the state machine alone. make core-hunt CORE_SEEDS=200000
 CORE_SEEDS ?= 200000
@@ -207,10 +214,16 @@ growth:
 	PROGRAMS="$(TARGET_DIR)/lockkeeper-released $(TARGET_DIR)/release/lockkeeper" bench/growth.sh
 
 ZOOKEEPER_LOAD := zookeeper-load zookeeper-handover zookeeper-full zookeeper-stalls
-.PHONY: $(ZOOKEEPER_LOAD)
+.PHONY: $(ZOOKEEPER_LOAD) etcd-load
 
 ## Everything below, for docs/performance.md and docs/protocols/zookeeper.md.
-load: $(ZOOKEEPER_LOAD)
+load: $(ZOOKEEPER_LOAD) etcd-load
+
+## Go's client on three durable servers: etcd 3.6, then ours. make etcd-load [LOAD="-run mutex -runs 3"]
+etcd-load:
+	compat/engines/build.sh $(ENGINES) etcd
+	cargo build --release --locked --package lockkeeper-cli
+	cd bench/etcd && go run . $(LOAD) $(ENGINES)/bin/etcd $(TARGET_DIR)/release/lockkeeper
 
 ## The lock recipe through ZooKeeper's protocol, three durable servers: the real one (75 s of warming up),
 ## then ours. make zookeeper-load SERVER=both LOAD="--workers 64,1024 --runs 3"

@@ -2,6 +2,7 @@
 # Builds today's etcd and a Consul from their Go modules, once:
 #
 #   build.sh DIRECTORY      leaves etcd, etcdctl and consul in DIRECTORY/bin
+#   build.sh DIRECTORY etcd the same without consul
 #
 # Five to fifteen minutes on two cores, then at once. Needs Go 1.26.
 set -euo pipefail
@@ -25,7 +26,7 @@ if [ ! -x "$into/bin/etcd-$etcd" ]; then
   ln -sf "etcd-$etcd" "$into/bin/etcd"
 fi
 
-if [ ! -x "$into/bin/consul-$consul" ]; then
+if [ "${2:-}" != etcd ] && [ ! -x "$into/bin/consul-$consul" ]; then
   echo "building Consul $consul"
   module=github.com/hashicorp/consul source=$into/consul-$consul
   rm -rf "$source"
