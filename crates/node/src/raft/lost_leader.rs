@@ -94,6 +94,8 @@ async fn stand(consensus: &Consensus, leader: NodeId, turn: Duration, pause: Dur
         if may_stand && !is_witness && consensus.leadership().leader == Some(leader) {
             // openraft only fails if the node stops.
             let _ = consensus.raft().trigger().elect(true).await;
+            // While openraft waits for a slow disk, requests would pile up and leave together.
+            let _ = consensus.raft().with_raft_state(|_| ()).await;
         }
         sleep(pause.min(left)).await;
     }

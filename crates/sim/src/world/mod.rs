@@ -206,6 +206,20 @@ struct ClientMachine {
     current: Arc<Mutex<Option<ClientId>>>,
 }
 
+/// The protocol of each client's machine, and whether it only reads.
+fn choose_clients(seed: u64, options: &Options, chance: &mut Chance) -> Vec<(Protocol, bool)> {
+    let (natives, zookeepers) = (chance.between(2, 4), chance.below(3));
+    // Only beside other ZooKeeper clients: without them there is nothing to read.
+    let has_reader = zookeepers > 0 && Chance::new(seed ^ READER).one_in(2);
+    let kinds = [
+        (natives, (Protocol::Native, false)),
+        (zookeepers, (Protocol::ZooKeeper, false)),
+        (u64::from(has_reader), (Protocol::ZooKeeper, true)),
+        (if options.with_etcd { 3 } else { 0 }, (Protocol::Etcd, false)),
+    ];
+    kinds.into_iter().flat_map(|(count, kind)| (0..count).map(move |_| kind)).collect()
+}
+
 impl World {
     fn new(seed: u64, options: &Options) -> Self {
         let mut chance = Chance::new(seed);
@@ -229,19 +243,10 @@ impl World {
                 Server::new(node, machine, founders, settings.clone(), chance.fork())
             })
             .collect();
-        let (natives, zookeepers) = (chance.between(2, 4), chance.below(3));
-        // Only beside other ZooKeeper clients: without them there is nothing to read.
-        let has_reader = zookeepers > 0 && Chance::new(seed ^ READER).one_in(2);
-        let others = natives + zookeepers + u64::from(has_reader);
-        let clients = (0..others + if options.with_etcd { 3 } else { 0 })
-            .map(|count| {
+        let clients = choose_clients(seed, options, &mut chance).into_iter().enumerate();
+        let clients = clients
+            .map(|(count, (protocol, only_reads))| {
                 let machine = add(format!("c{count}"), &mut chance);
-                let protocol = match count {
-                    _ if count < natives => Protocol::Native,
-                    _ if count < others => Protocol::ZooKeeper,
-                    _ => Protocol::Etcd,
-                };
-                let only_reads = has_reader && count == natives + zookeepers;
                 ClientMachine { machine, protocol, only_reads, current: Arc::default() }
             })
             .collect();

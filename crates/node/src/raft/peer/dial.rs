@@ -92,13 +92,6 @@ impl Pause {
         Self { peer, reached: None, length: Duration::ZERO, until: None, returns: 0 }
     }
 
-    /// Begins with a short pause after another task's failed attempt: openraft makes a new client
-    /// for each request for votes, and each would dial at once.
-    pub(super) fn after_others(consensus: &Consensus, peer: NodeId) -> Self {
-        let until = consensus.presence.missed(peer).map(|missed| missed.plus(2 * PAUSE_MIN));
-        Self { until, returns: consensus.presence.returns(peer), ..Self::new(peer) }
-    }
-
     /// Starts a pause after a failed attempt or a broken connection. After a connection that had
     /// lasted, there is none.
     pub(crate) fn begin(&mut self, consensus: &Consensus) {

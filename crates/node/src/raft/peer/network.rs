@@ -60,7 +60,7 @@ impl Network {
             append: None,
             returns: self.consensus.presence.returns(id),
             call_link: CallLink::Down,
-            pause: Pause::after_others(&self.consensus, id),
+            pause: Pause::new(id),
         }
     }
 }
@@ -210,7 +210,9 @@ impl Peer {
             self.call_link = CallLink::Up(CallConnection::new(spare, &self.consensus, self.id));
         }
         if let CallLink::Down = self.call_link {
-            if !self.pause.is_over(&self.consensus) {
+            let Consensus { presence, context, .. } = &*self.consensus;
+            if !self.pause.is_over(&self.consensus) || !presence.claim_dial(self.id, context.now())
+            {
                 return Err(io::Error::other("it could not be reached a moment ago"));
             }
             let (consensus, id) = (Arc::clone(&self.consensus), self.id);

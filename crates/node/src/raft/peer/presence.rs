@@ -16,6 +16,9 @@ use crate::{Monotonic, NodeId};
 /// that is heard but can't be connected to.
 const RETURN_PAUSE: Duration = Duration::from_millis(500);
 
+/// The shortest time between two attempts to connect to an unreachable peer for a call.
+const DIAL_PAUSE: Duration = Duration::from_millis(100);
+
 /// Interval between two log lines about an unreachable peer.
 const WARN_PAUSE: Duration = Duration::from_secs(60);
 
@@ -74,6 +77,7 @@ struct Contact {
     heard: Option<Monotonic>,
     /// When an attempt to connect to it last failed, unless it has returned since.
     missed: Option<Monotonic>,
+    dialed: Option<Monotonic>,
     returned: Option<Monotonic>,
     warned: Option<Monotonic>,
 }
@@ -147,10 +151,18 @@ impl Presence {
         }
     }
 
-    /// When an attempt to connect to a peer last failed, unless it was heard since.
-    pub(crate) fn missed(&self, peer: NodeId) -> Option<Monotonic> {
-        let contacts = self.contacts.lock();
-        contacts.get(&peer).filter(|contact| contact.missed > contact.heard)?.missed
+    /// Whether the caller may dial a peer now: one that is unreachable, only one caller in
+    /// [`DIAL_PAUSE`]. openraft makes a new client for each request for votes, so each client's own
+    /// pause isn't enough.
+    pub(crate) fn claim_dial(&self, peer: NodeId, now: Monotonic) -> bool {
+        let mut contacts = self.contacts.lock();
+        let unreachable = contacts.get_mut(&peer).filter(|contact| contact.missed > contact.heard);
+        let Some(contact) = unreachable else { return true };
+        let is_due = contact.dialed.is_none_or(|last| now.since(last) >= DIAL_PAUSE);
+        if is_due {
+            contact.dialed = Some(now);
+        }
+        is_due
     }
 
     /// When each peer was last heard.
@@ -195,6 +207,17 @@ mod tests {
         assert!(calm < Some(600), "{calm:?}");
         assert_eq!(beat(1, 2_000), calm, "an outage");
         assert_eq!(beat(2, 200), None, "another leader");
+    }
+
+    #[test]
+    fn an_unreachable_peer_is_dialed_by_one_caller_at_a_time() {
+        let (presence, begun) = (Presence::default(), Monotonic(1));
+        presence.miss(2, begun, &std::io::ErrorKind::ConnectionRefused.into());
+        let later = begun.plus(DIAL_PAUSE);
+        let claims = [begun, begun, later, later].map(|now| presence.claim_dial(2, now));
+        assert_eq!(claims, [true, false, true, false]);
+        presence.hear(2, later, Duration::MAX);
+        assert!(presence.claim_dial(2, later));
     }
 
     #[test]
