@@ -3,6 +3,7 @@
 use rustix::process::Signal;
 
 use crate::fleet::Fleet;
+use crate::home::wait_for;
 
 #[test]
 fn a_restored_cluster_grants_nothing_while_the_old_one_lives() {
@@ -47,4 +48,24 @@ fn a_restored_cluster_grants_nothing_while_the_old_one_lives() {
     fleet.wait_for_words(4, "no lock is granted until 2");
     fleet.run_at(&url, &end_it).assert(0, &[]);
     fleet.run_at(&url, &["try", "x", "--", "true"]).assert(0, &[]);
+}
+
+#[test]
+fn servers_that_were_each_restored_and_start_together_do_not_both_serve() {
+    let mut fleet = Fleet::of(1);
+    let backup = fleet.data_dir(1).with_file_name("backup").display().to_string();
+    fleet.run(&["cluster", "snapshot", &backup]).assert(0, &[]);
+    fleet.kill(1);
+    for id in [2, 3] {
+        let (directory, id) =
+            (format!("--data-dir={}", fleet.data_dir(id).display()), format!("--id={id}"));
+        fleet
+            .run(&["cluster", "restore", &backup, &directory, &id, "--clients-are-stopped"])
+            .assert(0, &[]);
+    }
+    let list = format!("--cluster={},{}", fleet.member(2), fleet.member(3));
+    [2, 3].into_iter().for_each(|id| fleet.start(id, &[&list]));
+    let waits = |id: &u64| fleet.log(*id).contains("this directory's data is of cluster");
+    let waiting = wait_for("one of them waits", || [2, 3].into_iter().find(waits));
+    assert!(!fleet.log(waiting).contains("became leader"));
 }

@@ -91,6 +91,9 @@ pub(crate) async fn participate(admin: &Arc<ClusterAdmin>, known: KnownMembers, 
         let rejoining = Arc::clone(admin);
         admin.context.spawn(async move {
             await_own_cluster(&rejoining, &known).await;
+            if known.voters.iter().eq([&rejoining.context.config.id]) {
+                await_no_twin(&rejoining, &known).await;
+            }
             open(&rejoining, &known, is_fresh).await;
         });
     }
@@ -166,6 +169,17 @@ async fn await_own_cluster(admin: &ClusterAdmin, known: &KnownMembers) {
             Ok(()) => break,
             Err(why) => waiting.pause(why).await,
         }
+    }
+    waiting.end();
+}
+
+/// On the only voter: opens the peer port and asks the others once more before it elects itself.
+/// Of servers that were each restored and start together, none saw another before.
+async fn await_no_twin(admin: &ClusterAdmin, known: &KnownMembers) {
+    admin.consensus.contacts.is_open.send_replace(true);
+    let (mut waiting, others) = (Waiting::new(admin), other_servers(admin, known));
+    while let Err(why) = check_other_clusters(admin, known, &others).await {
+        waiting.pause(why).await;
     }
     waiting.end();
 }

@@ -56,6 +56,17 @@ pub(crate) async fn add(
     if is_there && (is_voter || !votes) {
         return check_data(admin, id, &address).await.map(|()| id);
     }
+    let is_other = |(other, node): &(&NodeId, &MemberRecord)| {
+        **other != id && node.peer_address == address && !node.is_removed()
+    };
+    // Members may swap their addresses; a new one must not leave a dead voter behind.
+    if let Some((other, _)) = members_now.nodes().find(is_other).filter(|_| known.is_none()) {
+        return Err(ChangeError::Refused(format!(
+            "{address} is the address of server {other}: if that is gone, `lockkeeper cluster \
+             remove {other}` comes first"
+        ))
+        .into());
+    }
     reach(admin, id, &address).await?;
     own_address::check(admin, id, &address).await.map_err(ChangeError::Refused)?;
     if !is_there {
