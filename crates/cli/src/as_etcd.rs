@@ -56,7 +56,7 @@ fn read(arguments: Vec<OsString>) -> Result<EtcdCommand, String> {
 
 /// Tells the log and systemd when the server first serves keys: etcd's units have `Type=notify`.
 async fn announce(node: NodeHandle) {
-    let is_served = node.key_news().wait_for(|news| news.can_change).await.is_ok();
+    let is_served = node.key_news().wait_for(|news| news.is_listed).await.is_ok();
     if !is_served || node.readiness().wait_for(|now| now.is_ready).await.is_err() {
         return;
     }

@@ -87,11 +87,16 @@ pub(crate) async fn serve(
     on_start: impl AsyncFnOnce(&Server) -> io::Result<()>,
 ) -> Result<(), Failure> {
     let mut signals = Signals::of_a_server()?;
+    // etcd's clients go on calling a server for as long as it accepts their connections.
+    let ends_when_removed = config.as_etcd.is_some();
     let server = Server::start(config, Environment::system()).await?;
     on_start(&server).await?;
     tokio::select! {
         signal = signals.next() => tracing::info!(signal = signal.as_raw(), "stopping"),
         () = server.idle() => tracing::info!("nobody needs this node: stopping"),
+        () = server.removed(), if ends_when_removed => {
+            tracing::warn!("this member was removed from its cluster: stopping");
+        }
         fault = server.fault() => {
             tracing::error!(%fault, "this node must stop");
             return Err(Failure::new(Reason::Fault, fault.to_string()));

@@ -246,6 +246,15 @@ pub enum Command<'a> {
         #[serde(serialize_with = "octets::all")]
         command: &'a [u8],
     },
+    /// Stores what etcd's clients are shown of a server. Servers propose it, and no client.
+    ///
+    /// Read by the same servers as [`Command::RaiseRevision`].
+    SetKeyServer {
+        /// Its id.
+        server: u64,
+        /// `None` forgets it.
+        profile: Option<crate::KeyServer>,
+    },
 }
 
 /// A session's request. Its number makes it happen at most once, however often it is repeated.

@@ -45,8 +45,8 @@ pub use event::{Event, LossReason};
 pub use ids::{ClusterId, LockName, Number, Revision, Secret, SessionId, Stamp, Token};
 pub use keys::{
     KeyAttribute, KeyCondition, KeyError, KeyField, KeyOp, KeyOrder, KeyPlace, KeyPut, KeyRange,
-    KeyReply, KeySelect, KeyTxn, KeyTxnReply, KeyUsers, KeyVersion, Keys, Permission, Relation,
-    Selected, UserError, UserOp,
+    KeyReply, KeySelect, KeyServer, KeyTxn, KeyTxnReply, KeyUsers, KeyVersion, Keys, Permission,
+    Relation, Selected, UserError, UserOp,
 };
 pub use limits::*;
 pub use machine::StateMachine;

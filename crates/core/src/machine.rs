@@ -171,6 +171,7 @@ impl StateMachine {
             | Command::GrantLease { .. }
             | Command::RevokeLease { .. }
             | Command::ChangeKeyUsers(_)
+            | Command::SetKeyServer { .. }
             | Command::SetKeyAlarm { .. } => {
                 self.judge_user(None, command).map_err(Refusal::KeyUser)?;
                 self.use_keys(command, ids, entry)

@@ -3,8 +3,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 /// A node's id in its cluster: 1 or more. It belongs to one data directory until its member is
 /// removed.
 pub type NodeId = u64;
@@ -67,17 +65,8 @@ pub struct NodeConfig {
     /// The reachable voter with the greatest priority should lead. One with 0 leads only when
     /// nothing else is possible.
     pub leader_priority: u32,
-    /// What etcd's clients are shown of this server; `None`: it doesn't serve them.
-    pub etcd_profile: Option<EtcdProfile>,
-}
-
-/// What etcd's clients are shown of a server. Each server knows its own.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EtcdProfile {
-    /// Its name.
-    pub name: String,
-    /// Where they reach it.
-    pub client_urls: Vec<String>,
+    /// What an operator does to add this server, if that isn't `lockkeeper cluster add`.
+    pub how_to_join: Option<String>,
 }
 
 /// The priority of a server that has no other one.
@@ -144,7 +133,7 @@ impl NodeConfig {
             silence_min: Duration::ZERO,
             tick: Duration::ZERO,
             leader_priority: LEADER_PRIORITY_DEFAULT,
-            etcd_profile: None,
+            how_to_join: None,
         }
     }
 }

@@ -147,7 +147,7 @@ fn messages(bytes: &[u8]) {
             let request = openraft::raft::TransferLeaderRequest::<Types>::from(transfer);
             let _ = Transfer::from(request);
         }
-        Some(Call::HearsLeader | Call::Priority | Call::EtcdProfile | Call::RoundTrips) | None => {}
+        Some(Call::HearsLeader | Call::Priority | Call::RoundTrips) | None => {}
     }
     let _ = codec::decode::<CallAnswer>(bytes);
     let _ = codec::decode::<Appended>(bytes);

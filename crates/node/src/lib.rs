@@ -42,7 +42,7 @@ mod storage;
 mod system;
 mod watch;
 
-pub use config::{EtcdProfile, LEADER_PRIORITY_DEFAULT, Member, NodeConfig, NodeId, Start, Timers};
+pub use config::{LEADER_PRIORITY_DEFAULT, Member, NodeConfig, NodeId, Start, Timers};
 pub use env::{
     Applied, BoxFuture, Clock, DirectoryGuard, Disk, DiskFile, DiskStep, Environment, Monotonic,
     Observer, PeerStream, Random, Threads, Transport, TransportListener,

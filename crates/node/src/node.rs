@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use lockkeeper_core::{Command, Refusal, Secret, SessionId, SessionView, Stamp, StateMachine};
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{oneshot, watch};
@@ -14,16 +13,15 @@ use crate::commands::link::ask_leader;
 use crate::commands::reads::ReadError;
 use crate::members::listing::{self, OwnListing};
 use crate::members::{
-    compatibility, ensemble, joining, leadership_transfer, membership, restore_silence,
+    compatibility, ensemble, joining, leadership_transfer, membership, own_address, restore_silence,
 };
 use crate::raft::peer::message::{LeaderAnswer, LeaderRequest};
-use crate::raft::peer::questions::ask_etcd_profile;
 use crate::sink::{Sink, WatchId};
 use crate::storage::disk_space;
 use crate::storage::snapshot::write_image;
 use crate::{
-    ClusterMember, Ensemble, Environment, EtcdProfile, Fault, Member, MembershipError, NodeConfig,
-    NodeId, Readiness, ReconfigureError, Role, StartError, Unavailable,
+    ClusterMember, Ensemble, Environment, Fault, Member, MembershipError, NodeConfig, NodeId,
+    Readiness, ReconfigureError, Role, StartError, Unavailable,
 };
 
 mod client_connection;
@@ -206,23 +204,10 @@ impl NodeHandle {
         self.node.key_news.subscribe()
     }
 
-    /// What etcd's clients are shown of each member, as far as the members answer.
-    pub async fn etcd_profiles(&self) -> Vec<(MemberStatus, Option<EtcdProfile>)> {
-        /// How long a member may take to answer.
-        const TIMEOUT: Duration = Duration::from_secs(1);
-
-        let consensus = &self.node.consensus;
-        let members = self.status().members.into_iter();
-        let asked = members.map(async |status| {
-            let member = &status.member;
-            if member.id == self.node.context.config.id {
-                return (status, self.node.context.config.etcd_profile.clone());
-            }
-            let asked = ask_etcd_profile(consensus, member.id, &member.peer_address);
-            let profile = timeout(TIMEOUT, asked).await.ok().flatten();
-            (status, profile)
-        });
-        join_all(asked).await
+    /// Whether this server has learnt that it was removed from its cluster.
+    #[must_use]
+    pub fn is_removed(&self) -> bool {
+        own_address::removal(&self.node.admin).is_some()
     }
 
     /// Milliseconds left of each session's lease, as the leader knows it; `None` for a session that

@@ -10,22 +10,21 @@
 //! - A watcher hears of every change of its keys once, in order, for as long as it lives.
 //! - A client that doesn't read its events slows no other one, and costs no memory for them.
 
-use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
-use futures_util::future::join;
+use futures_util::future::join3;
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::{Service, service_fn};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use lockkeeper_node::{BoxFuture, Clock, EtcdProfile, NodeConfig, NodeHandle, NodeId, Random};
+use lockkeeper_core::{Command, KeyServer, Reply};
+use lockkeeper_node::{BoxFuture, ClientConnection, Clock, NodeConfig, NodeHandle, Random};
 use lockkeeper_wire::etcd as wire;
-use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::watch;
@@ -54,6 +53,7 @@ mod metrics;
 mod needs;
 mod passwords;
 mod place;
+mod profile;
 mod settings;
 mod space;
 mod static_checks;
@@ -80,6 +80,7 @@ fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
         is_on: config.etcd.is_some(),
         certificates_are_users: as_etcd.is_some_and(|it| it.certificates_are_users),
         has_peer_tls: config.tls.is_some() || as_etcd.is_some_and(|it| it.peer_tls.is_some()),
+        profile: profile::of(config, context.addresses),
         enforcement: config.enforcement(),
         access_log: Arc::clone(access_log),
         ..Etcd::new((*node).clone(), &config.node, settings, Arc::clone(clock), Arc::clone(random))
@@ -103,8 +104,7 @@ pub struct Etcd {
     /// The common name in a client's certificate is a user of the keys.
     certificates_are_users: bool,
     has_peer_tls: bool,
-    /// What the members last said of themselves.
-    profiles: Mutex<BTreeMap<NodeId, EtcdProfile>>,
+    profile: Option<KeyServer>,
     wakeups: Wakeups,
     /// The node's id.
     id: u64,
@@ -137,7 +137,7 @@ impl Etcd {
             is_on: true,
             certificates_are_users: false,
             has_peer_tls: false,
-            profiles: Mutex::default(),
+            profile: None,
             wakeups: Wakeups::default(),
             id: config.id,
             settings,
@@ -159,17 +159,33 @@ impl Etcd {
     pub fn start(self) -> Arc<Self> {
         let etcd = Arc::new(self);
         if etcd.is_on {
-            tokio::spawn(Arc::clone(&etcd).follow_keys());
+            tokio::spawn(Arc::clone(&etcd).run_tasks());
         }
         etcd
     }
 
-    async fn follow_keys(self: Arc<Self>) {
+    async fn run_tasks(self: Arc<Self>) {
         let mut stopping = self.stopping.subscribe();
+        let tasks = join3(
+            self.wakeups.follow(&self.node),
+            space::compact_by_age(&self),
+            profile::publish(&self),
+        );
         tokio::select! {
-            _ = join(self.wakeups.follow(&self.node), space::compact_by_age(&self)) => {}
+            _ = tasks => {}
             _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
         }
+    }
+
+    /// Executes a command of the server's own, and returns whether it was done. While users are
+    /// checked, the state machine takes such commands only from `root`, which then exists.
+    async fn execute_as_root(&self, command: &Command<'_>) -> bool {
+        let (user, mut bytes) = ("root", Vec::new());
+        command.encode(&mut bytes);
+        let changed =
+            self.node.query(|state, _| state.key_users().password(user).map_or(0, |it| it.1));
+        let as_root = Command::AsKeyUser { user, changed, command: &bytes };
+        ClientConnection::new(self.node.clone()).execute(&as_root).await == Ok(Reply::Done)
     }
 
     /// The cluster and this server, as headers have them.

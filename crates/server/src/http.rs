@@ -179,6 +179,8 @@ fn router(state: AppState, pages: Pages, rules: Rules) -> Router {
     let open = Router::new()
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
+        .route("/livez/serializable_read", get(livez))
+        .route("/readyz/linearizable_read", get(readyz))
         .route("/health", get(health_json))
         .route("/version", get(async || json(StatusCode::OK, version)))
         .fallback(not_found);
@@ -221,8 +223,15 @@ async fn readyz(State(state): State<AppState>, RawQuery(query): RawQuery) -> (St
 }
 
 /// Readiness in the form that etcd's clients and load balancers know.
-async fn health_json(State(state): State<AppState>) -> Response {
-    let is_ready = state.node.status().takes_locks();
+async fn health_json(State(state): State<AppState>, RawQuery(query): RawQuery) -> Response {
+    let has = |option| query.as_ref().is_some_and(|query| query.split('&').any(|it| it == option));
+    let has_alarm = state.node.query(|state, _| state.keys().alarms().next().is_some());
+    if has_alarm && !has("exclude=NOSPACE") {
+        let answer = "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n";
+        return json(StatusCode::SERVICE_UNAVAILABLE, answer.to_owned());
+    }
+    // A liveness probe asks so: a restart brings no majority back.
+    let is_ready = has("serializable=true") || state.node.status().takes_locks();
     let code = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     json(code, format!("{{\"health\":\"{is_ready}\"}}\n"))
 }

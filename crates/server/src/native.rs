@@ -97,7 +97,7 @@ pub struct Native {
     pub(crate) stopping: watch::Sender<bool>,
     pub(crate) metrics: Arc<LockMetrics>,
     pub(crate) enforcement: Enforcement,
-    /// No remote client is served while etcd's users are checked: they are this server's only guard.
+    /// No remote client is served while etcd's users are checked: they are the only guard.
     pub(crate) yields_to_key_users: bool,
     pub(crate) access_log: Arc<AccessLog>,
     pub(crate) invitation: Arc<Invitation>,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use lockkeeper_node::{BoxFuture, Environment, EtcdProfile, Fault, NodeConfig, NodeHandle};
+use lockkeeper_node::{BoxFuture, Environment, Fault, NodeHandle};
 use lockkeeper_tls::Pin;
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
@@ -83,12 +83,8 @@ impl Server {
         let has_tls = peer_tls.is_some() || listeners.iter().any(|it| it.tls.is_some());
         let tls_thread =
             has_tls.then(|| start_tls_thread(tls.as_ref(), &tls_handshakes)).transpose()?;
-        let peer_tls = peer_tls.zip(tls_thread.clone());
-        let environment =
-            with_peers_in_tls(environment, peer_tls, config.insecure && tls.is_some());
-        let etcd_profile = etcd_profile(&config, &addresses);
-        let node = NodeConfig { etcd_profile, ..config.node.clone() };
-        let node = NodeHandle::start(node, environment).await?;
+        let environment = with_peers_in_tls(environment, peer_tls.zip(tls_thread.clone()), &config);
+        let node = NodeHandle::start(config.node.clone(), environment).await?;
         listeners::bind_admin(&mut listeners).await?;
         if config.ends_sessions_of_earlier_boots {
             end_earlier_sessions(&node, &config.node.data_dir).await?;
@@ -178,6 +174,17 @@ impl Server {
         self.node.fault().await
     }
 
+    /// Completes a moment after this server was removed from its cluster, which leaves it the time
+    /// to answer the request for that.
+    pub async fn removed(&self) {
+        const INTERVAL: Duration = Duration::from_secs(1);
+
+        while !self.node.is_removed() {
+            sleep(INTERVAL).await;
+        }
+        sleep(INTERVAL).await;
+    }
+
     /// Completes once no connection has been open for the configured time and no session is left.
     /// Never completes if the server isn't to end when idle.
     pub async fn idle(&self) {
@@ -238,10 +245,11 @@ impl fmt::Debug for Server {
 fn with_peers_in_tls(
     environment: Environment,
     tls: Option<(PeerSource, Arc<TlsThread>)>,
-    insecure: bool,
+    config: &ServerConfig,
 ) -> Environment {
     let Some((tls, thread)) = tls else { return environment };
-    let peers = PeersInTls::new(environment.transport, tls, thread, insecure);
+    let is_changing_over = config.insecure && config.tls.is_some();
+    let peers = PeersInTls::new(environment.transport, tls, thread, is_changing_over);
     Environment { transport: Arc::new(peers), ..environment }
 }
 
@@ -256,18 +264,6 @@ fn peer_tls(
         None => return Ok(tls.cloned().map(PeerSource::Cluster)),
     };
     source.map(Some).map_err(|reason| StartError::tls("listen_peer", reason))
-}
-
-/// What etcd's clients are shown of this server in the list of members.
-fn etcd_profile(config: &ServerConfig, addresses: &Addresses) -> Option<EtcdProfile> {
-    config.etcd.as_ref()?;
-    if let Some(as_etcd) = &config.as_etcd {
-        return Some(as_etcd.profile.clone());
-    }
-    let port = addresses.tcp("listen")?.port();
-    let scheme = if config.tls.is_some() { "https" } else { "http" };
-    let client_urls = vec![format!("{scheme}://{}:{port}", config.host()?)];
-    Some(EtcdProfile { name: format!("server-{}", config.node.id), client_urls })
 }
 
 /// The metrics and HTTP pages of the front ends that have a listener.

@@ -66,7 +66,16 @@ fn explain_certificate(error: &CertificateError) -> String {
             "its certificate isn't by the trusted authority, but by another one of the same name"
                 .to_owned()
         }
-        CertificateError::Other(stranger) => stranger.to_string(),
+        CertificateError::Other(stranger) => match stranger.to_string() {
+            word if word == "UnsupportedCertVersion" => {
+                "its certificate isn't X.509 v3: issue it with an extension, such as a name"
+                    .to_owned()
+            }
+            word if word == "CaUsedAsEndEntity" => {
+                "it shows an authority's certificate: issue one with CA:FALSE".to_owned()
+            }
+            words => words,
+        },
         error => format!("its certificate is wrong: {error}"),
     }
 }

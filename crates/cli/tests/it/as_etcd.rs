@@ -131,9 +131,17 @@ fn a_cluster_is_founded_grown_and_shrunk_as_one_of_etcd() {
     members.ask(1, &promote);
     members.ask(2, &format!("member remove {}", members.member_id(2, 1)));
 
+    founders[0].assert(0, &["was removed"]);
+
     // By its new list it would be the first; its data says otherwise.
     founders[1].signal(Signal::TERM);
     assert_eq!(founders[1].wait(), Some(0));
+    let list = members.ask(3, "member list");
+    assert!(list.contains("n2, ") && list.contains(&members.address(2, 12379)), "{list}");
+    let add = format!("9={}", members.address(2, 12380));
+    let url = format!("--url=lockkeeper://{}", members.address(3, 12379));
+    let added = Ended::run(&mut members.home.command(&[&url, "cluster", "add", &add]));
+    assert!(added.stderr.contains("is the address of server 2"), "{}", added.stderr);
     let second = members.start(2, &members.list(&[2, 3, 4]));
     wait_for_words(&second, READY);
     assert_eq!((&*members.ask(2, "get kept"), members.voters(2)), ("kept\nyes\n", 3));
@@ -179,4 +187,28 @@ fn certificates_are_users_and_no_other_port_or_protocol_gets_around_them() {
     put_as("ann").assert(1, &["permission denied"]);
     members.lockkeeper(1).assert(77, &["auth enable"]);
     wait_for_words(&server, "compacted the keys");
+}
+
+#[test]
+fn a_backup_that_is_restored_on_each_member_starts_on_none() {
+    let members = Members::new();
+    let mut old = members.start(4, "");
+    wait_for_words(&old, READY);
+    members.ask(4, "put kept yes");
+    members.ask(4, "snapshot save backup");
+    old.signal(Signal::TERM);
+    old.wait();
+    for id in [1, 2] {
+        let directory = format!("--data-dir=n{id}.etcd");
+        let restore = ["cluster", "restore", "backup", &directory, "--clients-are-stopped"];
+        Ended::run(&mut members.home.command(&restore)).assert(0, &[]);
+        members.start(id, &members.list(&[1, 2])).assert(78, &["Start ONE of them"]);
+    }
+    let alone = members.start(2, &members.list(&[2]));
+    wait_for_words(&alone, READY);
+    members.ask(2, &format!("member add n3 --peer-urls {}", members.peer(3)));
+    let added = members.start(3, EXISTING);
+    wait_for_words(&added, READY);
+    assert_eq!(members.ask(3, "get kept"), "kept\nyes\n");
+    assert!(members.ask(3, "member list").contains("n2, "));
 }

@@ -111,6 +111,7 @@ fn need<'a>(command: &Command<'a>) -> Need<'a> {
         Command::EndSilence
         | Command::SetAccess { .. }
         | Command::ChangeKeyUsers(_)
+        | Command::SetKeyServer { .. }
         | Command::SetKeyAlarm { .. } => Need::Everywhere(Right::Admin),
         // Only servers propose these.
         Command::EndSession {

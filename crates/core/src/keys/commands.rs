@@ -3,6 +3,8 @@
 //! A lease is a session, and ends as every session does; its keys go in the same entry. It has no
 //! secret: every client that knows its id may renew it.
 
+use std::sync::Arc;
+
 use super::{KeyError, KeyOp, KeyPlace, KeyRange, KeyTxn, KeyUsers, Keys, UserError, UserOp};
 use crate::access::Ids;
 use crate::machine::{Entry, Outcome};
@@ -97,6 +99,12 @@ impl StateMachine {
             Command::ChangeKeyUsers(ref op) => self.change_users(op),
             Command::SetKeyAlarm { server, is_on } => {
                 self.set_alarm(server, is_on);
+                Ok(Reply::Done)
+            }
+            Command::SetKeyServer { server, ref profile } => {
+                let servers = Arc::make_mut(&mut self.keys.servers);
+                servers.remove(&server);
+                servers.extend(profile.clone().map(|profile| (server, profile)));
                 Ok(Reply::Done)
             }
             // No other is made as a user of keys.
@@ -203,7 +211,7 @@ impl StateMachine {
 impl Keys {
     /// After a restore: all leases have ended, and no client can read from before.
     pub(crate) fn restored(&self) -> Self {
-        let mut keys = self.clone();
+        let mut keys = Self { servers: Arc::default(), ..self.clone() };
         if keys.is_unused() {
             return keys;
         }

@@ -24,13 +24,13 @@ mod twin;
 mod users;
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub(crate) use record::KeyRecord;
 pub use terms::{
     KeyAttribute, KeyCondition, KeyError, KeyField, KeyOp, KeyOrder, KeyPlace, KeyPut, KeyRange,
-    KeyReply, KeySelect, KeyTxn, KeyTxnReply, KeyVersion, Relation, Selected,
+    KeyReply, KeySelect, KeyServer, KeyTxn, KeyTxnReply, KeyVersion, Relation, Selected,
 };
 
 pub use users::{KeyUsers, Permission, UserError, UserOp};
@@ -66,6 +66,8 @@ pub struct Keys {
     unswept: KeyPlace,
     /// Servers with an alarm for lack of room: nothing is written while there is one.
     alarms: BTreeSet<u64>,
+    /// What clients are shown of the members, by their ids.
+    servers: Arc<BTreeMap<u64, KeyServer>>,
 }
 
 impl Default for Keys {
@@ -81,6 +83,7 @@ impl Default for Keys {
             bytes: 0,
             unswept: KeyPlace::default(),
             alarms: BTreeSet::new(),
+            servers: Arc::default(),
         }
     }
 }
@@ -121,9 +124,18 @@ impl Keys {
         self.alarms.iter().copied()
     }
 
-    /// Whether no client has ever used them.
+    /// What clients are shown of the members that have served them, by their ids.
+    #[must_use]
+    pub fn servers(&self) -> &BTreeMap<u64, KeyServer> {
+        &self.servers
+    }
+
+    /// Whether no client or server has ever used them.
     pub(crate) fn is_unused(&self) -> bool {
-        self.revision == 1 && self.compacted == -1 && self.alarms.is_empty()
+        self.revision == 1
+            && self.compacted == -1
+            && self.alarms.is_empty()
+            && self.servers.is_empty()
     }
 
     /// The changes from `start` on, in order.

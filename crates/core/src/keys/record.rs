@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{KeyPlace, KeyVersion, Keys};
+use super::{KeyPlace, KeyServer, KeyVersion, Keys};
 use crate::SessionId;
 use crate::tree::octets;
 
@@ -24,6 +24,8 @@ pub(crate) enum KeyRecord<'a> {
         version: i64,
         lease: SessionId,
     },
+    /// What clients are shown of a server.
+    Server(u64, KeyServer),
 }
 
 impl<'a> KeyRecord<'a> {
@@ -40,7 +42,8 @@ impl Keys {
         let alarms = self.alarms().collect();
         let head = KeyRecord::Head { revision, compacted, unswept, alarms };
         let versions = self.changes(KeyPlace::default()).map(KeyRecord::of);
-        (!self.is_unused()).then_some(head).into_iter().chain(versions)
+        let servers = self.servers.iter().map(|(id, it)| KeyRecord::Server(*id, it.clone()));
+        (!self.is_unused()).then_some(head).into_iter().chain(versions).chain(servers)
     }
 
     /// Adds what a snapshot has next.
@@ -56,6 +59,9 @@ impl Keys {
                 }
                 let alarms = alarms.iter().copied().collect();
                 *self = Self { revision, compacted, unswept, alarms, ..Self::default() };
+            }
+            KeyRecord::Server(id, ref profile) => {
+                Arc::make_mut(&mut self.servers).insert(id, profile.clone());
             }
             KeyRecord::Version { key, value, place, created, version, lease } => {
                 let is_last = self.changes(place).next().is_none();

@@ -352,3 +352,12 @@ pub enum KeyError {
     /// So many keys hang on the lease that ending it would hold others up.
     LeaseFull,
 }
+
+/// What clients of the keys are shown of a server.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyServer {
+    /// Its name.
+    pub name: String,
+    /// Where they reach it.
+    pub client_urls: Vec<String>,
+}

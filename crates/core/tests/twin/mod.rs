@@ -117,6 +117,7 @@ impl Twin {
             | Command::SweepKeys
             | Command::GrantLease { .. }
             | Command::ChangeKeyUsers(_)
+            | Command::SetKeyServer { .. }
             | Command::SetKeyAlarm { .. }
             | Command::AsKeyUser { .. }
             | Command::RevokeLease { .. } => unreachable!("none is made"),

@@ -70,6 +70,9 @@ async fn next_step(admin: &ClusterAdmin) -> Result<Vec<Member>, String> {
 
 /// What an operator does on a running cluster to add this server.
 fn how_to_join(admin: &ClusterAdmin) -> String {
+    if let Some(advice) = &admin.context.config.how_to_join {
+        return advice.clone();
+    }
     let id = admin.context.config.id;
     let add = format!("`lockkeeper cluster add {id}={}` there adds it", own_address(admin));
     // A new server is called only while it is being added.

@@ -76,7 +76,7 @@ pub(crate) fn waits_for(admin: &ClusterAdmin) -> Option<String> {
 }
 
 /// The message for a removed server; `None` if it wasn't removed.
-fn removal(admin: &ClusterAdmin) -> Option<String> {
+pub(crate) fn removal(admin: &ClusterAdmin) -> Option<String> {
     let id = admin.context.config.id;
     let is_removed =
         is_marked_removed(admin) || admin.reachability.is_removed.load(Ordering::Relaxed);

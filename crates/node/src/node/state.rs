@@ -46,6 +46,8 @@ pub struct KeyNews {
     pub is_swept: bool,
     /// Every server reads the commands that change them.
     pub can_change: bool,
+    /// Clients are shown a name and URLs of this server.
+    pub is_listed: bool,
     /// How many sessions this node has seen end, leases among them.
     pub sessions_ended: u64,
 }
@@ -107,8 +109,9 @@ impl ApplyHooks for Node {
         let keys = state.keys();
         let (revision, compacted) = (keys.revision(), keys.compacted());
         let (is_swept, can_change) = (!keys.is_to_sweep(), state.reads_new_entries());
+        let is_listed = keys.servers().contains_key(&self.context.config.id);
         self.key_news.send_if_modified(|news| {
-            let now = KeyNews { revision, compacted, is_swept, can_change, ..*news };
+            let now = KeyNews { revision, compacted, is_swept, can_change, is_listed, ..*news };
             std::mem::replace(news, now) != now
         });
         if state.is_silent() != was_silent {

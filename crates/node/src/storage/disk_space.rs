@@ -192,6 +192,7 @@ pub(crate) fn frees(command: &Command<'_>) -> bool {
         | Command::SetAccess { .. }
         | Command::CompactKeys { .. }
         | Command::SweepKeys
+        | Command::SetKeyServer { .. }
         | Command::SetKeyAlarm { .. }
         | Command::ChangeKeyUsers(_)
         | Command::RevokeLease { .. } => true,

@@ -6,8 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use lockkeeper_core::KEYS_BYTES_MAX;
-use lockkeeper_node::EtcdProfile;
+use lockkeeper_core::{KEYS_BYTES_MAX, KeyServer};
 
 use super::maintenance::ETCD_VERSION;
 use super::settings::REQUEST_BYTES_MAX;
@@ -40,7 +39,7 @@ pub enum EtcdCommand {
 /// What etcd's flags say that no setting can.
 #[derive(Clone, Debug)]
 pub struct AsEtcd {
-    pub(crate) profile: EtcdProfile,
+    pub(crate) profile: KeyServer,
     /// The common name in a client's certificate is a user of the keys.
     pub(super) certificates_are_users: bool,
     pub(crate) peer_tls: Option<Certificates>,
@@ -75,7 +74,7 @@ impl EtcdCommand {
             )));
         }
         let own = Settings::from_environment(variables.iter().cloned());
-        let mut warnings = Vec::new();
+        let mut warnings = flags::unknown_variables(variables);
         let config = configure(&flags, own.map_err(|error| error.to_string())?, &mut warnings)?;
         config.check().map_err(|error| error.to_string())?;
         let ignored = flags.ignored();
@@ -91,7 +90,8 @@ fn help() -> String {
     let names: String = names.map(|name| format!("  --{}\n", name.trim_end_matches('?'))).collect();
     format!(
         "A Lockkeeper server that takes etcd's flags, and its ETCD_* variables:\n\n{names}\n\
-         Flags that only tune etcd are accepted, and named in the log. docs/protocols/etcd.md has more."
+         Flags that only tune etcd are accepted, and named in the log.\n\
+         docs/protocols/etcd.md has more."
     )
 }
 
@@ -138,15 +138,12 @@ fn configure(
     let listen_peer = peer_url(flags, "listen-peer-urls")?;
     let advertise_peer = peer_url(flags, "initial-advertise-peer-urls")?;
     let mut client_urls = urls(flags, "listen-client-urls", "http://localhost:2379")?;
-    let advertised =
-        Some(urls(flags, "advertise-client-urls", "")?).filter(|urls| !urls.is_empty());
-    let advertised =
-        advertised.as_ref().unwrap_or(&client_urls).iter().map(Url::to_string).collect();
+    let advertised = advertised(flags, &client_urls)?;
     client_urls.extend(urls(flags, "listen-client-http-urls", "")?);
     let metrics_urls = urls(flags, "listen-metrics-urls", "")?;
     let has_tls = client_urls.iter().chain(&metrics_urls).any(|url| url.has_tls);
     let as_etcd = AsEtcd {
-        profile: EtcdProfile { name: name.to_owned(), client_urls: advertised },
+        profile: KeyServer { name: name.to_owned(), client_urls: advertised },
         certificates_are_users: flags.is_on("client-cert-auth")?,
         peer_tls: listen_peer.has_tls.then(|| certificates(flags, "peer-")).transpose()?,
         client_tls: has_tls.then(|| certificates(flags, "")).transpose()?,
@@ -160,7 +157,7 @@ fn configure(
         data_dir: Some(data_dir),
         listen: Some(bound(as_etcd.client_urls.first().ok_or("--listen-client-urls has no URL")?)),
         listen_peer: Some(bound(&listen_peer)),
-        advertise_peer: Some(advertise_peer.address),
+        advertise_peer: Some(advertise_peer.address.clone()).filter(|_| !advertise_peer.is_any()),
         heartbeat_interval: millis("heartbeat-interval")?,
         election_timeout: millis("election-timeout")?.map(|shortest| (shortest, 2 * shortest)),
         // The schemes of the URLs say what is encrypted.
@@ -177,7 +174,11 @@ fn configure(
         settings.heartbeat_interval.get_or_insert(Duration::from_millis(100));
         settings.election_timeout.get_or_insert((Duration::from_secs(1), Duration::from_secs(2)));
     }
-    let config = ServerConfig::from_settings(settings).map_err(|error| error.to_string())?;
+    let mut config = ServerConfig::from_settings(settings).map_err(|error| error.to_string())?;
+    config.node.how_to_join = Some(format!(
+        "`etcdctl member add {name} --peer-urls {advertise_peer}` there adds it. If it was a \
+         member and has lost its data, `etcdctl member remove` comes first"
+    ));
     Ok(ServerConfig { as_etcd: Some(as_etcd), ..config })
 }
 
@@ -185,6 +186,15 @@ fn urls(flags: &Flags, name: &str, default: &str) -> Result<Vec<Url>, String> {
     let parse =
         |list: &str| list.split(',').filter(|it| !it.trim().is_empty()).map(Url::parse).collect();
     flags.get(name, parse)?.map_or_else(|| parse(default), Ok)
+}
+
+/// The URLs that clients are told.
+fn advertised(flags: &Flags, listened: &[Url]) -> Result<Vec<String>, String> {
+    let given = urls(flags, "advertise-client-urls", "")?;
+    if given.is_empty() && listened.iter().any(Url::is_any) {
+        return Err("--advertise-client-urls must say where clients reach this server".to_owned());
+    }
+    Ok(if given.is_empty() { listened } else { &given }.iter().map(Url::to_string).collect())
 }
 
 fn peer_url(flags: &Flags, name: &str) -> Result<Url, String> {

@@ -1,28 +1,25 @@
 //! The Cluster service: which servers there are, and changes of that.
 
-use lockkeeper_node::{EtcdProfile, Member, MemberStatus, MembershipError, Role};
+use lockkeeper_core::KeyServer;
+use lockkeeper_node::{Member, MemberStatus, MembershipError, Role};
 use lockkeeper_wire::etcd as wire;
 use tonic::{Code, Status};
 
 use super::call::Call;
-use super::errors;
 use super::needs::Need;
 use super::url::Url;
+use super::{errors, profile};
 
 /// Members without a vote at which no further one is added.
 const LEARNERS_MAX: usize = 16;
 
-/// A member that doesn't answer is shown as it last did. A learner that never has is without a
-/// name, which `etcdctl` shows as "unstarted".
-async fn members(call: &Call) -> Vec<wire::Member> {
-    let etcd = &call.etcd;
-    let answers = etcd.node.etcd_profiles().await;
-    let mut known = etcd.profiles.lock();
-    known.retain(|id, _| answers.iter().any(|(status, _)| status.member.id == *id));
-    let member = |(status, profile): (MemberStatus, Option<EtcdProfile>)| {
+/// A learner that has never run is without a name, which `etcdctl` shows as "unstarted".
+fn members(call: &Call) -> Vec<wire::Member> {
+    let (etcd, keys) = (&call.etcd, call.local_keys());
+    let member = |status: MemberStatus| {
         let Member { id, peer_address: address } = status.member;
-        known.extend(profile.map(|profile| (id, profile)));
-        let EtcdProfile { name, client_urls } = known.get(&id).cloned().unwrap_or_default();
+        let profile = if id == etcd.id { etcd.profile.as_ref() } else { keys.servers().get(&id) };
+        let KeyServer { name, client_urls } = profile.cloned().unwrap_or_default();
         wire::Member {
             id: etcd.member_id(id),
             name: if name.is_empty() && status.is_voter { format!("server-{id}") } else { name },
@@ -31,14 +28,14 @@ async fn members(call: &Call) -> Vec<wire::Member> {
             is_learner: !status.is_voter && !status.awaits_vote,
         }
     };
-    answers.into_iter().map(member).collect()
+    etcd.node.status().members.into_iter().map(member).collect()
 }
 
 /// The members once this server has a change that was made.
 async fn members_after_change(call: &Call) -> Vec<wire::Member> {
     // It fails on a server that was just removed, and the change is made all the same.
     let _ = call.etcd.node.read_index().await;
-    members(call).await
+    members(call)
 }
 
 /// Without a revision, as etcd has it.
@@ -53,7 +50,7 @@ pub(super) async fn list(
     if request.linearizable {
         call.look(Need::User, |_| ()).await?;
     }
-    Ok(wire::MemberListResponse { header: header(&call), members: members(&call).await })
+    Ok(wire::MemberListResponse { header: header(&call), members: members(&call) })
 }
 
 pub(super) async fn add(
@@ -114,7 +111,7 @@ pub(super) async fn remove(
         return Err(refused("re-configuration failed due to not enough started members"));
     }
     node.remove_member(found.member.id).await.map_err(|error| failed(&error))?;
-    let mut members = members(&call).await;
+    let mut members = members(&call);
     members.retain(|member| member.id != request.id);
     Ok(wire::MemberRemoveResponse { header: header(&call), members })
 }
@@ -128,6 +125,7 @@ async fn expect(call: &Call, member: Member, votes: bool) -> Result<(), Status> 
     if others.any(|other| other.id != member.id && other.peer_address == member.peer_address) {
         return Err(refused(URL_EXISTS));
     }
+    profile::forget_removed(&call.etcd).await;
     let role = if votes { Role::Voter } else { Role::Learner };
     call.etcd.node.expect_member(member, role).await.map_err(|error| failed(&error))
 }
@@ -152,6 +150,9 @@ fn failed(error: &MembershipError) -> Status {
     match error {
         MembershipError::Unknown => errors::timed_out(),
         MembershipError::Unavailable(why) => errors::unavailable(why),
-        error => refused(&error.to_string()),
+        MembershipError::Unreachable { address, reason, .. } => {
+            refused(&format!("start the member at {address} first: {reason}"))
+        }
+        MembershipError::Refused(why) => refused(why),
     }
 }

@@ -88,6 +88,9 @@ pub(super) fn unavailable(why: &Unavailable) -> Status {
         Unavailable::DiskFull { .. } => {
             status(Code::ResourceExhausted, "mvcc: database space exceeded")
         }
-        other => status(Code::Unavailable, &format!("too many requests: {other}")),
+        Unavailable::Overloaded { .. } => {
+            status(Code::Unavailable, &format!("too many requests: {why}"))
+        }
+        other => status(Code::Unavailable, &other.to_string()),
     }
 }

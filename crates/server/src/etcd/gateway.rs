@@ -180,6 +180,7 @@ fn failure(status: &Status) -> Response {
 fn stream_error(status: &Status) -> serde_json::Value {
     let http = http_code(status.code());
     serde_json::json!({
+        "code": i32::from(status.code()),
         "grpc_code": i32::from(status.code()),
         "http_code": http.as_u16(),
         "message": status.message(),

@@ -38,7 +38,9 @@ macro_rules! methods {
                     let method = Method { path: $path, need: Need::$need };
                     Box::pin(grpc::$kind(call, method, request, $serve)).await
                 })*
-                path => Status::unimplemented(format!("Lockkeeper doesn't have {path}")).into_http(),
+                path => {
+                    Status::unimplemented(format!("Lockkeeper doesn't have {path}")).into_http()
+                }
             }
         }
 

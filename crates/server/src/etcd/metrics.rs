@@ -41,7 +41,12 @@ impl Collector for EtcdMetrics {
         });
         let number = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
         let keys = i64::try_from(keys).unwrap_or(i64::MAX);
+        let status = etcd.node.status();
+        let (name, help) = ("etcd_server_leader_changes_seen", "As etcd calls it");
+        let mut changes = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        changes.encode_counter::<NoLabelSet, u64, u64>(&status.leader_changes, None)?;
         for (name, value) in [
+            ("etcd_server_proposals_applied_total", number(status.applied_index)),
             ("etcd_server_has_leader", has_leader(&etcd.node)),
             ("etcd_server_is_leader", i64::from(etcd.node.leads())),
             ("etcd_server_quota_backend_bytes", number(etcd.settings.quota())),
@@ -52,7 +57,7 @@ impl Collector for EtcdMetrics {
             ("etcd_debugging_mvcc_keys_total", keys),
             ("process_resident_memory_bytes", resident_bytes()),
         ] {
-            encode_gauge(&mut encoder, name, "As etcd calls it", value)?;
+            encode_gauge(&mut encoder, name, help, value)?;
         }
         let help = "The etcd whose API this is";
         let mut version =

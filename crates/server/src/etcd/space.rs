@@ -3,8 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use lockkeeper_core::{Command, KeyError, KeyOp, KeyTxn, Reply};
-use lockkeeper_node::ClientConnection;
+use lockkeeper_core::{Command, KeyError, KeyOp, KeyTxn};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
@@ -33,7 +32,7 @@ pub(super) async fn check_quota(call: &Call, txn: &KeyTxn<'_>) -> Result<(), Sta
         tracing::warn!(quota, "keys exceed their quota: compact them, then `etcdctl alarm disarm`");
         let alarm = Command::SetKeyAlarm { server: etcd.member_id(etcd.id), is_on: true };
         // If it fails, the next write raises it.
-        execute_as_root(etcd, &alarm).await;
+        etcd.execute_as_root(&alarm).await;
     }
     Err(errors::of_keys(KeyError::Full))
 }
@@ -66,19 +65,9 @@ pub(super) async fn compact_by_age(etcd: &Etcd) {
         let revision = by_time.min(news.revision - count.map_or(0, i64::from));
         if etcd.node.leads()
             && revision > news.compacted.max(1)
-            && execute_as_root(etcd, &Command::CompactKeys { revision }).await
+            && etcd.execute_as_root(&Command::CompactKeys { revision }).await
         {
             tracing::info!(revision, "compacted the keys");
         }
     }
-}
-
-/// Executes a command of the server's own, and returns whether it was done. While users are
-/// checked, the state machine takes such commands only from `root`, which then exists.
-async fn execute_as_root(etcd: &Etcd, command: &Command<'_>) -> bool {
-    let (user, mut bytes) = ("root", Vec::new());
-    command.encode(&mut bytes);
-    let changed = etcd.node.query(|state, _| state.key_users().password(user).map_or(0, |it| it.1));
-    let as_root = Command::AsKeyUser { user, changed, command: &bytes };
-    ClientConnection::new(etcd.node.clone()).execute(&as_root).await == Ok(Reply::Done)
 }

@@ -1,6 +1,7 @@
 //! The URLs by which etcd names listeners and members.
 
 use std::fmt;
+use std::net::SocketAddr;
 
 use lockkeeper_node::NodeId;
 
@@ -26,6 +27,11 @@ impl Url {
             true => Ok(Self { has_tls, address: address.to_owned() }),
             false => Err(wrong()),
         }
+    }
+
+    /// Whether it stands for all addresses of a machine.
+    pub(super) fn is_any(&self) -> bool {
+        self.address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified())
     }
 
     /// The id of a member that is added with this peer URL. The cluster and the new server each

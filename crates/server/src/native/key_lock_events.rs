@@ -19,7 +19,9 @@ pub(super) fn of_newest_revision(
     let mut changed = BTreeMap::<&str, (Vec<&KeyVersion>, BTreeSet<&[u8]>)>::new();
     for change in keys.changes(KeyPlace::first_of(keys.revision())).filter(|it| it.version <= 1) {
         let key = keys.before(change).filter(|_| change.is_deleted()).unwrap_or(change);
-        if let Some(lock) = lock_of(&key.key, key.lease).filter(|lock| is_watched(lock)) {
+        if let Some(lock) =
+            lock_of(&key.key, key.lease).filter(|lock| key.lease.0 != 0 && is_watched(lock))
+        {
             let (gone, come) = changed.entry(lock).or_default();
             match change.is_deleted() {
                 true => gone.push(key),

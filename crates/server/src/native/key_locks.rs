@@ -71,7 +71,12 @@ pub(super) fn lock_of(key: &[u8], lease: SessionId) -> Option<&str> {
     let (name, last) = std::str::from_utf8(key).ok()?.rsplit_once('/')?;
     // The Lock service adds a suffix from a lease's second hold on.
     let last = last.split_once('.').map_or(last, |(lease, _)| lease);
-    (!name.is_empty() && lease.0 != 0 && last == format!("{:x}", lease.0)).then_some(name)
+    let is_lease = match lease {
+        // A copy without its lease, as `etcdctl make-mirror` leaves it, blocks the lock for good.
+        SessionId(0) => (14..=16).contains(&last.len()) && u64::from_str_radix(last, 16).is_ok(),
+        SessionId(lease) => last == format!("{lease:x}"),
+    };
+    (!name.is_empty() && is_lease).then_some(name)
 }
 
 /// The keys in a lock's line, the holder's first.

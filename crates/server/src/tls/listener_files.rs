@@ -1,4 +1,4 @@
-//! The certificate files of one listener: those of ZooKeeper's own port for TLS, or of etcd's flags.
+//! The certificate files of one listener: of ZooKeeper's own port for TLS, or of etcd's flags.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

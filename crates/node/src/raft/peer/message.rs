@@ -10,7 +10,7 @@ use crate::raft::codec::{AppendedOnce, StoredVote, Transfer, VoteAnswer, VoteCal
 use crate::raft::peer::questions::RoundTrips;
 use crate::storage::disk_space::Shortage;
 use crate::storage::meta::Meta;
-use crate::{EtcdProfile, Member, MembershipError, NodeId, Unavailable};
+use crate::{Member, MembershipError, NodeId, Unavailable};
 
 /// A follower's message to the leader, on the link.
 #[derive(Debug, Serialize, Deserialize)]
@@ -174,8 +174,6 @@ pub(crate) enum Call {
     HearsLeader,
     /// The peer's priority as a leader. An earlier release can't decode this either.
     Priority,
-    /// What etcd's clients are shown of the peer. An earlier release can't decode this either.
-    EtcdProfile,
     /// The peer's round trips to all members. An earlier release can't decode this either.
     RoundTrips,
 }
@@ -192,7 +190,6 @@ pub(crate) enum CallAnswer {
     /// Whether another node leads this one, and was heard a moment ago.
     HearsLeader(bool),
     Priority(u32),
-    EtcdProfile(Option<EtcdProfile>),
     RoundTrips(RoundTrips),
 }
 

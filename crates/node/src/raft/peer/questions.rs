@@ -13,7 +13,7 @@ use crate::raft::peer::frame::{self, Connection};
 use crate::raft::peer::handshake::{self, Purpose};
 use crate::raft::peer::message::{Call, CallAnswer};
 use crate::raft::peer::network::put_call;
-use crate::{EtcdProfile, LEADER_PRIORITY_DEFAULT, NodeId};
+use crate::{LEADER_PRIORITY_DEFAULT, NodeId};
 
 /// One server's round trips to the members that it reaches, itself included.
 pub(crate) type RoundTrips = BTreeMap<NodeId, Duration>;
@@ -36,18 +36,6 @@ pub(crate) async fn ask_priority(
     match ask_once(consensus, peer, address, &Call::Priority).await.ok()? {
         Some(CallAnswer::Priority(priority)) => Some(priority),
         _ => Some(LEADER_PRIORITY_DEFAULT),
-    }
-}
-
-/// Asks a peer what etcd's clients are shown of it.
-pub(crate) async fn ask_etcd_profile(
-    consensus: &Consensus,
-    peer: NodeId,
-    address: &str,
-) -> Option<EtcdProfile> {
-    match ask_once(consensus, peer, address, &Call::EtcdProfile).await.ok()? {
-        Some(CallAnswer::EtcdProfile(profile)) => profile,
-        _ => None,
     }
 }
 

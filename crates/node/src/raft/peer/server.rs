@@ -297,7 +297,6 @@ async fn answer_other(consensus: &Consensus, caller: Caller, call: Call) -> io::
         Call::HearsLeader => CallAnswer::HearsLeader(consensus.hears_leader()),
         Call::Priority => CallAnswer::Priority(consensus.context.config.leader_priority),
         Call::RoundTrips => CallAnswer::RoundTrips(measure_round_trips(consensus).await),
-        Call::EtcdProfile => CallAnswer::EtcdProfile(consensus.context.config.etcd_profile.clone()),
     })
 }
 

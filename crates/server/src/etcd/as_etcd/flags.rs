@@ -64,6 +64,20 @@ fn find(name: &str) -> Option<(&'static str, bool)> {
     all().find(|(known, _)| *known == name)
 }
 
+fn flag_of(variable: &str) -> Option<String> {
+    Some(variable.strip_prefix("ETCD_")?.to_ascii_lowercase().replace('_', "-"))
+}
+
+/// A warning for each `ETCD_*` variable that stands for no flag. They are no error, since
+/// Kubernetes and images set such variables, too.
+pub(super) fn unknown_variables(variables: &[(String, String)]) -> Vec<String> {
+    let warning = |(variable, _): &(String, String)| {
+        let flag = flag_of(variable).filter(|flag| find(flag).is_none())?;
+        Some(format!("{variable} is ignored: {}", unknown(&flag)))
+    };
+    variables.iter().filter_map(warning).collect()
+}
+
 impl Flags {
     /// A flag wins over a variable, and a later flag over an earlier one.
     pub(super) fn read(
@@ -72,10 +86,8 @@ impl Flags {
     ) -> Result<Self, String> {
         let mut flags = BTreeMap::new();
         for (variable, value) in variables {
-            let name = variable.strip_prefix("ETCD_").unwrap_or_default();
             // Images set ETCD_VERSION to what they contain.
-            let found = find(&name.to_ascii_lowercase().replace('_', "-"));
-            let found = found.filter(|(name, _)| *name != "version");
+            let found = flag_of(variable).and_then(|it| find(&it)).filter(|it| it.0 != "version");
             flags.extend(found.map(|(name, _)| (name, value.trim().to_owned())));
         }
         let mut arguments = arguments.iter();

@@ -1,6 +1,7 @@
 //! The id and the cluster of a server, from etcd's names and URLs.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::Path;
 
 use lockkeeper_node::{Environment, Member, member_in};
@@ -28,22 +29,42 @@ pub(super) fn settings(
         Some(true) => Ok(joining(own.joining_id())),
         _ => founding(flags, name, own),
     };
+    check_directory(flags, name, own, data_dir)?;
     match member_in(data_dir, &*Environment::system().disk) {
         Some(id) if !first_start.as_ref().is_ok_and(|it| it.id == Some(id)) => Ok(joining(id)),
-        Some(_) => first_start,
-        None if data_dir.join("member").is_dir() => Err(format!(
-            "{} has the data of an etcd, which Lockkeeper can't read: starting empty beside it \
-             would lose its keys and grant its locks again. Start all members with new data \
-             directories; `etcdctl make-mirror` copies the keys",
-            data_dir.display()
-        )),
-        None => first_start,
+        _ => first_start,
     }
+}
+
+/// Refuses the directories with which etcd's habits would give a lock two holders.
+fn check_directory(flags: &Flags, name: &str, own: &Url, data_dir: &Path) -> Result<(), String> {
+    let has = |part| fs::read_dir(data_dir.join(part)).is_ok_and(|mut all| all.next().is_some());
+    let shown = data_dir.display();
+    if data_dir.join("member").is_dir() {
+        return Err(format!(
+            "{shown} has the data of an etcd, which Lockkeeper can't read: starting beside it \
+             would lose its keys and grant its locks again. Start all members with new data \
+             directories; `etcdctl make-mirror` copies the keys"
+        ));
+    }
+    let is_just_restored = has("snapshots") && !has("log");
+    if is_just_restored && flags.get("initial-cluster", founders)?.is_some_and(|it| it.len() > 1) {
+        return Err(format!(
+            "{shown} was restored, and is a whole cluster by itself: restored on several members, \
+             each would grant the same locks. Start ONE of them, the first time with \
+             --initial-cluster {name}={own}; add the others with `etcdctl member add`, and start \
+             them with empty directories and --initial-cluster-state existing"
+        ));
+    }
+    Ok(())
 }
 
 fn founding(flags: &Flags, name: &str, own: &Url) -> Result<Settings, String> {
     let alone = || BTreeMap::from([(name.to_owned(), own.clone())]);
-    let founders = flags.get("initial-cluster", founders)?.unwrap_or_else(alone);
+    // Files often spell etcd's default out, which stands for this server whatever its name.
+    let is_given = flags.text("initial-cluster") != Some("default=http://localhost:2380");
+    let founders =
+        flags.get("initial-cluster", founders)?.filter(|_| is_given).unwrap_or_else(alone);
     let Some((id, (_, listed))) = (1..).zip(&founders).find(|(_, (its, _))| *its == name) else {
         return Err(format!(
             "--initial-cluster has no member {name:?}, which is this server's --name"

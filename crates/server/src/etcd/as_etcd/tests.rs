@@ -93,3 +93,12 @@ fn any_value_is_taken_or_refused_in_words() {
         }
     }
 }
+
+#[test]
+fn the_habits_of_containers_work_and_a_misspelt_variable_is_named() {
+    let line = "--name a --initial-advertise-peer-urls http://0.0.0.0:2380 \
+        --initial-cluster default=http://localhost:2380";
+    let (config, warnings) = read(line, &[("ETCD_DATADIR", "x")]).unwrap();
+    assert_eq!((config.node.start, config.node.advertise_peer), (Start::Single, None));
+    assert!(warnings[0].ends_with("did you mean --data-dir?"), "{warnings:?}");
+}

@@ -9,7 +9,7 @@ use tonic::Code;
 
 use super::calls::{WATCH, client, put, watch};
 use super::client::{Client, soon, start};
-use crate::harness::Running;
+use crate::harness::{Running, http};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 
@@ -76,6 +76,8 @@ async fn the_quota_raises_the_alarm() {
     let raised: wire::AlarmResponse =
         client.ask("/etcdserverpb.Maintenance/Alarm", ()).await.unwrap();
     assert_eq!(raised.alarms.len(), 1);
+    let health = |query| http(&server, &format!("GET /health{query} HTTP/1.0\r\n\r\n"));
+    assert!(health("").contains("ALARM NOSPACE") && health("?exclude=NOSPACE").contains("200 OK"));
 }
 
 #[tokio::test]
