@@ -246,6 +246,7 @@ fn members(cluster: &ClusterInfo) -> Result<(), Failure> {
         let member = &server.member;
         let role = match (member.is_leader, member.is_voter) {
             (true, _) => "leader",
+            (false, true) if server.leader_priority == Some(0) => "witness",
             (false, true) => "follower",
             (false, false) => "learner",
         };
@@ -299,7 +300,7 @@ fn preference(cluster: &ClusterInfo) -> Option<String> {
     let or = best.join(" or ");
     let why = format!("Server {or} should lead: the greatest leader_priority is {greatest}");
     Some(match leads {
-        true => format!("{why}."),
+        true => format!("The leader has the greatest leader_priority, {greatest}."),
         false => {
             format!("{why}. It takes over once it has answered for a while and lacks no entry.")
         }
@@ -321,7 +322,7 @@ fn load(cluster: &ClusterInfo) -> Option<String> {
         let node = server.member.node;
         format!(" Server {node} should lead: they would be faster. It takes over if that lasts.")
     });
-    Some(format!("Recent requests: {shares}.{verdict}"))
+    Some(format!("Requests at the last count: {shares}.{verdict}"))
 }
 
 /// How much of the log a member has on its disk. `None` if that isn't known: only the leader can

@@ -9,9 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::time::sleep;
 
 use crate::NodeId;
-use crate::members::ClusterAdmin;
+use crate::members::{ClusterAdmin, leadership_transfer};
 use crate::raft::peer::questions::{RoundTrips, ask_round_trips, measure_round_trips};
 
 /// Requests that are counted before they are judged.
@@ -29,17 +30,10 @@ pub(crate) struct Load {
     /// Requests by the server that received them.
     requests: BTreeMap<NodeId, u64>,
     /// The voter under which they would be clearly faster.
-    better_leader: Option<NodeId>,
-    /// The count before this one named the same voter.
-    is_confirmed: bool,
+    pub(crate) better_leader: Option<NodeId>,
 }
 
 impl Load {
-    /// The voter that two counts in a row have found to be the better leader.
-    pub(crate) fn better_leader(&self) -> Option<NodeId> {
-        self.better_leader.filter(|_| self.is_confirmed)
-    }
-
     /// A server's share of the requests in percent; `None` before any were counted.
     pub(crate) fn percent(&self, server: NodeId) -> Option<u32> {
         let own = self.requests.get(&server).copied().unwrap_or(0);
@@ -48,31 +42,49 @@ impl Load {
     }
 }
 
-/// Forgets what was counted before this node's term.
-pub(super) fn reset(admin: &ClusterAdmin) {
+/// On the leader: counts the requests each `interval`, and returns a voter once all counts of the
+/// time `steady` have found it better, and it has answered without a break.
+pub(super) async fn await_better_leader(
+    admin: &ClusterAdmin,
+    interval: Duration,
+    steady: Duration,
+) -> NodeId {
     admin.consensus.replica.lock().commands_by_origin.clear();
     *admin.load.lock() = Load::default();
-}
-
-/// Judges the requests since the last judgement, if there were enough.
-pub(super) async fn judge(admin: &ClusterAdmin) {
-    let requests = {
-        let counted = &mut admin.consensus.replica.lock().commands_by_origin;
-        if counted.values().sum::<u64>() < REQUESTS_MIN {
-            return;
+    // Since when each voter has been better, by its id and its number of returns.
+    let mut better_since = BTreeMap::new();
+    loop {
+        sleep(interval).await;
+        let Some(requests) = take_count(admin) else { continue };
+        let better = find_better_leaders(admin, &requests).await.unwrap_or_default();
+        *admin.load.lock() = Load { requests, better_leader: better.first().copied() };
+        let better: Vec<_> =
+            better.into_iter().map(|id| (id, admin.consensus.presence.returns(id))).collect();
+        better_since.retain(|voter, _| better.contains(voter));
+        let now = admin.context.now();
+        let lasted: Vec<_> = better
+            .iter()
+            .map(|voter| now.since(*better_since.entry(*voter).or_insert(now)))
+            .collect();
+        if let Some((best, _)) = better.first()
+            && lasted[0] >= steady
+            && leadership_transfer::has_all_entries(admin, *best)
+        {
+            return *best;
         }
-        std::mem::take(counted)
-    };
-    let better_leader = find_better_leader(admin, &requests).await;
-    let mut load = admin.load.lock();
-    let is_confirmed = better_leader == load.better_leader;
-    *load = Load { requests, better_leader, is_confirmed };
+    }
 }
 
-async fn find_better_leader(
+/// The requests since the last count, if they are enough.
+fn take_count(admin: &ClusterAdmin) -> Option<BTreeMap<NodeId, u64>> {
+    let counted = &mut admin.consensus.replica.lock().commands_by_origin;
+    (counted.values().sum::<u64>() >= REQUESTS_MIN).then(|| std::mem::take(counted))
+}
+
+async fn find_better_leaders(
     admin: &ClusterAdmin,
     requests: &BTreeMap<NodeId, u64>,
-) -> Option<NodeId> {
+) -> Option<Vec<NodeId>> {
     let (consensus, config) = (&admin.consensus, &admin.context.config);
     let is_far = |server| consensus.round_trips.lock().get(server) >= Some(&GAIN_MIN);
     if !requests.keys().any(is_far) {
@@ -92,18 +104,19 @@ async fn find_better_leader(
     choose(requests, &voters, &own, others.into_iter().flatten())
 }
 
-/// The best of `others`, if it is clearly better than the leader, whose round trips are `own`.
+/// Those of `others` that are clearly better than the leader with its `own`, the best first.
 fn choose(
     requests: &BTreeMap<NodeId, u64>,
     voters: &BTreeSet<NodeId>,
     own: &RoundTrips,
     others: impl Iterator<Item = (NodeId, RoundTrips)>,
-) -> Option<NodeId> {
+) -> Option<Vec<NodeId>> {
     let now = mean_time(requests, voters, own)?;
     let reaches_as_many = |(_, its): &(_, RoundTrips)| own.keys().all(|id| its.contains_key(id));
     let time = |(voter, its)| Some((mean_time(requests, voters, &its)?, voter));
-    let (then, voter) = others.filter(reaches_as_many).filter_map(time).min()?;
-    (now.saturating_sub(then) >= GAIN_MIN.max(now / GAIN_DIVISOR)).then_some(voter)
+    let times: BTreeSet<_> = others.filter(reaches_as_many).filter_map(time).collect();
+    let limit = now.checked_sub(GAIN_MIN.max(now / GAIN_DIVISOR))?;
+    Some(times.into_iter().filter(|(then, _)| *then <= limit).map(|(_, voter)| voter).collect())
 }
 
 /// The mean time of a request under a leader with these round trips; `None` if it doesn't reach a
@@ -137,7 +150,7 @@ mod tests {
         let mut others: BTreeMap<NodeId, _> = (1..).zip(sites.map(of_site)).collect();
         let own = others.remove(&leader).unwrap();
         let requests = (1..).zip(requests).filter(|(_, count)| *count > 0).collect();
-        choose(&requests, &[1, 2, 3].into(), &own, others.into_iter())
+        choose(&requests, &[1, 2, 3].into(), &own, others.into_iter())?.first().copied()
     }
 
     #[test]

@@ -8,9 +8,9 @@
 //!
 //! - **Calm.** Elections don't look at priorities, so a failover takes no longer. If a preferred
 //!   server loses the leadership again soon, it gets it back later each time.
-//! - **A witness** has priority 0. It stands for election only when there has been no leader for
-//!   several election time-outs: the others may lack an entry that only it has, and then no other
-//!   can be elected. It hands over as soon as another voter has all entries.
+//! - **A witness** has priority 0. It stands for election only when a candidate lacks an entry
+//!   that it has, so that perhaps no other can be elected, or after several election time-outs
+//!   without a leader. It hands over as soon as another voter has all entries.
 //!
 //! A server of an earlier release doesn't know the question, and has the default priority.
 
@@ -79,19 +79,12 @@ pub(crate) async fn run(admin: Arc<ClusterAdmin>) {
             continue;
         }
         patience.lead(admin.context.now());
-        load_placement::reset(&admin);
+        let by_load = load_placement::await_better_leader(&admin, patience.min / 4, patience.now);
         tokio::select! {
-            () = count_load(&admin, patience.min / 4) => {}
             () = changed => {}
+            voter = by_load => hand_over(&admin, &mut patience, voter, "faster requests").await,
             () = prefer(&admin, &mut patience) => {}
         }
-    }
-}
-
-async fn count_load(admin: &ClusterAdmin, interval: Duration) {
-    loop {
-        sleep(interval).await;
-        load_placement::judge(admin).await;
     }
 }
 
@@ -109,7 +102,8 @@ async fn prefer(admin: &Arc<ClusterAdmin>, patience: &mut Patience) {
         let (_, members_at) = admin.consensus.members();
         ask_all(admin).await;
         let now = admin.context.now();
-        steady = preferred(admin).map(|voter| {
+        let preferred = preferred(admin);
+        steady = preferred.map(|voter| {
             let count = admin.consensus.presence.returns(voter);
             steady
                 .filter(|(last, returns, _)| (*last, *returns) == (voter, count))
@@ -132,32 +126,28 @@ async fn prefer(admin: &Arc<ClusterAdmin>, patience: &mut Patience) {
             () = sleep(pause) => {}
         }
         let Some((voter, _, since)) = steady else { continue };
-        if admin.context.now().since(since) < steady_min || preferred(admin) != Some(voter) {
+        if admin.context.now().since(since) < steady_min {
             continue;
         }
         if leadership_transfer::has_all_entries(admin, voter) {
-            let has_priority = by_priority(admin).is_some();
-            let reason = if has_priority { "greatest priority" } else { "nearer to the requests" };
-            tracing::info!(to = voter, reason, "handing over to the preferred server");
-            patience.handed_over = Some(admin.context.now());
-            if let Err(error) = leadership_transfer::transfer(admin, Some(voter)).await {
-                tracing::warn!(to = voter, ?error, "the preferred server didn't take over");
-                patience.lead(admin.context.now());
-            }
+            hand_over(admin, patience, voter, "greatest priority").await;
         }
         // It lags or has failed: it must be steady anew.
         steady = None;
     }
 }
 
-/// The reachable voter that should lead instead of this node.
-fn preferred(admin: &ClusterAdmin) -> Option<NodeId> {
-    let by_load = admin.load.lock().better_leader();
-    by_priority(admin).or_else(|| by_load.filter(|voter| admin.consensus.is_heard(*voter)))
+async fn hand_over(admin: &Arc<ClusterAdmin>, patience: &mut Patience, to: NodeId, reason: &str) {
+    tracing::info!(to, reason, "handing over to the preferred server");
+    patience.handed_over = Some(admin.context.now());
+    if let Err(error) = leadership_transfer::transfer(admin, Some(to)).await {
+        tracing::warn!(to, ?error, "the preferred server didn't take over");
+        patience.lead(admin.context.now());
+    }
 }
 
 /// The reachable voter with the greatest priority, if that is greater than this node's.
-fn by_priority(admin: &ClusterAdmin) -> Option<NodeId> {
+fn preferred(admin: &ClusterAdmin) -> Option<NodeId> {
     let own = admin.context.config.leader_priority;
     let priorities = admin.priorities.lock();
     let others = priorities
@@ -190,7 +180,7 @@ async fn ask_all(admin: &ClusterAdmin) {
     *priorities = known;
 }
 
-/// On a witness: stands for election when no other server has been elected for long.
+/// On a witness: stands for election when a candidate lacks its entries, or none was elected.
 pub(crate) async fn stand_in(admin: Arc<ClusterAdmin>) {
     if admin.context.config.leader_priority > 0 {
         return;
@@ -203,8 +193,9 @@ pub(crate) async fn stand_in(admin: Arc<ClusterAdmin>) {
         if admin.consensus.leading().is_some() {
             since = now;
         }
-        if let Some(left) = limit.checked_sub(now.since(since)).filter(|left| !left.is_zero()) {
-            sleep(left).await;
+        if let Some(left) = limit.checked_sub(now.since(since)).filter(|left| !left.is_zero())
+            && timeout(left, admin.consensus.presence.candidate_lags.notified()).await.is_err()
+        {
             continue;
         }
         since = now;

@@ -29,14 +29,18 @@ pub(super) fn status(node: &Node) -> Status {
     let leads = leadership.leader == Some(node.context.config.id);
     let can_hear = |id| leads || leadership.leader == Some(id);
     let priorities = if leads { node.admin.priorities.lock().clone() } else { BTreeMap::new() };
-    let load = if leads { node.admin.load.lock().clone() } else { Default::default() };
+    let load = if leads && node.tracker.is_served() {
+        node.admin.load.lock().clone()
+    } else {
+        Default::default()
+    };
     let members = members.nodes().map(|(&id, node)| MemberStatus {
         leader_priority: match id == own {
             true => Some(node_priority),
             false => priorities.get(&id).copied(),
         },
         request_percent: load.percent(id),
-        is_better_leader: load.better_leader() == Some(id),
+        is_better_leader: load.better_leader == Some(id),
         member: Member { id, peer_address: node.peer_address.clone() },
         is_voter: voter_ids.contains(&id),
         awaits_vote: node.is_expected() && !voter_ids.contains(&id),

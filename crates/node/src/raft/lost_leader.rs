@@ -122,6 +122,12 @@ pub(crate) async fn may_vote(consensus: &Consensus) -> bool {
 }
 
 impl Consensus {
+    /// Whether this node neither leads nor has heard a leader for so long that it gives votes.
+    pub(crate) fn misses_leader(&self) -> bool {
+        let is_silent = |led| self.context.now().since(led) >= self.leader_silence_max() / 2;
+        self.leading().is_none() && self.presence.led_at().is_none_or(is_silent)
+    }
+
     /// Ends the lease that this node has granted to `leader`, if it still follows it.
     async fn end_lease(&self, leader: NodeId) {
         let vote = {

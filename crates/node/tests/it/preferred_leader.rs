@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use lockkeeper_node::{NodeConfig, NodeId};
+use lockkeeper_node::{Member, NodeConfig, NodeId, Start, Timers};
 
 use crate::client::Client;
-use crate::cluster::{Cluster, eventually};
+use crate::cluster::{Cluster, eventually, free_address};
 
 /// Starts a server of the cluster again, with another priority.
 fn restart(cluster: &mut Cluster, id: NodeId, leader_priority: u32) {
@@ -78,4 +78,49 @@ fn the_leadership_goes_to_the_server_with_the_requests() {
     });
     assert_eq!(cluster.leader(), busy);
     assert_eq!(cluster.node(busy).query(|state, _| state.counts().holds), 1, "the lock is held");
+}
+
+#[test]
+fn a_witness_with_the_only_copy_of_an_entry_stands_without_a_timeout() {
+    let mut cluster = Cluster::empty();
+    cluster.timers = Timers { election_max: Duration::from_secs(7_200), ..Timers::RELAXED };
+    for (id, start, leader_priority) in
+        [(1, Start::Single, 1), (2, Start::Join, 1), (3, Start::Join, 0)]
+    {
+        let member = Member { id, peer_address: free_address() };
+        let listen_peer = Some(member.peer_address.clone());
+        cluster.start_with(cluster.config(id), |it| NodeConfig {
+            listen_peer,
+            start,
+            leader_priority,
+            ..it
+        });
+        if id > 1 {
+            cluster.nodes[&1].run(async |node| node.add_member(member).await).expect("it is added");
+        }
+        cluster.leader();
+    }
+    cluster.network.part(1, 2);
+    Client::open_with_ttl(cluster.node(1), 600_000).take("known to the witness");
+    cluster.network.cut_off(1);
+    eventually("the other site has the lock", || {
+        cluster.node(2).query(|state, _| state.counts().holds) == 1
+    });
+}
+
+#[test]
+fn a_far_leader_hands_over_although_the_best_server_alternates() {
+    let cluster = Cluster::together(3);
+    let far = cluster.leader();
+    let near = cluster.followers();
+    let mut clients: Vec<_> =
+        near.iter().map(|id| Client::open_with_ttl(cluster.node(*id), 600_000)).collect();
+    cluster.network.slow_down(far, Duration::from_millis(15));
+    let mut turns = 0..;
+    eventually("a near server leads", || {
+        let client = &mut clients[turns.next().unwrap() / 15 % 2];
+        let (acquire, _) = client.take("busy");
+        client.release(acquire);
+        !cluster.node(far).leads()
+    });
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::{Monotonic, NodeId};
 
@@ -33,6 +33,8 @@ pub(crate) struct Presence {
     /// sends appends.
     followed: Mutex<Option<(NodeId, Monotonic)>>,
     rhythm: Mutex<Rhythm>,
+    /// Notified when this node hears no leader, and a candidate lacks entries that it has.
+    pub(crate) candidate_lags: Notify,
     /// How often each peer has returned.
     returns: watch::Sender<BTreeMap<NodeId, u64>>,
 }

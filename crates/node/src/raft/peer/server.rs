@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, StreamAppendResult, VoteRequest};
 use tokio::io::AsyncWrite;
 use tokio::sync::{Mutex, Semaphore, oneshot};
 use tokio::time::sleep;
@@ -287,8 +287,13 @@ async fn answer_other(consensus: &Consensus, caller: Caller, call: Call) -> io::
             CallAnswer::Voted(response.map_err(stopped)?.into())
         }
         Call::PreVote(asked) => {
-            let response = consensus.raft().pre_vote(asked.into()).await;
-            CallAnswer::Voted(response.map_err(stopped)?.into())
+            let request = VoteRequest::<Types>::from(asked);
+            let candidates_last = request.last_log_id;
+            let response = consensus.raft().pre_vote(request).await.map_err(stopped)?;
+            if response.last_log_id > candidates_last && consensus.misses_leader() {
+                consensus.presence.candidate_lags.notify_waiters();
+            }
+            CallAnswer::Voted(response.into())
         }
         Call::TransferLeader(transfer) => {
             let heard = consensus.raft().handle_transfer_leader(transfer.into()).await;
