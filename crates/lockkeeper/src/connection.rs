@@ -11,6 +11,7 @@
 //!   server may be cut off from the others, and only a confirmation counts.
 //! - **Patience.** Callers whom no server could serve for `connect_timeout` are told why.
 
+mod nearest;
 mod replies;
 mod upkeep;
 
@@ -25,6 +26,7 @@ use bytes::BytesMut;
 use lockkeeper_wire::native::{self, request};
 use tokio::io::AsyncReadExt;
 
+use self::nearest::{Look, Nearest};
 use crate::clock::{Alarm, Boottime, Moment};
 use crate::error::{Error, LossReason};
 use crate::lease::{self, Lease};
@@ -41,6 +43,7 @@ pub(crate) struct Driver {
     link: Link,
     /// A connection that the client has just made, used instead of dialing the first one.
     first: Option<Reached>,
+    nearest: Nearest,
     /// Connections that failed since a heartbeat was last confirmed.
     failures: u32,
     /// How many had failed when a server last said why it can't serve.
@@ -90,6 +93,7 @@ struct Up {
     is_ending: bool,
     /// What the server has told of the session so far: a long answer comes in parts.
     session: native::SessionState,
+    nearer: Look,
 }
 
 /// What can wake the task.
@@ -97,6 +101,8 @@ enum Event {
     /// The alarm rang, or a caller wants something.
     Woken,
     Dialed(Result<Reached, Unreached>),
+    /// A nearer server is ready.
+    Nearer(Reached),
     Written(io::Result<()>),
     Read(io::Result<usize>),
 }
@@ -118,6 +124,7 @@ impl Driver {
             alarm,
             link: Link::Down(now),
             first,
+            nearest: Nearest::default(),
             failures: 0,
             told: None,
             unserved_since: None,
@@ -185,6 +192,7 @@ impl Driver {
                     written = send(&mut up.socket.writer, &mut up.output, &mut up.is_flushed),
                         if has_output => Event::Written(written),
                     read = up.socket.reader.read_buf(up.input.room()) => Event::Read(read),
+                    reached = &mut up.nearer => Event::Nearer(reached),
                 }
             }
         }
@@ -212,6 +220,13 @@ impl Driver {
                 self.shake(reached, state, now);
                 // The server may have said more than its greeting.
                 self.receive(state, now);
+            }
+            Event::Nearer(reached) => {
+                let (session, server) = (self.shared.id, &reached.server);
+                tracing::info!(%session, %server, "back to the nearer server");
+                state.unbind();
+                self.resend_at = None;
+                self.handle(Event::Dialed(Ok(reached)), state, now);
             }
             Event::Dialed(Err(why)) => {
                 // All were tried.
@@ -296,12 +311,23 @@ impl Driver {
         let mut output = BytesMut::new();
         write_frame(&request, &mut output);
         let (handshake, since) = (request.id, now.boottime);
+        let nearer = self.nearest.look_from(&reached, &self.shared.settings);
         let Reached { socket, input, server, .. } = reached;
         let session = native::SessionState::default();
         self.unconfirmed.clear();
         let is_flushed = true;
-        let up =
-            Up { server, socket, input, output, is_flushed, since, handshake, is_ending, session };
+        let up = Up {
+            server,
+            socket,
+            input,
+            output,
+            is_flushed,
+            since,
+            handshake,
+            is_ending,
+            session,
+            nearer,
+        };
         self.link = Link::Up(Box::new(up));
     }
 

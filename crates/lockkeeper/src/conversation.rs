@@ -57,15 +57,16 @@ pub(crate) struct Conversation {
     socket: Socket,
     input: Input,
     server: Server,
+    greeted_in: Duration,
     last_id: u64,
     /// When the server last answered; `None` while a question is open.
     answered: Option<Instant>,
 }
 
 impl From<Reached> for Conversation {
-    fn from(Reached { socket, input, server, has_asked }: Reached) -> Self {
+    fn from(Reached { socket, input, server, has_asked, greeted_in }: Reached) -> Self {
         let answered = (!has_asked).then(Instant::now);
-        Self { socket, input, server, last_id: FIRST_QUESTION, answered }
+        Self { socket, input, server, greeted_in, last_id: FIRST_QUESTION, answered }
     }
 }
 
@@ -78,9 +79,7 @@ impl Conversations {
     /// Gives up the kept connection, and returns it if a session can go on with it. Most clients
     /// ask no questions beside their locks, and so have one connection.
     pub(crate) fn hand_over(&self) -> Option<Reached> {
-        let Conversation { socket, input, server, answered, .. } = self.idle.lock().take()?;
-        let is_fresh = answered?.elapsed() < FRESH_MAX;
-        is_fresh.then_some(Reached { socket, input, server, has_asked: false })
+        self.idle.lock().take()?.hand_over()
     }
 
     /// Asks until there is an answer: at the next endpoint, after a pause, for `connect_timeout`.
@@ -182,6 +181,13 @@ impl Conversation {
             }
             sleep_until(again).await;
         }
+    }
+
+    /// The connection, if a session can go on with it.
+    pub(crate) fn hand_over(self) -> Option<Reached> {
+        let Self { socket, input, server, greeted_in, answered, .. } = self;
+        let is_fresh = answered?.elapsed() < FRESH_MAX;
+        is_fresh.then_some(Reached { socket, input, server, greeted_in, has_asked: false })
     }
 
     /// The server that it is with.

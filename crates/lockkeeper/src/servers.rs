@@ -125,6 +125,8 @@ pub(crate) struct Reached {
     pub(crate) server: Server,
     /// The question for the server's cluster went with the greeting.
     pub(crate) has_asked: bool,
+    /// How long connecting and greeting took.
+    pub(crate) greeted_in: Duration,
 }
 
 type Attempt<'a> = Pin<Box<dyn Future<Output = Result<Reached, Unreached>> + Send + 'a>>;
@@ -240,8 +242,9 @@ pub(crate) async fn greet(
         }
     };
     let greeted = greeted.await;
+    let greeted_in = trial.begun.elapsed();
     let (socket, input) = trial.end(greeted)?;
-    Ok(Reached { socket, input, server, has_asked })
+    Ok(Reached { socket, input, server, has_asked, greeted_in })
 }
 
 /// Runs one attempt after the other, each beside those before it; the first success ends them. The

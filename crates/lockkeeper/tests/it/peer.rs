@@ -56,6 +56,11 @@ impl Peer {
         client.unwrap()
     }
 
+    /// Closes the connections that wait to be accepted.
+    pub(crate) async fn close_waiting(&self) {
+        while tokio::time::timeout(Duration::ZERO, self.listener.accept()).await.is_ok() {}
+    }
+
     /// The next connection, greeted.
     pub(crate) async fn accept(&self) -> Link {
         let mut link = self.accept_without_greeting().await;

@@ -158,3 +158,39 @@ async fn a_cold_start_asks_with_its_greeting_and_makes_one_connection() {
     link.send(acquire, response::Body::Granted(native::Granted { token: 7 })).await;
     soon("the lock", locking).await.unwrap().unwrap().check().unwrap();
 }
+
+#[tokio::test]
+async fn a_session_goes_back_to_its_near_server_once_that_is_ready() {
+    let (near, far) = (Peer::listen().await, Peer::listen().await);
+    let connecting = Peer::builder(&[&near, &far]).connect();
+    let _locking = tokio::spawn(async { connecting.await?.lock("a").acquire().await });
+    let say = async |is_ready| {
+        let mut link = near.accept().await;
+        let id = link.next().await.id;
+        link.send(id, response::Body::Cluster(native::Cluster { is_ready, ..Default::default() }))
+            .await;
+        link
+    };
+    let mut first = say(true).await;
+    first.let_in(native::SessionState::default()).await;
+    let (acquire, _) = first.acquire().await;
+    far.close_waiting().await;
+    drop(first);
+
+    let mut distant = far.accept_without_greeting().await;
+    // The far server greets only once the client has tried the near one again, which takes long.
+    drop(near.accept_without_greeting().await);
+    distant.greet().await;
+    distant.let_in(native::SessionState::default()).await;
+    tokio::spawn(async move { while distant.try_next().await.is_some() {} });
+    assert!(say(false).await.try_next().await.is_none(), "it isn't ready");
+    let mut back = loop {
+        let mut link = say(true).await;
+        if let Some(resume) = link.try_next().await {
+            link.put_back(resume);
+            break link;
+        }
+    };
+    back.let_in(native::SessionState::default()).await;
+    assert_eq!(back.acquire().await.0, acquire);
+}

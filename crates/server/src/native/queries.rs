@@ -387,6 +387,7 @@ pub(super) fn cluster_status(node: &NodeHandle, caller: &Caller) -> Answer {
         version: cluster.version,
         is_silent: cluster.is_silent,
         silent_until_stamp_ms: cluster.silent_until_stamp_ms,
+        is_ready: cluster.is_ready,
         hidden: true,
         ..wire::Cluster::default()
     }))
@@ -420,6 +421,7 @@ fn whole_cluster_status(node: &NodeHandle) -> wire::Cluster {
             lock_count: counts.locks as u64,
             hold_count: counts.holds as u64,
             waiter_count: counts.waiters as u64,
+            is_ready: status.is_ready,
             is_silent: state.is_silent(),
             silent_until_stamp_ms: silent_until.map_or(0, |until| until.0),
             ..wire::Cluster::default()

@@ -1275,6 +1275,9 @@ pub struct Cluster {
     /// The client may not read this: only the cluster's id, and who votes, are told.
     #[prost(bool, tag = "17")]
     pub hidden: bool,
+    /// The answering node has a leader and reaches it. Earlier releases never say so.
+    #[prost(bool, tag = "18")]
+    pub is_ready: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Member {
