@@ -465,7 +465,9 @@ impl World {
         let wanted: Vec<MachineId> =
             self.servers.iter().filter(|s| s.is_wanted()).map(|server| server.machine).collect();
         let (one, other) = (*self.chance.pick(&wanted), *self.chance.pick(&wanted));
-        if one != other {
+        // A server that was to be added may never have been, and two voters need their link.
+        let has_two_voters = self.servers.iter().any(|server| server.voter_count() == Some(2));
+        if one != other && !has_two_voters {
             let names = [one, other].map(|machine| self.machines[machine].name.clone());
             self.recorder.note(self.now, &format!("for good: no link between {names:?}"));
             self.net.set_link(one, other, true, Duration::ZERO);

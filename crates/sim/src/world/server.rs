@@ -174,6 +174,11 @@ impl Server {
         self.control.lock().node.clone()
     }
 
+    /// The voters of its cluster, as far as it knows.
+    pub(crate) fn voter_count(&self) -> Option<usize> {
+        Some(self.handle()?.ensemble().members.iter().filter(|member| member.is_voter()).count())
+    }
+
     /// Whether it leads, as far as it knows.
     pub(crate) fn leads(&self) -> bool {
         self.handle().is_some_and(|node| node.leads())
