@@ -16,18 +16,14 @@ pub(super) fn status(node: &Node) -> Status {
     let raft = raft.borrow_watched();
     let now = node.context.now();
     let heard = node.consensus.presence.heard();
-    let round_trips = match leadership.leader {
-        Some(leader) if leader == node.context.config.id => {
-            node.consensus.round_trips.lock().clone()
-        }
-        _ => BTreeMap::new(),
-    };
     let members = raft.membership_config.membership();
     let (own, node_priority) = (node.context.config.id, node.context.config.leader_priority);
     let voter_ids: BTreeSet<NodeId> = members.voter_ids().collect();
     // Followers don't exchange messages with each other.
     let leads = leadership.leader == Some(node.context.config.id);
     let can_hear = |id| leads || leadership.leader == Some(id);
+    let round_trips =
+        if leads { node.consensus.round_trips.lock().clone() } else { BTreeMap::new() };
     let priorities = if leads { node.admin.priorities.lock().clone() } else { BTreeMap::new() };
     let load = if leads && node.tracker.is_served() {
         node.admin.load.lock().clone()
