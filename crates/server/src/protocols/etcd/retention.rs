@@ -11,7 +11,7 @@ use super::auth::permissions::Need;
 use super::transport::call::Call;
 use super::{Etcd, errors};
 
-/// Lower bound for the compaction interval, which is normally a tenth of the retention period.
+/// Lower bound for the compaction interval, which is normally 10% of the retention period.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 const INTERVAL_MAX: Duration = Duration::from_secs(300);
 

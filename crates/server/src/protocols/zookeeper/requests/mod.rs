@@ -55,11 +55,11 @@ struct Syncs {
     is_running: bool,
 }
 
-/// Writes queued behind a membership change or a long write. Those operations span several log
-/// entries, so later writes are held until they finish.
+/// Writes that must not overtake an earlier request: a membership change or a long write, which
+/// span several log entries, or a read that may execute late.
 #[derive(Default)]
 struct HeldWrites {
-    /// The slot of the most recent membership change or long write.
+    /// The slot of the most recent such request.
     newest: Option<u64>,
     /// The delayed writes, oldest first. Each is paired with the ID of the slot that it is waiting
     /// for.
@@ -110,7 +110,7 @@ impl Requests {
 
     /// Reserves memory for reading the next request, whose size is `bytes`. Returns `false` if the
     /// request must wait. That happens when memory is low, or when the request is a long write and
-    /// the previous long write has not finished.
+    /// an earlier request blocks it.
     pub(super) fn reserve_memory(&self, bytes: usize) -> bool {
         if bytes <= CONNECTION_BYTES_FREE {
             return true;
@@ -177,11 +177,7 @@ impl Requests {
             | Request::SetAcl(_)
             | Request::Multi(_)
             | Request::CloseSession => return self.write(xid, op, (frame, reservation), &request),
-            _ => {
-                if let Some(read) = self.outbox.add_read(xid, op, frame.clone()) {
-                    self.held.lock().newest = Some(read);
-                }
-            }
+            _ => self.outbox.add_read(xid, op, frame.clone()),
         }
         Outcome::Done
     }
@@ -217,14 +213,17 @@ impl Requests {
         held.writes.pop_front().map(|(_, write)| write)
     }
 
-    /// Whether any writes are waiting for a membership change or a long write to finish.
+    /// Whether any writes are waiting for an earlier request.
     pub(super) fn has_held_writes(&self) -> bool {
         !self.held.lock().writes.is_empty()
     }
 
     /// Returns the ID of the slot that a new write must wait for, if any.
     fn blocking_slot(&self) -> Option<u64> {
+        let order_reads = || self.shared.node.query(|state, _| self.outbox.order_reads(state));
+        let read = self.outbox.has_unordered_reads().then(order_reads).flatten();
         let held = &mut *self.held.lock();
+        held.newest = held.newest.max(read);
         let newest = held.newest?;
         if held.writes.is_empty() && self.outbox.has_replied(newest) {
             held.newest = None;

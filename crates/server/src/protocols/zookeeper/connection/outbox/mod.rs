@@ -3,9 +3,9 @@
 //! Requests wait in a pipeline of slots, in arrival order. A write is proposed immediately, and its
 //! slot waits for the commit. A read executes when its slot reaches the front, and sees the state
 //! after the preceding write was applied. Replies are therefore sent in order, a client sees its
-//! own writes, and a read never waits for another client's writes. A resuming client may get its
-//! connect response before the session's move to this connection is applied. In that case, all
-//! replies wait until the move is applied.
+//! own writes, and a read never waits for another client's writes. `read_order.rs` keeps a read
+//! from seeing later writes. A resuming client may get its connect response before the session's
+//! move to this connection is applied. In that case, all replies wait until the move is applied.
 //!
 //! Pings also use slots, because some clients match replies to requests only by their order. After
 //! any reply, a client assumes that its session is alive for two thirds of the timeout. The server
@@ -37,6 +37,7 @@ use crate::protocols::zookeeper::watch_table::WatcherId;
 
 mod output;
 mod pipeline;
+mod read_order;
 mod session;
 
 pub(crate) use self::output::WriteStep;
@@ -76,8 +77,10 @@ struct State {
     /// zxid. They must not be sent before the reply to that write.
     deferred: VecDeque<(i64, Bytes)>,
     deferred_bytes: usize,
-    /// Number of slots waiting for something other than a log commit.
-    task_slots: usize,
+    /// The ID after that of the most recent read.
+    reads_end: u64,
+    /// Reads with lower IDs are guaranteed to execute before any later write is applied.
+    ordered_end: u64,
     /// The id of the first slot.
     first: u64,
     /// Total size of the requests and replies in all slots, in bytes.
@@ -120,7 +123,8 @@ impl Outbox {
             done_writes: VecDeque::new(),
             deferred: VecDeque::new(),
             deferred_bytes: 0,
-            task_slots: 0,
+            reads_end: 0,
+            ordered_end: 0,
             first: 0,
             slot_bytes: 0,
             awaits_memory: false,
@@ -183,7 +187,7 @@ impl Outbox {
         state.slots = VecDeque::new();
         state.done_writes = VecDeque::new();
         (state.deferred, state.deferred_bytes) = (VecDeque::new(), 0);
-        state.task_slots = 0;
+        state.reads_end = 0;
         state.slot_bytes = 0;
         state.sending_bytes = 0;
         state.count();

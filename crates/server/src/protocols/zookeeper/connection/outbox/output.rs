@@ -136,21 +136,30 @@ impl State {
         self.traffic.sent += 1;
         self.shared.counters.sent();
         self.count();
-        // A single log entry can produce all these notifications before the client can read any.
-        let share = match self.memory.share() {
+        if self.notified_bytes + self.deferred_bytes > self.burst_bytes_max() {
+            self.close_unread("notifications");
+        }
+    }
+
+    /// The limit for output that cannot be delayed, in bytes. A single log entry can produce all of
+    /// it before the client can read any.
+    pub(super) fn burst_bytes_max(&self) -> usize {
+        match self.memory.share() {
             OUTPUT_BYTES_MAX.. => NOTIFIED_BYTES_MAX,
             less => less,
-        };
-        if self.notified_bytes + self.deferred_bytes > share {
-            tracing::warn!(
-                session = self.session.map(|session| session.id.to_string()),
-                waiting_bytes = self.output.len(),
-                share_bytes = share,
-                "client is not reading notifications: closing the connection"
-            );
-            self.output.clear();
-            self.is_closing = true;
         }
+    }
+
+    /// Discards the output and closes the connection, because too many `messages` are unread.
+    pub(super) fn close_unread(&mut self, messages: &str) {
+        tracing::warn!(
+            session = self.session.map(|session| session.id.to_string()),
+            waiting_bytes = self.output.len(),
+            share_bytes = self.burst_bytes_max(),
+            "client is not reading {messages}: closing the connection"
+        );
+        self.output.clear();
+        self.is_closing = true;
     }
 
     /// Moves deferred notifications to the output, up to and including those for `zxid`.

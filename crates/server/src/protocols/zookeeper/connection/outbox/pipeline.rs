@@ -26,10 +26,21 @@ pub(super) struct Slot {
     /// The size of the request in bytes. Once the reply has been encoded, this is the size of the
     /// reply.
     pub(super) bytes: usize,
-    /// Whether later writes may be applied while this request is still waiting for a background
-    /// task or a session confirmation.
+    /// Whether this request waits for a background task or a session confirmation.
     pub(super) is_task: bool,
+    /// Whether the reply must be built as soon as it is ready (see `read_order.rs`).
+    pub(super) is_urgent: bool,
     pub(super) waiting: Waiting,
+}
+
+impl Slot {
+    /// How much the reply counts towards [`REPLIES_PER_YIELD_MAX`].
+    pub(super) fn cost(&self) -> usize {
+        match self.op {
+            OpCode::MULTI_READ | OpCode::SET_WATCHES | OpCode::SET_WATCHES2 => SCAN_REQUEST_COST,
+            _ => 1,
+        }
+    }
 }
 
 /// The state of a pending request.
@@ -41,7 +52,7 @@ pub(super) enum Waiting {
     /// A ping. Its reply is sent once it reaches the front of the pipeline and the session has been
     /// confirmed recently.
     Ping,
-    /// A write that will not be proposed until an earlier long write or `reconfig` has completed.
+    /// A write that will not be proposed until an earlier request has been replied to.
     Held,
     /// A request, such as `sync`, that waits for a background task before it is executed.
     Sync { frame: Bytes, is_done: bool },
@@ -110,14 +121,11 @@ impl Outbox {
         self.state.lock().first > id
     }
 
-    /// Adds a slot for a read. Returns the slot ID if later writes must wait for the reply, because
-    /// they could otherwise be applied first and become visible to the read.
-    pub(crate) fn add_read(&self, xid: i32, op: OpCode, frame: Bytes) -> Option<u64> {
+    /// Adds a slot for a read.
+    pub(crate) fn add_read(&self, xid: i32, op: OpCode, frame: Bytes) {
         let state = &mut *self.state.lock();
         let ids = Arc::clone(&state.ids);
-        let is_behind_task = state.task_slots > 0 || state.awaits_move();
-        let id = state.push(xid, op, frame.len(), Waiting::Read { frame, ids });
-        is_behind_task.then_some(id)
+        state.push(xid, op, frame.len(), Waiting::Read { frame, ids });
     }
 
     /// Adds a slot for a request that waits for a task. Returns the slot's id.
@@ -221,8 +229,10 @@ impl State {
         self.slot_bytes += bytes;
         let since = self.shared.clock.monotonic();
         let is_task = matches!(waiting, Waiting::Ping | Waiting::Sync { .. });
-        self.task_slots += usize::from(is_task);
-        self.slots.push_back(Slot { xid, op, since, bytes, is_task, waiting });
+        if matches!(waiting, Waiting::Read { .. }) || op == OpCode::GET_ALL_CHILDREN_NUMBER {
+            self.reads_end = id + 1;
+        }
+        self.slots.push_back(Slot { xid, op, since, bytes, is_task, is_urgent: false, waiting });
         self.count();
         id
     }
@@ -269,21 +279,21 @@ impl State {
     pub(super) fn reply_to_ready(&mut self, machine: &StateMachine) {
         let mut left = REPLIES_PER_YIELD_MAX;
         self.awaits_memory = false;
-        while left > 0 && !self.is_closing && self.has_output_capacity() && self.is_next_ready() {
-            if self.must_wait_for_memory(machine) {
+        while !self.is_closing && self.is_next_ready() {
+            if self.is_next_urgent() {
+                if self.output.len() > self.burst_bytes_max() {
+                    return self.close_unread("replies");
+                }
+            } else if left == 0 || !self.has_output_capacity() {
+                return;
+            } else if self.must_wait_for_memory(machine) {
                 self.awaits_memory = true;
                 return;
             }
             let Some(slot) = self.slots.pop_front() else { return };
-            left = left.saturating_sub(match slot.op {
-                OpCode::MULTI_READ | OpCode::SET_WATCHES | OpCode::SET_WATCHES2 => {
-                    SCAN_REQUEST_COST
-                }
-                _ => 1,
-            });
+            left = left.saturating_sub(slot.cost());
             self.first += 1;
             self.slot_bytes -= slot.bytes;
-            self.task_slots -= usize::from(slot.is_task);
             let is_last = slot.op == OpCode::CLOSE_SESSION;
             self.run(slot, machine);
             self.is_closing |= is_last;
@@ -360,6 +370,11 @@ impl State {
 
     /// Handles the state machine's reply to the write in slot `id`.
     pub(super) fn write_done(&mut self, id: u64, reply: &Reply, machine: &StateMachine) {
+        if self.has_read_before(id) {
+            // The read would see this write. A lost connection is the only correct reply left.
+            self.is_closing = true;
+            return;
+        }
         let Some(slot) = self.slot(id) else { return };
         let Waiting::Write(kind) = &slot.waiting else { return };
         let zxid = machine.revision().0.cast_signed();

@@ -1,5 +1,6 @@
 //! Tests of ZooKeeper connections against a single node.
 
+mod read_order;
 mod resume;
 
 use std::collections::BTreeSet;
@@ -281,8 +282,9 @@ fn write_queued_behind_a_sync_keeps_its_own_zxid() {
         let mut stream = join(&zookeeper).await;
         let outbox = Arc::clone(&zookeeper.shared.watch_table.connections()[0]);
         let sync = outbox.add_waiting(1, OpCode::SYNC, Bytes::new());
-        let read = outbox.add_read(2, OpCode::GET_DATA, Bytes::new());
-        assert_eq!(read, Some(sync + 1), "a later write would be visible to the read");
+        outbox.add_read(2, OpCode::GET_DATA, Bytes::new());
+        let blocking = node.query(|state, _| outbox.order_reads(state));
+        assert_eq!(blocking, Some(sync + 1), "a later write would be visible to the read");
         outbox.fail_waiting(sync + 1, ErrorCode::NO_NODE);
         let write = outbox.begin_write(3, OpCode::DELETE, WriteKind::One(OpCode::DELETE), 0);
         let mut applied = StateMachine::default();

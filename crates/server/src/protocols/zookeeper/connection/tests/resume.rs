@@ -61,7 +61,10 @@ impl DiskFile for Gated<Box<dyn DiskFile>> {
 
 /// Starts a server whose disk can be stalled through `gate`. Its feature level allows the server to
 /// respond to a resuming client before the commit.
-async fn gated_server(data_dir: &Path, gate: &Arc<RwLock<()>>) -> (NodeHandle, ZooKeeper) {
+pub(super) async fn gated_server(
+    data_dir: &Path,
+    gate: &Arc<RwLock<()>>,
+) -> (NodeHandle, ZooKeeper) {
     let mut environment = Environment::system();
     environment.disk = Arc::new(Gated { inner: environment.disk, gate: Arc::clone(gate) });
     let (clock, random) = (Arc::clone(&environment.clock), Arc::clone(&environment.random));
@@ -71,20 +74,23 @@ async fn gated_server(data_dir: &Path, gate: &Arc<RwLock<()>>) -> (NodeHandle, Z
     (node, zookeeper)
 }
 
-async fn read_frame(stream: &mut DuplexStream) -> Vec<u8> {
+pub(super) async fn read_frame(stream: &mut DuplexStream) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(stream.read_i32().await.unwrap()).unwrap()];
     stream.read_exact(&mut bytes).await.unwrap();
     bytes
 }
 
-async fn read_header(stream: &mut DuplexStream) -> ReplyHeader {
+pub(super) async fn read_header(stream: &mut DuplexStream) -> ReplyHeader {
     decode_reply(&read_frame(stream).await).unwrap().0
 }
 
 /// A session ID and password. ID 0 opens a new session.
 type Credentials = (i64, Vec<u8>);
 
-async fn handshake_as(zookeeper: &ZooKeeper, client: &Credentials) -> (DuplexStream, Credentials) {
+pub(super) async fn handshake_as(
+    zookeeper: &ZooKeeper,
+    client: &Credentials,
+) -> (DuplexStream, Credentials) {
     let (mut stream, mut bytes) = (connect(zookeeper), BytesMut::new());
     let request = ConnectRequest {
         protocol_version: 0,
@@ -104,7 +110,7 @@ async fn handshake_as(zookeeper: &ZooKeeper, client: &Credentials) -> (DuplexStr
 /// Sends a request, and returns once the server has read it but not yet replied. To detect that,
 /// the function also sends an auth request. The reply to an auth request bypasses the pipeline, so
 /// it shows that all earlier requests have been read.
-async fn send_pending(stream: &mut DuplexStream, request: &Request<'_>) {
+pub(super) async fn send_pending(stream: &mut DuplexStream, request: &Request<'_>) {
     send(stream, request).await;
     let auth = Auth { kind: 0, scheme: Some("digest"), credentials: Hidden(Some(b"a:b")) };
     let mut bytes = BytesMut::new();
@@ -113,7 +119,7 @@ async fn send_pending(stream: &mut DuplexStream, request: &Request<'_>) {
     assert_eq!(read_header(stream).await.xid, -4, "the request was answered before the commit");
 }
 
-const DELETE: Request<'_> = Request::Delete(Delete { path: Some("/long"), version: -1 });
+pub(super) const DELETE: Request<'_> = Request::Delete(Delete { path: Some("/long"), version: -1 });
 
 #[test]
 #[expect(clippy::await_holding_lock, reason = "the guard stalls only the log thread")]
