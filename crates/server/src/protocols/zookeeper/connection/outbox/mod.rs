@@ -68,6 +68,8 @@ struct State {
     notified_bytes: usize,
     /// Total size of the replies in `output` that bypassed the pipeline, in bytes.
     unordered_bytes: usize,
+    /// The number of bytes by which the urgent replies in `output` exceed their estimates.
+    overrun_bytes: usize,
     /// Pending requests, oldest first.
     slots: VecDeque<Slot>,
     /// The zxids of completed writes whose replies are queued behind earlier requests, oldest
@@ -119,6 +121,7 @@ impl Outbox {
             output: BytesMut::new(),
             notified_bytes: 0,
             unordered_bytes: 0,
+            overrun_bytes: 0,
             slots: VecDeque::new(),
             done_writes: VecDeque::new(),
             deferred: VecDeque::new(),

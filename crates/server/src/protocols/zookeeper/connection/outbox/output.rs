@@ -56,7 +56,7 @@ impl Outbox {
                 }
                 if state.is_closing || may_send && !state.output.is_empty() {
                     std::mem::swap(&mut state.output, buffer);
-                    state.notified_bytes = 0;
+                    (state.notified_bytes, state.overrun_bytes) = (0, 0);
                     if std::mem::take(&mut state.unordered_bytes) >= AUTH_REPLIES_BYTES_MAX {
                         self.replied_to.notify_one();
                     }

@@ -281,7 +281,7 @@ impl State {
         self.awaits_memory = false;
         while !self.is_closing && self.is_next_ready() {
             if self.is_next_urgent() {
-                if self.output.len() > self.burst_bytes_max() {
+                if self.would_overrun(machine) {
                     return self.close_unread("replies");
                 }
             } else if left == 0 || !self.has_output_capacity() {
@@ -295,7 +295,12 @@ impl State {
             self.first += 1;
             self.slot_bytes -= slot.bytes;
             let is_last = slot.op == OpCode::CLOSE_SESSION;
+            let counted = self.output.len() + slot.bytes;
+            let is_estimated = slot.is_urgent && matches!(slot.waiting, Waiting::Read { .. });
             self.run(slot, machine);
+            if is_estimated {
+                self.overrun_bytes += self.output.len().saturating_sub(counted);
+            }
             self.is_closing |= is_last;
         }
     }

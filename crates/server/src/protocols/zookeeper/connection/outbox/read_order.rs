@@ -84,6 +84,16 @@ impl State {
         self.slots.front().is_some_and(|slot| slot.is_urgent)
     }
 
+    /// Whether the next reply has outgrown its estimate so far that it must not be buffered.
+    pub(super) fn would_overrun(&self, machine: &StateMachine) -> bool {
+        let Some(Slot { waiting: Waiting::Read { frame, .. }, bytes, .. }) = self.slots.front()
+        else {
+            return false;
+        };
+        let growth = reads::reply_bytes(frame, machine).saturating_sub(*bytes);
+        self.overrun_bytes + growth > self.burst_bytes_max()
+    }
+
     /// Whether a read precedes slot `id`. This must never be true once the write in that slot has
     /// been applied.
     pub(super) fn has_read_before(&self, id: u64) -> bool {

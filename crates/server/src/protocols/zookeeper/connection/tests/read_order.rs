@@ -127,3 +127,29 @@ fn small_reads_do_not_hold_back_a_write() {
         node.stop().await;
     });
 }
+
+/// Pipelines `first`, a read of `/` and a write, and exhausts the memory for clients before they
+/// commit. Returns the number of replies that the client receives.
+#[expect(clippy::await_holding_lock, reason = "the guard stalls only the log thread")]
+async fn replies_when_memory_runs_out(data_dir: &Path, first: &Request<'_>) -> usize {
+    let gate = Arc::default();
+    let (node, zookeeper) = gated_server(data_dir, &gate).await;
+    let (mut stream, _) = handshake_as(&zookeeper, &(0, vec![0; 16])).await;
+    let stalled = gate.write().unwrap();
+    send(&mut stream, first).await;
+    send(&mut stream, &Request::GetData(Read { path: Some("/"), watch: false })).await;
+    send_pending(&mut stream, &Request::CloseSession).await;
+    zookeeper.shared.memory.take(1 << 30);
+    drop(stalled);
+    let mut frames = Frames::new(2 * LONG);
+    while stream.read_buf(frames.input()).await.unwrap() > 0 {}
+    drop((stream, zookeeper));
+    node.stop().await;
+    std::iter::from_fn(|| frames.next_frame().unwrap()).count()
+}
+
+#[test]
+fn low_memory_closes_a_connection_only_if_an_urgent_reply_has_grown() {
+    run(async |dir| assert_eq!(replies_when_memory_runs_out(dir, &set("/", b"1")).await, 3));
+    run(async |dir| assert!(replies_when_memory_runs_out(dir, &set("/", &[1; LONG])).await < 2));
+}
