@@ -8,6 +8,7 @@
 //! neither the file length nor the block map, which makes it about a third faster. A full disk is
 //! also detected during preallocation instead of during a record write.
 
+use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -176,32 +177,22 @@ impl SegmentAllocatorHandle {
     /// Starts the thread. `ready` is an empty segment from a previous run. `on_fault` is called if
     /// a segment cannot be retired.
     pub(super) fn start(
-        mut allocator: SegmentAllocator,
+        allocator: SegmentAllocator,
         ready: Option<Segment>,
         environment: &Environment,
         on_fault: impl Fn(Fault) + Send + 'static,
     ) -> io::Result<Self> {
-        let (tasks, mut received) = mpsc::unbounded_channel();
+        let (tasks, received) = mpsc::unbounded_channel();
         let (sender, made) = mpsc::unbounded_channel();
         let requested = ready.as_ref().map(|segment| segment.header.number);
         if let Some(segment) = ready {
             let _ = sender.send(Ok(segment));
         }
-        let thread_environment = environment.clone();
+        let worker =
+            Worker { allocator, environment: environment.clone(), obsolete: VecDeque::new() };
         let work = async move {
-            while let Some(task) = received.recv().await {
-                thread_environment.pause(DiskStep::Other).await;
-                match task {
-                    // If the log is already closed, the next startup finds the file.
-                    Task::Make(number) => drop(sender.send(allocator.make(number))),
-                    Task::Retire(segment) => {
-                        let path = segment.path.clone();
-                        if let Err(error) = allocator.retire(segment) {
-                            on_fault(disk_fault(&path, "recycling the segment", &error));
-                            return;
-                        }
-                    }
-                }
+            if let Err(fault) = worker.run(received, sender).await {
+                on_fault(fault);
             }
         };
         environment.run_on_thread("log-segments", work)?;
@@ -253,6 +244,57 @@ impl SegmentAllocatorHandle {
     }
 }
 
+/// The allocator's thread. A purge can make many segments obsolete at once, and the log writer may
+/// be waiting for a new segment, so creating a segment takes priority over retiring old ones.
+struct Worker {
+    allocator: SegmentAllocator,
+    environment: Environment,
+    /// The segments that are yet to be retired, oldest first.
+    obsolete: VecDeque<Arc<Segment>>,
+}
+
+impl Worker {
+    async fn run(
+        mut self,
+        mut tasks: mpsc::UnboundedReceiver<Task>,
+        made: mpsc::UnboundedSender<io::Result<Segment>>,
+    ) -> Result<(), Fault> {
+        loop {
+            let task = match self.obsolete.is_empty() {
+                true => tasks.recv().await,
+                false => tasks.try_recv().ok(),
+            };
+            match task {
+                Some(Task::Retire(segment)) => self.obsolete.push_back(segment),
+                // If the log is already closed, the next startup finds the file.
+                Some(Task::Make(number)) => drop(made.send(self.make(number).await?)),
+                None if self.obsolete.is_empty() => return Ok(()),
+                None => self.retire_oldest().await?,
+            }
+        }
+    }
+
+    async fn make(&mut self, number: u64) -> Result<io::Result<Segment>, Fault> {
+        loop {
+            // This provides a spare file, and keeps the number of obsolete segments from growing.
+            self.retire_oldest().await?;
+            self.environment.pause(DiskStep::Other).await;
+            match self.allocator.make(number) {
+                Err(error) if is_full(&error) && !self.obsolete.is_empty() => {}
+                made => return Ok(made),
+            }
+        }
+    }
+
+    async fn retire_oldest(&mut self) -> Result<(), Fault> {
+        let Some(segment) = self.obsolete.pop_front() else { return Ok(()) };
+        self.environment.pause(DiskStep::Other).await;
+        let path = segment.path.clone();
+        let retired = self.allocator.retire(segment);
+        retired.map_err(|error| disk_fault(&path, "recycling the segment", &error))
+    }
+}
+
 /// Whether the error means a full disk.
 pub(super) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
@@ -264,3 +306,29 @@ pub(super) fn disk_fault(path: &Path, what: &str, error: &io::Error) -> Fault {
 }
 
 const _: () = assert!(STEP_BYTES as u64 >= SEGMENT_HEADER_BYTES);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Threads;
+
+    #[tokio::test]
+    async fn new_segment_does_not_wait_for_all_obsolete_segments_to_be_retired() {
+        let directory = tempfile::tempdir().unwrap();
+        let environment = Environment { threads: Threads::None, ..Environment::system() };
+        let disk = Arc::clone(&environment.disk);
+        let mut allocator = SegmentAllocator::new(directory.path(), disk, 4_096, 1);
+        let old: Vec<_> = (1..=30).map(|number| allocator.make(number).unwrap()).collect();
+        let last = old[29].path.clone();
+        let on_fault = |fault| panic!("{fault}");
+        let mut handle =
+            SegmentAllocatorHandle::start(allocator, None, &environment, on_fault).unwrap();
+        for segment in old {
+            handle.retire(Arc::new(segment));
+        }
+        handle.take(31).await.unwrap();
+        assert!(last.exists());
+        handle.close().await;
+        assert!(!last.exists());
+    }
+}
