@@ -48,6 +48,7 @@ mod settings;
 mod transport;
 mod url;
 mod watch;
+mod writes;
 
 use auth::tokens::Tokens;
 use metrics::{EtcdMetrics, ResponseCounts};

@@ -1,0 +1,160 @@
+//! Authenticates a call, and submits its commands under the caller's identity.
+
+use std::sync::Arc;
+
+use hyper::HeaderMap;
+use lockkeeper_core::{Command, FeatureLevel, KeyRange, Refusal, Reply, StateMachine, UserError};
+use lockkeeper_node::{COMMAND_BYTES_MAX, Unavailable};
+use lockkeeper_tls::Token;
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::permissions::{Need, read};
+use crate::protocols::etcd::transport::call::{Call, needs_leader};
+use crate::protocols::etcd::{Etcd, errors};
+
+impl Call {
+    /// Authenticates a call and checks the permission that its method always requires.
+    pub(crate) async fn admit(
+        mut self,
+        need: Need<'_>,
+        headers: &HeaderMap,
+    ) -> Result<Self, Status> {
+        if needs_leader(headers) && !self.etcd.node.readiness().borrow().is_ready {
+            return Err(errors::no_leader());
+        }
+        let authorization = self.identify(headers).and_then(|()| self.authorize(&need));
+        // This server may not have applied a recent change to the access tokens or rules yet.
+        if authorization.is_err() || matches!(need, Need::Admin) {
+            self.read_index().await.or_else(|why| authorization.and(Err(why)))?;
+            self.identify(headers)?;
+            self.authorize(&need)?;
+        }
+        Ok(self)
+    }
+
+    /// Checks `need` against this server's local state.
+    pub(crate) fn authorize(&self, need: &Need<'_>) -> Result<(), Status> {
+        self.etcd.node.query(|state, _| need.authorize(self, state))
+    }
+
+    /// Checks that the access rules still allow the client of a streaming call to read `range`. The
+    /// permissions of etcd users are not rechecked: as in etcd, they are checked only when a watch
+    /// is created.
+    pub(crate) fn may_still_read(&self, range: KeyRange<'_>) -> Result<(), Status> {
+        let (caller, node) = (&self.caller, &self.etcd.node);
+        let may_read =
+            || node.query(|state, _| state.may_run(&caller.principal().ids(), &read(range)));
+        let is_allowed = !caller.is_checked() || (caller.has_valid_token(node) && may_read());
+        if is_allowed { Ok(()) } else { Err(errors::permission_denied()) }
+    }
+
+    /// Identifies the client by the call's token, or otherwise by its certificate.
+    fn identify(&mut self, headers: &HeaderMap) -> Result<(), Status> {
+        if let Some(token) = token(headers) {
+            return self.authenticate(token);
+        }
+        if let Some(name) = &self.certified_user {
+            let changed =
+                self.etcd.node.query(|state, _| Some(state.key_users().password(name)?.1));
+            self.user = changed.map(|changed| (name.to_string(), changed));
+        }
+        Ok(())
+    }
+
+    /// Authenticates the call with a Lockkeeper access token or an etcd auth token.
+    fn authenticate(&mut self, token: &str) -> Result<(), Status> {
+        let Etcd { node, tokens, clock, settings, .. } = &*self.etcd;
+        let invalid = || errors::status(Code::Unauthenticated, "invalid auth token");
+        if let Ok(token) = token.parse::<Token>() {
+            // A token applies to one call only, because a proxy multiplexes many clients on a
+            // connection.
+            self.caller = Arc::new(self.caller.fork());
+            let authenticate = |state: &StateMachine, _| {
+                self.caller.authenticate_token(token.secret_sum(), state.access())
+            };
+            let is_valid = !self.caller.is_checked() || node.query(authenticate).is_ok();
+            return if is_valid { Ok(()) } else { Err(invalid()) };
+        }
+        if token.starts_with("lk1_") {
+            // The access token is truncated or mistyped.
+            return Err(invalid());
+        }
+        let users = node.query(|state, _| state.key_users().clone());
+        if users.are_checked() {
+            self.user = tokens.user(users.secret(), token, clock.wall_ms(), settings.token_ttl);
+            self.has_old_token = self.user.is_none();
+        }
+        Ok(())
+    }
+
+    /// Converts an etcd user authorization error to the status returned to the client.
+    pub(crate) fn refused(&self, error: UserError) -> Status {
+        errors::of_user(match error {
+            UserError::NoUser if self.has_old_token => UserError::OldUser,
+            UserError::NoUser if self.certified_user.is_some() => UserError::NotAllowed,
+            error => error,
+        })
+    }
+
+    /// Checks that a command does not interfere with another client's lease. This is needed only at
+    /// older feature levels, where the state machine does not check lease ownership. The lease may
+    /// still change between this check and the time the command is applied.
+    async fn precheck_leases(&self, command: &Command<'_>) -> Result<(), Status> {
+        if !self.caller.is_checked()
+            || self.feature_level() >= FeatureLevel::LEASE_OWNERSHIP
+            || !command.uses_leases()
+        {
+            return Ok(());
+        }
+        let principal = self.caller.principal();
+        let check = |state: &StateMachine| state.check_lease_access(&principal.ids(), command);
+        self.query(Need::Nothing, check).await?.map_err(|refusal| errors::refused(&refusal))
+    }
+
+    /// Executes a command. The state machine authorizes it.
+    pub(crate) async fn execute(&self, command: &Command<'_>) -> Result<Reply, Status> {
+        self.ready().await?;
+        self.precheck_leases(command).await?;
+        let mut of_user = Vec::new();
+        let as_user = self.user.as_ref().map(|(user, changed)| {
+            command.encode(&mut of_user);
+            Command::AsKeyUser { user, changed: *changed, command: &of_user }
+        });
+        let command = as_user.as_ref().unwrap_or(command);
+        let (principal, mut inner) = (self.caller.principal(), Vec::new());
+        let checked = self.caller.is_checked().then(|| {
+            command.encode(&mut inner);
+            Command::Checked { ids: principal.ids(), command: &inner }
+        });
+        let (command, since) = (checked.as_ref().unwrap_or(command), Instant::now());
+        let reply = loop {
+            match self.connection.execute(command).await {
+                Ok(reply) => break reply,
+                Err(Unavailable::Overloaded { .. }) if is_too_long(command) => {
+                    return Err(errors::invalid("request is too large"));
+                }
+                Err(why) => self.try_again(why, since).await?,
+            }
+        };
+        match reply {
+            Reply::Refused(Refusal::KeyUser(error)) => Err(self.refused(error)),
+            Reply::Refused(refusal) => Err(errors::refused(&refusal)),
+            reply => Ok(reply),
+        }
+    }
+}
+
+/// Whether a command is too large for a log entry. A command can be larger than its request.
+fn is_too_long(command: &Command<'_>) -> bool {
+    let mut bytes = Vec::new();
+    command.encode(&mut bytes);
+    bytes.len() > COMMAND_BYTES_MAX
+}
+
+/// Extracts the token from the request headers. etcd clients send it in the `token` header, and
+/// gateway clients send it in the `authorization` header.
+fn token(headers: &HeaderMap) -> Option<&str> {
+    let value = headers.get("token").or_else(|| headers.get("authorization"))?.to_str().ok()?;
+    Some(value.strip_prefix("Bearer ").unwrap_or(value))
+}
