@@ -34,9 +34,9 @@ pub use access::{
     TOKEN_SCHEME, TokenSum, TokenView,
 };
 pub use kv::{
-    KeyAttribute, KeyCondition, KeyError, KeyField, KeyOp, KeyOrder, KeyPlace, KeyPut, KeyRange,
-    KeyReply, KeySelect, KeyServer, KeyTxn, KeyTxnReply, KeyUsers, KeyVersion, Keys, Permission,
-    Relation, Selected, UserError, UserOp,
+    KeyAttribute, KeyCondition, KeyCost, KeyError, KeyField, KeyOp, KeyOrder, KeyPlace, KeyPut,
+    KeyRange, KeyReply, KeySelect, KeyServer, KeyTxn, KeyTxnReply, KeyUsers, KeyVersion, Keys,
+    Permission, Relation, Selected, UserError, UserOp,
 };
 pub use locks::{HoldView, LockView, WaiterView, check_lock_name};
 pub use machine::{Counts, FeatureLevel, OldCluster, Part, Silence, StateMachine};

@@ -25,12 +25,13 @@ fn covering_name(range: KeyRange<'_>) -> Option<&str> {
     if range.is_one() {
         return std::str::from_utf8(start).ok().filter(|name| *name != EVERY_NAME);
     }
-    let slashes = start.iter().enumerate().rev().filter(|(_, byte)| **byte == b'/');
-    let above = slashes.map(|(slash, _)| &start[..slash]).find(|name| {
+    let common = start.iter().zip(end).take_while(|(one, other)| one == other).count();
+    let is_covering = |&slash: &usize| {
         // `0` is the byte after `/`, so `name0` is the end of the range with prefix `name/`.
-        let behind = end.strip_prefix(*name).and_then(<[u8]>::split_first);
-        behind.is_some_and(|(next, rest)| *next < b'0' || (*next == b'0' && rest.is_empty()))
-    });
+        let ends_within = |next: &u8| *next < b'0' || (*next == b'0' && end.len() == slash + 1);
+        start.get(slash) == Some(&b'/') && end.get(slash).is_some_and(ends_within)
+    };
+    let above = (0..=common).rev().find(is_covering).map(|slash| &start[..slash]);
     std::str::from_utf8(above?).ok().filter(|name| !name.is_empty() && *name != EVERY_NAME)
 }
 
@@ -56,5 +57,22 @@ mod tests {
         assert_eq!(name("/", "0"), None);
         assert_eq!(name("*", ""), None);
         assert_eq!(covering_name(KeyRange::one(b"\xff")), None);
+    }
+
+    #[test]
+    fn covering_name_matches_its_definition_for_all_short_ranges() {
+        let mut words = vec![String::new()];
+        for at in 0..85 {
+            words.extend(["/", "0", ".", "a"].map(|last| format!("{}{last}", words[at])));
+        }
+        for (start, end) in words.iter().flat_map(|one| words[1..].iter().map(move |it| (one, it)))
+        {
+            let names = start.rmatch_indices('/').map(|(slash, _)| &start[..slash]);
+            let mut covering = names.filter(|name| {
+                end.strip_prefix(name).is_some_and(|it| ("".."0\0").contains(&it) && !it.is_empty())
+            });
+            let range = KeyRange { start: start.as_bytes(), end: end.as_bytes() };
+            assert_eq!(covering_name(range), covering.next().filter(|name| !name.is_empty()));
+        }
     }
 }

@@ -5,7 +5,10 @@
 
 use std::sync::Arc;
 
-use super::{KeyError, KeyOp, KeyPlace, KeyRange, KeyTxn, KeyUsers, Keys, UserError, UserOp};
+use super::transaction::RunOptions;
+use super::{
+    KeyCost, KeyError, KeyOp, KeyPlace, KeyRange, KeyTxn, KeyUsers, Keys, UserError, UserOp,
+};
 use crate::access::Ids;
 use crate::model::{ApplyContext, Outcome};
 use crate::sessions::Session;
@@ -93,7 +96,7 @@ impl StateMachine {
         context: &mut ApplyContext<'_>,
     ) -> Outcome {
         match *command {
-            Command::Keys(ref txn) => self.change_keys(txn),
+            Command::Keys(ref txn) => self.change_keys(txn, context.wants_reply),
             Command::CompactKeys { revision } => self.compact_keys(revision),
             Command::GrantLease { lease, seconds, ref owner } => {
                 self.grant_lease(lease, seconds, owner, ids.map(Ids::new), context)
@@ -135,11 +138,19 @@ impl StateMachine {
         };
     }
 
-    fn change_keys(&mut self, txn: &KeyTxn<'_>) -> Outcome {
+    /// Runs a transaction. The reply is [`Reply::Done`] if no response was built.
+    fn change_keys(&mut self, txn: &KeyTxn<'_>, wants_reply: bool) -> Outcome {
+        let has_budget = self.feature_level >= FeatureLevel::KEY_BUDGETS;
+        let cost = || self.keys.cost(txn, KeyCost::MAX);
+        if has_budget {
+            cost().map_err(Refusal::Keys)?;
+        }
+        let builds_reply = wants_reply && (has_budget || cost().is_ok());
         let sessions = &self.sessions;
         let is_lease = |lease| sessions.get(&lease).is_some_and(|it| it.lease_s.is_some());
-        let reply = self.keys.run(txn, is_lease).map_err(Refusal::Keys)?;
-        Ok(Reply::Keys(reply))
+        let options = RunOptions { builds_reply, counts_own_keys: has_budget };
+        let reply = self.keys.run(txn, options, is_lease).map_err(Refusal::Keys)?;
+        Ok(if builds_reply { Reply::Keys(reply) } else { Reply::Done })
     }
 
     fn compact_keys(&mut self, revision: i64) -> Outcome {

@@ -5,13 +5,14 @@
 //!
 //! - **Single write path.** Commands add versions only through `write`, which maintains the derived
 //!   data: the latest version of each key, the keys of each lease and the total size.
-//! - **Version chains.** Each version links to its predecessor. A historical read starts at the
-//!   latest version and takes one step per later change.
+//! - **Version chains.** Each version links to its predecessor and to one older version. A
+//!   historical read takes a number of steps that is logarithmic in the number of later changes.
 //! - **Incremental compaction.** Superseded versions are removed [in batches](compaction), so that
 //!   no command has to remove all of them.
 //!
 //! Request semantics and the order of validation match etcd exactly.
 
+mod budget;
 mod commands;
 mod compaction;
 mod invariants;
@@ -28,12 +29,14 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub use budget::KeyCost;
 pub(crate) use record::KeyRecord;
 pub use types::{
     KeyAttribute, KeyCondition, KeyError, KeyField, KeyOp, KeyOrder, KeyPlace, KeyPut, KeyRange,
     KeyReply, KeySelect, KeyServer, KeyTxn, KeyTxnReply, KeyVersion, Relation, Selected,
 };
 
+use types::Skip;
 pub use users::{KeyUsers, Permission, UserError, UserOp};
 
 use crate::SessionId;
@@ -215,9 +218,33 @@ impl Keys {
             (false, None) => (position.revision, 1),
             (false, Some(old)) => (old.created, old.version + 1),
         };
+        let skip = self.skip_after(previous.as_deref());
         let previous = previous.map(|old| old.place);
         let (value, lease) = (new.value, new.lease);
-        self.insert(KeyVersion { key, value, place: position, created, version, lease, previous });
+        self.insert(KeyVersion {
+            key,
+            value,
+            place: position,
+            created,
+            version,
+            lease,
+            previous,
+            skip,
+        });
+    }
+
+    /// Returns the skip link for the version that follows `previous`. Two consecutive links of equal
+    /// length are merged, so the lengths form a skew binary number.
+    fn skip_after(&self, previous: Option<&KeyVersion>) -> Skip {
+        let Some(previous) = previous else { return Skip::default() };
+        let own = previous.skip;
+        let target = (own.steps > 0).then(|| self.history.get(at(own.target()))).flatten();
+        match target.map(|(_, target)| target.skip) {
+            Some(next) if next.steps == own.steps => {
+                Skip { steps: own.steps.saturating_mul(2).saturating_add(1), ..next }
+            }
+            _ => Skip { revision: previous.place.revision, part: previous.place.part, steps: 1 },
+        }
     }
 
     fn insert(&mut self, version: KeyVersion) {

@@ -79,8 +79,18 @@ impl Keys {
                     self.detach(old.lease, &key);
                 }
                 self.attach(lease, &key);
+                let skip = self.skip_after(previous.as_deref());
                 let (value, previous) = (value.into(), previous.map(|old| old.place));
-                self.insert(KeyVersion { key, value, place, created, version, lease, previous });
+                self.insert(KeyVersion {
+                    key,
+                    value,
+                    place,
+                    created,
+                    version,
+                    lease,
+                    previous,
+                    skip,
+                });
             }
         }
         Ok(())

@@ -17,10 +17,7 @@ impl Keys {
     pub fn select(&self, select: &KeySelect<'_>) -> Result<Selected, KeyError> {
         let revision = self.readable(select.revision)?;
         let is_filtered = select.modified != (0, 0) || select.created != (0, 0);
-        let is_sorted = match select.order {
-            KeyOrder::Natural | KeyOrder::Ascending => select.by != KeyField::Key,
-            KeyOrder::Descending => true,
-        };
+        let is_sorted = select.is_sorted();
         let wants_all = is_filtered || is_sorted || select.limit == 0;
         let listed_max = match (select.count_only, wants_all) {
             (true, _) => 0,
@@ -36,7 +33,7 @@ impl Keys {
         }
         let mut has_more = !select.count_only && count > keys.len();
         if is_filtered {
-            keys.retain(|version| is_wanted(version, select));
+            keys.retain(|version| select.wants(version));
         }
         if is_sorted {
             let is_descending = select.order == KeyOrder::Descending;
@@ -112,14 +109,8 @@ impl Keys {
         newest.filter_map(move |newest| self.as_of(newest, revision))
     }
 
-    /// Returns whether a range query would scan fewer than `count` keys.
-    #[must_use]
-    pub fn looks_at_fewer(&self, select: &KeySelect<'_>, count: usize) -> bool {
-        self.newest_in(select.range, select.revision > 0).take(count).count() < count
-    }
-
     /// Iterates over the latest versions of the keys in `range`, in key order.
-    fn newest_in<'a>(
+    pub(super) fn newest_in<'a>(
         &'a self,
         range: KeyRange<'a>,
         with_deleted: bool,
@@ -135,24 +126,31 @@ impl Keys {
     }
 
     /// Returns the version of a key at `revision`, given its latest version `newest`.
-    fn as_of<'a>(
+    pub(super) fn as_of<'a>(
         &'a self,
         newest: &'a Arc<KeyVersion>,
         revision: i64,
     ) -> Option<&'a Arc<KeyVersion>> {
-        let mut version = newest;
-        while version.place.revision > revision {
-            version = self.history.get(at(version.previous?))?.1;
-        }
-        Some(version).filter(|version| !version.is_deleted())
+        let version = self.versions_until(newest, revision).last()?;
+        (version.place.revision <= revision && !version.is_deleted()).then_some(version)
     }
-}
 
-fn is_wanted(version: &KeyVersion, select: &KeySelect<'_>) -> bool {
-    let is_within = |revision: i64, (min, max): (i64, i64)| {
-        (min == 0 || revision >= min) && (max == 0 || revision <= max)
-    };
-    is_within(version.place.revision, select.modified) && is_within(version.created, select.created)
+    /// Follows the links from `newest` to the last version that was written up to `revision`.
+    pub(super) fn versions_until<'a>(
+        &'a self,
+        newest: &'a Arc<KeyVersion>,
+        revision: i64,
+    ) -> impl Iterator<Item = &'a Arc<KeyVersion>> {
+        std::iter::successors(Some(newest), move |version| {
+            if version.place.revision <= revision {
+                return None;
+            }
+            // A version that is newer than a readable revision is never compacted.
+            let skips = version.skip.revision > revision;
+            let next = if skips { version.skip.target() } else { version.previous? };
+            Some(self.history.get(at(next))?.1)
+        })
+    }
 }
 
 fn compare(one: &KeyVersion, other: &KeyVersion, by: KeyField) -> Ordering {

@@ -224,6 +224,63 @@ fn check_changes(state: &StateMachine, model: &Model, start: i64) {
     }
 }
 
+/// Applies a transaction. Checks that its cost covers the reply, and that a replica without the
+/// client reaches the same state.
+fn apply_checking_cost(state: &mut StateMachine, txn: KeyTxn<'_>) -> Reply {
+    let cost = state.keys().cost(&txn, KeyCost::MAX).unwrap();
+    let (command, mut replica) = (Command::Keys(txn), state.clone());
+    let reply = state.apply(crate::Stamp(0), &command, &mut Vec::new());
+    replica.apply_without_reply(crate::Stamp(0), &command, &mut Vec::new());
+    assert!(replica.keys().records().eq(state.keys().records()));
+    if let Reply::Keys(reply) = &reply {
+        let mut all = Vec::new();
+        seen(reply, &mut all);
+        let bytes = all.iter().flatten().map(|(key, it)| 128 + key.len() + it.value.len());
+        assert!(bytes.sum::<usize>() as u64 <= cost.bytes, "{command:?}");
+    }
+    reply
+}
+
+#[test]
+fn old_version_is_found_in_a_logarithmic_number_of_steps() {
+    let mut state = StateMachine::default();
+    let put =
+        KeyPut { key: b"a", value: Some(b""), lease: Some(SessionId(0)), wants_previous: false };
+    for written in 0..5_000 {
+        let txn = KeyTxn { then: vec![KeyOp::Put(put)], ..KeyTxn::default() };
+        apply(&mut state, &Command::Keys(txn));
+        if written == 1_000 {
+            apply(&mut state, &Command::CompactKeys { revision: 700 });
+        }
+    }
+    let keys = state.keys();
+    for revision in 700..=keys.revision() {
+        let mut path = keys.versions_until(keys.get(b"a").unwrap(), revision);
+        assert_eq!(path.by_ref().take(40).last().unwrap().place.revision, revision);
+    }
+}
+
+#[test]
+fn transaction_cannot_overfill_a_lease() {
+    let mut state = StateMachine::default();
+    let lease = SessionId(7);
+    grant(&mut state, lease);
+    let keys: Vec<_> = (0..=crate::KEYS_PER_LEASE_MAX as u64).map(u64::to_be_bytes).collect();
+    let put = |key| {
+        KeyOp::Put(KeyPut { key, value: Some(b""), lease: Some(lease), wants_previous: false })
+    };
+    let [most, last] = [&keys[2..], &keys[..2]].map(|keys| {
+        Command::Keys(KeyTxn {
+            then: keys.iter().map(|key| put(&key[..])).collect(),
+            ..KeyTxn::default()
+        })
+    });
+    apply(&mut state, &most);
+    assert!(matches!(apply(&mut state.clone(), &last).0, Reply::Keys(_)), "released behaviour");
+    apply(&mut state, &Command::RaiseFeatureLevel { to: crate::FeatureLevel::KEY_BUDGETS });
+    assert_eq!(apply(&mut state, &last).0, Reply::Refused(Refusal::Keys(KeyError::LeaseFull)));
+}
+
 #[test]
 fn store_agrees_with_reference_model() {
     for seed in 0..60 {
@@ -256,7 +313,7 @@ fn store_agrees_with_reference_model() {
                 _ => {
                     let txn = txn(&mut rng, 0);
                     let expected = model.run(&txn);
-                    match apply(&mut state, &Command::Keys(txn)).0 {
+                    match apply_checking_cost(&mut state, txn) {
                         Reply::Keys(reply) => {
                             let mut all = Vec::new();
                             seen(&reply, &mut all);

@@ -3,6 +3,7 @@
 //! All conditions, including those of nested transactions, are evaluated first, and the selected
 //! operations are validated. Execution then cannot fail, so no rollback is needed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{
@@ -10,6 +11,15 @@ use super::{
     KeyTxnReply, KeyVersion, Keys, NewVersion, VERSION_BYTES,
 };
 use crate::{KEYS_BYTES_MAX, KEYS_PER_LEASE_MAX, SessionId};
+
+/// How a transaction is run.
+#[derive(Clone, Copy)]
+pub(super) struct RunOptions {
+    /// Whether range queries are executed. If not, the reply must not be used.
+    pub(super) builds_reply: bool,
+    /// Whether a transaction's own puts count towards the limit of keys per lease.
+    pub(super) counts_own_keys: bool,
+}
 
 impl Keys {
     /// Runs a transaction. `is_lease` reports whether a lease exists.
@@ -20,11 +30,16 @@ impl Keys {
     pub(super) fn run(
         &mut self,
         txn: &KeyTxn<'_>,
+        options: RunOptions,
         is_lease: impl Fn(SessionId) -> bool,
     ) -> Result<KeyTxnReply, KeyError> {
         let mut plan = Plan::default();
         self.choose(txn, &is_lease, &mut plan)?;
-        let Plan { branches, cost, unreadable } = plan;
+        let Plan { branches, cost, unreadable, attached } = plan;
+        let overflows = |(lease, added)| self.count_of_lease(lease) + added > KEYS_PER_LEASE_MAX;
+        if options.counts_own_keys && attached.into_iter().any(overflows) {
+            return Err(KeyError::LeaseFull);
+        }
         if let Some(error) = unreadable {
             return Err(error);
         }
@@ -32,7 +47,8 @@ impl Keys {
             return Err(KeyError::Full);
         }
         let position = KeyPlace::first_of(self.revision + 1);
-        let mut run = Run { keys: self, position, branches: branches.into_iter() };
+        let (branches, builds_reply) = (branches.into_iter(), options.builds_reply);
+        let mut run = Run { keys: self, position, branches, builds_reply };
         let reply = run.txn(txn)?;
         let has_changed = run.position.part > 0;
         self.revision += i64::from(has_changed);
@@ -45,7 +61,7 @@ impl Keys {
     ///
     /// Returns a [`KeyError`] if a selected operation is invalid.
     pub fn look(&self, txn: &KeyTxn<'_>) -> Result<KeyTxnReply, KeyError> {
-        self.clone().run(txn, |_| false)
+        self.clone().run(txn, RunOptions { builds_reply: true, counts_own_keys: true }, |_| false)
     }
 
     /// Decides which branch to execute in a transaction and in each nested transaction, in
@@ -66,7 +82,9 @@ impl Keys {
                         plan.unreadable.get_or_insert(error);
                     }
                 }
-                KeyOp::Put(put) => plan.cost += self.check_put(put, is_lease)?,
+                KeyOp::Put(put) => {
+                    plan.cost += self.check_put(put, is_lease, &mut plan.attached)?
+                }
                 KeyOp::Delete { .. } => {}
                 KeyOp::Txn(inner) => self.choose(inner, is_lease, plan)?,
             }
@@ -78,6 +96,7 @@ impl Keys {
         &self,
         put: &KeyPut<'_>,
         is_lease: &impl Fn(SessionId) -> bool,
+        attached: &mut BTreeMap<SessionId, usize>,
     ) -> Result<u64, KeyError> {
         let old = self.get(put.key);
         if old.is_none() && (put.value.is_none() || put.lease.is_none()) {
@@ -88,15 +107,18 @@ impl Keys {
                 return Err(KeyError::NoSuchLease);
             }
             let is_attached = old.is_some_and(|old| old.lease == lease);
-            if !is_attached && self.count_of_lease(lease) >= KEYS_PER_LEASE_MAX {
-                return Err(KeyError::LeaseFull);
+            if !is_attached {
+                if self.count_of_lease(lease) >= KEYS_PER_LEASE_MAX {
+                    return Err(KeyError::LeaseFull);
+                }
+                *attached.entry(lease).or_default() += 1;
             }
         }
         let value = put.value.or_else(|| old.map(|old| &*old.value)).unwrap_or_default();
         Ok(VERSION_BYTES + (put.key.len() + value.len()) as u64)
     }
 
-    fn holds(&self, condition: &KeyCondition<'_>) -> bool {
+    pub(super) fn holds(&self, condition: &KeyCondition<'_>) -> bool {
         let KeyCondition { range, .. } = *condition;
         if range.is_one() {
             return has(self.get(range.start), condition);
@@ -133,6 +155,8 @@ struct Plan {
     /// The first error from a range query. It is reported last, because an error from a put takes
     /// precedence.
     unreadable: Option<KeyError>,
+    /// The number of keys that are newly attached to each lease.
+    attached: BTreeMap<SessionId, usize>,
 }
 
 /// Returns whether a key satisfies a condition. `key` is `None` if the key does not exist.
@@ -163,7 +187,7 @@ impl<'a> KeyTxn<'a> {
         })
     }
 
-    fn branch(&self, has_held: bool) -> &[KeyOp<'a>] {
+    pub(super) fn branch(&self, has_held: bool) -> &[KeyOp<'a>] {
         if has_held { &self.then } else { &self.otherwise }
     }
 }
@@ -181,13 +205,20 @@ struct Run<'a> {
     position: KeyPlace,
     /// The selected branches, in execution order.
     branches: std::vec::IntoIter<bool>,
+    builds_reply: bool,
 }
 
 impl Run<'_> {
     fn txn(&mut self, txn: &KeyTxn<'_>) -> Result<KeyTxnReply, KeyError> {
         let has_held = self.branches.next().unwrap_or_default();
-        let replies = txn.branch(has_held).iter().map(|op| self.op(op));
-        let replies = replies.collect::<Result<_, _>>()?;
+        let mut replies = Vec::new();
+        for op in txn.branch(has_held) {
+            if self.builds_reply {
+                replies.push(self.op(op)?);
+            } else if !matches!(op, KeyOp::Select(_)) {
+                self.op(op)?;
+            }
+        }
         Ok(KeyTxnReply { has_held, revision: self.revision(), replies })
     }
 

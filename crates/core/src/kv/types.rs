@@ -70,6 +70,23 @@ pub struct KeyVersion {
     pub lease: SessionId,
     /// The history position of the key's previous version, if any.
     pub(super) previous: Option<KeyPlace>,
+    pub(super) skip: Skip,
+}
+
+/// A link to an older version of the same key, which may have been compacted. Links only speed up
+/// reads. They are not stored in snapshots, and may differ between replicas.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Skip {
+    pub(super) revision: i64,
+    pub(super) part: u32,
+    /// How many versions older the target is, or 0 if there is no target.
+    pub(super) steps: u32,
+}
+
+impl Skip {
+    pub(super) const fn target(self) -> KeyPlace {
+        KeyPlace { revision: self.revision, part: self.part }
+    }
 }
 
 impl KeyVersion {
@@ -155,6 +172,19 @@ impl<'a> KeySelect<'a> {
             keys_only: false,
             count_only: false,
         }
+    }
+
+    /// Returns whether the results are in another order than ascending by key.
+    pub(super) fn is_sorted(&self) -> bool {
+        self.order == KeyOrder::Descending || self.by != KeyField::Key
+    }
+
+    /// Returns whether `version` passes the revision filters.
+    pub(super) fn wants(&self, version: &KeyVersion) -> bool {
+        let is_within = |revision: i64, (min, max): (i64, i64)| {
+            (min == 0 || revision >= min) && (max == 0 || revision <= max)
+        };
+        is_within(version.place.revision, self.modified) && is_within(version.created, self.created)
     }
 }
 
@@ -358,6 +388,8 @@ pub enum KeyError {
     Full,
     /// The lease already has the maximum number of keys.
     LeaseFull,
+    /// The transaction would visit too many keys or return too many bytes.
+    OverBudget,
 }
 
 /// The information that etcd clients see about a server.

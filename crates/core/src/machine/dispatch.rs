@@ -12,9 +12,31 @@ impl StateMachine {
     /// the size of the state, plus linear in the number of items that the command removes or
     /// grants.
     pub fn apply(&mut self, at: Stamp, command: &Command<'_>, events: &mut Vec<Event>) -> Reply {
+        self.apply_with(at, command, events, true)
+    }
+
+    /// Like [`Self::apply`], for a command whose client is not connected to this replica. It has
+    /// the same effects, but skips the reads that only the reply needs.
+    pub fn apply_without_reply(
+        &mut self,
+        at: Stamp,
+        command: &Command<'_>,
+        events: &mut Vec<Event>,
+    ) {
+        self.apply_with(at, command, events, false);
+    }
+
+    fn apply_with(
+        &mut self,
+        at: Stamp,
+        command: &Command<'_>,
+        events: &mut Vec<Event>,
+        wants_reply: bool,
+    ) -> Reply {
         self.revision.0 += 1;
         self.timestamp = self.timestamp.max(at);
         let context = &mut ApplyContext::new(self.timestamp, at, events);
+        context.wants_reply = wants_reply;
         let outcome = match command {
             Command::Checked { ids, .. } => match command.inner() {
                 Some(inner) => self

@@ -32,6 +32,11 @@ impl FeatureLevel {
     /// The level from which [`Command::MoveSession`](crate::Command::MoveSession) is available, and
     /// resuming a session never lowers its TTL.
     pub const CONDITIONAL_RESUME: Self = Self(1);
+    /// The level from which an etcd transaction has a [budget](crate::KeyCost), and cannot exceed
+    /// the limit of keys per lease.
+    pub const KEY_BUDGETS: Self = Self(1);
+    /// The level from which every leader accepts on-demand lease renewals.
+    pub const PROMPT_RENEWALS: Self = Self(1);
     /// The highest level that this program supports.
     pub const SUPPORTED: Self = Self(1);
 

@@ -17,11 +17,13 @@ pub(crate) struct ApplyContext<'a> {
     /// The amount of work that counts towards the grant limit. It is the number of grants made to
     /// waiters, plus the number of pending locks that were visited.
     pub(crate) granted: usize,
+    /// Whether a client on this replica waits for the reply. This must not affect the state.
+    pub(crate) wants_reply: bool,
 }
 
 impl<'a> ApplyContext<'a> {
     pub(crate) fn new(at: Stamp, leader_time: Stamp, events: &'a mut Vec<Event>) -> Self {
-        Self { at, leader_time, events, has_granted: false, granted: 0 }
+        Self { at, leader_time, events, has_granted: false, granted: 0, wants_reply: true }
     }
 
     pub(crate) fn push(&mut self, event: Event) {

@@ -128,6 +128,13 @@ pub const LEASE_S_MAX: u64 = 9_000_000_000;
 /// Maximum number of keys per etcd lease. Bounds the cost of ending a lease.
 pub const KEYS_PER_LEASE_MAX: usize = 100_000;
 
+/// Maximum [work](crate::KeyCost::work) of one etcd transaction. This allows a scan of two million
+/// keys, or the deletion of just under 200,000.
+pub const TXN_WORK_MAX: u64 = 2_000_000;
+
+/// Maximum size in bytes of the response to one etcd transaction.
+pub const TXN_REPLY_BYTES_MAX: u64 = 128 << 20;
+
 /// Maximum total size in bytes of all etcd key versions, which every replica keeps in memory.
 pub const KEYS_BYTES_MAX: u64 = 2 << 30;
 

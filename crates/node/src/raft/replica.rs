@@ -79,7 +79,15 @@ impl Replica {
             rest = decoded.rest;
             events.clear();
             let key_revision = state.keys().revision();
-            let reply = state.apply(batch.timestamp, &decoded.command, &mut events);
+            let request = match requests.next() {
+                Some(request) => {
+                    Some((request, state.apply(batch.timestamp, &decoded.command, &mut events)))
+                }
+                None => {
+                    state.apply_without_reply(batch.timestamp, &decoded.command, &mut events);
+                    None
+                }
+            };
             let now = state.stamp();
             for event in &events {
                 subscribers.publish(event, state, now, flushes);
@@ -91,7 +99,7 @@ impl Replica {
             if context.is_observed {
                 observed.extend_from_slice(&events);
             }
-            if let Some((sink, id)) = requests.next() {
+            if let Some(((sink, id), reply)) = request {
                 let inner = decoded.command.inner();
                 if let (
                     Command::OpenSession { session, .. }

@@ -45,6 +45,10 @@ pub(super) fn of_keys(error: KeyError) -> Status {
             Code::ResourceExhausted,
             "too many keys are attached to this lease; use another lease",
         ),
+        KeyError::OverBudget => status(
+            Code::ResourceExhausted,
+            "the request visits too many keys or returns too much data; split it into smaller ranges",
+        ),
     }
 }
 

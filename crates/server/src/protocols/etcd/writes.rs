@@ -1,17 +1,149 @@
 //! Submits transactions that write keys.
+//!
+//! Every replica applies a transaction on the thread that also renews leases. The state machine
+//! limits the cost of one transaction, and this module limits how many costly ones a server has in
+//! flight, so that a log entry cannot contain a long series of them.
 
-use lockkeeper_core::{Command, KeyTxn, KeyTxnReply, Reply};
-use tonic::Status;
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::retention;
+use lockkeeper_core::{Command, KeyCost, KeyOp, KeyTxn, KeyTxnReply, Reply};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+use super::auth::permissions::Need;
 use super::transport::call::Call;
+use super::{errors, retention};
+
+/// The cost up to which a request is measured and read on the node's thread. This takes a few
+/// hundred microseconds. It is also the least that a scanning transaction reserves, because its
+/// ranges may grow before it is applied.
+pub(super) const SHORT: KeyCost = KeyCost { work: 4_000, bytes: 4 << 20 };
+
+/// Maximum number of long reads that run on blocking threads at the same time.
+const LONG_READS_MAX: usize = 2;
+
+/// How long a transaction waits for earlier ones. The value matches etcd's request timeout.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// A server's capacity for costly requests.
+pub(super) struct WorkLimits {
+    /// One permit for each unit of work that proposed transactions may cost in total.
+    proposed: Arc<Semaphore>,
+    long_reads: Arc<Semaphore>,
+}
+
+impl Default for WorkLimits {
+    fn default() -> Self {
+        Self {
+            proposed: Arc::new(Semaphore::new(permits(KeyCost::MAX.work) as usize)),
+            long_reads: Arc::new(Semaphore::new(LONG_READS_MAX)),
+        }
+    }
+}
+
+/// A connection's turns to wait for [`WorkLimits`]. Only one of its requests waits for each limit,
+/// so connections are served in rotation.
+#[derive(Default)]
+pub(crate) struct Turns {
+    proposed: tokio::sync::Mutex<()>,
+    long_read: tokio::sync::Mutex<()>,
+}
+
+fn permits(work: u64) -> u32 {
+    u32::try_from(work).unwrap_or(u32::MAX)
+}
 
 impl Call {
+    /// Commits a transaction and returns its reply.
     pub(crate) async fn change(&self, txn: KeyTxn<'_>) -> Result<KeyTxnReply, Status> {
         retention::check_quota(self, &txn).await?;
-        match self.execute(&Command::Keys(txn)).await? {
+        let reply = match is_trivial(&txn) {
+            true => self.execute(&Command::Keys(txn)).await?,
+            false => Box::pin(self.execute_costly(txn)).await?,
+        };
+        match reply {
             Reply::Keys(reply) => Ok(reply),
+            // Below the feature level for budgets, the state machine cannot reject the transaction.
+            Reply::Done => Err(Status::unknown(
+                "etcdserver: the transaction was applied, but its response is too large",
+            )),
             other => Err(Status::unknown(format!("etcdserver: {other:?}"))),
         }
     }
+
+    async fn execute_costly(&self, txn: KeyTxn<'_>) -> Result<Reply, Status> {
+        let mut bytes = Vec::new();
+        Command::Keys(txn.clone()).encode(&mut bytes);
+        let bytes = Arc::<[u8]>::from(bytes);
+        let admitted = timeout(ADMISSION_TIMEOUT, self.reserve_work(&txn, &bytes)).await;
+        let permit = admitted
+            .map_err(|_| errors::status(Code::ResourceExhausted, "too many requests"))??;
+        // Cancelling the call does not cancel the command, so it must not free the permit either.
+        let call = self.clone();
+        let executed = tokio::spawn(async move {
+            let _permit = permit;
+            call.execute(&Command::Keys(decode(&bytes))).await
+        });
+        executed.await.map_err(|_| errors::stopped())?
+    }
+
+    /// Waits until the server has capacity for a transaction, whose encoded command is `bytes`.
+    /// Rejects the transaction if it is over the budget.
+    async fn reserve_work(
+        &self,
+        txn: &KeyTxn<'_>,
+        bytes: &Arc<[u8]>,
+    ) -> Result<OwnedSemaphorePermit, Status> {
+        let mut work = SHORT.work;
+        if self.local_keys().cost(txn, SHORT).is_err() {
+            let (keys, bytes) = (self.keys(false, Need::Txn(txn)).await?, Arc::clone(bytes));
+            let cost = self.read_long(move || keys.cost(&decode(&bytes), KeyCost::MAX)).await?;
+            let cost = cost.map_err(errors::of_keys)?;
+            work = work.max(cost.work).max(cost.bytes * KeyCost::MAX.work / KeyCost::MAX.bytes);
+        }
+        let _turn = self.turns.proposed.lock().await;
+        let permit = Arc::clone(&self.etcd.work_limits.proposed).acquire_many_owned(permits(work));
+        permit.await.map_err(|_| errors::stopped())
+    }
+
+    /// Runs a long read of the key space on a blocking thread.
+    pub(crate) async fn read_long<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let permit = {
+            let _turn = self.turns.long_read.lock().await;
+            Arc::clone(&self.etcd.work_limits.long_reads).acquire_owned().await
+        };
+        let read = move || {
+            let _permit = permit;
+            read()
+        };
+        self.etcd.node.run_blocking(read).await.map_err(|why| errors::unavailable(&why))
+    }
+}
+
+/// Decodes a command that was encoded from a transaction.
+fn decode(bytes: &[u8]) -> KeyTxn<'_> {
+    match Command::decode(bytes).map(|decoded| decoded.command) {
+        Some(Command::Keys(txn)) => txn,
+        _ => unreachable!("the bytes were encoded from a transaction"),
+    }
+}
+
+/// Whether the cost of a transaction is small for any contents of the key space. Lock releases and
+/// the writes of Kubernetes are of this kind, so they never wait for other transactions.
+fn is_trivial(txn: &KeyTxn<'_>) -> bool {
+    const OPS_MAX: usize = 8;
+
+    txn.conditions.len() + txn.then.len() + txn.otherwise.len() <= OPS_MAX
+        && txn.conditions.iter().all(|condition| condition.range.is_one())
+        && txn.then.iter().chain(&txn.otherwise).all(|op| match op {
+            KeyOp::Put(_) => true,
+            KeyOp::Select(select) => select.range.is_one(),
+            KeyOp::Delete { range, .. } => range.is_one(),
+            KeyOp::Txn(_) => false,
+        })
 }

@@ -1,5 +1,6 @@
 //! Tests of the etcd API over real connections.
 
+mod budget;
 pub(crate) mod calls;
 pub(crate) mod client;
 mod differential;

@@ -1,6 +1,6 @@
 //! The etcd KV service: reads, writes, transactions and compaction.
 
-use lockkeeper_core::{Command, KeyError, KeyOp, KeyReply, KeySelect, KeyTxn, Keys, SessionId};
+use lockkeeper_core::{Command, KeyCost, KeyError, KeyOp, KeyReply, KeySelect, KeyTxn, SessionId};
 use lockkeeper_wire::etcd as wire;
 use prost::Message;
 use tonic::Status;
@@ -8,10 +8,8 @@ use tonic::Status;
 use super::static_checks;
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::transport::call::Call;
+use crate::protocols::etcd::writes::SHORT;
 use crate::protocols::etcd::{convert, errors};
-
-/// Reads that cover more keys than this run on a blocking thread.
-const SHORT: usize = 2_000;
 
 pub(crate) async fn range(
     call: Call,
@@ -20,7 +18,8 @@ pub(crate) async fn range(
     static_checks::range(&request)?;
     let need = Need::Read(convert::range(&request.key, &request.range_end));
     let keys = call.keys(request.serializable, need).await?;
-    let is_short = keys.looks_at_fewer(&convert::select(&request), SHORT);
+    let read = KeyTxn { then: vec![KeyOp::Select(convert::select(&request))], ..KeyTxn::default() };
+    let is_short = keys.cost(&read, SHORT).is_ok();
     let query = move || {
         let select = convert::select(&request);
         let revision = select.revision.max(0);
@@ -89,8 +88,14 @@ pub(crate) async fn txn(
     let response = if txn.is_read_only() {
         let is_local = static_checks::is_serializable(&request);
         let keys = call.keys(is_local, Need::Txn(&txn)).await?;
-        let is_short = is_short(&keys, &txn);
-        let query = move || Ok(convert::txn_reply(&keys.look(&convert::txn(&request))?));
+        let is_short = keys.cost(&txn, SHORT).is_ok();
+        let query = move || {
+            let txn = convert::txn(&request);
+            if !is_short && !is_one_range(&txn) {
+                keys.cost(&txn, KeyCost::MAX)?;
+            }
+            Ok(convert::txn_reply(&keys.look(&txn)?))
+        };
         run(&call, is_short, query).await?
     } else {
         convert::txn_reply(&call.change(txn).await?)
@@ -99,13 +104,10 @@ pub(crate) async fn txn(
     Ok(wire::TxnResponse { header: call.header(revision), ..response })
 }
 
-fn is_short(keys: &Keys, txn: &KeyTxn<'_>) -> bool {
-    txn.conditions.iter().all(|it| keys.looks_at_fewer(&KeySelect::all(it.range), SHORT))
-        && txn.then.iter().chain(&txn.otherwise).all(|op| match op {
-            KeyOp::Select(select) => keys.looks_at_fewer(select, SHORT),
-            KeyOp::Txn(inner) => is_short(keys, inner),
-            KeyOp::Put(_) | KeyOp::Delete { .. } => true,
-        })
+/// Whether a transaction is equivalent to a `Range` request. Such a request has no budget, because
+/// it visits each key at most once.
+fn is_one_range(txn: &KeyTxn<'_>) -> bool {
+    txn.conditions.is_empty() && matches!(txn.then[..], [KeyOp::Select(_)])
 }
 
 /// Runs a read of the key space. Long reads run on a blocking thread.
@@ -114,8 +116,8 @@ async fn run<T: Send + 'static>(
     is_short: bool,
     query: impl FnOnce() -> Result<T, KeyError> + Send + 'static,
 ) -> Result<T, Status> {
-    let result = if is_short { Ok(query()) } else { call.etcd.node.run_blocking(query).await };
-    result.map_err(|why| errors::unavailable(&why))?.map_err(errors::of_keys)
+    let result = if is_short { query() } else { call.read_long(query).await? };
+    result.map_err(errors::of_keys)
 }
 
 pub(crate) async fn compact(

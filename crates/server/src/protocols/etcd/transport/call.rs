@@ -19,6 +19,7 @@ use crate::auth::identity::Identity;
 use crate::mutation::{Mutation, mutated};
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::auth::tokens::{User, common_name};
+use crate::protocols::etcd::writes::Turns;
 use crate::protocols::etcd::{Etcd, errors};
 
 /// The maximum message size that the transport accepts. It is larger than the request size limit,
@@ -46,6 +47,7 @@ pub(crate) struct Call {
     pub(crate) caller: Arc<Caller>,
     pub(crate) connection: Arc<ClientConnection>,
     pub(crate) receiving: Arc<Semaphore>,
+    pub(crate) turns: Arc<Turns>,
     /// The etcd user that the client authenticated as.
     pub(crate) user: Option<User>,
     /// Whether the client sent an invalid auth token. This is reported only if a token is required.
@@ -70,6 +72,7 @@ impl Call {
             caller: Arc::new(Caller::new(etcd.enforcement, &etcd.access_log, identities)),
             connection: Arc::new(ClientConnection::new(etcd.node.clone())),
             receiving: Arc::new(Semaphore::new(RECEIVED_MAX)),
+            turns: Arc::default(),
             user: None,
             has_old_token: false,
             etcd,
