@@ -125,6 +125,18 @@ impl NodeHandle {
         self.node.tracker.heartbeats.add(session, id, sink);
     }
 
+    /// Renews a session in a quorum round that starts immediately, and returns whether the round
+    /// confirmed it. After a confirmation, this node's state is at least as recent as the leader's
+    /// state was at that time.
+    ///
+    /// Returns `false` if the session is revoked or ending, if no leader responds in time, or if
+    /// the feature level is too low. Use [`NodeHandle::heartbeat`] in those cases.
+    pub async fn renew(&self, session: SessionId) -> bool {
+        let level = self.query(|state, _| state.feature_level());
+        level >= lockkeeper_core::FeatureLevel::PROMPT_RENEWALS
+            && self.node.tracker.renewals.renew(session).await
+    }
+
     /// Records activity on a session, to be included in the next heartbeat report to the leader.
     pub fn heard(&self, session: SessionId) {
         self.node.tracker.heartbeats.record_activity(session);

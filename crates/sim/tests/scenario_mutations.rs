@@ -15,6 +15,7 @@ fn scenarios_detect_a_leader_that_counts_delayed_acknowledgements() {
         [
             "the deposed leader served a read that misses a committed write",
             "the deposed leader confirmed a heartbeat of an expired session",
+            "the deposed leader confirmed a heartbeat of an expired session",
         ]
     );
 }

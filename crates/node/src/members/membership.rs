@@ -78,7 +78,11 @@ pub(crate) async fn try_request_change(
                     }
                     sleep(admin.context.config.timers.heartbeat).await;
                 }
-                Some(LeaderResponse::ReadIndex(_) | LeaderResponse::Leases(_)) => {
+                Some(
+                    LeaderResponse::ReadIndex(_)
+                    | LeaderResponse::Leases(_)
+                    | LeaderResponse::Renewed(_),
+                ) => {
                     return Some(Err(ChangeError::Refused(
                         "unexpected response from the leader".into(),
                     )));
@@ -122,7 +126,7 @@ pub(crate) async fn change(
             ensemble::reconfigure(admin, base, members, again).await
         }
         LeaderRequest::List { id, listing } => listing::list(admin, id, &listing).await,
-        LeaderRequest::ReadIndex | LeaderRequest::Leases(_) => None,
+        LeaderRequest::ReadIndex | LeaderRequest::Leases(_) | LeaderRequest::Renew(_) => None,
     }
 }
 

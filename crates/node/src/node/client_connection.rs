@@ -167,6 +167,8 @@ struct State {
     newest_id: u64,
     replies: BTreeMap<u64, oneshot::Sender<Result<Reply, Unavailable>>>,
     renewals: BTreeMap<u64, oneshot::Sender<()>>,
+    /// The number of renewals at which cancelled ones are next removed.
+    prune_renewals_at: usize,
     /// Event streams by watch ID. The key `None` is the stream of session events.
     streams: BTreeMap<Option<WatchId>, mpsc::Sender<ObservedEvent>>,
 }
@@ -185,7 +187,10 @@ impl Requests {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
         // Prune cancelled renewals, which may never be confirmed.
-        state.renewals.retain(|_, renewal| !renewal.is_closed());
+        if state.renewals.len() >= state.prune_renewals_at {
+            state.renewals.retain(|_, renewal| !renewal.is_closed());
+            state.prune_renewals_at = 2 * state.renewals.len() + 1;
+        }
         state.newest_id += 1;
         let id = state.newest_id;
         state.renewals.insert(id, sender);

@@ -18,7 +18,8 @@ use crate::node::Node;
 use crate::raft::entry;
 use crate::raft::peer::frame::{self, Connection, FrameReader, FrameWriter, invalid};
 use crate::raft::peer::message::{FromLeader, LeaderRequest, LeaderResponse, ToLeader};
-use crate::sessions::heartbeats;
+use crate::raft::quorum::Round;
+use crate::sessions::{heartbeats, renewals};
 
 /// The maximum number of concurrent requests per follower. Further requests are not read.
 const REQUESTS_MAX: usize = 64;
@@ -165,7 +166,7 @@ fn handle_heartbeat_report(
     node.tracker.expiry.renew(&sessions, node.context.now());
     let (confirming, follower) = (Arc::clone(node), Arc::clone(follower));
     node.context.spawn(async move {
-        let message = match heartbeats::confirm(&confirming.tracker, &sessions).await {
+        let message = match heartbeats::confirm(&confirming.tracker, &sessions, Round::Next).await {
             Some(except) => FromLeader::Confirmed { number, except },
             None => FromLeader::Unconfirmed { number },
         };
@@ -179,6 +180,9 @@ pub(super) async fn handle_request(node: &Arc<Node>, request: LeaderRequest) -> 
         LeaderRequest::ReadIndex => LeaderResponse::ReadIndex(reads::index(&node.proposer).await),
         LeaderRequest::Leases(sessions) => {
             LeaderResponse::Leases(node.tracker.expiry.left_ms(&sessions, node.context.now()))
+        }
+        LeaderRequest::Renew(sessions) => {
+            LeaderResponse::Renewed(renewals::handle(&node.tracker, &sessions).await)
         }
         LeaderRequest::AddMember { .. }
         | LeaderRequest::RemoveMember { .. }

@@ -264,6 +264,7 @@ fn run_tasks(node: &Arc<Node>, listener: Option<Box<dyn TransportListener>>) {
     node.context.spawn(group_commit::run(Arc::clone(&node.proposer)));
     node.context.spawn(busy_poll::run(Arc::clone(&node.proposer)));
     node.context.spawn(heartbeats::run(Arc::clone(&node.tracker)));
+    node.context.spawn(crate::sessions::renewals::run(Arc::clone(&node.tracker)));
     node.context.spawn(reads::run(Arc::clone(&node.proposer)));
     node.context.spawn(expiry::run(Arc::clone(&node.tracker)));
     node.context.spawn(readiness::run(Arc::clone(&node.tracker)));

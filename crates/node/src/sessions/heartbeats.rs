@@ -197,7 +197,7 @@ fn report_here(tracker: &Arc<SessionTracker>, report: Report) {
     if tracker.heartbeats.has_heartbeats(report.number) {
         let confirming = Arc::clone(tracker);
         tracker.context.spawn(async move {
-            let except = confirm(&confirming, &report.sessions).await;
+            let except = confirm(&confirming, &report.sessions, Round::Next).await;
             confirming.heartbeats.settle(report.number, except.as_deref());
         });
     }
@@ -208,13 +208,14 @@ fn report_here(tracker: &Arc<SessionTracker>, report: Report) {
 pub(crate) async fn confirm(
     tracker: &SessionTracker,
     sessions: &[SessionId],
+    round: Round,
 ) -> Option<Vec<SessionId>> {
     #[cfg(feature = "mutations")]
     if mutated(Mutation::ConfirmWithoutQuorum) {
         return Some(tracker.expiry.unconfirmable(sessions));
     }
     let limit = tracker.context.config.timers.election_max * 2;
-    let index = tracker.consensus.confirm_leadership(Round::Next, limit).await?;
+    let index = tracker.consensus.confirm_leadership(round, limit).await?;
     // The index is at least that of the term's first entry. Once that entry is applied, the term's
     // lease table exists.
     tracker.consensus.applied(index).await;

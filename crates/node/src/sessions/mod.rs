@@ -5,6 +5,7 @@ pub(crate) mod expiry;
 pub(crate) mod heartbeats;
 mod leases;
 pub(crate) mod readiness;
+pub(crate) mod renewals;
 
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use tokio::sync::{Notify, watch};
 use self::expiry::SessionExpiry;
 use self::heartbeats::Heartbeats;
 use self::readiness::Readiness;
+use self::renewals::Renewals;
 use crate::commands::Proposer;
 use crate::context::Context;
 use crate::raft::consensus::Consensus;
@@ -24,6 +26,7 @@ pub(crate) struct SessionTracker {
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) expiry: SessionExpiry,
     pub(crate) heartbeats: Heartbeats,
+    pub(crate) renewals: Renewals,
     pub(crate) readiness: watch::Sender<Readiness>,
     /// Whether this node is partitioned from a leader that other nodes can reach.
     pub(crate) cut_off: watch::Sender<bool>,
@@ -40,6 +43,7 @@ impl SessionTracker {
             consensus: Arc::clone(&proposer.consensus),
             proposer,
             heartbeats: Heartbeats::default(),
+            renewals: Renewals::default(),
             readiness: watch::Sender::default(),
             cut_off: watch::Sender::default(),
             restore_grace_changed: Notify::new(),

@@ -103,6 +103,8 @@ pub(crate) enum LeaderRequest {
         peer_address: String,
         votes: bool,
     },
+    /// Renews these sessions and confirms them immediately. Sent only from feature level 1.
+    Renew(Vec<SessionId>),
 }
 
 /// The response to a [`LeaderRequest`]. `None` means that the node is not the leader or has no
@@ -114,6 +116,16 @@ pub(crate) enum LeaderResponse {
     /// The outcome of a membership change or leadership transfer. On `None`, retry with the next
     /// leader.
     Change(Option<Result<NodeId, ChangeError>>),
+    Renewed(Option<Renewed>),
+}
+
+/// The outcome of [`LeaderRequest::Renew`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Renewed {
+    /// The index that the leader had applied when it confirmed the sessions.
+    pub(crate) index: u64,
+    /// The sessions that are unknown, revoked or ending, and therefore not confirmed.
+    pub(crate) except: Vec<SessionId>,
 }
 
 /// The wire format of [`MembershipError`].

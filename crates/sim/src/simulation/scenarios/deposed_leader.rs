@@ -44,10 +44,22 @@ pub(super) fn serves_no_stale_read(cluster: &mut Cluster) -> Result<(), String> 
 /// the client would extend its deadline beyond the new leader's deadline for the session. It would
 /// then keep using a lock that is granted to the next waiter.
 pub(super) fn renews_no_expired_session(cluster: &mut Cluster) -> Result<(), String> {
+    confirms_no_expired_session(cluster, send_heartbeat)
+}
+
+/// Like [`renews_no_expired_session`], for a renewal that starts its own quorum round.
+pub(super) fn renews_no_expired_lease(cluster: &mut Cluster) -> Result<(), String> {
+    confirms_no_expired_session(cluster, send_renewal)
+}
+
+fn confirms_no_expired_session(
+    cluster: &mut Cluster,
+    send: fn(&Cluster, MachineId, u64, &Arc<Confirmations>),
+) -> Result<(), String> {
     let leader = stable_leader(cluster)?;
     cluster.commit_session(leader, HOLDER, SHORT_TTL_MS)?;
     let confirmations = Arc::new(Confirmations::default());
-    send_heartbeat(cluster, leader, 1, &confirmations);
+    send(cluster, leader, 1, &confirmations);
     cluster.wait_for("a heartbeat is confirmed", |_| confirmations.contains(1).then_some(()))?;
 
     let (fault, successor) = depose(cluster, leader)?;
@@ -63,7 +75,7 @@ pub(super) fn renews_no_expired_session(cluster: &mut Cluster) -> Result<(), Str
     }
     cluster.note("the successor has expired the session");
 
-    send_heartbeat(cluster, leader, heartbeat, &confirmations);
+    send(cluster, leader, heartbeat, &confirmations);
     deliver_acks(cluster, leader, &fault)?;
     if (2..=heartbeat).any(|heartbeat| confirmations.contains(heartbeat)) {
         return Err("the deposed leader confirmed a heartbeat of an expired session".to_owned());
@@ -72,7 +84,7 @@ pub(super) fn renews_no_expired_session(cluster: &mut Cluster) -> Result<(), Str
 }
 
 /// Waits for a leader that has finished bootstrapping the cluster.
-fn stable_leader(cluster: &mut Cluster) -> Result<MachineId, String> {
+pub(super) fn stable_leader(cluster: &mut Cluster) -> Result<MachineId, String> {
     cluster.wait_for("a leader is elected", |cluster| cluster.leader(None))?;
     cluster.run_for(1_500, 2_500);
     cluster.wait_for("the cluster is idle", |cluster| cluster.leader(None))
@@ -129,4 +141,13 @@ fn start_read(cluster: &Cluster, server: MachineId) -> Arc<OnceLock<Option<bool>
 fn send_heartbeat(cluster: &Cluster, server: MachineId, id: u64, sink: &Arc<Confirmations>) {
     let sink = Arc::clone(sink) as Arc<dyn Sink>;
     cluster.spawn(server, |node| async move { node.heartbeat(HOLDER, id, &sink) });
+}
+
+fn send_renewal(cluster: &Cluster, server: MachineId, id: u64, sink: &Arc<Confirmations>) {
+    let sink = Arc::clone(sink);
+    cluster.spawn(server, |node| async move {
+        if node.renew(HOLDER).await {
+            sink.confirmed(id);
+        }
+    });
 }

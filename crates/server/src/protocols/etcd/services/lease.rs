@@ -107,6 +107,10 @@ async fn renew(call: &Call, lease: SessionId) -> Result<i64, Status> {
     }
     let mut key_state = node.key_news();
     let renewed = async {
+        if own_seconds().is_some() && node.renew(lease).await {
+            return Ok(own_seconds().unwrap_or(0).cast_signed());
+        }
+        // The lease is ending, the leader is unreachable, or some servers run an older release.
         while own_seconds().is_some() {
             let ended = async { while seconds().is_some() && key_state.changed().await.is_ok() {} };
             let is_confirmed = tokio::select! {
