@@ -120,9 +120,15 @@ impl<'a> Meter<'a> {
     }
 
     fn put(&mut self, put: &'a KeyPut<'_>) -> Result<(), KeyError> {
-        let old = || self.keys.get(put.key).map_or(0, |old| old.value.len());
-        let value = put.value.map_or_else(old, <[u8]>::len);
-        let previous = if put.wants_previous { put.key.len() + old() } else { 0 };
+        let mut old = 0;
+        if put.wants_previous || put.value.is_none() {
+            self.visit(&KeySelect::all(KeyRange::one(put.key)), |_, item| {
+                old = old.max(item.value_bytes);
+                Ok(())
+            })?;
+        }
+        let value = put.value.map_or(old, <[u8]>::len);
+        let previous = if put.wants_previous { put.key.len() + old } else { 0 };
         self.written.push((put.key, value));
         self.charge(OP_WORK, previous as u64)
     }
