@@ -1,16 +1,18 @@
-//! Atomic changes to access rules and access tokens.
+//! Atomic changes to access rules, access tokens and quotas.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::{Access, EVERY_NAME, Right, Table, TokenSum, client_identity};
+use crate::model::Outcome;
 use crate::{
-    ACCESS_CHANGES_MAX, ACCESS_RULES_MAX, ACCESS_TOKENS_MAX, IdRef, LOCK_NAME_BYTES_MAX, Limit,
-    Refusal, Stamp, TOKENS_PER_NAME_MAX, check_lock_name, check_znode_path,
+    ACCESS_CHANGES_MAX, ACCESS_RULES_MAX, ACCESS_TOKENS_MAX, FeatureLevel, IdRef,
+    LOCK_NAME_BYTES_MAX, Limit, Refusal, Reply, Stamp, StateMachine, TOKENS_PER_NAME_MAX,
+    check_lock_name, check_znode_path,
 };
 
-/// A requested change to the access rules or access tokens.
+/// A requested change to the access rules, access tokens or quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessOp<'a> {
     /// Adds a rule, replacing any rule for the same identity and name.
@@ -46,6 +48,16 @@ pub enum AccessOp<'a> {
     RemoveTokens {
         /// The client's name.
         name: &'a str,
+    },
+    /// Sets or removes the session quota of an identity. Existing sessions are not affected.
+    ///
+    /// Requires [`FeatureLevel::SESSION_QUOTAS`].
+    SetSessionQuota {
+        /// The identity that the quota applies to. It must not be `anyone`.
+        #[serde(borrow)]
+        id: IdRef<'a>,
+        /// The maximum number of sessions, or `None` to remove the quota.
+        sessions_max: Option<u32>,
     },
 }
 
@@ -91,6 +103,43 @@ pub enum AccessChange {
         /// The client's name.
         name: String,
     },
+    /// A session quota was set or removed.
+    SessionQuotaSet {
+        /// The identity that the quota applies to.
+        id: String,
+        /// The maximum number of sessions, or `None` if the quota was removed.
+        sessions_max: Option<u32>,
+    },
+}
+
+impl StateMachine {
+    /// Applies a [`Command::SetAccess`](crate::Command::SetAccess) that has been authorized.
+    pub(crate) fn set_access(
+        &mut self,
+        at: Stamp,
+        by: &[IdRef<'_>],
+        ops: &[AccessOp<'_>],
+        if_version: Option<u64>,
+    ) -> Outcome {
+        if ops.iter().any(|op| op.feature_level() > self.feature_level) {
+            return Err(Refusal::InvalidName);
+        }
+        self.access.change(at, by, ops, if_version).map(|()| Reply::Done)
+    }
+}
+
+impl AccessOp<'_> {
+    /// Returns the feature level that the cluster must have before this change is proposed.
+    #[must_use]
+    pub fn feature_level(&self) -> FeatureLevel {
+        match self {
+            Self::Allow { .. }
+            | Self::Withdraw { .. }
+            | Self::AddToken { .. }
+            | Self::RemoveTokens { .. } => FeatureLevel::BASE,
+            Self::SetSessionQuota { .. } => FeatureLevel::SESSION_QUOTAS,
+        }
+    }
 }
 
 impl Access {
@@ -138,6 +187,11 @@ impl Access {
             && hashes.iter().all(|hash| table.add_token(name, *hash, false).is_ok())
     }
 
+    /// Adds a session quota from a snapshot. Returns whether the quota is valid.
+    pub(super) fn add_session_quota(&mut self, id: IdRef<'_>, sessions_max: u32) -> bool {
+        Arc::make_mut(&mut self.0).set_session_quota(id, Some(sessions_max)).is_ok()
+    }
+
     /// Adds an audit history entry from a snapshot. Returns whether the history is within its
     /// limit.
     pub(super) fn add_change(&mut self, record: AccessRecord) -> bool {
@@ -172,6 +226,11 @@ impl Table {
                 let hashes = self.tokens.remove(name).ok_or(Refusal::NoSuchRule)?;
                 hashes.iter().for_each(|hash| _ = self.token_names.remove(hash));
                 Some(AccessChange::TokensRemoved { name: name.to_owned() })
+            }
+            AccessOp::SetSessionQuota { id, sessions_max } => {
+                let has_changed = self.set_session_quota(id, sessions_max)?;
+                has_changed
+                    .then(|| AccessChange::SessionQuotaSet { id: id.to_string(), sessions_max })
             }
         })
     }

@@ -1,4 +1,4 @@
-//! Access control: rules, access tokens and an audit history of recent changes.
+//! Access control: rules, access tokens, session quotas and an audit history of recent changes.
 //!
 //! A rule grants an identity a [`Right`] on a name and its descendants. Matching is by whole
 //! segments, so a rule for `deploy` covers `deploy/prod` but not `deploy2`. [`EVERY_NAME`] covers
@@ -23,12 +23,15 @@ mod authorize;
 mod change;
 mod id;
 mod keys;
+mod quota;
 mod record;
 
 pub(crate) use authorize::may_use_tree;
 pub use change::{AccessChange, AccessOp, AccessRecord};
 pub(crate) use id::Ids;
 pub use id::{SUPER_SCHEME, TOKEN_SCHEME};
+pub use quota::QuotaView;
+pub(crate) use quota::SessionCounts;
 pub(crate) use record::AccessPart;
 
 use id::ANYONE;
@@ -65,6 +68,8 @@ struct Table {
     /// The access token hashes of each client name, oldest first.
     tokens: BTreeMap<Box<str>, Vec<TokenSum>>,
     token_names: BTreeMap<TokenSum, Box<str>>,
+    /// The maximum number of sessions of each identity that has a quota.
+    session_quotas: quota::PerIdentity,
     /// The number of changes applied so far.
     version: u64,
     /// The most recent changes, oldest first.
@@ -201,7 +206,7 @@ impl Access {
         self.0.token_names.get(hash).map(|name| &**name)
     }
 
-    /// Returns the number of changes applied to the rules and access tokens.
+    /// Returns the number of changes applied to the rules, access tokens and quotas.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.0.version

@@ -1,4 +1,4 @@
-//! Snapshot records for access rules, access tokens and the audit history.
+//! Snapshot records for access rules, access tokens, quotas and the audit history.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +16,8 @@ pub(crate) enum AccessPart<'a> {
     Tokens(&'a str, Vec<TokenSum>),
     /// An audit history entry. Entries are written oldest first.
     Change(AccessRecord),
+    /// An identity and its session quota. Only snapshots of version 5 and later contain quotas.
+    SessionQuota(#[serde(borrow)] IdRef<'a>, u32),
 }
 
 impl Access {
@@ -28,7 +30,9 @@ impl Access {
         let tokens = self.0.tokens.iter();
         let tokens = tokens.map(|(name, hashes)| AccessPart::Tokens(name, hashes.clone()));
         let changes = self.changes().cloned().map(AccessPart::Change);
-        version.into_iter().chain(rules).chain(tokens).chain(changes)
+        let quotas = self.0.session_quotas.iter();
+        let quotas = quotas.map(|(id, sessions_max)| AccessPart::SessionQuota(id, sessions_max));
+        version.into_iter().chain(rules).chain(tokens).chain(changes).chain(quotas)
     }
 
     /// Adds a record from a snapshot.
@@ -45,6 +49,7 @@ impl Access {
             AccessPart::Rule(id, right, name) => self.add_rule(id, right, name),
             AccessPart::Tokens(name, hashes) => self.add_tokens(name, &hashes),
             AccessPart::Change(change) => self.add_change(change),
+            AccessPart::SessionQuota(id, sessions_max) => self.add_session_quota(id, sessions_max),
         };
         if is_valid { Ok(()) } else { Err("invalid access control record") }
     }

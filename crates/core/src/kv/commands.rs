@@ -13,8 +13,8 @@ use crate::access::Ids;
 use crate::model::{ApplyContext, Outcome};
 use crate::sessions::Session;
 use crate::{
-    Command, EndReason, Event, FeatureLevel, IdRef, LEASE_S_MAX, Limit, OwnerRef, Refusal, Reply,
-    Right, SESSIONS_MAX, SessionId, StateMachine,
+    Command, EndReason, FeatureLevel, IdRef, LEASE_S_MAX, Limit, OwnerRef, Refusal, Reply, Right,
+    SESSIONS_MAX, SessionId, StateMachine,
 };
 
 /// The amount by which a restore advances the etcd revision. Without this jump, a client that saw
@@ -183,9 +183,7 @@ impl StateMachine {
             return Err(Refusal::limit(Limit::LeaseSeconds));
         }
         let session = Session::lease(seconds, owner, context.at)?;
-        self.sessions.insert(lease, Session { ids, ..session });
-        context.push(Event::SessionOpened { session: lease });
-        Ok(Reply::Done)
+        self.add_session(lease, Session { ids, ..session }, context)
     }
 
     fn revoke_lease(&mut self, lease: SessionId, context: &mut ApplyContext<'_>) -> Outcome {

@@ -125,7 +125,7 @@ impl StateMachine {
             }
             Command::SetAccess { ref by, ref ops, if_version } => {
                 self.authorize(by, command)?;
-                self.access.change(context.at, by, ops, if_version).map(|()| Reply::Done)
+                self.set_access(context.at, by, ops, if_version)
             }
             Command::Keys(_)
             | Command::CompactKeys { .. }

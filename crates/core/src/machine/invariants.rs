@@ -42,6 +42,10 @@ impl StateMachine {
             ensure(is_alive, "an ephemeral znode's session does not exist")?;
         }
         ensure(counted == self.counts(), "the session, lock, hold or waiter count is wrong")?;
+        ensure(
+            self.session_counts == self.count_sessions(),
+            "an identity's session count is wrong",
+        )?;
         ensure(counted.sessions <= SESSIONS_MAX, "the number of sessions exceeds the limit")?;
         ensure(self.uploads.is_consistent(), "the size of incomplete uploads is invalid")?;
         for (session, _) in self.uploads.iter() {

@@ -30,7 +30,8 @@
 //!   exist.
 //! - Version 4 is written once a command has arrived in [parts](crate::Part). Data longer than 1
 //!   MiB is split into `Data` records, which precede the record that holds the end of the data.
-//! - Version 5 adds `Features` and is written once the [feature level](FeatureLevel) is raised.
+//! - Version 5 adds `Features` and session quotas. It is written once the [feature
+//!   level](FeatureLevel) is raised.
 //!
 //! The reader treats its input as untrusted. Records are limited to 4 MiB, memory grows only with
 //! the records read, inconsistencies are errors, and the result must pass [`StateMachine::check`].
@@ -664,6 +665,7 @@ impl Reader {
         if (self.version > 4) != (self.state.feature_level > FeatureLevel::BASE) {
             return Err("the feature level doesn't match the snapshot version".to_owned());
         }
+        self.state.session_counts = self.state.count_sessions();
         self.state.check()?;
         Ok(self.state)
     }

@@ -110,6 +110,9 @@ pub const ACCESS_RULES_MAX: usize = 10_000;
 /// Maximum number of client names that have access tokens.
 pub const ACCESS_TOKENS_MAX: usize = 10_000;
 
+/// Maximum number of identities that have a quota.
+pub const ACCESS_QUOTAS_MAX: usize = 10_000;
+
 /// Maximum number of valid access tokens per client name. Allowing two lets a client rotate its
 /// token.
 pub const TOKENS_PER_NAME_MAX: usize = 2;
@@ -189,11 +192,16 @@ pub enum Limit {
     AccessTokens,
     /// The request violates [`LEASE_S_MAX`].
     LeaseSeconds,
+    /// The request violates [`ACCESS_QUOTAS_MAX`].
+    AccessQuotas,
+    /// The request violates the session quota of one of the client's identities.
+    SessionQuota,
 }
 
 impl Limit {
     /// Returns the value of the limit in its own unit. For [`Limit::TtlMin`] and
-    /// [`Limit::OnceIntervalMin`], the value is a minimum.
+    /// [`Limit::OnceIntervalMin`], the value is a minimum. For [`Limit::SessionQuota`], it is the
+    /// limit without a quota, and the rejection contains the actual quota.
     #[must_use]
     pub fn max(self) -> u64 {
         match self {
@@ -201,7 +209,7 @@ impl Limit {
             Self::WaitersPerLock => WAITERS_PER_LOCK_MAX as u64,
             Self::HoldsPerLock => HOLDS_PER_LOCK_MAX as u64,
             Self::ItemsPerSession => ITEMS_PER_SESSION_MAX as u64,
-            Self::Sessions => SESSIONS_MAX as u64,
+            Self::Sessions | Self::SessionQuota => SESSIONS_MAX as u64,
             Self::OpenRequests => OPEN_REQUESTS_MAX,
             Self::Permits => u64::from(PERMITS_MAX),
             Self::TtlMin => u64::from(TTL_MS_MIN),
@@ -221,6 +229,7 @@ impl Limit {
             Self::AccessRules => ACCESS_RULES_MAX as u64,
             Self::AccessTokens => ACCESS_TOKENS_MAX as u64,
             Self::LeaseSeconds => LEASE_S_MAX,
+            Self::AccessQuotas => ACCESS_QUOTAS_MAX as u64,
         }
     }
 }

@@ -30,9 +30,28 @@ impl StateMachine {
             return Err(Refusal::limit(Limit::Sessions));
         }
         let client = Session::open(*secret, ttl_ms, owner, context.at)?;
-        self.sessions.insert(id, Session { ids, ..client });
-        context.events.push(Event::SessionOpened { session: id });
+        self.add_session(id, Session { ids, ..client }, context)
+    }
+
+    /// Adds a session of any protocol under an unused ID, if its identities' quotas allow it.
+    pub(crate) fn add_session(
+        &mut self,
+        id: SessionId,
+        session: Session,
+        context: &mut ApplyContext<'_>,
+    ) -> Outcome {
+        self.check_session_quotas(None, session.ids.as_ref())?;
+        self.session_counts.add(session.ids.as_ref());
+        self.sessions.insert(id, session);
+        context.push(Event::SessionOpened { session: id });
         Ok(Reply::Done)
+    }
+
+    /// Replaces the authenticated identities of a session, which must exist.
+    pub(crate) fn set_session_ids(&mut self, id: SessionId, ids: Ids) {
+        self.session_counts.add(Some(&ids));
+        let earlier = self.client(id).ids.replace(ids);
+        self.session_counts.remove(earlier.as_ref());
     }
 
     /// Ends a session. The same log entry releases the session's locks, cancels its queued
@@ -50,6 +69,7 @@ impl StateMachine {
         context: &mut ApplyContext<'_>,
     ) -> Outcome {
         let client = self.sessions.remove(&id).ok_or(Refusal::UnknownSession)?;
+        self.session_counts.remove(client.ids.as_ref());
         self.uploads.remove(id);
         // Remove all of the session's waiters first, so that no lock is granted to the ending
         // session.

@@ -92,11 +92,9 @@ impl Session {
         self.lease_s.map_or_else(|| self.ttl_ms.into(), |seconds| 1_000 * seconds)
     }
 
-    /// Records the client's authenticated identities.
-    pub(crate) fn set_ids(&mut self, ids: &[IdRef<'_>]) {
-        if self.ids.as_ref().is_none_or(|own| !own.iter().eq(ids.iter().copied())) {
-            self.ids = Some(Ids::new(ids));
-        }
+    /// Returns whether `ids` are the session's recorded identities.
+    pub(crate) fn has_ids(&self, ids: &[IdRef<'_>]) -> bool {
+        self.ids.as_ref().is_some_and(|own| own.iter().eq(ids.iter().copied()))
     }
 
     /// Returns the state of an acquire or re-entry request, or `None` if it is neither granted nor

@@ -4,7 +4,8 @@ use std::ops::Bound;
 
 use super::{Owner, Session};
 use crate::{
-    HoldView, LockName, Number, Secret, SessionId, Stamp, StateMachine, Token, Tree, WaiterView,
+    HoldView, IdRef, LockName, Number, Secret, SessionId, Stamp, StateMachine, Token, Tree,
+    WaiterView,
 };
 
 impl StateMachine {
@@ -76,6 +77,22 @@ impl StateMachine {
     /// this information to track session deadlines.
     pub fn leases(&self) -> impl Iterator<Item = Lease> + '_ {
         self.sessions.iter().map(|(&id, session)| Lease::new(id, session, self))
+    }
+
+    /// Iterates over the sessions that are authenticated as `owner` and whose IDs are greater than
+    /// `after`, in ID order. The iterator visits the sessions of all identities.
+    pub fn sessions_of<'a>(
+        &'a self,
+        owner: IdRef<'a>,
+        after: Option<SessionId>,
+    ) -> impl Iterator<Item = Lease> + 'a {
+        let start = after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+        self.sessions
+            .iter_from(start)
+            .filter(move |(_, it)| {
+                it.ids.as_ref().is_some_and(|ids| ids.iter().any(|id| id == owner))
+            })
+            .map(|(&id, session)| Lease::new(id, session, self))
     }
 
     /// Returns the expiry information of one session.

@@ -1,10 +1,11 @@
 //! Connects the znode tree to sessions, access rules and Raft membership changes.
 
 use super::{Caller, Writer};
+use crate::access::Ids;
 use crate::model::{ApplyContext, Outcome};
 use crate::{
-    ENSEMBLE_PATH, Event, IdRef, Listed, NodeKind, Refusal, Reply, StateMachine, TreeError, TreeOp,
-    list_members,
+    ENSEMBLE_PATH, Event, FeatureLevel, IdRef, Listed, NodeKind, Refusal, Reply, StateMachine,
+    TreeError, TreeOp, list_members,
 };
 
 impl StateMachine {
@@ -43,18 +44,21 @@ impl StateMachine {
         if client.is_revoked && ops.iter().any(is_ephemeral) {
             return Err(Refusal::Revoked);
         }
-        let access = self.access.clone();
+        // ZooKeeper clients authenticate after opening their session.
+        let new_ids = ids.filter(|ids| ops.iter().any(is_ephemeral) && !client.has_ids(ids));
+        let new_ids = new_ids.map(Ids::new);
+        self.check_session_quotas(client.ids.as_ref(), new_ids.as_ref())?;
+        let (access, session) = (self.access.clone(), caller.session);
         let caller = match ids {
-            Some(ids) => {
-                if ops.iter().any(is_ephemeral) {
-                    // ZooKeeper clients authenticate after opening their session.
-                    self.client(caller.session).set_ids(ids);
-                }
-                caller.checked(&access, ids)
-            }
+            Some(ids) => caller.checked(&access, ids),
             None => caller,
         };
         let replies = self.tree_writer(context).run(caller, ops);
+        if let Some(ids) = new_ids
+            && (replies.is_ok() || self.feature_level < FeatureLevel::SESSION_QUOTAS)
+        {
+            self.set_session_ids(session, ids);
+        }
         replies.map(Reply::Tree).map_err(|(index, error)| {
             let index = u32::try_from(index).expect("the operation index fits in u32");
             Refusal::Tree { index, error }
