@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AccessCommand {
-    /// List access rules and access tokens
+    /// List access rules, access tokens and quotas
     Ls,
     /// Create an access token and print a client URL that contains it
     ///
@@ -34,6 +34,17 @@ pub(crate) enum AccessCommand {
         #[arg(long)]
         end: bool,
     },
+    /// Limit the number of sessions of an identity
+    ///
+    /// Native sessions, etcd leases and ZooKeeper sessions with ephemeral znodes share the quota.
+    /// Lowering a quota ends no sessions. `access ls` shows the quotas and their usage.
+    Quota {
+        /// Identity
+        id: String,
+        /// Maximum number of sessions; `none` removes the quota
+        #[arg(long, value_name = "N", value_parser = quota)]
+        sessions: Quota,
+    },
     /// Check a permission and show the rule that grants it
     Test {
         /// Identity
@@ -41,9 +52,9 @@ pub(crate) enum AccessCommand {
         #[command(flatten)]
         what: Permission,
     },
-    /// Show the audit log of recent rule and token changes
+    /// Show the audit log of recent rule, token and quota changes
     Log,
-    /// Replace all rules atomically with those in a file; access tokens are unchanged
+    /// Replace all rules atomically with those in a file; access tokens and quotas are unchanged
     ///
     /// Each line contains an identity, a permission and a name, as printed by `access ls`. Use
     /// shell quoting for special characters. Lines that start with # are comments.
@@ -76,6 +87,17 @@ pub(crate) struct Token {
     /// Revoke the oldest access token if the client already has the maximum of two
     #[arg(long, conflicts_with = "only")]
     pub(crate) end_older: bool,
+}
+
+/// The value of a quota. `None` means unlimited.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Quota(pub(crate) Option<u32>);
+
+fn quota(text: &str) -> Result<Quota, &'static str> {
+    match text {
+        "none" => Ok(Quota(None)),
+        _ => text.parse().map(|max| Quota(Some(max))).map_err(|_| "expected a number or `none`"),
+    }
 }
 
 /// A permission and the name that it covers.

@@ -49,10 +49,15 @@ pub(crate) enum SessionCommand {
         /// Session ID, as shown by `session ls` and `who`
         id: SessionId,
     },
-    /// End a session and revoke all its locks
+    /// End a session, or all sessions of an identity, and revoke their locks
     End {
         /// Session ID, as shown by `session ls` and `who`
-        id: SessionId,
+        #[arg(required_unless_present = "identity")]
+        id: Option<SessionId>,
+        /// End all native sessions, ZooKeeper sessions and etcd leases of this identity, written as
+        /// in `access allow`
+        #[arg(long, conflicts_with = "id")]
+        identity: Option<String>,
         #[command(flatten)]
         consent: Confirmation,
     },

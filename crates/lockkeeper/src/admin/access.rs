@@ -3,6 +3,8 @@
 //! A rule grants an identity a [`Right`] on a name and all names below it. Only servers that run
 //! with TLS enforce the rules.
 
+use std::time::Duration;
+
 #[cfg(feature = "tls")]
 use lockkeeper_tls::{Pin, Token};
 use lockkeeper_wire::native::{self, access_change::Change, request, response};
@@ -44,6 +46,28 @@ pub struct AccessRule {
     pub name: String,
 }
 
+/// An identity's session quota and its usage.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SessionQuota {
+    /// The identity, in the format of [`AccessRule::id`].
+    pub id: String,
+    /// The maximum number of sessions, including ZooKeeper sessions and etcd leases.
+    pub sessions_max: u32,
+    /// The number of live sessions. It exceeds the maximum if the quota was set after they opened.
+    pub sessions: u32,
+}
+
+/// A summary of the sessions of one identity.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SessionSummary {
+    /// The number of sessions.
+    pub count: u64,
+    /// The longest TTL of these sessions.
+    pub longest_ttl: Duration,
+}
+
 /// The cluster's access rules, access tokens and recent access changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -59,6 +83,8 @@ pub struct Access {
     pub version: u64,
     /// Whether the responding server enforces the access rules.
     pub is_enforced: bool,
+    /// The session quotas, sorted by identity.
+    pub session_quotas: Vec<SessionQuota>,
 }
 
 /// An entry in the log of access changes.
@@ -95,6 +121,14 @@ pub enum AccessChange {
     },
     /// Revokes all access tokens with this name.
     RemoveTokens(String),
+    /// Sets or removes an identity's session quota. Existing sessions are not affected. The change
+    /// fails with [`RefusedCode::Unsupported`] until the cluster has feature level 1.
+    SetSessionQuota {
+        /// The identity that the quota applies to. It must not be `anyone`.
+        id: String,
+        /// The maximum number of sessions, or `None` to remove the quota.
+        sessions_max: Option<u32>,
+    },
 }
 
 impl Admin<'_> {
@@ -112,6 +146,7 @@ impl Admin<'_> {
             log,
             version: response.version,
             is_enforced: response.is_enforced,
+            session_quotas: response.session_quotas.into_iter().filter_map(session_quota).collect(),
         })
     }
 
@@ -131,7 +166,8 @@ impl Admin<'_> {
         Ok(response.tested.and_then(rule))
     }
 
-    /// Returns the locks at or below `name` that are held by clients authenticated as `id`.
+    /// Returns the locks at or below `name` that are held by clients authenticated as `id`, in all
+    /// protocols. The list is truncated to the size of one response.
     ///
     /// # Errors
     ///
@@ -140,6 +176,52 @@ impl Admin<'_> {
         let held_by = Some(wire_rule(id, None, name));
         let response = self.query_access(native::GetAccess { test: None, held_by }).await?;
         Ok(response.held.into_iter().map(Into::into).collect())
+    }
+
+    /// Counts the sessions that are authenticated as `id`, in all protocols.
+    ///
+    /// # Errors
+    ///
+    /// The same errors as [`Admin::test_access`].
+    pub async fn count_sessions_of(&self, id: &str) -> Result<SessionSummary, Error> {
+        let id = id.to_owned();
+        let request = native::RevokeSessionsOf { id, dry_run: true, ..Default::default() };
+        self.for_sessions_of(request, Kind::Repeatable).await
+    }
+
+    /// Revokes all sessions that are authenticated as `id`, each as [`Admin::revoke_session`] does.
+    ///
+    /// The sessions are revoked in batches, so a session that opens during the call may be missed.
+    /// To prevent that, first withdraw the identity's rules or set its session quota to 0.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Admin::test_access`], and [`Error::Unknown`]. After any error, some sessions
+    /// may already be revoked. Repeating the call is safe.
+    pub async fn revoke_sessions_of(&self, id: &str, now: bool) -> Result<SessionSummary, Error> {
+        let request = native::RevokeSessionsOf { id: id.to_owned(), now, ..Default::default() };
+        self.for_sessions_of(request, Kind::Change).await
+    }
+
+    async fn for_sessions_of(
+        &self,
+        mut request: native::RevokeSessionsOf,
+        kind: Kind,
+    ) -> Result<SessionSummary, Error> {
+        let mut total = SessionSummary::default();
+        loop {
+            let batch =
+                match self.call(request::Body::RevokeSessionsOf(request.clone()), kind).await? {
+                    response::Body::RevokedSessions(batch) => batch,
+                    other => return Err(crate::admin::unexpected(&other)),
+                };
+            total.count += u64::from(batch.count);
+            total.longest_ttl = total.longest_ttl.max(Duration::from_millis(batch.longest_ttl_ms));
+            if batch.next.is_none() {
+                return Ok(total);
+            }
+            request.after = batch.next;
+        }
     }
 
     /// Applies changes to access rules and tokens atomically. If `if_version` is set, the changes
@@ -216,6 +298,7 @@ impl Admin<'_> {
                 part.tokens.splice(..0, before.tokens);
                 part.log.splice(..0, before.log);
                 part.held.splice(..0, before.held);
+                part.session_quotas.splice(..0, before.session_quotas);
             }
             if !more {
                 self.control_pool.keep(connection);
@@ -257,6 +340,7 @@ fn bytes_of(change: &native::AccessChange) -> usize {
         Some(Change::Allow(rule) | Change::Withdraw(rule)) => rule.id.len() + rule.name.len(),
         Some(Change::AddToken(new)) => new.name.len() + new.sum.len(),
         Some(Change::RemoveTokens(name)) => name.len(),
+        Some(Change::SetSessionQuota(quota)) => quota.id.len(),
         None => 0,
     };
     text + 32
@@ -269,6 +353,10 @@ fn wire_change(change: &AccessChange) -> Result<native::AccessChange, Error> {
         }
         AccessChange::Withdraw { id, name } => Change::Withdraw(wire_rule(id, None, name)),
         AccessChange::RemoveTokens(name) => Change::RemoveTokens(name.clone()),
+        AccessChange::SetSessionQuota { id, sessions_max } => {
+            let (id, sessions_max) = (id.clone(), *sessions_max);
+            Change::SetSessionQuota(native::SessionQuota { id, sessions_max, sessions: 0 })
+        }
         AccessChange::AddToken { .. } => {
             let message = "AccessChange::AddToken cannot be applied directly; use Admin::new_token"
                 .to_owned();
@@ -304,12 +392,19 @@ fn rule(rule: native::Rule) -> Option<AccessRule> {
     Some(AccessRule { id: rule.id, right, name: rule.name })
 }
 
+fn session_quota(quota: native::SessionQuota) -> Option<SessionQuota> {
+    Some(SessionQuota { id: quota.id, sessions_max: quota.sessions_max?, sessions: quota.sessions })
+}
+
 fn past_change(past: native::PastChange) -> Option<AccessLogEntry> {
     let change = match past.change?.change? {
         Change::Allow(allowed) => AccessChange::Allow(rule(allowed)?),
         Change::Withdraw(rule) => AccessChange::Withdraw { id: rule.id, name: rule.name },
         Change::AddToken(new) => AccessChange::AddToken { name: new.name, only: new.only },
         Change::RemoveTokens(name) => AccessChange::RemoveTokens(name),
+        Change::SetSessionQuota(native::SessionQuota { id, sessions_max, .. }) => {
+            AccessChange::SetSessionQuota { id, sessions_max }
+        }
     };
     Some(AccessLogEntry { stamp_ms: past.stamp_ms, by: past.by, change })
 }

@@ -92,6 +92,22 @@ pub struct ClusterInfo {
     pub feature_level: u32,
     /// The highest feature level that the responding server supports.
     pub supported_feature_level: u32,
+    /// The usage of the etcd key space, or `None` if the responding server does not report it.
+    pub key_space: Option<KeySpace>,
+}
+
+/// The usage of the etcd key space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeySpace {
+    /// The total size of all key versions.
+    pub bytes: u64,
+    /// The responding server's quota, or the fixed limit if it has none.
+    pub bytes_max: u64,
+    /// Whether at least 80% is used.
+    pub is_filling: bool,
+    /// Whether puts are rejected for lack of space.
+    pub is_full: bool,
 }
 
 /// One server of a cluster.
@@ -213,6 +229,10 @@ impl From<native::Cluster> for ClusterInfo {
             is_better_leader: member.is_better_leader,
         };
         let servers = cluster.members.iter().map(server).collect();
+        let key_space = cluster.key_space.map(|space| {
+            let native::KeySpace { bytes, bytes_max, is_filling, is_full } = space;
+            KeySpace { bytes, bytes_max, is_filling, is_full }
+        });
         let cluster = Cluster::from(cluster);
         Self {
             cluster,
@@ -222,6 +242,7 @@ impl From<native::Cluster> for ClusterInfo {
             is_partial,
             feature_level,
             supported_feature_level,
+            key_space,
         }
     }
 }

@@ -12,7 +12,8 @@ use lockkeeper_wire::native::{self, mode, refused};
 use crate::error::{Error, LossReason, Refused, RefusedCode};
 
 pub use info::{
-    ClusterInfo, HolderInfo, LockChange, LockInfo, Protocol, ServerInfo, SessionDetails, WaiterInfo,
+    ClusterInfo, HolderInfo, KeySpace, LockChange, LockInfo, Protocol, ServerInfo, SessionDetails,
+    WaiterInfo,
 };
 pub use once::{Once, OnceState, Onces, Output};
 
@@ -439,14 +440,17 @@ impl From<native::Session> for Session {
     fn from(session: native::Session) -> Self {
         Self {
             id: SessionId(session.session),
-            ttl: ms(session.ttl_ms.into()),
+            ttl: ms(session.exact_ttl_ms.unwrap_or(session.ttl_ms.into())),
             owner: session.owner.unwrap_or_default().into(),
             opened_stamp_ms: session.opened_stamp_ms,
             is_revoked: session.is_revoked,
             holds: session.holds.into_iter().map(Into::into).collect(),
             waits: session.waits.into_iter().map(Into::into).collect(),
             item_count: session.item_count,
-            lease_left: session.lease_left_ms.map(|left| ms(left.into())),
+            lease_left: session
+                .exact_lease_left_ms
+                .or(session.lease_left_ms.map(u64::from))
+                .map(ms),
         }
     }
 }

@@ -11,7 +11,7 @@ pub struct Request {
     pub floor: u64,
     #[prost(
         oneof = "request::Body",
-        tags = "10, 11, 12, 13, 14, 20, 21, 22, 23, 24, 25, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51"
+        tags = "10, 11, 12, 13, 14, 20, 21, 22, 23, 24, 25, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52"
     )]
     pub body: ::core::option::Option<request::Body>,
 }
@@ -91,6 +91,8 @@ pub mod request {
         SetAccess(super::SetAccess),
         #[prost(message, tag = "51")]
         GetAccess(super::GetAccess),
+        #[prost(message, tag = "52")]
+        RevokeSessionsOf(super::RevokeSessionsOf),
     }
 }
 /// A message from server to client. A reply has the ID of its request. Session events have ID 0, and
@@ -101,7 +103,7 @@ pub struct Response {
     pub id: u64,
     #[prost(
         oneof = "response::Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 40, 50"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 50"
     )]
     pub body: ::core::option::Option<response::Body>,
 }
@@ -146,6 +148,8 @@ pub mod response {
         Onces(super::Onces),
         #[prost(message, tag = "28")]
         Access(super::Access),
+        #[prost(message, tag = "29")]
+        RevokedSessions(super::RevokedSessions),
         /// Session events.
         #[prost(message, tag = "30")]
         GrantedEvent(super::GrantedEvent),
@@ -198,7 +202,7 @@ pub struct SetAccess {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AccessChange {
-    #[prost(oneof = "access_change::Change", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "access_change::Change", tags = "1, 2, 3, 4, 5")]
     pub change: ::core::option::Option<access_change::Change>,
 }
 /// Nested message and enum types in `AccessChange`.
@@ -216,7 +220,22 @@ pub mod access_change {
         /// Removes all access tokens with this name.
         #[prost(string, tag = "4")]
         RemoveTokens(::prost::alloc::string::String),
+        /// Requires feature level 1. The response is Refused(UNSUPPORTED) at level 0.
+        #[prost(message, tag = "5")]
+        SetSessionQuota(super::SessionQuota),
     }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SessionQuota {
+    /// The identity, in the format of `Rule.id`. It must not be `anyone`.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// If absent, the identity has no quota.
+    #[prost(uint32, optional, tag = "2")]
+    pub sessions_max: ::core::option::Option<u32>,
+    /// The identity's live sessions. Set only in `Access.session_quotas`.
+    #[prost(uint32, tag = "3")]
+    pub sessions: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NewToken {
@@ -269,6 +288,8 @@ pub struct Access {
     pub is_enforced: bool,
     #[prost(bool, tag = "11")]
     pub more: bool,
+    #[prost(message, repeated, tag = "12")]
+    pub session_quotas: ::prost::alloc::vec::Vec<SessionQuota>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TokenCount {
@@ -1222,6 +1243,12 @@ pub struct Session {
     /// The client's authenticated identity. See `Hold.proven`.
     #[prost(string, tag = "10")]
     pub proven: ::prost::alloc::string::String,
+    /// The exact values of `ttl_ms` and `lease_left_ms`, which saturate at 49 days. An etcd lease can
+    /// be longer. Earlier releases never set these fields.
+    #[prost(uint64, optional, tag = "11")]
+    pub exact_ttl_ms: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "12")]
+    pub exact_lease_left_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListSessions {
@@ -1293,6 +1320,25 @@ pub struct Cluster {
     /// The highest feature level that the responding node supports.
     #[prost(uint32, tag = "20")]
     pub supported_feature_level: u32,
+    /// Absent if the responding node does not serve the etcd API.
+    #[prost(message, optional, tag = "21")]
+    pub key_space: ::core::option::Option<KeySpace>,
+}
+/// The usage of the etcd key space.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeySpace {
+    /// The total size of all key versions.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    /// The responding node's quota, or the fixed limit if it has none.
+    #[prost(uint64, tag = "2")]
+    pub bytes_max: u64,
+    /// At least 80% is used.
+    #[prost(bool, tag = "3")]
+    pub is_filling: bool,
+    /// Puts are rejected for lack of space.
+    #[prost(bool, tag = "4")]
+    pub is_full: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Member {
@@ -1390,6 +1436,33 @@ pub struct RevokeSession {
     pub session: u64,
     #[prost(bool, tag = "2")]
     pub now: bool,
+}
+/// Revokes the next batch of an identity's sessions in ID order, each as with RevokeSession. The
+/// response is RevokedSessions. Repeating the request is safe. Older servers respond with
+/// BAD_REQUEST.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokeSessionsOf {
+    /// The identity, in the format of `Rule.id`. It must not be `anyone`.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub now: bool,
+    /// The `next` field of the previous response.
+    #[prost(fixed64, optional, tag = "3")]
+    pub after: ::core::option::Option<u64>,
+    /// Count all remaining sessions, and revoke none.
+    #[prost(bool, tag = "4")]
+    pub dry_run: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokedSessions {
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    #[prost(uint64, tag = "2")]
+    pub longest_ttl_ms: u64,
+    /// Present if more sessions remain.
+    #[prost(fixed64, optional, tag = "3")]
+    pub next: ::core::option::Option<u64>,
 }
 /// Adds a cluster member. The response is Done once the member is a voter, or Refused(MEMBERSHIP).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -12,6 +12,14 @@ pub(super) struct Access {
     tokens: Vec<Token>,
     /// Whether the responding server enforces the access rules.
     is_enforced: bool,
+    session_quotas: Vec<SessionQuota>,
+}
+
+#[derive(Debug, Serialize)]
+struct SessionQuota {
+    id: String,
+    sessions: u32,
+    sessions_max: u32,
 }
 
 #[derive(Debug, Serialize)]
@@ -47,10 +55,16 @@ impl From<&lockkeeper::Access> for Access {
             name: rule.name.clone(),
         };
         let token = |(name, count): &(String, u32)| Token { name: name.clone(), count: *count };
+        let quota = |quota: &lockkeeper::SessionQuota| SessionQuota {
+            id: quota.id.clone(),
+            sessions: quota.sessions,
+            sessions_max: quota.sessions_max,
+        };
         Self {
             rules: access.rules.iter().map(rule).collect(),
             tokens: access.tokens.iter().map(token).collect(),
             is_enforced: access.is_enforced,
+            session_quotas: access.session_quotas.iter().map(quota).collect(),
         }
     }
 }

@@ -1,10 +1,12 @@
-//! The `access` commands, which manage access rules and access tokens.
+//! The `access` commands, which manage access rules, access tokens and quotas.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io::{self, IsTerminal};
 
 use lockkeeper::views::HolderInfo;
-use lockkeeper::{Access, AccessChange, AccessLogEntry, AccessRule, Client, RefusedCode};
+use lockkeeper::{
+    Access, AccessChange, AccessLogEntry, AccessRule, Client, RefusedCode, SessionId,
+};
 
 use self::file::Rule;
 use self::rules::{EVERY_NAME, check_name, command_of, describe_rule, name_or_default, right_name};
@@ -22,6 +24,10 @@ mod rules;
 /// The maximum number of valid access tokens per client.
 const TOKENS_MAX: u32 = 2;
 
+/// The maximum number of times that `withdraw --end` lists an identity's locks and ends their
+/// sessions.
+const END_ROUNDS_MAX: usize = 100;
+
 pub(crate) async fn run(global: &Global, command: AccessCommand) -> Result<u8, Failure> {
     let client = Target::of(global)?.connect(global).await?;
     match command {
@@ -35,6 +41,7 @@ pub(crate) async fn run(global: &Global, command: AccessCommand) -> Result<u8, F
             output::line(message)?;
         }
         AccessCommand::Withdraw { id, name, end } => withdraw(&client, id, name, end).await?,
+        AccessCommand::Quota { id, sessions } => set_quota(&client, id, sessions.0).await?,
         AccessCommand::Test { id, what: Permission { right, name } } => {
             return test(&client, &id, right, &name_or_default(right, name)?).await;
         }
@@ -73,12 +80,28 @@ fn list(global: &Global, access: &Access) -> Result<(), Failure> {
     if !tokens.is_empty() {
         output::line(format!("# tokens: {}", tokens.join(", ")))?;
     }
+    for quota in &access.session_quotas {
+        let (id, max) = (Printable(&quota.id), count(quota.sessions_max.into(), "session"));
+        output::line(format!("# quota: {id} uses {} of {max}", quota.sessions))?;
+    }
     if !access.is_enforced {
         output::line(
             "# this server does not enforce access rules: it runs with --insecure or without --tls",
         )?;
     }
     Ok(())
+}
+
+async fn set_quota(client: &Client, id: String, sessions_max: Option<u32>) -> Result<(), Failure> {
+    let message = match sessions_max {
+        Some(max) => format!("{} may have {}", Printable(&id), count(max.into(), "session")),
+        None => format!("{} has no session quota", Printable(&id)),
+    };
+    client
+        .admin()
+        .change_access(&[AccessChange::SetSessionQuota { id, sessions_max }], None)
+        .await?;
+    output::line(message)
 }
 
 async fn create_token(client: &Client, token: Token) -> Result<(), Failure> {
@@ -132,12 +155,7 @@ async fn withdrawals(
     let own = access.rules.iter().filter(|rule| rule.id == id);
     let has_token = access.tokens.iter().any(|(name, _)| name == id);
     let tokens = has_token.then(|| AccessChange::RemoveTokens(id.to_owned()));
-    let changes: Vec<_> = own.map(|own| rule(&own.name)).chain(tokens).collect();
-    if changes.is_empty() {
-        let what = format!("{} has no rules and no access tokens", Printable(id));
-        return Err(Failure::new(Reason::NotFound, what));
-    }
-    Ok(changes)
+    Ok(own.map(|own| rule(&own.name)).chain(tokens).collect())
 }
 
 async fn withdraw(
@@ -148,6 +166,10 @@ async fn withdraw(
 ) -> Result<(), Failure> {
     let admin = client.admin();
     let changes = withdrawals(client, &id, name.as_deref()).await?;
+    if changes.is_empty() && !end {
+        let what = format!("{} has no rules and no access tokens", Printable(&id));
+        return Err(Failure::new(Reason::NotFound, what));
+    }
     let changes = match admin.change_access(&changes, None).await {
         Ok(()) => changes,
         // The rule was already withdrawn, but `--end` must still end the sessions.
@@ -171,34 +193,70 @@ async fn withdraw(
         };
         output::line(format!("withdrawn from {}: {what}", Printable(&id)))?;
     }
-    let held = match admin.held_by(&id, name.as_deref().unwrap_or(EVERY_NAME)).await {
+    let scope = name.as_deref().unwrap_or(EVERY_NAME);
+    let held = match admin.held_by(&id, scope).await {
         // The administrator has just withdrawn their own permission.
         Err(lockkeeper::Error::Refused(refused)) if refused.code == RefusedCode::NotAllowed => {
             return output::line(NO_ADMINISTRATOR);
         }
         held => held?,
     };
-    if held.is_empty() {
-        return Ok(());
-    }
-    output::line(format!("{} still holds these locks:", Printable(&id)))?;
-    show_held(&held)?;
-    if !end {
-        let hint = "The client can release these locks but cannot acquire new ones. To end its \
-                    sessions now, use --end.";
-        return output::line(hint);
-    }
-    let sessions: BTreeMap<_, _> = held.iter().map(|held| (held.session.0, held.session)).collect();
-    for session in sessions.into_values() {
-        match admin.revoke_session(session, true).await {
-            // The session has already ended.
-            Err(lockkeeper::Error::Refused(refused))
-                if refused.code == RefusedCode::UnknownSession => {}
-            ended => ended?,
+    if !held.is_empty() {
+        output::line(format!("{} still holds these locks:", Printable(&id)))?;
+        show_held(&held)?;
+        if end {
+            end_holders(client, &id, scope, held).await?;
+        } else {
+            output::line(
+                "The client can release these locks but cannot acquire new ones. To end its \
+                 sessions now, use --end.",
+            )?;
         }
-        output::line(format!("session {session} ended"))?;
+    }
+    // This is only a hint, and older servers cannot count an identity's sessions.
+    if name.is_none()
+        && let Ok(left) = admin.count_sessions_of(&id).await
+        && left.count > 0
+    {
+        let (left, command) = (count(left.count, "session"), end_all_command(&id));
+        output::line(format!("{} still has {left}. To end them all: {command}", Printable(&id)))?;
     }
     Ok(())
+}
+
+fn end_all_command(id: &str) -> String {
+    line(&["session", "end", "--identity", id])
+}
+
+/// Ends the sessions in `held`, and repeats until the identity holds no lock under `scope`. One
+/// round may not suffice: the list has a size limit, and a freed lock may pass to another session
+/// of the same identity.
+async fn end_holders(
+    client: &Client,
+    id: &str,
+    scope: &str,
+    mut held: Vec<HolderInfo>,
+) -> Result<(), Failure> {
+    let admin = client.admin();
+    for _ in 0..END_ROUNDS_MAX {
+        let sessions: BTreeSet<_> = held.iter().map(|held| held.session.0).collect();
+        for session in sessions.into_iter().map(SessionId) {
+            match admin.revoke_session(session, true).await {
+                // The session has already ended.
+                Err(lockkeeper::Error::Refused(refused))
+                    if refused.code == RefusedCode::UnknownSession => {}
+                ended => ended?,
+            }
+            output::line(format!("session {session} ended"))?;
+        }
+        held = admin.held_by(id, scope).await?;
+        if held.is_empty() {
+            return Ok(());
+        }
+    }
+    let what = format!("{} still holds locks under {}", Printable(id), Printable(scope));
+    let advice = format!("To end all of its sessions: {} --now", end_all_command(id));
+    Err(Failure::new(Reason::Busy, what).advise(advice))
 }
 
 fn show_held(held: &[HolderInfo]) -> Result<(), Failure> {

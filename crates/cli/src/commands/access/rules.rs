@@ -78,6 +78,10 @@ pub(super) fn command_of(change: &AccessChange) -> String {
         AccessChange::AddToken { name, only: false } => format!("token {name}"),
         AccessChange::AddToken { name, only: true } => format!("token {name} --only"),
         AccessChange::RemoveTokens(name) => format!("withdraw {name} (its tokens)"),
+        AccessChange::SetSessionQuota { id, sessions_max } => {
+            let max = sessions_max.map_or_else(|| "none".to_owned(), |max| max.to_string());
+            format!("quota {} --sessions {max}", ShellWord(id))
+        }
         _ => "unknown change (requires a newer client)".to_owned(),
     }
 }

@@ -20,7 +20,11 @@ pub(crate) async fn run(global: &Global, command: SessionCommand) -> Result<u8, 
     match command {
         SessionCommand::Ls { max } => list(global, &client, max).await?,
         SessionCommand::Show { id } => show(global, &client, id).await?,
-        SessionCommand::End { id, consent } => end(&client, id, consent).await?,
+        SessionCommand::End { id: Some(id), consent, .. } => end(&client, id, consent).await?,
+        // The argument parser requires an identity if there is no session ID.
+        SessionCommand::End { id: None, identity, consent } => {
+            end_all(&client, &identity.unwrap_or_default(), consent).await?;
+        }
     }
     Ok(0)
 }
@@ -143,4 +147,33 @@ async fn end(client: &Client, id: SessionId, consent: Confirmation) -> Result<()
     }
     client.admin().revoke_session(id, consent.now).await?;
     output::line(if consent.now { "ended" } else { "asked to end" })
+}
+
+async fn end_all(client: &Client, identity: &str, consent: Confirmation) -> Result<(), Failure> {
+    let (admin, shown) = (client.admin(), Printable(identity));
+    let found = admin.count_sessions_of(identity).await?;
+    if found.count == 0 {
+        return output::line(format!("{shown} has no sessions"));
+    }
+    output::line(format!("{shown} has {}", count(found.count, "session")))?;
+    let ttl = seconds(found.longest_ttl);
+    output::line(if consent.now {
+        format!(
+            "The sessions will lose their locks immediately. Mutual exclusion is not guaranteed \
+             for up to {ttl}, because the clients may not notice until then."
+        )
+    } else {
+        format!(
+            "The sessions can no longer be renewed. Each ends when its client closes it or its TTL \
+             expires, after {ttl} at the latest. To end them immediately, use --now."
+        )
+    })?;
+    if !confirm(consent, "End these sessions?")? {
+        return Ok(());
+    }
+    let revoked = admin.revoke_sessions_of(identity, consent.now).await.map_err(|error| {
+        Failure::from(error).advise("Some sessions may have been revoked. Run the command again.")
+    })?;
+    let outcome = if consent.now { "ended" } else { "asked to end" };
+    output::line(format!("{} {outcome}", count(revoked.count, "session")))
 }

@@ -77,6 +77,10 @@ pub(super) fn refused(refusal: &Refusal) -> Status {
         Refusal::KeyUser(error) => of_user(*error),
         Refusal::Keys(error) => of_keys(*error),
         Refusal::NotAllowed { .. } => permission_denied(),
+        Refusal::LimitReached { limit: Limit::SessionQuota, max } => status(
+            Code::ResourceExhausted,
+            &format!("this identity has reached its quota of {max} leases and sessions"),
+        ),
         Refusal::LimitReached { limit: Limit::Sessions, .. } => {
             status(Code::ResourceExhausted, "too many leases and sessions")
         }

@@ -35,14 +35,23 @@ section! {
         retention: Duration = duration;
         /// Number of revisions that automatic compaction retains. Default: none.
         retention_revisions: u32 = number;
+        /// Maximum TTL that a client may request for a lease. `ttl_max` does not apply to leases.
+        /// Default: none.
+        lease_ttl_max: Duration = duration;
     }
     derived {}
 }
 
 impl EtcdSettings {
     /// Returns the storage quota for all key versions, in bytes.
-    pub(super) fn quota(&self) -> u64 {
+    pub(crate) fn quota(&self) -> u64 {
         self.quota_bytes.unwrap_or(KEYS_BYTES_MAX)
+    }
+
+    /// Returns whether a client may request a lease with this TTL. The shortest lease, 1 s, is
+    /// always allowed.
+    pub(super) fn allows_lease(&self, seconds: u64) -> bool {
+        self.lease_ttl_max.is_none_or(|max| seconds <= max.as_secs().max(1))
     }
 
     /// Checks that the settings are within their allowed ranges.
@@ -55,6 +64,7 @@ impl EtcdSettings {
             ("etcd_quota_bytes", self.quota_bytes == Some(0)),
             ("etcd_retention", self.retention == Some(Duration::ZERO)),
             ("etcd_retention_revisions", self.retention_revisions == Some(0)),
+            ("etcd_lease_ttl_max", self.lease_ttl_max == Some(Duration::ZERO)),
         ];
         if let Some((key, _)) = zeros.into_iter().find(|(_, is_zero)| *is_zero) {
             return Err(ConfigError::Zero { key });

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use lockkeeper_core::{
-    AccessChange, AccessOp, AccessRecord, Command, EVERY_NAME, IdRef, Refusal, Reply, Right,
-    RuleView, StateMachine, TOKEN_SCHEME, TokenView, check_lock_name, check_znode_path,
+    AccessChange, AccessOp, AccessRecord, Command, EVERY_NAME, IdRef, QuotaView, Refusal, Reply,
+    Right, RuleView, SessionId, StateMachine, TOKEN_SCHEME, TokenView, check_lock_name,
+    check_znode_path,
 };
 use lockkeeper_node::ClientConnection;
 use lockkeeper_tls::{Pin, Token};
@@ -16,11 +17,9 @@ use super::convert::{self, ListSpace};
 use super::error::{self, ErrorBody};
 use super::requests::Requests;
 use crate::auth::Need;
+use crate::lock_view::keys;
 use crate::net::limits::ACCESS_CHANGES_BYTES_MAX;
 use crate::net::tls::ClusterTls;
-
-/// Number of sessions scanned per batch.
-const SESSIONS_PER_BATCH: usize = 1_000;
 
 impl Requests {
     /// Authenticates the client with an access token. The token may have just been created through
@@ -105,6 +104,7 @@ impl Requests {
             this.clone().spawn_responder(id, async move {
                 let principal = this.outbox.caller().principal();
                 let ops = changes.iter().map(op).collect::<Result<Vec<_>, _>>()?;
+                this.require_feature_level(&ops).await?;
                 let command = Command::SetAccess { by: principal.ids(), ops, if_version };
                 let reply = connection.execute(&command).await;
                 let who = principal.name();
@@ -128,6 +128,17 @@ impl Requests {
         })
     }
 
+    /// Rejects changes that some member could not decode.
+    async fn require_feature_level(&self, ops: &[AccessOp<'_>]) -> Result<(), ErrorBody> {
+        let needed = ops.iter().map(AccessOp::feature_level).max().unwrap_or_default();
+        let is_reached = || self.node.query(|state, _| state.feature_level() >= needed);
+        if !is_reached() {
+            // This server may not have applied the new level yet.
+            self.node.read_index().await.map_err(|why| error::unavailable(&why))?;
+        }
+        if is_reached() { Ok(()) } else { Err(error::not_supported_by_all("quotas")) }
+    }
+
     // --------------------------------------------------------------------------------- queries
 
     pub(super) fn get_access(&self, id: u64, get: wire::GetAccess) -> Result<(), ErrorBody> {
@@ -145,6 +156,7 @@ impl Requests {
                     log: access.changes().map(past_change).collect(),
                     tested: tested.flatten(),
                     held: held.unwrap_or_default(),
+                    session_quotas: state.session_quotas().map(session_quota).collect(),
                     is_enforced,
                     ..invitation
                 })
@@ -202,6 +214,7 @@ fn parts(mut whole: wire::Access) -> Vec<wire::Access> {
         std::mem::take(&mut whole.tokens).into_iter().peekable(),
         std::mem::take(&mut whole.log).into_iter().peekable(),
         std::mem::take(&mut whole.held).into_iter().peekable(),
+        std::mem::take(&mut whole.session_quotas).into_iter().peekable(),
     );
     let mut parts = Vec::new();
     loop {
@@ -210,10 +223,12 @@ fn parts(mut whole: wire::Access) -> Vec<wire::Access> {
         part.tokens.extend(std::iter::from_fn(|| rest.1.next_if(|item| space.fits(item))));
         part.log.extend(std::iter::from_fn(|| rest.2.next_if(|item| space.fits(item))));
         part.held.extend(std::iter::from_fn(|| rest.3.next_if(|item| space.fits(item))));
+        part.session_quotas.extend(std::iter::from_fn(|| rest.4.next_if(|item| space.fits(item))));
         part.more = rest.0.peek().is_some()
             || rest.1.peek().is_some()
             || rest.2.peek().is_some()
-            || rest.3.peek().is_some();
+            || rest.3.peek().is_some()
+            || rest.4.peek().is_some();
         let is_last = !part.more;
         parts.push(part);
         if is_last {
@@ -229,7 +244,8 @@ fn tested(state: &StateMachine, test: &wire::Rule) -> Result<Option<wire::Rule>,
     Ok(state.access().rule([id], right, &test.name).map(rule))
 }
 
-/// Lists the locks under a name that are held or awaited by the sessions of one identity.
+/// Lists the locks of all protocols under a name that the sessions of one identity hold. The list
+/// is limited to one frame.
 fn held(
     state: &StateMachine,
     by: &wire::Rule,
@@ -242,21 +258,29 @@ fn held(
                 .strip_prefix(&*by.name)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/') || by.name == "/")
     };
-    let (mut held, mut space) = (Vec::new(), ListSpace::default());
-    let mut after = None;
-    loop {
-        let page = state.sessions(after, SESSIONS_PER_BATCH);
-        let Some(last) = page.last() else { return Ok(held) };
-        after = Some(last.id);
-        let own = page.iter().filter(|session| state.has_proved(session.id, id));
-        for session in own.map(|session| session.id).collect::<BTreeSet<_>>() {
-            let Some(view) = state.session(session) else { continue };
-            let mut shown = convert::session(&view, &mut ListSpace::default(), state, now);
-            convert::add_recipe_locks(&mut shown, &mut ListSpace::default(), state, now);
-            let holds = shown.holds.into_iter().filter(|hold| is_below(&hold.lock));
-            held.extend(holds.take_while(|hold| space.fits(hold)));
-        }
-    }
+    let of_session = |session| {
+        let Some(view) = state.session(session) else { return Vec::new() };
+        let mut shown = convert::session(&view, &mut ListSpace::default(), state, now);
+        convert::add_recipe_locks(&mut shown, &mut ListSpace::default(), state, now);
+        shown.holds
+    };
+    let sessions = state.sessions_of(id, None).filter(|lease| lease.item_count > 0);
+    let holds = sessions.flat_map(|lease| of_session(lease.session));
+    // Visit each etcd lock once, however many of the identity's leases are in its queue.
+    let own_keys = state.keys().leased().filter(|(lease, _)| state.has_proved(*lease, id));
+    let names = own_keys.filter_map(|(lease, key)| keys::lock_of(key, lease));
+    let names: BTreeSet<_> = names.filter(|name| is_below(name)).collect();
+    let key_locks = names.into_iter().filter_map(|name| keys::lock(state, name, 0));
+    let key_holds = key_locks.flat_map(|lock| lock.holds);
+    let key_holds = key_holds.filter(|hold| state.has_proved(SessionId(hold.session), id));
+    let mut space = ListSpace::default();
+    let holds = holds.filter(|hold| is_below(&hold.lock)).chain(key_holds);
+    Ok(holds.take_while(|hold| space.fits(hold)).collect())
+}
+
+fn session_quota(quota: QuotaView<'_>) -> wire::SessionQuota {
+    let QuotaView { id, sessions_max, sessions } = quota;
+    wire::SessionQuota { id: id.to_string(), sessions_max: Some(sessions_max), sessions }
 }
 
 fn rule(rule: RuleView<'_>) -> wire::Rule {
@@ -282,6 +306,10 @@ fn past_change(record: &AccessRecord) -> wire::PastChange {
             Change::AddToken(wire::NewToken { name: name.clone(), sum: Vec::new(), only: *is_only })
         }
         AccessChange::TokensRemoved { name } => Change::RemoveTokens(name.clone()),
+        AccessChange::SessionQuotaSet { id, sessions_max } => {
+            let (id, sessions_max) = (id.clone(), *sessions_max);
+            Change::SetSessionQuota(wire::SessionQuota { id, sessions_max, sessions: 0 })
+        }
     };
     let change = Some(wire::AccessChange { change: Some(change) });
     wire::PastChange { stamp_ms: record.at.0, by: record.by.clone(), change }
@@ -316,6 +344,10 @@ fn op(change: &wire::AccessChange) -> Result<AccessOp<'_>, ErrorBody> {
             }
         }
         Some(Change::RemoveTokens(name)) => Ok(AccessOp::RemoveTokens { name }),
+        Some(Change::SetSessionQuota(quota)) => {
+            let (id, sessions_max) = (parse_owner(&quota.id)?, quota.sessions_max);
+            Ok(AccessOp::SetSessionQuota { id, sessions_max })
+        }
         None => {
             Err(error::bad_request("this server does not support this kind of access rule change"))
         }
@@ -324,6 +356,13 @@ fn op(change: &wire::AccessChange) -> Result<AccessOp<'_>, ErrorBody> {
 
 fn parse_id(text: &str) -> Result<IdRef<'_>, ErrorBody> {
     IdRef::parse(text).ok_or_else(|| not_an_id(text))
+}
+
+/// Parses an identity that sessions can belong to.
+pub(super) fn parse_owner(text: &str) -> Result<IdRef<'_>, ErrorBody> {
+    Some(parse_id(text)?).filter(|id| id.can_own_sessions()).ok_or_else(|| {
+        error::bad_request("`anyone` has no sessions of its own: specify the identity of a client")
+    })
 }
 
 fn not_an_id(text: &str) -> ErrorBody {
@@ -380,6 +419,10 @@ fn describe_change(change: &wire::AccessChange) -> String {
         Some(Change::AddToken(new)) if new.only => format!("token {} --only", new.name),
         Some(Change::AddToken(new)) => format!("token {}", new.name),
         Some(Change::RemoveTokens(name)) => format!("withdraw the tokens of {name}"),
+        Some(Change::SetSessionQuota(quota)) => match quota.sessions_max {
+            Some(max) => format!("quota {} --sessions {max}", quota.id),
+            None => format!("quota {} --sessions none", quota.id),
+        },
         None => String::new(),
     }
 }

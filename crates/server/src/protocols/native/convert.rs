@@ -169,8 +169,7 @@ pub(crate) fn queued(
 
 /// Returns a session's TTL in milliseconds.
 pub(crate) fn lease_ms(state: &StateMachine, session: SessionId) -> u32 {
-    let lease = state.lease(session).map_or(0, |lease| lease.ttl_ms);
-    u32::try_from(lease).unwrap_or(u32::MAX)
+    state.lease(session).map_or(0, |lease| saturated(lease.ttl_ms))
 }
 
 /// Converts a hold to its wire form, including the owner of the hold.
@@ -311,7 +310,9 @@ pub(crate) fn session(
     let waits = view.waits.iter().map(|view| waiter(view, state, now));
     wire::Session {
         session: view.id.0,
-        ttl_ms: view.ttl_ms,
+        ttl_ms: lease_ms(state, view.id),
+        exact_ttl_ms: state.lease(view.id).map(|lease| lease.ttl_ms),
+        exact_lease_left_ms: None,
         owner: Some(owner(&view.owner)),
         opened_stamp_ms: view.opened.0,
         is_revoked: view.is_revoked,
@@ -321,6 +322,17 @@ pub(crate) fn session(
         lease_left_ms: None,
         proven: state.proved_id(view.id).unwrap_or_default(),
     }
+}
+
+/// Sets the time that remains of a session's TTL.
+pub(crate) fn set_lease_left(session: &mut wire::Session, left_ms: Option<u64>) {
+    session.lease_left_ms = left_ms.map(saturated);
+    session.exact_lease_left_ms = left_ms;
+}
+
+/// Converts a duration for a 32-bit field.
+pub(crate) fn saturated(ms: u64) -> u32 {
+    u32::try_from(ms).unwrap_or(u32::MAX)
 }
 
 /// Adds the ZooKeeper locks that a session holds or waits for.

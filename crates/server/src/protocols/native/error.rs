@@ -231,6 +231,11 @@ fn beyond(limit: Limit, max: u64) -> String {
         Limit::AccessRules => format!("the cluster already has {max} access rules; withdraw some"),
         Limit::AccessTokens => format!("{max} clients already have access tokens; withdraw some"),
         Limit::LeaseSeconds => format!("the maximum etcd lease TTL is {max} s"),
+        Limit::AccessQuotas => format!("{max} identities already have quotas; remove some"),
+        Limit::SessionQuota => format!(
+            "the client's identity has reached its quota of {max} sessions; close a session, or \
+             ask an administrator to raise the quota with `lockkeeper access quota`"
+        ),
     }
 }
 
@@ -260,6 +265,8 @@ fn limit_name(limit: Limit) -> &'static str {
         Limit::AccessRules => "access_rules",
         Limit::AccessTokens => "access_tokens",
         Limit::LeaseSeconds => "lease_seconds",
+        Limit::AccessQuotas => "access_quotas",
+        Limit::SessionQuota => "session_quota",
     }
 }
 
