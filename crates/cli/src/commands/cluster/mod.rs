@@ -8,7 +8,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
-use lockkeeper::views::{Cluster, ClusterInfo, Member};
+use lockkeeper::views::{Cluster, ClusterInfo, KeySpace, Member};
 use lockkeeper::{Admin, printable_url};
 use tokio::time::{sleep, timeout};
 
@@ -241,6 +241,9 @@ fn summary(cluster: &ClusterInfo) -> Result<(), Failure> {
         count(cluster.lock_count, "name"),
         count(cluster.session_count, "session"),
     ))?;
+    if let Some(space) = cluster.key_space {
+        output::line(describe_key_space(space))?;
+    }
     if let Some(grace) = &cluster.silence {
         let sentence = restore_grace::describe(grace);
         match grace.old_cluster {
@@ -257,6 +260,27 @@ fn summary(cluster: &ClusterInfo) -> Result<(), Failure> {
         Printable(&cluster.version),
         cluster.revision
     ))
+}
+
+fn describe_key_space(space: KeySpace) -> String {
+    let percent = space.bytes.saturating_mul(100) / space.bytes_max.max(1);
+    let advice = if space.is_full {
+        "; FULL: puts and etcd locks fail. Run `etcdctl compact REVISION`, then `etcdctl alarm \
+         disarm`"
+    } else if space.is_filling {
+        "; WARNING: nearly full. Run `etcdctl compact REVISION`, or set `etcd_retention`"
+    } else {
+        ""
+    };
+    let size = |bytes: u64| match bytes < 10 << 20 {
+        true => format!("{} KiB", bytes >> 10),
+        false => format!("{} MiB", bytes >> 20),
+    };
+    format!(
+        "etcd key space: {} of {} ({percent}%){advice}",
+        size(space.bytes),
+        size(space.bytes_max)
+    )
 }
 
 fn feature_level(cluster: &ClusterInfo) -> Result<(), Failure> {

@@ -10,6 +10,7 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use tonic::Code;
 
+use super::KeySpace;
 use super::services::maintenance::ETCD_VERSION;
 use crate::telemetry::metrics::encode_gauge;
 
@@ -60,6 +61,7 @@ impl Collector for EtcdMetrics {
         ] {
             encode_gauge(&mut encoder, name, help, value)?;
         }
+        encode_key_space(&mut encoder, etcd.key_space())?;
         let help = "The emulated etcd version";
         let mut version =
             encoder.encode_descriptor("etcd_server_version", help, None, MetricType::Gauge)?;
@@ -81,6 +83,13 @@ impl Collector for EtcdMetrics {
         }
         Ok(())
     }
+}
+
+fn encode_key_space(encoder: &mut DescriptorEncoder<'_>, space: KeySpace) -> fmt::Result {
+    let help = "Whether at least 80% of the etcd key space is used";
+    encode_gauge(encoder, "lockkeeper_key_space_filling", help, i64::from(space.is_filling()))?;
+    let help = "Whether etcd puts are rejected for lack of space";
+    encode_gauge(encoder, "lockkeeper_key_space_full", help, i64::from(space.is_full()))
 }
 
 fn has_leader(node: &NodeHandle) -> i64 {

@@ -23,11 +23,11 @@ pub(crate) async fn status(
 ) -> Result<wire::StatusResponse, Status> {
     let node = &call.etcd.node;
     // Use local state, so that the status is available without a quorum.
-    let (bytes, alarms) = node.query(|state, _| {
-        let alarms = state.keys().alarms();
-        let alarms = alarms.map(|server| format!("memberID:{server} alarm:NOSPACE "));
-        (state.keys().bytes().cast_signed(), alarms.collect::<Vec<_>>())
-    });
+    let bytes = node.query(|state, _| state.keys().bytes().cast_signed());
+    // Health checks treat any entry in `errors` as a failure, so a key space that is merely filling
+    // shows only in the size and the quota.
+    let alarms = call.etcd.alarms().into_iter();
+    let alarms = alarms.map(|server| format!("memberID:{server} alarm:NOSPACE "));
     let status = node.status();
     let own = status.members.iter().find(|member| member.member.id == status.id);
     let leaderless = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
@@ -139,7 +139,7 @@ pub(crate) async fn alarm(
     let is_nospace = kind == wire::AlarmType::Nospace;
     let reported = match action {
         AlarmAction::Get if kind == wire::AlarmType::Corrupt => Vec::new(),
-        AlarmAction::Get => before,
+        AlarmAction::Get => call.etcd.alarms(),
         AlarmAction::Activate if kind == wire::AlarmType::Corrupt => {
             return Err(errors::invalid("the CORRUPT alarm is not supported"));
         }

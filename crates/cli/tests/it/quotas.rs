@@ -1,0 +1,125 @@
+//! Tests the operator commands for quotas, an identity's sessions and the etcd key space.
+
+use std::fs;
+use std::process::{Command, Stdio};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+
+use crate::home::{Finished, Home, wait_for};
+use crate::server_group::ServerGroup;
+
+/// A server that enforces access rules and serves the etcd API. The client `ci` may write `a`.
+struct Tenant {
+    group: ServerGroup,
+    url: String,
+    _home: Home,
+}
+
+impl Tenant {
+    fn start() -> Self {
+        let (home, mut group) = (Home::new(), ServerGroup::new());
+        Finished::run(&mut home.command(&["cert", "new", "cluster.pem"])).assert(0, &[]);
+        fs::write(home.path("config.toml"), "etcd = true\netcd_quota_bytes = \"20KiB\"\n").unwrap();
+        let [tls, config] =
+            ["cluster.pem", "config.toml"].map(|it| home.path(it).display().to_string());
+        group.start(1, &["--tls", &tls, "--config", &config]);
+        let token = ["access", "token", "ci", "write", "a"];
+        let url = wait_for("an access token", || {
+            let created = group.run_at(&group.administrator(1), &token);
+            created.stdout.trim().strip_prefix("LOCKKEEPER_URL=").map(str::to_owned)
+        });
+        Self { group, url, _home: home }
+    }
+
+    fn run(&self, command: &str) -> Finished {
+        self.group.run_at(&self.group.administrator(1), &command.split(' ').collect::<Vec<_>>())
+    }
+
+    /// Runs a command as the administrator, and asserts that it prints each of `parts`.
+    #[track_caller]
+    fn expect(&self, command: &str, parts: &[&str]) {
+        let finished = self.run(command);
+        finished.assert(0, &[]);
+        for part in parts {
+            assert!(finished.stdout.contains(part), "{part:?} is not in {finished:?}");
+        }
+    }
+
+    /// Sends a request to the etcd JSON gateway as `ci`, and returns the response.
+    fn etcd(&self, path: &str, body: &Value) -> String {
+        let token = self.url.split(['/', '@']).find(|part| part.starts_with("lk1_")).unwrap();
+        let url = format!("http://{}:2479/v3/{path}", self.group.host(1));
+        let header = format!("Authorization: {token}");
+        let arguments = ["-sS", "--noproxy", "*", "-H", &header, "-d", &body.to_string(), &url];
+        Finished::run(Command::new("curl").args(arguments).stdin(Stdio::null())).stdout
+    }
+
+    /// Grants a lease and attaches a key to it, as the etcd lock recipe does.
+    fn queue_for(&self, lock: &str, lease: u64) {
+        self.etcd("lease/grant", &json!({"ID": lease, "TTL": 600}));
+        let key = STANDARD.encode(format!("{lock}/{lease:x}"));
+        let response = self.etcd("kv/put", &json!({"key": key, "lease": lease}));
+        assert!(response.contains("revision"), "{response}");
+    }
+
+    fn wait_for_log(&self, text: &str) {
+        wait_for(text, || self.group.log(1).contains(text).then_some(()));
+    }
+}
+
+#[test]
+fn quota_limits_sessions_until_the_sessions_of_the_identity_are_ended() {
+    let tenant = Tenant::start();
+    let lock = || tenant.group.run_at(&tenant.url, &["lock", "a", "--", "true"]);
+    wait_for("feature level 1", || {
+        (tenant.run("access quota ci --sessions 2").code == Some(0)).then_some(())
+    });
+    tenant.run("access quota anyone --sessions 2").assert(64, &["no sessions of its own"]);
+    tenant.run("access quota ci --sessions many").assert(64, &["a number or `none`"]);
+    for ttl in [100_000_u64, 9_000_000_000] {
+        tenant.etcd("lease/grant", &json!({"TTL": ttl}));
+    }
+    tenant.expect("access ls", &["# quota: ci uses 2 of 2 sessions"]);
+    tenant.expect("access log", &["quota ci --sessions 2"]);
+    tenant.expect("session ls", &[" 100000 s", " 9000000000 s", " 89999"]);
+    lock().assert(69, &["quota of 2 sessions", "LK-FULL"]);
+
+    tenant.run("session end --identity ci").assert(64, &["--yes"]);
+    tenant.expect("session end --identity ci --dry-run", &["ci has 2 sessions", "9000000000 s"]);
+    tenant.expect("session end --identity ci --yes", &["2 sessions asked to end"]);
+    tenant.expect("session end --identity ci --yes --now", &["2 sessions ended"]);
+    tenant.expect("session end --identity ci --yes", &["ci has no sessions"]);
+    lock().assert(0, &[]);
+    tenant.expect("access quota ci --sessions none", &["ci has no session quota"]);
+    assert!(!tenant.run("access ls").stdout.contains("quota"));
+}
+
+#[test]
+fn withdraw_lists_etcd_locks_and_ends_their_successive_holders() {
+    let tenant = Tenant::start();
+    tenant.queue_for("a/deploy", 1);
+    tenant.queue_for("a/deploy", 2);
+    tenant.etcd("lease/grant", &json!({"TTL": 600}));
+    tenant.expect("access withdraw ci", &["still holds these locks", "a/deploy", "--end"]);
+    tenant.expect("access withdraw ci --end", &["ended", "has 1 session.", "--identity ci"]);
+    tenant.expect("who a/deploy", &["free"]);
+}
+
+#[test]
+fn filling_key_space_shows_in_the_log_and_the_cluster_status() {
+    let tenant = Tenant::start();
+    let put = |bytes: usize| {
+        let (key, value) = (STANDARD.encode("a"), STANDARD.encode("v".repeat(bytes)));
+        tenant.etcd("kv/put", &json!({"key": key, "value": value}))
+    };
+    tenant.expect("cluster status", &["etcd key space: 0 KiB of 20 KiB (0%)\n"]);
+    put(17_000);
+    tenant.expect("cluster status", &["16 KiB of 20 KiB (84%); WARNING"]);
+    tenant.wait_for_log("the etcd key space is over 80% full");
+    assert!(put(10).contains("revision"), "a warning must not block writes");
+    assert!(put(5_000).contains("database space exceeded"));
+    tenant.expect("cluster status", &["FULL"]);
+    tenant.wait_for_log("the etcd key space is full");
+}
