@@ -440,7 +440,7 @@ impl From<native::Session> for Session {
     fn from(session: native::Session) -> Self {
         Self {
             id: SessionId(session.session),
-            ttl: ms(session.exact_ttl_ms.unwrap_or(session.ttl_ms.into())),
+            ttl: ms(session.exact_ttl_ms.unwrap_or_else(|| session.ttl_ms.into())),
             owner: session.owner.unwrap_or_default().into(),
             opened_stamp_ms: session.opened_stamp_ms,
             is_revoked: session.is_revoked,
@@ -449,7 +449,7 @@ impl From<native::Session> for Session {
             item_count: session.item_count,
             lease_left: session
                 .exact_lease_left_ms
-                .or(session.lease_left_ms.map(u64::from))
+                .or_else(|| session.lease_left_ms.map(u64::from))
                 .map(ms),
         }
     }
