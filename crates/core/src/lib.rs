@@ -30,8 +30,8 @@ mod test_support;
 mod znodes;
 
 pub use access::{
-    Access, AccessChange, AccessOp, AccessRecord, EVERY_NAME, Right, RuleView, SUPER_SCHEME,
-    TOKEN_SCHEME, TokenSum, TokenView,
+    Access, AccessChange, AccessOp, AccessRecord, EVERY_NAME, QuotaView, Right, RuleView,
+    SUPER_SCHEME, TOKEN_SCHEME, TokenSum, TokenView,
 };
 pub use kv::{
     KeyAttribute, KeyCondition, KeyCost, KeyError, KeyField, KeyOp, KeyOrder, KeyPlace, KeyPut,

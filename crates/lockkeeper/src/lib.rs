@@ -175,7 +175,9 @@ mod stats;
 mod transport;
 pub mod views;
 
-pub use admin::access::{Access, AccessChange, AccessLogEntry, AccessRule, Right};
+pub use admin::access::{
+    Access, AccessChange, AccessLogEntry, AccessRule, Right, SessionQuota, SessionSummary,
+};
 pub use admin::{Admin, Page, Watch};
 pub use backends::Promises;
 pub use client::{Client, ClientBuilder, end_session};

@@ -273,6 +273,17 @@ pub(crate) struct Cluster {
     /// When the restore grace period ends. Null if there is no grace period or its end is unknown.
     silent_until: Option<String>,
     members: Vec<Member>,
+    /// Null if the responding server does not serve the etcd API.
+    key_space: Option<KeySpace>,
+}
+
+/// The usage of the etcd key space.
+#[derive(Debug, Serialize)]
+struct KeySpace {
+    bytes: u64,
+    bytes_max: u64,
+    is_filling: bool,
+    is_full: bool,
 }
 
 /// A member of the cluster.
@@ -450,6 +461,10 @@ impl From<&views::ClusterInfo> for Cluster {
             is_silent: cluster.is_silent,
             silent_until: grace.and_then(|grace| grace.until_stamp_ms).map(rfc3339),
             members: cluster.servers.iter().map(Into::into).collect(),
+            key_space: cluster.key_space.map(|space| {
+                let views::KeySpace { bytes, bytes_max, is_filling, is_full, .. } = space;
+                KeySpace { bytes, bytes_max, is_filling, is_full }
+            }),
         }
     }
 }

@@ -22,6 +22,7 @@ mod old_cluster;
 mod once;
 mod once_restored;
 mod operator;
+mod quotas;
 mod released;
 mod restore;
 mod server;

@@ -28,6 +28,7 @@ pub use upload::Part;
 use upload::Uploads;
 pub use view::Counts;
 
+use crate::access::SessionCounts;
 use crate::collections::Shards;
 use crate::locks::Lock;
 use crate::once::OnceTable;
@@ -59,6 +60,7 @@ pub struct StateMachine {
     /// command reached its grant limit.
     pub(crate) pending_grants: BTreeSet<LockName>,
     pub(crate) sessions: Sessions,
+    pub(crate) session_counts: SessionCounts,
     pub(crate) locks: Locks,
     pub(crate) hold_count: usize,
     pub(crate) waiter_count: usize,

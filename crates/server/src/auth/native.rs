@@ -23,6 +23,10 @@ pub(crate) fn operator_action(body: &Body) -> Option<String> {
         Body::Revoke(revoke) => format!("unlock {:?}", revoke.lock),
         Body::ForgetOnce(forget) => format!("once forget {:?}", forget.name),
         Body::RevokeSession(revoke) => format!("session end {}", SessionId(revoke.session)),
+        // Log only the first batch.
+        Body::RevokeSessionsOf(revoke) if !revoke.dry_run && revoke.after.is_none() => {
+            format!("session end --identity {:?}", revoke.id)
+        }
         Body::TrustOnces(_) => "once trust".to_owned(),
         Body::EndSilence(_) => "cluster end-silence".to_owned(),
         Body::AddMember(_) | Body::AddMembers(_) => "cluster add".to_owned(),
@@ -63,6 +67,7 @@ pub(crate) fn need(body: &Body) -> (Need<'_>, AuthorizationPoint) {
         Body::Revoke(revoke) => (Need::On(Right::Operate, &revoke.lock), InLog),
         Body::ForgetOnce(forget) => (Need::On(Right::Operate, &forget.name), InLog),
         Body::RevokeSession(_) | Body::TrustOnces(_) => (Need::Everywhere(Right::Operate), InLog),
+        Body::RevokeSessionsOf(_) => (Need::Everywhere(Right::Operate), AfterRead),
         Body::EndSilence(_) | Body::SetAccess(_) => (Need::Everywhere(Right::Admin), InLog),
         Body::AddMember(_)
         | Body::AddMembers(_)

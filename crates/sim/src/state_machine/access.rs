@@ -89,7 +89,9 @@ impl Model {
     fn note(&mut self, op: &AccessOp<'static>) {
         let (id, name) = match *op {
             AccessOp::Allow { id, name, .. } | AccessOp::Withdraw { id, name } => (id.id, name),
-            AccessOp::AddToken { .. } | AccessOp::RemoveTokens { .. } => return,
+            AccessOp::AddToken { .. }
+            | AccessOp::RemoveTokens { .. }
+            | AccessOp::SetSessionQuota { .. } => return,
         };
         self.rules.retain(|(of, _, on)| (*of, *on) != (id, name));
         if let AccessOp::Allow { right, .. } = *op {

@@ -96,7 +96,8 @@ pub(super) fn unsupported<E: Backend>(body: &RequestBody) -> Body {
         RequestBody::Revoke(_) => "revoking locks",
         RequestBody::GetSession(_)
         | RequestBody::ListSessions(_)
-        | RequestBody::RevokeSession(_) => "session administration",
+        | RequestBody::RevokeSession(_)
+        | RequestBody::RevokeSessionsOf(_) => "session administration",
         _ => "this request",
     };
     let backend = E::CAPABILITIES.engine;

@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
-use futures_util::future::join3;
+use futures_util::future::join4;
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::{Service, service_fn};
@@ -40,6 +40,7 @@ pub(crate) mod as_etcd;
 mod auth;
 mod convert;
 mod errors;
+mod key_space;
 mod metrics;
 mod profile;
 mod retention;
@@ -51,6 +52,7 @@ mod watch;
 mod writes;
 
 use auth::tokens::Tokens;
+pub(crate) use key_space::KeySpace;
 use metrics::{EtcdMetrics, ResponseCounts};
 use services::maintenance;
 pub use settings::{EtcdKeys, EtcdSettings};
@@ -165,9 +167,10 @@ impl Etcd {
 
     async fn run_tasks(self: Arc<Self>) {
         let mut stopping = self.stopping.subscribe();
-        let tasks = join3(
+        let tasks = join4(
             self.wakeups.follow(&self.node),
             retention::compact_by_age(&self),
+            key_space::log_usage(&self),
             profile::publish(&self),
         );
         tokio::select! {

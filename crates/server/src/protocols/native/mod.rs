@@ -44,6 +44,7 @@ mod access;
 mod connection;
 pub(crate) mod convert;
 pub(crate) mod error;
+mod identity_sessions;
 mod once;
 mod operators;
 mod outbox;
@@ -78,6 +79,7 @@ fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
     Arc::new(Native {
         enforcement: config.enforcement(),
         defers_to_etcd_auth: config.as_etcd.is_some(),
+        key_bytes_max: config.etcd.as_ref().map(crate::EtcdSettings::quota),
         invitation: Arc::new(Invitation { host: config.host(), port, tls: tls.cloned() }),
         access_log: Arc::clone(access_log),
         idle_timeout: config.idle_timeout,
@@ -100,6 +102,8 @@ pub struct Native {
     /// the server was started as `etcd`, because etcd authentication is then the only access
     /// control.
     pub(crate) defers_to_etcd_auth: bool,
+    /// The capacity of the etcd key space, or `None` if the etcd API is disabled.
+    pub(crate) key_bytes_max: Option<u64>,
     pub(crate) access_log: Arc<AccessLog>,
     pub(crate) invitation: Arc<Invitation>,
     /// Runs long queries one at a time.
@@ -124,6 +128,7 @@ impl Native {
             stopping: watch::Sender::new(false),
             metrics: Arc::default(),
             defers_to_etcd_auth: false,
+            key_bytes_max: None,
             enforcement: Enforcement::Off,
             access_log: Arc::default(),
             invitation: Arc::default(),

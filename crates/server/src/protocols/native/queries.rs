@@ -25,6 +25,7 @@ use crate::net::limits::{
     LISTED_DEFAULT, LISTED_MAX, LOCK_CHILDREN_SCANNED_MAX, PAGE_DEFAULT, PAGE_MAX,
     SHORT_RESPONSE_ITEMS_MAX,
 };
+use crate::protocols::etcd::KeySpace;
 use crate::scans::ScanQueue;
 
 type ResponseResult = Result<Body, ErrorBody>;
@@ -93,7 +94,7 @@ pub(super) struct Queries {
 type ScanPermit = OwnedMutexGuard<()>;
 
 /// The remaining TTL of each session, in milliseconds.
-type Leases = BTreeMap<SessionId, Option<u32>>;
+type Leases = BTreeMap<SessionId, Option<u64>>;
 
 impl Queries {
     pub(super) fn new(native: &Native, outbox: &Arc<Outbox>) -> Self {
@@ -163,7 +164,7 @@ impl Queries {
             )));
         };
         let leases = self.leases(BTreeSet::from([get.session])).await;
-        found.lease_left_ms = leases.get(&session).copied().flatten();
+        convert::set_lease_left(&mut found, leases.get(&session).copied().flatten());
         self.respond(id, permit, move || Body::Session(found)).await
     }
 
@@ -183,7 +184,7 @@ impl Queries {
         let build = move || {
             for session in &mut page.sessions {
                 let id = SessionId(session.session);
-                session.lease_left_ms = leases.get(&id).copied().flatten();
+                convert::set_lease_left(session, leases.get(&id).copied().flatten());
             }
             Body::Sessions(page)
         };
@@ -270,15 +271,15 @@ impl Queries {
     /// Queries the leader for each session's remaining TTL.
     async fn leases(&self, sessions: BTreeSet<u64>) -> Leases {
         let sessions: Vec<_> = sessions.into_iter().map(SessionId).collect();
-        let left = self.node.leases_left(&sessions).await.into_iter();
-        let left = left.map(|left| left.map(|ms| u32::try_from(ms).unwrap_or(u32::MAX)));
+        let left = self.node.leases_left(&sessions).await;
         sessions.into_iter().zip(left).collect()
     }
 }
 
 fn add_leases(holds: &mut [wire::Hold], leases: &Leases) {
     for hold in holds {
-        hold.lease_left_ms = leases.get(&SessionId(hold.session)).copied().flatten();
+        hold.lease_left_ms =
+            leases.get(&SessionId(hold.session)).copied().flatten().map(convert::saturated);
     }
 }
 
@@ -378,10 +379,18 @@ fn page_of_sessions(
 ///
 /// A client without read permission on all names gets only the fields needed to check that its
 /// servers belong to one cluster.
-pub(super) fn cluster_status(node: &NodeHandle, caller: &Caller) -> ResponseResult {
+pub(super) fn cluster_status(
+    node: &NodeHandle,
+    caller: &Caller,
+    key_bytes_max: Option<u64>,
+) -> ResponseResult {
     let cluster = whole_cluster_status(node);
     if node.query(|state, _| caller.may_see_all(state)) {
-        return Ok(Body::Cluster(cluster));
+        let measure = |max| node.query(|state, _| KeySpace::of(state.keys(), max).into());
+        return Ok(Body::Cluster(wire::Cluster {
+            key_space: key_bytes_max.map(measure),
+            ..cluster
+        }));
     }
     let voter = |member: wire::Member| wire::Member {
         node: member.node,

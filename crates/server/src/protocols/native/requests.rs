@@ -33,6 +33,7 @@ pub(super) struct Requests {
     pub(super) queries: Queries,
     recipe_watches: Arc<RecipeWatches>,
     ttl_ms_max: u32,
+    key_bytes_max: Option<u64>,
     defers_to_etcd_auth: bool,
     /// Completes when the pending access token check has finished.
     pub(super) login: Arc<Mutex<Option<oneshot::Receiver<()>>>>,
@@ -51,6 +52,7 @@ impl Requests {
             recipe_watches: Arc::clone(&native.recipe_watches),
             defers_to_etcd_auth: native.defers_to_etcd_auth && outbox.caller().is_remote(),
             ttl_ms_max: native.ttl_ms_max,
+            key_bytes_max: native.key_bytes_max,
             login: Arc::default(),
             access_changes: Arc::default(),
             invitation: Arc::clone(&native.invitation),
@@ -195,14 +197,18 @@ impl Requests {
                 self.spawn_responder(id, self.queries.clone().list_onces(id, list))
             }
             RequestBody::ClusterStatus(_) => {
-                let caller = Arc::clone(self.outbox.caller());
-                self.spawn_query(id, |node| async move { queries::cluster_status(&node, &caller) })
+                let (caller, max) = (Arc::clone(self.outbox.caller()), self.key_bytes_max);
+                self.spawn_query(
+                    id,
+                    |node| async move { queries::cluster_status(&node, &caller, max) },
+                )
             }
             RequestBody::Watch(wire::Watch { prefix }) => self.watch(id, &prefix),
             RequestBody::StopWatch(wire::StopWatch { watch }) => self.stop_watch(id, watch),
 
             RequestBody::Revoke(revoke) => self.revoke(id, &revoke),
             RequestBody::RevokeSession(revoke) => self.revoke_session(id, &revoke),
+            RequestBody::RevokeSessionsOf(revoke) => self.revoke_sessions_of(id, revoke),
             RequestBody::ForgetOnce(forget) => self.forget_once(id, forget),
             RequestBody::TrustOnces(_) => self.trust_onces(id),
             RequestBody::AddMember(add) => {

@@ -19,6 +19,7 @@ mod etcd;
 mod http;
 mod leases;
 mod native;
+mod quotas;
 mod zookeeper;
 
 /// The name of the client whose permissions are tested.

@@ -165,6 +165,10 @@ fn example(request: &str, secured: &SecuredServer, own: &HeldLock) -> RequestBod
             let changes = vec![wire::AccessChange { change: Some(change) }];
             RequestBody::SetAccess(wire::SetAccess { changes, ..wire::SetAccess::default() })
         }
+        "RevokeSessionsOf" => RequestBody::RevokeSessionsOf(wire::RevokeSessionsOf {
+            id: "nobody".to_owned(),
+            ..Default::default()
+        }),
         "GetAccess" => RequestBody::GetAccess(wire::GetAccess::default()),
         _ => panic!("add an example for the new request type {request}"),
     }

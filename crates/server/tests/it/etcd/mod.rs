@@ -6,6 +6,7 @@ pub(crate) mod client;
 mod differential;
 pub(crate) mod gateway;
 mod json;
+mod key_space;
 mod lagging_follower;
 mod limits;
 mod locks;

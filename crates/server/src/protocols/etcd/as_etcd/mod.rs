@@ -277,5 +277,6 @@ fn limits(flags: &Flags, warnings: &mut Vec<String>) -> Result<EtcdKeys, String>
         quota_bytes,
         retention,
         retention_revisions,
+        lease_ttl_max: None,
     })
 }

@@ -34,6 +34,9 @@ pub(crate) async fn grant(
     request: wire::LeaseGrantRequest,
 ) -> Result<wire::LeaseGrantResponse, Status> {
     let seconds = static_checks::lease_seconds(request.ttl)?;
+    if !call.etcd.settings.allows_lease(seconds) {
+        return Err(errors::status(Code::OutOfRange, "too large lease TTL"));
+    }
     let owner = OwnerRef { program: PROGRAM, ..OwnerRef::default() };
     loop {
         let lease = match request.id {
