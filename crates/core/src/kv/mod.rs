@@ -233,8 +233,8 @@ impl Keys {
         });
     }
 
-    /// Returns the skip link for the version that follows `previous`. Two consecutive links of equal
-    /// length are merged, so the lengths form a skew binary number.
+    /// Returns the skip link for the version that follows `previous`. Two consecutive links of
+    /// equal length are merged, so the lengths form a skew binary number.
     fn skip_after(&self, previous: Option<&KeyVersion>) -> Skip {
         let Some(previous) = previous else { return Skip::default() };
         let own = previous.skip;

@@ -47,7 +47,7 @@ pub(super) fn of_keys(error: KeyError) -> Status {
         ),
         KeyError::OverBudget => status(
             Code::ResourceExhausted,
-            "the request visits too many keys or returns too much data; split it into smaller ranges",
+            "the request visits too many keys or returns too much data; use smaller ranges",
         ),
     }
 }
