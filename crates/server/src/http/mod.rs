@@ -13,13 +13,17 @@ use std::thread;
 use std::time::Duration;
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::{Extension, RawQuery, State};
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, Request, StatusCode, Uri, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
+use futures_util::stream::{Stream as FutureStream, StreamExt, iter};
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use lockkeeper_node::{NodeHandle, Unavailable};
@@ -29,6 +33,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::auth::identity::Identity;
+use crate::net::call_memory::{CallMemory, ConnectionMemory};
+use crate::net::client_memory::ClientMemory;
 use crate::net::connections::Admission;
 use crate::net::limits::{HEALTH_CHECK_TIMEOUT, HTTP_HEADER_BYTES_MAX};
 use crate::net::socket::Stream;
@@ -36,6 +42,8 @@ use crate::scans::ScanQueue;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::prometheus_text;
 
+pub(crate) mod http2;
+pub(crate) mod messages;
 mod rules;
 
 pub(crate) use rules::{Client, Rules};
@@ -115,6 +123,7 @@ pub(crate) struct Pages {
 pub(crate) fn start(
     rules: Rules,
     metrics: Arc<Metrics>,
+    memory: Arc<ClientMemory>,
     pages: Pages,
     request_timeout: Duration,
     mut stopping: watch::Receiver<bool>,
@@ -130,7 +139,7 @@ pub(crate) fn start(
     thread::Builder::new().name("http".to_owned()).spawn(move || {
         runtime.block_on(async {
             tokio::select! {
-                () = serve(receiver, request_timeout, router, without_api) => {}
+                () = serve(receiver, &memory, request_timeout, router, without_api) => {}
                 _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
             }
         });
@@ -143,6 +152,7 @@ pub(crate) fn start(
 /// Serves each connection in a task.
 async fn serve(
     mut receiver: mpsc::Receiver<HandedOver>,
+    memory: &Arc<ClientMemory>,
     request_timeout: Duration,
     router: Router,
     without_api: Router,
@@ -157,14 +167,69 @@ async fn serve(
         let router = if handed_over.has_api { &router } else { &without_api };
         let Ok(connection) = Connection::new(handed_over, request_timeout) else { continue };
         let exemptions = Extension(Arc::clone(&connection.exemptions));
+        let address = client.address();
         let router = router.clone().layer(Extension(client)).layer(exemptions);
-        let service = TowerToHyperService::new(router);
-        let served = http.serve_connection(TokioIo::new(connection), service);
-        tokio::spawn(async move {
-            // Connection errors affect only the client, which sees them itself.
-            let _ = served.await;
-        });
+        let memory = ConnectionMemory::new(memory);
+        tokio::spawn(serve_connection(http, connection, router, memory, address));
     }
+}
+
+/// Serves an HTTP/1 connection. Each request has a [`CallMemory`] extension.
+async fn serve_connection(
+    http: http1::Builder,
+    mut connection: Connection,
+    router: Router,
+    memory: ConnectionMemory,
+    client: Arc<str>,
+) {
+    // Requests are served one at a time, so they can share an account. The first account of a
+    // connection is always within its allowance.
+    let Ok(call) = memory.open(0) else { return };
+    let router = TowerToHyperService::new(router);
+    let service = service_fn(|mut request: Request<Incoming>| {
+        request.extensions_mut().insert(call.clone());
+        router.call(request)
+    });
+    let served = tokio::select! {
+        served = http.serve_connection(TokioIo::new(&mut connection), service) => served,
+        () = call.evicted() => {
+            return memory.log().warn("HTTP connection evicted", &client, &EVICTION_REASON);
+        }
+    };
+    if let Some(reason) = connection.timeout_reason {
+        memory.log().warn("HTTP connection timed out", &client, &reason);
+    } else if let Some(error) = served.err().filter(hyper::Error::is_parse) {
+        memory.log().warn("HTTP connection closed", &client, &error);
+    }
+}
+
+/// Why the server ends a call to release its memory.
+const EVICTION_REASON: &str =
+    "the client stopped reading its responses, and `client_bytes_max` has been reached";
+
+/// Estimates the memory used by the head of a request.
+fn header_bytes(uri: &Uri, headers: &HeaderMap) -> usize {
+    const ENTRY_BYTES: usize = 128;
+    let entries = headers.iter().map(|(name, it)| ENTRY_BYTES + name.as_str().len() + it.len());
+    entries.sum::<usize>() + uri.path_and_query().map_or(0, |path| path.as_str().len())
+}
+
+/// Builds a response body that reports the client's progress to `memory`. The body is sent in small
+/// parts, because `hyper` may copy each part into a buffer that is not counted.
+pub(crate) fn metered_body(
+    messages: impl FutureStream<Item = Bytes> + Send + 'static,
+    memory: CallMemory,
+) -> Body {
+    const PART_BYTES: usize = 32 << 10;
+    let parts = messages.flat_map(|mut rest| {
+        iter(std::iter::from_fn(move || {
+            (!rest.is_empty()).then(|| rest.split_to(rest.len().min(PART_BYTES)))
+        }))
+    });
+    Body::from_stream(parts.map(move |part| {
+        memory.note_progress();
+        Ok::<_, std::convert::Infallible>(part)
+    }))
 }
 
 /// The state of the request handlers.
@@ -323,6 +388,8 @@ struct Connection {
     /// Whether the client has started sending a request to which the server has not yet started
     /// responding.
     is_request_pending: bool,
+    /// Set if the deadline passed during a request or a response.
+    timeout_reason: Option<&'static str>,
     exemptions: Arc<TimeoutExemptions>,
     admission: Admission,
 }
@@ -347,6 +414,7 @@ impl Connection {
             request_timeout,
             deadline,
             is_request_pending,
+            timeout_reason: None,
             exemptions,
             admission,
         })
@@ -380,6 +448,7 @@ impl AsyncRead for Connection {
         if self.is_request_pending
             && let Poll::Ready(late) = self.poll_deadline(context)
         {
+            self.timeout_reason = Some("the request was not completed in time");
             return Poll::Ready(late);
         }
         if let Poll::Ready(result) = Pin::new(&mut self.stream).poll_read(context, buffer) {
@@ -406,7 +475,9 @@ impl AsyncWrite for Connection {
             self.set_deadline(if is_health_check { HEALTH_CHECK_TIMEOUT } else { IDLE_MAX });
             return Poll::Ready(result);
         }
-        self.poll_deadline(context)
+        let late = std::task::ready!(self.poll_deadline(context));
+        self.timeout_reason = Some("the client stopped reading the response");
+        Poll::Ready(late)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

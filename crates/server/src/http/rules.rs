@@ -13,7 +13,7 @@ use lockkeeper_tls::Token;
 use tokio::time::timeout;
 
 use crate::auth::identity::Identity;
-use crate::auth::{AccessLog, Caller, Enforcement, Need};
+use crate::auth::{ADDRESS_SCHEME, AccessLog, Caller, Enforcement, Need};
 
 /// Timeout for reading the latest access rules. It is short because metrics must remain available
 /// without a quorum.
@@ -44,6 +44,12 @@ impl Client {
 
     pub(crate) fn identities(&self) -> Vec<Identity> {
         self.0.to_vec()
+    }
+
+    /// Returns the client's address, for log lines.
+    pub(crate) fn address(&self) -> Arc<str> {
+        let address = self.0.iter().find(|identity| identity.scheme == ADDRESS_SCHEME);
+        address.map_or("local", |identity| &identity.id).into()
     }
 }
 

@@ -7,12 +7,15 @@
 //!
 //! The first [`CONNECTION_BYTES_FREE`] bytes of each connection are not counted, so short messages
 //! need no accounting.
+//!
+//! HTTP and gRPC calls share the same limit through [`call_memory`](super::call_memory).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
+use super::call_memory::Calls;
 use super::limits::{CLIENT_BYTES_MAX, CONNECTION_BYTES_FREE, OUTPUT_BYTES_MAX};
 
 /// The memory used for all clients of one server, in bytes.
@@ -26,6 +29,7 @@ pub(crate) struct ClientMemory {
     freed: Notify,
     /// Notified when memory becomes available for a request.
     freed_for_requests: Notify,
+    pub(super) calls: Calls,
 }
 
 /// Memory reserved for one request. Dropping it frees the memory.
@@ -53,7 +57,12 @@ impl ClientMemory {
             bytes_max,
             freed: Notify::new(),
             freed_for_requests: Notify::new(),
+            calls: Calls::default(),
         }
+    }
+
+    pub(super) const fn bytes_max(&self) -> usize {
+        self.bytes_max
     }
 
     /// Returns the current per-connection memory limit, in bytes.
@@ -133,7 +142,6 @@ impl ClientMemory {
     }
 
     /// Returns the number of bytes in use. The free allowance of each connection is not included.
-    #[cfg(test)]
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }

@@ -1,8 +1,10 @@
 //! Networking: listeners, connection limits, TLS and peer connections.
 
 pub(crate) mod accept;
+pub(crate) mod call_memory;
 pub(crate) mod client_memory;
 pub(crate) mod connections;
+pub(crate) mod disconnects;
 pub(crate) mod file_limit;
 pub(crate) mod limits;
 pub(crate) mod listeners;

@@ -8,20 +8,18 @@
 //!
 //! - A response is sent only after its command has committed. Errors use etcd's messages and codes.
 //! - An active watcher receives every change to its keys exactly once, in order.
-//! - A client that does not read its events does not slow other clients, and its events use no
-//!   memory.
+//! - Open calls, received requests and unread responses count toward `client_bytes_max`. When
+//!   memory is short, calls whose clients have stopped reading are ended.
 
 use std::io::Cursor;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
+use axum::body::Body;
 use futures_util::future::join3;
-use hyper::body::Incoming;
-use hyper::server::conn::http2;
-use hyper::service::{Service, service_fn};
+use hyper::service::Service;
 use hyper::{Request, Response};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use lockkeeper_core::{Command, KeyServer, Reply};
 use lockkeeper_node::{BoxFuture, ClientConnection, Clock, NodeConfig, NodeHandle, Random};
@@ -29,12 +27,13 @@ use lockkeeper_wire::etcd as wire;
 use prometheus_client::collector::Collector;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::Semaphore;
-use tonic::body::Body;
 
 use crate::auth::identity::Identity;
 use crate::auth::{ADDRESS_SCHEME, AccessLog, Enforcement};
 use crate::frontend::{Connection, Context, Frontend, Protocol};
-use crate::http::{Client, TimeoutExemptions};
+use crate::http::{Client, TimeoutExemptions, http2};
+use crate::net::call_memory::ConnectionMemory;
+use crate::net::client_memory::ClientMemory;
 
 pub(crate) mod as_etcd;
 mod auth;
@@ -45,7 +44,7 @@ mod profile;
 mod retention;
 mod services;
 mod settings;
-mod transport;
+pub(crate) mod transport;
 mod url;
 mod watch;
 mod writes;
@@ -54,7 +53,7 @@ use auth::tokens::Tokens;
 use metrics::{EtcdMetrics, ResponseCounts};
 use services::maintenance;
 pub use settings::{EtcdKeys, EtcdSettings};
-use transport::call::Call;
+use transport::call::{Call, Peer};
 pub use transport::methods::ETCD_METHODS;
 use transport::{gateway, methods};
 use watch::wakeups::Wakeups;
@@ -73,25 +72,18 @@ fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
         profile: profile::of(config, context.addresses),
         enforcement: config.enforcement(),
         access_log: Arc::clone(access_log),
+        memory: Arc::clone(&context.metrics.memory),
         ..Etcd::new((*node).clone(), &config.node, settings, Arc::clone(clock), Arc::clone(random))
     };
     etcd.start()
 }
 
-/// Maximum concurrent streams per connection. Kubernetes opens one watch per object kind on a
-/// single connection.
-const STREAMS_MAX: u32 = 100_000;
-
 /// Maximum concurrent password hash computations, so that logins cannot occupy all blocking
 /// threads.
 const HASHES_MAX: usize = 4;
 
-/// The HTTP/2 flow control window, in bytes.
-const WINDOW_BYTES: u32 = 1 << 20;
-
-/// Interval between HTTP/2 keep-alive pings to an idle client.
-const PING_INTERVAL: Duration = Duration::from_secs(30);
-const PING_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of large messages that are encoded or decoded at the same time.
+const CONVERSIONS_MAX: usize = 2;
 
 /// The etcd front end. It has no listener, because it shares the native protocol's port.
 pub struct Etcd {
@@ -109,6 +101,8 @@ pub struct Etcd {
     clock: Arc<dyn Clock>,
     tokens: Tokens,
     hashing: Arc<Semaphore>,
+    converting: Arc<Semaphore>,
+    memory: Arc<ClientMemory>,
     response_counts: ResponseCounts,
     enforcement: Enforcement,
     access_log: Arc<AccessLog>,
@@ -142,6 +136,8 @@ impl Etcd {
             clock,
             tokens: Tokens::default(),
             hashing: Arc::new(Semaphore::new(HASHES_MAX)),
+            converting: Arc::new(Semaphore::new(CONVERSIONS_MAX)),
+            memory: Arc::default(),
             response_counts: ResponseCounts::default(),
             enforcement: Enforcement::Off,
             access_log: Arc::default(),
@@ -208,14 +204,17 @@ impl Etcd {
 
     /// Serves an HTTP/2 request that is not a gRPC call. Such requests occur because clients such
     /// as curl negotiate HTTP/2 automatically.
-    async fn page(&self, client: Client, mut request: Request<Incoming>) -> Response<Body> {
-        let Some(pages) = self.pages.get() else {
+    async fn page(call: Call, client: Client, mut request: Request<Body>) -> Response<Body> {
+        let Some(pages) = call.etcd.pages.get() else {
             return errors::stopped().into_http();
         };
+        if let Err(status) = call.limit_page(request.headers()) {
+            return gateway::failure(&status);
+        }
         request.extensions_mut().insert(client);
         request.extensions_mut().insert(Arc::<TimeoutExemptions>::default());
         let Ok(response) = TowerToHyperService::new(pages.clone()).call(request).await;
-        response.map(Body::new)
+        response
     }
 
     /// Serves an HTTP/2 connection. `identities` are the client identities that were authenticated
@@ -227,36 +226,25 @@ impl Etcd {
     ) {
         let mut stopping = self.stopping.subscribe();
         let client = Client::new(&identities);
-        let call = Call::new(self, identities);
-        let service = service_fn(move |request| {
-            let (call, client) = (call.clone(), client.clone());
+        let (address, memory) = (client.address(), ConnectionMemory::new(&self.memory));
+        let peer = Peer::new(self, identities);
+        let respond = move |request, memory| {
+            let (call, client) = (peer.call(memory), client.clone());
             async move {
-                Ok::<_, std::convert::Infallible>(match is_grpc(&request) {
+                match is_grpc(&request) {
                     true => methods::respond(call, request).await,
-                    false => Box::pin(call.etcd.page(client, request)).await,
-                })
+                    false => Box::pin(Self::page(call, client, request)).await,
+                }
             }
-        });
-        let mut http = http2::Builder::new(TokioExecutor::new());
-        http.timer(TokioTimer::new())
-            .auto_date_header(false)
-            .max_concurrent_streams(STREAMS_MAX)
-            .initial_connection_window_size(WINDOW_BYTES)
-            .initial_stream_window_size(WINDOW_BYTES)
-            .keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT);
-        let mut served = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service));
-        tokio::select! {
-            // Connection errors affect only the client, which sees them itself.
-            _ = &mut served => return,
-            _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
-        }
-        served.as_mut().graceful_shutdown();
-        let _ = served.await;
+        };
+        let stopping = async move {
+            let _ = stopping.wait_for(|is_stopping| *is_stopping).await;
+        };
+        http2::serve(stream, address, memory, stopping, respond).await;
     }
 }
 
-fn is_grpc(request: &Request<Incoming>) -> bool {
+fn is_grpc(request: &Request<Body>) -> bool {
     let kind = request.headers().get(hyper::header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }

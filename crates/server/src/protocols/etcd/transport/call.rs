@@ -4,19 +4,23 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::stream::{BoxStream, StreamExt, unfold};
 use hyper::HeaderMap;
 use lockkeeper_core::{FeatureLevel, Keys, StateMachine};
 use lockkeeper_node::{ClientConnection, Unavailable};
 use lockkeeper_wire::etcd as wire;
-use tokio::sync::{Semaphore, mpsc};
+use prost::Message;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
+use super::codec::{self, Format};
 use crate::auth::Caller;
 use crate::auth::identity::Identity;
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
+use crate::net::call_memory::{CallMemory, Charge};
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::auth::tokens::{User, common_name};
 use crate::protocols::etcd::{Etcd, errors};
@@ -25,10 +29,6 @@ use crate::protocols::etcd::{Etcd, errors};
 /// so that a slightly oversized request is rejected with etcd's error rather than a transport
 /// error.
 pub(crate) const RECEIVED_BYTES_MAX: usize = 4 << 20;
-
-/// Maximum number of requests that one connection may be receiving at the same time. Each request
-/// can be several megabytes.
-const RECEIVED_MAX: usize = 32;
 
 /// Maximum buffered responses per stream.
 const RESPONSES_MAX: usize = 16;
@@ -45,7 +45,7 @@ pub(crate) struct Call {
     pub(crate) etcd: Arc<Etcd>,
     pub(crate) caller: Arc<Caller>,
     pub(crate) connection: Arc<ClientConnection>,
-    pub(crate) receiving: Arc<Semaphore>,
+    pub(crate) memory: CallMemory,
     /// The etcd user that the client authenticated as.
     pub(crate) user: Option<User>,
     /// Whether the client sent an invalid auth token. This is reported only if a token is required.
@@ -58,39 +58,104 @@ pub(crate) struct Call {
 pub(crate) type Requests<Q> = BoxStream<'static, Q>;
 
 /// The sending half of a response stream.
-pub(crate) type Responses<A> = mpsc::Sender<Result<A, Status>>;
+pub(crate) struct Responses<A> {
+    call: Call,
+    format: Format<A>,
+    sender: mpsc::Sender<Result<Bytes, Status>>,
+}
 
-impl Call {
-    /// Creates the context that is shared by all calls on a connection. `identities` are the client
-    /// identities that were authenticated by the transport layer.
+/// The response stream has ended.
+pub(crate) struct Disconnected;
+
+impl<A: Message + 'static> Responses<A> {
+    /// Sends a response, or an error that ends the stream. Waits while the client is behind or
+    /// memory is short.
+    pub(crate) async fn send(&self, response: Result<A, Status>) -> Result<(), Disconnected> {
+        match response {
+            Ok(response) => {
+                self.call.memory.writable().await;
+                let charge = self.call.memory.reserve(self.size(&response)).await;
+                self.send_reserved(response, charge).await
+            }
+            Err(status) => self.sender.send(Err(status)).await.map_err(|_| Disconnected),
+        }
+    }
+
+    /// Returns the memory to reserve for a response.
+    pub(crate) fn size(&self, response: &A) -> usize {
+        self.format.size(response)
+    }
+
+    /// Sends a response for which `charge` was reserved.
+    pub(crate) async fn send_reserved(
+        &self,
+        response: A,
+        charge: Charge,
+    ) -> Result<(), Disconnected> {
+        let encoded = self.format.encode(&self.call, response, charge).await;
+        // The stream must not continue after a response that is missing.
+        let is_encoded = encoded.is_ok();
+        let is_sent = self.sender.send(encoded).await.is_ok();
+        if is_encoded && is_sent { Ok(()) } else { Err(Disconnected) }
+    }
+
+    /// Completes when the client has ended the call.
+    pub(crate) async fn closed(&self) {
+        self.sender.closed().await;
+    }
+}
+
+/// The context that is shared by all calls on a connection.
+pub(crate) struct Peer {
+    etcd: Arc<Etcd>,
+    caller: Arc<Caller>,
+    connection: Arc<ClientConnection>,
+    certified_user: Option<Arc<str>>,
+}
+
+impl Peer {
+    /// `identities` are the client identities that were authenticated by the transport layer.
     pub(crate) fn new(etcd: Arc<Etcd>, identities: Vec<Identity>) -> Self {
         let certified = identities.iter().find_map(common_name);
         Self {
             certified_user: certified.filter(|_| etcd.certificates_are_users).map(Arc::from),
             caller: Arc::new(Caller::new(etcd.enforcement, &etcd.access_log, identities)),
             connection: Arc::new(ClientConnection::new(etcd.node.clone())),
-            receiving: Arc::new(Semaphore::new(RECEIVED_MAX)),
-            user: None,
-            has_old_token: false,
             etcd,
         }
     }
 
+    pub(crate) fn call(&self, memory: CallMemory) -> Call {
+        Call {
+            etcd: Arc::clone(&self.etcd),
+            caller: Arc::clone(&self.caller),
+            connection: Arc::clone(&self.connection),
+            certified_user: self.certified_user.clone(),
+            memory,
+            user: None,
+            has_old_token: false,
+        }
+    }
+}
+
+impl Call {
     /// Starts serving a streaming call. The call ends when the response stream is dropped or the
     /// client sends a malformed request.
     pub(crate) fn begin<Q, A, F>(
         self,
         requests: BoxStream<'static, Result<Q, Status>>,
         serve: impl Fn(Self, Requests<Q>, Responses<A>) -> F,
+        format: Format<A>,
         needs_leader: bool,
-    ) -> BoxStream<'static, Result<A, Status>>
+    ) -> BoxStream<'static, Result<Bytes, Status>>
     where
         Q: Send + 'static,
         A: Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let (responses, receiver) = mpsc::channel(RESPONSES_MAX);
-        let failed = responses.clone();
+        let (sender, receiver) = mpsc::channel(RESPONSES_MAX);
+        let failed = sender.clone();
+        let responses = Responses { call: self.clone(), format, sender };
         let (malformed, mut is_malformed) = mpsc::channel(1);
         let requests = requests.scan(malformed, |malformed, request| {
             std::future::ready(request.map_err(|status| malformed.try_send(status)).ok())
@@ -112,6 +177,27 @@ impl Call {
             receiver.recv().await.map(|response| (response, receiver))
         };
         unfold(receiver, next).boxed()
+    }
+
+    /// Applies the memory allowance of the call's credentials to an HTTP route that performs its
+    /// own authorization.
+    pub(crate) fn limit_page(&self, headers: &HeaderMap) -> Result<(), Status> {
+        let mut call = Self { caller: Arc::new(self.caller.fork()), ..self.clone() };
+        // The route reports an invalid token.
+        let _ = call.caller.is_checked().then(|| call.identify(headers));
+        call.limit_if_anonymous()
+    }
+
+    /// Restricts the call to a small memory allowance if access rules are enforced and its client
+    /// has neither credentials nor a permission.
+    pub(crate) fn limit_if_anonymous(&self) -> Result<(), Status> {
+        if !self.caller.is_checked() {
+            return Ok(());
+        }
+        let principal = self.caller.principal();
+        let is_known = principal.name().is_some()
+            || self.etcd.node.query(|state, _| state.access().knows(principal.ids()));
+        self.memory.set_anonymous(!is_known).map_err(|error| codec::exhausted(&error))
     }
 
     pub(crate) async fn stopping(&self) {

@@ -4,23 +4,26 @@
 use std::future::Future;
 use std::sync::{Arc, LazyLock};
 
-use axum::body::{Body, BodyDataStream, to_bytes};
+use axum::body::Body;
 use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use axum::routing::{MethodRouter, post};
 use axum::{Router, http::header};
-use bytes::{Buf, BytesMut};
+use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::stream::{BoxStream, unfold};
+use futures_util::stream::{BoxStream, iter, try_unfold};
 use lockkeeper_wire::etcd::DESCRIPTOR;
 use prost::{Message, Name};
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, SerializeOptions};
 use tonic::{Code, Status};
 
-use super::call::{Call, RECEIVED_BYTES_MAX, Requests, Responses};
+use super::call::{Call, Peer, RECEIVED_BYTES_MAX, Requests, Responses};
+use super::codec::{self, Format, SHORT_MESSAGE_BYTES};
 use super::methods;
-use crate::http::{Client, TimeoutExemptions};
+use crate::http::messages::{JsonObjects, Messages, ReadError, Whole};
+use crate::http::{Client, TimeoutExemptions, metered_body};
+use crate::net::call_memory::CallMemory;
 use crate::protocols::etcd::Etcd;
 use crate::protocols::etcd::auth::permissions::Need;
 
@@ -43,27 +46,36 @@ pub(crate) fn unary<Q, A, F>(
     respond: impl Fn(Call, Q) -> F + Clone + Send + Sync + 'static,
 ) -> Page
 where
-    Q: Message + Name + Default,
-    A: Message + Name + Send,
+    Q: Message + Name + Default + 'static,
+    A: Message + Name + 'static,
     F: Future<Output = Result<A, Status>> + Send,
 {
     post(
         async move |State(etcd),
                     client: Extension<Client>,
                     Extension(exemptions),
+                    Extension(memory): Extension<CallMemory>,
                     headers: HeaderMap,
                     body| {
             let _waits = TimeoutExemptions::wait(&exemptions);
             let result = async {
-                let call = Call::new(etcd, client.identities()).admit(need, &headers).await?;
-                let body = to_bytes(body, BODY_BYTES_MAX).await;
-                let body = body.map_err(|error| Status::invalid_argument(error.to_string()))?;
+                let call = Peer::new(etcd, client.identities()).call(memory.clone());
+                let call = call.admit(need, &headers).await?;
+                let mut body = Messages::new(body, Whole(BODY_BYTES_MAX), &memory);
+                let text = body.next().await.map_err(|error| read_error(&error))?;
+                let _received = body.finish();
                 // Many clients send nothing for a message without fields.
-                let body = if body.is_empty() { b"{}" } else { &body[..] };
-                to_json(&respond(call, from_json(body)?).await?)
+                let text = text.unwrap_or_else(|| Bytes::from_static(b"{}"));
+                let message = to_protobuf::<Q>(&call, text).await?;
+                codec::execute(&call, message, respond, &format(to_json)).await
             };
             match result.await {
-                Ok(text) => json(StatusCode::OK, Body::from(text)),
+                Ok(text) => {
+                    let length = text.len();
+                    let mut response = json(StatusCode::OK, metered_body(iter([text]), memory));
+                    response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
+                    response
+                }
                 Err(status) => failure(&status),
             }
         },
@@ -85,24 +97,24 @@ where
         async move |State(etcd),
                     client: Extension<Client>,
                     Extension(exemptions),
+                    Extension(memory): Extension<CallMemory>,
                     headers: HeaderMap,
                     body: Body| {
-            let call = match Call::new(etcd, client.identities()).admit(need, &headers).await {
+            let call = Peer::new(etcd, client.identities()).call(memory.clone());
+            let call = match call.admit(need, &headers).await {
                 Ok(call) => call,
                 Err(status) => return failure(&status),
             };
-            let responses = call.begin(objects(body.into_data_stream()), &serve, false);
+            let requests = objects(call.clone(), body);
+            let responses = call.begin(requests, &serve, format(to_line), false);
             let waits = TimeoutExemptions::wait(&exemptions);
             let lines = responses.map(move |response| {
                 let _waits = &waits;
-                let text = response.and_then(|response| to_json(&response));
-                let line = match text {
-                    Ok(text) => format!("{{\"result\":{text}}}\n"),
-                    Err(status) => format!("{{\"error\":{}}}\n", stream_error(&status)),
-                };
-                Ok::<_, std::convert::Infallible>(line)
+                response.unwrap_or_else(|status| {
+                    format!("{{\"error\":{}}}\n", stream_error(&status)).into()
+                })
             });
-            json(StatusCode::OK, Body::from_stream(lines))
+            json(StatusCode::OK, metered_body(lines, memory))
         },
     )
 }
@@ -111,36 +123,30 @@ type Page = MethodRouter<Arc<Etcd>>;
 
 /// Parses a request body as a stream of JSON objects.
 fn objects<Q: Message + Name + Default + 'static>(
-    body: BodyDataStream,
+    call: Call,
+    body: Body,
 ) -> BoxStream<'static, Result<Q, Status>> {
-    let next = |(mut body, mut came): (BodyDataStream, BytesMut)| async move {
-        loop {
-            let mut values = serde_json::Deserializer::from_slice(&came).into_iter();
-            let first: Option<Result<serde_json::Value, _>> = values.next();
-            let end = values.byte_offset();
-            match first {
-                Some(Ok(value)) => {
-                    came.advance(end);
-                    return Some((from_json(value.to_string().as_bytes()), (body, came)));
-                }
-                Some(Err(error)) if !error.is_eof() || came.len() > BODY_BYTES_MAX => {
-                    let status = Status::invalid_argument(error.to_string());
-                    return Some((Err(status), (body, came)));
-                }
-                Some(Err(_)) | None => {}
-            }
-            let Some(more) = body.next().await else {
-                let is_cut_off = !came.split().trim_ascii().is_empty();
-                let status = Status::invalid_argument("unexpected EOF");
-                return is_cut_off.then_some((Err(status), (body, came)));
-            };
-            came.extend_from_slice(&more.ok()?);
-        }
+    let objects = Messages::new(body, JsonObjects::new(BODY_BYTES_MAX), &call.memory);
+    let next = |(call, mut objects): (Call, Messages<JsonObjects>)| async move {
+        let text = objects.next().await.map_err(|error| read_error(&error))?;
+        let Some(text) = text else { return Ok(None) };
+        let message = to_protobuf::<Q>(&call, text).await?;
+        let (request, _) = codec::decode::<Q>(&call, message).await?;
+        Ok(Some((request, (call, objects))))
     };
-    unfold((body, BytesMut::new()), next).boxed()
+    try_unfold((call, objects), next).boxed()
 }
 
-fn from_json<Q: Message + Name + Default>(text: &[u8]) -> Result<Q, Status> {
+fn read_error(error: &ReadError) -> Status {
+    codec::read_error(error, Code::InvalidArgument)
+}
+
+/// Converts a JSON request to its protobuf encoding.
+async fn to_protobuf<Q: Name + 'static>(call: &Call, text: Bytes) -> Result<Bytes, Status> {
+    codec::convert(call, text.len() <= SHORT_MESSAGE_BYTES, move || from_json::<Q>(&text)).await
+}
+
+fn from_json<Q: Name>(text: &[u8]) -> Result<Bytes, Status> {
     let invalid = |error: &dyn std::fmt::Display| Status::invalid_argument(error.to_string());
     let message = MESSAGES.get_message_by_name(&Q::full_name());
     let message = message.ok_or_else(|| Status::internal("unknown message type"))?;
@@ -158,20 +164,30 @@ fn from_json<Q: Message + Name + Default>(text: &[u8]) -> Result<Q, Status> {
     if Q::NAME == "AuthUserAddRequest" && !has_password() {
         parse(true)?;
     }
-    Q::decode(&*read.encode_to_vec()).map_err(|error| invalid(&error))
+    Ok(read.encode_to_vec().into())
 }
 
-fn to_json<A: Message + Name>(response: &A) -> Result<String, Status> {
+fn format<A>(encode: fn(&A) -> Result<Vec<u8>, Status>) -> Format<A> {
+    Format { encode, expansion: 2, short_bytes: SHORT_MESSAGE_BYTES }
+}
+
+/// Encodes one response of a stream.
+fn to_line<A: Message + Name>(response: &A) -> Result<Vec<u8>, Status> {
+    Ok([b"{\"result\":", &*to_json(response)?, b"}\n"].concat())
+}
+
+fn to_json<A: Message + Name>(response: &A) -> Result<Vec<u8>, Status> {
     let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
     let message = MESSAGES.get_message_by_name(&A::full_name());
     let message = message.ok_or_else(|| Status::internal("unknown message type"))?;
-    let response = DynamicMessage::decode(message, &*response.encode_to_vec());
+    let response = DynamicMessage::decode(message, Bytes::from(response.encode_to_vec()));
     let response = response.map_err(|error| internal(&error))?;
     let mut text = Vec::new();
     let options = SerializeOptions::new().use_proto_field_name(true);
     let mut output = serde_json::Serializer::new(&mut text);
     response.serialize_with_options(&mut output, &options).map_err(|error| internal(&error))?;
-    String::from_utf8(text).map_err(|error| internal(&error))
+    text.shrink_to_fit();
+    Ok(text)
 }
 
 fn json(code: StatusCode, body: Body) -> Response {
@@ -184,7 +200,7 @@ fn json(code: StatusCode, body: Body) -> Response {
 
 /// Builds an error response. Different etcd versions use different field names, so the response
 /// includes all of them.
-fn failure(status: &Status) -> Response {
+pub(crate) fn failure(status: &Status) -> Response {
     let (text, code) = (status.message(), i32::from(status.code()));
     let body = serde_json::json!({ "error": text, "message": text, "code": code });
     json(http_code(status.code()), Body::from(body.to_string()))

@@ -1,27 +1,32 @@
 //! Adapts the etcd service handlers to gRPC.
 
+use std::convert::Infallible;
 use std::future::Future;
-use std::marker::PhantomData;
+use std::io::Read;
 use std::sync::Arc;
 
-use futures_util::StreamExt;
-use hyper::body::Incoming;
-use hyper::{Request, Response};
+use axum::body::Body;
+use bytes::Bytes;
+use flate2::bufread::MultiGzDecoder;
+use futures_util::stream::{Stream, StreamExt, iter, try_unfold, unfold};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{HeaderMap, Request, Response};
 use prost::Message;
-use tonic::body::Body;
-use tonic::codec::{BufferSettings, Codec};
-use tonic::server::{Grpc, StreamingService, UnaryService};
-use tonic::{Code, Status, Streaming};
-use tonic_prost::{ProstDecoder, ProstEncoder};
+use tonic::{Code, Status};
 
 use super::call::{Call, RECEIVED_BYTES_MAX, Requests, Responses, needs_leader};
+use super::codec::{self, Format};
 use super::methods::Method;
+use crate::http::messages::{GRPC_PREFIX_BYTES, GrpcFrames, Messages, ReadError};
+use crate::net::call_memory::Charge;
 
 /// Serves a unary gRPC call.
 pub(crate) async fn unary<Q, A, F>(
     call: Call,
     method: Method,
-    request: Request<Incoming>,
+    request: Request<Body>,
     respond: impl Fn(Call, Q) -> F,
 ) -> Response<Body>
 where
@@ -30,26 +35,18 @@ where
     F: Future<Output = Result<A, Status>>,
 {
     let etcd = Arc::clone(&call.etcd);
-    let count = |code| etcd.response_counts.count(method.path, code);
-    let call = match call.admit(method.need, request.headers()).await {
-        Ok(call) => call,
-        Err(status) => {
-            count(status.code());
-            return status.into_http();
-        }
+    let (head, body) = request.into_parts();
+    let result = async {
+        let call = call.admit(method.need, &head.headers).await?;
+        let mut requests = Reader::new(&call, &head.headers, body)?;
+        let message = requests.next(&call).await?;
+        let message = message.ok_or_else(|| Status::internal("the request has no message"))?;
+        codec::execute(&call, message, respond, &format()).await
     };
-    let mut receiving = call.receiving.acquire().await.ok();
-    let service = |request: tonic::Request<Q>| {
-        // The request has been received, so release the permit.
-        drop(receiving.take());
-        let response = respond(call.clone(), request.into_inner());
-        async move {
-            let response = response.await;
-            count(response.as_ref().map_or_else(Status::code, |_| Code::Ok));
-            Ok(tonic::Response::new(response?))
-        }
-    };
-    grpc::<A, Q>().unary(Function(service), request).await
+    let result = result.await;
+    let code = result.as_ref().map_or_else(Status::code, |_| Code::Ok);
+    etcd.response_counts.count(method.path, code);
+    result.map_or_else(Status::into_http, |message| response(iter([Ok(message)])))
 }
 
 /// Serves a streaming gRPC call. `serve` runs in a separate task until it returns or the client
@@ -57,7 +54,7 @@ where
 pub(crate) async fn stream<Q, A, F>(
     call: Call,
     method: Method,
-    request: Request<Incoming>,
+    request: Request<Body>,
     serve: impl Fn(Call, Requests<Q>, Responses<A>) -> F + Sync,
 ) -> Response<Body>
 where
@@ -65,72 +62,100 @@ where
     A: Message + Default + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
-    let call = match call.admit(method.need, request.headers()).await {
-        Ok(call) => call,
-        Err(status) => return status.into_http(),
+    let (head, body) = request.into_parts();
+    let result = async {
+        let call = call.admit(method.need, &head.headers).await?;
+        let reader = Reader::new(&call, &head.headers, body)?;
+        let next = |(call, mut reader): (Call, Reader)| async move {
+            let Some(message) = reader.next(&call).await? else { return Ok(None) };
+            let (request, _) = codec::decode::<Q>(&call, message).await?;
+            Ok(Some((request, (call, reader))))
+        };
+        let requests = try_unfold((call.clone(), reader), next).boxed();
+        Ok(call.begin(requests, &serve, format(), needs_leader(&head.headers)))
     };
-    let needs_leader = needs_leader(request.headers());
-    let service = |request: tonic::Request<Streaming<Q>>| {
-        let responses = call.clone().begin(request.into_inner().boxed(), &serve, needs_leader);
-        async move { Ok(tonic::Response::new(responses)) }
-    };
-    grpc::<A, Q>().streaming(Function(service), request).await
+    result.await.map_or_else(Status::into_http, response)
 }
 
-fn grpc<A: Message + 'static, Q: Message + Default + 'static>() -> Grpc<SmallBuffers<A, Q>> {
-    Grpc::new(SmallBuffers(PhantomData)).max_decoding_message_size(RECEIVED_BYTES_MAX)
+/// Reads the messages of a request and decompresses them.
+struct Reader {
+    messages: Messages<GrpcFrames>,
+    is_gzip: bool,
+    /// Covers the last decompressed message.
+    decompressed: Charge,
 }
 
-/// A `prost` codec with small initial buffers. The default codec in `tonic` allocates 16 KiB per
-/// call.
-struct SmallBuffers<A, Q>(PhantomData<fn(A) -> Q>);
-
-fn small_buffer() -> BufferSettings {
-    BufferSettings::new(512, 32 << 10)
-}
-
-impl<A: Message + 'static, Q: Message + Default + 'static> Codec for SmallBuffers<A, Q> {
-    type Encode = A;
-    type Decode = Q;
-    type Encoder = ProstEncoder<A>;
-    type Decoder = ProstDecoder<Q>;
-
-    fn encoder(&mut self) -> Self::Encoder {
-        ProstEncoder::new(small_buffer())
+impl Reader {
+    fn new(call: &Call, headers: &HeaderMap, body: Body) -> Result<Self, Status> {
+        let is_gzip = match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
+            None | Some(b"identity") => false,
+            Some(b"gzip") => true,
+            Some(_) => return Err(Status::unimplemented("the only supported compression is gzip")),
+        };
+        let messages = Messages::new(body, GrpcFrames(RECEIVED_BYTES_MAX), &call.memory);
+        Ok(Self { messages, is_gzip, decompressed: call.memory.charge() })
     }
 
-    fn decoder(&mut self) -> Self::Decoder {
-        ProstDecoder::new(small_buffer())
-    }
-}
-
-/// Adapts a function to tonic's service traits.
-struct Function<F>(F);
-
-impl<F, Q, A, R> UnaryService<Q> for Function<F>
-where
-    F: FnMut(tonic::Request<Q>) -> R,
-    R: Future<Output = Result<tonic::Response<A>, Status>>,
-{
-    type Response = A;
-    type Future = R;
-
-    fn call(&mut self, request: tonic::Request<Q>) -> R {
-        (self.0)(request)
+    async fn next(&mut self, call: &Call) -> Result<Option<Bytes>, Status> {
+        let failed = |error: ReadError| codec::read_error(&error, Code::Internal);
+        self.decompressed = call.memory.charge();
+        let Some(frame) = self.messages.next().await.map_err(failed)? else { return Ok(None) };
+        let message = frame.slice(GRPC_PREFIX_BYTES..);
+        if frame[0] == 0 {
+            return Ok(Some(message));
+        }
+        if !self.is_gzip {
+            return Err(Status::internal("a message is compressed, but grpc-encoding is not set"));
+        }
+        let decompress = move || gunzip(&message, RECEIVED_BYTES_MAX).map_err(failed);
+        let message = codec::convert(call, false, decompress).await?;
+        self.decompressed.resize(message.len()).map_err(|error| codec::exhausted(&error))?;
+        Ok(Some(message.into()))
     }
 }
 
-impl<F, Q, A, R, S> StreamingService<Q> for Function<F>
-where
-    F: FnMut(tonic::Request<Streaming<Q>>) -> R,
-    R: Future<Output = Result<tonic::Response<S>, Status>>,
-    S: futures_util::Stream<Item = Result<A, Status>>,
-{
-    type Response = A;
-    type ResponseStream = S;
-    type Future = R;
-
-    fn call(&mut self, request: tonic::Request<Streaming<Q>>) -> R {
-        (self.0)(request)
+/// Decompresses a message of at most `bytes_max` bytes.
+pub(crate) fn gunzip(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, ReadError> {
+    let mut message = Vec::new();
+    match MultiGzDecoder::new(compressed).take(bytes_max as u64 + 1).read_to_end(&mut message) {
+        Ok(length) if length > bytes_max => Err(ReadError::TooLarge(bytes_max)),
+        Ok(_) => Ok(message),
+        Err(_) => Err(ReadError::Malformed("a compressed message is not valid gzip data")),
     }
+}
+
+fn format<A: Message>() -> Format<A> {
+    Format { encode, expansion: 1, short_bytes: 2 << 20 }
+}
+
+fn encode<A: Message>(response: &A) -> Result<Vec<u8>, Status> {
+    let length = response.encoded_len();
+    let prefix = u32::try_from(length)
+        .map_err(|_| Status::resource_exhausted("the response is larger than 4 GiB"))?;
+    let mut frame = Vec::with_capacity(GRPC_PREFIX_BYTES + length);
+    frame.push(0);
+    frame.extend(prefix.to_be_bytes());
+    response.encode(&mut frame).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(frame)
+}
+
+/// Builds a response that consists of `messages`, up to the first error, and the status trailers.
+fn response(
+    messages: impl Stream<Item = Result<Bytes, Status>> + Send + Unpin + 'static,
+) -> Response<Body> {
+    let frames = unfold(Some(messages), |messages| async move {
+        let mut messages = messages?;
+        let status = match messages.next().await {
+            Some(Ok(message)) => return Some((Frame::data(message), Some(messages))),
+            Some(Err(status)) => status,
+            None => Status::ok(""),
+        };
+        let mut trailers = HeaderMap::new();
+        // The message is percent-encoded, so it is always a valid header value.
+        let _ = status.add_header(&mut trailers);
+        Some((Frame::trailers(trailers), None))
+    });
+    let mut response = Response::new(Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>))));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
 }

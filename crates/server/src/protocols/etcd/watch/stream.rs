@@ -1,4 +1,4 @@
-//! An etcd watch stream. It reads the key history at the client's pace, so events are never queued
+//! An etcd watch stream. It reads the key history at the client's pace, so few events are queued
 //! and another server can resume from the same revision.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,9 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use lockkeeper_core::KeyRange;
+use lockkeeper_wire::etcd::watch_create_request::FilterType;
 use lockkeeper_wire::etcd::{self as wire, watch_request::RequestUnion};
 use prost::Message;
-use tokio::sync::mpsc::error::SendError;
 use tokio::task::yield_now;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tonic::Status;
@@ -18,8 +18,9 @@ use super::wakeups::Inbox;
 use super::watcher::Watcher;
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
+use crate::net::call_memory::Charge;
 use crate::protocols::etcd::auth::permissions::Need;
-use crate::protocols::etcd::transport::call::{Call, Requests, Responses};
+use crate::protocols::etcd::transport::call::{Call, Disconnected, Requests, Responses};
 
 /// Response size in bytes above which a response is split, if the watch enables fragmentation.
 const FRAGMENT_BYTES: usize = 2 << 20;
@@ -30,14 +31,8 @@ const WATCHERS_MAX: usize = 100_000;
 /// The watch ID in responses that do not belong to a specific watcher.
 const NO_WATCHER: i64 = -1;
 
-/// The client has disconnected.
-struct Disconnected;
-
-impl<T> From<SendError<T>> for Disconnected {
-    fn from(_: SendError<T>) -> Self {
-        Self
-    }
-}
+/// Memory counted per watcher, in bytes, in addition to its request.
+const WATCHER_BYTES: usize = 512;
 
 struct WatchStream {
     call: Call,
@@ -118,7 +113,17 @@ impl WatchStream {
             created: true,
             ..Default::default()
         };
-        if let Err(cancel_reason) = self.check(&create) {
+        // Copy the keys, so that the watcher does not retain the whole request buffer.
+        create.key = Bytes::copy_from_slice(&create.key);
+        create.range_end = Bytes::copy_from_slice(&create.range_end);
+        // Filters are matched against every event, so repeated and unknown ones are removed.
+        let known = [FilterType::Noput, FilterType::Nodelete].map(i32::from);
+        create.filters = known.into_iter().filter(|it| create.filters.contains(it)).collect();
+        let mut charge = self.call.memory.charge();
+        let bytes = WATCHER_BYTES + create.encoded_len();
+        let checked = self.check(&create);
+        let checked = checked.and_then(|()| charge.resize(bytes).map_err(|it| it.to_string()));
+        if let Err(cancel_reason) = checked {
             let canceled = true;
             let watch_id = NO_WATCHER;
             let refused = wire::WatchResponse { watch_id, canceled, cancel_reason, ..created };
@@ -138,7 +143,7 @@ impl WatchStream {
         let next = if create.start_revision == 0 { revision + 1 } else { create.start_revision };
         #[cfg(feature = "mutations")]
         let next = next + i64::from(mutated(Mutation::SkipFirstRevision));
-        self.watchers.insert(id, Watcher::new(create, next));
+        self.watchers.insert(id, Watcher::new(create, next, charge));
         self.behind.insert(id);
         Ok(())
     }
@@ -170,11 +175,41 @@ impl WatchStream {
         last: i64,
     ) -> Result<(), Disconnected> {
         for id in ids {
-            for response in self.next_responses(id, last) {
-                self.respond(response).await?;
-            }
+            self.advance_one(id, last).await?;
         }
         Ok(())
+    }
+
+    /// Sends the next batch of one watcher. If no memory is available for the batch, it is
+    /// discarded and read from the history again once memory has been reserved.
+    async fn advance_one(&mut self, id: i64, last: i64) -> Result<(), Disconnected> {
+        let mut reserved: Option<Charge> = None;
+        loop {
+            self.call.memory.writable().await;
+            let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
+            watcher.resume();
+            let next = watcher.next;
+            let mut responses = self.next_responses(id, last);
+            let Some(final_part) = responses.pop() else { return Ok(()) };
+            let Some(watcher) = self.watchers.get_mut(&id) else {
+                // The response cancels the watcher.
+                return self.respond(final_part).await;
+            };
+            let size =
+                responses.iter().chain([&final_part]).map(|it| self.responses.size(it)).sum();
+            let charge = reserved.take().filter(|charge| size / 2 <= charge.bytes());
+            if let Some(mut charge) = charge.or_else(|| self.call.memory.try_reserve(size)) {
+                for part in responses {
+                    let charge = charge.split(self.responses.size(&part));
+                    self.responses.send_reserved(part, charge).await?;
+                }
+                return self.responses.send_reserved(final_part, charge).await;
+            }
+            watcher.resume();
+            watcher.next = next;
+            drop((responses, final_part));
+            reserved = Some(self.call.memory.reserve(size).await);
+        }
     }
 
     /// Returns the next responses for a watcher, which contain either events or a cancellation.
@@ -265,7 +300,7 @@ impl WatchStream {
     }
 
     async fn respond(&self, response: wire::WatchResponse) -> Result<(), Disconnected> {
-        Ok(self.responses.send(Ok::<_, Status>(response)).await?)
+        self.responses.send(Ok(response)).await
     }
 }
 

@@ -6,6 +6,7 @@ use lockkeeper_core::{KeyPlace, KeyRange, KeyVersion, Keys};
 use lockkeeper_wire::etcd::{self as wire, event::EventType, watch_create_request::FilterType};
 
 use super::wakeups::{Inbox, Parked, Wakeups};
+use crate::net::call_memory::Charge;
 use crate::protocols::etcd::convert;
 
 /// Target number of events per batch. A batch that reaches this number ends after the current
@@ -26,12 +27,14 @@ pub(crate) struct Watcher {
     pub(crate) has_sent_events: bool,
     /// Set while the watcher waits for a change to its keys. `next` does not advance meanwhile.
     parked: Option<Parked>,
+    /// Counts the watcher toward the client memory limit.
+    _charge: Charge,
 }
 
 impl Watcher {
     /// Creates a watcher that starts at revision `next`.
-    pub(crate) const fn new(create: wire::WatchCreateRequest, next: i64) -> Self {
-        Self { create, next, has_sent_events: false, parked: None }
+    pub(crate) const fn new(create: wire::WatchCreateRequest, next: i64, charge: Charge) -> Self {
+        Self { create, next, has_sent_events: false, parked: None, _charge: charge }
     }
 
     pub(crate) fn range(&self) -> KeyRange<'_> {

@@ -1,0 +1,218 @@
+//! Decodes requests and encodes responses for gRPC and the JSON gateway, within the client memory
+//! limit. Expensive conversions run on a blocking thread.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use lockkeeper_wire::etcd::{self as wire, request_op::Request};
+use prost::Message;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+use super::call::Call;
+use crate::http::messages::ReadError;
+use crate::net::call_memory::{Charge, Exhausted};
+use crate::protocols::etcd::errors;
+
+/// A message of up to this size is converted on the calling thread.
+pub(crate) const SHORT_MESSAGE_BYTES: usize = 64 << 10;
+
+/// A transaction with up to this many operations is decoded on the calling thread.
+const SHORT_TXN_OPS: usize = 10_000;
+
+/// The nesting depth at which `prost` rejects a message.
+const DEPTH_MAX: usize = 100;
+
+/// How long a read waits for memory for its response.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The encoding of responses of type `A`.
+pub(crate) struct Format<A> {
+    pub(crate) encode: fn(&A) -> Result<Vec<u8>, Status>,
+    /// The estimated size of an encoded response, as a multiple of its protobuf size.
+    pub(crate) expansion: usize,
+    /// The largest protobuf size that is encoded on the calling thread.
+    pub(crate) short_bytes: usize,
+}
+
+impl<A: Message + 'static> Format<A> {
+    /// Returns the memory to reserve for a response.
+    pub(crate) fn size(&self, response: &A) -> usize {
+        response.encoded_len() * self.expansion
+    }
+
+    /// Encodes a response for which `charge` was reserved.
+    pub(crate) async fn encode(
+        &self,
+        call: &Call,
+        response: A,
+        charge: Charge,
+    ) -> Result<Bytes, Status> {
+        let (encode, is_short) = (self.encode, charge.bytes() <= self.short_bytes * self.expansion);
+        convert(call, is_short, move || Ok(charge.attach(encode(&response)?))).await
+    }
+}
+
+pub(crate) fn exhausted(error: &Exhausted) -> Status {
+    errors::status(Code::Unavailable, &format!("too many requests: {error}"))
+}
+
+/// Converts a read error to a status. `malformed` is the code for invalid input.
+pub(crate) fn read_error(error: &ReadError, malformed: Code) -> Status {
+    let code = match error {
+        ReadError::Exhausted(error) => return exhausted(error),
+        ReadError::TooLarge(_) if malformed == Code::Internal => Code::OutOfRange,
+        ReadError::TooLarge(_) | ReadError::Malformed(_) => malformed,
+        ReadError::TimedOut | ReadError::Interrupted => Code::Unavailable,
+    };
+    Status::new(code, error.to_string())
+}
+
+/// Runs a conversion, on a blocking thread unless it is short.
+pub(crate) async fn convert<T: Send + 'static>(
+    call: &Call,
+    is_short: bool,
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    if is_short {
+        return work();
+    }
+    // A request stream is not polled while its handler waits for the client. A separate task
+    // ensures that such a stream cannot hold a permit.
+    let (etcd, mut task) = (Arc::clone(&call.etcd), JoinSet::new());
+    task.spawn(async move {
+        let permit = Arc::clone(&etcd.converting).acquire_owned().await;
+        // The permit is held until the work ends, even if the call is cancelled.
+        etcd.node.run_blocking(move || (work(), drop(permit)).0).await
+    });
+    let done = task.join_next().await.and_then(Result::ok).ok_or_else(errors::stopped)?;
+    done.map_err(|why| errors::unavailable(&why))?
+}
+
+/// Decodes a protobuf request. A decoded transaction can be 100× larger than its encoding, so its
+/// operations are counted first. The charge covers the decoded operations.
+pub(crate) async fn decode<Q: Message + Default + 'static>(
+    call: &Call,
+    message: Bytes,
+) -> Result<(Q, Charge), Status> {
+    let (mut charge, mut ops) = (call.memory.charge(), 0);
+    let is_txn = std::any::TypeId::of::<Q>() == std::any::TypeId::of::<wire::TxnRequest>();
+    // An operation takes at least 2 bytes.
+    if is_txn && message.len() > 2 * SHORT_TXN_OPS {
+        let (message, ops_max) = (message.clone(), call.etcd.settings.txn_ops_max);
+        ops = match count_ops(&message, ops_max, SHORT_TXN_OPS, 0)? {
+            ops @ ..=SHORT_TXN_OPS => ops,
+            _ => convert(call, false, move || count_ops(&message, ops_max, usize::MAX, 0)).await?,
+        };
+    }
+    let is_short = ops <= SHORT_TXN_OPS;
+    if !is_short && message.len() > call.etcd.settings.request_bytes_max {
+        return Err(errors::invalid("request is too large"));
+    }
+    charge.resize(ops * size_of::<wire::RequestOp>()).map_err(|error| exhausted(&error))?;
+    let decode = move || Q::decode(message).map_err(|error| Status::internal(error.to_string()));
+    Ok((convert(call, is_short, decode).await?, charge))
+}
+
+/// Iterates over the length-delimited fields of a message, up to the first malformed field.
+fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        while !message.is_empty() {
+            let (number, kind) = decode_key(&mut message).ok()?;
+            if kind == WireType::LengthDelimited {
+                let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
+                return Some((number, message.split_off(..length)?));
+            }
+            skip_field(kind, number, &mut message, DecodeContext::default()).ok()?;
+        }
+        None
+    })
+}
+
+/// Counts the comparisons and operations of an encoded transaction, including nested ones, and
+/// applies etcd's limit `ops_max`. Counting stops once the result exceeds `enough`.
+pub(crate) fn count_ops(
+    txn: &[u8],
+    ops_max: usize,
+    enough: usize,
+    depth: usize,
+) -> Result<usize, Status> {
+    const COMPARE: u32 = 1;
+    const SUCCESS: u32 = 2;
+    const FAILURE: u32 = 3;
+    const REQUEST_TXN: u32 = 4;
+    let mut counts = [0; 3];
+    for (number, _) in fields(txn).filter(|(number, _)| (COMPARE..=FAILURE).contains(number)) {
+        let count = &mut counts[(number - COMPARE) as usize];
+        *count += 1;
+        if *count > ops_max {
+            return Err(errors::invalid("too many operations in txn request"));
+        }
+    }
+    let left = ops_max - counts.into_iter().max().unwrap_or(0);
+    let mut total = counts.into_iter().sum();
+    let ops = fields(txn).filter(|(number, _)| matches!(*number, SUCCESS | FAILURE));
+    for (_, inner) in ops.flat_map(|(_, op)| fields(op)).filter(|(it, _)| *it == REQUEST_TXN) {
+        if total > enough || depth >= DEPTH_MAX {
+            break;
+        }
+        total += count_ops(inner, left, enough - total, depth + 1)?;
+    }
+    Ok(total)
+}
+
+/// Executes a unary request and encodes its response.
+///
+/// If no memory is available for the response of a read, the response is discarded, and the read is
+/// repeated once memory has been reserved. A write cannot be repeated, so its outcome is then
+/// reported as unknown.
+pub(crate) async fn execute<Q, A, F>(
+    call: &Call,
+    message: Bytes,
+    respond: impl Fn(Call, Q) -> F,
+    format: &Format<A>,
+) -> Result<Bytes, Status>
+where
+    Q: Message + Default + 'static,
+    A: Message + 'static,
+    F: Future<Output = Result<A, Status>>,
+{
+    let mut reserved = None;
+    loop {
+        let (request, _decoded) = decode::<Q>(call, message.clone()).await?;
+        let is_read = is_read(&request);
+        let response = respond(call.clone(), request).await?;
+        let size = format.size(&response);
+        // The keys may have grown a little since the memory was reserved.
+        let charge = reserved.take().filter(|it: &Charge| size / 2 <= it.bytes());
+        if let Some(charge) = charge.or_else(|| call.memory.try_reserve(size)) {
+            return format.encode(call, response, charge).await;
+        }
+        drop(response);
+        if !is_read {
+            return Err(errors::timed_out());
+        }
+        let charge = timeout(MEMORY_TIMEOUT, call.memory.reserve(size)).await;
+        reserved = Some(charge.map_err(|_| exhausted(&Exhausted))?);
+    }
+}
+
+/// Whether a request changes nothing and may have a large response.
+fn is_read(request: &dyn Any) -> bool {
+    request.is::<wire::RangeRequest>()
+        || request.is::<wire::LeaseTimeToLiveRequest>()
+        || request.is::<wire::LeaseLeasesRequest>()
+        || request.downcast_ref().is_some_and(is_read_only)
+}
+
+fn is_read_only(txn: &wire::TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
+        Some(Request::RequestRange(_)) => true,
+        Some(Request::RequestTxn(inner)) => is_read_only(inner),
+        _ => false,
+    })
+}
