@@ -9,9 +9,10 @@ mod wire;
 
 use harness::Target;
 use lockkeeper_node::fuzzing as node;
+use lockkeeper_server::fuzzing as server;
 
 /// All targets.
-pub const TARGETS: [Target; 9] = [
+pub const TARGETS: [Target; 13] = [
     wire::WIRE,
     jute::JUTE,
     state::COMMANDS,
@@ -21,10 +22,19 @@ pub const TARGETS: [Target; 9] = [
     from_node(node::MESSAGES),
     from_node(node::IMAGE),
     from_node(node::LOG),
+    from_server(server::GRPC),
+    from_server(server::JSON),
+    from_server(server::AUTHORITY),
+    from_server(server::SASL),
 ];
 
 const fn from_node(target: node::Target) -> Target {
     let node::Target { name, run, seeds, bytes_flat, bytes_each } = target;
+    Target { name, run, seeds, bytes_flat, bytes_each }
+}
+
+const fn from_server(target: server::Target) -> Target {
+    let server::Target { name, run, seeds, bytes_flat, bytes_each } = target;
     Target { name, run, seeds, bytes_flat, bytes_each }
 }
 
