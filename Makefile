@@ -103,7 +103,7 @@ etcd-examples: | $(CLIENTS_AFTER)
 
 # --- Long-running tests ---------------------------------------------------------------------------
 
-FUZZ_TARGETS := wire jute commands apply state frames messages image log
+FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl
 LONG := soak proof hunt core-hunt chaos crash-loop payments engines etcd-beside datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load
 .PHONY: all packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%) pgo
 

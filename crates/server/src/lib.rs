@@ -12,6 +12,9 @@ mod auth;
 mod boot_id;
 mod config;
 mod frontend;
+#[cfg(any(test, feature = "fuzzing"))]
+#[doc(hidden)]
+pub mod fuzzing;
 mod http;
 mod lock_view;
 #[cfg(feature = "mutations")]

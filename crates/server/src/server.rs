@@ -114,10 +114,11 @@ impl Server {
         let (mut collectors, pages) = collect_from_frontends(&frontends, &listeners);
         let open = Arc::clone(&connections);
         collectors.extend(security_metrics(&access_log, tls.as_ref()));
+        let memory = Arc::clone(&metrics.memory);
         let metrics = Arc::new(Metrics::new(node.clone(), open, metrics, clock, collectors));
         let (frame_timeout, is_stopping) = (config.frame_timeout, stopping.subscribe());
         let rules = http::Rules::new(&node, config.enforcement(), &access_log);
-        let http = http::start(rules, metrics, pages, frame_timeout, is_stopping);
+        let http = http::start(rules, metrics, memory, pages, frame_timeout, is_stopping);
         let (http, http_ended, pages) = http.map_err(StartError::Http)?;
         frontends.iter().for_each(|frontend| frontend.set_pages(&pages));
         let handshake_timeout = config.handshake_timeout;

@@ -36,7 +36,7 @@ use crate::net::tls::Versions;
 use crate::scans::ScanQueue;
 
 mod admin;
-mod auth;
+pub(crate) mod auth;
 mod connection;
 mod import;
 mod lock_log;

@@ -15,6 +15,7 @@ use lockkeeper_wire::native::{
 
 use crate::harness::{Client, Running, TIMEOUT};
 
+mod anonymous;
 mod etcd;
 mod http;
 mod leases;

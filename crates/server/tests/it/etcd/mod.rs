@@ -10,3 +10,4 @@ mod limits;
 mod locks;
 mod passwords;
 mod request_fields;
+pub(crate) mod transport;

@@ -24,11 +24,13 @@ impl Call {
             return Err(errors::no_leader());
         }
         let authorization = self.identify(headers).and_then(|()| self.authorize(&need));
+        self.limit_if_anonymous()?;
         // This server may not have applied a recent change to the access tokens or rules yet.
         if authorization.is_err() || matches!(need, Need::Admin) {
             self.read_index().await.or_else(|why| authorization.and(Err(why)))?;
             self.identify(headers)?;
             self.authorize(&need)?;
+            self.limit_if_anonymous()?;
         }
         Ok(self)
     }
@@ -50,7 +52,7 @@ impl Call {
     }
 
     /// Identifies the client by the call's token, or otherwise by its certificate.
-    fn identify(&mut self, headers: &HeaderMap) -> Result<(), Status> {
+    pub(crate) fn identify(&mut self, headers: &HeaderMap) -> Result<(), Status> {
         if let Some(token) = token(headers) {
             return self.authenticate(token);
         }

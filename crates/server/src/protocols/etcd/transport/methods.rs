@@ -7,10 +7,9 @@
 use std::sync::Arc;
 
 use axum::Router;
-use hyper::body::Incoming;
+use axum::body::Body;
 use hyper::{Request, Response};
 use tonic::Status;
-use tonic::body::Body;
 
 use super::call::Call;
 use super::{gateway, grpc};
@@ -34,7 +33,7 @@ macro_rules! methods {
 
         /// Dispatches a gRPC call. Each handler's future is boxed, so a call allocates only as much
         /// memory as its own handler needs.
-        pub(crate) async fn respond(call: Call, request: Request<Incoming>) -> Response<Body> {
+        pub(crate) async fn respond(call: Call, request: Request<Body>) -> Response<Body> {
             match request.uri().path() {
                 $($path => {
                     let method = Method { path: $path, need: Need::$need };
