@@ -12,3 +12,4 @@ mod limits;
 mod locks;
 mod passwords;
 mod request_fields;
+pub(crate) mod transport;
