@@ -1,0 +1,125 @@
+//! Clients that hold locks unrelated to the load: one for each protocol on each server.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use futures_util::future::{FutureExt, try_join_all};
+use lockkeeper::{Client, Guard};
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::Addresses;
+use crate::zookeeper;
+
+/// The holders. They have their own thread, so the load generator cannot delay their renewals.
+pub(crate) struct Holders {
+    holders: Vec<Holder>,
+    timeout: Duration,
+    runtime: Runtime,
+}
+
+struct Holder {
+    name: String,
+    hold: Hold,
+}
+
+enum Hold {
+    /// A lock of the client library, through the native protocol or the etcd API.
+    Lock { guard: Guard, client: Client },
+    /// An ephemeral znode. The task returns when the session is lost. The library's ZooKeeper
+    /// backend is not used, because it gives each response only 1/12 of the TTL.
+    Znode { keeper: JoinHandle<anyhow::Error>, address: String },
+}
+
+impl Holders {
+    /// Connects new clients and acquires their locks. Waits up to `timeout` for the servers.
+    pub(crate) fn acquire(servers: &[Addresses], ttl: Duration, timeout: Duration) -> Result<Self> {
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let holders = (1..).zip(servers).flat_map(|(id, server)| {
+            let Addresses { client, zookeeper, .. } = server;
+            [("lockkeeper", client), ("etcd", client), ("zookeeper", zookeeper)].map(
+                |(scheme, address)| {
+                    let name = format!("the {scheme} holder on server {id}");
+                    Holder::acquire(
+                        name,
+                        async move || Hold::acquire(scheme, address, ttl).await,
+                        timeout,
+                    )
+                },
+            )
+        });
+        let holders = runtime.block_on(try_join_all(holders))?;
+        Ok(Self { holders, timeout, runtime })
+    }
+
+    /// Fails unless every holder still has its lock, and can acquire and release another one.
+    pub(crate) fn check(&mut self) -> Result<()> {
+        let probes = self.holders.iter().map(async |holder| {
+            let probe = timeout(self.timeout, holder.hold.probe()).await;
+            probe
+                .unwrap_or_else(|elapsed| Err(elapsed.into()))
+                .with_context(|| format!("{} cannot acquire and release another lock", holder.name))
+        });
+        let probed = self.runtime.block_on(try_join_all(probes));
+        let lost = self.holders.iter_mut().filter_map(|holder| {
+            holder.hold.loss().map(|error| format!("{} ({error:#})", holder.name))
+        });
+        let lost: Vec<_> = lost.collect();
+        ensure!(lost.is_empty(), "locks were lost by {}", lost.join(", "));
+        probed.map(drop)
+    }
+}
+
+impl Holder {
+    /// Repeats `attempt` until the server is ready.
+    async fn acquire(
+        name: String,
+        attempt: impl AsyncFn() -> Result<Hold>,
+        limit: Duration,
+    ) -> Result<Self> {
+        let deadline = Instant::now() + limit;
+        loop {
+            match timeout(limit, attempt()).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                Ok(hold) => return Ok(Self { name, hold }),
+                Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(50)).await,
+                Err(error) => return Err(error.context(format!("{name} cannot acquire its lock"))),
+            }
+        }
+    }
+}
+
+impl Hold {
+    async fn acquire(scheme: &str, address: &str, ttl: Duration) -> Result<Self> {
+        if scheme == "zookeeper" {
+            let keeper = tokio::spawn(zookeeper::hold(address, &unique_lock_name(), ttl).await?);
+            return Ok(Self::Znode { keeper, address: address.to_owned() });
+        }
+        let url = format!("{scheme}://{address}");
+        let client = Client::builder().url(url).ttl(ttl).connect().await?;
+        Ok(Self::Lock { guard: client.lock(unique_lock_name()).acquire().await?, client })
+    }
+
+    async fn probe(&self) -> Result<()> {
+        match self {
+            Self::Lock { client, .. } => {
+                client.lock(unique_lock_name()).acquire().await?.release().await?;
+                Ok(())
+            }
+            Self::Znode { address, .. } => zookeeper::probe(address, &unique_lock_name()).await,
+        }
+    }
+
+    fn loss(&mut self) -> Option<anyhow::Error> {
+        match self {
+            Self::Lock { guard, .. } => guard.check().err().map(Into::into),
+            Self::Znode { keeper, .. } => Some(keeper.now_or_never()?.unwrap_or_else(Into::into)),
+        }
+    }
+}
+
+fn unique_lock_name() -> String {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    format!("holder-{}", NEXT.fetch_add(1, Ordering::Relaxed))
+}

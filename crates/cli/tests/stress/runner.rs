@@ -1,0 +1,184 @@
+//! Runs the phases of a workload in a seeded order.
+//!
+//! A phase fails in any of these cases:
+//!
+//! - It does not finish in time, or it receives a response that it does not allow.
+//! - A server exits, panics or exceeds its memory limit.
+//! - A holder loses its lock, or cannot acquire another lock afterwards.
+//!
+//! After the last phase, every server must accept new clients and return the stored data. The same
+//! must be true after all servers have been killed and restarted.
+
+use std::cell::RefCell;
+use std::env;
+use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow, ensure};
+use futures_util::future::LocalBoxFuture;
+use lockkeeper_sim::Rng;
+use parking_lot::Mutex;
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
+use tokio::runtime::Builder;
+use tokio::time::timeout;
+
+use crate::cluster::{Addresses, Cluster};
+use crate::holders::Holders;
+
+/// A named step of a workload.
+#[derive(Clone, Copy)]
+pub(crate) struct Phase {
+    pub(crate) name: &'static str,
+    pub(crate) run: fn(&Load) -> LocalBoxFuture<'_, Result<()>>,
+}
+
+/// Wraps an async function as a [`Phase`] with the same name.
+macro_rules! phase {
+    ($name:ident $(::<$transport:ty>)?) => {
+        $crate::runner::Phase {
+            name: stringify!($name),
+            run: |load| Box::pin($name$(::<$transport>)?(load)),
+        }
+    };
+}
+pub(crate) use phase;
+
+/// The load for one protocol.
+pub(crate) struct Workload {
+    pub(crate) name: &'static str,
+    /// Stores the data that the other phases read.
+    pub(crate) fill: Phase,
+    /// The phases, which must work in any order.
+    pub(crate) phases: Vec<Phase>,
+    /// Checks that every server returns the data that `fill` stored.
+    pub(crate) verify: Phase,
+}
+
+/// The inputs of one phase.
+pub(crate) struct Load {
+    pub(crate) servers: [Addresses; 3],
+    /// The server that receives the load.
+    pub(crate) target: Addresses,
+    target_pid: Pid,
+    rng: RefCell<Rng>,
+}
+
+impl Load {
+    /// Returns a number in `low..=high`.
+    pub(crate) fn between(&self, low: usize, high: usize) -> usize {
+        low + self.rng.borrow_mut().below((high - low + 1) as u64) as usize
+    }
+
+    /// Runs `future` while the target server is paused. The future must not wait for that server.
+    pub(crate) async fn while_paused(&self, future: impl Future) -> Result<()> {
+        kill_process(self.target_pid, Signal::STOP)?;
+        future.await;
+        Ok(kill_process(self.target_pid, Signal::CONT)?)
+    }
+
+    /// Returns a positive 63-bit ID for a session or a lease.
+    pub(crate) fn id(&self) -> u64 {
+        (self.rng.borrow_mut().next_u64() >> 1) | 1
+    }
+}
+
+/// Runs a workload on a new cluster, and panics if any check fails.
+pub(crate) fn run(workload: &Workload) {
+    // Concurrent tests would compete for CPU time and cause leases to expire.
+    static EXCLUSIVE: Mutex<()> = Mutex::new(());
+    let _exclusive = EXCLUSIVE.lock();
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+
+    let binary = env::var_os("LOCKKEEPER_BIN").expect("set LOCKKEEPER_BIN, or run `make stress`");
+    let seed = env::var("STRESS_SEED").map_or_else(
+        |_| RandomState::new().hash_one(()) >> 16,
+        |seed| seed.parse().expect("STRESS_SEED must be an integer"),
+    );
+    let ttl = env::var("STRESS_TTL").map_or(Duration::from_secs(2), |ttl| {
+        humantime::parse_duration(&ttl).expect("STRESS_TTL must be a duration, such as 10s")
+    });
+    println!("\n{}: STRESS_SEED={seed}", workload.name);
+
+    let cluster = Cluster::start(&PathBuf::from(binary), ttl).unwrap();
+    let mut runner = Runner { cluster, ttl, holders: None, failures: Vec::new() };
+    if let Err(error) = runner.run(workload, &mut Rng::new(seed)) {
+        runner.failures.push(format!("{error:#}"));
+    }
+    assert!(
+        runner.failures.is_empty(),
+        "{} failed with STRESS_SEED={seed}; logs and data are kept in {}\n{}",
+        workload.name,
+        runner.cluster.keep_files().display(),
+        runner.failures.join("\n")
+    );
+    println!("{}: all checks passed", workload.name);
+}
+
+struct Runner {
+    holders: Option<Holders>,
+    cluster: Cluster,
+    ttl: Duration,
+    failures: Vec<String>,
+}
+
+impl Runner {
+    /// Runs all phases. Returns an error only if a failure prevents the remaining phases.
+    fn run(&mut self, workload: &Workload, rng: &mut Rng) -> Result<()> {
+        // Fork the RNGs before filtering, so that a phase gets the same inputs when it runs alone.
+        let mut phases: Vec<_> =
+            workload.phases.iter().map(|&phase| (rng.next_u64(), phase, rng.fork())).collect();
+        phases.sort_by_key(|(order, ..)| *order);
+        let filter = env::var("STRESS_PHASE").unwrap_or_default();
+        phases.retain(|(_, phase, _)| phase.name.contains(&filter));
+        ensure!(!phases.is_empty(), "STRESS_PHASE matches no phase");
+
+        self.run_phase(workload.fill, rng.fork())?;
+        ensure!(self.failures.is_empty(), "the other phases were not run");
+        for (_, phase, rng) in phases {
+            self.run_phase(phase, rng)?;
+        }
+        self.holders = None;
+        self.run_phase(workload.verify, rng.fork())?;
+        self.holders = None;
+        self.cluster.restart()?;
+        self.run_phase(Phase { name: "verify_after_restart", ..workload.verify }, rng.fork())
+    }
+
+    fn run_phase(&mut self, phase: Phase, mut rng: Rng) -> Result<()> {
+        let limit = Duration::from_secs(20) + 5 * self.ttl;
+        let servers = self.cluster.addresses.clone();
+        let mut holders = match self.holders.take() {
+            Some(holders) => holders,
+            None => Holders::acquire(&servers, self.ttl, limit).or_else(|error| {
+                self.cluster.check_running()?;
+                Err(error)
+            })?,
+        };
+        let index = rng.below(3) as usize;
+        let (target, target_pid) = (servers[index].clone(), self.cluster.pid(index));
+        let load = Load { target, target_pid, servers, rng: RefCell::new(rng) };
+        let started = Instant::now();
+        // Dropping the runtime closes the phase's remaining connections.
+        let outcome = Builder::new_current_thread().enable_all().build()?.block_on(async {
+            let outcome = timeout(limit, (phase.run)(&load)).await;
+            outcome.unwrap_or_else(|_| Err(anyhow!("requests are still pending after {limit:?}")))
+        });
+        let context = format!("{} on server {}", phase.name, index + 1);
+        self.cluster.check_running().map_err(|error| error.context(context.clone()))?;
+        let held = holders.check();
+        self.cluster.check_running().map_err(|error| error.context(context.clone()))?;
+        if held.is_ok() {
+            self.holders = Some(holders);
+        }
+        let memory = self.cluster.check_memory();
+        let peak = memory.as_ref().map_or_else(|_| String::new(), |mib| format!(", {mib} MiB"));
+        println!("  {context}: {:.1?}{peak}", started.elapsed());
+        for error in [outcome.err(), held.err(), memory.err()].into_iter().flatten() {
+            println!("    FAILED: {error:#}");
+            self.failures.push(format!("{context}: {error:#}"));
+        }
+        Ok(())
+    }
+}
