@@ -58,7 +58,7 @@ test_supervision() {
   cat > "$BASH_ENV" << 'END'
 [ -z "${SUPERVISED_RUNNER:-}" ] || { eval "$BODY"; exit; }
 END
-  for runner in compat/*/*/run.sh compat/zookeeper/examples.sh examples/*/run.sh; do
+  for runner in compat/*/run.sh compat/*/*/run.sh compat/zookeeper/examples.sh examples/*/run.sh; do
     expect success 'PASSED 1000' env BODY="$complete" "$runner"
     expect failure 'exit status 3' env BODY="$complete; exit 3" "$runner"
     expect failure 'timed out' env BODY="$complete; exec sleep 600" SUITE_TIMEOUT=0.2 "$runner"
