@@ -9,13 +9,13 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use lockkeeper_wire::etcd::request_op::Request as Op;
 use lockkeeper_wire::etcd::watch_request::RequestUnion;
 use lockkeeper_wire::etcd::{
-    DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
-    LockRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest,
-    WatchCreateRequest, WatchRequest, WatchResponse,
+    DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
+    LeaseKeepAliveResponse, LeaseRevokeRequest, LockRequest, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::etcd_client::{Method, Rejected, Transport};
+use crate::etcd_client::{Grpc, Method, Rejected, Transport};
 use crate::native::{self, Connection};
 use crate::runner::{Load, Workload, phase};
 use crate::sockets::{STALL, allow_disconnect};
@@ -26,6 +26,7 @@ const DELETE: Method = Method("/etcdserverpb.KV/DeleteRange", "/v3/kv/deleterang
 const TXN: Method = Method("/etcdserverpb.KV/Txn", "/v3/kv/txn");
 const WATCH: Method = Method("/etcdserverpb.Watch/Watch", "/v3/watch");
 const GRANT: Method = Method("/etcdserverpb.Lease/LeaseGrant", "/v3/lease/grant");
+const REVOKE: Method = Method("/etcdserverpb.Lease/LeaseRevoke", "/v3/lease/revoke");
 const KEEP_ALIVE: Method = Method("/etcdserverpb.Lease/LeaseKeepAlive", "/v3/lease/keepalive");
 const LOCK: Method = Method("/v3lockpb.Lock/Lock", "/v3/lock/lock");
 
@@ -51,6 +52,44 @@ pub(crate) fn workload<T: Transport>(name: &'static str) -> Workload {
     Workload { name, fill: phase!(fill::<T>), phases, verify: phase!(verify::<T>) }
 }
 
+/// Acquires a lock, and returns a future that renews its lease until the lease is lost.
+pub(crate) async fn hold(
+    address: &str,
+    name: &str,
+    ttl: Duration,
+) -> Result<impl Future<Output = anyhow::Error> + use<>> {
+    let mut deadline = Instant::now() + ttl;
+    let (client, id) = lock(address, name, ttl).await?;
+    Ok(async move {
+        loop {
+            let (sent, request) = (Instant::now(), LeaseKeepAliveRequest { id });
+            let renewal = client.query::<LeaseKeepAliveResponse>(KEEP_ALIVE, &request);
+            match timeout_at(deadline, renewal).await {
+                Ok(Ok(response)) if response.ttl > 0 => deadline = sent + ttl,
+                Ok(Ok(_)) => return anyhow::anyhow!("the lease has expired"),
+                Ok(Err(error)) if error.is::<Rejected>() && sent < deadline => {}
+                Ok(Err(error)) => return error,
+                Err(elapsed) => return elapsed.into(),
+            }
+            sleep(ttl / 6).await;
+        }
+    })
+}
+
+/// Acquires and releases a lock on a new connection.
+pub(crate) async fn probe(address: &str, name: &str) -> Result<()> {
+    let (client, id) = lock(address, name, Duration::from_secs(600)).await?;
+    client.call(REVOKE, &LeaseRevokeRequest { id }).await
+}
+
+async fn lock(address: &str, name: &str, ttl: Duration) -> Result<(Grpc, i64)> {
+    let client = Grpc::connect(address).await?;
+    let grant = LeaseGrantRequest { ttl: ttl.as_secs_f64().ceil() as i64, id: 0 };
+    let lease = client.query::<LeaseGrantResponse>(GRANT, &grant).await?.id;
+    client.call(LOCK, &LockRequest { name: name.to_owned().into(), lease }).await?;
+    Ok((client, lease))
+}
+
 async fn fill<T: Transport>(load: &Load) -> Result<()> {
     let client = T::connect(&load.target.client).await?;
     for first in (0..SMALL_KEYS).step_by(125) {
@@ -74,11 +113,21 @@ async fn verify<T: Transport>(load: &Load) -> Result<()> {
     Ok(())
 }
 
-/// One client sends more 1 MB values at once than fit in the memory budget.
+/// One client sends more 1 MB values at once than fit in the memory budget. The server may reject
+/// some of them as overload, but their retries must succeed.
 async fn large_requests<T: Transport>(load: &Load) -> Result<()> {
     let client = T::connect(&load.target.client).await?;
     let request = T::encode(&put("scratch".to_owned(), 1_000_000));
-    let puts = (0..load.between(34, 40)).map(|_| client.call_encoded(PUT, request.clone()));
+    let puts = (0..load.between(34, 40)).map(async |_| {
+        loop {
+            match client.call_encoded(PUT, request.clone()).await {
+                Err(error) if error.downcast_ref().is_some_and(Rejected::is_overload) => {
+                    sleep(Duration::from_millis(load.between(50, 500) as u64)).await;
+                }
+                result => return result,
+            }
+        }
+    });
     try_join_all(puts).await?;
     client.call(RANGE, &prefix("large")).await
 }

@@ -25,6 +25,13 @@ pub(crate) struct Method(pub(crate) &'static str, pub(crate) &'static str);
 #[error("the request was rejected: {0}")]
 pub(crate) struct Rejected(String);
 
+impl Rejected {
+    /// Whether this is etcd's "too many requests" error. gRPC percent-encodes the message.
+    pub(crate) fn is_overload(&self) -> bool {
+        self.0.replace("%20", " ").contains("too many requests")
+    }
+}
+
 type Body = StreamBody<BoxStream<'static, Result<Frame<Bytes>, Infallible>>>;
 
 /// The encoding and connection handling of one client.

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Addresses;
-use crate::zookeeper;
+use crate::{etcd, zookeeper};
 
 /// The holders. They have their own thread, so the load generator cannot delay their renewals.
 pub(crate) struct Holders {
@@ -25,12 +25,14 @@ struct Holder {
     hold: Hold,
 }
 
+/// A held lock. Each `keeper` task returns when its lock is lost.
+///
+/// The library's etcd and ZooKeeper backends are not used, because their response timeouts are much
+/// shorter than the TTL.
 enum Hold {
-    /// A lock of the client library, through the native protocol or the etcd API.
-    Lock { guard: Guard, client: Client },
-    /// An ephemeral znode. The task returns when the session is lost. The library's ZooKeeper
-    /// backend is not used, because it gives each response only 1/12 of the TTL.
-    Znode { keeper: JoinHandle<anyhow::Error>, address: String },
+    Native { guard: Guard, client: Client },
+    Etcd { keeper: JoinHandle<anyhow::Error>, address: String },
+    ZooKeeper { keeper: JoinHandle<anyhow::Error>, address: String },
 }
 
 impl Holders {
@@ -92,29 +94,36 @@ impl Holder {
 
 impl Hold {
     async fn acquire(scheme: &str, address: &str, ttl: Duration) -> Result<Self> {
+        if scheme == "etcd" {
+            let keeper = tokio::spawn(etcd::hold(address, &unique_lock_name(), ttl).await?);
+            return Ok(Self::Etcd { keeper, address: address.to_owned() });
+        }
         if scheme == "zookeeper" {
             let keeper = tokio::spawn(zookeeper::hold(address, &unique_lock_name(), ttl).await?);
-            return Ok(Self::Znode { keeper, address: address.to_owned() });
+            return Ok(Self::ZooKeeper { keeper, address: address.to_owned() });
         }
         let url = format!("{scheme}://{address}");
         let client = Client::builder().url(url).ttl(ttl).connect().await?;
-        Ok(Self::Lock { guard: client.lock(unique_lock_name()).acquire().await?, client })
+        Ok(Self::Native { guard: client.lock(unique_lock_name()).acquire().await?, client })
     }
 
     async fn probe(&self) -> Result<()> {
         match self {
-            Self::Lock { client, .. } => {
+            Self::Native { client, .. } => {
                 client.lock(unique_lock_name()).acquire().await?.release().await?;
                 Ok(())
             }
-            Self::Znode { address, .. } => zookeeper::probe(address, &unique_lock_name()).await,
+            Self::Etcd { address, .. } => etcd::probe(address, &unique_lock_name()).await,
+            Self::ZooKeeper { address, .. } => zookeeper::probe(address, &unique_lock_name()).await,
         }
     }
 
     fn loss(&mut self) -> Option<anyhow::Error> {
         match self {
-            Self::Lock { guard, .. } => guard.check().err().map(Into::into),
-            Self::Znode { keeper, .. } => Some(keeper.now_or_never()?.unwrap_or_else(Into::into)),
+            Self::Native { guard, .. } => guard.check().err().map(Into::into),
+            Self::Etcd { keeper, .. } | Self::ZooKeeper { keeper, .. } => {
+                Some(keeper.now_or_never()?.unwrap_or_else(Into::into))
+            }
         }
     }
 }
