@@ -32,7 +32,8 @@ format:
 
 # Add new scripts outside scripts/ to this list.
 LINTED_SCRIPTS := $(shell find scripts -name '*.sh') .ci/shellcheck examples/actix/run.sh \
-	compat/released/build.sh compat/released/add-records.sh
+	compat/released/build.sh compat/released/add-records.sh compat/kubernetes/run.sh \
+	$(wildcard compat/etcd/*.sh compat/etcd/*/run.sh)
 script-lints:
 	@printf '\n=== script lints\n'
 	@shellcheck --external-sources $(LINTED_SCRIPTS)
@@ -46,6 +47,7 @@ script-tests: | $(CLIENTS_AFTER)
 lints:
 	@printf '\n=== lints\n'
 	@cargo clippy --workspace --all-targets --locked $(QUIET) -- -D warnings
+	@cargo clippy --workspace --test stress --locked $(QUIET) -- -D warnings
 
 documentation:
 	@printf '\n=== documentation\n'
@@ -65,6 +67,7 @@ CORE_MUTATIONS := $(CARGO_TEST) --features lockkeeper-sim/mutations --test core_
 build:
 	@printf '\n=== build\n'
 	@$(CARGO_TEST) --no-run
+	@$(CARGO_TEST) --test stress --no-run
 	@$(CORE_MUTATIONS) --no-run
 
 NEXTEST := cargo nextest run --workspace --locked $(if $(CI),--cargo-quiet)
@@ -104,16 +107,16 @@ etcd-examples: | $(CLIENTS_AFTER)
 # --- Long-running tests ---------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log
-LONG := soak proof hunt core-hunt chaos crash-loop payments engines etcd-beside datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load
+LONG := soak proof hunt core-hunt chaos crash-loop payments stress engines etcd-beside etcd-suites kubernetes datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load
 .PHONY: all packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%) pgo
 
 ## Runs every suite, continuing after failures. Requires root and takes a night.
 all:
 	@$(MAKE) --keep-going test $(LONG)
 
-## Runs new seeds in every simulator mode, short chaos, payment and differential tests, and rolling
-## upgrades from every release. Takes about 25 minutes on 2 cores after the build. scripts/soak.sh
-## lists the variables.
+## Runs new seeds in every simulator mode, short chaos, payment, load and differential tests, and
+## rolling upgrades from every release. Takes about 27 minutes on 2 cores after the build.
+## scripts/soak.sh lists the variables.
 ## Usage: make soak [SOAK_STAGES="sim upgrades"] [SOAK_SIM_SEEDS=2000] [SOAK_FROM=…]
 soak: tools packages
 	@scripts/soak.sh
@@ -160,6 +163,34 @@ crash-loop: packages
 ## Usage: make payments [NEMESIS_SEED=…]
 payments:
 	PAYMENTS=1000 $(NEMESIS) payments_are_made_once --exact
+
+# The following targets test LOCKKEEPER_BIN if it is set, and otherwise build a release binary.
+SERVER_BIN := $(abspath $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/release/lockkeeper))
+.PHONY: server-bin
+server-bin:
+	$(if $(LOCKKEEPER_BIN),,cargo build --release --locked --package lockkeeper-cli)
+
+## Sends large, parallel, cancelled, unread and expensive requests to 3 servers with limited memory,
+## while other clients hold locks with 2 s leases. Requires an idle machine. Run after changing a
+## front end or a limit.
+## Usage: make stress [PROTOCOL=native|zookeeper|etcd_grpc|etcd_json] [STRESS_SEED=…]
+stress: server-bin
+	LOCKKEEPER_BIN=$(SERVER_BIN) $(CARGO_TEST) --test stress -- --nocapture --test-threads=1 $(PROTOCOL)
+
+## Runs a real kube-apiserver on 3 servers. Uses kube-apiserver from PATH, or installs it with
+## micromamba. Run after changing the etcd API.
+kubernetes: server-bin
+	compat/kubernetes/run.sh $(SERVER_BIN)
+
+ETCD_SUITES := $(patsubst compat/etcd/%/run.sh,etcd-suite-%,$(wildcard compat/etcd/*/run.sh))
+.PHONY: $(ETCD_SUITES)
+
+## Runs the suites in compat/etcd, which download Go modules. To run one suite, use its target, such
+## as etcd-suite-go. Results are in docs/reference/etcd-api.md. Run after changing the etcd API.
+etcd-suites: $(ETCD_SUITES)
+
+$(ETCD_SUITES): etcd-suite-%: server-bin
+	compat/etcd/$*/run.sh $(SERVER_BIN)
 
 ## Tests the etcd, ZooKeeper and Consul backends against real servers, with partitions, TLS and
 ## authentication. Also runs the payment test on the backends that support `once`. The first run

@@ -19,7 +19,7 @@ cd "$(dirname "$0")/.."
 # The first seed. Each stage continues where the previous one ended.
 : "${SOAK_FROM:=$(($(od -An -N4 -tu4 /dev/urandom) * 1000 + 1))}"
 
-all_stages='sim sim-zookeeper sim-etcd core scenarios chaos payments diff-etcd diff-zookeeper upgrades'
+all_stages='sim sim-zookeeper sim-etcd core scenarios chaos payments stress diff-etcd diff-zookeeper upgrades'
 read -ra stages <<< "${SOAK_STAGES:-$all_stages}"
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 cargo_test=(cargo test --workspace --locked)
@@ -50,6 +50,10 @@ build() {
   fi
   if is_selected 'chaos|payments|diff|upgrades'; then
     "${cargo_test[@]}" --test it --test nemesis --no-run || return
+  fi
+  if is_selected stress; then
+    cargo build --locked --release --package lockkeeper-cli || return
+    "${cargo_test[@]}" --test stress --no-run || return
   fi
   if is_selected diff-zookeeper; then
     (cd compat/zookeeper/probe && cargo build --locked --target-dir "${COMPAT_WORK:-$target/zookeeper}/target-probe") ||
@@ -115,6 +119,11 @@ run_stage() {
       n=$SOAK_PAYMENTS
       check "$n" orders 1 $((600 + n)) '/^[0-9]+ payments of [0-9]+ orders/ { n = $4 }' \
         env NEMESIS_SEED="$seed" PAYMENTS="$n" "${cargo_test[@]}" --test nemesis -- payments_are_made_once --exact
+      ;;
+    stress)
+      check 4 protocols 1 600 '/^[a-z_]+: all checks passed$/ { n++ }' \
+        env -u STRESS_PHASE -u STRESS_TTL STRESS_SEED="$seed" LOCKKEEPER_BIN="$target/release/lockkeeper" \
+        "${cargo_test[@]}" --test stress -- --nocapture --test-threads=1
       ;;
     diff-etcd)
       n=$SOAK_DIFF_ETCD_SEEDS

@@ -8,6 +8,7 @@ export CARGO_TARGET_DIR=$work/target RELEASED_BINARIES=$work/released PATH=$work
 export SOAK_STAGES='sim scenarios' SOAK_FROM=100 SOAK_SIM_SEEDS=5 SOAK_SCENARIO_SEEDS=5
 
 stand_in "$work/bin/cargo" << 'END'
+for protocol in ${STRESS_SEED:+${PROTOCOLS:-}}; do echo "$protocol: all checks passed"; done
 exit "${CARGO_STATUS:-0}"
 END
 stand_in "$work/bin/git" << 'END'
@@ -33,8 +34,10 @@ expect failure '^soak FAILED \(build\)' env CARGO_STATUS=101 $soak
 expect failure 'unknown stage' env SOAK_STAGES=simm $soak
 expect failure 'positive integer' env SOAK_SIM_SEEDS=0 $soak
 expect failure 'is not an executable' env SOAK_STAGES=upgrades RELEASED_BINARIES="$work/none" $soak
+expect success 'stress 4/4 protocols \(seed 100\)' env SOAK_STAGES=stress PROTOCOLS='a b c d' $soak
+expect failure '^soak FAILED.* stress 3/4' env SOAK_STAGES=stress PROTOCOLS='a b c' $soak
 # A test filter that matches nothing exits with status 0.
-for stage in core chaos payments diff-etcd upgrades; do
+for stage in core chaos payments stress diff-etcd upgrades; do
   expect failure "^soak FAILED.* $stage 0/" env SOAK_STAGES=$stage $soak
 done
 report
