@@ -61,6 +61,10 @@ pub(crate) const PAGE_DEFAULT: usize = 1_000;
 /// Maximum page size for lock and session lists.
 pub(crate) const PAGE_MAX: usize = 10_000;
 
+/// Maximum number of long query results that a server holds before they are encoded. Only encoded
+/// responses count towards the memory limit for clients.
+pub(crate) const PAGES_IN_FLIGHT_MAX: usize = 4;
+
 /// The TCP listen backlog. Thousands of clients reconnect simultaneously when another server stops,
 /// and a client that finds the backlog full retries only after 1 s. Linux caps the backlog at
 /// `net.core.somaxconn`, which defaults to the same value.

@@ -106,6 +106,8 @@ pub struct Native {
     pub(crate) key_bytes_max: Option<u64>,
     pub(crate) access_log: Arc<AccessLog>,
     pub(crate) invitation: Arc<Invitation>,
+    /// Limits the results of long queries that are not yet counted as a client's output.
+    pub(crate) pages: Arc<tokio::sync::Semaphore>,
     /// Runs long queries one at a time.
     pub(crate) scans: ScanQueue,
     /// The watches that may match ZooKeeper or etcd locks.
@@ -129,6 +131,7 @@ impl Native {
             metrics: Arc::default(),
             defers_to_etcd_auth: false,
             key_bytes_max: None,
+            pages: Arc::new(tokio::sync::Semaphore::new(crate::net::limits::PAGES_IN_FLIGHT_MAX)),
             enforcement: Enforcement::Off,
             access_log: Arc::default(),
             invitation: Arc::default(),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use lockkeeper_core::{FeatureLevel, Number, Refusal, Secret, SessionId, Stamp, StateMachine};
 use lockkeeper_node::{Clock, NodeHandle, Unavailable};
 use lockkeeper_wire::native::{self as wire, response::Body};
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 
 use super::Native;
 use super::convert::{self, ListSpace};
@@ -87,11 +87,15 @@ pub(super) struct Queries {
     own: ScanQueue,
     /// The server-wide queue for the long queries of all connections.
     all: ScanQueue,
+    pages: Arc<Semaphore>,
     clock: Option<Arc<dyn Clock>>,
 }
 
 /// A connection's permit for a long query, held until the response is in the outbox.
-type ScanPermit = OwnedMutexGuard<()>;
+pub(super) struct ScanPermit {
+    _turn: OwnedMutexGuard<()>,
+    _page: Option<OwnedSemaphorePermit>,
+}
 
 /// The remaining TTL of each session, in milliseconds.
 type Leases = BTreeMap<SessionId, Option<u64>>;
@@ -99,7 +103,8 @@ type Leases = BTreeMap<SessionId, Option<u64>>;
 impl Queries {
     pub(super) fn new(native: &Native, outbox: &Arc<Outbox>) -> Self {
         let (node, outbox, all) = (native.node.clone(), Arc::clone(outbox), native.scans.clone());
-        Self { node, outbox, own: ScanQueue::default(), all, clock: native.clock.clone() }
+        let pages = Arc::clone(&native.pages);
+        Self { node, outbox, own: ScanQueue::default(), all, pages, clock: native.clock.clone() }
     }
 
     /// Returns the current time for computing durations. `newest` is the latest log entry's
@@ -223,17 +228,19 @@ impl Queries {
             Err(query) => query,
         };
         let own = self.own.turn().await;
-        let permit = loop {
+        let (page, permit) = loop {
             self.outbox.wait_for_long_response().await;
+            // The semaphore is never closed.
+            let page = Arc::clone(&self.pages).acquire_owned().await.ok();
             let permit = self.all.turn().await;
             // Other connections may have used the freed memory in the meantime.
             if self.outbox.has_shared_capacity() {
-                break permit;
+                break (page, permit);
             }
         };
         let (state, now) = self.node.query(|state, newest| (state.clone(), self.now(newest)));
         let found = self.run(permit, move || query(&state, now)).await?;
-        Ok((found, Some(own)))
+        Ok((found, Some(ScanPermit { _turn: own, _page: page })))
     }
 
     /// Sends the response to request `id`. If `permit` is given, the response is built and encoded
@@ -257,7 +264,7 @@ impl Queries {
     /// client disconnects, so a client cannot start concurrent queries by reconnecting.
     async fn run<T: Send + 'static>(
         &self,
-        permit: ScanPermit,
+        permit: OwnedMutexGuard<()>,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ErrorBody> {
         let done = self.node.run_blocking(move || {
