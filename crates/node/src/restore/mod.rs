@@ -1,6 +1,7 @@
-//! Creates a new cluster from a backup.
+//! Creates a new cluster from a backup, or from the contents of an etcd cluster.
 
 mod from_dirs;
+mod import;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,6 +18,8 @@ use crate::storage::identity::Identity;
 use crate::storage::meta::Meta;
 use crate::storage::snapshot::{SnapshotStore, read_image};
 use crate::{Environment, Member, NodeConfig, NodeId, Start, StartError};
+
+pub use import::import_keys;
 
 /// A fully validated backup.
 pub struct Backup {
@@ -114,31 +117,7 @@ impl Backup {
             return Err(StartError::Config("the server ID must be 1 or more".to_owned()));
         }
         let grace = self.restore_grace(clients)?;
-        let directory = config.data_dir.display().to_string();
-        let failed = |error: std::io::Error| {
-            StartError::Io(format!("cannot restore into {directory}: {error}"))
-        };
-        let disk = Arc::clone(&environment.disk);
-        let taken = disk.take_dir(&config.data_dir).map_err(failed)?;
-        let _guard = taken.ok_or_else(|| StartError::InUse(directory.clone()))?;
-        let snapshots = config.data_dir.join("snapshots");
-        for part in [snapshots.clone(), config.data_dir.join("log")] {
-            if !disk.list(&part).map_err(failed)?.is_empty() {
-                let reason = "it contains another cluster's data; restore into an empty directory";
-                return Err(foreign(directory, reason));
-            }
-        }
-
-        let random = &environment.random;
-        let cluster = cluster_id::final_id(None, random.next_u64(), random.next_u64());
-        let identity = Identity::open(&config.data_dir, config.id, Arc::clone(&disk), &**random)?;
-        if identity.cluster().is_some() {
-            let reason = "it already belongs to a cluster; restore into an empty directory";
-            return Err(foreign(directory, reason));
-        }
-        identity.set_cluster(cluster).map_err(failed)?;
-
-        let meta = alone(config, &self.meta)?;
+        let cluster = new_cluster_id(environment);
         let now = Stamp(environment.clock.wall_ms());
         let mut state = self.state.restored(cluster, grace, now);
         // Clear the old cluster's membership as seen by ZooKeeper clients.
@@ -146,9 +125,7 @@ impl Backup {
         if let Some(old) = self.old_cluster(clients) {
             state.add_old_cluster(old);
         }
-        let store = SnapshotStore::new(snapshots.clone(), Arc::clone(&disk));
-        disk.create_dir(&snapshots).map_err(failed)?;
-        store.build(meta, &state, || true).map_err(failed)?;
+        create_directory(config, environment, cluster, &self.meta, &state)?;
         Ok(Restored { cluster, is_clock_behind: self.state.is_ahead_of(now) })
     }
 
@@ -185,6 +162,48 @@ impl std::fmt::Debug for Backup {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Backup").field("meta", &self.meta).finish_non_exhaustive()
     }
+}
+
+fn new_cluster_id(environment: &Environment) -> ClusterId {
+    cluster_id::final_id(None, environment.random.next_u64(), environment.random.next_u64())
+}
+
+/// Initializes an empty data directory with `state`, as the only member of `cluster`. The log
+/// continues from the position in `old`.
+fn create_directory(
+    config: &NodeConfig,
+    environment: &Environment,
+    cluster: ClusterId,
+    old: &Meta,
+    state: &StateMachine,
+) -> Result<(), StartError> {
+    let directory = config.data_dir.display().to_string();
+    let failed =
+        |error: std::io::Error| StartError::Io(format!("cannot restore into {directory}: {error}"));
+    let disk = Arc::clone(&environment.disk);
+    let taken = disk.take_dir(&config.data_dir).map_err(failed)?;
+    let _guard = taken.ok_or_else(|| StartError::InUse(directory.clone()))?;
+    let snapshots = config.data_dir.join("snapshots");
+    for part in [snapshots.clone(), config.data_dir.join("log")] {
+        if !disk.list(&part).map_err(failed)?.is_empty() {
+            let reason = "it contains another cluster's data; restore into an empty directory";
+            return Err(foreign(directory, reason));
+        }
+    }
+
+    let random = &environment.random;
+    let identity = Identity::open(&config.data_dir, config.id, Arc::clone(&disk), &**random)?;
+    if identity.cluster().is_some() {
+        let reason = "it already belongs to a cluster; restore into an empty directory";
+        return Err(foreign(directory, reason));
+    }
+    identity.set_cluster(cluster).map_err(failed)?;
+
+    let meta = alone(config, old)?;
+    let store = SnapshotStore::new(snapshots.clone(), Arc::clone(&disk));
+    disk.create_dir(&snapshots).map_err(failed)?;
+    store.build(meta, state, || true).map_err(failed)?;
+    Ok(())
 }
 
 fn foreign(directory: String, reason: &str) -> StartError {
