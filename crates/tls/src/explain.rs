@@ -28,13 +28,20 @@ pub fn is_plain_answer(error: &io::Error) -> bool {
 /// Describes a rustls error.
 #[must_use]
 pub fn explain_tls(error: &Error) -> String {
+    if let Some(explanation) = crate::algorithms::of_error(error) {
+        return explanation;
+    }
     match error {
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "the remote side is not using TLS; start the server with --tls".to_owned()
         }
         Error::InvalidCertificate(error) => explain_certificate(error),
         Error::AlertReceived(alert) => explain_alert(*alert),
-        Error::NoCertificatesPresented => "the remote side presented no certificate".to_owned(),
+        Error::NoCertificatesPresented => {
+            "the remote side presented no certificate: it has none from a trusted CA, or its key \
+             uses an unsupported algorithm such as ECDSA P-521"
+                .to_owned()
+        }
         Error::PeerIncompatible(_) => {
             format!("the remote side has no compatible TLS 1.3 configuration ({error})")
         }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use rustls::pki_types::pem::{self, PemObject, SectionKind};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+use crate::algorithms::check_key_algorithm;
 use crate::certificate::Certificate;
 use crate::verifier::{CLUSTER_SUBJECT, provider};
 
@@ -116,6 +117,7 @@ impl Files {
             return Ok(Self { chain: Vec::new(), key: None, authorities });
         }
         let chain = certificates(&chain_path)?;
+        check_key_algorithm(&chain[0]).map_err(|why| FileError::new(&chain_path, why))?;
         let key = Pem::read(&key_path)?.keys.pop();
         let key =
             key.ok_or_else(|| FileError::new(&key_path, "the file contains no private key"))?;

@@ -7,6 +7,7 @@
 //!
 //! **Invariant.** No error, log line or `Debug` output of this crate contains a secret.
 
+mod algorithms;
 #[cfg(feature = "authority")]
 mod authority;
 mod certificate;
@@ -16,6 +17,7 @@ mod files;
 mod token;
 mod verifier;
 
+pub use algorithms::{check_key_algorithm, check_pem_key_algorithm, explain_algorithm};
 #[cfg(feature = "authority")]
 pub use authority::{Authority, AuthorityError};
 pub use certificate::{Certificate, Name};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use lockkeeper_tls::{Certificate, FileError, provider};
+use lockkeeper_tls::{Certificate, FileError, check_key_algorithm, provider};
 use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -83,9 +83,25 @@ impl TlsSettings {
         files.into_iter().flatten().map(file_version).collect()
     }
 
+    /// Reads the trusted CAs. A CA with an unsupported key can verify no client, so it causes a
+    /// warning, or an error if no client could connect at all.
+    fn authorities_in(&self, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+        let all = certificates(path)?;
+        let problems: Vec<_> = all.iter().filter_map(|it| check_key_algorithm(it).err()).collect();
+        match problems.first() {
+            Some(why) if problems.len() == all.len() && self.client_auth == ClientAuth::Need => {
+                return Err(file(path, why));
+            }
+            Some(why) => tracing::warn!(path = %path.display(), why, "a trusted CA is unusable"),
+            None => {}
+        }
+        Ok(all)
+    }
+
     fn read(&self) -> Result<LoadedFiles, TlsError> {
         let (file_versions, provider, mut connects) = (self.file_versions(), provider(), None);
         let chain = certificates(&self.certificate)?;
+        check_key_algorithm(&chain[0]).map_err(|why| file(&self.certificate, &why))?;
         let key = PrivateKeyDer::from_pem_file(&self.key)
             .map_err(|error| file(&self.key, &format!("no private key ({error})")))?;
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -93,7 +109,7 @@ impl TlsSettings {
         let builder = match (&self.authorities, self.client_auth) {
             (Some(path), ClientAuth::Want | ClientAuth::Need) => {
                 let mut roots = RootCertStore::empty();
-                for authority in certificates(path)? {
+                for authority in self.authorities_in(path)? {
                     roots.add(authority).map_err(|error| file(path, &error.to_string()))?;
                 }
                 let calling = ClientConfig::builder_with_provider(Arc::clone(&provider))
