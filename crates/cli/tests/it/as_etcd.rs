@@ -2,13 +2,14 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use lockkeeper_test_support::etcd::program;
+use lockkeeper_test_support::etcd::{Etcd, program};
 use lockkeeper_test_support::pki::{CertSpec, Pki};
+use lockkeeper_test_support::ports::free_ports;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -30,6 +31,8 @@ impl Members {
             let made = rcgen::generate_simple_self_signed(hosts.clone()).unwrap();
             fs::write(home.path(name), made.cert.pem() + &made.signing_key.serialize_pem())
                 .unwrap();
+            // `etcdctl` rejects a CA file that also contains a key.
+            fs::write(home.path(&format!("{name}.crt")), made.cert.pem()).unwrap();
         }
         Self { home, hosts }
     }
@@ -212,4 +215,106 @@ fn backup_restored_separately_on_each_member_is_rejected_at_startup() {
     wait_for_log(&added, READY);
     assert_eq!(members.run_etcdctl(3, "get kept"), "kept\nyes\n");
     assert!(members.run_etcdctl(3, "member list").contains("n2, "));
+}
+
+#[test]
+fn config_file_can_serve_http_and_https_on_one_address() {
+    let members = Members::new();
+    let (clients, peer) = (members.address(1, 12379), members.peer(1));
+    let config = format!(
+        "listen-client-urls: http://{clients},https://{clients},http://{clients}\n\
+         listen-peer-urls: {peer}\ninitial-advertise-peer-urls: {peer}\n\
+         client-transport-security:\n  cert-file: peer\n  key-file: peer\n\
+         peer-transport-security:\n  auto-tls: true\n"
+    );
+    fs::write(members.home.path("etcd.yml"), config).unwrap();
+    let server = members.start(2, "--config-file etcd.yml");
+    wait_for_log(&server, READY);
+    members.run_etcdctl(1, "put a b");
+    let read = members.etcdctl(&format!("https://{clients}"), "--cacert peer.crt get a");
+    assert_eq!(read.stdout, "a\nb\n");
+}
+
+#[test]
+fn wildcard_address_accepts_every_ip_version_that_the_machine_has() {
+    let (home, ports) = (Home::new(), free_ports::<3>());
+    let [clients, peers, metrics] = ports.map(|port| format!("http://0.0.0.0:{port}"));
+    let flags = format!(
+        "--as etcd --listen-client-urls {clients} --advertise-client-urls {clients} \
+         --listen-peer-urls {peers} --listen-metrics-urls {metrics}"
+    );
+    let server = home.spawn(&flags.split_whitespace().collect::<Vec<_>>());
+    wait_for_log(&server, READY);
+    let has_ipv6 = TcpListener::bind("[::1]:0").is_ok();
+    for port in ports {
+        TcpStream::connect(("127.0.0.1", port)).unwrap();
+        assert_eq!(TcpStream::connect(("::1", port)).is_ok(), has_ipv6, "port {port}");
+    }
+}
+
+#[test]
+fn directory_that_etcd_has_also_used_is_explained_and_can_be_recovered() {
+    let members = Members::new();
+    let mut server = members.start(1, "");
+    wait_for_log(&server, READY);
+    members.run_etcdctl(1, "put kept yes");
+    server.signal(Signal::TERM);
+    server.wait();
+    let of_etcd = members.home.path("n1.etcd/member");
+    fs::create_dir(&of_etcd).unwrap();
+    members.start(1, "").assert(78, &["move n1.etcd/member elsewhere"]);
+    fs::remove_dir(&of_etcd).unwrap();
+    let server = members.start(1, "");
+    wait_for_log(&server, READY);
+    assert_eq!(members.run_etcdctl(1, "get kept"), "kept\nyes\n");
+}
+
+#[test]
+fn server_added_to_an_etcd_cluster_reports_that_its_peers_are_etcd() {
+    let (home, etcd) = (Home::new(), Etcd::start());
+    let [clients, peer] = free_ports().map(|port| format!("http://127.0.0.1:{port}"));
+    let add = ["member", "add", "two", "--learner", "--peer-urls", &peer];
+    Finished::run(&mut etcd.etcdctl(&add)).assert(0, &[]);
+    let flags = format!(
+        "--as etcd --listen-client-urls {clients} --listen-peer-urls {peer} \
+         --initial-advertise-peer-urls {peer} {EXISTING}"
+    );
+    let server = home.spawn(&flags.split_whitespace().collect::<Vec<_>>());
+    wait_for_log(&server, "etcd and Lockkeeper cannot form one cluster");
+}
+
+#[test]
+fn unsupported_certificate_algorithms_are_reported_by_name() {
+    let members = Members::new();
+    for (name, curve, digest) in [("p521", "P-521", "-sha256"), ("sha512", "P-384", "-sha512")] {
+        let openssl = |more: String| {
+            let common = format!("req -x509 -nodes -newkey ec {digest} -days 2 -subj /CN={name}");
+            let mut command = Command::new("openssl");
+            command.args(common.split(' ')).args(more.split_whitespace());
+            Finished::run(command.current_dir(members.home.path(""))).assert(0, &[]);
+        };
+        openssl(format!("-pkeyopt ec_paramgen_curve:{curve} -keyout {name}.key -out {name}.crt"));
+        openssl(format!(
+            "-pkeyopt ec_paramgen_curve:P-256 -keyout {name}-leaf.key -out {name}-leaf.crt \
+             -CA {name}.crt -CAkey {name}.key -addext basicConstraints=CA:FALSE"
+        ));
+    }
+    let url = format!("https://{}", members.address(1, 12379));
+    let flags = format!("--listen-client-urls {url} --cert-file peer --key-file peer");
+    for more in ["--cert-file p521.crt --key-file p521.key", "--trusted-ca-file p521.crt"] {
+        let mut server = members.start(1, &format!("{flags} {more}"));
+        server.assert(78, &["p521.crt: the certificate has an ECDSA P-521 key"]);
+    }
+    let bundle = members.home.read("p521.crt") + &members.home.read("sha512.crt");
+    fs::write(members.home.path("both.crt"), bundle).unwrap();
+    let server = members.start(1, &format!("{flags} --trusted-ca-file both.crt"));
+    wait_for_log(&server, "a trusted CA is unusable");
+    wait_for_log(&server, READY);
+    for (name, algorithm) in [("p521", "ECDSA P-521"), ("sha512", "ECDSA with SHA-512")] {
+        let line = format!("--cacert peer.crt --cert {name}-leaf.crt --key {name}-leaf.key get a");
+        let mut client = Command::new(program("etcdctl"));
+        client.args(["--endpoints", &url]).args(line.split(' ')).current_dir(members.home.path(""));
+        let _client = members.home.spawn_command(&mut client);
+        wait_for_log(&server, &format!("was signed using {algorithm}"));
+    }
 }

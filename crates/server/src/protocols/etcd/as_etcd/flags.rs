@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 /// The supported etcd flags. A trailing `?` marks a boolean flag, whose value must follow `=`.
-pub(super) const USED: &str = "name data-dir listen-client-urls listen-client-http-urls \
-    listen-metrics-urls advertise-client-urls listen-peer-urls initial-advertise-peer-urls \
-    initial-cluster initial-cluster-state heartbeat-interval election-timeout quota-backend-bytes \
-    max-txn-ops max-request-bytes auto-compaction-mode auto-compaction-retention \
-    watch-progress-notify-interval auth-token auth-token-ttl cert-file key-file trusted-ca-file \
-    client-cert-auth? auto-tls? peer-cert-file peer-key-file peer-trusted-ca-file \
-    peer-client-cert-auth? peer-auto-tls? log-level log-format version? help? h?";
+pub(super) const USED: &str = "config-file name data-dir listen-client-urls \
+    listen-client-http-urls listen-metrics-urls advertise-client-urls listen-peer-urls \
+    initial-advertise-peer-urls initial-cluster initial-cluster-state heartbeat-interval \
+    election-timeout quota-backend-bytes max-txn-ops max-request-bytes auto-compaction-mode \
+    auto-compaction-retention watch-progress-notify-interval auth-token auth-token-ttl cert-file \
+    key-file trusted-ca-file client-cert-auth? auto-tls? peer-cert-file peer-key-file \
+    peer-trusted-ca-file peer-client-cert-auth? peer-auto-tls? log-level log-format version? help? \
+    h?";
 
 /// The etcd flags that are ignored. They configure features that Lockkeeper either does not have or
 /// always runs in the safe mode.
@@ -32,15 +33,14 @@ const IGNORED: &str = "initial-cluster-token wal-dir snapshot-count snapshot-cat
 
 /// The etcd flags that are rejected because ignoring them would be unsafe. Each is paired with
 /// advice for the operator.
-const REFUSED: [(&str, &str); 6] = [
-    ("config-file", "pass the settings as flags or ETCD_* variables"),
+const REFUSED: [(&str, &str); 5] = [
     ("discovery discovery-srv discovery-token discovery-endpoints", "use --initial-cluster"),
     ("force-new-cluster?", "see `lockkeeper cluster restore --help`"),
     ("enable-v2? proxy", "only version 3 of the API is served"),
     ("peer-client-cert-file peer-client-key-file", "use one certificate for both directions"),
     (
         "client-crl-file peer-crl-file client-cert-allowed-hostname peer-cert-allowed-cn \
-         peer-cert-allowed-hostname host-whitelist tls-min-version",
+         client-cert-allowed-cn peer-cert-allowed-hostname host-whitelist tls-min-version",
         "ignoring it would weaken access control; remove the flag if that is acceptable",
     ),
 ];
@@ -62,7 +62,7 @@ fn all() -> impl Iterator<Item = (&'static str, bool)> {
     [USED, IGNORED].into_iter().chain(REFUSED.map(|(list, _)| list)).flat_map(names)
 }
 
-fn find(name: &str) -> Option<(&'static str, bool)> {
+pub(super) fn find(name: &str) -> Option<(&'static str, bool)> {
     let name = name.strip_prefix("experimental-").unwrap_or(name);
     all().find(|(known, _)| *known == name)
 }
@@ -108,11 +108,23 @@ impl Flags {
             flags.insert(name, value.trim().to_owned());
         }
         flags.retain(|_, value| !value.is_empty());
-        let flags = Self(flags);
-        flags.check_refused().map(|()| flags)
+        Ok(Self(flags))
     }
 
-    fn check_refused(&self) -> Result<(), String> {
+    /// Sets a flag, unless `value` is empty.
+    pub(super) fn set(&mut self, name: &'static str, value: String) {
+        if !value.is_empty() {
+            self.0.insert(name, value);
+        }
+    }
+
+    /// Iterates over the names of the flags that are set.
+    pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {
+        self.0.keys().copied()
+    }
+
+    /// Fails if a flag is set that cannot be ignored safely.
+    pub(super) fn check_refused(&self) -> Result<(), String> {
         for (list, advice) in REFUSED {
             let is_neutral = |value: &str| NEUTRAL.iter().any(|it| it.eq_ignore_ascii_case(value));
             let given = names(list).find(|(name, _)| !self.text(name).is_none_or(is_neutral));
@@ -153,7 +165,7 @@ impl Flags {
     }
 }
 
-fn unknown(name: &str) -> String {
+pub(super) fn unknown(name: &str) -> String {
     let distances = all().map(|(known, _)| (strsim::damerau_levenshtein(known, name), known));
     match distances.min().filter(|(distance, _)| *distance <= name.len() / 4) {
         Some((_, nearest)) => format!("unknown flag --{name}; did you mean --{nearest}?"),

@@ -42,11 +42,19 @@ pub(super) fn settings(
 fn check_directory(flags: &Flags, name: &str, own: &Url, data_dir: &Path) -> Result<(), String> {
     let has = |part| fs::read_dir(data_dir.join(part)).is_ok_and(|mut all| all.next().is_some());
     let shown = data_dir.display();
+    if data_dir.join("member").is_dir() && (has("log") || has("snapshots")) {
+        return Err(format!(
+            "{shown} contains Lockkeeper's data, and also a `member` directory that etcd created. \
+             Neither program sees the other's keys or locks. If etcd was started here by mistake, \
+             stop its clients, move {shown}/member elsewhere and start again: Lockkeeper's data is \
+             intact. If etcd has the current data, copy it with `lockkeeper etcd import`"
+        ));
+    }
     if data_dir.join("member").is_dir() {
         return Err(format!(
             "{shown} contains etcd data, which Lockkeeper cannot read: starting with this \
-             directory would lose the keys and grant locks that are already held. Start all \
-             members with new data directories, and copy the keys with `etcdctl make-mirror`"
+             directory would lose the keys and grant locks that are already held. While etcd is \
+             running, copy its data to a new directory with `lockkeeper etcd import`"
         ));
     }
     let is_just_restored = has("snapshots") && !has("log");
@@ -54,11 +62,11 @@ fn check_directory(flags: &Flags, name: &str, own: &Url, data_dir: &Path) -> Res
         && flags.get("initial-cluster", initial_members)?.is_some_and(|it| it.len() > 1)
     {
         return Err(format!(
-            "{shown} was restored from a backup as a single-member cluster. If several members \
-             were restored, each would grant the same locks. Start ONE of them, using \
-             --initial-cluster {name}={own} for its first start. Add the others with `etcdctl \
-             member add`, and start them with empty directories and --initial-cluster-state \
-             existing"
+            "{shown} was restored or imported as a single-member cluster. If several members \
+             started from such directories, each would grant the same locks. Start ONE of them, \
+             using --initial-cluster {name}={own} for its first start. Add the others with \
+             `etcdctl member add`, and start them with empty directories and \
+             --initial-cluster-state existing"
         ));
     }
     Ok(())

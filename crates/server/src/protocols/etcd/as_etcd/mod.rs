@@ -1,5 +1,5 @@
-//! Builds the server configuration from etcd's flags and environment variables, when the program is
-//! started as `etcd`.
+//! Builds the server configuration from etcd's flags, environment variables or configuration file,
+//! when the program is started as `etcd`.
 //!
 //! `LOCKKEEPER_*` variables apply to settings that the etcd flags do not cover. A flag that
 //! restricts which clients or peers may connect is never ignored.
@@ -13,15 +13,18 @@ use super::services::maintenance::ETCD_VERSION;
 use super::settings::REQUEST_BYTES_MAX;
 use super::url::Url;
 use crate::config::parse::{duration, number};
-use crate::net::listeners::{ListenAddress, ListenerSpec, Tls};
 use crate::{ClientAuth, EtcdKeys, LogFormat, ServerConfig, Settings, TlsSettings};
 
+mod config_file;
 mod flags;
+mod listen;
 mod members;
 #[cfg(test)]
 mod tests;
+mod yaml;
 
 use flags::Flags;
+use listen::{bound, bound_for_peers};
 
 /// The action requested by an etcd command line.
 #[derive(Debug)]
@@ -75,8 +78,27 @@ impl EtcdCommand {
             )));
         }
         let own = Settings::from_environment(variables.iter().cloned());
-        let mut warnings = flags::unknown_variables(variables);
-        let config = configure(&flags, own.map_err(|error| error.to_string())?, &mut warnings)?;
+        let own = own.map_err(|error| error.to_string())?;
+        let Some(path) = flags.text("config-file") else {
+            return Self::serve(&flags, own, flags::unknown_variables(variables));
+        };
+        let mut warnings = Vec::new();
+        let others: Vec<_> = flags.names().filter(|name| *name != "config-file").collect();
+        if !others.is_empty() {
+            warnings.push(format!(
+                "as in etcd, the configuration file replaces all flags and ETCD_* variables, so \
+                 these are ignored: --{}",
+                others.join(", --")
+            ));
+        }
+        let of_file = config_file::read(path, &mut warnings);
+        let command = of_file.and_then(|flags| Self::serve(&flags, own, warnings));
+        command.map_err(|why| format!("{path}: {why}"))
+    }
+
+    fn serve(flags: &Flags, own: Settings, mut warnings: Vec<String>) -> Result<Self, String> {
+        flags.check_refused()?;
+        let config = configure(flags, own, &mut warnings)?;
         config.check().map_err(|error| error.to_string())?;
         let ignored = flags.ignored();
         if !ignored.is_empty() {
@@ -94,33 +116,6 @@ fn help() -> String {
          variables:\n\n{names}\nFlags that only tune etcd are ignored, with a warning in the \
          log.\nSee docs/guides/migrating-from-etcd.md for details."
     )
-}
-
-impl AsEtcd {
-    /// Returns the listeners for clients and for metrics.
-    pub(crate) fn listeners(&self) -> Vec<ListenerSpec> {
-        let listener = |url: &Url, flag, has_api| ListenerSpec {
-            flag: Some(flag),
-            has_http: true,
-            has_api,
-            protocol: (!has_api).then_some("metrics"),
-            tls: self.client_tls.clone().filter(|_| url.has_tls).map(|tls| match tls {
-                Certificates::Files(files) => Tls::Own(TlsSettings { has_http2: has_api, ..files }),
-                Certificates::SelfSigned => Tls::SelfSigned,
-            }),
-            ..ListenerSpec::new("listen", ListenAddress::Tcp(bound(url)))
-        };
-        let clients = self.client_urls.iter().map(|it| listener(it, "--listen-client-urls", true));
-        let metrics =
-            self.metrics_urls.iter().map(|it| listener(it, "--listen-metrics-urls", false));
-        clients.chain(metrics).collect()
-    }
-}
-
-/// Returns the address to listen on. As in Go, `localhost` means the IPv4 loopback address.
-fn bound(url: &Url) -> String {
-    let port = url.address.strip_prefix("localhost:");
-    port.map_or_else(|| url.address.clone(), |port| format!("127.0.0.1:{port}"))
 }
 
 fn configure(
@@ -157,7 +152,7 @@ fn configure(
     let of_flags = Settings {
         data_dir: Some(data_dir),
         listen: Some(bound(as_etcd.client_urls.first().ok_or("--listen-client-urls has no URL")?)),
-        listen_peer: Some(bound(&listen_peer)),
+        listen_peer: Some(bound_for_peers(&listen_peer)),
         advertise_peer: Some(advertise_peer.address.clone()).filter(|_| !advertise_peer.is_any()),
         heartbeat_interval: millis("heartbeat-interval")?,
         election_timeout: millis("election-timeout")?.map(|shortest| (shortest, 2 * shortest)),
@@ -177,9 +172,10 @@ fn configure(
     }
     let mut config = ServerConfig::from_settings(settings).map_err(|error| error.to_string())?;
     config.node.how_to_join = Some(format!(
-        "to add this server, run `etcdctl member add {name} --peer-urls \
-                      {advertise_peer}` against the cluster. If it was a member and has lost its \
-                      data, run `etcdctl member remove` first"
+        "to add this server, run `etcdctl member add {name} --peer-urls {advertise_peer}` against \
+         the cluster. If it was a member and has lost its data, \
+         run `etcdctl member remove` first. The other members must run Lockkeeper: to \
+         replace etcd, see `lockkeeper etcd import --help`"
     ));
     Ok(ServerConfig { as_etcd: Some(as_etcd), ..config })
 }
@@ -200,7 +196,9 @@ fn advertised(flags: &Flags, listened: &[Url]) -> Result<Vec<String>, String> {
 }
 
 fn peer_url(flags: &Flags, name: &str) -> Result<Url, String> {
-    let one = <[Url; 1]>::try_from(urls(flags, name, "http://localhost:2380")?);
+    let mut all = urls(flags, name, "http://localhost:2380")?;
+    all.dedup_by_key(|url| (url.has_tls, bound(url)));
+    let one = <[Url; 1]>::try_from(all);
     let [url] = one.map_err(|_| format!("--{name} supports only one URL"))?;
     Ok(url)
 }
@@ -237,6 +235,21 @@ fn log_level(level: &str) -> Result<String, String> {
     crate::log_filter(if ["panic", "fatal"].contains(&level) { "error" } else { level })
 }
 
+/// Reads the retention in revision mode. etcd takes a duration as its number of nanoseconds, so
+/// `5m` retains 300 billion revisions.
+fn retained_revisions(flags: &Flags, warnings: &mut Vec<String>) -> Result<Option<u32>, String> {
+    let parse = |text: &str| text.parse().or_else(|_| duration(text).map(|it| it.as_nanos()));
+    let count: u128 = flags.get("auto-compaction-retention", parse)?.unwrap_or(0);
+    let retained = u32::try_from(count).ok();
+    if retained.is_none() {
+        warnings.push(format!(
+            "as in etcd, --auto-compaction-retention means {count} revisions in revision mode, so \
+             the history is not compacted; to retain a period, use --auto-compaction-mode=periodic"
+        ));
+    }
+    Ok(retained.filter(|count| *count > 0))
+}
+
 /// Reads the etcd front-end settings. As in etcd, 0 selects the default.
 fn limits(flags: &Flags, warnings: &mut Vec<String>) -> Result<EtcdKeys, String> {
     let mut at_most = |name, max: u64| {
@@ -261,7 +274,7 @@ fn limits(flags: &Flags, warnings: &mut Vec<String>) -> Result<EtcdKeys, String>
         Ok::<_, String>(time.filter(|time| !time.is_zero()))
     };
     let (retention, retention_revisions) = match by_revision {
-        Some(true) => (None, flags.get("auto-compaction-retention", number)?.filter(|it| *it > 0)),
+        Some(true) => (None, retained_revisions(flags, warnings)?),
         _ => (time("auto-compaction-retention", 3_600)?, None),
     };
     // Auth tokens are opaque to clients and always signed, so `ttl` is the only relevant JWT

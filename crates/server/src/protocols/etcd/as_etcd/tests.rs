@@ -102,3 +102,82 @@ fn container_defaults_are_accepted_and_misspelt_variables_are_reported() {
     assert_eq!((config.node.start, config.node.advertise_peer), (Start::Single, None));
     assert!(warnings[0].ends_with("did you mean --data-dir?"), "{warnings:?}");
 }
+
+fn read_file(bytes: &[u8], line: &str) -> Result<(ServerConfig, Vec<String>), String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, bytes).unwrap();
+    read(line, &[("ETCD_CONFIG_FILE", file.path().to_str().unwrap()), ("ETCD_NAME", "other")])
+}
+
+#[test]
+fn config_file_replaces_flags_and_variables_in_every_encoding() {
+    let text = "name: 'one' # a comment\nData-Dir: from-file\nwal-dir:\ninitial-cluster: ~\n\
+        max-txn-ops: 7\nexperimental-watch-progress-notify-interval: 5000000000\n\
+        auto-compaction-retention: 1\nlog-outputs: [stderr]\nproxy: off\nforce-new-cluster: no\n\
+        listen-client-urls: https://localhost:1\nlisten-peer-urls: https://localhost:2\n\
+        client-transport-security: &tls\n  auto-tls: yes\n  allowed-cn: []\n\
+        peer-transport-security:\n  <<: *tls\ndata-dri: x\nclient-cert-auth: true\n";
+    let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for bytes in [text.as_bytes(), windows.as_bytes(), &utf16] {
+        let (config, warnings) = read_file(bytes, "--max-txn-ops 9 --force-new-cluster").unwrap();
+        let (as_etcd, etcd) = (config.as_etcd.unwrap(), config.etcd.unwrap());
+        assert_eq!((&*as_etcd.profile.name, config.node.data_dir), ("one", "from-file".into()));
+        assert_eq!((etcd.txn_ops_max, etcd.progress_interval.as_secs()), (7, 5));
+        assert_eq!(etcd.retention, Some(Duration::from_secs(3_600)));
+        assert!(matches!(as_etcd.client_tls, Some(Certificates::SelfSigned)));
+        assert!(matches!(as_etcd.peer_tls, Some(Certificates::SelfSigned)));
+        let parts = ["--max-txn-ops, --name", "client-cert-auth is", "--data-dir?", "log-outputs"];
+        assert_eq!(warnings.len(), parts.len(), "{warnings:?}");
+        assert!(warnings.iter().zip(parts).all(|(it, part)| it.contains(part)), "{warnings:?}");
+    }
+    assert_eq!(read_file(b"# empty\n", "").unwrap().0.node.data_dir, PathBuf::from("default.etcd"));
+}
+
+#[test]
+fn invalid_config_files_produce_descriptive_errors() {
+    for (text, part) in [
+        ("name: 'a", "invalid YAML"),
+        ("name=a", "`key: value` lines"),
+        ("name: a\0\nproxy: on", "not UTF-8 text"),
+        ("name: {a: b}", "name cannot have nested values"),
+        ("name: &a [*a]", "refers to itself"),
+        (&format!("name: {}{}", "[".repeat(99), "]".repeat(99)), "nested too deeply"),
+        ("max-txn-ops: many", "max-txn-ops=many is invalid"),
+        ("force-new-cluster: yes", "cluster restore"),
+        ("discovery-config: {endpoints: [a]}", "use --initial-cluster"),
+        ("client-transport-security: {allowed-cn: [a]}", "would weaken access control"),
+        ("peer-transport-security: {allowed-hostname: [a]}", "would weaken access control"),
+    ] {
+        let error = read_file(text.as_bytes(), "").unwrap_err();
+        assert!(error.contains(part), "{text}: {error}");
+    }
+    assert!(read("--config-file /no/such", &[]).unwrap_err().starts_with("/no/such: "));
+}
+
+#[test]
+fn retention_in_revision_mode_accepts_a_duration() {
+    let retention = |value| {
+        let line = format!("--auto-compaction-mode=revision --auto-compaction-retention={value}");
+        let (config, warnings) = read(&line, &[]).unwrap();
+        let etcd = config.etcd.unwrap();
+        (etcd.retention, etcd.retention_revisions, warnings.len())
+    };
+    assert_eq!(retention("1000"), (None, Some(1_000), 0));
+    assert_eq!(retention("1ms"), (None, Some(1_000_000), 0));
+    assert_eq!(retention("5m"), (None, None, 1));
+}
+
+#[test]
+fn repeated_listen_addresses_share_one_listener() {
+    let line = "--auto-tls --advertise-client-urls http://a:1 --listen-client-urls \
+        http://0.0.0.0:1,https://[::]:1,https://localhost:2,https://127.0.0.1:2,http://localhost:3";
+    let listeners = read(line, &[]).unwrap().0.as_etcd.unwrap().listeners();
+    let found: Vec<_> = listeners
+        .iter()
+        .map(|it| (it.host_port().unwrap(), it.tls.is_some(), it.allows_plaintext))
+        .collect();
+    let expected =
+        [("0.0.0.0:1", true, true), ("127.0.0.1:2", true, false), ("127.0.0.1:3", false, true)];
+    assert_eq!(found, expected);
+}

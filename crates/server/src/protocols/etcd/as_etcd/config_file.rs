@@ -1,0 +1,110 @@
+//! Converts etcd's YAML configuration file to flag values.
+//!
+//! Most keys have the names of flags. The TLS settings are in two sections, and durations are
+//! numbers of nanoseconds. As in etcd, unknown keys are not errors.
+
+use std::fs::File;
+use std::io::Read;
+
+use super::flags::{Flags, find, unknown};
+use super::yaml::{self, Value};
+
+/// The maximum size of a configuration file.
+const BYTES_MAX: u64 = 1 << 20;
+
+/// The keys of a TLS section, each with the flag for clients and the flag for peers.
+const TLS_KEYS: [(&str, &str, &str); 10] = [
+    ("cert-file", "cert-file", "peer-cert-file"),
+    ("key-file", "key-file", "peer-key-file"),
+    ("client-cert-file", "client-cert-file", "peer-client-cert-file"),
+    ("client-key-file", "client-key-file", "peer-client-key-file"),
+    ("client-cert-auth", "client-cert-auth", "peer-client-cert-auth"),
+    ("trusted-ca-file", "trusted-ca-file", "peer-trusted-ca-file"),
+    ("auto-tls", "auto-tls", "peer-auto-tls"),
+    ("allowed-cn", "client-cert-allowed-cn", "peer-cert-allowed-cn"),
+    ("allowed-hostname", "client-cert-allowed-hostname", "peer-cert-allowed-hostname"),
+    ("skip-client-san-verification", SKIP_SAN, SKIP_SAN),
+];
+const SKIP_SAN: &str = "peer-skip-client-san-verification";
+
+const CLIENT_SECTION: &str = "client-transport-security";
+const PEER_SECTION: &str = "peer-transport-security";
+
+/// Keys of etcd's file that have no flag of the same name and no effect here.
+const IGNORED: &str = "socket-options grpc-additional-server-options discovery-proxy \
+    discovery-srv-name experimental-snapshot-catch-up-entries proxy-failure-wait \
+    proxy-refresh-interval proxy-dial-timeout proxy-write-timeout proxy-read-timeout";
+
+/// Reads the file at `path`. Adds a warning for each key that is ignored.
+pub(super) fn read(path: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| error.to_string())? as u64 > BYTES_MAX {
+        return Err(format!("the file is larger than {BYTES_MAX} bytes"));
+    }
+    let mut flags = Flags::default();
+    for (key, value) in entries("the file", &yaml::parse(&bytes)?)? {
+        let mut ignore = |key: &str, why: String| {
+            warnings.push(format!("{path}: {} is ignored: {why}", key.escape_debug()));
+        };
+        match key {
+            CLIENT_SECTION | PEER_SECTION => {
+                for (inner, value) in entries(key, value)? {
+                    match TLS_KEYS.iter().find(|(known, ..)| *known == inner) {
+                        Some((_, _, peer)) if key == PEER_SECTION => set(&mut flags, peer, value)?,
+                        Some((_, client, _)) => set(&mut flags, client, value)?,
+                        None => ignore(inner, format!("{key} has no such key")),
+                    }
+                }
+            }
+            "discovery-config" => {
+                for (inner, value) in entries(key, value)? {
+                    if ["token", "endpoints"].contains(&inner) {
+                        set(&mut flags, &format!("discovery-{inner}"), value)?;
+                    }
+                }
+            }
+            "config-file" | "help" | "h" | "version" => ignore(key, "it is only a flag".to_owned()),
+            _ if IGNORED.split_whitespace().any(|ignored| ignored == key) => {}
+            _ if TLS_KEYS.iter().any(|(_, client, peer)| [*client, *peer].contains(&key)) => {
+                let why = format!("as in etcd, use {CLIENT_SECTION} or {PEER_SECTION}");
+                ignore(key, why);
+            }
+            _ if find(key).is_none() => ignore(key, unknown(&key.escape_debug().to_string())),
+            _ => set(&mut flags, key, value)?,
+        }
+    }
+    Ok(flags)
+}
+
+fn entries<'a>(name: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Value)>, String> {
+    match value {
+        Value::Null => Ok(Vec::new()),
+        Value::Map(map) => Ok(map.iter().map(|(key, value)| (key.as_str(), value)).collect()),
+        Value::Text(_) | Value::List(_) => Err(format!("{name} must contain `key: value` lines")),
+    }
+}
+
+/// Sets a flag to the command-line form of `value`.
+fn set(flags: &mut Flags, flag: &str, value: &Value) -> Result<(), String> {
+    let (name, is_switch) = find(flag).ok_or_else(|| unknown(flag))?;
+    let scalar = |value: &Value| match value {
+        Value::Null => Ok(String::new()),
+        Value::Text(text) => Ok(text.trim().to_owned()),
+        Value::List(_) | Value::Map(_) => Err(format!("{name} cannot have nested values")),
+    };
+    let text = match value {
+        Value::List(items) => items.iter().map(scalar).collect::<Result<Vec<_>, _>>()?.join(","),
+        value => scalar(value)?,
+    };
+    let is_number = text.parse::<u64>().is_ok();
+    let text = match &*text.to_ascii_lowercase() {
+        // etcd reads YAML 1.1, in which these are booleans.
+        "yes" | "y" | "on" if is_switch => "true".to_owned(),
+        "no" | "n" | "off" if is_switch => "false".to_owned(),
+        _ if is_number && name == "watch-progress-notify-interval" => format!("{text}ns"),
+        _ => text,
+    };
+    flags.set(name, text);
+    Ok(())
+}
