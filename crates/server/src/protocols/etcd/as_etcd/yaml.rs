@@ -13,9 +13,9 @@ const DEPTH_MAX: usize = 16;
 pub(super) enum Value {
     Null,
     Text(Rc<str>),
-    List(Rc<[Value]>),
+    List(Rc<[Self]>),
     /// A mapping with lowercase keys, because etcd matches keys case-insensitively.
-    Map(Rc<BTreeMap<String, Value>>),
+    Map(Rc<BTreeMap<String, Self>>),
 }
 
 /// Parses the first document of a file. Accepts UTF-8, and UTF-16 with a byte order mark.
