@@ -10,8 +10,8 @@
 //! - [`output`] formats results, progress and errors, and defines the exit codes.
 //! - [`args`] defines the command line, and [`procfs`] reads process attributes.
 //!
-//! **Invariant.** Except for the commands that run or restore a server, every command accesses a
-//! cluster only as a client.
+//! **Invariant.** Except for the commands that run a server or create its data directory, every
+//! command accesses a cluster only as a client.
 
 mod args;
 mod commands;
@@ -31,7 +31,7 @@ use crate::args::{Cli, Command};
 use crate::commands::inspect::{ls, session, watch, who};
 use crate::commands::server::{as_etcd, embedded};
 use crate::commands::{
-    access, bench, cert, cluster, demo, fence, import, lock, once, server, unlock,
+    access, bench, cert, cluster, demo, etcd, fence, import, lock, once, server, unlock,
 };
 use crate::connect::target;
 use crate::output::exit::{Failure, Reason};
@@ -111,6 +111,7 @@ fn run(cli: Cli, fds: Option<SupervisorFds>) -> Result<u8, Failure> {
             Command::Cluster(command) => cluster::run(&global, command).await,
             Command::Status => cluster::status(&global).await,
             Command::Fence { database } => fence::run(database),
+            Command::Etcd(command) => etcd::run(command).await,
             Command::ZooKeeper(command) => import::run(command).await,
             Command::Bench(flags) => bench::run(&global, flags).await,
             Command::Demo => demo::run().await,

@@ -33,6 +33,7 @@ pub use access::{
     Access, AccessChange, AccessOp, AccessRecord, EVERY_NAME, Right, RuleView, SUPER_SCHEME,
     TOKEN_SCHEME, TokenSum, TokenView,
 };
+pub use kv::{ImportedKey, KeyImport};
 pub use kv::{
     KeyAttribute, KeyCondition, KeyError, KeyField, KeyOp, KeyOrder, KeyPlace, KeyPut, KeyRange,
     KeyReply, KeySelect, KeyServer, KeyTxn, KeyTxnReply, KeyUsers, KeyVersion, Keys, Permission,

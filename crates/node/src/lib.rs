@@ -56,7 +56,7 @@ pub use node::{
 pub use raft::entry::COMMAND_BYTES_MAX;
 pub use raft::member::{ClientAddresses, ClusterMember, Role};
 pub use raft::peer::handshake::refusal_without_tls;
-pub use restore::{Backup, OldClients, Restored};
+pub use restore::{Backup, OldClients, Restored, import_keys};
 pub use sessions::readiness::Readiness;
 pub use sink::{Sink, WatchId};
 pub use storage::identity::member_in;

@@ -30,6 +30,9 @@ pub use config::{
 };
 pub use net::tls::{ClientAuth, TlsError, TlsSettings};
 pub use protocols::etcd::as_etcd::{AsEtcd, EtcdCommand};
+pub use protocols::etcd::import::{
+    EtcdImport, EtcdImportError, EtcdImported, EtcdSource, KeyProblem,
+};
 pub use protocols::etcd::{ETCD_METHODS, Etcd, EtcdKeys, EtcdSettings};
 pub use protocols::native::Native;
 pub use protocols::zookeeper::{

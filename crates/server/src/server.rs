@@ -328,6 +328,7 @@ fn accept_from(
         let plain = match &tls {
             None => Plain::Allowed,
             Some(Source::Cluster(..)) => plain,
+            Some(_) if spec.allows_plaintext => Plain::Allowed,
             Some(Source::Listener(_) | Source::SelfSigned(_)) => Plain::Denied,
         };
         let tls = tls.zip(tls_thread.cloned());

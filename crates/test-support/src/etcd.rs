@@ -21,6 +21,12 @@ pub struct Etcd {
 impl Etcd {
     /// Starts a server and waits until it serves reads.
     pub fn start() -> Self {
+        Self::start_with(|_| Vec::new())
+    }
+
+    /// Like [`Self::start`], with more flags. `flags` receives the plaintext client URL, which must
+    /// stay in `--listen-client-urls`.
+    pub fn start_with(flags: impl FnOnce(&str) -> Vec<String>) -> Self {
         let data = tempfile::tempdir().unwrap();
         let [port, peers] = free_ports();
         let [clients, peers] = [port, peers].map(|port| format!("http://127.0.0.1:{port}"));
@@ -31,6 +37,7 @@ impl Etcd {
             .args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients])
             .args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers])
             .args(["--initial-cluster", &format!("one={peers}"), "--unsafe-no-fsync"])
+            .args(flags(&clients))
             .stdout(log.try_clone().unwrap())
             .stderr(log)
             .spawn()

@@ -7,6 +7,7 @@ mod bench;
 mod cluster;
 #[cfg(test)]
 mod command_reference;
+mod etcd;
 mod inspect;
 mod lock;
 mod server;
@@ -19,6 +20,7 @@ pub(crate) use self::bench::{Bench, Workload};
 pub(crate) use self::cluster::{
     CertCommand, ClusterCommand, Import, NewCert, Restore, ZooKeeperCommand,
 };
+pub(crate) use self::etcd::EtcdCommand;
 pub(crate) use self::inspect::{Confirmation, Ls, SessionCommand, Unlock, Watch, Who};
 pub(crate) use self::lock::{
     HoldOptions, Lock, Once, OnceCommand, ProgressFormat, Rw, Sem, Try, WaitFor,
@@ -158,6 +160,9 @@ pub(crate) enum Command {
         /// Database type
         database: Database,
     },
+    /// Migrate data from etcd
+    #[command(subcommand)]
+    Etcd(EtcdCommand),
     /// Migrate data from Apache ZooKeeper
     #[command(subcommand, name = "zookeeper")]
     ZooKeeper(ZooKeeperCommand),

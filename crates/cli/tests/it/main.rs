@@ -11,6 +11,7 @@ mod bench;
 mod bootstrap;
 mod cluster;
 mod embedded;
+mod etcd_import;
 mod fence;
 mod flock;
 mod home;

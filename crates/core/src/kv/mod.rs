@@ -14,6 +14,7 @@
 
 mod commands;
 mod compaction;
+mod import;
 mod invariants;
 mod lease_access;
 mod record;
@@ -28,6 +29,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub use import::{ImportedKey, KeyImport};
 pub(crate) use record::KeyRecord;
 pub use types::{
     KeyAttribute, KeyCondition, KeyError, KeyField, KeyOp, KeyOrder, KeyPlace, KeyPut, KeyRange,

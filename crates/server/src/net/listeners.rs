@@ -24,6 +24,8 @@ pub(crate) struct ListenerSpec {
     pub(crate) address: ListenAddress,
     /// The listener's TLS mode, or `None` for plaintext only.
     pub(crate) tls: Option<Tls>,
+    /// Whether a listener with its own certificates also accepts plaintext.
+    pub(crate) allows_plaintext: bool,
     /// Whether this is the admin socket.
     pub(crate) is_admin: bool,
     /// Whether the listener also serves HTTP: health, metrics and protocol-specific routes.
@@ -65,6 +67,7 @@ impl ListenerSpec {
             protocol,
             address,
             tls,
+            allows_plaintext: false,
             is_admin: false,
             has_http: false,
             has_api: true,

@@ -39,9 +39,13 @@ impl Connection {
     pub(super) async fn open(url: &str, login: &Login) -> Result<Self, Status> {
         let failed = |error: tonic::transport::Error| {
             // Report the root cause, such as a certificate error or a refused connection.
-            let mut cause: &dyn std::error::Error = &error;
+            let mut cause: &(dyn std::error::Error + 'static) = &error;
             while let Some(next) = cause.source() {
                 cause = next;
+            }
+            #[cfg(feature = "tls")]
+            if let Some(why) = cause.downcast_ref().and_then(lockkeeper_tls::explain_algorithm) {
+                return Status::unavailable(why);
             }
             Status::unavailable(cause.to_string())
         };

@@ -316,6 +316,20 @@ async fn anonymous_probe(environment: &Environment, peer: NodeId, address: &str)
     timeout(CALL_TIMEOUT, calling).await.ok().flatten()
 }
 
+/// Logs a warning the first time that a connection starts with one of etcd's peer requests.
+fn warn_if_etcd(first_bytes: &[u8]) {
+    static WARNED: std::sync::Once = std::sync::Once::new();
+    if [b"GET /raf", b"POST /ra"].iter().any(|request| first_bytes == *request) {
+        WARNED.call_once(|| {
+            tracing::warn!(
+                "an etcd member is contacting this server as its peer, but etcd and Lockkeeper \
+                 cannot form one cluster: remove this server with `etcdctl member remove`, and \
+                 move the data with `lockkeeper etcd import`"
+            );
+        });
+    }
+}
+
 /// The text that identifies a rejection caused by a caller not using TLS. Existing releases match
 /// this exact text, so it must not change.
 const TLS_ONLY: &str = "its cluster's servers speak TLS with each other";
@@ -395,6 +409,7 @@ pub(crate) async fn accept(
         let mut magic = [0; MAGIC.len()];
         stream.read_exact(&mut magic).await?;
         if magic != MAGIC {
+            warn_if_etcd(&magic);
             // Send the magic, so that a client that used the wrong port can report it and
             // disconnect.
             frame::send(&mut stream, &MAGIC).await?;

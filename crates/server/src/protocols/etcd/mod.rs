@@ -40,6 +40,7 @@ pub(crate) mod as_etcd;
 mod auth;
 mod convert;
 mod errors;
+pub(crate) mod import;
 mod metrics;
 mod profile;
 mod retention;
