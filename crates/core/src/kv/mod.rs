@@ -15,6 +15,7 @@
 mod budget;
 mod commands;
 mod compaction;
+mod import;
 mod invariants;
 mod lease_access;
 mod record;
@@ -30,6 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub use budget::KeyCost;
+pub use import::{ImportedKey, KeyImport};
 pub(crate) use record::KeyRecord;
 pub use types::{
     KeyAttribute, KeyCondition, KeyError, KeyField, KeyOp, KeyOrder, KeyPlace, KeyPut, KeyRange,

@@ -40,6 +40,7 @@ mod auth;
 mod convert;
 mod errors;
 mod key_space;
+pub(crate) mod import;
 mod metrics;
 mod profile;
 mod retention;
