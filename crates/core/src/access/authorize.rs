@@ -6,8 +6,8 @@ use super::{Access, EVERY_NAME, Right};
 use crate::mutation::{Mutation, mutated};
 use crate::znodes::parent;
 use crate::{
-    Command, EndReason, FeatureLevel, IdRef, Refusal, Request, SessionId, StateMachine, TreeError,
-    TreeOp,
+    Command, EndReason, FeatureLevel, IdRef, NodeKind, NodeView, Refusal, Request, SessionId,
+    StateMachine, Tree, TreeError, TreeOp,
 };
 
 /// The access right that a command requires.
@@ -28,16 +28,22 @@ impl StateMachine {
     /// # Errors
     ///
     /// Returns [`Refusal::NotAllowed`] if the client lacks the required right.
-    pub(crate) fn authorize(
-        &self,
-        ids: &[IdRef<'_>],
-        command: &Command<'_>,
-    ) -> Result<(), Refusal> {
+    pub fn authorize(&self, ids: &[IdRef<'_>], command: &Command<'_>) -> Result<(), Refusal> {
         if self.feature_level >= FeatureLevel::LEASE_OWNERSHIP {
             self.check_lease_access(ids, command)?;
         }
+        let may_release = self.feature_level >= FeatureLevel::WITHDRAWN_RIGHTS;
         match command {
-            Command::Keys(txn) => return self.authorize_txn(ids, txn),
+            Command::Keys(txn) => {
+                let is_release = || may_release && self.only_releases(ids, txn);
+                return self
+                    .authorize_txn(ids, txn)
+                    .or_else(|no| is_release().then_some(()).ok_or(no));
+            }
+            Command::RevokeLease { lease } if may_release => {
+                let is_allowed = self.may_keep_or_end_lease(ids, *lease);
+                return is_allowed.then_some(()).ok_or(Refusal::NotAllowed { right: Right::Write });
+            }
             Command::RevokeLease { lease } => return self.authorize_lease_revocation(ids, *lease),
             Command::AsKeyUser { .. } => {
                 let inner = command.inner().ok_or(Refusal::InvalidName)?;
@@ -59,6 +65,22 @@ impl StateMachine {
             Requirement::On(right, name) => self.access.require(ids, right, name),
             Requirement::Everywhere(right) => self.access.require(ids, right, EVERY_NAME),
         }
+    }
+
+    /// Returns the first right that a client with identities `ids` lacks for the znode operations
+    /// of `session`, and the path on which it is required.
+    #[must_use]
+    pub fn missing_tree_right<'a>(
+        &self,
+        ids: &[IdRef<'_>],
+        session: SessionId,
+        ops: &[TreeOp<'a>],
+    ) -> Option<(Right, &'a str)> {
+        let may_release = self.feature_level >= FeatureLevel::WITHDRAWN_RIGHTS;
+        let checked = ops.iter().filter(|op| !(may_release && releases(self.tree(), session, op)));
+        checked
+            .filter_map(tree_requirement)
+            .find(|(right, path)| !self.access.allows(ids.iter().copied(), *right, path))
     }
 
     /// Checks that a client with identities `ids` may execute a session request.
@@ -156,7 +178,26 @@ pub(crate) fn may_use_tree(
     ids: &[IdRef<'_>],
     op: &TreeOp<'_>,
 ) -> Result<bool, TreeError> {
-    let (right, path) = match *op {
+    let Some((right, path)) = tree_requirement(op) else { return Ok(false) };
+    match access.rule(ids.iter().copied(), right, path) {
+        None => Err(TreeError::NoAuth),
+        Some(_) => Ok(access.allows(ids.iter().copied(), Right::Operate, path)),
+    }
+}
+
+/// Returns whether `op` deletes an ephemeral znode of `session`, which is how a ZooKeeper client
+/// releases a lock.
+pub(crate) fn releases(tree: &Tree, session: SessionId, op: &TreeOp<'_>) -> bool {
+    let TreeOp::Delete { path, .. } = *op else { return false };
+    let is_own = |node: NodeView<'_>| {
+        node.kind == NodeKind::Ephemeral && node.stat.ephemeral_owner == Some(session)
+    };
+    tree.node(path).is_some_and(is_own)
+}
+
+/// Returns the right that a znode operation requires, and the path on which it is required.
+fn tree_requirement<'a>(op: &TreeOp<'a>) -> Option<(Right, &'a str)> {
+    Some(match *op {
         // The sequence number changes the znode's name, so only rules on its ancestors apply.
         TreeOp::Create { path, sequential: true, .. } => {
             (Right::Write, parent(path).unwrap_or(path))
@@ -166,10 +207,6 @@ pub(crate) fn may_use_tree(
         | TreeOp::SetData { path, .. }
         | TreeOp::SetAcl { path, .. } => (Right::Write, path),
         TreeOp::Check { path, .. } => (Right::Read, path),
-        TreeOp::Fail(_) => return Ok(false),
-    };
-    match access.rule(ids.iter().copied(), right, path) {
-        None => Err(TreeError::NoAuth),
-        Some(_) => Ok(access.allows(ids.iter().copied(), Right::Operate, path)),
-    }
+        TreeOp::Fail(_) => return None,
+    })
 }

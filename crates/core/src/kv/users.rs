@@ -278,40 +278,73 @@ impl KeyUsers {
     /// Returns whether `user` may execute both branches of a transaction. Attaching a key to a
     /// lease also requires write permission on the lease's other keys.
     pub(crate) fn may_run(&self, user: &str, txn: &KeyTxn<'_>, keys: &Keys) -> bool {
-        if self.is_root(user) {
-            return true;
-        }
+        let mut leases = BTreeSet::new();
+        self.is_root(user)
+            || self.may_run_ops(user, txn, &mut leases)
+                && leases
+                    .iter()
+                    .all(|lease| self.may_use_lease(user, *lease, Permission::Write, keys))
+    }
+
+    /// Returns whether `user` has the permission `wanted` on all keys of a lease. The cost depends
+    /// on the number of the user's permissions, not on the number of keys.
+    #[must_use]
+    pub fn may_use_lease(
+        &self,
+        user: &str,
+        lease: SessionId,
+        wanted: Permission,
+        keys: &Keys,
+    ) -> bool {
+        let mut ranges = self.ranges(user, wanted);
+        ranges.sort_by_key(|allowed| allowed.start);
+        // Keys are visited in order, so a range that has been passed is never needed again.
+        let passed = std::cell::Cell::new(0);
+        self.is_root(user)
+            || keys.is_lease_covered(lease, |key| {
+                let at = ranges[passed.get()..].iter().position(|allowed| allowed.contains(key))?;
+                passed.set(passed.get() + at);
+                Some(ranges[passed.get()].end.to_vec())
+            })
+    }
+
+    /// Checks the permissions on the keys that a transaction names, and collects the leases to
+    /// which it attaches keys.
+    fn may_run_ops(&self, user: &str, txn: &KeyTxn<'_>, leases: &mut BTreeSet<SessionId>) -> bool {
         let may_read = |range| self.may(user, range, Permission::Read);
         let may_write = |range| self.may(user, range, Permission::Write);
-        let may_end = |lease: Option<SessionId>| {
-            lease.is_none_or(|lease| keys.of_lease(lease).all(|key| may_write(KeyRange::one(key))))
-        };
         txn.conditions.iter().all(|condition| may_read(condition.range))
             && txn.then.iter().chain(&txn.otherwise).all(|op| match op {
                 KeyOp::Select(select) => may_read(select.range),
                 KeyOp::Put(put) => {
                     let range = KeyRange::one(put.key);
-                    may_write(range)
-                        && (!put.wants_previous || may_read(range))
-                        && may_end(put.lease.filter(|lease| *lease != SessionId(0)))
+                    leases.extend(put.lease.filter(|lease| *lease != SessionId(0)));
+                    may_write(range) && (!put.wants_previous || may_read(range))
                 }
                 KeyOp::Delete { range, wants_previous } => {
                     may_write(*range) && (!wants_previous || may_read(*range))
                 }
-                KeyOp::Txn(inner) => self.may_run(user, inner, keys),
+                KeyOp::Txn(inner) => self.may_run_ops(user, inner, leases),
             })
+    }
+
+    /// Returns the key ranges on which the user's roles grant the permission `wanted`.
+    fn ranges(&self, user: &str, wanted: Permission) -> Vec<KeyRange<'_>> {
+        let roles = self.0.users.get(user).into_iter().flat_map(|user| &user.roles);
+        let permissions = roles.filter_map(|role| self.0.roles.get(role)).flatten();
+        permissions
+            .filter(|(_, allowed)| **allowed == Permission::ReadWrite || **allowed == wanted)
+            .map(|((start, end), _)| KeyRange { start, end })
+            .collect()
     }
 
     /// Returns whether the user's roles, taken together, grant the permission `wanted` on every key
     /// in `range`.
     fn may(&self, user: &str, range: KeyRange<'_>, wanted: Permission) -> bool {
-        let Some(user) = self.0.users.get(user) else { return false };
-        let roles = user.roles.iter().filter_map(|role| self.0.roles.get(role)).flatten();
-        let allows = |allowed: &Permission| *allowed == Permission::ReadWrite || *allowed == wanted;
-        let mut ranges: Vec<KeyRange<'_>> = roles
-            .filter(|(_, allowed)| allows(allowed))
-            .map(|((start, end), _)| KeyRange { start, end })
-            .collect();
+        if !self.0.users.contains_key(user) {
+            return false;
+        }
+        let mut ranges = self.ranges(user, wanted);
         if range.is_one() {
             return ranges.iter().any(|allowed| allowed.contains(range.start));
         }
@@ -435,6 +468,29 @@ mod tests {
             let change = UserOp::SetPassword { user, password: Some(b"hash") };
             apply(&mut state, &Command::ChangeKeyUsers(change));
             assert_eq!(state.key_users().is_passwordless(user), stays);
+        }
+    }
+
+    #[test]
+    fn lease_permission_check_agrees_with_checking_each_key() {
+        let (mut users, lease, wanted) = (KeyUsers::default(), SessionId(7), Permission::Write);
+        let mut change = |op| users.change(&op).unwrap();
+        change(UserOp::AddUser { user: "ann", password: None });
+        change(UserOp::AddRole { role: "one" });
+        change(UserOp::GrantRole { user: "ann", role: "one" });
+        for (start, end) in [("a", "d"), ("b", ""), ("b", "c"), ("c", "e"), ("f", ""), ("x", "\0")]
+        {
+            change(UserOp::Allow { role: "one", range: range(start, end), permission: wanted });
+        }
+        let names = ["0", "a", "b", "c", "d", "e", "f", "f0", "y"];
+        for subset in 0..1 << names.len() {
+            let mut keys = Keys::default();
+            for (_, key) in names.iter().enumerate().filter(|(bit, _)| subset >> bit & 1 == 1) {
+                keys.attach(lease, &key.as_bytes().into());
+            }
+            let expected =
+                keys.of_lease(lease).all(|it| users.may("ann", KeyRange::one(it), wanted));
+            assert_eq!(users.may_use_lease("ann", lease, wanted, &keys), expected, "{subset}");
         }
     }
 

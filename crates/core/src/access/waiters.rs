@@ -1,0 +1,107 @@
+//! Removes queued lock requests that the access rules no longer allow.
+
+use crate::model::ApplyContext;
+use crate::{Event, FeatureLevel, Number, Refusal, Right, SessionId, StateMachine};
+
+impl StateMachine {
+    /// Returns whether a change of the access rules removes `session` from the queue of `lock`.
+    #[must_use]
+    pub fn is_denied_waiter(&self, session: SessionId, lock: &str) -> bool {
+        self.feature_level >= FeatureLevel::WITHDRAWN_RIGHTS
+            && self
+                .ids(session)
+                .is_some_and(|ids| !self.access.allows(ids.iter(), Right::Write, lock))
+    }
+
+    /// Cancels the queued requests of clients that may no longer acquire the lock. A retry of such
+    /// a request is denied.
+    pub(crate) fn remove_denied_waiters(&mut self, context: &mut ApplyContext<'_>) {
+        if self.waiter_count == 0 {
+            return;
+        }
+        let mut denied: Vec<(SessionId, Number)> = Vec::new();
+        for (id, session) in self.sessions.iter() {
+            let waits = session.waits.iter().filter(|(_, it)| self.is_denied_waiter(*id, &it.lock));
+            denied.extend(waits.map(|(number, _)| (*id, *number)));
+        }
+        // The order of the sessions differs between replicas.
+        denied.sort_unstable();
+        let mut locks = Vec::new();
+        for (session, number) in denied {
+            let client = self.client(session);
+            let queued = client.waits.remove(&number).expect("the request is queued");
+            client.replies.settle(number, Refusal::NotAllowed { right: Right::Write });
+            let waited_ms = context.at.0 - self.leave_queue(&queued).since.0;
+            locks.push(queued.lock.clone());
+            let lock = queued.lock;
+            context.push(Event::Cancelled { lock, session, number, waited_ms, ended: None });
+        }
+        // Grant last, so that no denied waiter takes the position of another.
+        for lock in locks {
+            self.grant_waiters(&lock, context);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_support::apply;
+    use crate::{
+        AccessOp, Command, IdRef, Mode, OwnerRef, Reply, Request, SUPER_SCHEME, Secret,
+        TOKEN_SCHEME,
+    };
+
+    const KEPT: IdRef<'_> = IdRef { scheme: TOKEN_SCHEME, id: "kept" };
+    const WITHDRAWN: IdRef<'_> = IdRef { scheme: TOKEN_SCHEME, id: "withdrawn" };
+
+    fn set_access(state: &mut StateMachine, ops: Vec<AccessOp<'_>>) -> Vec<Event> {
+        let by = vec![IdRef { scheme: SUPER_SCHEME, id: "" }];
+        apply(state, &Command::SetAccess { by, ops, if_version: None }).1
+    }
+
+    fn acquire(state: &mut StateMachine, session: SessionId, mode: Mode) -> Reply {
+        let request = Request::Acquire { lock: "a", mode, wait: true, purpose: "" };
+        apply(state, &Command::Request { session, number: Number(1), floor: Number(1), request }).0
+    }
+
+    /// Session 1 holds a shared lock. Sessions 2, 3 and 4 wait, and only session 4 keeps its right.
+    fn queued(to: FeatureLevel) -> StateMachine {
+        let mut state = StateMachine::default();
+        apply(&mut state, &Command::RaiseFeatureLevel { to });
+        let allow = |id| AccessOp::Allow { id, right: Right::Write, name: "a" };
+        set_access(&mut state, vec![allow(KEPT), allow(WITHDRAWN)]);
+        for (session, id, mode) in [
+            (1, WITHDRAWN, Mode::Shared),
+            (2, WITHDRAWN, Mode::Exclusive),
+            (3, WITHDRAWN, Mode::Shared),
+            (4, KEPT, Mode::Shared),
+        ] {
+            let (session, secret, owner) =
+                (SessionId(session), Secret([0; 16]), OwnerRef::default());
+            let mut open = Vec::new();
+            Command::OpenSession { session, secret, ttl_ms: 5_000, owner }.encode(&mut open);
+            apply(&mut state, &Command::Checked { ids: vec![id], command: &open });
+            acquire(&mut state, session, mode);
+        }
+        assert_eq!((state.counts().holds, state.counts().waiters), (1, 3));
+        state
+    }
+
+    #[test]
+    fn withdrawing_a_right_removes_waiters_and_keeps_holders() {
+        let mut state = queued(FeatureLevel::WITHDRAWN_RIGHTS);
+        set_access(&mut state, vec![AccessOp::Withdraw { id: WITHDRAWN, name: "a" }]);
+        let holds = [1, 2, 3, 4].map(|it| state.token(SessionId(it), Number(1)).is_some());
+        assert_eq!((holds, state.counts().waiters), ([true, false, false, true], 0));
+        let denied = Reply::Refused(Refusal::NotAllowed { right: Right::Write });
+        assert_eq!(acquire(&mut state, SessionId(3), Mode::Shared), denied);
+    }
+
+    #[test]
+    fn withdrawing_a_right_keeps_waiters_at_the_base_feature_level() {
+        let mut state = queued(FeatureLevel::BASE);
+        let events = set_access(&mut state, vec![AccessOp::Withdraw { id: WITHDRAWN, name: "a" }]);
+        assert_eq!((events, state.counts().waiters), (vec![], 3));
+    }
+}
