@@ -2,7 +2,8 @@
 //! changes.
 //!
 //! Logging of denials is rate-limited so that a retrying client cannot fill the disk. Each minute,
-//! the first few denials are logged individually, and the rest are logged as a count.
+//! the first few denials are logged individually, and the rest are logged as a count. Messages are
+//! escaped, so that a client cannot forge a log line.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -14,6 +15,8 @@ use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
+
+use super::denial::{escape, shorten};
 
 /// The log target of audit messages.
 macro_rules! target {
@@ -53,6 +56,7 @@ impl AccessLog {
         if !self.may_log() {
             return;
         }
+        let what = escape(what);
         if is_enforced {
             tracing::info!(target: target!(), from, "request denied: {what}");
         } else {
@@ -73,13 +77,13 @@ impl AccessLog {
     /// Logs an access rule change.
     pub(crate) fn changed(&self, who: Option<&str>, what: &str) {
         let who = who.unwrap_or("local administrator");
-        tracing::info!(target: target!(), who, "access rules changed: {what}");
+        tracing::info!(target: target!(), who, "access rules changed: {}", escape(what));
     }
 
     /// Logs an administrative request, such as a membership change.
     pub(crate) fn operator_request(&self, who: Option<&str>, what: &str) {
         let who = who.unwrap_or("anyone");
-        tracing::info!(target: target!(), who, "operator request: {what}");
+        tracing::info!(target: target!(), who, "operator request: {}", escape(&shorten(what)));
     }
 
     fn may_log(&self) -> bool {

@@ -3,9 +3,13 @@
 //! The state machine authorizes commands in log order, so a lagging server cannot grant a
 //! permission that was withdrawn. [`Caller::propose`] attaches the client's identities to each
 //! command. Queries and other requests that bypass the log are authorized here, after a
-//! linearizable read ([`Caller::authorize`]).
+//! linearizable read ([`Caller::authorize`]). Watches, waiters and connections outlive their
+//! authorization, so they also wait for [`until_denied`].
+//!
+//! A front end reports each denied request to the [`AccessLog`] exactly once.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use lockkeeper_core::{
     Access, Command, EVERY_NAME, IdRef, Right, SUPER_SCHEME, StateMachine, TOKEN_SCHEME, TokenSum,
@@ -20,7 +24,7 @@ pub(crate) mod identity;
 pub(crate) mod log;
 pub(crate) mod native;
 
-pub(crate) use denial::denial_message;
+pub(crate) use denial::{INVALID_TOKEN, denial_message};
 pub(crate) use log::{AccessLog, AccessMetrics};
 pub(crate) use native::{AuthorizationPoint, need, operator_action};
 
@@ -47,6 +51,9 @@ pub(crate) enum Need<'a> {
     /// The request requires at least one permission, on any name. Lists in the response contain
     /// only the names that the client may read.
     AnyRight,
+    /// The request may only release or renew what the client already holds. The client must be
+    /// authenticated, or have at least one permission.
+    Identity,
     /// The request requires the given permission on the given name.
     On(Right, &'a str),
     /// The request requires the given permission on all names.
@@ -58,6 +65,9 @@ pub(crate) struct Caller {
     enforcement: Enforcement,
     log: Arc<AccessLog>,
     principal: Mutex<Arc<Principal>>,
+    /// For the caller of a single request, whether a denial was reported without being enforced.
+    /// The request continues after such a denial, and may fail further checks.
+    has_reported: Option<AtomicBool>,
 }
 
 impl Default for Caller {
@@ -99,10 +109,16 @@ impl Principal {
         self.iter().find(is_named).or_else(|| self.iter().next()).map(|id| id.to_string())
     }
 
+    /// Whether the access token, if the client presented one, is still valid.
+    fn has_valid_token(&self, access: &Access) -> bool {
+        self.token.is_none_or(|token| access.token_name(&token).is_some())
+    }
+
     fn has(&self, access: &Access, need: Need<'_>) -> bool {
         match need {
             Need::Nothing => true,
             Need::AnyRight => access.knows(self.iter()),
+            Need::Identity => self.iter().next().is_some() || access.knows(self.iter()),
             Need::On(right, name) => access.allows(self.iter(), right, name),
             Need::Everywhere(right) => access.allows(self.iter(), right, EVERY_NAME),
         }
@@ -112,14 +128,16 @@ impl Principal {
 impl Caller {
     /// Creates a caller with the identities that were authenticated by the transport layer.
     pub(crate) fn new(enforcement: Enforcement, log: &Arc<AccessLog>, ids: Vec<Identity>) -> Self {
-        let principal = Principal { ids, token: None };
-        Self { enforcement, log: Arc::clone(log), principal: Mutex::new(Arc::new(principal)) }
+        let principal = Mutex::new(Arc::new(Principal { ids, token: None }));
+        Self { enforcement, log: Arc::clone(log), principal, has_reported: None }
     }
 
-    /// Copies the caller. Credentials added to the copy do not affect the original.
+    /// Copies the caller for a single request. Credentials added to the copy do not affect the
+    /// original.
     pub(crate) fn fork(&self) -> Self {
         let (log, principal) = (Arc::clone(&self.log), Mutex::new(self.principal()));
-        Self { enforcement: self.enforcement, log, principal }
+        let has_reported = Some(AtomicBool::new(false));
+        Self { enforcement: self.enforcement, log, principal, has_reported }
     }
 
     /// Whether the client connected over the network.
@@ -138,6 +156,11 @@ impl Caller {
     /// Whether the access rules are enforced for this client.
     pub(crate) fn is_checked(&self) -> bool {
         self.enforcement == Enforcement::On
+    }
+
+    /// Whether the access rules are evaluated for this client, to enforce them or only to report.
+    pub(crate) fn has_rules(&self) -> bool {
+        self.enforcement != Enforcement::Off
     }
 
     /// Authenticates the client with an access token.
@@ -166,36 +189,83 @@ impl Caller {
         node.query(|state, _| state.access().token_name(&token).is_some())
     }
 
-    /// Checks `need` against this replica's access rules. In [`Enforcement::Report`] mode, a denial
-    /// is logged and the request is allowed.
+    /// Completes when the client's access token is no longer valid. The client may authenticate
+    /// while this future is pending.
+    pub(crate) async fn token_invalidated(&self, node: &NodeHandle) {
+        let is_invalid = |state: &StateMachine| !self.principal().has_valid_token(state.access());
+        until_denied(node, |state| is_invalid(state).then_some(())).await;
+    }
+
+    /// Checks `need` against this replica's access rules, and records a denial. In
+    /// [`Enforcement::Report`] mode, the request is allowed in either case.
     ///
     /// # Errors
     ///
     /// Returns the denial message for the client.
     pub(crate) fn authorize(&self, state: &StateMachine, need: Need<'_>) -> Result<(), String> {
-        if self.enforcement == Enforcement::Off {
-            return Ok(());
-        }
-        let principal = self.principal();
-        if principal.has(state.access(), need) {
-            return Ok(());
-        }
-        let denial = denial_message(principal.name().as_deref(), need);
-        self.log.refused(&denial, principal.address(), self.is_checked());
-        if self.is_checked() { Err(denial) } else { Ok(()) }
+        self.check(state, need).inspect_err(|denial| self.record_denial(denial))
     }
 
-    /// Returns the error message for a command that the state machine denied.
-    pub(crate) fn denial_message(&self, need: Need<'_>) -> String {
+    /// Like [`Self::authorize`], but leaves it to the front end to [record](Self::record_denial) an
+    /// enforced denial. The front end may first repeat the check against a newer state.
+    pub(crate) fn check(&self, state: &StateMachine, need: Need<'_>) -> Result<(), String> {
+        self.check_with(state, |principal| {
+            (!principal.has(state.access(), need))
+                .then(|| denial_message(principal.name().as_deref(), need))
+        })
+    }
+
+    /// Like [`Self::check`], for a protocol-specific condition. `denial` returns the reason if the
+    /// client is not allowed.
+    pub(crate) fn check_with(
+        &self,
+        state: &StateMachine,
+        denial: impl FnOnce(&Principal) -> Option<String>,
+    ) -> Result<(), String> {
+        if !self.has_rules() {
+            return Ok(());
+        }
         let principal = self.principal();
-        let denial = denial_message(principal.name().as_deref(), need);
-        self.log.refused(&denial, principal.address(), true);
+        let denial = match principal.has_valid_token(state.access()) {
+            true => denial(&principal),
+            false => Some(INVALID_TOKEN.to_owned()),
+        };
+        denial.map_or(Ok(()), |denial| self.enforce(denial))
+    }
+
+    /// Returns `denial` as an error if the access rules are enforced. In [`Enforcement::Report`]
+    /// mode, records it instead.
+    pub(crate) fn enforce(&self, denial: String) -> Result<(), String> {
+        let is_repeated = |reported: &AtomicBool| reported.swap(true, Ordering::Relaxed);
+        match self.enforcement {
+            Enforcement::On => return Err(denial),
+            Enforcement::Report if !self.has_reported.as_ref().is_some_and(is_repeated) => {
+                self.log.refused(&denial, self.principal().address(), false);
+            }
+            Enforcement::Report | Enforcement::Off => {}
+        }
+        Ok(())
+    }
+
+    /// Logs and counts a request that was denied.
+    pub(crate) fn record_denial(&self, denial: &str) {
+        self.log.refused(denial, self.principal().address(), true);
+    }
+
+    /// Records that the state machine denied a command, and returns the error message.
+    pub(crate) fn denial_message(&self, need: Need<'_>) -> String {
+        let denial = denial_message(self.principal().name().as_deref(), need);
+        self.record_denial(&denial);
         denial
     }
 
     /// Whether `name` may appear in the lists and watch events that are sent to this client.
     pub(crate) fn may_see(&self, state: &StateMachine, name: &str) -> bool {
-        !self.is_checked() || state.access().allows(self.principal().iter(), Right::Read, name)
+        if !self.is_checked() {
+            return true;
+        }
+        let (principal, access) = (self.principal(), state.access());
+        principal.has_valid_token(access) && principal.has(access, Need::On(Right::Read, name))
     }
 
     /// Whether the client may read all names.
@@ -218,5 +288,21 @@ impl Caller {
         let mut inner = Vec::new();
         command.encode(&mut inner);
         node.propose(&Command::Checked { ids: principal.ids(), command: &inner }, id, sink);
+    }
+}
+
+/// Evaluates `denial` now and after each change of the access rules or access tokens, until it
+/// returns a value. This function is cancel-safe.
+pub(crate) async fn until_denied<T>(
+    node: &NodeHandle,
+    mut denial: impl FnMut(&StateMachine) -> Option<T>,
+) -> T {
+    let mut changes = node.access_changes();
+    loop {
+        if let Some(denial) = node.query(|state, _| denial(state)) {
+            return denial;
+        }
+        // The sender lives as long as `node`.
+        let _ = changes.changed().await;
     }
 }

@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::Native;
 use super::outbox::{Outbox, WriteStep};
 use super::requests::Requests;
-use crate::auth::Caller;
 use crate::auth::identity::Identity;
+use crate::auth::{Caller, INVALID_TOKEN};
 use crate::net::limits::{CLOSE_TIMEOUT, REQUESTS_PER_YIELD_MAX, WRITE_TIMEOUT};
 use crate::net::socket::{linger, read_some};
 
@@ -169,12 +169,18 @@ async fn read(
     }
 }
 
-/// Waits until the client must reconnect to another server, and returns the reason.
+/// Waits until this server may no longer serve the client, and returns the reason.
 async fn wait_for_eviction(requests: &Requests, native: &Native) -> String {
     let (mut stopping, mut cut_off) = (native.stopping.subscribe(), native.node.cut_off());
     let mut stopped = pin!(stopping.wait_for(|is_stopping| *is_stopping));
+    let caller = requests.outbox.caller();
+    let mut invalidated = pin!(caller.token_invalidated(&native.node));
     loop {
         tokio::select! {
+            () = &mut invalidated => {
+                caller.record_denial(INVALID_TOKEN);
+                return INVALID_TOKEN.to_owned();
+            }
             _ = &mut stopped => return "this server is stopping; use another server".to_owned(),
             Ok(()) = cut_off.changed() => {
                 // Connections without a session stay open, so that status queries still work.

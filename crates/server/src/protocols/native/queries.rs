@@ -22,8 +22,8 @@ use crate::auth::Caller;
 use crate::lock_view::keys;
 use crate::lock_view::znodes;
 use crate::net::limits::{
-    LISTED_DEFAULT, LISTED_MAX, LOCK_CHILDREN_SCANNED_MAX, PAGE_DEFAULT, PAGE_MAX,
-    SHORT_RESPONSE_ITEMS_MAX,
+    LISTED_DEFAULT, LISTED_MAX, LOCK_CHILDREN_SCANNED_MAX, LOCK_PATH_BYTES_MAX, PAGE_DEFAULT,
+    PAGE_MAX, SHORT_RESPONSE_ITEMS_MAX,
 };
 use crate::scans::ScanQueue;
 
@@ -72,7 +72,12 @@ pub(super) async fn check_client(
     }
     let principal = caller.principal();
     let can_be = read(node, |state, _| state.can_be_client(session, &principal.ids())).await?;
-    if can_be { Ok(()) } else { Err(error::session_refused(&Refusal::WrongSecret, session)) }
+    if can_be {
+        return Ok(());
+    }
+    let who = principal.name().unwrap_or_else(|| "an anonymous client".to_owned());
+    caller.record_denial(&format!("{who} may not use session {session} of another client"));
+    Err(error::session_refused(&Refusal::WrongSecret, session))
 }
 
 /// Handles a connection's queries about locks and sessions. If a method succeeds, it has already
@@ -109,6 +114,13 @@ impl Queries {
 
     pub(super) async fn get_lock(self, id: u64, get: wire::GetLock) -> Result<(), ErrorBody> {
         let list_max = clamp_count(get.list_max, LISTED_DEFAULT, LISTED_MAX);
+        // Locks with such names are not tracked, so reporting the lock as free could be wrong.
+        if get.lock.len() > LOCK_PATH_BYTES_MAX {
+            return Err(error::bad_request(format!(
+                "locks with names longer than {LOCK_PATH_BYTES_MAX} bytes cannot be shown; use an \
+                 etcd or ZooKeeper client"
+            )));
+        }
         let name = get.lock.clone();
         let is_long = |state: &StateMachine| {
             let items = state.lock(&name, 0).map_or(0, |it| it.hold_count.max(it.waiter_count));

@@ -94,20 +94,29 @@ impl Requests {
     fn admit(&self, id: u64, floor: u64, body: RequestBody) -> Result<(), ErrorBody> {
         let caller = self.outbox.caller();
         if !caller.has_valid_token(&self.node) {
-            self.outbox.send_goodbye("the client's access token is not valid any more");
+            caller.record_denial(auth::INVALID_TOKEN);
+            self.outbox.send_goodbye(auth::INVALID_TOKEN);
             return Ok(());
         }
         if self.defers_to_etcd_auth && self.node.query(|state, _| state.key_users().are_checked()) {
-            return Err(error::not_allowed(ETCD_AUTH_REQUIRED.to_owned()));
+            return Err(self.deny(ETCD_AUTH_REQUIRED));
         }
         let (need, authorization) = auth::need(&body);
         if authorization == AuthorizationPoint::AfterRead && caller.is_checked() {
             return self.authorize_after_read(id, floor, body);
         }
-        if authorization == AuthorizationPoint::Now || !caller.is_checked() {
+        // The state machine authorizes rule changes even if the rules are not enforced otherwise.
+        let is_in_log = caller.is_checked() || matches!(body, RequestBody::SetAccess(_));
+        if authorization == AuthorizationPoint::Now || !is_in_log {
             self.authorize(need)?;
         }
         self.dispatch(id, floor, body)
+    }
+
+    /// Records a denial, and returns its error.
+    pub(super) fn deny(&self, denial: &str) -> ErrorBody {
+        self.outbox.caller().record_denial(denial);
+        error::not_allowed(denial)
     }
 
     fn authorize(&self, need: Need<'_>) -> Result<(), ErrorBody> {

@@ -14,7 +14,7 @@ use crate::harness::runtime;
 const KEY: &str = "a/b";
 
 /// The number of leases to create, each with a key under [`KEY`]. Testing a rule may revoke one of
-/// them.
+/// them. They belong to another client, because a lease's owner needs no permission.
 const LEASES: usize = 20;
 
 async fn client(secured: &SecuredServer) -> Client {
@@ -78,11 +78,12 @@ fn each_etcd_method_requires_the_expected_permission() {
     const SCOPES: Scopes = Scopes { itself: KEY, parent: "a", child: "a/b/c", sibling: "a/b2" };
 
     let (mut secured, runtime) = (SecuredServer::start(), runtime());
-    secured.allow_only(Some((Right::Write, KEY)));
     let mut client = runtime.block_on(client(&secured));
+    let mut owner = client.clone();
+    owner.set_token(&secured.add_client("owner", Right::Write, KEY));
     let lease_with_key = |number| {
-        let lease = runtime.block_on(grant(&mut client, 600));
-        runtime.block_on(put(&mut client, format!("{KEY}/{number}").leak(), lease));
+        let lease = runtime.block_on(grant(&mut owner, 600));
+        runtime.block_on(put(&mut owner, format!("{KEY}/{number}").leak(), lease));
         lease
     };
     let mut leases = (0..LEASES).map(lease_with_key).collect();
@@ -111,7 +112,6 @@ async fn access_token_is_checked_per_call_and_revoking_access_cancels_the_watch(
     assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
 
     secured.allow_only(Some((Right::Write, KEY)));
-    put(&mut client, KEY, 0).await;
     let end = responses.next().await;
     assert!(end.canceled && end.events.is_empty(), "{end:?}");
 }

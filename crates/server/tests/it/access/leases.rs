@@ -1,18 +1,14 @@
 //! One tenant can't interfere with another tenant's etcd lease.
 
-use lockkeeper_tls::{Pin, Token};
-use lockkeeper_wire::native::{NewToken, Right, Rule, access_change::Change};
+use lockkeeper_wire::native::Right;
 
 use super::SecuredServer;
 use crate::base_level;
 use crate::etcd::gateway::Gateway;
 
 fn tenant(secured: &mut SecuredServer, name: &str) -> Gateway {
-    let token = Token::new(Pin([0; 16]), false, [name.as_bytes()[0]; 16]);
-    let new = NewToken { name: name.to_owned(), sum: token.secret_sum().to_vec(), only: false };
-    let rule = Rule { id: name.to_owned(), right: Right::Write.into(), name: name.to_owned() };
-    secured.change(vec![Change::AddToken(new), Change::Allow(rule)]);
-    Gateway::with_token(&secured.server, &token.reveal())
+    let token = secured.add_client(name, Right::Write, name);
+    Gateway::with_token(&secured.server, &token)
 }
 
 fn assert_lease_is_protected(mut secured: SecuredServer) {

@@ -7,6 +7,7 @@ use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
+use lockkeeper_test_support::wait::eventually;
 use lockkeeper_tls::{Authority, Pin, Token};
 use lockkeeper_wire::native::{
     self as wire, AccessChange, Rule, SetAccess, access_change::Change,
@@ -15,10 +16,13 @@ use lockkeeper_wire::native::{
 
 use crate::harness::{Client, Running, TIMEOUT};
 
+mod audit;
 mod etcd;
 mod http;
 mod leases;
+mod names;
 mod native;
+mod revocation;
 mod zookeeper;
 
 /// The name of the client whose permissions are tested.
@@ -40,10 +44,16 @@ impl SecuredServer {
     }
 
     fn start_in(directory: tempfile::TempDir) -> Self {
+        Self::start_as(directory, false)
+    }
+
+    /// Starts a server. If `insecure` is set, it only reports denials.
+    fn start_as(directory: tempfile::TempDir, insecure: bool) -> Self {
         let file = directory.path().join("cluster.pem");
         fs::write(&file, Authority::generate().unwrap().reveal().unwrap()).unwrap();
         let server = Running::start_in(directory, |config| {
             config.tls = Some(file);
+            config.insecure = insecure;
             config.zookeeper.listen = Some("127.0.0.1:0".to_owned());
             config.etcd = Some(Default::default());
             config.zookeeper.reconfig = true;
@@ -71,6 +81,37 @@ impl SecuredServer {
         let set = SetAccess { changes, ..SetAccess::default() };
         self.administrator.request(self.requests, RequestBody::SetAccess(set));
         assert_eq!(self.administrator.response(self.requests), Body::Done(wire::Done {}));
+    }
+
+    /// Waits until the cluster has raised its feature level.
+    fn at_newest_level(mut self) -> Self {
+        eventually("the feature level is raised", || {
+            self.requests += 1;
+            let status = RequestBody::ClusterStatus(wire::ClusterStatus {});
+            self.administrator.request(self.requests, status);
+            let status = self.administrator.response(self.requests);
+            matches!(status, Body::Cluster(it) if it.feature_level == it.supported_feature_level)
+        });
+        self
+    }
+
+    /// Creates another client with `right` on `on`, and returns its access token.
+    fn add_client(&mut self, name: &str, right: wire::Right, on: &str) -> String {
+        let token = Token::new(Pin([0; 16]), false, [name.as_bytes()[0]; 16]);
+        let (name, sum) = (name.to_owned(), token.secret_sum().to_vec());
+        let rule = Rule { id: name.clone(), right: right.into(), name: on.to_owned() };
+        let new = wire::NewToken { name, sum, only: false };
+        self.change(vec![Change::AddToken(new), Change::Allow(rule)]);
+        token.reveal()
+    }
+
+    /// Opens a native connection that is authenticated with `token`.
+    fn connect_as(&self, token: &str) -> Client {
+        let (mut client, id) = (self.server.connect(), u64::MAX);
+        client
+            .request(id, RequestBody::Authenticate(wire::Authenticate { token: token.to_owned() }));
+        assert_eq!(client.response(id), Body::Done(wire::Done {}));
+        client
     }
 
     /// Replaces the test client's rule with `allowed`.

@@ -11,7 +11,7 @@ use crate::zookeeper::client::{OPEN, Zk, new_node, results, set_data};
 
 const SCOPES: Scopes = Scopes { itself: "/a/b", parent: "/a", child: "/a/b/c", sibling: "/a/b2" };
 
-fn logged_in(secured: &SecuredServer) -> Zk {
+pub(super) fn logged_in(secured: &SecuredServer) -> Zk {
     let mut zk = Zk::new(&secured.server);
     assert_eq!(zk.auth("digest", &format!("{NAME}:{}", secured.token)), ErrorCode::OK);
     zk
@@ -115,7 +115,6 @@ fn removing_an_access_token_closes_its_zookeeper_connections() {
     let mut zk = logged_in(&secured);
     zk.create("/a", 0);
     secured.change(vec![wire::access_change::Change::RemoveTokens(NAME.to_owned())]);
-    zk.send(&set_data("/a", None, -1));
     zk.assert_closed();
     let token = secured.token.clone();
     assert_eq!(

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use hyper::HeaderMap;
-use lockkeeper_core::{Command, FeatureLevel, KeyRange, Refusal, Reply, StateMachine, UserError};
+use lockkeeper_core::{Command, FeatureLevel, Reply, StateMachine, UserError};
 use lockkeeper_node::{COMMAND_BYTES_MAX, Unavailable};
 use lockkeeper_tls::Token;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::permissions::{Need, read};
+use super::permissions::{Denied, Need};
+use crate::auth::INVALID_TOKEN;
 use crate::protocols::etcd::transport::call::{Call, needs_leader};
 use crate::protocols::etcd::{Etcd, errors};
 
@@ -23,13 +24,25 @@ impl Call {
         if needs_leader(headers) && !self.etcd.node.readiness().borrow().is_ready {
             return Err(errors::no_leader());
         }
-        let authorization = self.identify(headers).and_then(|()| self.authorize(&need));
+        if self.caller.has_rules() {
+            // A token applies to one call only, because a proxy multiplexes many clients on a
+            // connection.
+            self.caller = Arc::new(self.caller.fork());
+        }
+        let check = |call: &mut Self| {
+            call.identify(headers)?;
+            call.etcd.node.query(|state, _| need.check(call, state))
+        };
+        let mut authorization = check(&mut self);
         // This server may not have applied a recent change to the access tokens or rules yet.
         if authorization.is_err() || matches!(need, Need::Admin) {
-            self.read_index().await.or_else(|why| authorization.and(Err(why)))?;
-            self.identify(headers)?;
-            self.authorize(&need)?;
+            match self.read_index().await {
+                Ok(()) => authorization = check(&mut self),
+                Err(why) if authorization.is_ok() => return Err(why),
+                Err(_) => {}
+            }
         }
+        authorization.map_err(|denied| self.deny(denied))?;
         Ok(self)
     }
 
@@ -38,19 +51,8 @@ impl Call {
         self.etcd.node.query(|state, _| need.authorize(self, state))
     }
 
-    /// Checks that the access rules still allow the client of a streaming call to read `range`. The
-    /// permissions of etcd users are not rechecked: as in etcd, they are checked only when a watch
-    /// is created.
-    pub(crate) fn may_still_read(&self, range: KeyRange<'_>) -> Result<(), Status> {
-        let (caller, node) = (&self.caller, &self.etcd.node);
-        let may_read =
-            || node.query(|state, _| state.may_run(&caller.principal().ids(), &read(range)));
-        let is_allowed = !caller.is_checked() || (caller.has_valid_token(node) && may_read());
-        if is_allowed { Ok(()) } else { Err(errors::permission_denied()) }
-    }
-
     /// Identifies the client by the call's token, or otherwise by its certificate.
-    fn identify(&mut self, headers: &HeaderMap) -> Result<(), Status> {
+    fn identify(&mut self, headers: &HeaderMap) -> Result<(), Denied> {
         if let Some(token) = token(headers) {
             return self.authenticate(token);
         }
@@ -63,22 +65,23 @@ impl Call {
     }
 
     /// Authenticates the call with a Lockkeeper access token or an etcd auth token.
-    fn authenticate(&mut self, token: &str) -> Result<(), Status> {
+    fn authenticate(&mut self, token: &str) -> Result<(), Denied> {
         let Etcd { node, tokens, clock, settings, .. } = &*self.etcd;
-        let invalid = || errors::status(Code::Unauthenticated, "invalid auth token");
+        let invalid = |reason| Denied {
+            status: errors::status(Code::Unauthenticated, "invalid auth token"),
+            reason,
+        };
         if let Ok(token) = token.parse::<Token>() {
-            // A token applies to one call only, because a proxy multiplexes many clients on a
-            // connection.
-            self.caller = Arc::new(self.caller.fork());
             let authenticate = |state: &StateMachine, _| {
                 self.caller.authenticate_token(token.secret_sum(), state.access())
             };
-            let is_valid = !self.caller.is_checked() || node.query(authenticate).is_ok();
-            return if is_valid { Ok(()) } else { Err(invalid()) };
+            if !self.caller.has_rules() || node.query(authenticate).is_ok() {
+                return Ok(());
+            }
+            return self.caller.enforce(INVALID_TOKEN.to_owned()).map_err(invalid);
         }
         if token.starts_with("lk1_") {
-            // The access token is truncated or mistyped.
-            return Err(invalid());
+            return Err(invalid("the access token is truncated or mistyped".to_owned()));
         }
         let users = node.query(|state, _| state.key_users().clone());
         if users.are_checked() {
@@ -109,13 +112,15 @@ impl Call {
         }
         let principal = self.caller.principal();
         let check = |state: &StateMachine| state.check_lease_access(&principal.ids(), command);
-        self.query(Need::Nothing, check).await?.map_err(|refusal| errors::refused(&refusal))
+        self.query(Need::Nothing, check).await?.map_err(|refusal| self.rejected(command, &refusal))
     }
 
     /// Executes a command. The state machine authorizes it.
     pub(crate) async fn execute(&self, command: &Command<'_>) -> Result<Reply, Status> {
         self.ready().await?;
         self.precheck_leases(command).await?;
+        self.audit(command);
+        let requested = command;
         let mut of_user = Vec::new();
         let as_user = self.user.as_ref().map(|(user, changed)| {
             command.encode(&mut of_user);
@@ -138,8 +143,7 @@ impl Call {
             }
         };
         match reply {
-            Reply::Refused(Refusal::KeyUser(error)) => Err(self.refused(error)),
-            Reply::Refused(refusal) => Err(errors::refused(&refusal)),
+            Reply::Refused(refusal) => Err(self.rejected(requested, &refusal)),
             reply => Ok(reply),
         }
     }
@@ -153,8 +157,9 @@ fn is_too_long(command: &Command<'_>) -> bool {
 }
 
 /// Extracts the token from the request headers. etcd clients send it in the `token` header, and
-/// gateway clients send it in the `authorization` header.
+/// gateway clients send it in the `authorization` or `grpc-metadata-token` header.
 fn token(headers: &HeaderMap) -> Option<&str> {
-    let value = headers.get("token").or_else(|| headers.get("authorization"))?.to_str().ok()?;
+    let names = ["token", "grpc-metadata-token", "authorization"];
+    let value = names.into_iter().find_map(|name| headers.get(name))?.to_str().ok()?;
     Some(value.strip_prefix("Bearer ").unwrap_or(value))
 }

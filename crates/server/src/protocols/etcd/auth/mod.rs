@@ -1,6 +1,7 @@
 //! Authentication and authorization of etcd clients.
 
 mod admission;
+mod denial;
 pub(crate) mod password_hash;
 pub(crate) mod permissions;
 pub(crate) mod tokens;

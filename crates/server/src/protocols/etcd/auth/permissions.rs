@@ -1,12 +1,16 @@
-//! Authorizes etcd reads against the cluster's access rules and the roles of etcd users. The state
-//! machine authorizes writes.
+//! Authorizes etcd requests against the cluster's access rules and the roles of etcd users, and
+//! records denials. The state machine has the final say on writes.
+
+use std::sync::Arc;
 
 use lockkeeper_core::{
-    Command, KeyOp, KeyRange, KeySelect, KeyTxn, Right, SessionId, StateMachine, UserError,
+    Command, KeyOp, KeyRange, KeySelect, KeyTxn, Permission, Refusal, Right, SessionId,
+    StateMachine, UserError,
 };
 use tonic::Status;
 
-use crate::auth;
+use super::denial;
+use crate::auth::{self, Caller, Principal};
 use crate::protocols::etcd::errors;
 use crate::protocols::etcd::transport::call::Call;
 
@@ -17,12 +21,15 @@ pub(crate) enum Need<'a> {
     Nothing,
     /// The request requires at least one permission, on any name.
     AnyRight,
+    /// The request may release or renew what the client holds, so an authenticated client needs no
+    /// permission to send it.
+    Holder,
     /// The request requires at least one permission, on any name. If etcd authentication is
     /// enabled, the client must also be logged in as an etcd user.
     User,
     /// Read permission on all keys attached to a lease.
     ReadLease(SessionId),
-    /// Write permission on all keys attached to a lease.
+    /// Ownership of a lease, or write permission on all keys attached to it.
     WriteLease(SessionId),
     /// Read permission on a key range.
     Read(KeyRange<'a>),
@@ -34,59 +41,174 @@ pub(crate) enum Need<'a> {
     Admin,
 }
 
+/// A denial that has not been recorded yet.
+pub(crate) struct Denied {
+    /// The error for the client. etcd clients match on its text, so it has no details.
+    pub(crate) status: Status,
+    /// The explanation for the audit log.
+    pub(crate) reason: String,
+}
+
+impl From<String> for Denied {
+    fn from(reason: String) -> Self {
+        Self { status: errors::permission_denied(), reason }
+    }
+}
+
 impl Need<'_> {
-    /// Checks that the caller has this permission, according to the local replica.
+    /// Checks that the caller has this permission, according to the local replica, and records a
+    /// denial.
     ///
     /// # Errors
     ///
     /// Returns etcd's authorization error.
     pub(crate) fn authorize(&self, call: &Call, state: &StateMachine) -> Result<(), Status> {
-        let users = state.key_users();
-        let of_keys;
-        let (of_cluster, txn) = match self {
-            Self::Nothing => return Ok(()),
-            Self::AnyRight | Self::User => (auth::Need::AnyRight, None),
-            Self::Everything => (auth::Need::Everywhere(Right::Read), None),
-            Self::Admin => (auth::Need::Everywhere(Right::Admin), None),
-            Self::Txn(txn) => (auth::Need::Nothing, Some(*txn)),
-            Self::Read(range) => {
-                of_keys = read(*range);
-                (auth::Need::Nothing, Some(&of_keys))
-            }
-            Self::ReadLease(lease) | Self::WriteLease(lease) => {
-                if !call.caller.is_checked() && !users.are_checked() {
-                    return Ok(());
-                }
-                let op = |range| match self {
-                    Self::ReadLease(_) => KeyOp::Select(KeySelect::all(range)),
-                    _ => KeyOp::Delete { range, wants_previous: false },
-                };
-                let then =
-                    state.keys().of_lease(*lease).map(|key| op(KeyRange::one(key))).collect();
-                of_keys = KeyTxn { then, ..KeyTxn::default() };
-                (auth::Need::AnyRight, Some(&of_keys))
-            }
-        };
-        call.caller.authorize(state, of_cluster).map_err(|_| errors::permission_denied())?;
-        let user = call.user.as_ref().map(|(user, changed)| (&**user, *changed));
-        if let Some(txn) = txn {
-            if call.caller.is_checked() && !state.may_run(&call.caller.principal().ids(), txn) {
-                return Err(errors::permission_denied());
-            }
-            return state
-                .judge_user(user, &Command::Keys(txn.clone()))
-                .map_err(|it| call.refused(it));
-        }
-        if matches!(self, Self::AnyRight) || !users.are_checked() {
+        self.check(call, state).map_err(|denied| call.deny(denied))
+    }
+
+    /// Like [`Self::authorize`], but does not record an enforced denial.
+    pub(crate) fn check(&self, call: &Call, state: &StateMachine) -> Result<(), Denied> {
+        self.check_rules(&call.caller, state)?;
+        if !state.key_users().are_checked() {
             return Ok(());
         }
-        let user = state.known_user(user).map_err(|error| call.refused(error))?;
-        let is_allowed = matches!(self, Self::User) || users.is_root(user);
-        if is_allowed { Ok(()) } else { Err(call.refused(UserError::NotAllowed)) }
+        self.check_user(call, state).map_err(|error| call.user_denied(error))
+    }
+
+    /// Checks the cluster's access rules.
+    fn check_rules(&self, caller: &Caller, state: &StateMachine) -> Result<(), String> {
+        let of_lease = |right, lease: SessionId| {
+            caller.check_with(state, |client| {
+                let is_allowed = match right {
+                    Right::Read => state.allows_lease_keys(&client.ids(), right, lease),
+                    _ => state.may_keep_or_end_lease(&client.ids(), lease),
+                };
+                (!is_allowed).then(|| denial::of_lease(client, lease))
+            })
+        };
+        match *self {
+            Self::Nothing => Ok(()),
+            Self::Holder => caller.check(state, auth::Need::Identity),
+            Self::AnyRight | Self::User => caller.check(state, auth::Need::AnyRight),
+            Self::Everything => caller.check(state, auth::Need::Everywhere(Right::Read)),
+            Self::Admin => caller.check(state, auth::Need::Everywhere(Right::Admin)),
+            Self::Txn(txn) => caller.check_with(state, |client| denial::of_txn(state, client, txn)),
+            Self::Read(range) => check_range(caller, state, Right::Read, range),
+            Self::ReadLease(lease) => caller
+                .check(state, auth::Need::AnyRight)
+                .and_then(|()| of_lease(Right::Read, lease)),
+            Self::WriteLease(lease) => of_lease(Right::Write, lease),
+        }
+    }
+
+    /// Checks the roles of the etcd user.
+    fn check_user(&self, call: &Call, state: &StateMachine) -> Result<(), UserError> {
+        let users = state.key_users();
+        let user = call.user.as_ref().map(|(user, changed)| (&**user, *changed));
+        let may_use = |lease, wanted| {
+            Ok(users.may_use_lease(state.known_user(user)?, lease, wanted, state.keys()))
+        };
+        let is_allowed = match *self {
+            Self::Nothing | Self::Holder | Self::AnyRight => true,
+            Self::Txn(txn) => return state.judge_user(user, &Command::Keys(txn.clone())),
+            Self::Read(range) => return state.judge_user(user, &Command::Keys(read(range))),
+            Self::ReadLease(lease) => may_use(lease, Permission::Read)?,
+            Self::WriteLease(lease) => may_use(lease, Permission::Write)?,
+            Self::User => state.known_user(user).map(|_| true)?,
+            Self::Everything | Self::Admin => users.is_root(state.known_user(user)?),
+        };
+        if is_allowed { Ok(()) } else { Err(UserError::NotAllowed) }
+    }
+}
+
+fn check_range(
+    caller: &Caller,
+    state: &StateMachine,
+    right: Right,
+    range: KeyRange<'_>,
+) -> Result<(), String> {
+    caller.check_with(state, |client| denial::of_range(state, client, right, range))
+}
+
+impl Call {
+    /// Records a denial, and returns the error for the client.
+    pub(crate) fn deny(&self, denied: impl Into<Denied>) -> Status {
+        let Denied { status, reason } = denied.into();
+        self.caller.record_denial(&reason);
+        status
+    }
+
+    fn user_denied(&self, error: UserError) -> Denied {
+        let user = self.user.as_ref().map(|(user, _)| &**user);
+        Denied { status: self.refused(error), reason: denial::of_user(user) }
+    }
+
+    /// Checks that the access rules still give the client of a running call `right` on `range`.
+    /// The permissions of etcd users are not checked again: as in etcd, they apply only when the
+    /// call starts.
+    pub(crate) fn still_has(&self, right: Right, range: KeyRange<'_>) -> Result<(), Status> {
+        if !self.caller.is_checked() {
+            return Ok(());
+        }
+        let checked =
+            self.etcd.node.query(|state, _| check_range(&self.caller, state, right, range));
+        checked.map_err(|reason| self.deny(reason))
+    }
+
+    /// Completes when the client loses `right` on `range`, or its access token is invalidated.
+    pub(crate) async fn loses(&self, right: Right, range: KeyRange<'_>) -> Status {
+        if !self.caller.is_checked() {
+            return std::future::pending().await;
+        }
+        let denial = |state: &StateMachine| check_range(&self.caller, state, right, range).err();
+        self.deny(auth::until_denied(&self.etcd.node, denial).await)
+    }
+
+    /// Returns a copy of the call that is exempt from the access rules, so that the server can
+    /// clean up after a client that has lost its access.
+    pub(crate) fn without_rules(&self) -> Self {
+        let mut call = self.clone();
+        let (enforcement, log) = (auth::Enforcement::Off, &self.etcd.access_log);
+        call.caller = Arc::new(Caller::new(enforcement, log, Vec::new()));
+        call
+    }
+
+    /// Reports a command that the state machine would deny if the access rules were enforced.
+    pub(crate) fn audit(&self, command: &Command<'_>) {
+        if self.caller.is_checked() || !self.caller.has_rules() {
+            return;
+        }
+        self.etcd.node.query(|state, _| {
+            let denial = |client: &Principal| match state.authorize(&client.ids(), command) {
+                Err(Refusal::NotAllowed { right }) => {
+                    Some(denial::of_command(state, client, command, right))
+                }
+                _ => None,
+            };
+            // This cannot fail, because the rules are not enforced.
+            let _ = self.caller.check_with(state, denial);
+        });
+    }
+
+    /// Converts the state machine's rejection of `command` to an error, and records it if it is a
+    /// denial.
+    pub(crate) fn rejected(&self, command: &Command<'_>, refusal: &Refusal) -> Status {
+        match *refusal {
+            Refusal::NotAllowed { right } => {
+                let client = self.caller.principal();
+                let explain =
+                    |state: &StateMachine, _| denial::of_command(state, &client, command, right);
+                self.deny(self.etcd.node.query(explain))
+            }
+            Refusal::KeyUser(
+                error @ (UserError::NoUser | UserError::NotAllowed | UserError::OldUser),
+            ) => self.deny(self.user_denied(error)),
+            _ => errors::refused(refusal),
+        }
     }
 }
 
 /// Builds a transaction that reads `range`.
-pub(crate) fn read(range: KeyRange<'_>) -> KeyTxn<'_> {
+fn read(range: KeyRange<'_>) -> KeyTxn<'_> {
     KeyTxn { then: vec![KeyOp::Select(KeySelect::all(range))], ..KeyTxn::default() }
 }

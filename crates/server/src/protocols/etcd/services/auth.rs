@@ -14,8 +14,9 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::static_checks;
+use crate::auth::denial::shorten;
 use crate::protocols::etcd::auth::password_hash::{self, BCRYPT_COSTS, LOCKED};
-use crate::protocols::etcd::auth::permissions::Need;
+use crate::protocols::etcd::auth::permissions::{Denied, Need};
 use crate::protocols::etcd::auth::tokens::Tokens;
 use crate::protocols::etcd::transport::call::Call;
 use crate::protocols::etcd::{convert, errors};
@@ -71,7 +72,7 @@ pub(crate) async fn authenticate(
         let hash = token.secret_sum();
         let is_its =
             |state: &StateMachine, _| state.access().token_name(&hash) == Some(&*request.name);
-        if call.caller.is_checked() && call.etcd.node.query(is_its) {
+        if call.caller.has_rules() && call.etcd.node.query(is_its) {
             let (header, token) = (call.header_now(), request.password);
             return Ok(wire::AuthenticateResponse { header, token });
         }
@@ -83,7 +84,9 @@ pub(crate) async fn authenticate(
     let (stored, changed) = users.password(&name).unwrap_or((Some(LOCKED), 0));
     let stored = stored.ok_or_else(|| Status::unknown(NO_PASSWORD_USER))?.to_vec();
     if !run_hashing(&call, move || password_hash::verify(&password, &stored)).await? {
-        return Err(errors::invalid("authentication failed, invalid user ID or password"));
+        let status = errors::invalid("authentication failed, invalid user ID or password");
+        let reason = format!("wrong password, or no such etcd user: {:?}", shorten(&name));
+        return Err(call.deny(Denied { status, reason }));
     }
     let token = Tokens::issue(users.secret(), &(name, changed), call.etcd.clock.wall_ms());
     Ok(wire::AuthenticateResponse { header: call.header_now(), token })

@@ -1,10 +1,12 @@
 //! The etcd Election service. The first candidate in the queue is the leader. The value that the
 //! leader proclaims is stored as the value of its key.
 
+use std::iter::successors;
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lockkeeper_core::{KeyOp, KeyVersion};
+use lockkeeper_core::{KeyOp, KeyVersion, Keys, Right};
 use lockkeeper_wire::etcd as wire;
 use tonic::Status;
 
@@ -13,6 +15,10 @@ use super::queue_entry::{KeyReuse, Queue, QueueEntry, created_at, delete, only_i
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::convert;
 use crate::protocols::etcd::transport::call::{Call, Requests, Responses};
+
+/// Maximum number of proclamations that an observer catches up on. An observer that is further
+/// behind misses the oldest ones.
+const BACKLOG_MAX: usize = 1_000;
 
 /// Responds once the candidate has become the leader. Cancelling the call removes the candidate
 /// from the queue.
@@ -79,7 +85,7 @@ fn response(call: &Call, revision: i64, leader: &KeyVersion) -> wire::LeaderResp
     wire::LeaderResponse { header: call.header(revision), kv: Some(convert::key_value(leader)) }
 }
 
-/// Streams leader changes and proclamations. A slow client may miss intermediate values.
+/// Streams leader changes and proclamations.
 pub(crate) async fn observe(
     call: Call,
     mut requests: Requests<wire::LeaderRequest>,
@@ -87,30 +93,65 @@ pub(crate) async fn observe(
 ) {
     use futures_util::StreamExt;
     let Some(request) = requests.next().await else { return };
-    let queue = Queue::of(&request.name);
-    let mut reported: Option<Arc<KeyVersion>> = None;
-    if let Err(status) = call.keys(false, Need::Read(queue.range())).await {
+    if let Err(status) = report_leaders(&call, &Queue::of(&request.name), &responses).await {
         let _ = responses.send(Err(status)).await;
-        return;
     }
+}
+
+/// Sends the leader's values until the client disconnects or loses its access.
+async fn report_leaders(
+    call: &Call,
+    queue: &Queue,
+    responses: &Responses<wire::LeaderResponse>,
+) -> Result<(), Status> {
+    let mut seen = call.keys(false, Need::Read(queue.range())).await?.revision();
+    let mut denied = pin!(call.loses(Right::Read, queue.range()));
+    let (mut leader, mut is_first) = (None, true);
     loop {
-        if let Err(status) = call.may_still_read(queue.range()) {
-            return drop(responses.send(Err(status)).await);
-        }
-        let (first, revision) = {
+        let (values, revision) = {
             let keys = call.local_keys();
-            (queue.first(&keys), keys.revision())
+            let first = queue.first(&keys);
+            let values = match std::mem::take(&mut is_first) {
+                true => Vec::from_iter(first.clone()),
+                false => unreported(&keys, leader.as_ref(), first.as_ref(), seen),
+            };
+            leader = first;
+            (values, keys.revision())
         };
-        let is_new = first.as_ref().is_some_and(|first| {
-            reported.as_ref().is_none_or(|reported| reported.place != first.place)
-        });
-        if let Some(first) = first.filter(|_| is_new) {
-            let response = response(&call, revision, &first);
-            reported = Some(first);
-            if responses.send(Ok(response)).await.is_err() {
-                return;
+        call.still_has(Right::Read, queue.range())?;
+        let count = values.len();
+        for (value, number) in values.into_iter().zip(1..) {
+            let at = if number == count { revision } else { value.place.revision };
+            if responses.send(Ok(response(call, at, &value))).await.is_err() {
+                return Ok(());
             }
         }
-        call.etcd.wakeups.changed(queue.range(), revision).await;
+        seen = revision;
+        tokio::select! {
+            () = call.etcd.wakeups.changed(queue.range(), seen) => {}
+            status = &mut denied => return Err(status),
+        }
     }
+}
+
+/// Returns the values that an observer has not received, oldest first. `old` was the leader at
+/// revision `seen`, and `new` is the current leader.
+fn unreported(
+    keys: &Keys,
+    old: Option<&Arc<KeyVersion>>,
+    new: Option<&Arc<KeyVersion>>,
+    seen: i64,
+) -> Vec<Arc<KeyVersion>> {
+    let since_seen = |key: &Arc<KeyVersion>| {
+        let versions = successors(keys.newest(&key.key), |version| keys.before(version));
+        let recent = versions.take_while(|it| it.place.revision > seen).take(BACKLOG_MAX);
+        let mut values: Vec<_> = recent.filter(|it| it.created == key.created).cloned().collect();
+        values.reverse();
+        values
+    };
+    let Some(old) = old else { return new.map(since_seen).unwrap_or_default() };
+    let mut values = since_seen(old);
+    // A successor's earlier values may date from the time when it was only a candidate.
+    values.extend(new.filter(|new| (&new.key, new.created) != (&old.key, old.created)).cloned());
+    values
 }

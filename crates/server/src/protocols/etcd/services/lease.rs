@@ -95,10 +95,7 @@ async fn renew(call: &Call, lease: SessionId) -> Result<i64, Status> {
     let seconds = || node.query(|state, _| state.lease_seconds(lease));
     let own_seconds = || seconds().filter(|_| !is_foreign(call, lease));
     if own_seconds().is_none() {
-        call.query(Need::AnyRight, |_| ()).await?;
-    }
-    if !call.caller.has_valid_token(node) {
-        return Err(errors::permission_denied());
+        call.query(Need::Holder, |_| ()).await?;
     }
     call.authorize(&Need::WriteLease(lease))?;
     #[cfg(feature = "mutations")]

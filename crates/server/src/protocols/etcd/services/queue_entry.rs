@@ -3,12 +3,13 @@
 //! An entry is a key under the lock name, attached to a lease. The oldest key holds the lock. This
 //! API, `etcdctl` and Go's `concurrency` package therefore share one queue.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use lockkeeper_core::{
     KeyAttribute, KeyCondition, KeyField, KeyOp, KeyOrder, KeyPut, KeyRange, KeyReply, KeySelect,
-    KeyTxn, KeyVersion, Keys, Relation, SessionId,
+    KeyTxn, KeyVersion, Keys, Relation, Right, SessionId,
 };
 use lockkeeper_wire::etcd as wire;
 use tonic::Status;
@@ -164,18 +165,22 @@ impl QueueEntry {
     ///
     /// # Errors
     ///
-    /// Fails if this entry's key was deleted, by lease expiry or by another client.
+    /// Fails if this entry's key was deleted, by lease expiry or by another client. Also fails as
+    /// soon as the client may no longer acquire the lock.
     pub(crate) async fn wait_until_first(&self) -> Result<i64, Status> {
-        let wakeups = &self.call.etcd.wakeups;
+        let (wakeups, own) = (&self.call.etcd.wakeups, KeyRange::one(&self.key));
+        let mut denied = pin!(self.call.loses(Right::Write, own));
         while let Some((older, revision)) = self.older() {
             tokio::select! {
                 () = wakeups.changed(KeyRange::one(&older.key), revision) => {}
-                () = wakeups.changed(KeyRange::one(&self.key), revision) => {}
+                () = wakeups.changed(own, revision) => {}
                 () = self.call.stopping() => return Err(errors::stopped()),
+                status = &mut denied => return Err(status),
             }
         }
         // This server may be lagging, so confirm with a linearizable read.
-        let keys = self.call.keys(false, Need::AnyRight).await?;
+        let keys = self.call.keys(false, Need::Nothing).await?;
+        self.call.still_has(Right::Write, own)?;
         match self.is_in(&keys) {
             true => Ok(keys.revision()),
             false => Err(Status::unknown("mutex: session is expired")),
@@ -207,7 +212,7 @@ impl Drop for QueueEntry {
             return;
         }
         let (older, is_own, created) = (self.older(), self.is_own, self.created);
-        let (call, key) = (self.call.clone(), std::mem::take(&mut self.key));
+        let (call, key) = (self.call.without_rules(), std::mem::take(&mut self.key));
         tokio::spawn(async move {
             // The lock cannot have been granted if no other call shares the key, or an older key
             // exists.

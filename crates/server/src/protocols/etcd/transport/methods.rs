@@ -56,14 +56,14 @@ macro_rules! methods {
 methods! {
     "/etcdserverpb.KV/Range": AnyRight, unary kv::range, ["/kv/range"];
     "/etcdserverpb.KV/Put": AnyRight, unary kv::put, ["/kv/put"];
-    "/etcdserverpb.KV/DeleteRange": AnyRight, unary kv::delete_range, ["/kv/deleterange"];
-    "/etcdserverpb.KV/Txn": AnyRight, unary kv::txn, ["/kv/txn"];
+    "/etcdserverpb.KV/DeleteRange": Holder, unary kv::delete_range, ["/kv/deleterange"];
+    "/etcdserverpb.KV/Txn": Holder, unary kv::txn, ["/kv/txn"];
     "/etcdserverpb.KV/Compact": AnyRight, unary kv::compact, ["/kv/compaction"];
     "/etcdserverpb.Watch/Watch": AnyRight, stream stream::serve, ["/watch"];
     "/etcdserverpb.Lease/LeaseGrant": User, unary lease::grant, ["/lease/grant"];
-    "/etcdserverpb.Lease/LeaseRevoke": AnyRight, unary lease::revoke,
+    "/etcdserverpb.Lease/LeaseRevoke": Holder, unary lease::revoke,
         ["/lease/revoke", "/kv/lease/revoke"];
-    "/etcdserverpb.Lease/LeaseKeepAlive": AnyRight, stream lease::keep_alive, ["/lease/keepalive"];
+    "/etcdserverpb.Lease/LeaseKeepAlive": Holder, stream lease::keep_alive, ["/lease/keepalive"];
     "/etcdserverpb.Lease/LeaseTimeToLive": AnyRight, unary lease::time_to_live,
         ["/lease/timetolive", "/kv/lease/timetolive"];
     "/etcdserverpb.Lease/LeaseLeases": User, unary lease::leases,
@@ -108,10 +108,10 @@ methods! {
     "/grpc.health.v1.Health/Check": Nothing, unary maintenance::check_health, [];
     "/grpc.health.v1.Health/Watch": Nothing, stream maintenance::watch_health, [];
     "/v3lockpb.Lock/Lock": AnyRight, unary lock::lock, ["/lock/lock"];
-    "/v3lockpb.Lock/Unlock": AnyRight, unary lock::unlock, ["/lock/unlock"];
+    "/v3lockpb.Lock/Unlock": Holder, unary lock::unlock, ["/lock/unlock"];
     "/v3electionpb.Election/Campaign": AnyRight, unary election::campaign, ["/election/campaign"];
     "/v3electionpb.Election/Proclaim": AnyRight, unary election::proclaim, ["/election/proclaim"];
     "/v3electionpb.Election/Leader": AnyRight, unary election::leader, ["/election/leader"];
     "/v3electionpb.Election/Observe": AnyRight, stream election::observe, ["/election/observe"];
-    "/v3electionpb.Election/Resign": AnyRight, unary election::resign, ["/election/resign"];
+    "/v3electionpb.Election/Resign": Holder, unary election::resign, ["/election/resign"];
 }

@@ -5,7 +5,7 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use lockkeeper_core::{Event, Refusal, Reply, SessionId, Stamp, StateMachine};
+use lockkeeper_core::{Event, Refusal, Reply, Right, SessionId, Stamp, StateMachine};
 use lockkeeper_node::{Sink, Unavailable, WatchId};
 use lockkeeper_wire::native::{self as wire, response::Body};
 use parking_lot::Mutex;
@@ -287,8 +287,16 @@ impl Sink for Outbox {
         own.send(id, body);
     }
 
-    fn event(&self, _: Option<WatchId>, event: &Event, _: &StateMachine, _: Stamp) {
-        self.state.lock().session_event(event);
+    fn event(&self, _: Option<WatchId>, event: &Event, state: &StateMachine, _: Stamp) {
+        match event {
+            Event::Cancelled { lock, session, number, ended: None, .. }
+                if state.is_denied_waiter(*session, lock) =>
+            {
+                let denial = self.caller.denial_message(Need::On(Right::Write, lock));
+                self.state.lock().waiter_denied(*number, denial);
+            }
+            _ => self.state.lock().session_event(event),
+        }
     }
 
     fn watched(

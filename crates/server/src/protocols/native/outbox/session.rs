@@ -1,6 +1,6 @@
 //! Tracks the session of a connection, and sends the list of its locks after it is resumed.
 
-use lockkeeper_core::{Event, SessionId, SessionView, StateMachine};
+use lockkeeper_core::{Event, LossReason, Number, SessionId, SessionView, StateMachine};
 use lockkeeper_node::Sink;
 use lockkeeper_wire::native::{self as wire, response::Body};
 
@@ -8,7 +8,7 @@ use super::output::encode;
 use super::{Outbox, State};
 use crate::net::limits::RESPONSE_BACKLOG_BYTES_MAX;
 use crate::protocols::native::convert::{self, SessionParts};
-use crate::protocols::native::error::ErrorBody;
+use crate::protocols::native::error::{self, ErrorBody};
 
 /// The parts of a session state response that have not been sent yet.
 pub(super) struct SessionReport {
@@ -109,15 +109,23 @@ impl State {
     }
 
     /// Sends a session event, or defers it while the session is being resumed.
-    pub(super) fn send_event(&mut self, body: Body) {
+    fn send_event(&mut self, id: u64, body: Body) {
         match &mut self.held_events {
             Some(later) if later.len() < self.memory.share() => {
-                encode(later, 0, body);
+                encode(later, id, body);
                 self.count();
             }
             Some(_) => self.is_closing = true,
-            None => self.send(0, body),
+            None => self.send(id, body),
         }
+    }
+
+    /// Tells the client that a change of the access rules removed its request from a lock's queue.
+    /// The rejection gives the reason, and the event ends the wait.
+    pub(super) fn waiter_denied(&mut self, acquire: Number, denial: String) {
+        self.send_event(acquire.0, *error::not_allowed(denial));
+        let reason = convert::loss_reason(LossReason::Forced).to_owned();
+        self.send_event(0, Body::LostEvent(wire::LostEvent { acquire: acquire.0, reason }));
     }
 
     pub(super) fn opened(&mut self, id: u64, session: SessionId, state: &StateMachine) {
@@ -162,6 +170,6 @@ impl State {
             | Event::SessionMoved { .. }
             | Event::Node { .. } => return,
         };
-        self.send_event(body);
+        self.send_event(0, body);
     }
 }

@@ -6,14 +6,20 @@
 
 use std::sync::Arc;
 
-use lockkeeper_core::{Access, Command, ENSEMBLE_PATH, IdRef, Right, TOKEN_SCHEME, TokenSum};
+use lockkeeper_core::{
+    Access, Command, ENSEMBLE_PATH, IdRef, Right, SessionId, StateMachine, TOKEN_SCHEME, TokenSum,
+    TreeOp,
+};
 use lockkeeper_node::Sink;
 use lockkeeper_tls::Token;
+use parking_lot::Mutex;
 
 use crate::auth::identity::Identity;
-use crate::auth::{ADDRESS_SCHEME, Enforcement, Need, denial_message};
+use crate::auth::{ADDRESS_SCHEME, Enforcement, INVALID_TOKEN, Need, denial_message, until_denied};
+use crate::lock_view::znodes;
 use crate::protocols::zookeeper::Shared;
 use crate::protocols::zookeeper::admin::four_letter::FourLetterCommand;
+use crate::protocols::zookeeper::connection::outbox::Outbox;
 
 impl Shared {
     /// Whether the access rules allow a client to read or write the znode at `path`.
@@ -30,10 +36,61 @@ impl Shared {
         {
             return true;
         }
-        let is_enforced = self.enforcement == Enforcement::On;
+        self.record_denial(ids, right, path);
+        self.enforcement != Enforcement::On
+    }
+
+    fn record_denial(&self, ids: &[Identity], right: Right, path: &str) {
         let denial = denial_message(name(ids).as_deref(), Need::On(right, path));
-        self.access_log.refused(&denial, address(ids), is_enforced);
-        !is_enforced
+        self.access_log.refused(&denial, address(ids), self.enforcement == Enforcement::On);
+    }
+
+    /// Records a write that the access rules do not allow. The write is still proposed, because the
+    /// state machine decides. Its reply does not distinguish access rules from znode ACLs.
+    pub(crate) fn audit_write(&self, session: SessionId, ids: &[Identity], ops: &[TreeOp<'_>]) {
+        if self.enforcement == Enforcement::Off {
+            return;
+        }
+        let own = authenticated_ids(ids);
+        let missing = self.node.query(|state, _| state.missing_tree_right(&own, session, ops));
+        if let Some((right, path)) = missing {
+            self.record_denial(ids, right, path);
+        }
+    }
+
+    /// Completes when a change of the access rules or access tokens requires closing a connection.
+    ///
+    /// Besides a client with an invalid token, this applies to a client that waits for a lock that
+    /// it may no longer read. That client would never be notified of its turn, and would block the
+    /// queue. Its session survives. Lock recipes read the queue again after reconnecting, fail with
+    /// `NoAuth`, and delete their znode.
+    pub(crate) async fn access_lost(
+        &self,
+        session: SessionId,
+        outbox: &Outbox,
+        tokens: &Mutex<Vec<TokenSum>>,
+    ) {
+        let mut before = self.node.query(|state, _| state.access().clone());
+        let is_lost = |state: &StateMachine| {
+            let (access, ids) = (state.access(), outbox.ids());
+            let before = std::mem::replace(&mut before, access.clone());
+            if tokens.lock().iter().any(|hash| access.token_name(hash).is_none()) {
+                self.access_log.refused(INVALID_TOKEN, address(&ids), true);
+                return Some(());
+            }
+            let is_hidden =
+                |path: &str| self.may_see(&before, &ids, path) && !self.may_see(access, &ids, path);
+            // Finding queue positions is expensive, and most changes do not affect this client.
+            let is_changed = before.version() != access.version();
+            if !is_changed || !state.tree().ephemerals(session).any(|path| is_hidden(path)) {
+                return None;
+            }
+            let entries = znodes::session_entries(state.tree(), session);
+            let waiting = entries.iter().find(|it| it.position.is_some() && is_hidden(it.path))?;
+            self.record_denial(&ids, Right::Write, waiting.path);
+            Some(())
+        };
+        until_denied(&self.node, is_lost).await;
     }
 
     /// Checks read permission without logging a denial. This is used for data that the client did
@@ -126,6 +183,9 @@ impl Shared {
         let token: Token = password.parse().ok()?;
         let hash = token.secret_sum();
         let is_own = self.node.query(|state, _| state.access().token_name(&hash) == Some(user));
+        if !is_own {
+            self.access_log.refused("the access token is not valid for this user name", None, true);
+        }
         Some(if is_own { Ok((Identity::new(TOKEN_SCHEME, user), hash)) } else { Err(()) })
     }
 }
