@@ -9,7 +9,7 @@ use lockkeeper_core::{
 };
 use lockkeeper_wire::native as wire;
 
-use crate::net::limits::LOCK_CHILDREN_SCANNED_MAX;
+use crate::net::limits::{LOCK_CHILDREN_SCANNED_MAX, LOCK_PATH_BYTES_MAX};
 use crate::protocols::native::convert::{self, ListSpace, count, wire_mode};
 
 /// Looks up an etcd lock. Returns `None` if its queue is empty.
@@ -67,7 +67,8 @@ pub(crate) fn add_to(session: &mut wire::Session, space: &mut ListSpace, state: 
     }
 }
 
-/// Returns the name of the lock to which `key` belongs, or `None` if it is not a lock key.
+/// Returns the name of the lock to which `key` belongs, or `None` if it is not a lock key. A name
+/// that is too long for listings and watch events does not count as a lock.
 pub(crate) fn lock_of(key: &[u8], lease: SessionId) -> Option<&str> {
     let (name, last) = std::str::from_utf8(key).ok()?.rsplit_once('/')?;
     // The Lock service adds a suffix when a lease acquires the same lock again.
@@ -77,7 +78,7 @@ pub(crate) fn lock_of(key: &[u8], lease: SessionId) -> Option<&str> {
         SessionId(0) => (14..=16).contains(&last.len()) && u64::from_str_radix(last, 16).is_ok(),
         SessionId(lease) => last == format!("{lease:x}"),
     };
-    (!name.is_empty() && is_lease).then_some(name)
+    ((1..=LOCK_PATH_BYTES_MAX).contains(&name.len()) && is_lease).then_some(name)
 }
 
 /// Returns the keys in a lock's queue, starting with the holder's key.

@@ -1,7 +1,7 @@
 //! Delivers ZooKeeper and etcd lock events to native watches. The node sees these locks only as
 //! znodes and keys.
 //!
-//! [`znodes::queue_change`] and [`key_events`] translate changes to lock events. There is no
+//! [`znodes::queue_change`] and [`KeyQueues`] translate changes to lock events. There is no
 //! overhead while no watch is registered.
 
 use std::collections::{BTreeMap, HashSet};
@@ -18,8 +18,9 @@ use parking_lot::Mutex;
 
 use super::outbox::{Outbox, event_body};
 use super::{convert, end_reason};
-use crate::lock_view::key_events;
+use crate::lock_view::key_events::KeyQueues;
 use crate::lock_view::znodes::{self, QueueChange, parent};
+use crate::net::limits::LOCK_PATH_BYTES_MAX;
 
 /// The native watches on this server that may match ZooKeeper or etcd locks.
 #[derive(Default)]
@@ -39,6 +40,7 @@ struct State {
     /// The znodes that acquired their lock at this revision. They are tracked so that each grant is
     /// reported only once.
     granted: (Revision, HashSet<String>),
+    key_queues: KeyQueues,
 }
 
 struct Watch {
@@ -68,7 +70,7 @@ impl RecipeWatches {
         outbox: &Arc<Outbox>,
     ) {
         {
-            let watches = &mut self.state.lock().watches;
+            let State { watches, key_queues, .. } = &mut *self.state.lock();
             if watches.is_empty() {
                 return;
             }
@@ -80,6 +82,7 @@ impl RecipeWatches {
             if !watches.is_empty() {
                 return;
             }
+            *key_queues = KeyQueues::default();
         }
         let sink: Arc<dyn Sink> = Arc::clone(self) as _;
         node.detach(&sink);
@@ -88,7 +91,8 @@ impl RecipeWatches {
 
 impl State {
     fn is_watched(&self, lock: &str) -> bool {
-        self.watches.keys().any(|prefix| lock.starts_with(prefix.as_str()))
+        lock.len() <= LOCK_PATH_BYTES_MAX
+            && self.watches.keys().any(|prefix| lock.starts_with(prefix.as_str()))
     }
 
     fn send(&mut self, event: &wire::WatchEvent, state: &StateMachine) {
@@ -202,7 +206,10 @@ impl Sink for RecipeWatches {
 
     fn keys_changed(&self, events: &[Event], state: &StateMachine, _: Stamp) {
         let own = &mut *self.state.lock();
-        for event in key_events::of_newest_revision(state, events, |it| own.is_watched(it)) {
+        let mut queues = std::mem::take(&mut own.key_queues);
+        let events = queues.advance(state, events, |lock| own.is_watched(lock));
+        own.key_queues = queues;
+        for event in events {
             own.send(&event, state);
         }
     }
