@@ -60,6 +60,19 @@ pub(crate) fn hide_token() -> io::Result<()> {
     Err(command.exec())
 }
 
+/// Returns the secret part of a URL: its access token, or its `USER:PASSWORD@`. The result is empty
+/// if the URL has neither.
+pub(crate) fn credentials(url: &str) -> &str {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let hosts = rest.split(['/', '?']).next().unwrap_or_default();
+    let Some(at) = hosts.rfind('@') else { return "" };
+    match hosts[..at].find("lk1_") {
+        Some(token) => &hosts[token..at],
+        None if hosts[..at].contains(':') => &hosts[..=at],
+        None => "",
+    }
+}
+
 /// The servers that a command connects to.
 pub(crate) struct Target {
     url: String,
@@ -164,6 +177,24 @@ impl Target {
                 "lockkeeper: no servers are configured (is LOCKKEEPER_URL exported?): locks apply \
                  only to this user on this machine"
             );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_are_found_in_a_url() {
+        for (url, expected) in [
+            ("lockkeeper://lk1_abc@one:2379,two:2379?tls=a@b", "lk1_abc"),
+            ("etcd://ci:lk1_abc@host", "lk1_abc"),
+            ("etcd://ann:p@ss@host/a", "ann:p@ss@"),
+            ("lockkeeper://host:2379", ""),
+            ("file:/run/a@b", ""),
+        ] {
+            assert_eq!(credentials(url), expected);
         }
     }
 }

@@ -12,7 +12,8 @@ use lockkeeper::{Error, LossReason, RefusedCode};
 
 use crate::output::hints;
 use crate::output::text::{
-    self, ENCLOSING_COMMAND, Printable, describe_holder, is_held_by_enclosing_command, rounded,
+    self, ENCLOSING_COMMAND, Printable, PrintableLines, describe_holder,
+    is_held_by_enclosing_command, rounded,
 };
 
 /// The category of a failure, which determines the exit code and the stable error code.
@@ -220,10 +221,12 @@ impl fmt::Display for Failure {
         let code = self.reason.code();
         let message = self.message.trim_end_matches('.');
         let stop = if message.ends_with('?') { "" } else { "." };
+        // Both parts may contain text from a server or from another client.
+        let (message, hint) = (PrintableLines(message), PrintableLines(&self.hint));
         if self.hint.is_empty() {
             write!(f, "lockkeeper: {message}{stop} [{code}]")
         } else {
-            write!(f, "lockkeeper: {message}{stop}\n  {} [{code}]", self.hint)
+            write!(f, "lockkeeper: {message}{stop}\n  {hint} [{code}]")
         }
     }
 }

@@ -9,30 +9,53 @@ pub(crate) mod prompt;
 pub(crate) mod restore_grace;
 pub(crate) mod text;
 
-use std::fmt::Display;
-use std::io::{self, Write};
+use std::fmt::{Display, Write as _};
+use std::io::{self, IsTerminal, Write};
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, ContentArrangement, Table};
 use serde::Serialize;
 
 use crate::output::exit::Failure;
+use crate::output::text::{PrintableLines, is_printable};
 
-/// Prints a line to stdout and flushes it.
+/// Prints a line to stdout and flushes it. Characters that could control a terminal are escaped.
 pub(crate) fn line(what: impl Display) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
-    writeln!(out, "{what}")?;
+    writeln!(out, "{}", PrintableLines(&what.to_string()))?;
     Ok(out.flush()?)
+}
+
+/// Writes the stored output of a command. Another client may have stored it, so it is escaped on a
+/// terminal. Files and pipes receive the exact bytes.
+pub(crate) fn stored(mut out: impl Write + IsTerminal, bytes: &[u8]) -> io::Result<()> {
+    match out.is_terminal() {
+        true => write!(out, "{}", PrintableLines(&String::from_utf8_lossy(bytes)))?,
+        false => out.write_all(bytes)?,
+    }
+    out.flush()
 }
 
 /// Prints a value as pretty-printed JSON.
 pub(crate) fn document(what: &impl Serialize) -> Result<(), Failure> {
-    line(serde_json::to_string_pretty(what).map_err(io::Error::from)?)
+    line(printable_json(&serde_json::to_string_pretty(what).map_err(io::Error::from)?))
 }
 
 /// Prints a value as JSON on a single line.
 pub(crate) fn object(what: &impl Serialize) -> Result<(), Failure> {
-    line(serde_json::to_string(what).map_err(io::Error::from)?)
+    line(printable_json(&serde_json::to_string(what).map_err(io::Error::from)?))
+}
+
+/// Escapes the unprintable characters that JSON permits in strings. The value does not change.
+fn printable_json(json: &str) -> String {
+    let mut printable = String::with_capacity(json.len());
+    for c in json.chars() {
+        match c == '\n' || is_printable(c) {
+            true => printable.push(c),
+            false => _ = write!(printable, "\\u{:04x}", u32::from(c)),
+        }
+    }
+    printable
 }
 
 /// A borderless table with optional headings. A leading `>` in a heading right-aligns the column.
@@ -68,5 +91,24 @@ impl Rows {
             line(format!("{indent}{}", row.trim_end()))?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_is_printable_and_keeps_its_value() {
+        let text = "a\n\u{1b}\u{7f}\u{9b}\u{202e}ä";
+        let json = printable_json(&serde_json::to_string(text).unwrap());
+        assert!(json.chars().all(is_printable), "{json:?}");
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);
+    }
+
+    #[test]
+    fn printable_lines_keep_only_line_breaks_and_tabs() {
+        let shown = PrintableLines("a\tb\r\nc\rd\u{1b}[2J\n\u{7}").to_string();
+        assert_eq!(shown, "a\tb\r\nc\\rd\\u{1b}[2J\n\\u{7}");
     }
 }

@@ -29,6 +29,20 @@ impl fmt::Display for Printable<'_> {
     }
 }
 
+/// Like [`Printable`], for text that may consist of several lines. Line breaks and tabs are kept.
+pub(crate) struct PrintableLines<'a>(pub(crate) &'a str);
+
+impl fmt::Display for PrintableLines<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for part in self.0.split_inclusive(['\n', '\t']) {
+            let text = part.strip_suffix("\r\n").or_else(|| part.strip_suffix(['\n', '\t']));
+            let text = text.unwrap_or(part);
+            write!(f, "{}{}", Printable(text), &part[text.len()..])?;
+        }
+        Ok(())
+    }
+}
+
 /// Returns whether a character can be printed to a terminal without escaping.
 pub(crate) fn is_printable(c: char) -> bool {
     let is_bidi_control =

@@ -1,4 +1,7 @@
 //! Forwards a command's output as it arrives, and records the last part of that output.
+//!
+//! Clients with only read permission can see the recorded output, so the credentials that the
+//! command receives in `LOCKKEEPER_URL` are masked in it.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -50,11 +53,24 @@ struct Stream {
 struct Tail {
     bytes: VecDeque<u8>,
     is_truncated: bool,
+    /// The text to mask, or empty if there is none.
+    secret: Arc<[u8]>,
 }
 
 impl Tail {
     fn add(&mut self, chunk: &[u8]) {
+        // The secret may span two chunks. Mask it before truncating, which could split it.
+        let start = self.bytes.len().saturating_sub(self.secret.len());
         self.bytes.extend(chunk);
+        if !self.secret.is_empty() {
+            let mut rest = &mut self.bytes.make_contiguous()[start..];
+            while let Some(at) = rest.windows(self.secret.len()).position(|it| *it == *self.secret)
+            {
+                rest = &mut rest[at..];
+                rest[..self.secret.len()].fill(b'*');
+                rest = &mut rest[self.secret.len()..];
+            }
+        }
         self.drop_first(self.bytes.len().saturating_sub(RECORD_BYTES_MAX));
     }
 
@@ -79,8 +95,11 @@ impl Tail {
 
 impl Recorder {
     /// Starts the threads that forward the command's output to this process's stdout and stderr.
-    pub(crate) fn start() -> io::Result<Self> {
-        Ok(Self { result: Stream::to(io::stdout())?, errors: Stream::to(io::stderr())? })
+    /// `secret` is masked in the recorded output, but not in the forwarded output.
+    pub(crate) fn start(secret: &str) -> io::Result<Self> {
+        let tail = Tail { secret: secret.as_bytes().into(), ..Tail::default() };
+        let result = Stream::to(io::stdout(), tail.clone())?;
+        Ok(Self { result, errors: Stream::to(io::stderr(), tail)? })
     }
 
     /// Returns the stdout and stderr handles for the command.
@@ -135,10 +154,10 @@ fn fit_to_limit(mut result: Tail, mut errors: Tail) -> Output {
 }
 
 impl Stream {
-    fn to(mut out: impl Write + Send + 'static) -> io::Result<Self> {
+    fn to(mut out: impl Write + Send + 'static, tail: Tail) -> io::Result<Self> {
         let (from, end) = pipe_with(PipeFlags::CLOEXEC)?;
         let (has_ended, running) = pipe_with(PipeFlags::CLOEXEC)?;
-        let kept = Arc::new(Mutex::new(Tail::default()));
+        let kept = Arc::new(Mutex::new(tail));
         let (finish, finished) = oneshot::channel();
         let keep = Arc::clone(&kept);
         thread::Builder::new().name("output".to_owned()).spawn(move || {
@@ -232,6 +251,19 @@ mod tests {
         let first = kept.lines().next().expect("a line");
         assert_eq!(first.len(), 5, "{first}");
         assert!(numbers.ends_with(&format!("\n{kept}")));
+    }
+
+    #[test]
+    fn secret_is_masked_across_chunks_and_before_truncation() {
+        let masking = || Tail { secret: b"lk1_secret"[..].into(), ..Tail::default() };
+        for size in 1..30 {
+            let mut tail = masking();
+            b"a=lk1_secret b=lk1_secret@".chunks(size).for_each(|chunk| tail.add(chunk));
+            assert_eq!(tail.into_lines(), b"a=********** b=**********@");
+        }
+        let mut tail = masking();
+        tail.add(&[&b"lk1_secret"[..], &vec![b'.'; RECORD_BYTES_MAX - 6]].concat());
+        assert!(tail.into_lines().starts_with(b"******."));
     }
 
     fn keep(bytes: &[u8]) -> Tail {

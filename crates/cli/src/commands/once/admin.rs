@@ -1,6 +1,6 @@
 //! The `once ls`, `once show`, `once forget` and `once trust` commands.
 
-use std::io::{self, Write};
+use std::io;
 
 use lockkeeper::Client;
 use lockkeeper::views::{Once, OnceState};
@@ -139,10 +139,7 @@ async fn show(global: &Global, name: &str) -> Result<(), Failure> {
     rows.print("")?;
     let Some(output) = key.output.filter(|_| key.output_len > 0) else { return Ok(()) };
     output::line("output:")?;
-    let mut out = io::stdout().lock();
-    out.write_all(&output.result)?;
-    out.write_all(&output.errors)?;
-    Ok(out.flush()?)
+    Ok(output::stored(io::stdout().lock(), &[output.result, output.errors].concat())?)
 }
 
 async fn forget(global: &Global, name: &str, yes: bool) -> Result<(), Failure> {

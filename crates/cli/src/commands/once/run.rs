@@ -10,9 +10,11 @@ use rustix::process::Signal;
 use tokio::time::timeout;
 
 use crate::args::{self, Global};
+use crate::connect::target::credentials;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::line;
 use crate::output::progress::Progress;
+use crate::output::stored;
 use crate::output::text::{self, Printable, local_time};
 use crate::process::channel::{Control, Receiver};
 use crate::process::guardian::{self, Ended, Job};
@@ -160,10 +162,8 @@ fn replay_output(global: &Global, record: &Once) -> Result<u8, Failure> {
         let _ = writeln!(io::stderr(), "lockkeeper: {name}: done at {when}{by}{suffix}.");
     }
     if let Some(Output { result, errors }) = output {
-        let _ = io::stderr().write_all(errors);
-        let mut out = io::stdout().lock();
-        out.write_all(result)?;
-        out.flush()?;
+        let _ = stored(io::stderr().lock(), errors);
+        stored(io::stdout().lock(), result)?;
     }
     Ok(0)
 }
@@ -233,7 +233,8 @@ pub(crate) async fn attempt(
     let name = attempt.name().to_owned();
     let tokens: Vec<_> = attempt.interrupted().iter().map(ToString::to_string).collect();
     job.variables.push(("LOCKKEEPER_INTERRUPTED", tokens.join(" ")));
-    let recorder = Recorder::start()?;
+    let url = job.variables.iter().find(|(name, _)| *name == "LOCKKEEPER_URL");
+    let recorder = Recorder::start(url.map_or("", |(_, url)| credentials(url)))?;
     job.recorder = Some(&recorder);
     let lease = attempt.lease();
     let ended = guardian::run(&job, &lease, (receiver, kill_timer), progress).await;
