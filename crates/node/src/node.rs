@@ -211,6 +211,12 @@ impl NodeHandle {
         self.node.key_news.subscribe()
     }
 
+    /// Subscribes to changes of the access rules and access tokens.
+    #[must_use]
+    pub fn access_changes(&self) -> watch::Receiver<u64> {
+        self.node.access_version.subscribe()
+    }
+
     /// Returns whether this server knows that it was removed from the cluster.
     #[must_use]
     pub fn is_removed(&self) -> bool {

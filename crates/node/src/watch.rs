@@ -174,7 +174,7 @@ impl Subscribers {
         now: Stamp,
         flushes: &mut PendingFlushes,
     ) {
-        if let Some(session) = session_of(event)
+        if let Some(session) = session_of(event).or_else(|| denied_waiter(event, state))
             && let Some(sink) = self.sessions.get(&session)
         {
             sink.event(None, event, state, now);
@@ -303,6 +303,12 @@ fn session_of(event: &Event) -> Option<SessionId> {
         | Event::Cancelled { .. }
         | Event::Node { .. } => None,
     }
+}
+
+/// Returns the session of a waiter that was removed by a change of the access rules.
+fn denied_waiter(event: &Event, state: &StateMachine) -> Option<SessionId> {
+    let Event::Cancelled { lock, session, ended: None, .. } = event else { return None };
+    state.is_denied_waiter(*session, lock).then_some(*session)
 }
 
 fn lock_name_of(event: &Event) -> Option<&str> {

@@ -27,6 +27,7 @@ mod restore;
 mod server;
 mod server_group;
 mod servers;
+mod stored_output;
 mod supervision;
 mod terminal;
 mod tls;

@@ -24,8 +24,9 @@ mod change;
 mod id;
 mod keys;
 mod record;
+mod waiters;
 
-pub(crate) use authorize::may_use_tree;
+pub(crate) use authorize::{may_use_tree, releases};
 pub use change::{AccessChange, AccessOp, AccessRecord};
 pub(crate) use id::Ids;
 pub use id::{SUPER_SCHEME, TOKEN_SCHEME};

@@ -103,7 +103,9 @@ impl StateMachine {
             }
             Command::SetAccess { ref by, ref ops, if_version } => {
                 self.authorize(by, command)?;
-                self.access.change(context.at, by, ops, if_version).map(|()| Reply::Done)
+                self.access.change(context.at, by, ops, if_version)?;
+                self.remove_denied_waiters(context);
+                Ok(Reply::Done)
             }
             Command::Keys(_)
             | Command::CompactKeys { .. }

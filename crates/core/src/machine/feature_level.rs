@@ -32,6 +32,9 @@ impl FeatureLevel {
     /// The level from which [`Command::MoveSession`](crate::Command::MoveSession) is available, and
     /// resuming a session never lowers its TTL.
     pub const CONDITIONAL_RESUME: Self = Self(1);
+    /// The level from which withdrawing a right removes the client's queued lock requests, and a
+    /// client needs no right to release its own etcd keys, leases and ephemeral znodes.
+    pub const WITHDRAWN_RIGHTS: Self = Self(1);
     /// The highest level that this program supports.
     pub const SUPPORTED: Self = Self(1);
 

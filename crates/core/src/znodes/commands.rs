@@ -50,7 +50,7 @@ impl StateMachine {
                     // ZooKeeper clients authenticate after opening their session.
                     self.client(caller.session).set_ids(ids);
                 }
-                caller.checked(&access, ids)
+                caller.checked(&access, ids, self.feature_level)
             }
             None => caller,
         };

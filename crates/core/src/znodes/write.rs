@@ -12,12 +12,12 @@ use super::path::{FIXED, Key, Location, ROOT, check_znode_path, last_slash};
 use super::queue::is_queue_entry;
 use super::quota::{self, QuotaValues};
 use super::types::{AclRef, IdRef, NodeChange, NodeKind, TreeError, TreeOp, TreeReply};
-use crate::access::{Access, may_use_tree};
+use crate::access::{Access, may_use_tree, releases};
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
 use crate::{
-    EPHEMERALS_PER_SESSION_MAX, Event, Revision, SessionId, Stamp, ZNODE_DATA_BYTES_MAX,
-    ZNODE_PATH_BYTES_MAX, ZNODE_TTL_MS_MAX,
+    EPHEMERALS_PER_SESSION_MAX, Event, FeatureLevel, Revision, SessionId, Stamp,
+    ZNODE_DATA_BYTES_MAX, ZNODE_PATH_BYTES_MAX, ZNODE_TTL_MS_MAX,
 };
 
 /// The client on whose behalf znode operations are executed.
@@ -31,17 +31,25 @@ pub(crate) struct Caller<'a> {
     rules: Option<(&'a Access, &'a [IdRef<'a>])>,
     /// Whether the access rules allow the client to bypass znode ACLs.
     is_operator: bool,
+    /// Whether the client may delete its own ephemeral znodes without an access rule.
+    may_release: bool,
 }
 
 impl<'a> Caller<'a> {
     /// Creates a caller to which access rules do not apply.
     pub(crate) fn new(session: SessionId, ids: &'a [IdRef<'a>], enforce_quota: bool) -> Self {
-        Self { session, ids, enforce_quota, rules: None, is_operator: false }
+        Self { session, ids, enforce_quota, rules: None, is_operator: false, may_release: false }
     }
 
     /// Makes the caller subject to the access rules, with identities `ids`.
-    pub(crate) fn checked(self, access: &'a Access, ids: &'a [IdRef<'a>]) -> Self {
-        Self { rules: Some((access, ids)), ..self }
+    pub(crate) fn checked(
+        self,
+        access: &'a Access,
+        ids: &'a [IdRef<'a>],
+        level: FeatureLevel,
+    ) -> Self {
+        let may_release = level >= FeatureLevel::WITHDRAWN_RIGHTS;
+        Self { rules: Some((access, ids)), may_release, ..self }
     }
 }
 
@@ -170,7 +178,10 @@ impl Writer<'_> {
         undo: &mut Undo,
     ) -> Result<TreeReply, TreeError> {
         let is_operator = match caller.rules {
-            Some((access, ids)) => may_use_tree(access, ids, op)?,
+            Some((access, ids)) => match may_use_tree(access, ids, op) {
+                Err(_) if caller.may_release && releases(self.tree, caller.session, op) => false,
+                is_operator => is_operator?,
+            },
             None => false,
         };
         let caller = Caller { is_operator, ..caller };

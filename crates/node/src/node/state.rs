@@ -33,6 +33,8 @@ pub(crate) struct Node {
     pub(crate) remaining_work: Notify,
     pub(crate) leader_changes: AtomicU64,
     pub(crate) key_news: watch::Sender<KeyNews>,
+    /// The applied version of the access rules and access tokens.
+    pub(crate) access_version: watch::Sender<u64>,
 }
 
 /// The status of the etcd key-value store as applied on this node.
@@ -67,6 +69,7 @@ impl Node {
             remaining_work: Notify::new(),
             leader_changes: AtomicU64::new(0),
             key_news: watch::Sender::default(),
+            access_version: watch::Sender::default(),
         }
     }
 
@@ -124,6 +127,8 @@ impl ApplyHooks for Node {
             };
             std::mem::replace(key_state, now) != now
         });
+        let version = state.access().version();
+        self.access_version.send_if_modified(|seen| std::mem::replace(seen, version) != version);
         if state.is_silent() != was_in_grace_period {
             self.tracker.restore_grace_changed.notify_one();
         }

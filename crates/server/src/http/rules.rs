@@ -69,9 +69,9 @@ pub(super) async fn check(
             Some(Some(token))
                 if caller.authenticate_token(token.secret_sum(), state.access()).is_ok() => {}
             Some(_) if caller.is_checked() => {
-                return Err(
-                    "the access token is not valid: ask an administrator for a new one".to_owned()
-                );
+                let denial = "the access token is not valid: ask an administrator for a new one";
+                caller.record_denial(denial);
+                return Err(denial.to_owned());
             }
             Some(_) => {}
         }

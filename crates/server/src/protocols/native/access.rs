@@ -31,11 +31,9 @@ impl Requests {
         id: u64,
         shown: &wire::Authenticate,
     ) -> Result<(), ErrorBody> {
-        let token: Token = shown
-            .token
-            .trim()
-            .parse()
-            .map_err(|wrong| error::not_allowed(format!("malformed access token: {wrong}")))?;
+        let token = shown.token.trim().parse::<Token>();
+        let token =
+            token.map_err(|wrong| self.deny(&format!("malformed access token: {wrong}")))?;
         let hash = token.secret_sum();
         if self.knows_token(hash) {
             self.outbox.respond(id, Body::Done(wire::Done {}));
@@ -54,7 +52,7 @@ impl Requests {
                     this.outbox.respond(id, Body::Done(wire::Done {}));
                     Ok(())
                 }
-                Ok(()) => Err(error::not_allowed(
+                Ok(()) => Err(this.deny(
                     "the access token is not valid for this cluster: ask an administrator for a \
                      new URL",
                 )),

@@ -3,6 +3,7 @@
 pub(crate) mod calls;
 pub(crate) mod client;
 mod differential;
+mod election;
 pub(crate) mod gateway;
 mod json;
 mod lagging_follower;

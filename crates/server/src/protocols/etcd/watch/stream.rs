@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use lockkeeper_core::KeyRange;
+use lockkeeper_core::{KeyRange, Right};
 use lockkeeper_wire::etcd::{self as wire, watch_request::RequestUnion};
 use prost::Message;
 use tokio::sync::mpsc::error::SendError;
@@ -68,6 +68,7 @@ impl WatchStream {
         let every = self.call.etcd.settings.progress_interval;
         let mut progress = interval_at(Instant::now() + every, every);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut access_changes = self.call.etcd.node.access_changes();
         let mut is_open = true;
         loop {
             let behind = std::mem::take(&mut self.behind);
@@ -82,6 +83,8 @@ impl WatchStream {
                 },
                 _ = progress.tick() => self.send_progress().await?,
                 woken = self.inbox.woken() => self.behind.extend(woken),
+                // Each watcher is authorized again when it advances.
+                Ok(()) = access_changes.changed() => self.behind.extend(self.watchers.keys()),
                 () = yield_now(), if is_behind => {}
             }
         }
@@ -186,7 +189,7 @@ impl WatchStream {
         let keys = call.local_keys();
         let revision = keys.revision();
         let response = wire::WatchResponse { watch_id, ..Default::default() };
-        let end = match call.may_still_read(watcher.range()) {
+        let end = match call.still_has(Right::Read, watcher.range()) {
             Err(status) => Some((0, cancel_reason(&status))),
             Ok(()) => (watcher.next < keys.compacted()).then(|| (keys.compacted(), String::new())),
         };

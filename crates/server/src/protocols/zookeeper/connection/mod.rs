@@ -203,8 +203,7 @@ async fn read(
     outbox: &Outbox,
     session: Session,
 ) {
-    let mut stopping = shared.stopping.subscribe();
-    let mut stopped = pin!(stopping.wait_for(|is_stopping| *is_stopping));
+    let mut evicted = pin!(wait_for_eviction(shared, requests));
     // The longest time that the session can survive without a heartbeat.
     let session_idle_max = session.timeout + shared.settings.tick_time;
     let mut idle_timer = pin!(sleep(session_idle_max));
@@ -248,7 +247,7 @@ async fn read(
                 }
             }
             () = shared.memory.freed_for_requests(), if awaits_memory => {}
-            _ = &mut stopped => return,
+            () = &mut evicted => return,
             () = &mut late, if is_inside => return,
             () = &mut unconfirmed, if awaits_confirmation => {
                 if outbox.confirmation_timed_out() {
@@ -262,6 +261,15 @@ async fn read(
                 return;
             }
         }
+    }
+}
+
+/// Waits until the server is stopping, or the client has lost its access.
+async fn wait_for_eviction(shared: &Shared, requests: &Requests) {
+    let mut stopping = shared.stopping.subscribe();
+    tokio::select! {
+        _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
+        () = requests.access_lost() => {}
     }
 }
 

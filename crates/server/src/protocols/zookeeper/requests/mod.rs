@@ -123,10 +123,16 @@ impl Requests {
         reservation.is_some()
     }
 
+    /// Completes when an access control change requires closing the connection.
+    pub(super) async fn access_lost(&self) {
+        self.shared.access_lost(self.session.id, &self.outbox, &self.tokens).await;
+    }
+
     /// Decodes and handles one request frame.
     pub(super) fn take(&self, frame: &Bytes) -> Outcome {
         if !self.shared.are_valid(&self.tokens.lock()) {
-            tracing::info!(address = %self.outbox.address, "access token is no longer valid");
+            let address = self.outbox.address.ip().to_string();
+            self.shared.access_log.refused(crate::auth::INVALID_TOKEN, Some(&address), true);
             return Outcome::Close;
         }
         let (header, request) = match decode_request(frame) {
@@ -258,6 +264,7 @@ impl Requests {
             }
             None => (None, WriteKind::Close),
         };
+        self.shared.audit_write(self.session.id, &ids, ops.as_deref().unwrap_or_default());
         // Short writes are counted by the pipeline.
         let is_long = frame.len() > SHORT_FRAME_BYTES_MAX;
         let reservation = reservation.filter(|_| is_long);
