@@ -25,8 +25,9 @@ mod id;
 mod keys;
 mod quota;
 mod record;
+mod waiters;
 
-pub(crate) use authorize::may_use_tree;
+pub(crate) use authorize::{may_use_tree, releases};
 pub use change::{AccessChange, AccessOp, AccessRecord};
 pub(crate) use id::Ids;
 pub use id::{SUPER_SCHEME, TOKEN_SCHEME};

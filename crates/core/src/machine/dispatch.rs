@@ -125,7 +125,9 @@ impl StateMachine {
             }
             Command::SetAccess { ref by, ref ops, if_version } => {
                 self.authorize(by, command)?;
-                self.set_access(context.at, by, ops, if_version)
+                let reply = self.set_access(context.at, by, ops, if_version)?;
+                self.remove_denied_waiters(context);
+                Ok(reply)
             }
             Command::Keys(_)
             | Command::CompactKeys { .. }

@@ -40,6 +40,9 @@ impl FeatureLevel {
     pub const KEY_BUDGETS: Self = Self(1);
     /// The level from which every leader accepts on-demand lease renewals.
     pub const PROMPT_RENEWALS: Self = Self(1);
+    /// The level from which withdrawing a right removes the client's queued lock requests, and a
+    /// client needs no right to release its own etcd keys, leases and ephemeral znodes.
+    pub const WITHDRAWN_RIGHTS: Self = Self(1);
     /// The highest level that this program supports.
     pub const SUPPORTED: Self = Self(1);
 

@@ -50,7 +50,7 @@ impl StateMachine {
         self.check_session_quotas(client.ids.as_ref(), new_ids.as_ref())?;
         let (access, session) = (self.access.clone(), caller.session);
         let caller = match ids {
-            Some(ids) => caller.checked(&access, ids),
+            Some(ids) => caller.checked(&access, ids, self.feature_level),
             None => caller,
         };
         let replies = self.tree_writer(context).run(caller, ops);

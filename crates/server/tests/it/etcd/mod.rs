@@ -4,6 +4,7 @@ mod budget;
 pub(crate) mod calls;
 pub(crate) mod client;
 mod differential;
+mod election;
 pub(crate) mod gateway;
 mod json;
 mod key_space;
