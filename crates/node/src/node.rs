@@ -133,8 +133,13 @@ impl NodeHandle {
     /// the feature level is too low. Use [`NodeHandle::heartbeat`] in those cases.
     pub async fn renew(&self, session: SessionId) -> bool {
         let level = self.query(|state, _| state.feature_level());
-        level >= lockkeeper_core::FeatureLevel::PROMPT_RENEWALS
-            && self.node.tracker.renewals.renew(session).await
+        if level < lockkeeper_core::FeatureLevel::PROMPT_RENEWALS {
+            return false;
+        }
+        let Some(index) = self.node.tracker.renewals.renew(session).await else { return false };
+        // Wait here, so that a lagging node does not delay the next round.
+        self.node.consensus.applied(index).await;
+        true
     }
 
     /// Records activity on a session, to be included in the next heartbeat report to the leader.

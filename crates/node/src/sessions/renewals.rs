@@ -22,17 +22,18 @@ use crate::sessions::heartbeats::{self, REPORT_SESSIONS_MAX};
 /// The renewals that wait for the next request to the leader.
 #[derive(Default)]
 pub(crate) struct Renewals {
-    waiting: Mutex<BTreeMap<SessionId, Vec<oneshot::Sender<()>>>>,
+    waiting: Mutex<BTreeMap<SessionId, Vec<oneshot::Sender<u64>>>>,
     requested: Notify,
 }
 
 impl Renewals {
-    /// Renews a session and returns whether a quorum confirmed the renewal.
-    pub(crate) async fn renew(&self, session: SessionId) -> bool {
+    /// Renews a session and returns the index that the leader had applied when a quorum confirmed
+    /// the renewal. Returns `None` if the renewal was not confirmed.
+    pub(crate) async fn renew(&self, session: SessionId) -> Option<u64> {
         let (sender, confirmed) = oneshot::channel();
         self.waiting.lock().entry(session).or_default().push(sender);
         self.requested.notify_one();
-        confirmed.await.is_ok()
+        confirmed.await.ok()
     }
 }
 
@@ -46,29 +47,29 @@ pub(crate) async fn run(tracker: Arc<SessionTracker>) {
         let sessions: Vec<_> = waiting.keys().copied().collect();
         let requests = sessions.chunks(REPORT_SESSIONS_MAX).map(|part| request(&tracker, part));
         // Dropping a sender reports that its renewal is not confirmed.
-        let Ok(rejected) = timeout(tracker.context.request_timeout(), join_all(requests)).await
+        let Ok(responses) = timeout(tracker.context.request_timeout(), join_all(requests)).await
         else {
             continue;
         };
-        for session in rejected.iter().flatten() {
+        let index = responses.iter().map(|renewed| renewed.index).max().unwrap_or(0);
+        for session in responses.iter().flat_map(|renewed| &renewed.except) {
             waiting.remove(session);
         }
         for waiter in waiting.into_values().flatten() {
             // The receiver may have been dropped.
-            let _ = waiter.send(());
+            let _ = waiter.send(index);
         }
     }
 }
 
-/// Retries until a leader has renewed `sessions`, and returns those that it did not confirm.
-async fn request(tracker: &SessionTracker, sessions: &[SessionId]) -> Vec<SessionId> {
+/// Retries until a leader has renewed `sessions`.
+async fn request(tracker: &SessionTracker, sessions: &[SessionId]) -> Renewed {
     loop {
         let request = LeaderRequest::Renew(sessions.to_vec());
-        if let Some(LeaderResponse::Renewed(Some(Renewed { index, except }))) =
+        if let Some(LeaderResponse::Renewed(Some(renewed))) =
             request_leader(&tracker.proposer, request).await
         {
-            tracker.consensus.applied(index).await;
-            return except;
+            return renewed;
         }
         sleep(tracker.context.config.timers.heartbeat).await;
     }
