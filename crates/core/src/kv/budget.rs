@@ -44,13 +44,31 @@ impl Keys {
     ///
     /// Returns [`KeyError::OverBudget`] if the cost exceeds `limit`.
     pub fn cost(&self, txn: &KeyTxn<'_>, limit: KeyCost) -> Result<KeyCost, KeyError> {
-        let mut meter = Meter {
-            keys: self,
-            limit,
-            used: KeyCost::default(),
-            written: Vec::new(),
-            has_writes: false,
-        };
+        self.measure(txn, limit, false)
+    }
+
+    /// Like [`Self::cost`], but counts all branches, because the conditions may have other results
+    /// by the time the transaction is applied.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`KeyError::OverBudget`] if the cost exceeds `limit`.
+    pub fn cost_of_all_branches(
+        &self,
+        txn: &KeyTxn<'_>,
+        limit: KeyCost,
+    ) -> Result<KeyCost, KeyError> {
+        self.measure(txn, limit, true)
+    }
+
+    fn measure(
+        &self,
+        txn: &KeyTxn<'_>,
+        limit: KeyCost,
+        all_branches: bool,
+    ) -> Result<KeyCost, KeyError> {
+        let (used, written) = (KeyCost::default(), Vec::new());
+        let mut meter = Meter { keys: self, limit, all_branches, used, written, has_writes: false };
         meter.txn(txn)?;
         Ok(meter.used)
     }
@@ -80,6 +98,7 @@ fn compare_work(bytes: usize) -> u64 {
 struct Meter<'a> {
     keys: &'a Keys,
     limit: KeyCost,
+    all_branches: bool,
     used: KeyCost,
     /// The keys that earlier operations write, each with the length of its value.
     written: Vec<(&'a [u8], usize)>,
@@ -107,7 +126,8 @@ impl<'a> Meter<'a> {
             }
         }
         let has_held = txn.conditions.iter().all(|condition| self.keys.holds(condition));
-        txn.branch(has_held).iter().try_for_each(|op| {
+        let other = if self.all_branches { txn.branch(!has_held) } else { &[] };
+        txn.branch(has_held).iter().chain(other).try_for_each(|op| {
             self.charge(OP_WORK, ITEM_BYTES)?;
             self.has_writes |= matches!(op, KeyOp::Put(_) | KeyOp::Delete { .. });
             match op {
@@ -269,6 +289,15 @@ mod tests {
         for state in [origin, replica] {
             assert_eq!(state.keys().get(b"x").map(|it| it.place.revision), Some(3));
         }
+    }
+
+    #[test]
+    fn branch_that_is_not_selected_counts_only_on_request() {
+        let state = filled(FeatureLevel::KEY_BUDGETS, 8_000, b"");
+        let Command::Keys(huge) = huge() else { unreachable!() };
+        let txn = KeyTxn { otherwise: huge.then, ..KeyTxn::default() };
+        assert_eq!(state.keys().cost(&txn, KeyCost::MAX), Ok(KeyCost::default()));
+        assert!(state.keys().cost_of_all_branches(&txn, KeyCost::MAX).is_err());
     }
 
     #[test]

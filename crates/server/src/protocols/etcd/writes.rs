@@ -17,8 +17,8 @@ use super::transport::call::Call;
 use super::{errors, retention};
 
 /// The cost up to which a request is measured and read on the node's thread. This takes a few
-/// hundred microseconds. It is also the least that a scanning transaction reserves, because its
-/// ranges may grow before it is applied.
+/// hundred microseconds. It is also the least that a transaction reserves for each range,
+/// because the range may grow before the transaction is applied.
 pub(super) const SHORT: KeyCost = KeyCost { work: 4_000, bytes: 4 << 20 };
 
 /// Maximum number of long reads that run on blocking threads at the same time.
@@ -96,11 +96,15 @@ impl Call {
         txn: &KeyTxn<'_>,
         bytes: &Arc<[u8]>,
     ) -> Result<OwnedSemaphorePermit, Status> {
-        let mut work = SHORT.work;
-        if self.local_keys().cost(txn, SHORT).is_err() {
+        let mut work = (SHORT.work * scans(txn).max(1)).min(KeyCost::MAX.work);
+        if self.local_keys().cost_of_all_branches(txn, SHORT).is_err() {
             let (keys, bytes) = (self.keys(false, Need::Txn(txn)).await?, Arc::clone(bytes));
-            let cost = self.read_long(move || keys.cost(&decode(&bytes), KeyCost::MAX)).await?;
-            let cost = cost.map_err(errors::of_keys)?;
+            let measure = move || {
+                let txn = decode(&bytes);
+                let of_selected = |_| keys.cost(&txn, KeyCost::MAX).map(|_| KeyCost::MAX);
+                keys.cost_of_all_branches(&txn, KeyCost::MAX).or_else(of_selected)
+            };
+            let cost = self.read_long(measure).await?.map_err(errors::of_keys)?;
             work = work.max(cost.work).max(cost.bytes * KeyCost::MAX.work / KeyCost::MAX.bytes);
         }
         let _turn = self.turns.proposed.lock().await;
@@ -131,6 +135,18 @@ fn decode(bytes: &[u8]) -> KeyTxn<'_> {
         Some(Command::Keys(txn)) => txn,
         _ => unreachable!("the bytes were encoded from a transaction"),
     }
+}
+
+/// Counts the conditions and operations of all branches that cover a range of keys.
+fn scans(txn: &KeyTxn<'_>) -> u64 {
+    let of_op = |op: &KeyOp<'_>| match op {
+        KeyOp::Put(_) => 0,
+        KeyOp::Select(select) => u64::from(!select.range.is_one()),
+        KeyOp::Delete { range, .. } => u64::from(!range.is_one()),
+        KeyOp::Txn(inner) => scans(inner),
+    };
+    let conditions = txn.conditions.iter().map(|it| u64::from(!it.range.is_one()));
+    conditions.chain(txn.then.iter().chain(&txn.otherwise).map(of_op)).sum()
 }
 
 /// Whether the cost of a transaction is small for any contents of the key space. Lock releases and
