@@ -157,7 +157,7 @@ impl<F: Framing> Messages<F> {
             if self.input.is_empty() {
                 (self.input, self.input_bytes) = (Bytes::new(), 0);
             }
-            self.charge.resize(message.len() + self.input_bytes)?;
+            self.charge.resize_request(message.len() + self.input_bytes)?;
             if is_complete {
                 // A burst of buffered messages must not occupy the thread.
                 tokio::task::consume_budget().await;

@@ -39,6 +39,10 @@ const ANONYMOUS_BYTES_MAX: usize = 1 << 20;
 /// A response of up to this size is covered by [`CALL_BYTES`] if the call has no other unread data.
 const TINY_RESPONSE_BYTES: usize = 2 << 10;
 
+/// Request data of up to this size is always accepted on an open call, so that keep-alives continue
+/// when other clients have used up the memory.
+const TINY_REQUEST_BYTES: usize = 2 << 10;
+
 /// A response above this size is a large response.
 const SMALL_RESPONSE_BYTES: usize = 64 << 10;
 
@@ -408,6 +412,17 @@ impl CallMemory {
 }
 
 impl Charge {
+    /// Like [`Self::resize`], for the buffer of a call's request data.
+    pub(crate) fn resize_request(&mut self, bytes: usize) -> Result<(), Exhausted> {
+        if bytes > TINY_REQUEST_BYTES {
+            return self.resize(bytes);
+        }
+        let account = &*self.call.0;
+        account.record(&mut account.memory().calls.ledger.lock(), self.kind, self.bytes, bytes);
+        self.bytes = bytes;
+        Ok(())
+    }
+
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -553,5 +568,15 @@ mod tests {
             () = read => {}
         }
         assert!(waiting.reserve(MIB).now_or_never().is_some());
+    }
+
+    #[test]
+    fn open_call_receives_small_requests_when_others_have_used_up_the_memory() {
+        let memory = Arc::new(ClientMemory::new(1 << 20));
+        let call = ConnectionMemory::new(&memory).open(FREE_BYTES).unwrap();
+        memory.take(1 << 20);
+        let mut charge = call.charge();
+        assert_eq!(charge.resize_request(15), Ok(()));
+        assert_eq!(charge.resize_request(TINY_REQUEST_BYTES + 1), Err(Exhausted));
     }
 }

@@ -29,7 +29,7 @@ struct Received {
 impl Received {
     fn push(&mut self, data: Result<Bytes, h2::Error>) -> Result<(), BoxError> {
         let data = data?;
-        self.charge.resize(self.bytes.len() + data.len())?;
+        self.charge.resize_request(self.bytes.len() + data.len())?;
         self.bytes.extend_from_slice(&data);
         Ok(())
     }
@@ -144,14 +144,19 @@ async fn send_data(
 ) -> Result<(), h2::Error> {
     /// Streams share the connection's window in parts of this size.
     const PART_BYTES: usize = 64 << 10;
+    /// A client that accepts less than this between two checks counts as not reading.
+    const PROGRESS_BYTES: usize = 16 << 10;
+    let mut accepted = 0;
     while !data.is_empty() {
         outgoing.reserve_capacity(data.len().min(PART_BYTES));
         while outgoing.capacity() == 0 {
             poll_fn(|context| outgoing.poll_capacity(context)).await.ok_or(Reason::CANCEL)??;
         }
         let part = data.split_to(data.len().min(outgoing.capacity()));
+        accepted += part.len();
         outgoing.send_data(part, false)?;
-        if !data.is_empty() {
+        if !data.is_empty() && accepted >= PROGRESS_BYTES {
+            accepted = 0;
             memory.note_progress();
         }
     }
