@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::{KeyOp, KeyRange, KeyTxn, Keys, lease_order};
-use crate::{Command, EVERY_NAME, IdRef, Refusal, Right, SessionId, StateMachine};
+use crate::{Command, EVERY_NAME, FeatureLevel, IdRef, Refusal, Right, SessionId, StateMachine};
 
 const DENIED: Refusal = Refusal::NotAllowed { right: Right::Write };
 
@@ -96,7 +96,8 @@ impl StateMachine {
     pub fn may_keep_or_end_lease(&self, ids: &[IdRef<'_>], lease: SessionId) -> bool {
         // The request itself reports a missing lease.
         self.lease_seconds(lease).is_none()
-            || self.owns_lease(ids, lease)
+            // At lower levels the owner could not release its locks, so they must expire.
+            || self.feature_level >= FeatureLevel::WITHDRAWN_RIGHTS && self.owns_lease(ids, lease)
             || self.access.knows(ids.iter().copied())
                 && self.allows_lease_keys(ids, Right::Write, lease)
     }
@@ -259,6 +260,10 @@ mod tests {
         let key = KeyRange::one(b"a/lock");
         let mut raised = state.clone();
         apply(&mut raised, &RAISE);
+        assert_eq!(
+            [&state, &raised].map(|it| it.may_keep_or_end_lease(&[A], LEASE)),
+            [false, true]
+        );
         for release in [delete(key, false), REVOKE] {
             assert!(!succeeds(&mut state.clone(), &[A], &release));
             assert!(!succeeds(&mut raised.clone(), &[B], &release));

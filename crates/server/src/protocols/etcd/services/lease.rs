@@ -64,6 +64,12 @@ pub(crate) async fn revoke(
     call: Call,
     request: wire::LeaseRevokeRequest,
 ) -> Result<wire::LeaseRevokeResponse, Status> {
+    if call.caller.is_checked()
+        && call.feature_level() < lockkeeper_core::FeatureLevel::WITHDRAWN_RIGHTS
+    {
+        // At this level, the state machine lets any client revoke a lease that has no keys.
+        call.query(Need::AnyRight, |_| ()).await?;
+    }
     call.execute(&Command::RevokeLease { lease: id(request.id) }).await?;
     Ok(wire::LeaseRevokeResponse { header: call.header_now() })
 }
