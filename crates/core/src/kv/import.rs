@@ -67,6 +67,8 @@ impl StateMachine {
     pub fn imported(import: KeyImport<'_>, cluster: ClusterId, now: Stamp) -> Result<Self, String> {
         let KeyImport { revision, keys, leases, users } = import;
         let mut state = Self::default().restored(cluster, None, now);
+        // Unlike a restored cluster, this one cannot have lost any run-once records.
+        state.trust_once();
         let mut apply = |command| match state.apply(now, &command, &mut Vec::new()) {
             Reply::Refused(refusal) => Err(refusal),
             _ => Ok(()),
@@ -148,6 +150,7 @@ mod tests {
         assert_eq!((a.created, a.place.revision, a.version, a.lease), (2, 50, 3, LEASE));
         assert_eq!((state.keys().revision(), state.keys().compacted()), (start, start));
         assert_eq!(state.lease_seconds(LEASE), Some(60));
+        assert!(state.once.is_unused(), "native jobs must not be in doubt");
 
         apply(&mut state, &Command::RevokeLease { lease: LEASE });
         let lease = Some(SessionId(0));
