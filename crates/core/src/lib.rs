@@ -30,8 +30,8 @@ mod test_support;
 mod znodes;
 
 pub use access::{
-    Access, AccessChange, AccessOp, AccessRecord, EVERY_NAME, QuotaView, Right, RuleView,
-    SUPER_SCHEME, TOKEN_SCHEME, TokenSum, TokenView,
+    Access, AccessChange, AccessOp, AccessRecord, ByteQuotaView, EVERY_NAME, QuotaView, Right,
+    RuleView, SUPER_SCHEME, TOKEN_SCHEME, TokenSum, TokenView,
 };
 pub use kv::{ImportedKey, KeyImport};
 pub use kv::{

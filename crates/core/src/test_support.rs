@@ -9,6 +9,20 @@ pub(crate) const A: SessionId = SessionId(0xa);
 pub(crate) const B: SessionId = SessionId(0xb);
 pub(crate) const C: SessionId = SessionId(0xc);
 
+/// A seeded random number generator.
+pub(crate) struct Rng(pub(crate) u64);
+
+impl Rng {
+    pub(crate) fn below(&mut self, limit: u64) -> u64 {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695);
+        (self.0 >> 33) % limit
+    }
+
+    pub(crate) fn pick<T: Copy>(&mut self, all: &[T]) -> T {
+        all[usize::try_from(self.below(all.len() as u64)).unwrap()]
+    }
+}
+
 /// Applies a command and returns its reply and events.
 pub(crate) fn apply(state: &mut StateMachine, command: &Command<'_>) -> (Reply, Vec<Event>) {
     let mut events = Vec::new();

@@ -176,7 +176,8 @@ mod transport;
 pub mod views;
 
 pub use admin::access::{
-    Access, AccessChange, AccessLogEntry, AccessRule, Right, SessionQuota, SessionSummary,
+    Access, AccessChange, AccessLogEntry, AccessRule, ByteQuota, Right, SessionQuota,
+    SessionSummary,
 };
 pub use admin::{Admin, Page, Watch};
 pub use backends::Promises;

@@ -30,6 +30,7 @@ pub use auth::Enforcement;
 pub use auth::identity::Identity;
 pub use config::{
     ConfigError, LogFormat, Network, ServerConfig, Settings, log_filter, misspelt_variable,
+    parse_size,
 };
 pub use net::tls::{ClientAuth, TlsError, TlsSettings};
 pub use protocols::etcd::as_etcd::{AsEtcd, EtcdCommand};

@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use lockkeeper_server::parse_size;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AccessCommand {
@@ -34,17 +35,13 @@ pub(crate) enum AccessCommand {
         #[arg(long)]
         end: bool,
     },
-    /// Limit the number of sessions of an identity
+    /// Limit the sessions or the stored bytes of an identity
     ///
-    /// Native sessions, etcd leases and ZooKeeper sessions with ephemeral znodes share the quota.
-    /// Lowering a quota ends no sessions. `access ls` shows the quotas and their usage.
-    Quota {
-        /// Identity
-        id: String,
-        /// Maximum number of sessions; `none` removes the quota
-        #[arg(long, value_name = "N", value_parser = quota)]
-        sessions: Quota,
-    },
+    /// Native sessions, etcd leases and ZooKeeper sessions with ephemeral znodes share the session
+    /// quota. etcd key versions, znodes and run-once records share the byte quota, which counts
+    /// only data written while it is set. Lowering a quota ends no sessions and deletes no data.
+    /// `access ls` shows the quotas and their usage.
+    Quota(Quotas),
     /// Check a permission and show the rule that grants it
     Test {
         /// Identity
@@ -89,14 +86,36 @@ pub(crate) struct Token {
     pub(crate) end_older: bool,
 }
 
+#[derive(Args, Debug)]
+#[command(group = ArgGroup::new("quota").required(true).multiple(true))]
+pub(crate) struct Quotas {
+    /// Identity
+    pub(crate) id: String,
+    /// Maximum number of sessions; `none` removes the quota
+    #[arg(long, group = "quota", value_name = "N", value_parser = session_quota)]
+    pub(crate) sessions: Option<Quota<u32>>,
+    /// Maximum stored bytes, such as 100MiB; `none` removes the quota
+    #[arg(long, group = "quota", value_name = "SIZE", value_parser = byte_quota)]
+    pub(crate) bytes: Option<Quota<u64>>,
+}
+
 /// The value of a quota. `None` means unlimited.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Quota(pub(crate) Option<u32>);
+pub(crate) struct Quota<N>(pub(crate) Option<N>);
 
-fn quota(text: &str) -> Result<Quota, &'static str> {
+fn session_quota(text: &str) -> Result<Quota<u32>, &'static str> {
     match text {
         "none" => Ok(Quota(None)),
         _ => text.parse().map(|max| Quota(Some(max))).map_err(|_| "expected a number or `none`"),
+    }
+}
+
+fn byte_quota(text: &str) -> Result<Quota<u64>, String> {
+    match text {
+        "none" => Ok(Quota(None)),
+        _ => {
+            parse_size(text).map(|max| Quota(Some(max))).map_err(|why| format!("{why}, or `none`"))
+        }
     }
 }
 

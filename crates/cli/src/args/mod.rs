@@ -15,7 +15,7 @@ mod values;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-pub(crate) use self::access::{AccessCommand, Permission, Right, Token};
+pub(crate) use self::access::{AccessCommand, Permission, Quota, Quotas, Right, Token};
 pub(crate) use self::bench::{Bench, Workload};
 pub(crate) use self::cluster::{
     CertCommand, ClusterCommand, Import, NewCert, Restore, ZooKeeperCommand,

@@ -70,13 +70,37 @@ impl Tenant {
 }
 
 #[test]
+fn byte_quota_rejects_writes_and_jobs_until_it_is_raised() {
+    let tenant = Tenant::start();
+    wait_for("feature level 1", || {
+        (tenant.run("access quota ci --bytes 1KiB --sessions 9").code == Some(0)).then_some(())
+    });
+    tenant.run("access quota ci").assert(64, &["--sessions", "--bytes"]);
+    tenant.run("access quota ci --bytes 1MB").assert(64, &["KiB, MiB and GiB", "`none`"]);
+    let put = || tenant.etcd("kv/put", &json!({"key": STANDARD.encode("a/b")}));
+    assert!((0..3).all(|_| put().contains("revision")));
+    assert!(put().contains("quota of 1024 stored bytes"));
+    tenant.expect("access ls", &["# quota: ci stores 777 of 1024 bytes", "of 9 sessions"]);
+    tenant.expect("access ls -o json", &["byte_quotas", "777"]);
+    tenant.expect("access log", &["quota ci --bytes 1024"]);
+
+    let once = || tenant.group.run_at(&tenant.url, &["once", "a/job", "--", "echo", "ran"]);
+    let rejected = once();
+    rejected.assert(69, &["quota of 1024 stored bytes", "LK-FULL"]);
+    assert_eq!(rejected.stdout, "");
+    tenant.expect("access quota ci --bytes 1MiB", &["ci may store 1048576 bytes"]);
+    assert_eq!(once().stdout, "ran\n");
+    tenant.expect("access quota ci --bytes none", &["ci has no byte quota"]);
+}
+
+#[test]
 fn quota_limits_sessions_until_the_sessions_of_the_identity_are_ended() {
     let tenant = Tenant::start();
     let lock = || tenant.group.run_at(&tenant.url, &["lock", "a", "--", "true"]);
     wait_for("feature level 1", || {
         (tenant.run("access quota ci --sessions 2").code == Some(0)).then_some(())
     });
-    tenant.run("access quota anyone --sessions 2").assert(64, &["no sessions of its own"]);
+    tenant.run("access quota anyone --sessions 2").assert(64, &["no sessions or data of its own"]);
     tenant.run("access quota ci --sessions many").assert(64, &["a number or `none`"]);
     for ttl in [100_000_u64, 9_000_000_000] {
         tenant.etcd("lease/grant", &json!({"TTL": ttl}));

@@ -51,13 +51,23 @@ pub enum AccessOp<'a> {
     },
     /// Sets or removes the session quota of an identity. Existing sessions are not affected.
     ///
-    /// Requires [`FeatureLevel::SESSION_QUOTAS`].
+    /// Requires [`FeatureLevel::QUOTAS`].
     SetSessionQuota {
         /// The identity that the quota applies to. It must not be `anyone`.
         #[serde(borrow)]
         id: IdRef<'a>,
         /// The maximum number of sessions, or `None` to remove the quota.
         sessions_max: Option<u32>,
+    },
+    /// Sets or removes the quota of an identity for stored bytes. Stored data is not affected.
+    ///
+    /// Requires [`FeatureLevel::QUOTAS`].
+    SetByteQuota {
+        /// The identity that the quota applies to. It must not be `anyone`.
+        #[serde(borrow)]
+        id: IdRef<'a>,
+        /// The maximum number of bytes, or `None` to remove the quota.
+        bytes_max: Option<u64>,
     },
 }
 
@@ -110,6 +120,13 @@ pub enum AccessChange {
         /// The maximum number of sessions, or `None` if the quota was removed.
         sessions_max: Option<u32>,
     },
+    /// A byte quota was set or removed.
+    ByteQuotaSet {
+        /// The identity that the quota applies to.
+        id: String,
+        /// The maximum number of bytes, or `None` if the quota was removed.
+        bytes_max: Option<u64>,
+    },
 }
 
 impl StateMachine {
@@ -137,7 +154,7 @@ impl AccessOp<'_> {
             | Self::Withdraw { .. }
             | Self::AddToken { .. }
             | Self::RemoveTokens { .. } => FeatureLevel::BASE,
-            Self::SetSessionQuota { .. } => FeatureLevel::SESSION_QUOTAS,
+            Self::SetSessionQuota { .. } | Self::SetByteQuota { .. } => FeatureLevel::QUOTAS,
         }
     }
 }
@@ -189,7 +206,12 @@ impl Access {
 
     /// Adds a session quota from a snapshot. Returns whether the quota is valid.
     pub(super) fn add_session_quota(&mut self, id: IdRef<'_>, sessions_max: u32) -> bool {
-        Arc::make_mut(&mut self.0).set_session_quota(id, Some(sessions_max)).is_ok()
+        Arc::make_mut(&mut self.0).session_quotas.set_quota(id, Some(sessions_max)).is_ok()
+    }
+
+    /// Adds a byte quota from a snapshot. Returns whether the quota is valid.
+    pub(super) fn add_byte_quota(&mut self, id: IdRef<'_>, bytes_max: u64) -> bool {
+        Arc::make_mut(&mut self.0).byte_quotas.set_quota(id, Some(bytes_max)).is_ok()
     }
 
     /// Adds an audit history entry from a snapshot. Returns whether the history is within its
@@ -228,9 +250,13 @@ impl Table {
                 Some(AccessChange::TokensRemoved { name: name.to_owned() })
             }
             AccessOp::SetSessionQuota { id, sessions_max } => {
-                let has_changed = self.set_session_quota(id, sessions_max)?;
+                let has_changed = self.session_quotas.set_quota(id, sessions_max)?;
                 has_changed
                     .then(|| AccessChange::SessionQuotaSet { id: id.to_string(), sessions_max })
+            }
+            AccessOp::SetByteQuota { id, bytes_max } => {
+                let has_changed = self.byte_quotas.set_quota(id, bytes_max)?;
+                has_changed.then(|| AccessChange::ByteQuotaSet { id: id.to_string(), bytes_max })
             }
         })
     }

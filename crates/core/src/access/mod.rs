@@ -1,4 +1,4 @@
-//! Access control: rules, access tokens, session quotas and an audit history of recent changes.
+//! Access control: rules, access tokens, quotas and an audit history of recent changes.
 //!
 //! A rule grants an identity a [`Right`] on a name and its descendants. Matching is by whole
 //! segments, so a rule for `deploy` covers `deploy/prod` but not `deploy2`. [`EVERY_NAME`] covers
@@ -31,8 +31,8 @@ pub(crate) use authorize::{may_use_tree, releases};
 pub use change::{AccessChange, AccessOp, AccessRecord};
 pub(crate) use id::Ids;
 pub use id::{SUPER_SCHEME, TOKEN_SCHEME};
-pub use quota::QuotaView;
-pub(crate) use quota::SessionCounts;
+pub use quota::{ByteQuotaView, QuotaView};
+pub(crate) use quota::{ChargeRecord, Charges, OverQuota, Payer, SessionCounts};
 pub(crate) use record::AccessPart;
 
 use id::ANYONE;
@@ -70,7 +70,9 @@ struct Table {
     tokens: BTreeMap<Box<str>, Vec<TokenSum>>,
     token_names: BTreeMap<TokenSum, Box<str>>,
     /// The maximum number of sessions of each identity that has a quota.
-    session_quotas: quota::PerIdentity,
+    session_quotas: quota::PerIdentity<u32>,
+    /// The maximum number of stored bytes of each identity that has a quota.
+    byte_quotas: quota::PerIdentity<u64>,
     /// The number of changes applied so far.
     version: u64,
     /// The most recent changes, oldest first.

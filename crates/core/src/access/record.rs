@@ -18,6 +18,8 @@ pub(crate) enum AccessPart<'a> {
     Change(AccessRecord),
     /// An identity and its session quota. Only snapshots of version 5 and later contain quotas.
     SessionQuota(#[serde(borrow)] IdRef<'a>, u32),
+    /// An identity and its byte quota.
+    ByteQuota(#[serde(borrow)] IdRef<'a>, u64),
 }
 
 impl Access {
@@ -32,6 +34,8 @@ impl Access {
         let changes = self.changes().cloned().map(AccessPart::Change);
         let quotas = self.0.session_quotas.iter();
         let quotas = quotas.map(|(id, sessions_max)| AccessPart::SessionQuota(id, sessions_max));
+        let bytes = self.0.byte_quotas.iter();
+        let quotas = quotas.chain(bytes.map(|(id, max)| AccessPart::ByteQuota(id, max)));
         version.into_iter().chain(rules).chain(tokens).chain(changes).chain(quotas)
     }
 
@@ -50,6 +54,7 @@ impl Access {
             AccessPart::Tokens(name, hashes) => self.add_tokens(name, &hashes),
             AccessPart::Change(change) => self.add_change(change),
             AccessPart::SessionQuota(id, sessions_max) => self.add_session_quota(id, sessions_max),
+            AccessPart::ByteQuota(id, bytes_max) => self.add_byte_quota(id, bytes_max),
         };
         if is_valid { Ok(()) } else { Err("invalid access control record") }
     }

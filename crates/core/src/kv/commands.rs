@@ -34,6 +34,12 @@ impl StateMachine {
         self.sessions.get(&lease)?.lease_s
     }
 
+    /// Like [`Self::lease_seconds`], but also returns `None` if an operator has revoked the lease.
+    #[must_use]
+    pub fn renewable_lease_seconds(&self, lease: SessionId) -> Option<u64> {
+        self.sessions.get(&lease).filter(|session| !session.must_expire())?.lease_s
+    }
+
     /// Iterates over the IDs of all etcd leases in unspecified order.
     pub fn key_leases(&self) -> impl Iterator<Item = SessionId> + '_ {
         self.sessions.iter().filter(|(_, session)| session.lease_s.is_some()).map(|(id, _)| *id)
@@ -96,7 +102,7 @@ impl StateMachine {
         context: &mut ApplyContext<'_>,
     ) -> Outcome {
         match *command {
-            Command::Keys(ref txn) => self.change_keys(txn, context.wants_reply),
+            Command::Keys(ref txn) => self.change_keys(txn, ids, context.wants_reply),
             Command::CompactKeys { revision } => self.compact_keys(revision),
             Command::GrantLease { lease, seconds, ref owner } => {
                 self.grant_lease(lease, seconds, owner, ids.map(Ids::new), context)
@@ -139,7 +145,12 @@ impl StateMachine {
     }
 
     /// Runs a transaction. The reply is [`Reply::Done`] if no response was built.
-    fn change_keys(&mut self, txn: &KeyTxn<'_>, wants_reply: bool) -> Outcome {
+    fn change_keys(
+        &mut self,
+        txn: &KeyTxn<'_>,
+        ids: Option<&[IdRef<'_>]>,
+        wants_reply: bool,
+    ) -> Outcome {
         let has_budget = self.feature_level >= FeatureLevel::KEY_BUDGETS;
         let cost = || self.keys.cost(txn, KeyCost::MAX);
         if has_budget {
@@ -148,7 +159,9 @@ impl StateMachine {
         let builds_reply = wants_reply && (has_budget || cost().is_ok());
         let sessions = &self.sessions;
         let is_lease = |lease| sessions.get(&lease).is_some_and(|it| it.lease_s.is_some());
-        let options = RunOptions { builds_reply, counts_own_keys: has_budget };
+        let payer = self.payer(ids.unwrap_or_default().iter().copied(), &self.keys.charges);
+        let options =
+            RunOptions { builds_reply, counts_own_keys: has_budget, payer: payer.as_ref() };
         let reply = self.keys.run(txn, options, is_lease).map_err(Refusal::Keys)?;
         Ok(if builds_reply { Reply::Keys(reply) } else { Reply::Done })
     }

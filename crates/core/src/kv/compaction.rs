@@ -67,6 +67,7 @@ impl Keys {
     fn forget(&mut self, position: KeyPlace) {
         if let Some((_, version)) = self.history.remove(at(position)) {
             self.bytes -= size(&version);
+            self.charges.remove(&position);
         }
     }
 }

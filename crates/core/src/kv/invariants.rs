@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{KeyPlace, Keys, size};
+use super::{KeyPlace, Keys, at, size};
 use crate::SessionId;
 
 impl Keys {
@@ -22,6 +22,10 @@ impl Keys {
             newest.insert(&version.key, version);
         }
         ensure(bytes == self.bytes, "the total size of etcd keys is wrong")?;
+        let has_size = |position: &KeyPlace, bytes| {
+            self.history.get(at(*position)).is_some_and(|(_, version)| size(version) == bytes)
+        };
+        ensure(self.charges.is_consistent(has_size), "a charge for an etcd key is wrong")?;
         for (own, is_deleted) in [(&self.live, false), (&self.deleted, true)] {
             let all = newest.iter().map(|(key, version)| (*key, *version));
             let is_same = own.iter().eq(all.filter(|(_, it)| it.is_deleted() == is_deleted));

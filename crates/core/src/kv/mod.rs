@@ -42,6 +42,7 @@ use types::Skip;
 pub use users::{KeyUsers, Permission, UserError, UserOp};
 
 use crate::SessionId;
+use crate::access::Charges;
 use crate::collections::Pages;
 
 /// The overhead of a key version in bytes, excluding its key and value.
@@ -69,6 +70,8 @@ pub struct Keys {
     leases: Pages<SessionId, usize>,
     /// The total size of all versions in bytes.
     bytes: u64,
+    /// The versions that count towards byte quotas. Tombstones do not.
+    pub(crate) charges: Charges<KeyPlace>,
     /// The history position where the next compaction batch starts.
     unswept: KeyPlace,
     /// The servers with a `NOSPACE` alarm. Puts and lease grants are rejected while any alarm is
@@ -89,6 +92,7 @@ impl Default for Keys {
             leased: Pages::default(),
             leases: Pages::default(),
             bytes: 0,
+            charges: Charges::default(),
             unswept: KeyPlace::default(),
             alarms: BTreeSet::new(),
             servers: Arc::default(),

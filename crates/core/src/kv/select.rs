@@ -57,6 +57,31 @@ impl Keys {
         Ok(Selected { revision, keys, keys_only, has_more, count })
     }
 
+    /// Returns the changes to the keys in `range` at revision `first` or later, in history order.
+    /// It follows each key's versions, so the cost does not depend on changes to other keys.
+    /// Returns `None` if there are more than `steps_max` keys and changes in total.
+    #[must_use]
+    pub fn changes_in<'a>(
+        &'a self,
+        range: KeyRange<'a>,
+        first: i64,
+        steps_max: usize,
+    ) -> Option<Vec<&'a Arc<KeyVersion>>> {
+        let (mut changes, mut steps_left) = (Vec::new(), steps_max);
+        for newest in self.newest_in(range, true) {
+            steps_left = steps_left.checked_sub(1)?;
+            let mut next = Some(newest).filter(|it| it.place.revision >= first);
+            while let Some(version) = next {
+                steps_left = steps_left.checked_sub(1)?;
+                changes.push(version);
+                let previous = version.previous.filter(|it| it.revision >= first);
+                next = previous.and_then(|previous| Some(self.history.get(at(previous))?.1));
+            }
+        }
+        changes.sort_unstable_by_key(|version| version.place);
+        Some(changes)
+    }
+
     /// Returns a hash of all uncompacted versions up to `revision`. Servers with the same data
     /// return the same hash.
     ///

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::*;
-use crate::test_support::{A, apply};
+use crate::test_support::{A, Rng, apply};
 use crate::{Command, EndReason, OwnerRef, Refusal, Reply, StateMachine};
 
 /// The value and metadata of a key in the reference model.
@@ -25,19 +25,6 @@ type Seen = Vec<(Vec<u8>, Key)>;
 
 /// The reference model: one map per revision, starting at revision 0.
 struct Model(Vec<Map>);
-
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695);
-        (self.0 >> 33) % limit
-    }
-
-    fn pick<T: Copy>(&mut self, all: &[T]) -> T {
-        all[usize::try_from(self.below(all.len() as u64)).unwrap()]
-    }
-}
 
 const KEYS: [&[u8]; 7] = [b"a", b"a/1", b"a/2", b"a/2/x", b"b", b"b\0", b"c"];
 const VALUES: [&[u8]; 3] = [b"", b"1", b"2"];
@@ -338,6 +325,12 @@ fn store_agrees_with_reference_model() {
             let map = &model.0[usize::try_from(revision).unwrap()];
             assert_eq!(selected, Model::all(map, range), "seed {seed}, revision {revision}");
             check_changes(&state, &model, revision + 1);
+            let changes = keys.changes(KeyPlace::first_of(revision));
+            let changes: Vec<_> = changes.filter(|it| range.contains(&it.key)).collect();
+            if let Some(too_few) = changes.len().checked_sub(1) {
+                assert_eq!(keys.changes_in(range, revision, too_few), None);
+            }
+            assert_eq!(keys.changes_in(range, revision, usize::MAX), Some(changes), "seed {seed}");
         }
     }
 }

@@ -10,15 +10,18 @@ use super::{
     KeyAttribute, KeyCondition, KeyError, KeyOp, KeyPlace, KeyPut, KeyRange, KeyReply, KeyTxn,
     KeyTxnReply, KeyVersion, Keys, NewVersion, VERSION_BYTES,
 };
+use crate::access::{OverQuota, Payer};
 use crate::{KEYS_BYTES_MAX, KEYS_PER_LEASE_MAX, SessionId};
 
 /// How a transaction is run.
 #[derive(Clone, Copy)]
-pub(super) struct RunOptions {
+pub(super) struct RunOptions<'a> {
     /// Whether range queries are executed. If not, the reply must not be used.
     pub(super) builds_reply: bool,
     /// Whether a transaction's own puts count towards the limit of keys per lease.
     pub(super) counts_own_keys: bool,
+    /// The client, if it has a byte quota.
+    pub(super) payer: Option<&'a Payer>,
 }
 
 impl Keys {
@@ -30,7 +33,7 @@ impl Keys {
     pub(super) fn run(
         &mut self,
         txn: &KeyTxn<'_>,
-        options: RunOptions,
+        options: RunOptions<'_>,
         is_lease: impl Fn(SessionId) -> bool,
     ) -> Result<KeyTxnReply, KeyError> {
         let mut plan = Plan::default();
@@ -47,8 +50,9 @@ impl Keys {
             return Err(KeyError::Full);
         }
         let position = KeyPlace::first_of(self.revision + 1);
-        let (branches, builds_reply) = (branches.into_iter(), options.builds_reply);
-        let mut run = Run { keys: self, position, branches, builds_reply };
+        let admitted = self.charges.admit(&position, cost, options.payer);
+        admitted.map_err(|OverQuota { max }| KeyError::OverQuota { max })?;
+        let mut run = Run { keys: self, position, branches: branches.into_iter(), options };
         let reply = run.txn(txn)?;
         let has_changed = run.position.part > 0;
         self.revision += i64::from(has_changed);
@@ -61,7 +65,8 @@ impl Keys {
     ///
     /// Returns a [`KeyError`] if a selected operation is invalid.
     pub fn look(&self, txn: &KeyTxn<'_>) -> Result<KeyTxnReply, KeyError> {
-        self.clone().run(txn, RunOptions { builds_reply: true, counts_own_keys: true }, |_| false)
+        let options = RunOptions { builds_reply: true, counts_own_keys: true, payer: None };
+        self.clone().run(txn, options, |_| false)
     }
 
     /// Decides which branch to execute in a transaction and in each nested transaction, in
@@ -205,7 +210,7 @@ struct Run<'a> {
     position: KeyPlace,
     /// The selected branches, in execution order.
     branches: std::vec::IntoIter<bool>,
-    builds_reply: bool,
+    options: RunOptions<'a>,
 }
 
 impl Run<'_> {
@@ -213,7 +218,7 @@ impl Run<'_> {
         let has_held = self.branches.next().unwrap_or_default();
         let mut replies = Vec::new();
         for op in txn.branch(has_held) {
-            if self.builds_reply {
+            if self.options.builds_reply {
                 replies.push(self.op(op)?);
             } else if !matches!(op, KeyOp::Select(_)) {
                 self.op(op)?;
@@ -250,12 +255,14 @@ impl Run<'_> {
 
     fn put(&mut self, put: &KeyPut<'_>) -> Option<Arc<KeyVersion>> {
         let old = self.keys.get(put.key).cloned();
-        let value = match (put.value, &old) {
+        let value: Arc<[u8]> = match (put.value, &old) {
             (Some(value), _) => value.into(),
             (None, Some(old)) => Arc::clone(&old.value),
             (None, None) => Arc::default(),
         };
         let lease = put.lease.or_else(|| old.as_ref().map(|old| old.lease)).unwrap_or(SessionId(0));
+        let bytes = VERSION_BYTES + (put.key.len() + value.len()) as u64;
+        self.keys.charges.set(&self.position, bytes, self.options.payer);
         self.keys
             .write(self.position, NewVersion { key: put.key, value, lease, is_deleted: false });
         self.position = self.position.next();

@@ -390,6 +390,11 @@ pub enum KeyError {
     LeaseFull,
     /// The transaction would visit too many keys or return too many bytes.
     OverBudget,
+    /// The puts would exceed the byte quota of one of the client's identities.
+    OverQuota {
+        /// The quota in bytes.
+        max: u64,
+    },
 }
 
 /// The information that etcd clients see about a server.

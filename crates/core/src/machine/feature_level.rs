@@ -26,9 +26,9 @@ impl FeatureLevel {
     pub const BASE: Self = Self(0);
     /// The level from which access rules protect an etcd lease from clients other than its owner.
     pub const LEASE_OWNERSHIP: Self = Self(1);
-    /// The level from which session quotas can be set, and a rejected znode command no longer
+    /// The level from which quotas can be set, and a rejected znode command no longer
     /// changes the identities of its session.
-    pub const SESSION_QUOTAS: Self = Self(1);
+    pub const QUOTAS: Self = Self(1);
     /// The level from which password hashes are versioned, and a user that was created without a
     /// password can never be given one.
     pub const VERSIONED_PASSWORDS: Self = Self(1);

@@ -12,7 +12,7 @@
 //! Head · Features? · Silence? · OldCluster* · PendingGrant* · OnceHead? · Once*
 //!      · ForgottenOnce* · Access* · (Session · Connection? · Lease? · Ids? · Answer*)*
 //!      · (Lock · (Hold · Handle*)* · Waiter*)* · (Data* · Znode)+ · (Data* · Upload)*
-//!      · KeyUsers? · Key* · End
+//!      · KeyUsers? · Key* · Charge* · End
 //! ```
 //!
 //! Derived data is not written. A session's handles and queued requests are rebuilt from the lock
@@ -30,8 +30,8 @@
 //!   exist.
 //! - Version 4 is written once a command has arrived in [parts](crate::Part). Data longer than 1
 //!   MiB is split into `Data` records, which precede the record that holds the end of the data.
-//! - Version 5 adds `Features` and session quotas. It is written once the [feature
-//!   level](FeatureLevel) is raised.
+//! - Version 5 adds `Features` and quotas. It is written once the [feature level](FeatureLevel) is
+//!   raised.
 //!
 //! The reader treats its input as untrusted. Records are limited to 4 MiB, memory grows only with
 //! the records read, inconsistencies are errors, and the result must pass [`StateMachine::check`].
@@ -44,7 +44,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::upload::{Upload, Uploads};
-use crate::access::{AccessPart, Ids};
+use crate::access::{AccessPart, ChargeRecord, Ids};
 use crate::kv::KeyRecord;
 use crate::locks::{Hold, Lock, Ticket, Waiter};
 use crate::model::octets;
@@ -125,6 +125,7 @@ impl StateMachine {
         for key in self.keys.records() {
             writer.write(&Record::Key(key))?;
         }
+        self.charge_records().try_for_each(|charge| writer.write(&Record::Charge(charge)))?;
         writer.write(&Record::End)?;
         writer.flush()
     }
@@ -287,6 +288,9 @@ enum Record<'a> {
     /// The feature level, and whether a multi-part command has ever been applied. A version 4
     /// snapshot has no such record, but its version implies that such a command was applied.
     Features { level: u32, has_had_parts: bool },
+    /// The size of a stored item, and the identities whose byte quotas it counts towards.
+    #[serde(borrow)]
+    Charge(ChargeRecord<'a>),
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -501,6 +505,7 @@ impl Reader {
                 self.state.uploads.were_used = has_had_parts;
                 Ok(())
             }
+            Record::Charge(charge) => self.state.add_charge(&charge),
             Record::End => Ok(()),
         }
     }

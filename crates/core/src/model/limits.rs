@@ -110,7 +110,7 @@ pub const ACCESS_RULES_MAX: usize = 10_000;
 /// Maximum number of client names that have access tokens.
 pub const ACCESS_TOKENS_MAX: usize = 10_000;
 
-/// Maximum number of identities that have a quota.
+/// Maximum number of identities that have a session quota, and of those that have a byte quota.
 pub const ACCESS_QUOTAS_MAX: usize = 10_000;
 
 /// Maximum number of valid access tokens per client name. Allowing two lets a client rotate its
@@ -196,12 +196,14 @@ pub enum Limit {
     AccessQuotas,
     /// The request violates the session quota of one of the client's identities.
     SessionQuota,
+    /// The request violates the byte quota of one of the client's identities.
+    ByteQuota,
 }
 
 impl Limit {
     /// Returns the value of the limit in its own unit. For [`Limit::TtlMin`] and
-    /// [`Limit::OnceIntervalMin`], the value is a minimum. For [`Limit::SessionQuota`], it is the
-    /// limit without a quota, and the rejection contains the actual quota.
+    /// [`Limit::OnceIntervalMin`], the value is a minimum. For a quota, it is the limit without a
+    /// quota, and the rejection contains the actual quota.
     #[must_use]
     pub fn max(self) -> u64 {
         match self {
@@ -230,6 +232,7 @@ impl Limit {
             Self::AccessTokens => ACCESS_TOKENS_MAX as u64,
             Self::LeaseSeconds => LEASE_S_MAX,
             Self::AccessQuotas => ACCESS_QUOTAS_MAX as u64,
+            Self::ByteQuota => u64::MAX,
         }
     }
 }

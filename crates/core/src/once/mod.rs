@@ -35,6 +35,7 @@ use serde::{Deserialize, Serialize};
 pub use schedule::Schedule;
 pub use view::{OnceCounts, OnceStatus, OnceView};
 
+use crate::access::{Charges, OverQuota, Payer};
 use crate::collections::Shards;
 use crate::locks::Hold;
 use crate::model::{ApplyContext, Outcome, octets};
@@ -134,6 +135,8 @@ pub(crate) struct OnceTable {
     /// The estimated size in bytes of the records and of the keys in `forgotten`. It includes space
     /// that is reserved for the results of unfinished runs.
     bytes: usize,
+    /// The records that count towards byte quotas.
+    pub(crate) charges: Charges<LockName>,
     pub(crate) head: OnceHead,
 }
 
@@ -284,10 +287,32 @@ impl OnceTable {
         }
         if is_kept {
             self.bytes += record.size_bytes(name);
+            self.charges.resize(name, record.size_bytes(name) as u64);
             self.records.insert(name.clone(), record);
         } else {
+            self.charges.remove(name);
             self.records.remove(name);
         }
+    }
+
+    /// Stores a record in which an attempt has begun, if there is space for it and its result.
+    fn put_begun(
+        &mut self,
+        name: &LockName,
+        record: OnceRecord,
+        payer: Option<&Payer>,
+    ) -> Result<(), Refusal> {
+        let before = self.get(name).map_or(0, |record| record.size_bytes(name));
+        let bytes = record.size_bytes(name);
+        if self.bytes - before + bytes > ONCE_BYTES_MAX {
+            return Err(Refusal::limit(Limit::OnceBytes));
+        }
+        let admitted = self.charges.admit(name, bytes as u64, payer);
+        admitted
+            .map_err(|OverQuota { max }| Refusal::LimitReached { limit: Limit::ByteQuota, max })?;
+        self.put(name, record);
+        self.charges.set(name, bytes as u64, payer);
+        Ok(())
     }
 
     /// Iterates over the keys whose records an operator has deleted since the last restore.
@@ -346,6 +371,12 @@ impl OnceTable {
                 "run-once keys are exempt from a restore gap that does not exist".to_owned()
             );
         }
+        let has_size = |name: &LockName, bytes| {
+            self.get(name).is_some_and(|record| record.size_bytes(name) as u64 == bytes)
+        };
+        if !self.charges.is_consistent(has_size) {
+            return Err("a charge for a run-once record is wrong".to_owned());
+        }
         if (bytes, monitored) != (self.bytes, self.monitored.len()) {
             return Err("the size or index of the run-once records is wrong".to_owned());
         }
@@ -361,6 +392,7 @@ impl StateMachine {
         session: SessionId,
         acquire: Number,
         begin: &Begin<'_>,
+        payer: Option<&Payer>,
         context: &ApplyContext<'_>,
     ) -> Outcome {
         begin.check()?;
@@ -412,15 +444,11 @@ impl StateMachine {
             }
             record.repeat_run(run, token, begin.again == Again::Settled)
         };
-        let before = self.once.get(&name).map_or(0, |record| record.size_bytes(&name));
-        if self.once.bytes - before + record.size_bytes(&name) > ONCE_BYTES_MAX {
-            return Err(Refusal::limit(Limit::OnceBytes));
-        }
         #[cfg(feature = "mutations")]
         if mutated(Mutation::BeginUnrecorded) {
             return Ok(Reply::Begun(Begun::Now { interrupted }));
         }
-        self.once.put(&name, record);
+        self.once.put_begun(&name, record, payer)?;
         Ok(Reply::Begun(Begun::Now { interrupted }))
     }
 

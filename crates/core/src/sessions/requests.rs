@@ -41,7 +41,7 @@ impl StateMachine {
             (None, None) => Ok(()),
         };
         let outcome =
-            authorized.and_then(|()| self.execute_request(session, number, request, context));
+            authorized.and_then(|()| self.execute_request(session, number, request, ids, context));
         let reply = outcome.unwrap_or_else(Reply::Refused);
         // A granted or queued acquire request needs no cached reply, because retries are answered
         // from its hold or queue entry. See `dedup.rs`.
@@ -58,6 +58,7 @@ impl StateMachine {
         session: SessionId,
         number: Number,
         request: &Request<'_>,
+        ids: Option<&[IdRef<'_>]>,
         context: &mut ApplyContext<'_>,
     ) -> Outcome {
         match *request {
@@ -70,7 +71,12 @@ impl StateMachine {
                 Err(Refusal::NumberReused)
             }
             Request::BeginOnce { acquire, ref begin } => {
-                self.begin_once(session, acquire, begin, context)
+                let own = self.sessions.get(&session).and_then(|client| client.ids.as_ref());
+                let payer = match ids {
+                    Some(ids) => self.payer(ids.iter().copied(), &self.once.charges),
+                    None => own.and_then(|own| self.payer(own.iter(), &self.once.charges)),
+                };
+                self.begin_once(session, acquire, begin, payer.as_ref(), context)
             }
             Request::EndOnce { acquire, ref end } => self.end_once(session, acquire, end, context),
             Request::Release { acquire } => self.release(session, acquire, context),

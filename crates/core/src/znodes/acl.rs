@@ -82,6 +82,11 @@ impl NodeAcl {
         self.0.is_none()
     }
 
+    /// Returns the size of the entries in bytes, which is 0 for the open ACL.
+    pub(crate) fn bytes(&self) -> usize {
+        if self.is_open() { 0 } else { bytes(self.iter()) }
+    }
+
     /// Iterates over the entries in their original order.
     pub fn iter(&self) -> impl Iterator<Item = AclRef<'_>> {
         let list = self.0.iter().flat_map(|list| list.iter());

@@ -49,13 +49,14 @@ impl StateMachine {
         let new_ids = new_ids.map(Ids::new);
         self.check_session_quotas(client.ids.as_ref(), new_ids.as_ref())?;
         let (access, session) = (self.access.clone(), caller.session);
+        let payer = self.payer(ids.unwrap_or_default().iter().copied(), &self.tree.charges);
         let caller = match ids {
-            Some(ids) => caller.checked(&access, ids, self.feature_level),
+            Some(ids) => caller.checked(&access, ids, self.feature_level, payer.as_ref()),
             None => caller,
         };
         let replies = self.tree_writer(context).run(caller, ops);
         if let Some(ids) = new_ids
-            && (replies.is_ok() || self.feature_level < FeatureLevel::SESSION_QUOTAS)
+            && (replies.is_ok() || self.feature_level < FeatureLevel::QUOTAS)
         {
             self.set_session_ids(session, ids);
         }

@@ -1,6 +1,7 @@
 //! Invariant checks for the znode tree.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::acl::bytes;
 use super::node::{Kind, Znode};
@@ -52,6 +53,8 @@ impl Tree {
             let is_fixed = node.is_some_and(|node| node.kind == Kind::Persistent);
             ensure(is_fixed, &format!("built-in znode {path} is missing or not persistent"))?;
         }
+        let exists = |path: &Arc<str>, _| self.node(path).is_some();
+        ensure(self.charges.is_consistent(exists), "a charge for a znode is wrong")?;
         let mut counted = Counted::default();
         let mut previous: Option<&Key> = None;
         // Children of parents with the same path hash are interleaved.

@@ -45,6 +45,7 @@ pub use types::{AclRef, IdRef, NodeChange, NodeKind, Stat, TreeError, TreeOp, Tr
 pub use view::NodeView;
 pub(crate) use write::{Caller, Writer};
 
+use crate::access::Charges;
 use crate::collections::Pages;
 use crate::{Revision, SessionId, Stamp};
 
@@ -68,6 +69,8 @@ pub struct Tree {
     quotas: Pages<Arc<str>, ()>,
     /// The total size of all paths and data in bytes.
     bytes: u64,
+    /// The znodes that count towards the byte quotas of identities.
+    pub(crate) charges: Charges<Arc<str>>,
 }
 
 impl Default for Tree {
@@ -104,6 +107,7 @@ impl Tree {
             transient: Pages::default(),
             quotas: Pages::default(),
             bytes: 0,
+            charges: Charges::default(),
         }
     }
 

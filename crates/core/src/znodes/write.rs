@@ -12,13 +12,16 @@ use super::path::{FIXED, Key, Location, ROOT, check_znode_path, last_slash};
 use super::queue::is_queue_entry;
 use super::quota::{self, QuotaValues};
 use super::types::{AclRef, IdRef, NodeChange, NodeKind, TreeError, TreeOp, TreeReply};
-use crate::access::{Access, may_use_tree, releases};
+use crate::access::{Access, Payer, may_use_tree, releases};
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
 use crate::{
     EPHEMERALS_PER_SESSION_MAX, Event, FeatureLevel, Revision, SessionId, Stamp,
     ZNODE_DATA_BYTES_MAX, ZNODE_PATH_BYTES_MAX, ZNODE_TTL_MS_MAX,
 };
+
+/// The overhead of a znode that counts towards a byte quota.
+const ZNODE_BYTES: usize = 256;
 
 /// The client on whose behalf znode operations are executed.
 #[derive(Clone, Copy)]
@@ -33,12 +36,15 @@ pub(crate) struct Caller<'a> {
     is_operator: bool,
     /// Whether the client may delete its own ephemeral znodes without an access rule.
     may_release: bool,
+    /// The client, if it has a byte quota.
+    payer: Option<&'a Payer>,
 }
 
 impl<'a> Caller<'a> {
     /// Creates a caller to which access rules do not apply.
     pub(crate) fn new(session: SessionId, ids: &'a [IdRef<'a>], enforce_quota: bool) -> Self {
-        Self { session, ids, enforce_quota, rules: None, is_operator: false, may_release: false }
+        let (is_operator, may_release) = (false, false);
+        Self { session, ids, enforce_quota, rules: None, is_operator, may_release, payer: None }
     }
 
     /// Makes the caller subject to the access rules, with identities `ids`.
@@ -47,9 +53,10 @@ impl<'a> Caller<'a> {
         access: &'a Access,
         ids: &'a [IdRef<'a>],
         level: FeatureLevel,
+        payer: Option<&'a Payer>,
     ) -> Self {
         let may_release = level >= FeatureLevel::WITHDRAWN_RIGHTS;
-        Self { rules: Some((access, ids)), may_release, ..self }
+        Self { rules: Some((access, ids)), may_release, payer, ..self }
     }
 }
 
@@ -98,6 +105,7 @@ impl Writer<'_> {
         ops: &[TreeOp<'_>],
     ) -> Result<Vec<TreeReply>, (usize, TreeError)> {
         let events_before = self.events.len();
+        let charges_before = (ops.len() > 1).then(|| self.tree.charges.clone());
         let mut undo = Undo::default();
         let mut replies = Vec::with_capacity(ops.len());
         for (index, op) in ops.iter().enumerate() {
@@ -107,6 +115,9 @@ impl Writer<'_> {
                 Ok(reply) => replies.push(reply),
                 Err(error) => {
                     self.undo(undo);
+                    if let Some(charges) = charges_before {
+                        self.tree.charges = charges;
+                    }
                     self.events.truncate(events_before);
                     return Err((index, error));
                 }
@@ -244,11 +255,12 @@ impl Writer<'_> {
         {
             return Err(TreeError::QuotaExceeded);
         }
+        let path: Arc<str> = path.as_ref().into();
+        self.charge(caller, &path, new.data, &acl)?;
 
         let kind = Kind::of(new.kind, caller.session);
         let node = Znode::new(new.data, acl, kind, self.zxid, self.at);
         let stat = node.stat();
-        let path: Arc<str> = path.into();
         self.emit(&path, NodeChange::Created, &node, Some(like));
         let key = Key::new(path.clone()).expect("a validated path contains a slash");
         let is_queued = is_queue_entry(key.name(), &node);
@@ -306,6 +318,9 @@ impl Writer<'_> {
         }
         expect_version(node.version, version)?;
         let location = Location::of(path).expect("the znode exists");
+        let (key, node) = self.tree.nodes.get(location.order()).expect("the znode exists");
+        let (stored_path, acl) = (key.path().clone(), node.acl.clone());
+        self.charge(caller, &stored_path, data, &acl)?;
         let (zxid, at) = (self.zxid, self.at);
         self.change(location, undo, |node| {
             node.data = data.map(Into::into);
@@ -314,9 +329,8 @@ impl Writer<'_> {
             node.mtime = at;
         });
         self.count(path, 0, growth, undo);
-        let (key, node) = self.tree.nodes.get(location.order()).expect("the znode exists");
-        let (path, node) = (key.path().clone(), Arc::clone(node));
-        self.emit(&path, NodeChange::DataChanged, &node, None);
+        let node = Arc::clone(self.find(path)?);
+        self.emit(&stored_path, NodeChange::DataChanged, &node, None);
         Ok(TreeReply::DataSet { stat: node.stat() })
     }
 
@@ -336,6 +350,8 @@ impl Writer<'_> {
         let node = self.find(path)?;
         allow(node, caller, perms::ADMIN)?;
         expect_version(node.aversion, version)?;
+        let data = node.data.clone();
+        self.charge(caller, &path.into(), data.as_deref(), &acl)?;
         self.change(location, undo, |node| {
             node.acl = acl;
             node.aversion = node.aversion.wrapping_add(1);
@@ -350,11 +366,28 @@ impl Writer<'_> {
         self.tree.at(location).ok_or(TreeError::NoNode)
     }
 
+    /// Charges the caller for a znode that it is about to write. This must be the last step of an
+    /// operation that can fail.
+    fn charge(
+        &mut self,
+        caller: Caller<'_>,
+        path: &Arc<str>,
+        data: Option<&[u8]>,
+        acl: &NodeAcl,
+    ) -> Result<(), TreeError> {
+        let bytes = (ZNODE_BYTES + path.len() + data.map_or(0, <[u8]>::len) + acl.bytes()) as u64;
+        let charges = &mut self.tree.charges;
+        charges.admit(path, bytes, caller.payer).map_err(|_| TreeError::QuotaExceeded)?;
+        charges.set(path, bytes, caller.payer);
+        Ok(())
+    }
+
     /// Deletes an existing znode that has no children.
     fn remove(&mut self, location: Location<'_>, undo: &mut Undo) {
         let above = location.above().expect("a deletable znode has a parent");
         let (key, node) = self.tree.take(location);
         let (path, bytes) = (key.path().clone(), node.data_len() as i64);
+        self.tree.charges.remove(&path);
         let (was_queued, zxid) = (is_queue_entry(key.name(), &node), self.zxid);
         let mut acl_above = None;
         self.change(above, undo, |parent| {

@@ -58,6 +58,18 @@ pub struct SessionQuota {
     pub sessions: u32,
 }
 
+/// An identity's quota for stored bytes and its usage.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ByteQuota {
+    /// The identity, in the format of [`AccessRule::id`].
+    pub id: String,
+    /// The maximum total size of etcd key versions, znodes and run-once records.
+    pub bytes_max: u64,
+    /// The size of the stored data that the identity wrote while it had a quota.
+    pub bytes: u64,
+}
+
 /// A summary of the sessions of one identity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -85,6 +97,8 @@ pub struct Access {
     pub is_enforced: bool,
     /// The session quotas, sorted by identity.
     pub session_quotas: Vec<SessionQuota>,
+    /// The quotas for stored bytes, sorted by identity.
+    pub byte_quotas: Vec<ByteQuota>,
 }
 
 /// An entry in the log of access changes.
@@ -129,6 +143,14 @@ pub enum AccessChange {
         /// The maximum number of sessions, or `None` to remove the quota.
         sessions_max: Option<u32>,
     },
+    /// Sets or removes an identity's quota for stored bytes. Stored data is not affected. The
+    /// change fails with [`RefusedCode::Unsupported`] until the cluster has feature level 1.
+    SetByteQuota {
+        /// The identity that the quota applies to. It must not be `anyone`.
+        id: String,
+        /// The maximum number of bytes, or `None` to remove the quota.
+        bytes_max: Option<u64>,
+    },
 }
 
 impl Admin<'_> {
@@ -147,6 +169,7 @@ impl Admin<'_> {
             version: response.version,
             is_enforced: response.is_enforced,
             session_quotas: response.session_quotas.into_iter().filter_map(session_quota).collect(),
+            byte_quotas: response.byte_quotas.into_iter().filter_map(byte_quota).collect(),
         })
     }
 
@@ -299,6 +322,7 @@ impl Admin<'_> {
                 part.log.splice(..0, before.log);
                 part.held.splice(..0, before.held);
                 part.session_quotas.splice(..0, before.session_quotas);
+                part.byte_quotas.splice(..0, before.byte_quotas);
             }
             if !more {
                 self.control_pool.keep(connection);
@@ -341,6 +365,7 @@ fn bytes_of(change: &native::AccessChange) -> usize {
         Some(Change::AddToken(new)) => new.name.len() + new.sum.len(),
         Some(Change::RemoveTokens(name)) => name.len(),
         Some(Change::SetSessionQuota(quota)) => quota.id.len(),
+        Some(Change::SetByteQuota(quota)) => quota.id.len(),
         None => 0,
     };
     text + 32
@@ -356,6 +381,10 @@ fn wire_change(change: &AccessChange) -> Result<native::AccessChange, Error> {
         AccessChange::SetSessionQuota { id, sessions_max } => {
             let (id, sessions_max) = (id.clone(), *sessions_max);
             Change::SetSessionQuota(native::SessionQuota { id, sessions_max, sessions: 0 })
+        }
+        AccessChange::SetByteQuota { id, bytes_max } => {
+            let (id, bytes_max) = (id.clone(), *bytes_max);
+            Change::SetByteQuota(native::ByteQuota { id, bytes_max, bytes: 0 })
         }
         AccessChange::AddToken { .. } => {
             let message = "AccessChange::AddToken cannot be applied directly; use Admin::new_token"
@@ -396,6 +425,10 @@ fn session_quota(quota: native::SessionQuota) -> Option<SessionQuota> {
     Some(SessionQuota { id: quota.id, sessions_max: quota.sessions_max?, sessions: quota.sessions })
 }
 
+fn byte_quota(quota: native::ByteQuota) -> Option<ByteQuota> {
+    Some(ByteQuota { id: quota.id, bytes_max: quota.bytes_max?, bytes: quota.bytes })
+}
+
 fn past_change(past: native::PastChange) -> Option<AccessLogEntry> {
     let change = match past.change?.change? {
         Change::Allow(allowed) => AccessChange::Allow(rule(allowed)?),
@@ -404,6 +437,9 @@ fn past_change(past: native::PastChange) -> Option<AccessLogEntry> {
         Change::RemoveTokens(name) => AccessChange::RemoveTokens(name),
         Change::SetSessionQuota(native::SessionQuota { id, sessions_max, .. }) => {
             AccessChange::SetSessionQuota { id, sessions_max }
+        }
+        Change::SetByteQuota(native::ByteQuota { id, bytes_max, .. }) => {
+            AccessChange::SetByteQuota { id, bytes_max }
         }
     };
     Some(AccessLogEntry { stamp_ms: past.stamp_ms, by: past.by, change })

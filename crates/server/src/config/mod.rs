@@ -23,6 +23,7 @@ use lockkeeper_tls::FileError;
 
 pub use log_level::log_filter;
 pub use settings::{LogFormat, Network, Settings};
+pub use units::bytes as parse_size;
 pub use variables::misspelt_variable;
 
 use crate::auth::Enforcement;

@@ -91,7 +91,8 @@ impl Model {
             AccessOp::Allow { id, name, .. } | AccessOp::Withdraw { id, name } => (id.id, name),
             AccessOp::AddToken { .. }
             | AccessOp::RemoveTokens { .. }
-            | AccessOp::SetSessionQuota { .. } => return,
+            | AccessOp::SetSessionQuota { .. }
+            | AccessOp::SetByteQuota { .. } => return,
         };
         self.rules.retain(|(of, _, on)| (*of, *on) != (id, name));
         if let AccessOp::Allow { right, .. } = *op {

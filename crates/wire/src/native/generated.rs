@@ -202,7 +202,7 @@ pub struct SetAccess {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AccessChange {
-    #[prost(oneof = "access_change::Change", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "access_change::Change", tags = "1, 2, 3, 4, 5, 6")]
     pub change: ::core::option::Option<access_change::Change>,
 }
 /// Nested message and enum types in `AccessChange`.
@@ -223,6 +223,9 @@ pub mod access_change {
         /// Requires feature level 1. The response is Refused(UNSUPPORTED) at level 0.
         #[prost(message, tag = "5")]
         SetSessionQuota(super::SessionQuota),
+        /// Requires feature level 1, like `set_session_quota`.
+        #[prost(message, tag = "6")]
+        SetByteQuota(super::ByteQuota),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -236,6 +239,18 @@ pub struct SessionQuota {
     /// The identity's live sessions. Set only in `Access.session_quotas`.
     #[prost(uint32, tag = "3")]
     pub sessions: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ByteQuota {
+    /// The identity, in the format of `Rule.id`. It must not be `anyone`.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// If absent, the identity has no quota.
+    #[prost(uint64, optional, tag = "2")]
+    pub bytes_max: ::core::option::Option<u64>,
+    /// The bytes that count towards the quota. Set only in `Access.byte_quotas`.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NewToken {
@@ -290,6 +305,8 @@ pub struct Access {
     pub more: bool,
     #[prost(message, repeated, tag = "12")]
     pub session_quotas: ::prost::alloc::vec::Vec<SessionQuota>,
+    #[prost(message, repeated, tag = "13")]
+    pub byte_quotas: ::prost::alloc::vec::Vec<ByteQuota>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TokenCount {

@@ -13,6 +13,14 @@ pub(super) struct Access {
     /// Whether the responding server enforces the access rules.
     is_enforced: bool,
     session_quotas: Vec<SessionQuota>,
+    byte_quotas: Vec<ByteQuota>,
+}
+
+#[derive(Debug, Serialize)]
+struct ByteQuota {
+    id: String,
+    bytes: u64,
+    bytes_max: u64,
 }
 
 #[derive(Debug, Serialize)]
@@ -60,11 +68,17 @@ impl From<&lockkeeper::Access> for Access {
             sessions: quota.sessions,
             sessions_max: quota.sessions_max,
         };
+        let byte_quota = |quota: &lockkeeper::ByteQuota| ByteQuota {
+            id: quota.id.clone(),
+            bytes: quota.bytes,
+            bytes_max: quota.bytes_max,
+        };
         Self {
             rules: access.rules.iter().map(rule).collect(),
             tokens: access.tokens.iter().map(token).collect(),
             is_enforced: access.is_enforced,
             session_quotas: access.session_quotas.iter().map(quota).collect(),
+            byte_quotas: access.byte_quotas.iter().map(byte_quota).collect(),
         }
     }
 }

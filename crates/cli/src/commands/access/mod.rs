@@ -10,7 +10,7 @@ use lockkeeper::{
 
 use self::file::Rule;
 use self::rules::{EVERY_NAME, check_name, command_of, describe_rule, name_or_default, right_name};
-use crate::args::{AccessCommand, Global, Output, Permission, Right, Token};
+use crate::args::{AccessCommand, Global, Output, Permission, Quota, Quotas, Right, Token};
 use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::{ShellWord, line};
@@ -41,7 +41,7 @@ pub(crate) async fn run(global: &Global, command: AccessCommand) -> Result<u8, F
             output::line(message)?;
         }
         AccessCommand::Withdraw { id, name, end } => withdraw(&client, id, name, end).await?,
-        AccessCommand::Quota { id, sessions } => set_quota(&client, id, sessions.0).await?,
+        AccessCommand::Quota(quotas) => set_quotas(&client, quotas).await?,
         AccessCommand::Test { id, what: Permission { right, name } } => {
             return test(&client, &id, right, &name_or_default(right, name)?).await;
         }
@@ -84,6 +84,10 @@ fn list(global: &Global, access: &Access) -> Result<(), Failure> {
         let (id, max) = (Printable(&quota.id), count(quota.sessions_max.into(), "session"));
         output::line(format!("# quota: {id} uses {} of {max}", quota.sessions))?;
     }
+    for quota in &access.byte_quotas {
+        let (id, max) = (Printable(&quota.id), count(quota.bytes_max, "byte"));
+        output::line(format!("# quota: {id} stores {} of {max}", quota.bytes))?;
+    }
     if !access.is_enforced {
         output::line(
             "# this server does not enforce access rules: it runs with --insecure or without --tls",
@@ -92,16 +96,25 @@ fn list(global: &Global, access: &Access) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn set_quota(client: &Client, id: String, sessions_max: Option<u32>) -> Result<(), Failure> {
-    let message = match sessions_max {
-        Some(max) => format!("{} may have {}", Printable(&id), count(max.into(), "session")),
-        None => format!("{} has no session quota", Printable(&id)),
-    };
-    client
-        .admin()
-        .change_access(&[AccessChange::SetSessionQuota { id, sessions_max }], None)
-        .await?;
-    output::line(message)
+async fn set_quotas(client: &Client, quotas: Quotas) -> Result<(), Failure> {
+    let Quotas { id, sessions, bytes } = quotas;
+    let (mut changes, mut messages) = (Vec::new(), Vec::new());
+    if let Some(Quota(sessions_max)) = sessions {
+        changes.push(AccessChange::SetSessionQuota { id: id.clone(), sessions_max });
+        messages.push(match sessions_max {
+            Some(max) => format!("may have {}", count(max.into(), "session")),
+            None => "has no session quota".to_owned(),
+        });
+    }
+    if let Some(Quota(bytes_max)) = bytes {
+        changes.push(AccessChange::SetByteQuota { id: id.clone(), bytes_max });
+        messages.push(match bytes_max {
+            Some(max) => format!("may store {}", count(max, "byte")),
+            None => "has no byte quota".to_owned(),
+        });
+    }
+    client.admin().change_access(&changes, None).await?;
+    output::line(format!("{} {}", Printable(&id), messages.join(" and ")))
 }
 
 async fn create_token(client: &Client, token: Token) -> Result<(), Failure> {

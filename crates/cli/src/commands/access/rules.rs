@@ -82,6 +82,10 @@ pub(super) fn command_of(change: &AccessChange) -> String {
             let max = sessions_max.map_or_else(|| "none".to_owned(), |max| max.to_string());
             format!("quota {} --sessions {max}", ShellWord(id))
         }
+        AccessChange::SetByteQuota { id, bytes_max } => {
+            let max = bytes_max.map_or_else(|| "none".to_owned(), |max| max.to_string());
+            format!("quota {} --bytes {max}", ShellWord(id))
+        }
         _ => "unknown change (requires a newer client)".to_owned(),
     }
 }

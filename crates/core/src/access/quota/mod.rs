@@ -1,14 +1,19 @@
-//! Per-identity session quotas.
+//! Per-identity quotas for sessions. Quotas for stored data are in [`bytes`].
 //!
 //! A session counts towards every identity that it is authenticated as. The counts are derived from
 //! the session table, so a snapshot stores only the quotas. A quota is checked only when a session
 //! gains an identity. It therefore never prevents a renewal, a release or an expiry.
 
+mod bytes;
+
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Ids, Table, identifies_client};
+pub use bytes::ByteQuotaView;
+pub(crate) use bytes::{ChargeRecord, Charges, OverQuota, Payer};
+
+use super::{Ids, identifies_client};
 use crate::collections::Pages;
 use crate::{ACCESS_QUOTAS_MAX, IdRef, Limit, Refusal, StateMachine};
 
@@ -25,33 +30,45 @@ pub struct QuotaView<'a> {
 
 /// A map from identities to numbers. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(super) struct PerIdentity(Pages<(Arc<str>, Arc<str>), u32>);
+pub(super) struct PerIdentity<N>(Pages<(Arc<str>, Arc<str>), N>);
 
-impl PerIdentity {
-    fn get(&self, id: IdRef<'_>) -> Option<u32> {
+impl<N: Copy + Eq> PerIdentity<N> {
+    fn get(&self, id: IdRef<'_>) -> Option<N> {
         self.0.get(order(id)).map(|(_, number)| *number)
     }
 
     /// Sets or removes the number of an identity, and returns its previous number.
-    fn set(&mut self, id: IdRef<'_>, number: Option<u32>) -> Option<u32> {
+    fn set(&mut self, id: IdRef<'_>, number: Option<N>) -> Option<N> {
         match number {
             Some(number) => self.0.insert((id.scheme.into(), id.id.into()), number, order(id)),
             None => self.0.remove(order(id)).map(|(_, number)| number),
         }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (IdRef<'_>, u32)> {
+    /// Sets or removes a quota. Returns `false` if that changes nothing.
+    pub(super) fn set_quota(&mut self, id: IdRef<'_>, max: Option<N>) -> Result<bool, Refusal> {
+        if !id.can_own_sessions() {
+            return Err(Refusal::InvalidName);
+        }
+        let earlier = self.set(id, max);
+        if self.0.len() > ACCESS_QUOTAS_MAX {
+            return Err(Refusal::limit(Limit::AccessQuotas));
+        }
+        Ok(earlier != max)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (IdRef<'_>, N)> {
         self.0.iter().map(|((scheme, id), number)| (IdRef { scheme, id }, *number))
     }
 }
 
-impl PartialEq for PerIdentity {
+impl<N: Copy + Eq> PartialEq for PerIdentity<N> {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
 }
 
-impl Eq for PerIdentity {}
+impl<N: Copy + Eq> Eq for PerIdentity<N> {}
 
 fn order(sought: IdRef<'_>) -> impl Fn(&(Arc<str>, Arc<str>)) -> Ordering {
     move |(scheme, id)| (&**scheme, &**id).cmp(&(sought.scheme, sought.id))
@@ -59,7 +76,7 @@ fn order(sought: IdRef<'_>) -> impl Fn(&(Arc<str>, Arc<str>)) -> Ordering {
 
 /// The number of live sessions of each identity. Identities without sessions are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SessionCounts(PerIdentity);
+pub(crate) struct SessionCounts(PerIdentity<u32>);
 
 impl SessionCounts {
     fn of(&self, id: IdRef<'_>) -> u32 {
@@ -68,42 +85,24 @@ impl SessionCounts {
 
     /// Counts a session that has the identities `ids`.
     pub(crate) fn add(&mut self, ids: Option<&Ids>) {
-        for id in counted(ids) {
+        for id in counted(ids.into_iter().flat_map(Ids::iter)) {
             self.0.set(id, Some(self.of(id) + 1));
         }
     }
 
     /// Stops counting a session that was added with the identities `ids`.
     pub(crate) fn remove(&mut self, ids: Option<&Ids>) {
-        for id in counted(ids) {
+        for id in counted(ids.into_iter().flat_map(Ids::iter)) {
             self.0.set(id, Some(self.of(id) - 1).filter(|count| *count > 0));
         }
     }
 }
 
-/// Iterates over the distinct identities that a session counts towards.
-fn counted(ids: Option<&Ids>) -> impl Iterator<Item = IdRef<'_>> {
-    let ids = ids.into_iter().flat_map(Ids::iter).filter(|id| identifies_client(*id));
+/// Iterates over the distinct identities that can have a quota, in order.
+fn counted<'a>(ids: impl Iterator<Item = IdRef<'a>>) -> impl Iterator<Item = IdRef<'a>> {
+    let ids = ids.filter(|id| identifies_client(*id));
     let distinct: BTreeSet<_> = ids.map(|id| (id.scheme, id.id)).collect();
     distinct.into_iter().map(|(scheme, id)| IdRef { scheme, id })
-}
-
-impl Table {
-    /// Sets or removes a session quota. Returns `false` if that changes nothing.
-    pub(super) fn set_session_quota(
-        &mut self,
-        id: IdRef<'_>,
-        sessions_max: Option<u32>,
-    ) -> Result<bool, Refusal> {
-        if !id.can_own_sessions() {
-            return Err(Refusal::InvalidName);
-        }
-        let earlier = self.session_quotas.set(id, sessions_max);
-        if self.session_quotas.0.len() > ACCESS_QUOTAS_MAX {
-            return Err(Refusal::limit(Limit::AccessQuotas));
-        }
-        Ok(earlier != sessions_max)
-    }
 }
 
 impl IdRef<'_> {
@@ -135,7 +134,7 @@ impl StateMachine {
         current: Option<&Ids>,
         wanted: Option<&Ids>,
     ) -> Result<(), Refusal> {
-        for id in counted(wanted) {
+        for id in counted(wanted.into_iter().flat_map(Ids::iter)) {
             if let Some(max) = self.access.0.session_quotas.get(id)
                 && self.session_counts.of(id) >= max
                 && !current.is_some_and(|current| current.iter().any(|own| own == id))

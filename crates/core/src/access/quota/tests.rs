@@ -7,13 +7,13 @@ use crate::{
     TOKEN_SCHEME, TreeOp, perms,
 };
 
-const CI: IdRef<'_> = IdRef { scheme: TOKEN_SCHEME, id: "ci" };
-const WEB: IdRef<'_> = IdRef { scheme: TOKEN_SCHEME, id: "web" };
-const PROXY: IdRef<'_> = IdRef { scheme: "dns", id: "proxy" };
-const ANYONE: IdRef<'_> = IdRef { scheme: "world", id: "anyone" };
+pub(super) const CI: IdRef<'_> = IdRef { scheme: TOKEN_SCHEME, id: "ci" };
+pub(super) const WEB: IdRef<'_> = IdRef { scheme: TOKEN_SCHEME, id: "web" };
+pub(super) const PROXY: IdRef<'_> = IdRef { scheme: "dns", id: "proxy" };
+pub(super) const ANYONE: IdRef<'_> = IdRef { scheme: "world", id: "anyone" };
 const ADMIN: IdRef<'_> = IdRef { scheme: SUPER_SCHEME, id: "" };
 
-fn change(state: &mut StateMachine, ops: Vec<AccessOp<'_>>) -> Reply {
+pub(super) fn change(state: &mut StateMachine, ops: Vec<AccessOp<'_>>) -> Reply {
     apply(state, &Command::SetAccess { by: vec![ADMIN], ops, if_version: None }).0
 }
 
@@ -22,16 +22,16 @@ fn set(state: &mut StateMachine, id: IdRef<'_>, sessions_max: Option<u32>) -> Re
 }
 
 /// Returns a state in which `ci` and `web` may write everything, and `ci` has a quota.
-fn with_quota(sessions_max: u32) -> StateMachine {
+pub(super) fn with_quota(sessions_max: u32) -> StateMachine {
     let mut state = StateMachine::default();
-    apply(&mut state, &Command::RaiseFeatureLevel { to: FeatureLevel::SESSION_QUOTAS });
+    apply(&mut state, &Command::RaiseFeatureLevel { to: FeatureLevel::QUOTAS });
     let rules = [CI, WEB].map(|id| AccessOp::Allow { id, right: Right::Write, name: "*" });
     assert_eq!(change(&mut state, rules.into()), Reply::Done);
     assert_eq!(set(&mut state, CI, Some(sessions_max)), Reply::Done);
     state
 }
 
-fn run(state: &mut StateMachine, ids: &[IdRef<'_>], command: &Command<'_>) -> Reply {
+pub(super) fn run(state: &mut StateMachine, ids: &[IdRef<'_>], command: &Command<'_>) -> Reply {
     let mut bytes = Vec::new();
     command.encode(&mut bytes);
     let (reply, _) = apply(state, &Command::Checked { ids: ids.to_vec(), command: &bytes });
@@ -39,7 +39,7 @@ fn run(state: &mut StateMachine, ids: &[IdRef<'_>], command: &Command<'_>) -> Re
     reply
 }
 
-fn grant(lease: SessionId) -> Command<'static> {
+pub(super) fn grant(lease: SessionId) -> Command<'static> {
     Command::GrantLease { lease, seconds: 9, owner: OwnerRef::default() }
 }
 

@@ -49,6 +49,13 @@ pub(super) fn of_keys(error: KeyError) -> Status {
             Code::ResourceExhausted,
             "the request visits too many keys or returns too much data; use smaller ranges",
         ),
+        KeyError::OverQuota { max } => status(
+            Code::ResourceExhausted,
+            &format!(
+                "this identity has reached its quota of {max} stored bytes; earlier versions of \
+                 its keys count until they are compacted"
+            ),
+        ),
     }
 }
 

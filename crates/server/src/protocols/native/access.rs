@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use lockkeeper_core::{
-    AccessChange, AccessOp, AccessRecord, Command, EVERY_NAME, IdRef, QuotaView, Refusal, Reply,
-    Right, RuleView, SessionId, StateMachine, TOKEN_SCHEME, TokenView, check_lock_name,
-    check_znode_path,
+    AccessChange, AccessOp, AccessRecord, ByteQuotaView, Command, EVERY_NAME, IdRef, QuotaView,
+    Refusal, Reply, Right, RuleView, SessionId, StateMachine, TOKEN_SCHEME, TokenView,
+    check_lock_name, check_znode_path,
 };
 use lockkeeper_node::ClientConnection;
 use lockkeeper_tls::{Pin, Token};
@@ -155,6 +155,7 @@ impl Requests {
                     tested: tested.flatten(),
                     held: held.unwrap_or_default(),
                     session_quotas: state.session_quotas().map(session_quota).collect(),
+                    byte_quotas: state.byte_quotas().map(byte_quota).collect(),
                     is_enforced,
                     ..invitation
                 })
@@ -213,6 +214,7 @@ fn parts(mut whole: wire::Access) -> Vec<wire::Access> {
         std::mem::take(&mut whole.log).into_iter().peekable(),
         std::mem::take(&mut whole.held).into_iter().peekable(),
         std::mem::take(&mut whole.session_quotas).into_iter().peekable(),
+        std::mem::take(&mut whole.byte_quotas).into_iter().peekable(),
     );
     let mut parts = Vec::new();
     loop {
@@ -222,11 +224,13 @@ fn parts(mut whole: wire::Access) -> Vec<wire::Access> {
         part.log.extend(std::iter::from_fn(|| rest.2.next_if(|item| space.fits(item))));
         part.held.extend(std::iter::from_fn(|| rest.3.next_if(|item| space.fits(item))));
         part.session_quotas.extend(std::iter::from_fn(|| rest.4.next_if(|item| space.fits(item))));
+        part.byte_quotas.extend(std::iter::from_fn(|| rest.5.next_if(|item| space.fits(item))));
         part.more = rest.0.peek().is_some()
             || rest.1.peek().is_some()
             || rest.2.peek().is_some()
             || rest.3.peek().is_some()
-            || rest.4.peek().is_some();
+            || rest.4.peek().is_some()
+            || rest.5.peek().is_some();
         let is_last = !part.more;
         parts.push(part);
         if is_last {
@@ -281,6 +285,11 @@ fn session_quota(quota: QuotaView<'_>) -> wire::SessionQuota {
     wire::SessionQuota { id: id.to_string(), sessions_max: Some(sessions_max), sessions }
 }
 
+fn byte_quota(quota: ByteQuotaView<'_>) -> wire::ByteQuota {
+    let ByteQuotaView { id, bytes_max, bytes } = quota;
+    wire::ByteQuota { id: id.to_string(), bytes_max: Some(bytes_max), bytes }
+}
+
 fn rule(rule: RuleView<'_>) -> wire::Rule {
     let RuleView { id, right, name } = rule;
     wire::Rule { id: id.to_string(), right: wire_right(right).into(), name: name.to_owned() }
@@ -307,6 +316,10 @@ fn past_change(record: &AccessRecord) -> wire::PastChange {
         AccessChange::SessionQuotaSet { id, sessions_max } => {
             let (id, sessions_max) = (id.clone(), *sessions_max);
             Change::SetSessionQuota(wire::SessionQuota { id, sessions_max, sessions: 0 })
+        }
+        AccessChange::ByteQuotaSet { id, bytes_max } => {
+            let (id, bytes_max) = (id.clone(), *bytes_max);
+            Change::SetByteQuota(wire::ByteQuota { id, bytes_max, bytes: 0 })
         }
     };
     let change = Some(wire::AccessChange { change: Some(change) });
@@ -346,6 +359,9 @@ fn op(change: &wire::AccessChange) -> Result<AccessOp<'_>, ErrorBody> {
             let (id, sessions_max) = (parse_owner(&quota.id)?, quota.sessions_max);
             Ok(AccessOp::SetSessionQuota { id, sessions_max })
         }
+        Some(Change::SetByteQuota(quota)) => {
+            Ok(AccessOp::SetByteQuota { id: parse_owner(&quota.id)?, bytes_max: quota.bytes_max })
+        }
         None => {
             Err(error::bad_request("this server does not support this kind of access rule change"))
         }
@@ -359,7 +375,9 @@ fn parse_id(text: &str) -> Result<IdRef<'_>, ErrorBody> {
 /// Parses an identity that sessions can belong to.
 pub(super) fn parse_owner(text: &str) -> Result<IdRef<'_>, ErrorBody> {
     Some(parse_id(text)?).filter(|id| id.can_own_sessions()).ok_or_else(|| {
-        error::bad_request("`anyone` has no sessions of its own: specify the identity of a client")
+        error::bad_request(
+            "`anyone` has no sessions or data of its own: specify the identity of a client",
+        )
     })
 }
 
@@ -420,6 +438,10 @@ fn describe_change(change: &wire::AccessChange) -> String {
         Some(Change::SetSessionQuota(quota)) => match quota.sessions_max {
             Some(max) => format!("quota {} --sessions {max}", quota.id),
             None => format!("quota {} --sessions none", quota.id),
+        },
+        Some(Change::SetByteQuota(quota)) => match quota.bytes_max {
+            Some(max) => format!("quota {} --bytes {max}", quota.id),
+            None => format!("quota {} --bytes none", quota.id),
         },
         None => String::new(),
     }

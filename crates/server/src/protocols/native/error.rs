@@ -236,6 +236,10 @@ fn beyond(limit: Limit, max: u64) -> String {
             "the client's identity has reached its quota of {max} sessions; close a session, or \
              ask an administrator to raise the quota with `lockkeeper access quota`"
         ),
+        Limit::ByteQuota => format!(
+            "the client's identity has reached its quota of {max} stored bytes; delete data, or \
+             ask an administrator to raise the quota with `lockkeeper access quota`"
+        ),
     }
 }
 
@@ -267,6 +271,7 @@ fn limit_name(limit: Limit) -> &'static str {
         Limit::LeaseSeconds => "lease_seconds",
         Limit::AccessQuotas => "access_quotas",
         Limit::SessionQuota => "session_quota",
+        Limit::ByteQuota => "byte_quota",
     }
 }
 

@@ -1,4 +1,6 @@
-//! Session quotas, and revoking all sessions of an identity, in every protocol.
+//! Quotas, and revoking all sessions of an identity, in every protocol.
+
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use futures_util::StreamExt;
 use lockkeeper_wire::jute::ErrorCode;
@@ -95,6 +97,32 @@ fn session_quota_is_shared_by_all_protocols() {
     etcd.expect(r#"lease/grant {"TTL":60}"#, "quota of 3");
     secured.change(vec![set_quota(None)]);
     etcd.ok(r#"lease/grant {"TTL":60}"#);
+}
+
+#[test]
+fn byte_quota_is_shared_by_all_protocols_and_never_prevents_a_release() {
+    let mut secured = SecuredServer::with_writer();
+    let quota = wire::ByteQuota { id: NAME.to_owned(), bytes_max: Some(700), bytes: 0 };
+    secured.change(vec![Change::SetByteQuota(quota)]);
+    let (mut native, mut zk, etcd) = secured.three_sessions();
+    etcd.ok(r#"lock/lock {"name":<lock>,"lease":-1}"#);
+
+    etcd.expect(r#"kv/put {"key":<key>}"#, "quota of 700 stored bytes");
+    assert_eq!(zk.fails(&create("/b", EPHEMERAL)), ErrorCode::QUOTA_EXCEEDED);
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
+    let begin = wire::BeginOnce {
+        acquire: 2,
+        asked_stamp_ms: now_ms,
+        now_stamp_ms: now_ms,
+        ..Default::default()
+    };
+    native.request(3, RequestBody::BeginOnce(begin));
+    let refused = native.rejection(3);
+    assert_eq!((&*refused.limit, refused.limit_max), ("byte_quota", 700), "{refused:?}");
+
+    etcd.ok(r#"lease/revoke {"ID":-1}"#);
+    zk.delete("/a");
+    etcd.ok(r#"kv/put {"key":<key>}"#);
 }
 
 #[test]
