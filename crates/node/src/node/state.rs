@@ -50,7 +50,7 @@ pub struct KeyNews {
     pub can_change: bool,
     /// Whether this server's name and URLs are published to etcd clients.
     pub is_listed: bool,
-    /// The number of sessions, including etcd leases, that this node has seen end.
+    /// The number of sessions, including etcd leases, that this node has seen end or be revoked.
     pub sessions_ended: u64,
     /// The cluster feature level.
     pub feature_level: FeatureLevel,
@@ -100,7 +100,9 @@ impl ApplyHooks for Node {
 
     fn on_events(&self, events: &[Event], state: &StateMachine, now: Monotonic) {
         self.tracker.expiry.on_events(events, state, now);
-        let is_end = |event: &&Event| matches!(event, Event::SessionEnded { .. });
+        let is_end = |event: &&Event| {
+            matches!(event, Event::SessionEnded { .. } | Event::SessionRevoked { .. })
+        };
         let ended = events.iter().filter(is_end).count() as u64;
         if ended > 0 {
             self.key_news.send_modify(|key_state| key_state.sessions_ended += ended);

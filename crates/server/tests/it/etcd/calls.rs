@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use lockkeeper_wire::etcd::{self as wire, watch_request::RequestUnion};
-use lockkeeper_wire::native::{GetLock, GetSession, ListLocks, lock, request, response};
+use lockkeeper_wire::native::{
+    GetLock, GetSession, ListLocks, RevokeSession, lock, request, response,
+};
 use tonic::{Code, Status};
 
 use super::client::{Client, soon, start};
@@ -67,6 +69,25 @@ async fn expired_lease_deletes_its_keys() {
     drop(requests);
     assert_eq!((responses.next().await.ttl, responses.next().await.ttl), (0, 1));
     assert!(responses.end().await.is_none());
+}
+
+#[tokio::test]
+async fn revoked_lease_is_reported_as_ended_and_does_not_delay_others_on_its_stream() {
+    let server = start();
+    let (mut client, mut operator) = (client(&server).await, server.connect());
+    let (revoked, kept) = (grant(&mut client, 600).await, grant(&mut client, 600).await);
+    put(&mut client, "held", revoked).await;
+    let revoke = RevokeSession { session: revoked.cast_unsigned(), now: false };
+    operator.request(1, request::Body::RevokeSession(revoke));
+    assert!(!matches!(operator.response(1), response::Body::Refused(_)));
+
+    let renew = |id| wire::LeaseKeepAliveRequest { id };
+    let path = "/etcdserverpb.Lease/LeaseKeepAlive";
+    let (requests, mut responses) =
+        client.stream::<_, wire::LeaseKeepAliveResponse>(path, renew(revoked)).await;
+    requests.send(renew(kept)).await.unwrap();
+    assert_eq!((responses.next().await.ttl, responses.next().await.ttl), (0, 600));
+    assert_eq!(count(&mut client, "held").await, 1, "the key remains until the lease expires");
 }
 
 #[tokio::test]

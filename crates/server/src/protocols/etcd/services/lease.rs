@@ -95,13 +95,14 @@ pub(crate) async fn keep_alive(
     }
 }
 
-/// Renews a lease. Returns its TTL in seconds, or 0 if the lease has ended.
+/// Renews a lease. Returns its TTL in seconds, or 0 if the lease has ended or an operator has
+/// revoked it. Waiting for a revoked lease to expire would delay the other leases of its stream.
 ///
 /// The response is always based on a linearizable read. Clients may reuse lease IDs, so this
 /// server's local state may still contain an earlier lease with the same ID.
 async fn renew(call: &Call, lease: SessionId) -> Result<i64, Status> {
     let node = &call.etcd.node;
-    let seconds = || node.query(|state, _| state.lease_seconds(lease));
+    let seconds = || node.query(|state, _| state.renewable_lease_seconds(lease));
     let own_seconds = || seconds().filter(|_| !is_foreign(call, lease));
     if own_seconds().is_none() {
         call.query(Need::Holder, |_| ()).await?;
