@@ -60,6 +60,12 @@ pub(crate) trait Frontend: Send + Sync {
         let _ = pages;
     }
 
+    /// Ends the calls whose state must be removed from the cluster, while the node still runs. The
+    /// server waits for the result for a limited time.
+    fn drain(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     /// Closes all connections, so that clients reconnect to another server.
     fn stop(&self);
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use futures_util::future::join_all;
 use lockkeeper_node::{BoxFuture, Environment, Fault, NodeHandle};
 use lockkeeper_tls::Pin;
 use parking_lot::Mutex;
@@ -21,7 +22,7 @@ use crate::frontend::{Context, Frontend};
 use crate::net::accept::{self, Acceptor, Plain, Route};
 use crate::net::connections::Connections;
 use crate::net::file_limit;
-use crate::net::limits::{CLOSE_TIMEOUT, CONNECTIONS_MAX, HANDOVER_TIMEOUT};
+use crate::net::limits::{CLOSE_TIMEOUT, CONNECTIONS_MAX, DRAIN_TIMEOUT, HANDOVER_TIMEOUT};
 use crate::net::listeners::{self, Addresses, BoundListener, ListenerSpec};
 use crate::net::peers::TlsPeerTransport;
 use crate::net::tls::{
@@ -229,6 +230,8 @@ impl Server {
                 Err(_) => tracing::warn!("leadership transfer timed out"),
             }
         }
+        let drained = join_all(self.frontends.iter().map(|frontend| frontend.drain()));
+        let _ = timeout(DRAIN_TIMEOUT, drained).await;
         self.node.stop().await;
         self.stopping.send_replace(true);
         self.frontends.iter().for_each(|frontend| frontend.stop());

@@ -33,7 +33,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::auth::identity::Identity;
-use crate::net::call_memory::{CallMemory, ConnectionMemory};
+use crate::net::call_memory::{CallMemory, ConnectionMemory, Urgency};
 use crate::net::client_memory::ClientMemory;
 use crate::net::connections::Admission;
 use crate::net::limits::{HEALTH_CHECK_TIMEOUT, HTTP_HEADER_BYTES_MAX};
@@ -132,39 +132,42 @@ pub(crate) fn start(
     let (sender, receiver) = mpsc::channel(QUEUED_MAX);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let scrapes = ScanQueue::default();
-    let api = pages.api.clone();
+    let (api, has_api) = (pages.api.clone(), pages.api.has_routes());
     let without_api = router(AppState { node: rules.node.clone(), metrics, scrapes }, pages, rules);
     let router = without_api.clone().merge(api);
-    let shared = router.clone();
+    let with_api = has_api.then(|| router.clone());
     thread::Builder::new().name("http".to_owned()).spawn(move || {
         runtime.block_on(async {
             tokio::select! {
-                () = serve(receiver, &memory, request_timeout, router, without_api) => {}
+                () = serve(receiver, &memory, request_timeout, with_api, without_api) => {}
                 _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
             }
         });
         drop(runtime);
         let _ = ended.send(());
     })?;
-    Ok((Handle { sender }, has_ended, shared))
+    Ok((Handle { sender }, has_ended, router))
 }
 
-/// Serves each connection in a task.
+/// Serves each connection in a task. `with_api` is `None` if no front end has an HTTP API.
 async fn serve(
     mut receiver: mpsc::Receiver<HandedOver>,
     memory: &Arc<ClientMemory>,
     request_timeout: Duration,
-    router: Router,
+    with_api: Option<Router>,
     without_api: Router,
 ) {
     while let Some(mut handed_over) = receiver.recv().await {
         let mut http = http1::Builder::new();
         // Simple health checkers half-close after sending a GET. For other methods, a half-close
         // means that the client has cancelled the request.
-        http.half_close(handed_over.read.starts_with(b"GET "));
+        let may_half_close = handed_over.read.starts_with(b"GET ");
+        let with_api = with_api.as_ref().filter(|_| handed_over.has_api);
+        // The mode applies to the whole connection, so API calls must not follow such a request.
+        http.half_close(may_half_close).keep_alive(!may_half_close || with_api.is_none());
         http.max_buf_size(HTTP_HEADER_BYTES_MAX);
         let client = Client(std::mem::take(&mut handed_over.identities).into());
-        let router = if handed_over.has_api { &router } else { &without_api };
+        let router = with_api.unwrap_or(&without_api);
         let Ok(connection) = Connection::new(handed_over, request_timeout) else { continue };
         let exemptions = Extension(Arc::clone(&connection.exemptions));
         let address = client.address();
@@ -184,7 +187,7 @@ async fn serve_connection(
 ) {
     // Requests are served one at a time, so they can share an account. The first account of a
     // connection is always within its allowance.
-    let Ok(call) = memory.open(0) else { return };
+    let Ok(call) = memory.open(0, Urgency::Normal) else { return };
     let router = TowerToHyperService::new(router);
     let service = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(call.clone());

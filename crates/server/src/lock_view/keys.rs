@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use lockkeeper_core::{
-    KeyField, KeyOrder, KeyRange, KeySelect, KeyVersion, Mode, SessionId, StateMachine,
+    KeyCost, KeyOp, KeyRange, KeySelect, KeyTxn, KeyVersion, Mode, SessionId, StateMachine,
 };
 use lockkeeper_wire::native as wire;
 
@@ -83,14 +83,26 @@ pub(crate) fn lock_of(key: &[u8], lease: SessionId) -> Option<&str> {
 
 /// Returns the keys in a lock's queue, starting with the holder's key.
 pub(crate) fn queue(state: &StateMachine, name: &str) -> Vec<Arc<KeyVersion>> {
+    let found = with_keys_under(name, |select| state.keys().select(&select));
+    let mut keys = found.map_or_else(|_| Vec::new(), |found| found.keys);
+    keys.retain(|key| lock_of(&key.key, key.lease) == Some(name));
+    keys.sort_by_key(|key| key.created);
+    keys
+}
+
+/// Returns whether [`queue`] would visit too many keys for the node's thread.
+pub(crate) fn is_long_queue(state: &StateMachine, name: &str) -> bool {
+    const SHORT: KeyCost = KeyCost { work: 256, ..KeyCost::MAX };
+    with_keys_under(name, |select| {
+        let read = KeyTxn { then: vec![KeyOp::Select(select)], ..KeyTxn::default() };
+        state.keys().cost(&read, SHORT).is_err()
+    })
+}
+
+fn with_keys_under<T>(name: &str, read: impl FnOnce(KeySelect<'_>) -> T) -> T {
     // `0` is the byte after `/`, so this range covers the prefix.
     let (start, end) = (format!("{name}/"), format!("{name}0"));
-    let range = KeyRange { start: start.as_bytes(), end: end.as_bytes() };
-    let by_age =
-        KeySelect { order: KeyOrder::Ascending, by: KeyField::Created, ..KeySelect::all(range) };
-    let mut keys = state.keys().select(&by_age).map_or_else(|_| Vec::new(), |found| found.keys);
-    keys.retain(|key| lock_of(&key.key, key.lease) == Some(name));
-    keys
+    read(KeySelect::all(KeyRange { start: start.as_bytes(), end: end.as_bytes() }))
 }
 
 fn hold(state: &StateMachine, name: &str, key: &KeyVersion) -> wire::Hold {

@@ -5,6 +5,8 @@
 //!
 //! - Calls together use at most 7/8 of the limit, which leaves capacity for the other protocols.
 //! - A connection may use no more than what remains, so the largest connection is rejected first.
+//! - [Urgent](Urgency) calls have a further share of their own, so that a client can keep and
+//!   release its locks when other calls have used up the memory.
 //! - A request never waits for memory. It is rejected, so it cannot block its connection.
 //! - A large response waits for memory. Large responses together use at most half of the limit. One
 //!   response that exceeds 1/8 of the limit may be sent in addition, whatever its size.
@@ -36,6 +38,13 @@ const ANONYMOUS_FREE_BYTES: usize = 16 << 10;
 /// Maximum memory per connection for calls without credentials.
 const ANONYMOUS_BYTES_MAX: usize = 1 << 20;
 
+/// Memory that the urgent calls of a connection may always use. It is enough for a stream of
+/// renewals and one release.
+const URGENT_FREE_BYTES: usize = 24 << 10;
+
+/// Maximum memory per connection that urgent calls may use beyond the connection's share.
+const URGENT_BYTES_MAX: usize = 1 << 20;
+
 /// A response of up to this size is covered by [`CALL_BYTES`] if the call has no other unread data.
 const TINY_RESPONSE_BYTES: usize = 2 << 10;
 
@@ -62,6 +71,14 @@ const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
      credentials, or raise `client_bytes_max`"
 )]
 pub(crate) struct Exhausted;
+
+/// Whether a call is served when its connection has used its share of the memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    Normal,
+    /// The call renews a lease or releases a lock.
+    Urgent,
+}
 
 /// The memory used by all calls of one server.
 #[derive(Debug, Default)]
@@ -90,6 +107,8 @@ struct Usage {
     large: usize,
     /// The part of `ordinary` that belongs to calls without credentials.
     anonymous: usize,
+    /// The part of `ordinary` that belongs to urgent calls.
+    urgent: usize,
 }
 
 #[derive(Debug)]
@@ -137,6 +156,7 @@ pub(crate) struct CallMemory(Arc<CallAccount>);
 struct CallAccount {
     connection: ConnectionMemory,
     id: u64,
+    urgency: Urgency,
     signals: Arc<Signals>,
 }
 
@@ -158,7 +178,11 @@ impl ConnectionMemory {
     }
 
     /// Opens the account of a call whose headers use `header_bytes`.
-    pub(crate) fn open(&self, header_bytes: usize) -> Result<CallMemory, Exhausted> {
+    pub(crate) fn open(
+        &self,
+        header_bytes: usize,
+        urgency: Urgency,
+    ) -> Result<CallMemory, Exhausted> {
         let signals = Arc::<Signals>::default();
         let state = CallState {
             ordinary: 0,
@@ -171,7 +195,8 @@ impl ConnectionMemory {
         let id = ledger.next_id();
         ledger.calls.insert(id, state);
         drop(ledger);
-        let call = CallMemory(Arc::new(CallAccount { connection: self.clone(), id, signals }));
+        let connection = self.clone();
+        let call = CallMemory(Arc::new(CallAccount { connection, id, urgency, signals }));
         call.0.grow(CALL_BYTES + header_bytes)?;
         Ok(call)
     }
@@ -238,6 +263,9 @@ impl CallAccount {
                 if call.is_anonymous {
                     self.update(ledger, |usage| change(&mut usage.anonymous));
                 }
+                if self.urgency == Urgency::Urgent {
+                    self.update(ledger, |usage| change(&mut usage.urgent));
+                }
                 self.update(ledger, |usage| change(&mut usage.ordinary));
             }
             Kind::Large => self.update(ledger, |usage| change(&mut usage.large)),
@@ -264,6 +292,13 @@ impl CallAccount {
     fn fits_ordinary(&self, ledger: &Ledger, bytes: usize) -> bool {
         let own = self.connection_usage(ledger).ordinary + bytes;
         own <= self.left().saturating_sub(bytes).max(FREE_BYTES)
+            || (self.urgency == Urgency::Urgent && self.fits_urgent(ledger, bytes))
+    }
+
+    fn fits_urgent(&self, ledger: &Ledger, bytes: usize) -> bool {
+        let (memory, own) = (self.memory(), self.connection_usage(ledger).urgent + bytes);
+        let left = (memory.bytes_max() / 16 * 15).saturating_sub(memory.bytes() + bytes);
+        own <= left.clamp(URGENT_FREE_BYTES, URGENT_BYTES_MAX)
     }
 
     fn fits_large(&self, ledger: &Ledger, bytes: usize) -> bool {
@@ -511,14 +546,14 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     fn call(memory: &Arc<ClientMemory>) -> CallMemory {
-        ConnectionMemory::new(memory).open(0).unwrap()
+        ConnectionMemory::new(memory).open(0, Urgency::Normal).unwrap()
     }
 
     #[test]
     fn largest_connection_is_rejected_while_others_are_served() {
         let memory = Arc::new(ClientMemory::new(8 * MIB));
         let greedy = ConnectionMemory::new(&memory);
-        let calls: Vec<_> = std::iter::from_fn(|| greedy.open(0).ok()).collect();
+        let calls: Vec<_> = std::iter::from_fn(|| greedy.open(0, Urgency::Normal).ok()).collect();
         assert_eq!(calls.len(), 7 * MIB / 2 / CALL_BYTES);
         assert_eq!(call(&memory).charge().resize(MIB), Ok(()));
         drop(calls);
@@ -529,11 +564,12 @@ mod tests {
     fn calls_without_credentials_do_not_limit_other_calls_of_their_connection() {
         let memory = Arc::<ClientMemory>::default();
         let proxy = ConnectionMemory::new(&memory);
-        let anonymous = || proxy.open(0).ok().filter(|call| call.set_anonymous(true).is_ok());
+        let anonymous =
+            || proxy.open(0, Urgency::Normal).ok().filter(|call| call.set_anonymous(true).is_ok());
         let calls: Vec<_> = std::iter::from_fn(anonymous).collect();
         assert_eq!(calls.len(), ANONYMOUS_BYTES_MAX / CALL_BYTES);
         assert_eq!(calls[0].charge().resize(1), Err(Exhausted));
-        assert_eq!(proxy.open(0).unwrap().charge().resize(4 * MIB), Ok(()));
+        assert_eq!(proxy.open(0, Urgency::Normal).unwrap().charge().resize(4 * MIB), Ok(()));
         calls[0].set_anonymous(false).unwrap();
         assert!(anonymous().is_some());
     }
@@ -571,9 +607,20 @@ mod tests {
     }
 
     #[test]
+    fn urgent_calls_have_a_bounded_share_when_the_memory_is_used_up() {
+        let memory = Arc::new(ClientMemory::new(64 * MIB));
+        let busy = ConnectionMemory::new(&memory);
+        let open = |urgency| std::iter::from_fn(|| busy.open(0, urgency).ok()).collect::<Vec<_>>();
+        let _normal = open(Urgency::Normal);
+        assert_eq!(open(Urgency::Urgent).len(), URGENT_BYTES_MAX / CALL_BYTES);
+        memory.take(64 * MIB);
+        assert_eq!(open(Urgency::Urgent).len(), URGENT_FREE_BYTES / CALL_BYTES);
+    }
+
+    #[test]
     fn open_call_receives_small_requests_when_others_have_used_up_the_memory() {
         let memory = Arc::new(ClientMemory::new(1 << 20));
-        let call = ConnectionMemory::new(&memory).open(FREE_BYTES).unwrap();
+        let call = ConnectionMemory::new(&memory).open(FREE_BYTES, Urgency::Normal).unwrap();
         memory.take(1 << 20);
         let mut charge = call.charge();
         assert_eq!(charge.resize_request(15), Ok(()));

@@ -119,6 +119,9 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a graceful shutdown waits for the leadership transfer.
 pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a stopping server waits for the keys of its waiting etcd calls to be deleted.
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Minimum time to wait for a ZooKeeper session confirmation. After a process pause, the
 /// confirmation may have arrived but not yet been read.
 pub(crate) const CONFIRMATION_WAIT_MIN: Duration = Duration::from_millis(200);

@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
 
 use super::{EVICTION_REASON, header_bytes};
-use crate::net::call_memory::{CallMemory, ConnectionMemory};
+use crate::net::call_memory::{CallMemory, ConnectionMemory, Urgency};
 use crate::net::limits::FRAME_TIMEOUT;
 
 pub(crate) mod authority;
@@ -64,11 +64,13 @@ fn builder() -> Builder {
 
 /// Serves a connection until it ends. Each request has a [`CallMemory`] extension. Once `stopping`
 /// completes, open calls may finish but no new call is accepted. `client` is used in log lines.
+/// `urgency` classifies a call by its path.
 pub(crate) async fn serve<F>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     client: Arc<str>,
     memory: ConnectionMemory,
     stopping: impl Future<Output = ()>,
+    urgency: fn(&str) -> Urgency,
     respond: impl Fn(Request<Body>, CallMemory) -> F,
 ) where
     F: Future<Output = Response<Body>> + Send + 'static,
@@ -83,18 +85,19 @@ pub(crate) async fn serve<F>(
         let mut unresponsive = pin!(unresponsive(connection.ping_pong(), &activity));
         let (mut stopping, mut is_stopping) = (pin!(stopping), false);
         loop {
-            tokio::select! {
+            let accepted = tokio::select! {
                 biased;
                 () = &mut stopping, if !is_stopping => {
                     is_stopping = true;
                     connection.graceful_shutdown();
+                    continue;
                 }
-                accepted = connection.accept() => match accepted.transpose()? {
-                    Some((request, reply)) => start(request, reply, &client, &memory, &respond),
-                    None => return Ok::<_, h2::Error>(None),
-                },
+                accepted = connection.accept() => accepted.transpose()?,
                 () = &mut unresponsive => return Ok(Some("the client did not respond to a ping")),
-            }
+            };
+            let Some((request, reply)) = accepted else { return Ok::<_, h2::Error>(None) };
+            let urgency = urgency(request.uri().path());
+            start(request, reply, urgency, &client, &memory, &respond);
         }
     };
     let mut served = pin!(served);
@@ -116,13 +119,14 @@ pub(crate) async fn serve<F>(
 fn start<F>(
     request: Request<RecvStream>,
     mut reply: SendResponse<Bytes>,
+    urgency: Urgency,
     client: &Arc<str>,
     connection: &ConnectionMemory,
     respond: &impl Fn(Request<Body>, CallMemory) -> F,
 ) where
     F: Future<Output = Response<Body>> + Send + 'static,
 {
-    let memory = match connection.open(header_bytes(request.uri(), request.headers())) {
+    let memory = match connection.open(header_bytes(request.uri(), request.headers()), urgency) {
         Ok(memory) => memory,
         Err(error) => {
             connection.log().warn("HTTP/2 call rejected", client, &error);

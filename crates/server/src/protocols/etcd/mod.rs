@@ -106,6 +106,8 @@ pub struct Etcd {
     hashing: Arc<Semaphore>,
     work_limits: writes::WorkLimits,
     converting: Arc<Semaphore>,
+    /// Has one receiver for each `Lock` or `Campaign` call whose key may have to be deleted.
+    queue_entries: tokio::sync::watch::Sender<()>,
     memory: Arc<ClientMemory>,
     response_counts: ResponseCounts,
     enforcement: Enforcement,
@@ -142,6 +144,7 @@ impl Etcd {
             hashing: Arc::new(Semaphore::new(HASHES_MAX)),
             work_limits: writes::WorkLimits::default(),
             converting: Arc::new(Semaphore::new(CONVERSIONS_MAX)),
+            queue_entries: tokio::sync::watch::Sender::new(()),
             memory: Arc::default(),
             response_counts: ResponseCounts::default(),
             enforcement: Enforcement::Off,
@@ -246,7 +249,7 @@ impl Etcd {
         let stopping = async move {
             let _ = stopping.wait_for(|is_stopping| *is_stopping).await;
         };
-        http2::serve(stream, address, memory, stopping, respond).await;
+        http2::serve(stream, address, memory, stopping, methods::urgency, respond).await;
     }
 }
 
@@ -271,6 +274,11 @@ impl Frontend for Etcd {
     fn set_pages(&self, pages: &Router) {
         // This method is called only once.
         let _ = self.pages.set(pages.clone());
+    }
+
+    fn drain(&self) -> BoxFuture<'_, ()> {
+        self.stop();
+        Box::pin(self.queue_entries.closed())
     }
 
     fn stop(&self) {

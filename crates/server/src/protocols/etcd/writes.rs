@@ -19,10 +19,19 @@ use super::{errors, retention};
 /// The cost up to which a request is measured and read on the node's thread. This takes a few
 /// hundred microseconds. It is also the least that a transaction reserves for each range,
 /// because the range may grow before the transaction is applied.
-pub(super) const SHORT: KeyCost = KeyCost { work: 4_000, bytes: 4 << 20 };
+const SHORT: KeyCost = KeyCost { work: 4_000, bytes: 4 << 20 };
+
+/// The cost up to which a request is measured and read without waiting for a turn.
+const TINY: KeyCost = KeyCost { work: 256, ..SHORT };
+
+/// Maximum number of requests above [`TINY`] that are measured per iteration of the event loop.
+const SHORT_READS_MAX: usize = 16;
 
 /// Maximum number of long reads that run on blocking threads at the same time.
 const LONG_READS_MAX: usize = 2;
+
+/// Maximum number of long history scans for watchers per iteration of the event loop.
+const WATCH_SCANS_MAX: usize = 4;
 
 /// How long a transaction waits for earlier ones. The value matches etcd's request timeout.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(7);
@@ -31,14 +40,18 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(7);
 pub(super) struct WorkLimits {
     /// One permit for each unit of work that proposed transactions may cost in total.
     proposed: Arc<Semaphore>,
+    short_reads: Semaphore,
     long_reads: Arc<Semaphore>,
+    pub(super) watch_scans: Semaphore,
 }
 
 impl Default for WorkLimits {
     fn default() -> Self {
         Self {
             proposed: Arc::new(Semaphore::new(permits(KeyCost::MAX.work) as usize)),
+            short_reads: Semaphore::new(SHORT_READS_MAX),
             long_reads: Arc::new(Semaphore::new(LONG_READS_MAX)),
+            watch_scans: Semaphore::new(WATCH_SCANS_MAX),
         }
     }
 }
@@ -48,6 +61,7 @@ impl Default for WorkLimits {
 #[derive(Default)]
 pub(crate) struct Turns {
     proposed: tokio::sync::Mutex<()>,
+    short_read: tokio::sync::Mutex<()>,
     long_read: tokio::sync::Mutex<()>,
 }
 
@@ -97,7 +111,7 @@ impl Call {
         bytes: &Arc<[u8]>,
     ) -> Result<OwnedSemaphorePermit, Status> {
         let mut work = (SHORT.work * scans(txn).max(1)).min(KeyCost::MAX.work);
-        if self.local_keys().cost_of_all_branches(txn, SHORT).is_err() {
+        if !self.is_short(|max| self.local_keys().cost_of_all_branches(txn, max).is_ok()).await {
             let (keys, bytes) = (self.keys(false, Need::Txn(txn)).await?, Arc::clone(bytes));
             let measure = move || {
                 let txn = decode(&bytes);
@@ -110,6 +124,22 @@ impl Call {
         let _turn = self.turns.proposed.lock().await;
         let permit = Arc::clone(&self.etcd.work_limits.proposed).acquire_many_owned(permits(work));
         permit.await.map_err(|_| errors::stopped())
+    }
+
+    /// Returns whether a request is short enough for the node's thread. `fits` tests whether its
+    /// cost is within a limit. A burst of requests is spread over iterations of the event loop, so
+    /// that it cannot delay Raft messages and renewals.
+    pub(crate) async fn is_short(&self, fits: impl Fn(KeyCost) -> bool) -> bool {
+        if fits(TINY) {
+            return true;
+        }
+        let _permit = {
+            let _turn = self.turns.short_read.lock().await;
+            self.etcd.work_limits.short_reads.acquire().await
+        };
+        let is_short = fits(SHORT);
+        tokio::task::yield_now().await;
+        is_short
     }
 
     /// Runs a long read of the key space on a blocking thread.

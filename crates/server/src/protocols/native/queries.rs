@@ -131,7 +131,9 @@ impl Queries {
         let is_long = |state: &StateMachine| {
             let items = state.lock(&name, 0).map_or(0, |it| it.hold_count.max(it.waiter_count));
             // Finding the holder of a ZooKeeper lock requires scanning its contenders.
-            name.starts_with('/') || items.min(list_max) > SHORT_RESPONSE_ITEMS_MAX
+            name.starts_with('/')
+                || items.min(list_max) > SHORT_RESPONSE_ITEMS_MAX
+                || (items == 0 && keys::is_long_queue(state, &name))
         };
         let query = move |state: &StateMachine, now| one_lock(state, now, &get.lock, list_max);
         let (mut lock, permit) = self.query(is_long, query).await?;

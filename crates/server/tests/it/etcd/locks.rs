@@ -7,6 +7,7 @@ use tokio::task::JoinHandle;
 
 use super::calls::{client, count, grant, lock};
 use super::client::{Client, soon, start};
+use crate::harness::Running;
 
 async fn unlock(client: &mut Client, key: &Bytes) {
     let unlock = wire::UnlockRequest { key: key.clone() };
@@ -65,6 +66,21 @@ async fn cancelling_a_lock_call_keeps_the_key_that_a_concurrent_retry_uses() {
     unlock(&mut client, &held.key).await;
     assert!(soon("the lock", repeated).await.unwrap().is_some());
     assert_eq!(count(&mut client, "l/").await, 1);
+}
+
+#[test]
+fn stopping_a_server_deletes_the_keys_of_its_waiters_and_keeps_that_of_the_holder() {
+    let (server, runtime) = (start(), crate::harness::runtime());
+    let (waiting, _client) = runtime.block_on(async {
+        let mut client = client(&server).await;
+        let leases = [grant(&mut client, 600).await, grant(&mut client, 600).await];
+        lock(&mut client, leases[0]).await.unwrap();
+        (queue(&mut client, leases[1]).await, client)
+    });
+    let data_dir = server.stop();
+    assert_eq!(runtime.block_on(waiting).unwrap(), None);
+    let server = Running::start_in(data_dir, |config| config.etcd = Some(Default::default()));
+    assert_eq!(runtime.block_on(async { count(&mut client(&server).await, "l/").await }), 1);
 }
 
 #[tokio::test]

@@ -135,8 +135,11 @@ async fn burst_of_keep_alives_is_served_in_full() {
     for sent in 1..=COUNT {
         request.send_data(frame(&wire::LeaseKeepAliveRequest { id }), sent == COUNT).unwrap();
     }
-    let mut body = Bytes::from(finish(response).await.unwrap());
-    for _ in 0..COUNT {
+    assert_renewed(finish(response).await.unwrap().into(), COUNT);
+}
+
+fn assert_renewed(mut body: Bytes, count: usize) {
+    for _ in 0..count {
         let length = body.split_to(5)[4].into();
         assert_eq!(wire::LeaseKeepAliveResponse::decode(body.split_to(length)).unwrap().ttl, 600);
     }
@@ -261,6 +264,22 @@ async fn incomplete_requests_are_limited_per_connection() {
 }
 
 #[tokio::test]
+async fn connection_that_has_used_its_share_can_renew_and_revoke_a_lease() {
+    let (server, busy) = start_limited(0).await;
+    let id = calls::grant(&mut calls::client(&server).await, 600).await;
+    let mut open = Vec::new();
+    for _ in 0..500 {
+        open.push(busy.open(PUT).await);
+    }
+    assert!(busy.call(RANGE, &all_keys()).await.unwrap_err().contains("refused stream"));
+
+    let renewals = frame(&wire::LeaseKeepAliveRequest { id }).repeat(2_000).into();
+    let response = busy.send("/etcdserverpb.Lease/LeaseKeepAlive", renewals).await;
+    assert_renewed(finish(response).await.unwrap().into(), 2_000);
+    busy.call("/etcdserverpb.Lease/LeaseRevoke", &wire::LeaseRevokeRequest { id }).await.unwrap();
+}
+
+#[tokio::test]
 async fn gzip_request_is_served_up_to_the_size_limit() {
     let server = start();
     let mut connection = Connection::new(&server).await;
@@ -285,6 +304,29 @@ async fn txn_with_too_many_operations_is_rejected_before_it_is_decoded() {
     let txn = [&b"\x12\x00".repeat(2_000_000)[..], b"\xff"].concat();
     let error = finish(connection.send(TXN, frame_of(0, &txn)).await).await.unwrap_err();
     assert_eq!(error, "etcdserver: too many operations in txn request");
+}
+
+#[test]
+fn connection_that_may_be_half_closed_is_not_reused_for_gateway_calls() {
+    let server = start();
+    let (mut stream, mut response) = (server.connect_raw(), String::new());
+    stream.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.contains(" 200 OK") && response.contains("connection: close"), "{response}");
+}
+
+#[test]
+fn json_request_counts_the_memory_for_parsing_it() {
+    let server = Running::start_with(|config| {
+        config.etcd = Some(EtcdSettings::default());
+        config.client_bytes_max = 8 * MIB;
+    });
+    let txn = |count| {
+        let puts = (0..count).map(|key| format!(r#"{{"request_put":{{"key":<{key}>}}}}"#));
+        format!(r#"kv/txn {{"success":[{}]}}"#, puts.collect::<Vec<_>>().join(","))
+    };
+    Gateway::new(&server).expect(&txn(5_000), "client_bytes_max");
+    Gateway::new(&server).ok(&txn(128));
 }
 
 #[test]

@@ -8,7 +8,6 @@ use tonic::Status;
 use super::static_checks;
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::transport::call::Call;
-use crate::protocols::etcd::writes::SHORT;
 use crate::protocols::etcd::{convert, errors};
 
 pub(crate) async fn range(
@@ -19,7 +18,7 @@ pub(crate) async fn range(
     let need = Need::Read(convert::range(&request.key, &request.range_end));
     let keys = call.keys(request.serializable, need).await?;
     let read = KeyTxn { then: vec![KeyOp::Select(convert::select(&request))], ..KeyTxn::default() };
-    let is_short = keys.cost(&read, SHORT).is_ok();
+    let is_short = call.is_short(|max| keys.cost(&read, max).is_ok()).await;
     let query = move || {
         let select = convert::select(&request);
         let revision = select.revision.max(0);
@@ -88,7 +87,7 @@ pub(crate) async fn txn(
     let response = if txn.is_read_only() {
         let is_local = static_checks::is_serializable(&request);
         let keys = call.keys(is_local, Need::Txn(&txn)).await?;
-        let is_short = keys.cost(&txn, SHORT).is_ok();
+        let is_short = call.is_short(|max| keys.cost(&txn, max).is_ok()).await;
         let query = move || {
             let txn = convert::txn(&request);
             if !is_short && !is_one_range(&txn) {

@@ -5,14 +5,17 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use lockkeeper_core::{
-    KeyAttribute, KeyCondition, KeyField, KeyOp, KeyOrder, KeyPut, KeyRange, KeyReply, KeySelect,
-    KeyTxn, KeyVersion, Keys, Relation, Right, SessionId,
+    KeyAttribute, KeyCondition, KeyField, KeyOp, KeyOrder, KeyPlace, KeyPut, KeyRange, KeyReply,
+    KeySelect, KeyTxn, KeyVersion, Keys, Relation, Right, SessionId,
 };
 use lockkeeper_wire::etcd as wire;
-use tonic::Status;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tonic::{Code, Status};
 
 use super::lease;
 use crate::protocols::etcd::auth::permissions::Need;
@@ -21,6 +24,13 @@ use crate::protocols::etcd::transport::call::Call;
 
 /// The TTL, in seconds, of the lease that the server creates if a request does not specify a lease.
 const LEASE_S: i64 = 60;
+
+/// The number of changes that are searched for a waiter's predecessor before its queue is scanned.
+const RECENT_CHANGES: u8 = 64;
+
+/// Maximum attempts to delete the key of a cancelled call while the cluster is unavailable.
+const DELETE_ATTEMPTS: usize = 10;
+const DELETE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A key in a lock queue. If the entry is dropped before `keep` is called, the key is deleted. The
 /// exception is when another call with the same lease may have been granted the lock.
@@ -36,6 +46,8 @@ pub(crate) struct QueueEntry {
     pub(crate) revision: i64,
     queue: Queue,
     is_kept: bool,
+    /// Makes a stopping server wait until the key is kept or deleted.
+    unsettled: watch::Receiver<()>,
 }
 
 /// Determines which key is used when a client joins a queue again with the same lease.
@@ -49,6 +61,7 @@ pub(crate) enum KeyReuse {
 }
 
 /// The key range of one lock queue.
+#[derive(Clone)]
 pub(crate) struct Queue {
     start: Vec<u8>,
     end: Vec<u8>,
@@ -69,9 +82,26 @@ impl Queue {
         self.one(keys, KeyOrder::Ascending, 0)
     }
 
-    /// Returns the newest key in the queue that was created before revision `created`.
-    fn before(&self, keys: &Keys, created: i64) -> Option<Arc<KeyVersion>> {
-        self.one(keys, KeyOrder::Descending, created - 1)
+    /// Returns the latest keys once the queue may be scanned. Many waiters may wake at once, so
+    /// scans of a long queue take turns.
+    async fn turn_to_scan(&self, call: &Call) -> Keys {
+        let scan = only_if(Vec::new(), KeyOp::Select(KeySelect::all(self.range())));
+        call.is_short(|max| call.local_keys().cost(&scan, max).is_ok()).await;
+        call.local_keys()
+    }
+
+    /// Returns a key that joined the queue shortly before revision `created` and is still in it. In
+    /// a burst, the predecessor has just joined, and a scan for each waiter would be quadratic.
+    fn recently_before(&self, keys: &Keys, created: i64) -> Option<Arc<KeyVersion>> {
+        let start = KeyPlace::first_of(created - i64::from(RECENT_CHANGES));
+        let changes = keys.changes(start).take(RECENT_CHANGES.into());
+        let joined: Vec<_> = changes
+            .filter(|it| it.version == 1 && it.created < created && self.range().contains(&it.key))
+            .collect();
+        let still_queued = |joined: &&Arc<KeyVersion>| {
+            keys.get(&joined.key).filter(|now| now.created == joined.created).cloned()
+        };
+        joined.iter().rev().find_map(still_queued)
     }
 
     fn one(&self, keys: &Keys, order: KeyOrder, created_max: i64) -> Option<Arc<KeyVersion>> {
@@ -119,6 +149,7 @@ impl QueueEntry {
         value: &[u8],
         key_reuse: KeyReuse,
     ) -> Result<Option<Self>, Status> {
+        let unsettled = call.etcd.queue_entries.subscribe();
         let plain = [name, format!("/{lease:x}").as_bytes()].concat();
         let mut key = plain.clone();
         if key_reuse == KeyReuse::NewKey && call.local_keys().newest(&plain).is_some() {
@@ -147,7 +178,8 @@ impl QueueEntry {
             }
         }
         let (call, queue, revision) = (call.clone(), Queue::of(name), reply.revision);
-        let entry = Self { call, key, lease, created, is_own, revision, queue, is_kept: false };
+        let entry =
+            Self { call, key, lease, created, is_own, revision, queue, is_kept: false, unsettled };
         // This server hadn't applied the earlier hold when it chose the key.
         let is_reused = |key: &Arc<KeyVersion>| key.version == 1 && key.has_previous();
         if is_own
@@ -170,7 +202,7 @@ impl QueueEntry {
     pub(crate) async fn wait_until_first(&self) -> Result<i64, Status> {
         let (wakeups, own) = (&self.call.etcd.wakeups, KeyRange::one(&self.key));
         let mut denied = pin!(self.call.loses(Right::Write, own));
-        while let Some((older, revision)) = self.older() {
+        while let Some((older, revision)) = self.older().await {
             tokio::select! {
                 () = wakeups.changed(KeyRange::one(&older.key), revision) => {}
                 () = wakeups.changed(own, revision) => {}
@@ -189,9 +221,16 @@ impl QueueEntry {
 
     /// Returns the key that precedes this entry in the queue, and the current revision. Returns
     /// `None` if there is no such key or if this entry's key has been deleted.
-    fn older(&self) -> Option<(Arc<KeyVersion>, i64)> {
+    async fn older(&self) -> Option<(Arc<KeyVersion>, i64)> {
         let keys = Some(self.call.local_keys()).filter(|keys| self.is_in(keys))?;
-        Some((self.queue.before(&keys, self.created)?, keys.revision()))
+        if let Some(older) = self.queue.recently_before(&keys, self.created) {
+            return Some((older, keys.revision()));
+        }
+        // The caller must park at the latest revision, or it is woken again immediately.
+        let keys =
+            Some(self.queue.turn_to_scan(&self.call).await).filter(|keys| self.is_in(keys))?;
+        let older = self.queue.one(&keys, KeyOrder::Descending, self.created - 1)?;
+        Some((older, keys.revision()))
     }
 
     fn is_in(&self, keys: &Keys) -> bool {
@@ -211,20 +250,30 @@ impl Drop for QueueEntry {
         if self.is_kept {
             return;
         }
-        let (older, is_own, created) = (self.older(), self.is_own, self.created);
+        let (is_own, created, queue) = (self.is_own, self.created, self.queue.clone());
         let (call, key) = (self.call.without_rules(), std::mem::take(&mut self.key));
+        let unsettled = self.unsettled.clone();
         tokio::spawn(async move {
-            // The lock cannot have been granted if no other call shares the key, or an older key
-            // exists.
-            let is_ungranted = match &older {
-                _ if is_own => written_once(&key),
-                Some((older, _)) => created_at(&older.key, older.created),
-                None => return,
-            };
-            // If the deletion fails, the key is removed when its lease expires.
-            let _ = call
-                .change(only_if(vec![created_at(&key, created), is_ungranted], delete(&key)))
-                .await;
+            let _unsettled = unsettled;
+            for attempt in 0..DELETE_ATTEMPTS {
+                // The lock cannot have been granted if no other call shares the key.
+                let mut conditions = vec![created_at(&key, created)];
+                conditions.extend(is_own.then(|| written_once(&key)));
+                // Otherwise, an older key must exist. The same applies to a retry, because a Go
+                // `Mutex` with the same lease may have adopted the key without writing it.
+                let holder;
+                if !is_own || attempt > 0 {
+                    let first = queue.first(&queue.turn_to_scan(&call).await);
+                    let Some(first) = first.filter(|first| first.created < created) else { return };
+                    holder = first;
+                    conditions.push(created_at(&holder.key, holder.created));
+                }
+                match call.change(only_if(conditions, delete(&key))).await {
+                    Err(status) if status.code() == Code::Unavailable => {}
+                    _ => return,
+                }
+                sleep(DELETE_RETRY_DELAY).await;
+            }
         });
     }
 }

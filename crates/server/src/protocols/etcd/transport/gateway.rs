@@ -2,7 +2,7 @@
 //! gRPC. Messages use the standard protobuf JSON mapping.
 
 use std::future::Future;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::{Extension, State};
@@ -13,13 +13,12 @@ use axum::{Router, http::header};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, iter, try_unfold};
-use lockkeeper_wire::etcd::DESCRIPTOR;
 use prost::{Message, Name};
-use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, SerializeOptions};
 use tonic::{Code, Status};
 
 use super::call::{Call, Peer, RECEIVED_BYTES_MAX, Requests, Responses};
 use super::codec::{self, Format, SHORT_MESSAGE_BYTES};
+use super::json::{from_json, parsing_bytes, to_json};
 use super::methods;
 use crate::http::messages::{JsonObjects, Messages, ReadError, Whole};
 use crate::http::{Client, TimeoutExemptions, metered_body};
@@ -29,10 +28,6 @@ use crate::protocols::etcd::auth::permissions::Need;
 
 /// Maximum request body size. Base64 makes a JSON request a third larger than its gRPC form.
 const BODY_BYTES_MAX: usize = RECEIVED_BYTES_MAX / 3 * 4;
-
-static MESSAGES: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(DESCRIPTOR).expect("the descriptor is verified by a test")
-});
 
 /// Returns the gateway routes under each path prefix that etcd versions have used.
 pub(crate) fn pages(etcd: &Arc<Etcd>) -> Router {
@@ -143,28 +138,10 @@ fn read_error(error: &ReadError) -> Status {
 
 /// Converts a JSON request to its protobuf encoding.
 async fn to_protobuf<Q: Name + 'static>(call: &Call, text: Bytes) -> Result<Bytes, Status> {
-    codec::convert(call, text.len() <= SHORT_MESSAGE_BYTES, move || from_json::<Q>(&text)).await
-}
-
-fn from_json<Q: Name>(text: &[u8]) -> Result<Bytes, Status> {
-    let invalid = |error: &dyn std::fmt::Display| Status::invalid_argument(error.to_string());
-    let message = MESSAGES.get_message_by_name(&Q::full_name());
-    let message = message.ok_or_else(|| Status::internal("unknown message type"))?;
-    let parse = |denies_unknown| {
-        let mut input = serde_json::Deserializer::from_slice(text);
-        let options = DeserializeOptions::new().deny_unknown_fields(denies_unknown);
-        let read = DynamicMessage::deserialize_with_options(message.clone(), &mut input, &options);
-        read.and_then(|read| input.end().map(|()| read)).map_err(|error| invalid(&error))
-    };
-    let read = parse(false)?;
-    // Unknown fields are ignored, as in etcd. But a misspelled password field would create a user
-    // who logs in with the empty password.
-    let has_password =
-        || ["password", "hashedPassword"].iter().any(|it| read.has_field_by_name(it));
-    if Q::NAME == "AuthUserAddRequest" && !has_password() {
-        parse(true)?;
-    }
-    Ok(read.encode_to_vec().into())
+    let mut charge = call.memory.charge();
+    charge.resize(parsing_bytes(&text)).map_err(|error| codec::exhausted(&error))?;
+    let is_short = text.len() <= SHORT_MESSAGE_BYTES;
+    codec::convert(call, is_short, move || (from_json::<Q>(&text), drop(charge)).0).await
 }
 
 fn format<A>(encode: fn(&A) -> Result<Vec<u8>, Status>) -> Format<A> {
@@ -174,20 +151,6 @@ fn format<A>(encode: fn(&A) -> Result<Vec<u8>, Status>) -> Format<A> {
 /// Encodes one response of a stream.
 fn to_line<A: Message + Name>(response: &A) -> Result<Vec<u8>, Status> {
     Ok([b"{\"result\":", &*to_json(response)?, b"}\n"].concat())
-}
-
-fn to_json<A: Message + Name>(response: &A) -> Result<Vec<u8>, Status> {
-    let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
-    let message = MESSAGES.get_message_by_name(&A::full_name());
-    let message = message.ok_or_else(|| Status::internal("unknown message type"))?;
-    let response = DynamicMessage::decode(message, Bytes::from(response.encode_to_vec()));
-    let response = response.map_err(|error| internal(&error))?;
-    let mut text = Vec::new();
-    let options = SerializeOptions::new().use_proto_field_name(true);
-    let mut output = serde_json::Serializer::new(&mut text);
-    response.serialize_with_options(&mut output, &options).map_err(|error| internal(&error))?;
-    text.shrink_to_fit();
-    Ok(text)
 }
 
 fn json(code: StatusCode, body: Body) -> Response {

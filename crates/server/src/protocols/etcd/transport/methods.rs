@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::call::Call;
 use super::{gateway, grpc};
+use crate::net::call_memory::Urgency;
 use crate::protocols::etcd::Etcd;
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::services::{auth, cluster, election, kv, lease, lock, maintenance};
@@ -24,6 +25,24 @@ pub(crate) struct Method {
     /// The gRPC method path.
     pub(crate) path: &'static str,
     pub(crate) need: Need<'static>,
+}
+
+/// Classifies a gRPC or gateway call. The Go client's `Mutex` releases its lock with `DeleteRange`.
+pub(crate) fn urgency(path: &str) -> Urgency {
+    match path.strip_prefix("/v3beta/").or_else(|| path.strip_prefix("/v3/")).unwrap_or(path) {
+        "/etcdserverpb.Lease/LeaseKeepAlive"
+        | "/etcdserverpb.Lease/LeaseRevoke"
+        | "/etcdserverpb.KV/DeleteRange"
+        | "/v3lockpb.Lock/Unlock"
+        | "/v3electionpb.Election/Resign"
+        | "lease/keepalive"
+        | "lease/revoke"
+        | "kv/lease/revoke"
+        | "kv/deleterange"
+        | "lock/unlock"
+        | "election/resign" => Urgency::Urgent,
+        _ => Urgency::Normal,
+    }
 }
 
 macro_rules! methods {

@@ -4,4 +4,5 @@ pub(crate) mod call;
 pub(crate) mod codec;
 pub(crate) mod gateway;
 pub(crate) mod grpc;
+mod json;
 pub(crate) mod methods;

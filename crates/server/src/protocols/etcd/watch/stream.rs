@@ -10,7 +10,7 @@ use lockkeeper_core::{KeyRange, Right};
 use lockkeeper_wire::etcd::watch_create_request::FilterType;
 use lockkeeper_wire::etcd::{self as wire, watch_request::RequestUnion};
 use prost::Message;
-use tokio::task::yield_now;
+use tokio::task::{consume_budget, yield_now};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tonic::Status;
 
@@ -179,6 +179,7 @@ impl WatchStream {
     ) -> Result<(), Disconnected> {
         for id in ids {
             self.advance_one(id, last).await?;
+            consume_budget().await;
         }
         Ok(())
     }
@@ -192,7 +193,10 @@ impl WatchStream {
             let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
             watcher.resume();
             let next = watcher.next;
-            let mut responses = self.next_responses(id, last);
+            let mut responses = match self.next_responses(id, last, false) {
+                Some(responses) => responses,
+                None => self.scan_in_turn(id, last).await,
+            };
             let Some(final_part) = responses.pop() else { return Ok(()) };
             let Some(watcher) = self.watchers.get_mut(&id) else {
                 // The response cancels the watcher.
@@ -215,11 +219,27 @@ impl WatchStream {
         }
     }
 
+    /// Runs a long scan for a watcher. A server runs only a few per iteration of its event loop,
+    /// so that any number of lagging watchers cannot delay Raft messages and renewals.
+    async fn scan_in_turn(&mut self, watch_id: i64, last: i64) -> Vec<wire::WatchResponse> {
+        let etcd = Arc::clone(&self.call.etcd);
+        let _turn = etcd.work_limits.watch_scans.acquire().await;
+        let responses = self.next_responses(watch_id, last, true);
+        yield_now().await;
+        responses.unwrap_or_default()
+    }
+
     /// Returns the next responses for a watcher, which contain either events or a cancellation.
-    /// Parks the watcher once it has caught up with the key history.
-    fn next_responses(&mut self, watch_id: i64, last: i64) -> Vec<wire::WatchResponse> {
+    /// Parks the watcher once it has caught up with the key history. Returns `None` if that takes
+    /// a long scan and `has_turn` is false.
+    fn next_responses(
+        &mut self,
+        watch_id: i64,
+        last: i64,
+        has_turn: bool,
+    ) -> Option<Vec<wire::WatchResponse>> {
         let Self { call, watchers, behind, inbox, .. } = self;
-        let Some(watcher) = watchers.get_mut(&watch_id) else { return Vec::new() };
+        let Some(watcher) = watchers.get_mut(&watch_id) else { return Some(Vec::new()) };
         watcher.resume();
         let keys = call.local_keys();
         let revision = keys.revision();
@@ -231,25 +251,25 @@ impl WatchStream {
         if let Some((compact_revision, cancel_reason)) = end {
             watchers.remove(&watch_id);
             let (header, canceled) = (call.header(0), true);
-            return vec![wire::WatchResponse {
+            return Some(vec![wire::WatchResponse {
                 header,
                 canceled,
                 compact_revision,
                 cancel_reason,
                 ..response
-            }];
+            }]);
         }
-        let events = watcher.take(&keys, last);
+        let events = watcher.take(&keys, last, has_turn)?;
         match watcher.next <= revision {
             true => _ = behind.insert(watch_id),
             false => watcher.park(&call.etcd.wakeups, inbox, watch_id),
         }
         if events.is_empty() {
-            return Vec::new();
+            return Some(Vec::new());
         }
         watcher.has_sent_events = true;
         let all = wire::WatchResponse { header: call.header(revision), events, ..response };
-        if watcher.wants_fragments() { split(all) } else { vec![all] }
+        Some(if watcher.wants_fragments() { split(all) } else { vec![all] })
     }
 
     /// Wakes all watchers whose keys have changed up to the latest revision, and returns that
