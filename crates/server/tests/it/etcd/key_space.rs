@@ -31,6 +31,8 @@ fn assert_reported(server: &Running, is_filling: bool, is_full: bool) {
 fn full_key_space_is_reported_without_a_quota_and_compaction_alone_frees_it() {
     let server = Running::start_with(|config| config.etcd = Some(EtcdSettings::default()));
     let etcd = Gateway::new(&server);
+    // `etcdctl endpoint status` panics on a size of 0.
+    etcd.expect("maintenance/status {}", r#""dbSize":"1""#);
     etcd.ok(&format!(r#"kv/put {{"key":<k>,"value":<{}>}}"#, "v".repeat(1_500_000)));
     assert_reported(&server, false, false);
 

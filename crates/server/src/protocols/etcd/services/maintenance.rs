@@ -23,7 +23,8 @@ pub(crate) async fn status(
 ) -> Result<wire::StatusResponse, Status> {
     let node = &call.etcd.node;
     // Use local state, so that the status is available without a quorum.
-    let bytes = node.query(|state, _| state.keys().bytes().cast_signed());
+    // `etcdctl endpoint status` divides by the size, so it must not be 0.
+    let bytes = node.query(|state, _| state.keys().bytes().max(1).cast_signed());
     // Health checks treat any entry in `errors` as a failure, so a key space that is merely filling
     // shows only in the size and the quota.
     let alarms = call.etcd.alarms().into_iter();
