@@ -85,6 +85,25 @@ fn entries<'a>(name: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Value)>
     }
 }
 
+/// The supported settings whose values are integers in etcd's configuration file.
+const INTEGERS: [&str; 7] = [
+    "auth-token-ttl",
+    "election-timeout",
+    "heartbeat-interval",
+    "max-request-bytes",
+    "max-txn-ops",
+    "quota-backend-bytes",
+    "watch-progress-notify-interval",
+];
+
+/// Converts other YAML forms of an integer, such as `2_000` and Helm's `8e+09`, to plain digits.
+fn plain_integer(text: &str) -> Option<String> {
+    /// Every integer below this value is exact as an `f64`.
+    const EXACT_MAX: f64 = 9e15;
+    let number: f64 = text.replace('_', "").parse().ok()?;
+    (number.fract() == 0.0 && number.abs() < EXACT_MAX).then(|| format!("{number:.0}"))
+}
+
 /// Sets a flag to the command-line form of `value`.
 fn set(flags: &mut Flags, flag: &str, value: &Value) -> Result<(), String> {
     let (name, is_switch) = find(flag).ok_or_else(|| unknown(flag))?;
@@ -97,6 +116,7 @@ fn set(flags: &mut Flags, flag: &str, value: &Value) -> Result<(), String> {
         Value::List(items) => items.iter().map(scalar).collect::<Result<Vec<_>, _>>()?.join(","),
         value => scalar(value)?,
     };
+    let text = plain_integer(&text).filter(|_| INTEGERS.contains(&name)).unwrap_or(text);
     let is_number = text.parse::<u64>().is_ok();
     let text = match &*text.to_ascii_lowercase() {
         // etcd reads YAML 1.1, in which these are booleans.
@@ -107,4 +127,19 @@ fn set(flags: &mut Flags, flag: &str, value: &Value) -> Result<(), String> {
     };
     flags.set(name, text);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn integers_are_accepted_in_every_yaml_form() {
+        for text in ["8000000000", "8e+09", "8_000_000_000", "8000000000.0"] {
+            assert_eq!(plain_integer(text).as_deref(), Some("8000000000"));
+        }
+        for text in ["1.5", "5s", "inf", "nan", "", "9223372036854775807"] {
+            assert_eq!(plain_integer(text), None, "{text}");
+        }
+    }
 }
