@@ -111,7 +111,7 @@ fn run(cli: Cli, fds: Option<SupervisorFds>) -> Result<u8, Failure> {
             Command::Cluster(command) => cluster::run(&global, command).await,
             Command::Status => cluster::status(&global).await,
             Command::Fence { database } => fence::run(database),
-            Command::Etcd(command) => etcd::run(command).await,
+            Command::Etcd(command) => etcd::run(&global, command).await,
             Command::ZooKeeper(command) => import::run(command).await,
             Command::Bench(flags) => bench::run(&global, flags).await,
             Command::Demo => demo::run().await,

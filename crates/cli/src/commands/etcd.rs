@@ -3,9 +3,9 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use lockkeeper_server::{EtcdImport, EtcdImportError, EtcdImported, EtcdSource};
+use lockkeeper_server::{EtcdImport, EtcdImportError, EtcdImported, EtcdSource, KeyProblem};
 
-use crate::args::EtcdCommand;
+use crate::args::{EtcdCommand, Global, Output};
 use crate::output;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::ShellWord;
@@ -14,7 +14,7 @@ use crate::output::text::{Printable, count};
 /// The maximum number of leases or keys that an error message lists.
 const LISTED_MAX: usize = 20;
 
-pub(crate) async fn run(command: EtcdCommand) -> Result<u8, Failure> {
+pub(crate) async fn run(global: &Global, command: EtcdCommand) -> Result<u8, Failure> {
     let EtcdCommand::Import(flags) = command;
     let mut passwords = flags.passwords.as_deref().map_or(Ok(Vec::new()), read_passwords)?;
     let login = |name: String| match passwords.iter().position(|(listed, _)| *listed == name) {
@@ -35,7 +35,12 @@ pub(crate) async fn run(command: EtcdCommand) -> Result<u8, Failure> {
         skips_keys: flags.skip_uncopyable_keys,
     };
     let imported = import.run().await.map_err(failure)?;
-    report(&imported, &import.data_dir).into_iter().try_for_each(output::line)?;
+    match global.output {
+        Output::Json => output::document(&json_report(&imported))?,
+        Output::Table => {
+            report(&imported, &import.data_dir).into_iter().try_for_each(output::line)?
+        }
+    }
     Ok(0)
 }
 
@@ -58,6 +63,23 @@ fn parse_passwords(text: &str) -> Result<Vec<(String, String)>, String> {
         passwords.push((name.to_owned(), password.to_owned()));
     }
     Ok(passwords)
+}
+
+fn json_report(imported: &EtcdImported) -> serde_json::Value {
+    let problems = |keys: &[KeyProblem]| keys.iter().map(ToString::to_string).collect::<Vec<_>>();
+    serde_json::json!({
+        "cluster": imported.cluster.to_string(),
+        "source_revision": imported.source_revision,
+        "keys": imported.keys,
+        "once_records": imported.once_records,
+        "leases": imported.leases,
+        "users": imported.users,
+        "roles": imported.roles,
+        "has_auth": imported.has_auth,
+        "users_without_password": imported.users_without_password,
+        "skipped": problems(&imported.skipped),
+        "oversized": problems(&imported.oversized),
+    })
 }
 
 fn report(imported: &EtcdImported, data_dir: &Path) -> Vec<String> {

@@ -212,6 +212,9 @@ fn authentication_stays_enabled_with_the_same_roles() {
     let tls = "--cacert root/ca.crt --cert root/tls.crt --key root/tls.key";
     let by_certificate = it.lockkeeper(&format!("etcd import {secure} --data-dir other {tls}"));
     assert_printed(&by_certificate, &["Authentication is enabled", "copied for root"]);
+    let as_json = it.lockkeeper(&format!("etcd import {secure} --data-dir json -o json {tls}"));
+    let report: Value = serde_json::from_str(&as_json.stdout).unwrap();
+    assert!(report["has_auth"] == true && report["users"] == 3, "{report}");
     let parts = ["3 users", "Authentication is enabled", "No password was copied for bob"];
     assert_printed(&it.import("--user root --passwords right"), &parts);
 
