@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use lockkeeper_wire::etcd::request_op::Request as Op;
+use lockkeeper_wire::etcd::watch_create_request::FilterType;
 use lockkeeper_wire::etcd::watch_request::RequestUnion;
 use lockkeeper_wire::etcd::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
@@ -15,7 +16,7 @@ use lockkeeper_wire::etcd::{
 };
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::etcd_client::{Grpc, Method, Rejected, Transport};
+use crate::etcd_client::{Grpc, Method, Rejected, Responses, Transport};
 use crate::native::{self, Connection};
 use crate::runner::{Load, Workload, phase};
 use crate::sockets::{STALL, allow_disconnect};
@@ -44,6 +45,8 @@ pub(crate) fn workload<T: Transport>(name: &'static str) -> Workload {
         phase!(unread_watches::<T>),
         phase!(many_leases::<T>),
         phase!(many_watches::<T>),
+        phase!(lagging_watches::<T>),
+        phase!(many_ranges::<T>),
         phase!(expensive_transactions::<T>),
         phase!(expensive_history::<T>),
         phase!(expensive_parsing::<T>),
@@ -58,6 +61,8 @@ pub(crate) async fn hold(
     name: &str,
     ttl: Duration,
 ) -> Result<impl Future<Output = anyhow::Error> + use<>> {
+    // A grant waits for the first election, which may take almost the whole TTL.
+    probe(address, name).await?;
     let mut deadline = Instant::now() + ttl;
     let (client, id) = lock(address, name, ttl).await?;
     Ok(async move {
@@ -69,7 +74,12 @@ pub(crate) async fn hold(
                 Ok(Ok(_)) => return anyhow::anyhow!("the lease has expired"),
                 Ok(Err(error)) if error.is::<Rejected>() && sent < deadline => {}
                 Ok(Err(error)) => return error,
-                Err(elapsed) => return elapsed.into(),
+                Err(_) => {
+                    let waited = sent.elapsed();
+                    return anyhow::anyhow!(
+                        "a keep-alive was pending for {waited:?} at the deadline"
+                    );
+                }
             }
             sleep(ttl / 6).await;
         }
@@ -216,6 +226,48 @@ async fn many_watches<T: Transport>(load: &Load) -> Result<()> {
     Ok(())
 }
 
+/// Watches of one key and of thousands of keys start before all of the stored data.
+async fn lagging_watches<T: Transport>(load: &Load) -> Result<()> {
+    let client = T::connect(&load.target.client).await?;
+    let name = format!("small/2{:x}", load.id());
+    let put = put(format!("{name}/key"), 10);
+    let first = client.query::<PutResponse>(PUT, &put).await?.header.context("no header")?.revision;
+    let wide = WatchCreateRequest {
+        key: "small/".into(),
+        range_end: "small0".into(),
+        start_revision: 1,
+        filters: vec![FilterType::Noput.into()],
+        ..Default::default()
+    };
+    let wide = WatchRequest { request_union: Some(RequestUnion::CreateRequest(wide)) };
+    let requests = [vec![T::encode(&watch(&name, 1)); 20], vec![T::encode(&wide); 2]].concat();
+    let streams = (0..load.between(150, 200)).map(|_| client.start(WATCH, requests.clone()));
+    let streams = try_join_all(streams).await?;
+    let delete = DeleteRangeRequest { key: put.key, ..Default::default() };
+    client.call(DELETE, &delete).await?;
+    let read = async |mut responses: Responses| {
+        // Each narrow watch receives the put and the deletion, and each wide one the deletion.
+        let mut missing = 2 * 20 + 2;
+        while missing > 0 {
+            let response: WatchResponse = T::decode(responses.next().await?)?;
+            ensure!(!response.canceled, "unexpected response: {response:?}");
+            let revisions = response.events.iter().flat_map(|it| &it.kv).map(|it| it.mod_revision);
+            missing -= revisions.filter(|revision| *revision >= first).count();
+        }
+        Ok(())
+    };
+    try_join_all(streams.into_iter().map(read)).await.map(drop)
+}
+
+/// A burst of reads that each visit about 3,000 keys.
+async fn many_ranges<T: Transport>(load: &Load) -> Result<()> {
+    let client = T::connect(&load.target.client).await?;
+    let (key, range_end) = ("small/2".into(), "small/5".into());
+    let read = T::encode(&RangeRequest { key, range_end, limit: 1, ..Default::default() });
+    let count = if T::IS_MULTIPLEXED { 1_200 } else { 500 };
+    try_join_all((0..count).map(|_| client.call_encoded(RANGE, read.clone()))).await.map(drop)
+}
+
 /// Small transactions that visit millions of keys or return gigabytes.
 async fn expensive_transactions<T: Transport>(load: &Load) -> Result<()> {
     let client = T::connect(&load.target.client).await?;
@@ -267,7 +319,14 @@ async fn expensive_queue<T: Transport>(load: &Load) -> Result<()> {
     watcher.exchange([native::watch("queue")]).await?;
     let client = T::connect(&load.target.client).await?;
     let leases = grant_leases(load, &client, if T::IS_MULTIPLEXED { 3_000 } else { 500 }).await?;
-    let waiters = leases
+    // The memory limit allows about 1,500 open calls on one connection. The other waiters store
+    // their own keys, as the Go client's `Mutex` does.
+    let (calling, storing) = leases.split_at(leases.len() / 3);
+    let store = async |&lease| {
+        client.call(PUT, &PutRequest { lease, ..put(format!("queue/{lease:x}"), 0) }).await
+    };
+    concurrently(storing.iter().map(store)).await?;
+    let waiters = calling
         .iter()
         .map(async |&lease| client.call(LOCK, &LockRequest { name: "queue".into(), lease }).await);
     let observer = T::connect(&load.target.client).await?;
@@ -284,8 +343,11 @@ async fn expensive_queue<T: Transport>(load: &Load) -> Result<()> {
         }
         result = wait_for_keys(leases.len()) => result?,
     }
-    // The waiters have been dropped, so only the holder's key may remain.
-    wait_for_keys(1).await
+    // The calls have been dropped, so only the stored keys may remain.
+    wait_for_keys(storing.len()).await?;
+    let revoke = async |&id| client.call(REVOKE, &LeaseRevokeRequest { id }).await;
+    concurrently(storing.iter().map(revoke)).await?;
+    wait_for_keys(0).await
 }
 
 async fn grant_leases(load: &Load, client: &impl Transport, count: usize) -> Result<Vec<i64>> {
