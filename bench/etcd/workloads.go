@@ -22,6 +22,7 @@ var workloads = []struct {
 	{"mutex-1024", ownMutexes(1024)},
 	{"hand-over-64", handOver(64)},
 	{"hand-over-1024", handOver(1024)},
+	{"renew-1", renewals},
 	{"put-64", puts(64)},
 	{"put-1024", puts(1024)},
 	{"watchers", watchers},
@@ -100,6 +101,17 @@ func puts(workers int) func(*cluster) []figure {
 		return closedLoop(c, workers, func(worker int) {
 			must(c.client(worker).Put(ctx, fmt.Sprint("/keys/", worker), value))
 		})
+	}
+}
+
+// renewals renews one lease and waits for each response, and then does the same with puts.
+func renewals(c *cluster) []figure {
+	client := c.client(0)
+	lease := must(client.Grant(ctx, 60)).ID
+	rate := closedLoop(c, 1, func(int) { must(client.KeepAliveOnce(ctx, lease)) })[0].value
+	return []figure{
+		{"a second", rate},
+		{"time of a renewal, % of a put", 100 * puts(1)(c)[0].value / rate},
 	}
 }
 
