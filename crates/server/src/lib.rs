@@ -9,6 +9,7 @@
 //! **Invariant.** A front end holds no state that must survive a restart.
 
 mod auth;
+mod backups;
 mod boot_id;
 mod config;
 mod frontend;

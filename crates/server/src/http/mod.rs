@@ -4,6 +4,7 @@
 //! node. The node's thread reads a connection's first bytes, then passes them and the socket to the
 //! HTTP thread.
 
+use std::convert::Infallible;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use std::thread;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, HttpBody, to_bytes};
 use axum::extract::{Extension, RawQuery, State};
 use axum::http::{HeaderMap, Request, StatusCode, Uri, header};
 use axum::middleware::from_fn_with_state;
@@ -33,7 +34,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::auth::identity::Identity;
-use crate::net::call_memory::{CallMemory, ConnectionMemory, Urgency};
+use crate::net::call_memory::{CallMemory, ConnectionMemory, Exhausted, Urgency};
 use crate::net::client_memory::ClientMemory;
 use crate::net::connections::Admission;
 use crate::net::limits::{HEALTH_CHECK_TIMEOUT, HTTP_HEADER_BYTES_MAX};
@@ -191,7 +192,8 @@ async fn serve_connection(
     let router = TowerToHyperService::new(router);
     let service = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(call.clone());
-        router.call(request)
+        let (response, call) = (router.call(request), call.clone());
+        async move { Ok::<_, Infallible>(counted(response.await?, call).await) }
     });
     let served = tokio::select! {
         served = http.serve_connection(TokioIo::new(&mut connection), service) => served,
@@ -204,6 +206,22 @@ async fn serve_connection(
     } else if let Some(error) = served.err().filter(hyper::Error::is_parse) {
         memory.log().warn("HTTP connection closed", &client, &error);
     }
+}
+
+/// Counts a large, complete response body, such as a dump of all sessions, toward the memory limit.
+/// Streamed bodies are counted by their handlers.
+async fn counted(response: Response, memory: CallMemory) -> Response {
+    const UNCOUNTED_BYTES_MAX: u64 = 256 << 10;
+    if response.body().size_hint().exact().is_none_or(|length| length <= UNCOUNTED_BYTES_MAX) {
+        return response;
+    }
+    let (mut head, body) = response.into_parts();
+    let bytes = to_bytes(body, usize::MAX).await.unwrap_or_default();
+    let Some(charge) = memory.try_reserve(bytes.len()) else {
+        return (StatusCode::SERVICE_UNAVAILABLE, Exhausted.to_string()).into_response();
+    };
+    head.headers.insert(header::CONTENT_LENGTH, bytes.len().into());
+    Response::from_parts(head, metered_body(iter([charge.attach(bytes.into())]), memory))
 }
 
 /// Why the server ends a call to release its memory.
@@ -231,7 +249,7 @@ pub(crate) fn metered_body(
     });
     Body::from_stream(parts.map(move |part| {
         memory.note_progress();
-        Ok::<_, std::convert::Infallible>(part)
+        Ok::<_, Infallible>(part)
     }))
 }
 

@@ -24,6 +24,8 @@ pub(crate) struct ClientMemory {
     bytes: AtomicUsize,
     /// The part of the memory in use that belongs to long requests, in bytes.
     long_bytes: AtomicUsize,
+    /// The part of the memory in use that belongs to pending native queries, in bytes.
+    query_bytes: AtomicUsize,
     bytes_max: usize,
     /// Notified when memory becomes available for responses.
     freed: Notify,
@@ -49,11 +51,26 @@ impl Drop for Reservation {
     }
 }
 
+/// Memory reserved for one pending query. Dropping it frees the memory.
+#[derive(Debug)]
+pub(crate) struct QueryReservation {
+    memory: Arc<ClientMemory>,
+    bytes: usize,
+}
+
+impl Drop for QueryReservation {
+    fn drop(&mut self) {
+        self.memory.query_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.memory.release(self.bytes);
+    }
+}
+
 impl ClientMemory {
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self {
             bytes: AtomicUsize::new(0),
             long_bytes: AtomicUsize::new(0),
+            query_bytes: AtomicUsize::new(0),
             bytes_max,
             freed: Notify::new(),
             freed_for_requests: Notify::new(),
@@ -122,6 +139,16 @@ impl ClientMemory {
         Some(Reservation { memory: Arc::clone(self), bytes, is_long })
     }
 
+    /// Reserves memory for a pending query. Queries wait for memory for their responses, so they
+    /// may together use only an eighth of the limit. A single query may use more.
+    pub(crate) fn reserve_query(self: &Arc<Self>, bytes: usize) -> Option<QueryReservation> {
+        let fits = |before: usize| before == 0 || before + bytes <= self.bytes_max / 8;
+        let add = |before: usize| fits(before).then_some(before + bytes);
+        self.query_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        self.take(bytes);
+        Some(QueryReservation { memory: Arc::clone(self), bytes })
+    }
+
     /// Waits until memory may be available for a request.
     pub(crate) async fn freed_for_requests(&self) {
         self.freed_for_requests.notified().await;
@@ -170,6 +197,15 @@ mod tests {
         assert!(memory.reserve(1, true).is_none());
         drop((short, others));
         assert_eq!(memory.bytes(), 0);
+    }
+
+    #[test]
+    fn pending_queries_leave_memory_for_their_responses() {
+        let memory = Arc::new(ClientMemory::new(8_000));
+        let queries: Vec<_> = std::iter::from_fn(|| memory.reserve_query(100)).collect();
+        assert_eq!((queries.len(), memory.bytes()), (10, 1_000));
+        drop(queries);
+        assert!(memory.bytes() == 0 && memory.reserve_query(1_000).is_some());
     }
 
     #[test]

@@ -40,6 +40,12 @@ pub(crate) const REQUESTS_WAITING_MAX: usize = 2 * lockkeeper_core::OPEN_REQUEST
 /// Maximum concurrent queries and operator requests per connection. Each runs as a task.
 pub(crate) const QUERIES_MAX: usize = 64;
 
+/// The number of small queries per connection that do not count toward the client memory limit.
+pub(crate) const QUERIES_FREE: usize = 4;
+
+/// Memory counted for the task of any further query, in bytes, in addition to its request.
+pub(crate) const QUERY_BYTES: usize = 8 << 10;
+
 /// Maximum watches per connection. Every event is matched against each watch.
 pub(crate) const WATCHES_MAX: usize = 64;
 

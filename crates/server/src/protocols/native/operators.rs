@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use lockkeeper_node::{Member, MembershipError, NodeHandle};
 use lockkeeper_wire::native::{self as wire, response::Body};
-use tokio::sync::Semaphore;
 
 use super::error::{self, ErrorBody};
 use super::outbox::Outbox;
+use crate::backups;
 use crate::net::limits::{BACKUP_CHUNK_BYTES, RESPONSE_BACKLOG_BYTES_MAX};
 
 type ResponseResult = Result<Body, ErrorBody>;
@@ -55,15 +55,10 @@ pub(super) async fn transfer_leadership(
     done(node.transfer_leadership(to).await.map(|_| ()))
 }
 
-/// Ensures that only one backup is in memory at a time, because a backup is as large as the whole
-/// state.
-static BACKUP: Semaphore = Semaphore::const_new(1);
-
 /// Streams a backup in chunks at the client's pace, and returns the last chunk as the response.
 pub(super) async fn take_backup(node: NodeHandle, outbox: Arc<Outbox>, id: u64) -> ResponseResult {
-    let _turn = BACKUP.acquire().await;
-    let backup = node.backup().await.map_err(|error| error::unavailable(&error))?;
-    let mut rest = backup.as_slice();
+    let backup = backups::take(&node).await.map_err(|error| error::unavailable(&error))?;
+    let mut rest = backup.bytes.as_slice();
     while rest.len() > BACKUP_CHUNK_BYTES {
         let (chunk, later) = rest.split_at(BACKUP_CHUNK_BYTES);
         rest = later;

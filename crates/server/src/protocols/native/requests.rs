@@ -16,11 +16,14 @@ use super::outbox::{Outbox, Target};
 use super::queries::{self, Queries};
 use super::{Invitation, Native, RecipeWatches, convert, operators};
 use crate::auth::{self, AuthorizationPoint, Need};
-use crate::net::limits::{QUERIES_MAX, WATCHES_MAX};
+use crate::net::limits::WATCHES_MAX;
 
 const ETCD_AUTH_REQUIRED: &str = "this server runs as etcd with `auth enable`, and the native \
     protocol cannot authenticate etcd users: use an etcd:// URL, or the LOCKKEEPER_LISTEN_UNIX \
     socket on the server's machine";
+
+/// A request of up to this size is covered by the memory that is counted for every query.
+const SMALL_REQUEST_BYTES: usize = 4 << 10;
 
 /// Passes one connection's requests to the node. Cloning is cheap, and each query task has its own
 /// clone.
@@ -35,6 +38,8 @@ pub(super) struct Requests {
     ttl_ms_max: u32,
     key_bytes_max: Option<u64>,
     defers_to_etcd_auth: bool,
+    /// The size of the request that this clone handles if it is large, and otherwise 0.
+    request_bytes: usize,
     /// Completes when the pending access token check has finished.
     pub(super) login: Arc<Mutex<Option<oneshot::Receiver<()>>>>,
     /// The access rule changes received so far in a multi-part request, and their total size.
@@ -53,6 +58,7 @@ impl Requests {
             defers_to_etcd_auth: native.defers_to_etcd_auth && outbox.caller().is_remote(),
             ttl_ms_max: native.ttl_ms_max,
             key_bytes_max: native.key_bytes_max,
+            request_bytes: 0,
             login: Arc::default(),
             access_changes: Arc::default(),
             invitation: Arc::clone(&native.invitation),
@@ -65,7 +71,10 @@ impl Requests {
         let result = match body {
             _ if id == 0 => Err(bad_request("the request ID must be 1 or more")),
             None => Err(bad_request(wire::UNKNOWN_REQUEST)),
-            Some(body) => self.admit(id, floor, body),
+            Some(body) => match body.encoded_len() {
+                ..=SMALL_REQUEST_BYTES => self.admit(id, floor, body),
+                request_bytes => Self { request_bytes, ..self.clone() }.admit(id, floor, body),
+            },
         };
         if let Err(body) = result {
             self.outbox.respond(id, *body);
@@ -134,7 +143,7 @@ impl Requests {
         floor: u64,
         body: RequestBody,
     ) -> Result<(), ErrorBody> {
-        self.begin_query()?;
+        let reserved = self.outbox.begin_query(self.request_bytes)?;
         let this = self.clone();
         tokio::spawn(async move {
             tokio::select! {
@@ -143,6 +152,7 @@ impl Requests {
                 () = this.outbox.is_closing() => return,
             }
             this.outbox.finish_query();
+            drop(reserved);
             let (need, _) = auth::need(&body);
             let result = this.authorize(need).and_then(|()| this.dispatch(id, floor, body));
             if let Err(rejection) = result {
@@ -457,23 +467,16 @@ impl Requests {
         })
     }
 
-    fn begin_query(&self) -> Result<(), ErrorBody> {
-        if self.outbox.begin_query(QUERIES_MAX) {
-            return Ok(());
-        }
-        Err(error::overloaded(format!(
-            "this connection already has {QUERIES_MAX} queries in flight; wait for responses first"
-        )))
-    }
-
     /// Spawns a task to handle request `id`. If the task succeeds, it must have sent the response.
     pub(super) fn spawn_responder<F>(&self, id: u64, task: F) -> Result<(), ErrorBody>
     where
         F: Future<Output = Result<(), ErrorBody>> + Send + 'static,
     {
-        self.begin_query()?;
-        let outbox = Arc::clone(&self.outbox);
+        let reserved = self.outbox.begin_query(self.request_bytes)?;
+        // Without the box, the task would contain two copies of the future.
+        let (outbox, task) = (Arc::clone(&self.outbox), Box::pin(task));
         tokio::spawn(async move {
+            let _reserved = reserved;
             let result = tokio::select! {
                 result = task => result,
                 // The client has disconnected.

@@ -68,6 +68,35 @@ async fn cancelling_a_lock_call_keeps_the_key_that_a_concurrent_retry_uses() {
     assert_eq!(count(&mut client, "l/").await, 1);
 }
 
+#[tokio::test]
+async fn lock_is_granted_in_order_when_its_queue_is_too_long_for_the_node_thread() {
+    let server = start();
+    let mut client = client(&server).await;
+    let mut leases = [0; 4];
+    for lease in &mut leases {
+        *lease = grant(&mut client, 600).await;
+    }
+    let held = lock(&mut client, leases[0]).await.unwrap();
+    let second = queue(&mut client, leases[1]).await;
+    for batch in 0..40 {
+        let put = |index| {
+            let key = format!("l/{batch}-{index}").into();
+            let put = wire::PutRequest { key, lease: leases[2], ..Default::default() };
+            wire::RequestOp { request: Some(wire::request_op::Request::RequestPut(put)) }
+        };
+        let txn = wire::TxnRequest { success: (0..125).map(put).collect(), ..Default::default() };
+        let () = client.call("/etcdserverpb.KV/Txn", txn).await.unwrap();
+    }
+    let last = queue(&mut client, leases[3]).await;
+    unlock(&mut client, &held.key).await;
+    let key = soon("the second waiter", second).await.unwrap().unwrap();
+    unlock(&mut client, &key).await;
+    assert_eq!((count(&mut client, "l/").await, last.is_finished()), (5_001, false));
+    let revoke = wire::LeaseRevokeRequest { id: leases[2] };
+    let () = client.call("/etcdserverpb.Lease/LeaseRevoke", revoke).await.unwrap();
+    assert!(soon("the last waiter", last).await.unwrap().is_some());
+}
+
 #[test]
 fn stopping_a_server_deletes_the_keys_of_its_waiters_and_keeps_that_of_the_holder() {
     let (server, runtime) = (start(), crate::harness::runtime());

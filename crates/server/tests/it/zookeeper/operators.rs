@@ -177,3 +177,30 @@ fn metrics(server: &Running) -> String {
     let response = http(server, &format!("GET /metrics HTTP/1.0\r\nHost: a\r\n{accept}\r\n"));
     response.split_once("\r\n\r\n").unwrap().1.to_owned()
 }
+
+#[test]
+fn unread_dumps_count_toward_the_client_memory_limit() {
+    const PAGE: &str = "GET /commands/dump HTTP/1.0\r\n\r\n";
+    let server = start_with(|config| {
+        config.zookeeper.words_whitelist = Whitelist::All;
+        config.client_bytes_max = 32 << 20;
+    });
+    // The dump is larger than the socket buffers.
+    let (mut zk, name) = (connect(&server), "n".repeat(100_000));
+    (0..200).for_each(|index| drop(zk.create(&format!("/{name}{index}"), 1)));
+    let start_reading = |mut stream: std::net::TcpStream, request: &str| {
+        stream.write_all(request.as_bytes()).unwrap();
+        stream.read_exact(&mut [0]).unwrap();
+        stream
+    };
+
+    let unread = start_reading(Zk::raw(&server).stream, "dump");
+    assert!(send_word(&server, b"dump").contains("does not fit in client_bytes_max"));
+    assert_eq!(send_word(&server, b"ruok"), "imok");
+    drop(unread);
+    eventually("a whole dump", || send_word(&server, b"dump").len() > 20_000_000);
+
+    eventually("a whole page", || http(&server, PAGE).len() > 20_000_000);
+    let _unread = start_reading(server.connect_raw(), PAGE);
+    assert!(http(&server, PAGE).contains("503 Service Unavailable"));
+}

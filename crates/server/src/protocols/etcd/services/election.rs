@@ -11,7 +11,9 @@ use lockkeeper_wire::etcd as wire;
 use tonic::Status;
 
 use super::kv;
-use super::queue_entry::{KeyReuse, Queue, QueueEntry, created_at, delete, only_if, put};
+use super::queue_entry::{
+    KeyReuse, Queue, QueueEntry, created_at, delete, only_if, put, still_queued,
+};
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::convert;
 use crate::protocols::etcd::transport::call::{Call, Requests, Responses};
@@ -76,8 +78,9 @@ pub(crate) async fn leader(
     request: wire::LeaderRequest,
 ) -> Result<wire::LeaderResponse, Status> {
     let queue = Queue::of(&request.name);
-    let keys = call.keys(false, Need::Read(queue.range())).await?;
-    let first = queue.first(&keys).ok_or_else(|| Status::unknown("election: no leader"))?;
+    call.query(Need::Read(queue.range()), |_| ()).await?;
+    let (first, keys) = queue.first(&call).await?;
+    let first = first.ok_or_else(|| Status::unknown("election: no leader"))?;
     Ok(response(&call, keys.revision(), &first))
 }
 
@@ -106,11 +109,14 @@ async fn report_leaders(
 ) -> Result<(), Status> {
     let mut seen = call.keys(false, Need::Read(queue.range())).await?.revision();
     let mut denied = pin!(call.loses(Right::Read, queue.range()));
-    let (mut leader, mut is_first) = (None, true);
+    let (mut leader, mut is_first) = (None::<Arc<KeyVersion>>, true);
     loop {
         let (values, revision) = {
             let keys = call.local_keys();
-            let first = queue.first(&keys);
+            let (first, keys) = match leader.as_deref().and_then(|it| still_queued(&keys, it)) {
+                Some(unchanged) => (Some(unchanged), keys),
+                None => queue.first(call).await?,
+            };
             let values = match std::mem::take(&mut is_first) {
                 true => Vec::from_iter(first.clone()),
                 false => unreported(&keys, leader.as_ref(), first.as_ref(), seen),

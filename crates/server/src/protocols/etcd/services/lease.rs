@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt;
-use lockkeeper_core::{Command, OwnerRef, SessionId};
+use lockkeeper_core::{Command, Keys, OwnerRef, SessionId, StateMachine};
 use lockkeeper_wire::etcd as wire;
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -151,14 +152,17 @@ pub(crate) async fn time_to_live(
 ) -> Result<wire::LeaseTimeToLiveResponse, Status> {
     let lease = id(request.id);
     let need = if request.keys { Need::ReadLease(lease) } else { Need::User };
-    let found = call.query(need, |state| {
-        let keys = state.keys().of_lease(lease).filter(|_| request.keys);
-        let keys = keys.map(|key| bytes::Bytes::copy_from_slice(key)).collect();
-        state.lease_seconds(lease).map(|seconds| (seconds.cast_signed(), keys))
-    });
-    let found = found.await?;
+    let (seconds, keys) = match request.keys {
+        true => {
+            let read = move |_: &Call, state: &StateMachine| {
+                (state.lease_seconds(lease), Some(state.keys().clone()))
+            };
+            call.query_long(need, read).await?
+        }
+        false => (call.query(need, |state| state.lease_seconds(lease)).await?, None),
+    };
     let left = call.etcd.node.leases_left(&[lease]).await.first().copied().flatten();
-    let (granted_ttl, keys) = found.unwrap_or_default();
+    let granted_ttl = seconds.unwrap_or(0).cast_signed();
     let ttl = match (found_ttl(granted_ttl), left) {
         (None, _) => -1,
         (Some(_), Some(ms)) => (ms / 1_000).cast_signed(),
@@ -167,6 +171,12 @@ pub(crate) async fn time_to_live(
             None => -1,
             Some(_) => return Err(errors::no_leader()),
         },
+    };
+    let list =
+        move |keys: Keys| keys.of_lease(lease).map(|key| Bytes::copy_from_slice(key)).collect();
+    let keys = match keys {
+        Some(keys) => call.read_long(move || list(keys)).await?,
+        None => Vec::new(),
     };
     let (header, id) = (call.header_now(), request.id);
     Ok(wire::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
@@ -180,13 +190,14 @@ pub(crate) async fn leases(
     call: Call,
     _: wire::LeaseLeasesRequest,
 ) -> Result<wire::LeaseLeasesResponse, Status> {
-    let listed = call.query(Need::User, |state| {
+    let listed = call.query_long(Need::User, |call, state| {
         let authorization =
-            |lease| Need::ReadLease(lease).authorize(&call, state).map(|()| lease.0.cast_signed());
-        state.key_leases().map(authorization).collect::<Result<Vec<i64>, Status>>()
+            |lease| Need::ReadLease(lease).authorize(call, state).map(|()| lease.0.cast_signed());
+        let mut ids =
+            state.key_leases().map(authorization).collect::<Result<Vec<i64>, Status>>()?;
+        ids.sort_unstable();
+        Ok::<_, Status>(ids)
     });
-    let mut ids = listed.await??;
-    ids.sort_unstable();
-    let leases = ids.into_iter().map(|id| wire::LeaseStatus { id }).collect();
+    let leases = listed.await??.into_iter().map(|id| wire::LeaseStatus { id }).collect();
     Ok(wire::LeaseLeasesResponse { header: call.header_now(), leases })
 }

@@ -1,11 +1,15 @@
 //! The etcd Maintenance service and the gRPC health service.
 
+use bytes::Bytes;
 use futures_util::StreamExt;
 use lockkeeper_core::{Command, StateMachine};
 use lockkeeper_wire::etcd as wire;
+use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::static_checks;
+use crate::backups;
+use crate::net::limits::WRITE_TIMEOUT;
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::errors;
 use crate::protocols::etcd::transport::call::{Call, Requests, Responses};
@@ -73,8 +77,7 @@ pub(crate) async fn hash_kv(
     let keys = call.keys(true, Need::Everything).await?;
     let (revision, compacted) = (keys.revision(), keys.compacted());
     let requested = if request.revision == 0 { revision } else { request.revision };
-    let hashed = call.etcd.node.run_blocking(move || keys.hash(requested)).await;
-    let hash = hashed.map_err(|why| errors::unavailable(&why))?.map_err(errors::of_keys)?;
+    let hash = call.read_long(move || keys.hash(requested)).await?.map_err(errors::of_keys)?;
     Ok(wire::HashKvResponse {
         header: call.header(revision),
         hash,
@@ -171,29 +174,38 @@ pub(crate) async fn snapshot(
     _: Requests<wire::SnapshotRequest>,
     responses: Responses<wire::SnapshotResponse>,
 ) {
-    let taken = async {
-        let mut bytes = call.etcd.node.backup().await?;
-        // Hashing takes about 100 ms per million keys.
-        let sealed = call.etcd.node.run_blocking(move || {
-            bytes.resize(bytes.len().next_multiple_of(PAGE_BYTES), 0);
-            let hash = ring::digest::digest(&ring::digest::SHA256, &bytes);
-            bytes.extend_from_slice(hash.as_ref());
-            bytes::Bytes::from(bytes)
-        });
-        sealed.await
-    };
-    let mut rest = match taken.await {
-        Ok(bytes) => bytes,
-        Err(why) => return drop(responses.send(Err(errors::unavailable(&why))).await),
-    };
-    while !rest.is_empty() {
-        let blob = rest.split_to(rest.len().min(SNAPSHOT_PART_BYTES));
-        let (remaining_bytes, version) = (rest.len() as u64, ETCD_VERSION.to_owned());
+    if let Err(status) = send_backup(&call, &responses).await {
+        let _ = responses.send(Err(status)).await;
+    }
+}
+
+async fn send_backup(
+    call: &Call,
+    responses: &Responses<wire::SnapshotResponse>,
+) -> Result<(), Status> {
+    let node = &call.etcd.node;
+    let mut backup = backups::take(node).await.map_err(|why| errors::unavailable(&why))?;
+    // Hashing takes about 100 ms per million keys.
+    let sealed = node.run_blocking(move || {
+        let bytes = &mut backup.bytes;
+        bytes.resize(bytes.len().next_multiple_of(PAGE_BYTES), 0);
+        let hash = ring::digest::digest(&ring::digest::SHA256, bytes);
+        bytes.extend_from_slice(hash.as_ref());
+        backup
+    });
+    let backup = sealed.await.map_err(|why| errors::unavailable(&why))?;
+    let mut remaining_bytes = backup.bytes.len() as u64;
+    for blob in backup.bytes.chunks(SNAPSHOT_PART_BYTES) {
+        remaining_bytes -= blob.len() as u64;
+        let (blob, version) = (Bytes::copy_from_slice(blob), ETCD_VERSION.to_owned());
         let part = wire::SnapshotResponse { header: None, remaining_bytes, blob, version };
-        if responses.send(Ok(part)).await.is_err() {
-            return;
+        // A client that stops reading must not block all other backups.
+        let sent = timeout(WRITE_TIMEOUT, responses.send(Ok(part))).await;
+        if sent.map_err(|_| errors::timed_out())?.is_err() {
+            break;
         }
     }
+    Ok(())
 }
 
 pub(crate) async fn move_leader(

@@ -67,6 +67,14 @@ pub(crate) struct Queue {
     end: Vec<u8>,
 }
 
+/// A key of a queue, if there is one, and the keys in which it was found.
+type Found = (Option<Arc<KeyVersion>>, Keys);
+
+/// Returns the current version of a queue's key, unless the key has been deleted since `version`.
+pub(crate) fn still_queued(keys: &Keys, version: &KeyVersion) -> Option<Arc<KeyVersion>> {
+    keys.get(&version.key).filter(|now| now.created == version.created).cloned()
+}
+
 impl Queue {
     pub(crate) fn of(name: &[u8]) -> Self {
         // `0` is the byte after `/`, so this range covers the prefix.
@@ -77,17 +85,30 @@ impl Queue {
         KeyRange { start: &self.start, end: &self.end }
     }
 
-    /// Returns the oldest key in the queue.
-    pub(crate) fn first(&self, keys: &Keys) -> Option<Arc<KeyVersion>> {
-        self.one(keys, KeyOrder::Ascending, 0)
+    /// Returns the oldest key in the queue, and the latest keys.
+    pub(crate) async fn first(&self, call: &Call) -> Result<Found, Status> {
+        self.find(call, KeyOrder::Ascending, 0).await
     }
 
-    /// Returns the latest keys once the queue may be scanned. Many waiters may wake at once, so
-    /// scans of a long queue take turns.
-    async fn turn_to_scan(&self, call: &Call) -> Keys {
+    /// Scans the queue for the first key in `order` of creation. If `created_max` is not 0, keys
+    /// that were created after that revision are ignored.
+    ///
+    /// The result holds for the latest keys, which are returned with it. A caller that waited for
+    /// changes after an older revision would be woken again immediately.
+    async fn find(&self, call: &Call, order: KeyOrder, created_max: i64) -> Result<Found, Status> {
         let scan = only_if(Vec::new(), KeyOp::Select(KeySelect::all(self.range())));
-        call.is_short(|max| call.local_keys().cost(&scan, max).is_ok()).await;
-        call.local_keys()
+        while !call.is_short(|max| call.local_keys().cost(&scan, max).is_ok()).await {
+            let (queue, own) = (self.clone(), call.clone());
+            let found = call.read_long(move || queue.one(&own.local_keys(), order, created_max));
+            let (found, keys) = (found.await?, call.local_keys());
+            let now = found.as_ref().and_then(|found| still_queued(&keys, found));
+            // Keys only ever join at the end of the queue.
+            if now.is_some() || (found.is_none() && created_max != 0) {
+                return Ok((now, keys));
+            }
+        }
+        let keys = call.local_keys();
+        Ok((self.one(&keys, order, created_max), keys))
     }
 
     /// Returns a key that joined the queue shortly before revision `created` and is still in it. In
@@ -98,10 +119,7 @@ impl Queue {
         let joined: Vec<_> = changes
             .filter(|it| it.version == 1 && it.created < created && self.range().contains(&it.key))
             .collect();
-        let still_queued = |joined: &&Arc<KeyVersion>| {
-            keys.get(&joined.key).filter(|now| now.created == joined.created).cloned()
-        };
-        joined.iter().rev().find_map(still_queued)
+        joined.iter().rev().find_map(|joined| still_queued(keys, joined))
     }
 
     fn one(&self, keys: &Keys, order: KeyOrder, created_max: i64) -> Option<Arc<KeyVersion>> {
@@ -202,7 +220,7 @@ impl QueueEntry {
     pub(crate) async fn wait_until_first(&self) -> Result<i64, Status> {
         let (wakeups, own) = (&self.call.etcd.wakeups, KeyRange::one(&self.key));
         let mut denied = pin!(self.call.loses(Right::Write, own));
-        while let Some((older, revision)) = self.older().await {
+        while let Some((older, revision)) = self.older().await? {
             tokio::select! {
                 () = wakeups.changed(KeyRange::one(&older.key), revision) => {}
                 () = wakeups.changed(own, revision) => {}
@@ -221,16 +239,16 @@ impl QueueEntry {
 
     /// Returns the key that precedes this entry in the queue, and the current revision. Returns
     /// `None` if there is no such key or if this entry's key has been deleted.
-    async fn older(&self) -> Option<(Arc<KeyVersion>, i64)> {
-        let keys = Some(self.call.local_keys()).filter(|keys| self.is_in(keys))?;
-        if let Some(older) = self.queue.recently_before(&keys, self.created) {
-            return Some((older, keys.revision()));
-        }
-        // The caller must park at the latest revision, or it is woken again immediately.
-        let keys =
-            Some(self.queue.turn_to_scan(&self.call).await).filter(|keys| self.is_in(keys))?;
-        let older = self.queue.one(&keys, KeyOrder::Descending, self.created - 1)?;
-        Some((older, keys.revision()))
+    async fn older(&self) -> Result<Option<(Arc<KeyVersion>, i64)>, Status> {
+        let keys = self.call.local_keys();
+        let (older, keys) = match self.queue.recently_before(&keys, self.created) {
+            None if self.is_in(&keys) => {
+                drop(keys);
+                self.queue.find(&self.call, KeyOrder::Descending, self.created - 1).await?
+            }
+            recent => (recent, keys),
+        };
+        Ok(older.filter(|_| self.is_in(&keys)).map(|older| (older, keys.revision())))
     }
 
     fn is_in(&self, keys: &Keys) -> bool {
@@ -263,7 +281,7 @@ impl Drop for QueueEntry {
                 // `Mutex` with the same lease may have adopted the key without writing it.
                 let holder;
                 if !is_own || attempt > 0 {
-                    let first = queue.first(&queue.turn_to_scan(&call).await);
+                    let first = queue.first(&call).await.ok().and_then(|(first, _)| first);
                     let Some(first) = first.filter(|first| first.created < created) else { return };
                     holder = first;
                     conditions.push(created_at(&holder.key, holder.created));

@@ -307,6 +307,22 @@ impl Call {
         })
     }
 
+    /// Like [`Self::query`], but authorizes and runs the query on a blocking thread.
+    pub(crate) async fn query_long<T: Send + 'static>(
+        &self,
+        need: Need<'static>,
+        query: impl FnOnce(&Self, &StateMachine) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        self.ready().await?;
+        self.read_index().await?;
+        let call = self.clone();
+        let read = move || {
+            let state = call.etcd.node.query(|state, _| state.clone());
+            need.authorize(&call, &state).map(|()| query(&call, &state))
+        };
+        self.read_long(read).await?
+    }
+
     /// Returns the feature level that this server has applied. Any command proposed afterwards is
     /// applied at this level or a higher one.
     pub(crate) fn feature_level(&self) -> FeatureLevel {

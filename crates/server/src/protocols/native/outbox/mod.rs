@@ -14,11 +14,11 @@ use tokio::time::Instant;
 
 use self::session::{BoundSession, SessionReport};
 use self::watches::watch_body;
-use super::error::{self, Subject};
+use super::error::{self, ErrorBody, Subject};
 use super::{convert, once};
 use crate::auth::{Caller, Need};
-use crate::net::client_memory::ClientMemory;
-use crate::net::limits::REQUESTS_WAITING_MAX;
+use crate::net::client_memory::{ClientMemory, QueryReservation};
+use crate::net::limits::{QUERIES_FREE, QUERIES_MAX, QUERY_BYTES, REQUESTS_WAITING_MAX};
 use crate::telemetry::lock_metrics::LockMetrics;
 
 mod output;
@@ -136,14 +136,29 @@ impl Outbox {
         self.flush();
     }
 
-    /// Registers a running query. Returns `false` if `max` queries are already running.
-    pub(super) fn begin_query(&self, max: usize) -> bool {
+    /// Counts a query whose request uses `request_bytes` beyond the usual size. The result must be
+    /// kept until the query ends.
+    pub(super) fn begin_query(
+        &self,
+        request_bytes: usize,
+    ) -> Result<Option<QueryReservation>, ErrorBody> {
         let mut state = self.state.lock();
-        let has_capacity = state.queries < max;
-        if has_capacity {
-            state.queries += 1;
+        if state.queries >= QUERIES_MAX {
+            return Err(error::overloaded(format!(
+                "this connection already has {QUERIES_MAX} queries in flight; wait for responses \
+                 first"
+            )));
         }
-        has_capacity
+        let is_free = state.queries < QUERIES_FREE && request_bytes == 0;
+        let reserved = (!is_free).then(|| state.memory.reserve_query(QUERY_BYTES + request_bytes));
+        if matches!(reserved, Some(None)) {
+            return Err(error::overloaded(
+                "the server has too many queries in flight; wait for responses first, or raise \
+                 `client_bytes_max`",
+            ));
+        }
+        state.queries += 1;
+        Ok(reserved.flatten())
     }
 
     /// Unregisters a finished query.

@@ -19,8 +19,8 @@ use super::requests::{Outcome, Requests, Write};
 use super::{Client, Shared};
 use crate::auth::identity::Identity;
 use crate::net::limits::{
-    CLOSE_TIMEOUT, CONFIRMATION_WAIT_MIN, FRAME_TIMEOUT, QUEUE_FULL_PAUSE, QUEUE_FULL_TIMEOUT,
-    SHORT_FRAME_BYTES_MAX, WRITE_TIMEOUT, ZOOKEEPER_HANDSHAKE_TIMEOUT,
+    CLOSE_TIMEOUT, CONFIRMATION_WAIT_MIN, CONNECTION_BYTES_FREE, FRAME_TIMEOUT, QUEUE_FULL_PAUSE,
+    QUEUE_FULL_TIMEOUT, SHORT_FRAME_BYTES_MAX, WRITE_TIMEOUT, ZOOKEEPER_HANDSHAKE_TIMEOUT,
 };
 use crate::net::socket::{linger, read_some};
 use outbox::{Outbox, Session, WriteStep};
@@ -45,6 +45,15 @@ where
         let argument = timeout_at(deadline, argument(command, &mut reader, &mut frames)).await;
         let Ok(Ok(argument)) = argument else { return };
         let response = respond(shared, command, argument, client.address).await;
+        let is_long = response.len() > CONNECTION_BYTES_FREE;
+        let reserved = is_long.then(|| shared.memory.reserve(response.len(), true));
+        let response = match reserved {
+            Some(None) => {
+                drop(response);
+                "The output does not fit in client_bytes_max. Try again later.\n".to_owned()
+            }
+            _ => response,
+        };
         // Use a single write, because clients expect the whole output in a single read.
         let replied_to = async {
             writer.write_all(response.as_bytes()).await?;
