@@ -10,9 +10,10 @@ use lockkeeper_wire::etcd::request_op::Request as Op;
 use lockkeeper_wire::etcd::watch_create_request::FilterType;
 use lockkeeper_wire::etcd::watch_request::RequestUnion;
 use lockkeeper_wire::etcd::{
-    DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
-    LeaseKeepAliveResponse, LeaseRevokeRequest, LockRequest, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+    DeleteRangeRequest, HashKvRequest, LeaderRequest, LeaderResponse, LeaseGrantRequest,
+    LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
+    LockRequest, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, SnapshotRequest,
+    TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -29,6 +30,9 @@ const WATCH: Method = Method("/etcdserverpb.Watch/Watch", "/v3/watch");
 const GRANT: Method = Method("/etcdserverpb.Lease/LeaseGrant", "/v3/lease/grant");
 const REVOKE: Method = Method("/etcdserverpb.Lease/LeaseRevoke", "/v3/lease/revoke");
 const KEEP_ALIVE: Method = Method("/etcdserverpb.Lease/LeaseKeepAlive", "/v3/lease/keepalive");
+const SNAPSHOT: Method = Method("/etcdserverpb.Maintenance/Snapshot", "/v3/maintenance/snapshot");
+const HASH: Method = Method("/etcdserverpb.Maintenance/HashKV", "/v3/maintenance/hashkv");
+const LEADER: Method = Method("/v3electionpb.Election/Leader", "/v3/election/leader");
 const LOCK: Method = Method("/v3lockpb.Lock/Lock", "/v3/lock/lock");
 
 /// The number of keys with 200-byte values under `small/`.
@@ -43,6 +47,8 @@ pub(crate) fn workload<T: Transport>(name: &'static str) -> Workload {
         phase!(cancelled_requests::<T>),
         phase!(unread_responses::<T>),
         phase!(unread_watches::<T>),
+        phase!(unread_snapshots::<T>),
+        phase!(many_scans::<T>),
         phase!(many_leases::<T>),
         phase!(many_watches::<T>),
         phase!(lagging_watches::<T>),
@@ -186,7 +192,11 @@ async fn unread_watches<T: Transport>(load: &Load) -> Result<()> {
     stall::<T>(load, WATCH, T::encode(&watch("large", 1))).await
 }
 
-/// Starts at least 100 calls that return 8 MB each, and reads none of them.
+async fn unread_snapshots<T: Transport>(load: &Load) -> Result<()> {
+    stall::<T>(load, SNAPSHOT, T::encode(&SnapshotRequest {})).await
+}
+
+/// Starts at least 100 calls that return at least 8 MB each, and reads none of them.
 async fn stall<T: Transport>(load: &Load, method: Method, request: Bytes) -> Result<()> {
     let clients = try_join_all((0..10).map(|_| T::connect(&load.target.client))).await?;
     let calls = clients.iter().cycle().take(load.between(100, 120));
@@ -240,14 +250,14 @@ async fn lagging_watches<T: Transport>(load: &Load) -> Result<()> {
         ..Default::default()
     };
     let wide = WatchRequest { request_union: Some(RequestUnion::CreateRequest(wide)) };
-    let requests = [vec![T::encode(&watch(&name, 1)); 20], vec![T::encode(&wide); 2]].concat();
+    let requests = [vec![T::encode(&watch(&name, 1)); 80], vec![T::encode(&wide); 2]].concat();
     let streams = (0..load.between(150, 200)).map(|_| client.start(WATCH, requests.clone()));
     let streams = try_join_all(streams).await?;
     let delete = DeleteRangeRequest { key: put.key, ..Default::default() };
     client.call(DELETE, &delete).await?;
     let read = async |mut responses: Responses| {
         // Each narrow watch receives the put and the deletion, and each wide one the deletion.
-        let mut missing = 2 * 20 + 2;
+        let mut missing = 2 * 80 + 2;
         while missing > 0 {
             let response: WatchResponse = T::decode(responses.next().await?)?;
             ensure!(!response.canceled, "unexpected response: {response:?}");
@@ -266,6 +276,22 @@ async fn many_ranges<T: Transport>(load: &Load) -> Result<()> {
     let read = T::encode(&RangeRequest { key, range_end, limit: 1, ..Default::default() });
     let count = if T::IS_MULTIPLEXED { 1_200 } else { 500 };
     try_join_all((0..count).map(|_| client.call_encoded(RANGE, read.clone()))).await.map(drop)
+}
+
+/// A burst of calls other than `Range` that each visit all stored keys.
+async fn many_scans<T: Transport>(load: &Load) -> Result<()> {
+    let client = T::connect(&load.target.client).await?;
+    let scan = async |index| {
+        if index % 4 == 0 {
+            return client.call(HASH, &HashKvRequest { revision: 0 }).await;
+        }
+        let request = LeaderRequest { name: "small".into() };
+        let leader = client.query::<LeaderResponse>(LEADER, &request).await?.kv;
+        let key = leader.context("the response has no key")?.key;
+        ensure!(key == "small/0", "{key:?} is not the oldest key");
+        Ok(())
+    };
+    try_join_all((0..600).map(scan)).await.map(drop)
 }
 
 /// Small transactions that visit millions of keys or return gigabytes.

@@ -103,7 +103,7 @@ async fn cancelled_requests(load: &Load) -> Result<()> {
 
 async fn unread_responses(load: &Load) -> Result<()> {
     let mut connections = Vec::new();
-    for client in 0..load.between(300, 400) {
+    for client in 0..load.between(500, 600) {
         let backup = Body::TakeBackup(wire::TakeBackup {});
         let request = if client % 4 == 0 { backup } else { list("stored/", "") };
         connections
