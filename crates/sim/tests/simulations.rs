@@ -94,6 +94,12 @@ fn client_with_many_requests_makes_progress_on_slow_disks() {
 }
 
 #[test]
+fn leadership_stays_if_all_disks_are_equally_slow() {
+    let outcome = passes(2_715_018_950_587, &Options { with_etcd: true, ..Options::default() });
+    assert!(outcome.stats.faults.contains_key("slow-disks"), "{}", outcome.stats);
+}
+
+#[test]
 fn directed_scenarios_pass() {
     for seed in 1..=5 {
         passes(seed, &Options { scenarios: true, ..Options::default() });

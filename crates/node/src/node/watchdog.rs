@@ -31,8 +31,9 @@ const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(2);
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 /// How long the other nodes must have stored more of the log than the leader before leadership is
-/// transferred. If all disks are slow, any node may be ahead briefly, and a leader change would
-/// cost several fsyncs.
+/// transferred. They must also have been ahead for 75% of the slow fsync, which shows that their
+/// disks are several times faster. If all disks are slow, any node may be ahead for a while, and a
+/// leader change would cost several fsyncs.
 const AHEAD_MIN: Duration = Duration::from_millis(500);
 
 /// The node stops if an fsync takes this long, so that the cluster continues without it.
@@ -96,7 +97,7 @@ impl Watchdog {
         let ahead = self.outpaced_since.map_or(Duration::ZERO, |since| self.last.since(since));
         if age > STUCK_SYNC && !node.consensus.is_single_voter() {
             node.context.fail(Fault::StuckDisk { seconds: age.as_secs() });
-        } else if ahead >= AHEAD_MIN
+        } else if ahead >= AHEAD_MIN.max(age * 3 / 4)
             && node.consensus.leading().is_some()
             && !node.consensus.is_single_voter()
         {
