@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::thread;
 use std::time::Duration;
@@ -38,7 +38,7 @@ use crate::net::call_memory::{CallMemory, ConnectionMemory, Exhausted, Urgency};
 use crate::net::client_memory::ClientMemory;
 use crate::net::connections::Admission;
 use crate::net::limits::{HEALTH_CHECK_TIMEOUT, HTTP_HEADER_BYTES_MAX};
-use crate::net::socket::Stream;
+use crate::net::socket::{Stream, linger};
 use crate::scans::ScanQueue;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::prometheus_text;
@@ -190,10 +190,16 @@ async fn serve_connection(
     // connection is always within its allowance.
     let Ok(call) = memory.open(0, Urgency::Normal) else { return };
     let router = TowerToHyperService::new(router);
+    let may_leave_input = &AtomicBool::new(false);
     let service = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(call.clone());
+        let has_body = !request.body().is_end_stream();
         let (response, call) = (router.call(request), call.clone());
-        async move { Ok::<_, Infallible>(counted(response.await?, call).await) }
+        async move {
+            let response = counted(response.await?, call).await;
+            may_leave_input.store(has_body && !response.status().is_success(), Ordering::Relaxed);
+            Ok::<_, Infallible>(response)
+        }
     });
     let served = tokio::select! {
         served = http.serve_connection(TokioIo::new(&mut connection), service) => served,
@@ -205,6 +211,9 @@ async fn serve_connection(
         memory.log().warn("HTTP connection timed out", &client, &reason);
     } else if let Some(error) = served.err().filter(hyper::Error::is_parse) {
         memory.log().warn("HTTP connection closed", &client, &error);
+    } else if may_leave_input.load(Ordering::Relaxed) {
+        // The client may still be sending the body of a rejected request.
+        linger(&mut connection.stream).await;
     }
 }
 

@@ -71,3 +71,11 @@ fn json_watch_returns_one_line_per_response() {
     post(&server, "/v3/kv/put", r#"{"key":"Yg==","value":"MQ=="}"#);
     assert_eq!(next()["events"][0]["kv"]["value"], "MQ==");
 }
+
+#[test]
+fn client_that_is_still_sending_its_body_receives_the_rejection() {
+    let server = start();
+    // The body exceeds the socket buffers, so the server responds before the client has sent it.
+    let (status, body) = post(&server, "/v3/kv/put", &" ".repeat(32 << 20));
+    assert!(status.starts_with('4'), "{status} {body}");
+}
