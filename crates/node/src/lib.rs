@@ -50,8 +50,8 @@ pub use env::{
 pub use error::{Fault, MembershipError, ReconfigureError, StartError, Unavailable};
 pub use members::ensemble::Ensemble;
 pub use node::{
-    Attached, ClientConnection, Events, KeyNews, LeaseMargins, MemberStatus, NodeHandle,
-    ObservedEvent, Status,
+    Attached, BackupStream, ClientConnection, Events, KeyNews, LeaseMargins, MemberStatus,
+    NodeHandle, ObservedEvent, Status,
 };
 pub use raft::entry::COMMAND_BYTES_MAX;
 pub use raft::member::{ClientAddresses, ClusterMember, Role};

@@ -24,6 +24,7 @@ use crate::{
     Readiness, ReconfigureError, Role, StartError, Unavailable,
 };
 
+mod backup;
 mod client_connection;
 mod follower;
 mod leader;
@@ -37,6 +38,7 @@ mod terms;
 mod tokens;
 mod watchdog;
 
+pub use self::backup::BackupStream;
 pub use self::client_connection::{ClientConnection, Events, ObservedEvent};
 pub use self::state::KeyNews;
 pub(crate) use self::state::Node;

@@ -130,6 +130,26 @@ fn installing_a_snapshot_closes_the_client_connections_of_a_node() {
 }
 
 #[test]
+fn streamed_backup_equals_the_backup_in_memory() {
+    let cluster = Cluster::bootstrap(1);
+    let mut client = Client::open_with_ttl(cluster.node(1), 60_000);
+    for index in 0..1_500 {
+        client.acquire_free(&format!("{index:0200}"));
+    }
+    let (whole, length, chunks) = cluster.nodes[&1].run(async |node| {
+        let mut stream = node.backup_stream().await.unwrap();
+        let (length, mut chunks) = (stream.remaining_bytes(), Vec::new());
+        while let Some(chunk) = stream.next().await.unwrap() {
+            chunks.push(chunk);
+        }
+        (node.backup().await.unwrap(), length, chunks)
+    });
+    assert!(chunks.len() > 1 && chunks.iter().all(|chunk| chunk.len() <= 256 << 10));
+    assert_eq!(length, whole.len() as u64);
+    assert!(chunks.concat() == whole);
+}
+
+#[test]
 fn restored_cluster_waits_for_the_grace_period_and_issues_higher_fencing_tokens() {
     let cluster = Cluster::bootstrap(3);
     // The restore grace period is at least as long as any TTL in the backup.

@@ -30,9 +30,6 @@ pub(crate) const RESPONSE_BACKLOG_BYTES_MAX: usize = 512 << 10;
 /// one part takes a few hundred microseconds.
 pub(crate) const SESSION_PART_BYTES: usize = 64 << 10;
 
-/// Size of a backup chunk, in bytes.
-pub(crate) const BACKUP_CHUNK_BYTES: usize = 256 << 10;
-
 /// Maximum number of uncommitted requests per connection. This is twice the size of a session's
 /// request window.
 pub(crate) const REQUESTS_WAITING_MAX: usize = 2 * lockkeeper_core::OPEN_REQUESTS_MAX as usize;

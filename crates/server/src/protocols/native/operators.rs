@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use lockkeeper_node::{Member, MembershipError, NodeHandle};
+use lockkeeper_node::{Member, MembershipError, NodeHandle, Unavailable};
 use lockkeeper_wire::native::{self as wire, response::Body};
 
 use super::error::{self, ErrorBody};
 use super::outbox::Outbox;
 use crate::backups;
-use crate::net::limits::{BACKUP_CHUNK_BYTES, RESPONSE_BACKLOG_BYTES_MAX};
+use crate::net::limits::RESPONSE_BACKLOG_BYTES_MAX;
 
 type ResponseResult = Result<Body, ErrorBody>;
 
@@ -57,19 +57,21 @@ pub(super) async fn transfer_leadership(
 
 /// Streams a backup in chunks at the client's pace, and returns the last chunk as the response.
 pub(super) async fn take_backup(node: NodeHandle, outbox: Arc<Outbox>, id: u64) -> ResponseResult {
-    let backup = backups::take(&node).await.map_err(|error| error::unavailable(&error))?;
-    let mut rest = backup.bytes.as_slice();
-    while rest.len() > BACKUP_CHUNK_BYTES {
-        let (chunk, later) = rest.split_at(BACKUP_CHUNK_BYTES);
-        rest = later;
+    let mut backup = backups::take(&node).await.map_err(|error| error::unavailable(&error))?;
+    loop {
+        let chunk = backup.stream.next().await.map_err(|error| error::unavailable(&error))?;
+        let chunk = chunk.unwrap_or_default();
+        if backup.stream.remaining_bytes() == 0 {
+            return Ok(chunk_of(chunk, true));
+        }
         if !outbox.has_capacity(RESPONSE_BACKLOG_BYTES_MAX).await {
-            break;
+            // The connection has closed.
+            return Err(error::unavailable(&Unavailable::Stopping));
         }
         outbox.respond(id, chunk_of(chunk, false));
     }
-    Ok(chunk_of(rest, true))
 }
 
-fn chunk_of(data: &[u8], last: bool) -> Body {
-    Body::BackupChunk(wire::BackupChunk { data: data.to_vec(), last })
+fn chunk_of(data: Vec<u8>, last: bool) -> Body {
+    Body::BackupChunk(wire::BackupChunk { data, last })
 }

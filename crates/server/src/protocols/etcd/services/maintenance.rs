@@ -4,6 +4,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use lockkeeper_core::{Command, StateMachine};
 use lockkeeper_wire::etcd as wire;
+use ring::digest::{Context, SHA256};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
@@ -166,7 +167,7 @@ const SNAPSHOT_PART_BYTES: usize = 32 << 10;
 
 /// Page size in bytes. The etcd client expects a snapshot to consist of whole pages, followed by a
 /// checksum.
-const PAGE_BYTES: usize = 512;
+const PAGE_BYTES: u64 = 512;
 
 /// Streams a backup in the format of `lockkeeper cluster snapshot`, followed by its checksum.
 pub(crate) async fn snapshot(
@@ -185,27 +186,28 @@ async fn send_backup(
 ) -> Result<(), Status> {
     let node = &call.etcd.node;
     let mut backup = backups::take(node).await.map_err(|why| errors::unavailable(&why))?;
-    // Hashing takes about 100 ms per million keys.
-    let sealed = node.run_blocking(move || {
-        let bytes = &mut backup.bytes;
-        bytes.resize(bytes.len().next_multiple_of(PAGE_BYTES), 0);
-        let hash = ring::digest::digest(&ring::digest::SHA256, bytes);
-        bytes.extend_from_slice(hash.as_ref());
-        backup
-    });
-    let backup = sealed.await.map_err(|why| errors::unavailable(&why))?;
-    let mut remaining_bytes = backup.bytes.len() as u64;
-    for blob in backup.bytes.chunks(SNAPSHOT_PART_BYTES) {
+    let image_bytes = backup.stream.remaining_bytes();
+    let padded_bytes = image_bytes.next_multiple_of(PAGE_BYTES);
+    let mut remaining_bytes = padded_bytes + SHA256.output_len() as u64;
+    let mut send = async |blob: Bytes| {
         remaining_bytes -= blob.len() as u64;
-        let (blob, version) = (Bytes::copy_from_slice(blob), ETCD_VERSION.to_owned());
+        let version = ETCD_VERSION.to_owned();
         let part = wire::SnapshotResponse { header: None, remaining_bytes, blob, version };
         // A client that stops reading must not block all other backups.
         let sent = timeout(WRITE_TIMEOUT, responses.send(Ok(part))).await;
-        if sent.map_err(|_| errors::timed_out())?.is_err() {
-            break;
+        sent.map_err(|_| errors::timed_out())?.map_err(|_| errors::stopped())
+    };
+    let mut hash = Context::new(&SHA256);
+    while let Some(chunk) = backup.stream.next().await.map_err(|why| errors::unavailable(&why))? {
+        for blob in chunk.chunks(SNAPSHOT_PART_BYTES) {
+            hash.update(blob);
+            send(Bytes::copy_from_slice(blob)).await?;
         }
     }
-    Ok(())
+    let mut trailer: Vec<u8> = (image_bytes..padded_bytes).map(|_| 0).collect();
+    hash.update(&trailer);
+    trailer.extend_from_slice(hash.finish().as_ref());
+    send(trailer.into()).await
 }
 
 pub(crate) async fn move_leader(
