@@ -72,9 +72,10 @@ impl Clock for SystemClock {
     }
 
     fn wall_ms(&self) -> u64 {
-        let Timespec { tv_sec, tv_nsec } = clock_gettime(ClockId::Realtime);
+        // The standard library calls the C library, where tests intercept it to move the clock.
         // Times before 1970 are clamped to the epoch.
-        u64::try_from(tv_sec).unwrap_or(0) * 1_000 + tv_nsec.unsigned_abs() / 1_000_000
+        let since_epoch = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
     }
 }
 
