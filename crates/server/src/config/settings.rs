@@ -141,7 +141,8 @@ impl Settings {
         };
         let table = DeTable::parse(text).map_err(|error| {
             let start = error.span().map_or(0, |span| span.start);
-            let reason = without_quotes(text, start).unwrap_or_else(|| error.message().to_owned());
+            let reason = unusual_space(text, start).or_else(|| without_quotes(text, start));
+            let reason = reason.unwrap_or_else(|| error.message().to_owned());
             ConfigError::Syntax { place: location(start), reason }
         })?;
         let mut settings = Self::default();
@@ -221,6 +222,14 @@ pub(super) fn nearest_key(key: &str) -> Option<&'static str> {
     let similarity = |known: &str| strsim::normalized_damerau_levenshtein(known, &key);
     let nearest = Settings::keys().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
     nearest.filter(|nearest| similarity(nearest) >= SIMILARITY_MIN)
+}
+
+/// Names an invisible character, such as a no-break space, on the line of a TOML error.
+fn unusual_space(text: &str, offset: usize) -> Option<String> {
+    let start = text[..offset].rfind('\n').map_or(0, |end| end + 1);
+    let setting = text[start..].lines().next()?.split('#').next()?;
+    let space = setting.chars().find(|c| c.is_whitespace() && !c.is_ascii())?;
+    Some(format!("replace the character U+{:04X} with an ordinary space", u32::from(space)))
 }
 
 /// Suggests a corrected line if the TOML error at `offset` was caused by a string without quotes.

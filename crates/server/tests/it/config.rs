@@ -97,7 +97,8 @@ fn timer_defaults_come_from_the_network_profile() {
 /// must mention.
 #[test]
 fn configuration_errors_report_their_location_and_a_remedy() {
-    let table: [(&str, &[&str]); 35] = [
+    let table: [(&str, &[&str]); 36] = [
+        ("id\u{a0}= 1", &["lockkeeper.toml:1", "U+00A0"]),
         ("id = 1\nlisten_pear = \"x\"", &["lockkeeper.toml:2", "`listen_pear`", "`listen_peer`?"]),
         ("colour = 1", &["lockkeeper.toml:1", "`colour`", "valid settings are id, data_dir"]),
         ("id = ", &["lockkeeper.toml:1"]),
