@@ -169,7 +169,9 @@ impl Target {
     fn read(path: &Path) -> Result<Self, String> {
         let text = std::fs::read_to_string(path)
             .map_err(|error| format!("{}: {error}", path.display()))?;
-        let url = of_line(&text);
+        let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+        let lines: Vec<_> = lines.filter(|it| !it.is_empty() && !it.starts_with('#')).collect();
+        let url = lines.first().map_or("", |line| of_line(line));
         if url.starts_with("file:") {
             return Err(
                 "the file contains another file: URL; write the cluster URL into it instead"
@@ -177,7 +179,7 @@ impl Target {
             );
         }
         // The file may contain secrets, so the error must not quote it.
-        if url.lines().count() != 1 || !url.contains(':') {
+        if lines.len() != 1 || !url.contains(':') {
             return Err(format!(
                 "there is no URL in {}: the file must contain the URL on a single line",
                 path.display()
@@ -215,10 +217,9 @@ impl Target {
     }
 }
 
-/// Extracts the URL from the contents of a file. The file contains either a bare URL or the shell
+/// Extracts the URL from a line of a file. The line contains either a bare URL or the shell
 /// assignment that the `access token` command prints.
-fn of_line(text: &str) -> &str {
-    let line = text.trim_start_matches('\u{feff}').trim();
+fn of_line(line: &str) -> &str {
     let line = line.strip_prefix("export ").unwrap_or(line).trim_start();
     let value = line.strip_prefix("LOCKKEEPER_URL=").unwrap_or(line);
     value.trim_matches(['"', '\''])
@@ -332,6 +333,7 @@ mod tests {
         for text in [
             "lockkeeper://a:1",
             "\u{feff}lockkeeper://a:1\r\n",
+            "\u{feff}# the cluster\r\n\r\nlockkeeper://a:1\n  # lockkeeper://old:1\n",
             "LOCKKEEPER_URL=lockkeeper://a:1\n",
             "export LOCKKEEPER_URL='lockkeeper://a:1'\n",
         ] {
