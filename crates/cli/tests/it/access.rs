@@ -224,3 +224,19 @@ fn access_tokens_do_not_leak_into_logs_metrics_or_files() {
         }
     }
 }
+
+#[test]
+fn metrics_token_cannot_read_stored_output() {
+    let secure = Secure::bootstrap();
+    secure.as_admin(&["once", "job", "--", "echo", "secret"]).assert(0, &[]);
+    let scrape = |url: &str| {
+        let token = url.split(['/', '@']).find(|part| part.starts_with("lk1_")).unwrap();
+        let header = format!("Authorization: Bearer {token}");
+        let metrics = format!("http://{}:2479/metrics", secure.group.host(1));
+        Finished::run(Command::new("curl").args(["-sS", "-H", &header, &metrics])).stdout
+    };
+    let monitor = secure.url_of(&["monitor", "read", "@metrics"]);
+    assert!(scrape(&monitor).contains("lockkeeper_once_keys 1"));
+    assert!(scrape(&secure.url_of(&["ci", "write", "job"])).contains("may not"));
+    secure.group.run_at(&monitor, &["once", "show", "job"]).assert(77, &[]);
+}

@@ -52,7 +52,10 @@ fn action_on_name(right: Right, name: &str) -> String {
         Right::Read => format!("read {kind} {name:?}"),
         Right::Write if kind == "znode" => format!("change {kind} {name:?}"),
         Right::Write => format!("acquire {kind} {name:?}"),
-        Right::Operate | Right::Admin => format!("revoke {kind} {name:?}"),
+        Right::Operate | Right::Admin if kind == "znode" => format!("revoke {kind} {name:?}"),
+        Right::Operate | Right::Admin => {
+            format!("revoke {kind} {name:?} or delete its `once` record")
+        }
     }
 }
 

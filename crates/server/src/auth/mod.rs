@@ -114,7 +114,7 @@ impl Principal {
         self.token.is_none_or(|token| access.token_name(&token).is_some())
     }
 
-    fn has(&self, access: &Access, need: Need<'_>) -> bool {
+    pub(crate) fn has(&self, access: &Access, need: Need<'_>) -> bool {
         match need {
             Need::Nothing => true,
             Need::AnyRight => access.knows(self.iter()),

@@ -53,6 +53,9 @@ impl Client {
     }
 }
 
+/// The name on which `read` allows `/metrics`, without access to any lock or stored output.
+const METRICS: &str = "@metrics";
+
 /// Middleware that authorizes a request by its client certificate or by the access token in its
 /// `Authorization: Bearer` header.
 pub(super) async fn check(
@@ -68,6 +71,7 @@ pub(super) async fn check(
     let shown = request.headers().get(header::AUTHORIZATION);
     let shown = shown.map(|value| value.to_str().ok().and_then(bearer));
     let caller = Caller::new(*enforcement, log, identities.to_vec());
+    let is_metrics = request.uri().path() == "/metrics";
     let _ = timeout(READ_INDEX_TIMEOUT, node.read_index()).await;
     let authorization = node.query(|state, _| {
         match shown {
@@ -80,6 +84,10 @@ pub(super) async fn check(
                 return Err(denial.to_owned());
             }
             Some(_) => {}
+        }
+        let may_scrape = || caller.principal().has(state.access(), Need::On(Right::Read, METRICS));
+        if is_metrics && may_scrape() {
+            return Ok(());
         }
         caller.authorize(state, Need::Everywhere(Right::Read))
     });
