@@ -15,7 +15,9 @@ fn once_jobs_are_blocked_after_a_restore_until_an_operator_resolves_them() {
     old.run(&home, &["cluster", "snapshot", "b"]).assert(0, &[]);
     old.stop();
     let restore = ["cluster", "restore", "b", "--data-dir", "new", "--clients-are-stopped"];
-    Finished::run(&mut home.command(&restore)).assert(0, &[]);
+    let restored = Finished::run(&mut home.command(&restore));
+    restored.assert(0, &[]);
+    assert!(restored.stdout.contains("once trust") && restored.stdout.contains("revoked"));
 
     let server = Server::start(&home, "new");
     let pay = |key| server.run(&home, &["once", key, "--", "echo", "paid"]);
@@ -46,7 +48,9 @@ fn once_jobs_are_blocked_after_a_restore_until_an_operator_resolves_them() {
     pay("pay/2").assert(65, &[]);
     server.run(&home, &["once", "trust"]).assert(64, &["Use --yes"]);
     pay("pay/2").assert(65, &[]);
+    assert!(server.get("/metrics").contains("lockkeeper_once_needs_trust 1"));
     server.run(&home, &["once", "trust", "--yes"]).assert(0, &[]);
+    assert!(server.get("/metrics").contains("lockkeeper_once_needs_trust 0"));
     pay("pay/2").assert(0, &[]);
     server
         .run(&home, &["once", "forget", "pay/3", "--yes"])

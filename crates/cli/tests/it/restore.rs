@@ -44,9 +44,13 @@ impl Server {
     }
 
     fn ready(&self) -> String {
+        self.get("/readyz")
+    }
+
+    pub(crate) fn get(&self, path: &str) -> String {
         let mut stream = TcpStream::connect(&self.address).expect("the server is listening");
-        let request = b"GET /readyz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-        stream.write_all(request).expect("the request is sent");
+        let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).expect("the request is sent");
         let mut response = String::new();
         stream.read_to_string(&mut response).expect("the response is read");
         response

@@ -125,6 +125,9 @@ impl NodeCollector {
         writer.gauge("once_interrupted", help, once.interrupted as u64)?;
         let help = "Periodic run-once keys whose next run is overdue";
         writer.gauge("once_overdue", help, once.overdue as u64)?;
+        let needs_trust = self.node.query(|state, _| state.once_doubt().is_some());
+        let help = "1 after a restore, until `lockkeeper once trust` is run";
+        writer.gauge("once_needs_trust", help, needs_trust.into())?;
         writer.gauge("is_silent", "1 during the restore grace period", is_in_grace_period.into())
     }
 
