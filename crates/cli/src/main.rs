@@ -37,12 +37,15 @@ use crate::connect::target;
 use crate::output::exit::{Failure, Reason};
 use crate::output::{hints, logs};
 use crate::process::guardian::SupervisorFds;
-use crate::process::supervisor;
+use crate::process::{relay, supervisor};
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
+    if env::args_os().next().is_some_and(|name| name == relay::RELAY) {
+        return relay::run();
+    }
     if let Some(arguments) = as_etcd::arguments() {
         return exit_code(block_on(as_etcd::run(arguments)));
     }
@@ -100,7 +103,7 @@ fn run(cli: Cli, fds: Option<SupervisorFds>) -> Result<u8, Failure> {
             Command::Rw(flags) => hold(flags.into()).await,
             Command::Once(flags) => match flags.command {
                 Some(command) => once::admin::run(&global, command).await,
-                None => hold((*flags).into()).await,
+                None => hold((*flags).try_into()?).await,
             },
             Command::Ls(flags) => ls::run(&global, flags).await,
             Command::Who(flags) => who::run(&global, flags).await,

@@ -31,7 +31,7 @@ mod znodes;
 
 pub use access::{
     Access, AccessChange, AccessOp, AccessRecord, ByteQuotaView, EVERY_NAME, QuotaView, Right,
-    RuleView, SUPER_SCHEME, TOKEN_SCHEME, TokenSum, TokenView,
+    RuleView, SUPER_SCHEME, TOKEN_SCHEME, TokenSum, TokenView, check_rule_name,
 };
 pub use kv::{ImportedKey, KeyImport};
 pub use kv::{
@@ -44,7 +44,10 @@ pub use machine::{Counts, FeatureLevel, OldCluster, Part, Silence, StateMachine}
 pub use model::*;
 #[cfg(feature = "mutations")]
 pub use mutation::Mutation;
-pub use once::{Again, Begin, Begun, End, OnceCounts, OnceStatus, OnceView, Output, Schedule};
+pub use once::{
+    Again, Begin, Begun, Calendar, End, OnceCounts, OnceStatus, OnceView, Output, PastRun, RunKind,
+    RunOutcome, Schedule, ScheduleCheck, ScheduledTimes,
+};
 pub use sessions::{Lease, Owner, SessionView, ZOOKEEPER_PROGRAM};
 pub use znodes::{
     AclRef, ENSEMBLE_PATH, IdRef, Listed, Listing, NodeAcl, NodeChange, NodeKind, NodeView, Stat,

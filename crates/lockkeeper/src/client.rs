@@ -261,6 +261,11 @@ impl Client {
         self.inner.settings.clock.boottime()
     }
 
+    #[cfg(feature = "schedule")]
+    pub(crate) fn wall_ms(&self) -> u64 {
+        self.inner.settings.wall_ms()
+    }
+
     pub(crate) fn background(&self) -> Background {
         self.inner.settings.background.clone()
     }

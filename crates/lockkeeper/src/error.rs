@@ -283,6 +283,10 @@ pub enum RefusedCode {
     Unsupported,
     /// The code is unknown to this version, or indicates a bug in the client.
     Other,
+    /// The run-once key has a schedule with different times. The error message shows both.
+    OtherSchedule,
+    /// The run-once key already has a run for a later scheduled time.
+    Superseded,
 }
 
 impl RefusedCode {

@@ -188,6 +188,8 @@ pub use lock::all::LockAllRequest;
 pub use lock::guard::{Guard, Lease, Released};
 pub use lock::request::LockRequest;
 pub use lock::run::Interrupted;
+#[cfg(feature = "schedule")]
+pub use once::Schedule;
 pub use once::{Attempt, Begun, OnceRequest, Undecided};
 pub use session::SessionInfo;
 pub use session::clock;

@@ -30,6 +30,7 @@ mod follower;
 mod leader;
 mod leader_tasks;
 mod once_retention;
+mod probe;
 mod remaining_work;
 pub(crate) mod start;
 mod state;

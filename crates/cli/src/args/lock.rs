@@ -94,7 +94,7 @@ pub(crate) struct WaitOptions {
     #[arg(short, long, value_name = "DUR", value_parser = duration)]
     pub(crate) wait: Option<Duration>,
 
-    /// Do not wait; same as --wait 0
+    /// Do not queue for the lock; same as --wait 0. Waits up to 5s for the servers
     #[arg(short, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 }
@@ -186,10 +186,30 @@ pub(crate) struct Once {
     #[arg(required = true)]
     pub(crate) name: Option<String>,
 
-    /// Run once per interval, such as 1d for a nightly batch. The next run is due when 90% of the
-    /// interval has passed since the previous run was requested [default: run only once]
+    /// Run once for each time of this schedule, in crontab syntax, such as '0 3 * * *' or @daily. A
+    /// call belongs to the latest scheduled time, which the child process receives in
+    /// LOCKKEEPER_SCHEDULED_AT [default: run only once]
+    #[arg(long, value_name = "CRON", conflicts_with = "every")]
+    pub(crate) schedule: Option<String>,
+
+    /// Time zone of the scheduler that starts the job, such as Europe/Berlin [default: the system's
+    /// zone]
+    #[arg(long, value_name = "ZONE", requires = "schedule", conflicts_with = "every")]
+    pub(crate) tz: Option<String>,
+
+    /// Replace the key's schedule if it differs from --schedule and --tz
+    #[arg(long, requires = "schedule", conflicts_with_all = ["every", "force"])]
+    pub(crate) change_schedule: bool,
+
+    /// Minimum interval between runs. The next run is due when 90% of the interval has passed since
+    /// the previous run was requested. For a job at fixed times, use --schedule
     #[arg(long, value_name = "DUR", value_parser = duration)]
     pub(crate) every: Option<Duration>,
+
+    /// Make an extra run under the key's lock. It does not count as a scheduled run, and does not
+    /// change the key's state or stored output
+    #[arg(long, conflicts_with = "again")]
+    pub(crate) force: bool,
 
     /// Retry if the previous run was interrupted. The child process receives the fencing tokens of
     /// earlier attempts in LOCKKEEPER_INTERRUPTED
@@ -201,10 +221,23 @@ pub(crate) struct Once {
     pub(crate) input: Option<String>,
 
     /// How long to keep the job's record and output. After the record expires, the job can run
-    /// again. With --every, the record is kept for at least two intervals [default: 15 days for the
-    /// record, 24 hours for the output]
+    /// again. A recurring job keeps both until at least two further runs were due [default: 15 days
+    /// for the record, 24 hours for the output]
     #[arg(long, value_name = "DUR", value_parser = duration)]
     pub(crate) keep: Option<Duration>,
+
+    /// Do not store the output. The child process writes directly to stdout and stderr
+    #[arg(long)]
+    pub(crate) no_store_output: bool,
+
+    /// Exit code if the job has already run, so that its output is replayed
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub(crate) replayed_exit_code: u8,
+
+    /// Exit code if the replayed output is truncated, missing, or mixed with stderr [default: the
+    /// value of --replayed-exit-code]
+    #[arg(long, value_name = "N")]
+    pub(crate) truncated_exit_code: Option<u8>,
 
     #[command(flatten)]
     pub(crate) waiting: WaitOptions,
@@ -226,12 +259,12 @@ pub(crate) enum OnceCommand {
         #[arg(long, value_name = "N", default_value_t = 10_000)]
         max: usize,
     },
-    /// Show the state and output of a job
+    /// Show the state, the last 20 runs and the output of a job
     Show {
         /// Key name
         name: String,
     },
-    /// Delete a job's record, so that the job can run again
+    /// Delete a job's record, so that the job can run again. Requires the `operate` permission
     Forget {
         /// Key name
         name: String,

@@ -33,7 +33,7 @@ const EXIT_CODES: &str = "\
 Exit codes:
   Lockkeeper returns the child process's exit code (128+N if killed by signal N), or one of these:
    64  invalid arguments
-   65  the job's previous run was interrupted or had a different input (`lockkeeper once` only)
+   65  `once` only: the previous run was interrupted, or the call conflicts with the job's record
    69  the cluster is unavailable, or the outcome of the request is unknown
    70  internal error
    74  I/O error
@@ -65,11 +65,12 @@ pub(crate) struct Cli {
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
     /// Server URL, such as `lockkeeper://host:port[,…]` or `unix:/path`. The URL `embedded:`
-    /// selects the current user's embedded server [env: LOCKKEEPER_URL]
+    /// selects the current user's embedded server [env: LOCKKEEPER_URL] [default: `url` in
+    /// ~/.config/lockkeeper/client.toml or /etc/lockkeeper/client.toml]
     #[arg(long, global = true, value_name = "URL", conflicts_with = "local")]
     pub(crate) url: Option<String>,
 
-    /// Use the embedded server, which starts on demand, and ignore LOCKKEEPER_URL. Its locks are
+    /// Use the embedded server, which starts on demand, and ignore any configured URL. Its locks are
     /// shared only by processes on this machine with the same user and home directory
     #[arg(long, global = true)]
     pub(crate) local: bool,
@@ -131,7 +132,7 @@ pub(crate) enum Command {
     /// Hold a read or write lock while a program runs
     #[command(after_long_help = EXIT_CODES)]
     Rw(Rw),
-    /// Run a job only once, or once per interval
+    /// Run a job only once, or once per scheduled time
     #[command(after_long_help = EXIT_CODES)]
     Once(Box<Once>),
     /// List the locks that are in use

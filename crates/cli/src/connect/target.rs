@@ -1,8 +1,9 @@
 //! Selects the servers that a command connects to.
 //!
-//! The order of precedence is `--url`, `--local`, `LOCKKEEPER_URL`. If none is set, an interactive
-//! command uses the embedded server, and a command without a terminal fails. Otherwise, a job on
-//! two unconfigured machines would run twice, each time under a different machine's lock.
+//! The order of precedence is `--url`, `--local`, `LOCKKEEPER_URL`, and the [configuration
+//! files](super::config). If none is set, an interactive command uses the embedded server, and a
+//! command without a terminal fails. Otherwise, a job on two unconfigured machines would run twice,
+//! each time under a different machine's lock.
 
 use std::env;
 use std::io::{self, IsTerminal, Write};
@@ -17,6 +18,7 @@ use tokio::time::timeout;
 
 use crate::args::Global;
 use crate::connect::embedded::{self, Starter};
+use crate::connect::{config, state_home};
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::ShellWord;
 use crate::output::text::Printable;
@@ -60,28 +62,15 @@ pub(crate) fn hide_token() -> io::Result<()> {
     Err(command.exec())
 }
 
-/// Returns the secret part of a URL: its access token, or its `USER:PASSWORD@`. The result is empty
-/// if the URL has neither.
-pub(crate) fn credentials(url: &str) -> &str {
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    let hosts = rest.split(['/', '?']).next().unwrap_or_default();
-    let Some(at) = hosts.rfind('@') else { return "" };
-    match hosts[..at].find("lk1_") {
-        Some(token) => &hosts[token..at],
-        None if hosts[..at].contains(':') => &hosts[..=at],
-        None => "",
-    }
-}
-
 /// The servers that a command connects to.
 pub(crate) struct Target {
     url: String,
-    /// Whether the default URL is in use because no option or environment variable specified one.
+    /// Whether the default URL is in use because no option, variable or file specified one.
     is_implicit: bool,
 }
 
 impl Target {
-    /// Resolves the URL from the options and the environment.
+    /// Resolves the URL from the options, the environment and the configuration files.
     ///
     /// # Errors
     ///
@@ -101,7 +90,11 @@ impl Target {
             }
             None => Ok(Self { url, is_implicit: false }),
         };
-        match (&global.url, global.local, variable) {
+        let configured = match (&global.url, global.local, variable) {
+            (None, false, None) => config::url()?,
+            (_, _, variable) => variable,
+        };
+        match (&global.url, global.local, configured) {
             (Some(url), _, _) => explicit(url.clone()),
             (None, true, _) => explicit(EMBEDDED.to_owned()),
             (None, false, Some(url)) => explicit(url),
@@ -113,10 +106,11 @@ impl Target {
                 "no servers are configured: a command that runs without a terminal needs an \
                  explicit URL or --local",
             )
-            .advise(
-                "Set LOCKKEEPER_URL=lockkeeper://host:2379 (or --url). Use --local if the lock \
-                 does not need to exclude other machines or other users.",
-            )),
+            .advise(format!(
+                "Write url = \"lockkeeper://host:2379\" to {}, or set LOCKKEEPER_URL or --url. Use \
+                 --local if the lock does not need to exclude other machines or other users.",
+                config::SYSTEM_FILE
+            ))),
         }
     }
 
@@ -128,6 +122,7 @@ impl Target {
     /// Returns a client builder for this target. Starts the embedded server if the URL selects it.
     pub(crate) fn client(&self) -> Result<ClientBuilder, Failure> {
         if self.url == EMBEDDED {
+            state_home::unify()?;
             embedded::stop_other_version()?;
             // Start the server now, so that a startup failure is reported immediately. The client
             // restarts the server if it exits later.
@@ -152,7 +147,7 @@ impl Target {
         global: &Global,
         configure: impl FnOnce(ClientBuilder) -> ClientBuilder,
     ) -> Result<Client, Failure> {
-        self.warn_if_implicit(global);
+        self.warn_if_implicit();
         let mut connecting = pin!(configure(self.client()?).connect());
         match timeout(SLOW_CONNECT_NOTICE, &mut connecting).await {
             Ok(connected) => Ok(connected?),
@@ -169,32 +164,15 @@ impl Target {
     }
 
     /// If the embedded server was selected by default, warns that its locks apply only to this
-    /// machine.
-    pub(crate) fn warn_if_implicit(&self, global: &Global) {
-        if self.is_implicit && !global.quiet {
+    /// machine. `--quiet` does not suppress this, because a crontab line may have been pasted.
+    pub(crate) fn warn_if_implicit(&self) {
+        if self.is_implicit {
             let _ = writeln!(
                 io::stderr(),
-                "lockkeeper: no servers are configured (is LOCKKEEPER_URL exported?): locks apply \
-                 only to this user on this machine"
+                "lockkeeper: no servers are configured (in LOCKKEEPER_URL or {}): locks apply \
+                 only to this user on this machine",
+                config::SYSTEM_FILE
             );
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn credentials_are_found_in_a_url() {
-        for (url, expected) in [
-            ("lockkeeper://lk1_abc@one:2379,two:2379?tls=a@b", "lk1_abc"),
-            ("etcd://ci:lk1_abc@host", "lk1_abc"),
-            ("etcd://ann:p@ss@host/a", "ann:p@ss@"),
-            ("lockkeeper://host:2379", ""),
-            ("file:/run/a@b", ""),
-        ] {
-            assert_eq!(credentials(url), expected);
         }
     }
 }

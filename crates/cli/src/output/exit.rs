@@ -55,6 +55,10 @@ pub(crate) enum Reason {
     OtherInput,
     /// The wall clocks differ too much to decide whether a periodic run is due.
     ClocksDiffer,
+    /// The run-once key has a schedule with different times.
+    OtherSchedule,
+    /// The run-once key already has a run for a later scheduled time.
+    Superseded,
     /// The session was lost while it was waiting for the lock.
     QueueEntryLost,
     /// The request may or may not have taken effect.
@@ -105,6 +109,8 @@ impl Reason {
             Self::Unsupported => (64, "LK-UNSUPPORTED"),
             Self::OnceInterrupted => (65, "LK-ONCE-INTERRUPTED"),
             Self::OtherInput => (65, "LK-OTHER-INPUT"),
+            Self::OtherSchedule => (65, "LK-OTHER-SCHEDULE"),
+            Self::Superseded => (65, "LK-SUPERSEDED"),
             Self::ClocksDiffer => (69, "LK-CLOCKS-DIFFER"),
             Self::Unreachable => (69, "LK-UNREACHABLE"),
             Self::NoQuorum => (69, "LK-NO-QUORUM"),
@@ -187,6 +193,11 @@ impl Failure {
     /// Returns whether the only problem is that another client holds the lock.
     pub(crate) const fn is_conflict(&self) -> bool {
         matches!(self.reason, Reason::Timeout | Reason::Busy)
+    }
+
+    /// Returns whether the failure means that the cluster cannot serve requests.
+    pub(crate) const fn is_outage(&self) -> bool {
+        matches!(self.reason, Reason::Unreachable | Reason::NoQuorum | Reason::Unavailable)
     }
 
     /// Suppresses the error message. The exit code is unchanged.
@@ -277,6 +288,12 @@ impl From<Error> for Failure {
                      delete its record with `{forget}`."
                 ))
             }
+            Error::Refused(refused) if refused.code == RefusedCode::OtherSchedule => {
+                Self::new(reason, error.to_string()).advise(
+                    "The command did not run. Use the same --schedule and --tz on all hosts, or \
+                     replace the key's schedule with --change-schedule.",
+                )
+            }
             Error::NoQuorum { reached, of } => {
                 let message = format!(
                     "no majority: the responding server can reach only {reached} of {of} servers"
@@ -341,6 +358,8 @@ fn reason_of(error: &Error) -> Reason {
             RefusedCode::Silent => Reason::RestoreGrace,
             RefusedCode::OtherInput => Reason::OtherInput,
             RefusedCode::ClocksDiffer => Reason::ClocksDiffer,
+            RefusedCode::OtherSchedule => Reason::OtherSchedule,
+            RefusedCode::Superseded => Reason::Superseded,
             RefusedCode::NotBegun => Reason::NotFound,
             _ => Reason::Internal,
         },

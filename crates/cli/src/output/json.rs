@@ -167,6 +167,33 @@ pub(crate) struct Once {
     /// How much longer the record of the completed run will be retained.
     kept_ms: Option<u64>,
     output: Option<RecordedOutput>,
+    /// Null if the key has no schedule.
+    schedule: Option<Schedule>,
+    /// The last 20 runs, oldest first. Empty in `once ls`.
+    runs: Vec<PastRun>,
+}
+
+/// The schedule of a run-once key.
+#[derive(Debug, Serialize)]
+struct Schedule {
+    expression: String,
+    zone: String,
+    /// The scheduled time of the latest run.
+    scheduled_at: String,
+    next: String,
+}
+
+/// One run in the history of a run-once key.
+#[derive(Debug, Serialize)]
+struct PastRun {
+    token: u64,
+    state: &'static str,
+    scheduled_at: Option<String>,
+    begun: String,
+    done: Option<String>,
+    host: String,
+    exit_code: Option<i32>,
+    is_forced: bool,
 }
 
 /// A command's recorded output. Invalid UTF-8 is replaced with U+FFFD.
@@ -205,11 +232,7 @@ impl From<&views::Once> for Once {
         let output = once.output.as_ref();
         Self {
             key: once.name.clone(),
-            state: match once.state {
-                views::OnceState::Running => "running",
-                views::OnceState::Done => "done",
-                _ => "interrupted",
-            },
+            state: once_state(once.state),
             is_overdue: once.is_overdue,
             asked: rfc3339(once.asked_stamp_ms),
             begun: rfc3339(once.begun_stamp_ms),
@@ -222,7 +245,37 @@ impl From<&views::Once> for Once {
             kept_ms: once.kept.map(ms),
             output: output
                 .map(|it| RecordedOutput { stdout: text(&it.result), stderr: text(&it.errors) }),
+            schedule: once.schedule.as_ref().map(|schedule| Schedule {
+                expression: schedule.expression.clone(),
+                zone: schedule.zone.clone(),
+                scheduled_at: rfc3339(schedule.at_stamp_ms),
+                next: rfc3339(schedule.next_stamp_ms),
+            }),
+            runs: once.history.iter().map(Into::into).collect(),
         }
+    }
+}
+
+impl From<&views::PastRun> for PastRun {
+    fn from(run: &views::PastRun) -> Self {
+        Self {
+            token: run.token,
+            state: once_state(run.state),
+            scheduled_at: run.scheduled_stamp_ms.map(rfc3339),
+            begun: rfc3339(run.begun_stamp_ms),
+            done: run.done_stamp_ms.map(rfc3339),
+            host: run.host.clone(),
+            exit_code: run.failed,
+            is_forced: run.is_forced,
+        }
+    }
+}
+
+const fn once_state(state: views::OnceState) -> &'static str {
+    match state {
+        views::OnceState::Running => "running",
+        views::OnceState::Done => "done",
+        _ => "interrupted",
     }
 }
 
@@ -306,6 +359,8 @@ pub(crate) struct Member {
     leader_priority: Option<u32>,
     request_percent: Option<u32>,
     is_better_leader: bool,
+    /// Whether the responding server could not reach this member. Null if it did not check.
+    is_down: Option<bool>,
 }
 
 impl From<&views::Owner> for Owner {
@@ -484,6 +539,7 @@ impl From<&views::ServerInfo> for Member {
             leader_priority: server.leader_priority,
             request_percent: server.request_percent,
             is_better_leader: server.is_better_leader,
+            is_down: server.is_down,
         }
     }
 }

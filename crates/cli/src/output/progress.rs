@@ -277,6 +277,19 @@ impl Progress {
         }
     }
 
+    /// Prints an event with the fields of the object `details`, if progress is reported as JSON.
+    /// Returns whether it was printed.
+    pub(crate) fn report(&self, event: &str, details: Value) -> bool {
+        let (Style::Json, Value::Object(mut event), Value::Object(details)) =
+            (self.form, self.event(event), details)
+        else {
+            return false;
+        };
+        event.extend(details);
+        print_line(&Value::Object(event).to_string());
+        true
+    }
+
     /// Prints a warning in every output mode, including `--quiet`.
     pub(crate) fn warn(&mut self, what: &str) {
         self.erase();

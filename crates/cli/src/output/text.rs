@@ -184,6 +184,11 @@ pub(crate) fn now_ms() -> u64 {
     u64::try_from(Timestamp::now().as_millisecond()).unwrap_or(0)
 }
 
+/// Formats a time as RFC 3339 in UTC, without fractions of a second.
+pub(crate) fn utc_seconds(time: SystemTime) -> String {
+    format!("{:.0}", Timestamp::try_from(time).unwrap_or(Timestamp::MAX))
+}
+
 /// Formats a Unix timestamp in milliseconds in the local time zone, such as `14:02:11`. The date is
 /// included unless it is today.
 pub(crate) fn local_time(unix_ms: u64) -> String {

@@ -7,5 +7,6 @@ pub(crate) mod channel;
 pub(crate) mod guardian;
 pub(crate) mod process_tree;
 pub(crate) mod recorder;
+pub(crate) mod relay;
 pub(crate) mod signals;
 pub(crate) mod supervisor;

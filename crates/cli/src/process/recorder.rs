@@ -2,9 +2,12 @@
 //!
 //! Clients with only read permission can see the recorded output, so the credentials that the
 //! command receives in `LOCKKEEPER_URL` are masked in it.
+//!
+//! The order of writes to two pipes is unknown. If stdout and stderr lead to the same file or pipe,
+//! as with `2>&1`, the command therefore gets one pipe for both.
 
 use std::collections::VecDeque;
-use std::io::{self, Read, Write};
+use std::io::{self, IsTerminal, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -13,15 +16,24 @@ use std::thread;
 use lockkeeper::views::Output;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{FileType, fstat};
 use rustix::pipe::{PipeFlags, pipe_with};
 use tokio::sync::oneshot;
+
+use super::relay;
 
 /// The maximum number of bytes retained from stdout and stderr together. The most recent bytes are
 /// retained.
 const RECORD_BYTES_MAX: usize = 32 << 10;
 
 /// The notice that precedes the recorded stderr if either stream was truncated.
-const TRUNCATION_NOTICE: &[u8] = b"lockkeeper: only the end of the output was kept\n";
+pub(crate) const TRUNCATION_NOTICE: &[u8] = b"lockkeeper: only the end of the output was kept\n";
+
+/// The notice that ends the recorded stderr if both streams were recorded as stdout.
+pub(crate) const MERGED_NOTICE: &[u8] = b"lockkeeper: the stored stdout includes stderr\n";
+
+/// The recorded stderr of a run whose output was not recorded.
+pub(crate) const NOT_STORED_NOTICE: &[u8] = b"lockkeeper: the output was not stored\n";
 
 /// The size of the read buffer, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -34,7 +46,8 @@ const DRAIN_BYTES_MAX: usize = 1 << 20;
 /// Captures and forwards a command's stdout and stderr.
 pub(crate) struct Recorder {
     result: Stream,
-    errors: Stream,
+    /// `None` if stderr shares the pipe of stdout.
+    errors: Option<Stream>,
 }
 
 struct Stream {
@@ -53,22 +66,21 @@ struct Stream {
 struct Tail {
     bytes: VecDeque<u8>,
     is_truncated: bool,
-    /// The text to mask, or empty if there is none.
-    secret: Arc<[u8]>,
+    /// The texts to mask. None of them is empty.
+    secrets: Arc<[String]>,
 }
 
 impl Tail {
     fn add(&mut self, chunk: &[u8]) {
-        // The secret may span two chunks. Mask it before truncating, which could split it.
-        let start = self.bytes.len().saturating_sub(self.secret.len());
+        // A secret may span two chunks. Mask it before truncating, which could split it.
+        let before = self.bytes.len();
         self.bytes.extend(chunk);
-        if !self.secret.is_empty() {
-            let mut rest = &mut self.bytes.make_contiguous()[start..];
-            while let Some(at) = rest.windows(self.secret.len()).position(|it| *it == *self.secret)
-            {
+        for secret in self.secrets.iter().map(String::as_bytes) {
+            let mut rest = &mut self.bytes.make_contiguous()[before.saturating_sub(secret.len())..];
+            while let Some(at) = rest.windows(secret.len()).position(|it| it == secret) {
                 rest = &mut rest[at..];
-                rest[..self.secret.len()].fill(b'*');
-                rest = &mut rest[self.secret.len()..];
+                rest[..secret.len()].fill(b'*');
+                rest = &mut rest[secret.len()..];
             }
         }
         self.drop_first(self.bytes.len().saturating_sub(RECORD_BYTES_MAX));
@@ -95,16 +107,20 @@ impl Tail {
 
 impl Recorder {
     /// Starts the threads that forward the command's output to this process's stdout and stderr.
-    /// `secret` is masked in the recorded output, but not in the forwarded output.
-    pub(crate) fn start(secret: &str) -> io::Result<Self> {
-        let tail = Tail { secret: secret.as_bytes().into(), ..Tail::default() };
+    /// `secrets` are masked in the recorded output, but not in the forwarded output.
+    pub(crate) fn start(secrets: Vec<String>) -> io::Result<Self> {
+        let tail = Tail { secrets: secrets.into(), ..Tail::default() };
         let result = Stream::to(io::stdout(), tail.clone())?;
-        Ok(Self { result, errors: Stream::to(io::stderr(), tail)? })
+        // A terminal has both streams by default, so its user has not asked to merge them.
+        let is_merged = has_one_destination() && !io::stdout().is_terminal();
+        let errors = (!is_merged).then(|| Stream::to(io::stderr(), tail)).transpose()?;
+        Ok(Self { result, errors })
     }
 
     /// Returns the stdout and stderr handles for the command.
     pub(crate) fn ends(&self) -> io::Result<[Stdio; 2]> {
-        Ok([self.result.end.try_clone()?.into(), self.errors.end.try_clone()?.into()])
+        let errors = self.errors.as_ref().unwrap_or(&self.result);
+        Ok([self.result.end.try_clone()?.into(), errors.end.try_clone()?.into()])
     }
 
     /// Returns the recorded output once all of it has been forwarded. Call this after the command
@@ -117,18 +133,32 @@ impl Recorder {
         is_cancelled: impl Future<Output = ()>,
     ) -> (Output, io::Result<()>) {
         let Self { result, errors } = self;
-        let kept = [Arc::clone(&result.kept), Arc::clone(&errors.kept)];
+        let kept = (Arc::clone(&result.kept), errors.as_ref().map(|it| Arc::clone(&it.kept)));
         let finish = async {
             let forwarded = result.end().await;
+            let Some(errors) = errors else { return forwarded };
             errors.end().await.and(forwarded)
         };
         let forwarded = tokio::select! {
             forwarded = finish => forwarded,
             () = is_cancelled => Ok(()),
         };
-        let [result, errors] = kept.map(|kept| kept.lock().clone());
+        let result = kept.0.lock().clone();
+        let errors = kept.1.map(|kept| kept.lock().clone()).unwrap_or_else(|| {
+            let notice = if result.bytes.is_empty() { &[] } else { MERGED_NOTICE };
+            Tail { bytes: notice.to_vec().into(), ..Tail::default() }
+        });
         (fit_to_limit(result, errors), forwarded)
     }
+}
+
+/// Returns whether this process's stdout and stderr lead to the same file, pipe or terminal.
+/// `/dev/null` does not count, because it has no order to keep.
+pub(crate) fn has_one_destination() -> bool {
+    let (Ok(out), Ok(errors)) = (fstat(io::stdout()), fstat(io::stderr())) else { return false };
+    let is_device = FileType::from_raw_mode(out.st_mode) == FileType::CharacterDevice;
+    (out.st_dev, out.st_ino) == (errors.st_dev, errors.st_ino)
+        && (!is_device || io::stdout().is_terminal())
 }
 
 /// Truncates stdout and stderr so that together they fit the size limit. The longer stream is
@@ -154,7 +184,7 @@ fn fit_to_limit(mut result: Tail, mut errors: Tail) -> Output {
 }
 
 impl Stream {
-    fn to(mut out: impl Write + Send + 'static, tail: Tail) -> io::Result<Self> {
+    fn to(mut out: impl Write + AsFd + Send + 'static, tail: Tail) -> io::Result<Self> {
         let (from, end) = pipe_with(PipeFlags::CLOEXEC)?;
         let (has_ended, running) = pipe_with(PipeFlags::CLOEXEC)?;
         let kept = Arc::new(Mutex::new(tail));
@@ -168,7 +198,9 @@ impl Stream {
 
     async fn end(self) -> io::Result<()> {
         let Self { end, running, finished, .. } = self;
-        drop((end, running));
+        // Close the pipe first, so that only background processes count as its writers.
+        drop(end);
+        drop(running);
         finished.await.unwrap_or(Ok(()))
     }
 }
@@ -179,7 +211,7 @@ impl Stream {
 fn forward(
     from: OwnedFd,
     has_ended: &OwnedFd,
-    out: &mut impl Write,
+    out: &mut (impl Write + AsFd),
     kept: &Mutex<Tail>,
 ) -> io::Result<()> {
     let mut written = Ok(());
@@ -198,6 +230,9 @@ fn forward(
             (!polled[0].revents().is_empty(), !polled[1].revents().is_empty())
         };
         if !has_bytes || left == 0 {
+            // A background process still has the pipe open. If no relay can be started, that
+            // process receives SIGPIPE at its next write.
+            let _ = out.as_fd().try_clone_to_owned().and_then(|to| relay::start(from.into(), to));
             return written;
         }
         let len = from.read(&mut chunk)?;
@@ -255,7 +290,7 @@ mod tests {
 
     #[test]
     fn secret_is_masked_across_chunks_and_before_truncation() {
-        let masking = || Tail { secret: b"lk1_secret"[..].into(), ..Tail::default() };
+        let masking = || Tail { secrets: ["lk1_secret".to_owned()].into(), ..Tail::default() };
         for size in 1..30 {
             let mut tail = masking();
             b"a=lk1_secret b=lk1_secret@".chunks(size).for_each(|chunk| tail.add(chunk));

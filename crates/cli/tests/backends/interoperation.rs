@@ -40,7 +40,7 @@ fn contenders(url: &str, lock: &str) -> u64 {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(lookup)
 }
 
-fn released() -> PathBuf {
+pub(crate) fn released() -> PathBuf {
     run(&mut command(repository("compat/released/build.sh"), "51a58a4")).trim().into()
 }
 

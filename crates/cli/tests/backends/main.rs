@@ -15,6 +15,7 @@ mod etcd;
 mod interoperation;
 mod native;
 mod scenarios;
+mod schedules;
 mod service;
 mod zookeeper;
 

@@ -23,6 +23,7 @@ fn backup_file_appears_only_when_complete() {
     let failed = Command::new("sh")
         .args(["-c", &no_file_may_grow])
         .env("XDG_STATE_HOME", home.path("."))
+        .env("HOME", home.path("."))
         .current_dir(home.path("."))
         .output();
     let failed = String::from_utf8(failed.unwrap().stderr).unwrap();

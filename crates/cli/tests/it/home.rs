@@ -69,6 +69,8 @@ impl Home {
         command
             .args(arguments)
             .env("XDG_STATE_HOME", self.directory.path())
+            .env("HOME", self.directory.path())
+            .env("LOCKKEEPER_CLIENT_CONFIG", "/dev/null")
             .env_remove("LOCKKEEPER_URL")
             .current_dir(self.directory.path())
             .stdin(Stdio::null());
@@ -80,6 +82,8 @@ impl Home {
         let mut command = Command::new("bash");
         command
             .env("XDG_STATE_HOME", self.directory.path())
+            .env("HOME", self.directory.path())
+            .env("LOCKKEEPER_CLIENT_CONFIG", "/dev/null")
             .env_remove("LOCKKEEPER_URL")
             .current_dir(self.directory.path())
             .stdin(Stdio::null());

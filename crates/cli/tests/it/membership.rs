@@ -224,3 +224,29 @@ fn using_the_client_port_as_the_peer_port_or_vice_versa_is_reported() {
     let peers = format!("lockkeeper://{}", group.peer(1));
     group.run_at(&peers, &["status"]).assert(69, &["this is the peer port"]);
 }
+
+#[test]
+fn every_server_reports_a_dead_or_frozen_member() {
+    let mut group = ServerGroup::of(3);
+    let leader = group.wait_for_leader(1);
+    let lost = leader % 3 + 1;
+    let assert_reported = |group: &ServerGroup| {
+        for id in (1..=3).filter(|id| *id != lost) {
+            let url = format!("lockkeeper://{}:2479", group.host(id));
+            for command in [&["status"][..], &["cluster", "status"]] {
+                let shown = group.run_at(&url, command).stdout;
+                assert!(shown.contains(&format!("server {lost} is down")), "{shown}");
+                assert!(!shown.contains(&format!("server {id} is down")), "{shown}");
+            }
+            let status = group.status(id).unwrap();
+            assert_eq!(status["members"][usize::try_from(lost - 1).unwrap()]["is_down"], true);
+        }
+    };
+    wait_for("no server is down", || {
+        (!group.run(&["status"]).stdout.contains("down")).then_some(())
+    });
+    group.signal(lost, Signal::STOP);
+    assert_reported(&group);
+    group.kill(lost);
+    assert_reported(&group);
+}

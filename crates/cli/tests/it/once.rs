@@ -46,8 +46,15 @@ fn second_caller_waits_and_receives_the_output_of_the_first() {
     assert_eq!(first.wait(), Some(0));
     second.assert(0, &["x: done at ", "this is its output", "out", "err"]);
     assert_eq!(home.read("log"), "ran\n");
-    let third = once(&home, &["-q"], "exit 1");
-    assert_eq!((third.code, &*third.stdout, &*third.stderr), (Some(0), "out\n", "err\n"));
+}
+
+#[test]
+fn replay_keeps_stdout_and_stderr_apart() {
+    let home = Home::new();
+    for script in ["echo out; echo err >&2", "exit 1"] {
+        let call = once(&home, &["-q"], script);
+        assert_eq!((call.code, &*call.stdout, &*call.stderr), (Some(0), "out\n", "err\n"));
+    }
 }
 
 #[test]

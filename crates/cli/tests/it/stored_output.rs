@@ -20,6 +20,12 @@ fn access_token_reaches_nested_commands_but_not_the_stored_output() {
     assert_eq!((ran.code, ran.stdout.trim()), (Some(0), url), "{ran:?}");
     let shown = group.run_at(url, &["once", "show", "a/job"]).stdout;
     assert!(shown.contains("lockkeeper://****") && !shown.contains("lk1_"), "{shown}");
+
+    std::fs::write(home.path("url"), format!("# the CI\n{}", created.stdout)).unwrap();
+    let line = ["once", "a/file", "--url", "file:url", "--", "cat", "url"];
+    Finished::run(&mut home.command(&line)).assert(0, &[]);
+    let shown = group.run_at(url, &["once", "show", "a/file"]).stdout;
+    assert!(shown.contains("lockkeeper://****") && !shown.contains("lk1_"), "{shown}");
 }
 
 #[test]

@@ -34,6 +34,8 @@ impl Terminal {
             .args(["--ctty", "--wait", "bash", "--norc", "--noprofile", "-i"])
             .current_dir(home.path("."))
             .env("XDG_STATE_HOME", home.path("."))
+            .env("HOME", home.path("."))
+            .env("LOCKKEEPER_CLIENT_CONFIG", "/dev/null")
             .env("LOCKKEEPER", LOCKKEEPER)
             .env("TERM", "xterm")
             .env("PS1", "$ ")

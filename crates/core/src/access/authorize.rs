@@ -103,11 +103,13 @@ impl StateMachine {
             Request::Acquire { lock, .. } | Request::Reenter { lock, .. } => {
                 self.access.require(ids, Right::Write, lock)
             }
-            Request::BeginOnce { acquire, .. } => match self.lock_of(session, acquire) {
-                Some(lock) => self.access.require(ids, Right::Write, &lock),
-                // The request is rejected later because the lock is not held.
-                None => Ok(()),
-            },
+            Request::BeginOnce { acquire, .. } | Request::BeginRun { acquire, .. } => {
+                match self.lock_of(session, acquire) {
+                    Some(lock) => self.access.require(ids, Right::Write, &lock),
+                    // The request is rejected later because the lock is not held.
+                    None => Ok(()),
+                }
+            }
             // Releasing a lock and recording the outcome of an authorized run require no right.
             Request::Release { .. } | Request::Cancel { .. } | Request::EndOnce { .. } => Ok(()),
         }

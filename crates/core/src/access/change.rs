@@ -317,7 +317,11 @@ impl Table {
 }
 
 /// Checks that a rule's name is a lock name, a znode path or [`EVERY_NAME`].
-fn check_rule_name(name: &str) -> Result<(), Refusal> {
+///
+/// # Errors
+///
+/// Fails if the name is invalid or too long.
+pub fn check_rule_name(name: &str) -> Result<(), Refusal> {
     if name.len() > LOCK_NAME_BYTES_MAX {
         return Err(Refusal::limit(Limit::LockNameBytes));
     }

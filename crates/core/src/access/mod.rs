@@ -28,7 +28,7 @@ mod record;
 mod waiters;
 
 pub(crate) use authorize::{may_use_tree, releases};
-pub use change::{AccessChange, AccessOp, AccessRecord};
+pub use change::{AccessChange, AccessOp, AccessRecord, check_rule_name};
 pub(crate) use id::Ids;
 pub use id::{SUPER_SCHEME, TOKEN_SCHEME};
 pub use quota::{ByteQuotaView, QuotaView};

@@ -43,6 +43,8 @@ impl FeatureLevel {
     /// The level from which withdrawing a right removes the client's queued lock requests, and a
     /// client needs no right to release its own etcd keys, leases and ephemeral znodes.
     pub const WITHDRAWN_RIGHTS: Self = Self(1);
+    /// The level from which run-once jobs have calendar schedules, extra runs and a history.
+    pub const SCHEDULES: Self = Self(1);
     /// The highest level that this program supports.
     pub const SUPPORTED: Self = Self(1);
 

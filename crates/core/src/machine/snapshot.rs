@@ -9,8 +9,9 @@
 //! Records are written in a fixed order, so equal states produce identical bytes:
 //!
 //! ```text
-//! Head · Features? · Silence? · OldCluster* · PendingGrant* · OnceHead? · Once*
-//!      · ForgottenOnce* · Access* · (Session · Connection? · Lease? · Ids? · Answer*)*
+//! Head · Features? · Silence? · OldCluster* · PendingGrant* · OnceHead?
+//!      · (Once · OnceDetails?)* · ForgottenOnce* · Access*
+//!      · (Session · Connection? · Lease? · Ids? · Answer*)*
 //!      · (Lock · (Hold · Handle*)* · Waiter*)* · (Data* · Znode)+ · (Data* · Upload)*
 //!      · KeyUsers? · Key* · Charge* · End
 //! ```
@@ -30,8 +31,8 @@
 //!   exist.
 //! - Version 4 is written once a command has arrived in [parts](crate::Part). Data longer than 1
 //!   MiB is split into `Data` records, which precede the record that holds the end of the data.
-//! - Version 5 adds `Features` and quotas. It is written once the [feature level](FeatureLevel) is
-//!   raised.
+//! - Version 5 adds `Features`, `OnceDetails` and quotas. It is written once the [feature
+//!   level](FeatureLevel) is raised.
 //!
 //! The reader treats its input as untrusted. Records are limited to 4 MiB, memory grows only with
 //! the records read, inconsistencies are errors, and the result must pass [`StateMachine::check`].
@@ -50,7 +51,7 @@ use crate::locks::{Hold, Lock, Ticket, Waiter};
 use crate::model::octets;
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
-use crate::once::{OnceHead, OnceRecord};
+use crate::once::{OnceDetails, OnceHead, OnceRecord};
 use crate::sessions::{CachedReply, Handle, Owner, QueueEntry, ReplyCache, Session};
 use crate::znodes::{Kind, ZnodeRecord};
 use crate::{
@@ -96,6 +97,9 @@ impl StateMachine {
         }
         for (name, record) in self.once.iter() {
             writer.write(&Record::Once(name, record.clone()))?;
+            if let Some(details) = record.details() {
+                writer.write(&Record::OnceDetails(name, details))?;
+            }
         }
         for name in self.once.iter_forgotten() {
             writer.write(&Record::ForgottenOnce(name))?;
@@ -291,6 +295,8 @@ enum Record<'a> {
     /// The size of a stored item, and the identities whose byte quotas it counts towards.
     #[serde(borrow)]
     Charge(ChargeRecord<'a>),
+    /// The schedules and the history of a run-once key.
+    OnceDetails(&'a str, OnceDetails),
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -474,6 +480,7 @@ impl Reader {
                 self.state.once.put(&name.into(), record);
                 Ok(())
             }
+            Record::OnceDetails(name, details) => self.add_once_details(name, details),
             Record::ForgottenOnce(name) => {
                 check_lock_name(name).map_err(|_| "a run-once key has an invalid name")?;
                 self.state.once.add_forgotten(&name.into());
@@ -655,6 +662,13 @@ impl Reader {
     fn session_mut(&mut self, id: SessionId) -> Result<&mut Session, String> {
         let session = self.state.sessions.get_mut(&id);
         session.ok_or_else(|| format!("a record refers to unknown session {id}"))
+    }
+
+    fn add_once_details(&mut self, name: &str, details: OnceDetails) -> Result<(), String> {
+        let record = self.state.once.get(name).filter(|_| self.version > 4).cloned();
+        let record = record.and_then(|record| record.with_details(details));
+        self.state.once.put(&name.into(), record.ok_or("run-once details do not fit their key")?);
+        Ok(())
     }
 
     fn finish(mut self) -> Result<StateMachine, String> {

@@ -347,6 +347,18 @@ pub enum Request<'a> {
         #[serde(borrow)]
         end: End<'a>,
     },
+    /// Like [`Request::BeginOnce`], but for a scheduled time or an extra run.
+    ///
+    /// Requires [`FeatureLevel::SCHEDULES`].
+    BeginRun {
+        /// The sequence number of the request that acquired the job's lock.
+        acquire: Number,
+        /// The parameters of the run. Its request time and interval are ignored.
+        #[serde(borrow)]
+        begin: Begin<'a>,
+        /// The kind of run.
+        kind: crate::RunKind,
+    },
 }
 
 /// The mode in which a lock is acquired. While a lock is in use, it is either a read-write lock

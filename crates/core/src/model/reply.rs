@@ -122,6 +122,12 @@ pub enum Refusal {
     Keys(KeyError),
     /// The etcd user lacks permission, or a change to etcd users or roles is invalid.
     KeyUser(UserError),
+    /// The schedule is malformed, or the cluster's feature level does not support schedules.
+    BadSchedule,
+    /// The run-once key has a different schedule.
+    OtherSchedule,
+    /// The run-once key already has a run for a later scheduled time.
+    Superseded,
 }
 
 impl Refusal {

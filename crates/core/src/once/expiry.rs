@@ -44,7 +44,7 @@ impl OnceRecord {
         let done = self.done.as_ref()?;
         if done.at_ms == UNCOUNTED {
             let done = Some(DoneRun { at_ms: time_ms, ..done.clone() });
-            return Some(Self { done, open: self.open.clone() });
+            return Some(Self { done, ..self.clone() });
         }
         if !self.open.is_empty() {
             return None;
@@ -54,10 +54,8 @@ impl OnceRecord {
             return Some(Self::default());
         }
         let is_output_over = done.output.is_some() && age_ms >= done.run.output_kept_ms();
-        is_output_over.then(|| Self {
-            done: Some(DoneRun { output: None, ..done.clone() }),
-            open: Vec::new(),
-        })
+        is_output_over
+            .then(|| Self { done: Some(DoneRun { output: None, ..done.clone() }), ..self.clone() })
     }
 }
 
@@ -75,6 +73,9 @@ impl Run {
 
     fn kept_or(&self, default_ms: u64) -> u64 {
         let keep_ms = if self.keep_ms == 0 { default_ms } else { self.keep_ms };
-        keep_ms.max(self.every_ms.saturating_mul(2))
+        match &self.calendar {
+            Some(calendar) => keep_ms.max(calendar.times.kept_ms()),
+            None => keep_ms.max(self.every_ms.saturating_mul(2)),
+        }
     }
 }

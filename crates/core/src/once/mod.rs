@@ -22,28 +22,36 @@
 //! - **Retention uses a logical clock.** The leader advances it from its monotonic clock with
 //!   [`Command::PassTime`](crate::Command::PassTime), so records never expire early.
 //! - **Only scheduling uses wall clocks.** They determine whether a periodic run is due. See
-//!   `schedule.rs`.
+//!   `schedule.rs` for intervals and `calendar.rs` for calendar schedules.
 
+mod calendar;
 mod expiry;
+mod history;
 mod schedule;
+mod table;
 mod view;
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use calendar::{Calendar, RunKind, ScheduleCheck, ScheduledTimes};
+pub(crate) use history::OnceDetails;
+pub use history::{PastRun, RunOutcome};
 pub use schedule::Schedule;
+pub(crate) use table::{OnceHead, OnceTable};
 pub use view::{OnceCounts, OnceStatus, OnceView};
 
-use crate::access::{Charges, OverQuota, Payer};
-use crate::collections::Shards;
+use self::table::{RestoreGap, forgotten_size_bytes};
+use crate::access::Payer;
 use crate::locks::Hold;
 use crate::model::{ApplyContext, Outcome, octets};
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
 use crate::{
-    Limit, LockName, Mode, Number, ONCE_ATTEMPTS_MAX, ONCE_BYTES_MAX, ONCE_INPUT_BYTES_MAX,
-    ONCE_RESULT_BYTES_MAX, Refusal, Reply, SessionId, Stamp, StateMachine, Token, check_lock_name,
+    FeatureLevel, Limit, LockName, Mode, Number, ONCE_ATTEMPTS_MAX, ONCE_BYTES_MAX,
+    ONCE_INPUT_BYTES_MAX, ONCE_RESULT_BYTES_MAX, Refusal, Reply, SessionId, Stamp, StateMachine,
+    Token, check_lock_name,
 };
 
 /// The parameters for starting a run-once job.
@@ -122,46 +130,6 @@ pub struct Output<'a> {
     pub errors: &'a [u8],
 }
 
-/// The records of all run-once keys.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct OnceTable {
-    records: Shards<LockName, OnceRecord, 1_024>,
-    /// An index of the keys that operators monitor. A key is included if it has an unfinished run
-    /// or if its job is periodic.
-    monitored: Shards<LockName, (), 256>,
-    /// The keys whose records an operator has deleted since the last restore. Their jobs are
-    /// assumed not to have run between the backup and the restore.
-    forgotten: Shards<LockName, (), 256>,
-    /// The estimated size in bytes of the records and of the keys in `forgotten`. It includes space
-    /// that is reserved for the results of unfinished runs.
-    bytes: usize,
-    /// The records that count towards byte quotas.
-    pub(crate) charges: Charges<LockName>,
-    pub(crate) head: OnceHead,
-}
-
-/// The state shared by all run-once keys.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct OnceHead {
-    /// The clock that controls record retention. Its value is the total elapsed time that the
-    /// cluster's leaders have measured, in milliseconds.
-    time_ms: u64,
-    /// The last key that was checked for expiry. The next batch starts after this key.
-    swept: Option<LockName>,
-    /// The period between a backup and its restore. A restore sets this field, because the backup
-    /// has no record of any job that ran in that period.
-    doubt: Option<RestoreGap>,
-}
-
-/// The period between a backup and its restore, during which jobs may have run without a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct RestoreGap {
-    /// The last timestamp in the backup.
-    since: Stamp,
-    /// The time of the restore.
-    until: Stamp,
-}
-
 /// The record of one run-once key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OnceRecord {
@@ -172,6 +140,9 @@ pub(crate) struct OnceRecord {
     /// no effect. They can be an earlier run that was interrupted and, during a retry, a copy of
     /// the newest run from before the retry.
     open: Vec<OpenRun>,
+    /// Earlier attempts and extra runs, oldest first. Snapshots store them as [`OnceDetails`].
+    #[serde(skip)]
+    history: Vec<PastRun>,
 }
 
 /// The fields common to completed and unfinished runs.
@@ -188,6 +159,9 @@ struct Run {
     pid: u32,
     /// The start time of the latest attempt.
     begun: Stamp,
+    /// The schedule, if the run belongs to a scheduled time. Snapshots store it as [`OnceDetails`].
+    #[serde(skip)]
+    calendar: Option<Arc<Calendar>>,
 }
 
 /// A run that is in progress or interrupted.
@@ -237,16 +211,25 @@ impl OnceRecord {
         open.or_else(|| self.done.as_ref().map(|done| &done.run))
     }
 
+    /// Iterates over the stored runs, starting with the completed run.
+    fn runs(&self) -> impl Iterator<Item = &Run> {
+        self.done.iter().map(|done| &done.run).chain(self.open.iter().map(|open| &open.run))
+    }
+
     /// Returns an upper estimate of the record's size in bytes, including space reserved for
     /// pending results.
     fn size_bytes(&self, name: &str) -> usize {
-        let of_run = |run: &Run| run.input.len() + run.host.len() + RECORD_BYTES;
+        let of_run = |run: &Run| {
+            let calendar = run.calendar.as_deref().map_or(0, Calendar::size_bytes);
+            run.input.len() + run.host.len() + calendar + RECORD_BYTES
+        };
         let done = self.done.iter().map(|done| {
             let output = done.output.as_ref();
             of_run(&done.run) + output.map_or(0, StoredOutput::len)
         });
         let open = self.open.iter().map(|open| of_run(&open.run) + ONCE_RESULT_BYTES_MAX);
-        name.len() + done.chain(open).sum::<usize>()
+        let history = self.history.iter().map(PastRun::size_bytes);
+        name.len() + done.chain(open).chain(history).sum::<usize>()
     }
 
     /// Returns whether the list of unfinished runs is well formed. Only the newest run may be a
@@ -263,141 +246,50 @@ impl OnceRecord {
     }
 }
 
-impl OnceTable {
-    pub(crate) fn get(&self, name: &str) -> Option<&OnceRecord> {
-        self.records.get(name)
-    }
-
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&LockName, &OnceRecord)> {
-        self.records.iter()
-    }
-
-    pub(crate) fn is_unused(&self) -> bool {
-        self.records.len() == 0 && self.head == OnceHead::default()
-    }
-
-    /// Replaces the record of a key. An empty record deletes the key.
-    pub(crate) fn put(&mut self, name: &LockName, record: OnceRecord) {
-        self.bytes -= self.records.get(name).map_or(0, |record| record.size_bytes(name));
-        let is_kept = record.newest().is_some();
-        if is_kept && record.is_monitored() {
-            self.monitored.insert(name.clone(), ());
-        } else {
-            self.monitored.remove(name);
-        }
-        if is_kept {
-            self.bytes += record.size_bytes(name);
-            self.charges.resize(name, record.size_bytes(name) as u64);
-            self.records.insert(name.clone(), record);
-        } else {
-            self.charges.remove(name);
-            self.records.remove(name);
-        }
-    }
-
-    /// Stores a record in which an attempt has begun, if there is space for it and its result.
-    fn put_begun(
-        &mut self,
-        name: &LockName,
-        record: OnceRecord,
-        payer: Option<&Payer>,
-    ) -> Result<(), Refusal> {
-        let before = self.get(name).map_or(0, |record| record.size_bytes(name));
-        let bytes = record.size_bytes(name);
-        if self.bytes - before + bytes > ONCE_BYTES_MAX {
-            return Err(Refusal::limit(Limit::OnceBytes));
-        }
-        let admitted = self.charges.admit(name, bytes as u64, payer);
-        admitted
-            .map_err(|OverQuota { max }| Refusal::LimitReached { limit: Limit::ByteQuota, max })?;
-        self.put(name, record);
-        self.charges.set(name, bytes as u64, payer);
-        Ok(())
-    }
-
-    /// Iterates over the keys whose records an operator has deleted since the last restore.
-    pub(crate) fn iter_forgotten(&self) -> impl Iterator<Item = &LockName> {
-        self.forgotten.iter().map(|(name, ())| name)
-    }
-
-    /// Records that a key's job is assumed not to have run between the backup and the restore.
-    pub(crate) fn add_forgotten(&mut self, name: &LockName) {
-        if self.forgotten.get(name).is_none() {
-            self.bytes += forgotten_size_bytes(name);
-            self.forgotten.insert(name.clone(), ());
-        }
-    }
-
-    /// Clears the set of forgotten keys. This is called when an operator declares that no job ran
-    /// between the backup and the restore, or when there is another restore.
-    fn clear_forgotten(&mut self) {
-        self.bytes -= self.iter_forgotten().map(|name| forgotten_size_bytes(name)).sum::<usize>();
-        self.forgotten = Shards::default();
-    }
-
-    /// Returns the records as they should be after a restore. `since` is the last timestamp in the
-    /// backup, and `now` is the time of the restore.
-    pub(crate) fn restored(&self, since: Stamp, now: Stamp) -> Self {
-        let mut restored = self.clone();
-        restored.clear_forgotten();
-        let since = self.head.doubt.map_or(since, |doubt| doubt.since.min(since));
-        restored.head.doubt = Some(RestoreGap { since, until: now });
-        restored
-    }
-
-    /// Checks the invariants of the run-once records.
-    ///
-    /// # Errors
-    ///
-    /// Returns a description of the first violated invariant.
-    pub(crate) fn check(&self) -> Result<(), String> {
-        let (mut bytes, mut monitored) = (0, 0);
-        for (name, record) in self.records.iter() {
-            let is_valid = record.newest().is_some()
-                && record.is_in_order()
-                && record.open.iter().all(|open| {
-                    let attempts = &open.attempts;
-                    !attempts.is_empty() && attempts.is_sorted_by(|one, next| one < next)
-                });
-            if !is_valid || self.monitored.get(name).is_some() != record.is_monitored() {
-                return Err(format!("the run-once record of {name:?} is inconsistent"));
-            }
-            bytes += record.size_bytes(name);
-            monitored += usize::from(record.is_monitored());
-        }
-        bytes += self.iter_forgotten().map(|name| forgotten_size_bytes(name)).sum::<usize>();
-        if self.head.doubt.is_none() && self.forgotten.len() > 0 {
-            return Err(
-                "run-once keys are exempt from a restore gap that does not exist".to_owned()
-            );
-        }
-        let has_size = |name: &LockName, bytes| {
-            self.get(name).is_some_and(|record| record.size_bytes(name) as u64 == bytes)
-        };
-        if !self.charges.is_consistent(has_size) {
-            return Err("a charge for a run-once record is wrong".to_owned());
-        }
-        if (bytes, monitored) != (self.bytes, self.monitored.len()) {
-            return Err("the size or index of the run-once records is wrong".to_owned());
-        }
-        Ok(())
-    }
-}
-
 impl StateMachine {
     /// Records the start of an attempt, or reports that the job is already completed or
-    /// interrupted.
+    /// interrupted. `kind` is `None` for one-time jobs and intervals.
     pub(crate) fn begin_once(
         &mut self,
-        session: SessionId,
-        acquire: Number,
-        begin: &Begin<'_>,
+        (session, acquire): (SessionId, Number),
+        (begin, kind): (&Begin<'_>, Option<&RunKind>),
         payer: Option<&Payer>,
         context: &ApplyContext<'_>,
     ) -> Outcome {
         begin.check()?;
-        let (name, token) = self.exclusive_hold(session, acquire)?;
-        begin.schedule.check_clock(context.leader_time)?;
+        let scheduled = match kind {
+            Some(_) if self.feature_level < FeatureLevel::SCHEDULES => {
+                return Err(Refusal::BadSchedule);
+            }
+            Some(RunKind::Scheduled(calendar, check)) if calendar.is_valid() => {
+                Some((calendar, *check))
+            }
+            Some(RunKind::Scheduled(..)) => return Err(Refusal::BadSchedule),
+            Some(RunKind::Extra) | None => None,
+        };
+        let hold = self.exclusive_hold(session, acquire)?;
+        let mut run = Run::new(begin, self, session, context.at);
+        if kind == Some(&RunKind::Extra) {
+            return self.begin_extra(hold, &run, payer);
+        }
+        let mut schedule = begin.schedule;
+        if let Some((calendar, _)) = scheduled {
+            schedule = calendar.as_interval(schedule.now);
+            (run.asked, run.every_ms) = (schedule.asked, schedule.every_ms);
+            run.calendar = Some(Arc::clone(calendar));
+        }
+        schedule.check_clock(context.leader_time)?;
+        let check = scheduled.map(|(_, check)| check).unwrap_or_default();
+        self.begin_if_due(hold, run, (begin, check), payer)
+    }
+
+    fn begin_if_due(
+        &mut self,
+        (name, token): (LockName, Token),
+        run: Run,
+        (begin, check): (&Begin<'_>, ScheduleCheck),
+        payer: Option<&Payer>,
+    ) -> Outcome {
         let mut record = self.once.get(&name).cloned().unwrap_or_default();
         let newest = record.newest();
         let is_other = newest.is_some_and(|run| run.conflicts_with_input(begin.input));
@@ -412,37 +304,38 @@ impl StateMachine {
             };
         }
 
-        let run = Run::new(begin, self, session, context.at);
-        let is_due = begin.schedule.is_due(newest)?;
-        let gap = self.once.head.doubt.filter(|doubt| {
+        let is_due = match &run.calendar {
+            Some(calendar) => calendar.is_due(check, newest, &begin.schedule)?,
+            None => begin.schedule.is_due(newest)?,
+        };
+        let gap = self.once.head.doubt.filter(|gap| {
             self.once.forgotten.get(&name).is_none()
-                && begin.schedule.may_have_run_during(doubt, newest)
+                && match &run.calendar {
+                    Some(calendar) => calendar.times.may_have_run_during(gap),
+                    None => begin.schedule.may_have_run_during(gap, newest),
+                }
         });
-        let interrupted = if is_due {
-            if let Some(RestoreGap { since, .. }) = gap
-                && begin.again == Again::Ask
-            {
-                return Ok(Reply::Begun(Begun::Interrupted { attempts: Vec::new(), since }));
+        if let Some(RestoreGap { since, .. }) = gap
+            && is_due
+            && begin.again == Again::Ask
+        {
+            return Ok(Reply::Begun(Begun::Interrupted { attempts: Vec::new(), since }));
+        }
+        if !is_due && is_other {
+            return Err(Refusal::OtherInput);
+        }
+        if !is_due && let Some(reply) = record.reply_without_retry(begin.again)? {
+            if record.adopt_schedule(run, check) {
+                self.once.put_begun(&name, record, payer)?;
             }
-            record.begin_run(run, token)
-        } else {
-            if is_other {
-                return Err(Refusal::OtherInput);
-            }
-            let Some(OpenRun { run: open, attempts, .. }) = record.open.last() else {
-                return Ok(Reply::Begun(Begun::Done));
-            };
-            match begin.again {
-                Again::Ask => {
-                    let (attempts, since) = (attempts.clone(), open.begun);
-                    return Ok(Reply::Begun(Begun::Interrupted { attempts, since }));
-                }
-                Again::Repeat if attempts.len() >= ONCE_ATTEMPTS_MAX => {
-                    return Err(Refusal::limit(Limit::OnceAttempts));
-                }
-                Again::Repeat | Again::Settled => {}
-            }
-            record.repeat_run(run, token, begin.again == Again::Settled)
+            return Ok(Reply::Begun(reply));
+        }
+        if self.feature_level >= FeatureLevel::SCHEDULES {
+            record.history = record.recent_attempts();
+        }
+        let interrupted = match is_due {
+            true => record.begin_run(run, token),
+            false => record.repeat_run(run, token, begin.again == Again::Settled),
         };
         #[cfg(feature = "mutations")]
         if mutated(Mutation::BeginUnrecorded) {
@@ -463,6 +356,10 @@ impl StateMachine {
         end.check()?;
         let (name, token) = self.exclusive_hold(session, acquire)?;
         let mut record = self.once.get(&name).cloned().unwrap_or_default();
+        if record.end_extra(token, end, context.at) {
+            self.once.put(&name, record);
+            return Ok(Reply::Done);
+        }
         // An attempt has one outcome, so a failed attempt cannot later be reported as having no
         // effect.
         let is_own = |open: &mut OpenRun| open.is_running_under(token);
@@ -558,6 +455,39 @@ impl StateMachine {
 }
 
 impl OnceRecord {
+    /// Returns the reply to a call for which no new run is due, or `None` if the call retries the
+    /// interrupted run.
+    fn reply_without_retry(&self, again: Again) -> Result<Option<Begun>, Refusal> {
+        let Some(OpenRun { run, attempts, .. }) = self.open.last() else {
+            return Ok(Some(Begun::Done));
+        };
+        match again {
+            Again::Ask => {
+                Ok(Some(Begun::Interrupted { attempts: attempts.clone(), since: run.begun }))
+            }
+            Again::Repeat if attempts.len() >= ONCE_ATTEMPTS_MAX => {
+                Err(Refusal::limit(Limit::OnceAttempts))
+            }
+            Again::Repeat | Again::Settled => Ok(None),
+        }
+    }
+
+    /// Gives the newest run the schedule of a call that started no run, if the call replaces the
+    /// schedule or the run has none. Returns whether the record changed.
+    fn adopt_schedule(&mut self, call: Run, check: ScheduleCheck) -> bool {
+        let open = self.open.last_mut().map(|open| &mut open.run);
+        let Some(newest) = open.or_else(|| self.done.as_mut().map(|done| &mut done.run)) else {
+            return false;
+        };
+        let is_adopted = call.calendar.is_some()
+            && newest.calendar != call.calendar
+            && (check == ScheduleCheck::Replace || newest.calendar.is_none());
+        if is_adopted {
+            (newest.calendar, newest.every_ms) = (call.calendar, call.every_ms);
+        }
+        is_adopted
+    }
+
     /// Starts a new run and returns the fencing tokens of interrupted attempts.
     fn begin_run(&mut self, run: Run, token: Token) -> Vec<Token> {
         self.drop_pre_retry_state();
@@ -637,6 +567,7 @@ impl Run {
             host: owner.map_or("", |owner| &owner.host).into(),
             pid: owner.map_or(0, |owner| owner.pid),
             begun: at,
+            calendar: None,
         }
     }
 
@@ -648,6 +579,7 @@ impl Run {
             every_ms: if self.every_ms == 0 { earlier.every_ms } else { self.every_ms },
             keep_ms: if self.keep_ms == 0 { earlier.keep_ms } else { self.keep_ms },
             input: if self.input.is_empty() { earlier.input.clone() } else { self.input },
+            calendar: self.calendar.or_else(|| earlier.calendar.clone()),
             ..self
         }
     }
@@ -682,11 +614,6 @@ impl End<'_> {
             _ => Ok(()),
         }
     }
-}
-
-/// Returns the estimated number of bytes needed to store `name` in the set of forgotten keys.
-fn forgotten_size_bytes(name: &str) -> usize {
-    name.len() + RECORD_BYTES
 }
 
 /// Returns the fencing tokens of all attempts of the given runs, oldest first.

@@ -35,7 +35,7 @@ impl Schedule {
     /// Checks that the client's clock and the leader's clock differ by at most 10% of the job's
     /// interval.
     pub(super) fn check_clock(&self, leader: Stamp) -> Result<(), Refusal> {
-        let is_near = self.now.0.abs_diff(leader.0) <= self.every_ms / 10;
+        let is_near = self.now.0.abs_diff(leader.0) <= self.every_ms.min(ONCE_INTERVAL_MS_MAX) / 10;
         if self.every_ms == 0 || is_near {
             return Ok(());
         }

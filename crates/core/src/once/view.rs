@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use super::{OnceRecord, Run, StoredOutput};
+use super::{Calendar, OnceRecord, PastRun, Run, RunOutcome, StoredOutput};
 use crate::{LockName, Stamp, StateMachine, Token};
 
 /// The status of the latest run of a run-once key.
@@ -49,6 +49,8 @@ pub struct OnceView {
     /// If the run has completed, the minimum time for which its record will still be retained, in
     /// milliseconds.
     pub kept_ms: Option<u64>,
+    /// The schedule of the latest run, if it has one.
+    pub calendar: Option<Calendar>,
 }
 
 /// Statistics about run-once keys.
@@ -66,14 +68,17 @@ pub struct OnceCounts {
 
 impl OnceView {
     /// Returns whether the next run is overdue at time `now`, which means that it is late by more
-    /// than 10% of the interval.
+    /// than 10% of the interval. With a schedule, the tolerance is at most one hour.
     #[must_use]
     pub fn is_overdue(&self, now: Stamp) -> bool {
-        is_overdue(self.every_ms, self.asked, now)
+        is_overdue(self.calendar.as_ref(), self.every_ms, self.asked, now)
     }
 }
 
-fn is_overdue(every_ms: u64, requested_at: Stamp, now: Stamp) -> bool {
+fn is_overdue(calendar: Option<&Calendar>, every_ms: u64, requested_at: Stamp, now: Stamp) -> bool {
+    if let Some(calendar) = calendar {
+        return now > calendar.times.overdue_after();
+    }
     let latest = requested_at.0.saturating_add(every_ms).saturating_add(every_ms / 10);
     every_ms > 0 && now.0 > latest
 }
@@ -84,6 +89,19 @@ impl StateMachine {
     pub fn once(&self, name: &str) -> Option<OnceView> {
         let (name, record) = self.once.records.get_key_value(name)?;
         self.view_once(name, record, true)
+    }
+
+    /// Returns the last 20 attempts of a run-once key, oldest first.
+    #[must_use]
+    pub fn once_history(&self, name: &str) -> Vec<PastRun> {
+        let mut runs = self.once.get(name).map(OnceRecord::recent_attempts).unwrap_or_default();
+        let lock = self.locks.get(name);
+        for run in runs.iter_mut().filter(|run| run.outcome == RunOutcome::Unknown) {
+            if lock.is_some_and(|lock| lock.hold(run.token).is_some()) {
+                run.outcome = RunOutcome::Running;
+            }
+        }
+        runs
     }
 
     /// Lists up to `count_max` run-once keys that start with `prefix` and sort after `after`. The
@@ -144,7 +162,8 @@ impl StateMachine {
             let Some(record) = self.once.records.get(name) else { continue };
             let is_interrupted = !record.open.is_empty() && !self.is_running(name, record);
             counts.interrupted += usize::from(is_interrupted);
-            let is_late = |run: &Run| is_overdue(run.every_ms, run.asked, now);
+            let is_late =
+                |run: &Run| is_overdue(run.calendar.as_deref(), run.every_ms, run.asked, now);
             counts.overdue += usize::from(record.newest().is_some_and(is_late));
         }
         counts
@@ -198,6 +217,7 @@ impl StateMachine {
                 .map(|output| (output.result.to_vec(), output.errors.to_vec())),
             failed: failure.map(|failure| failure.code),
             kept_ms: done.map(|done| done.run.kept_ms().saturating_sub(age_ms(done.at_ms))),
+            calendar: run.calendar.as_deref().cloned(),
         })
     }
 }

@@ -126,7 +126,9 @@ impl From<&Request<'_>> for RequestKind {
             Request::Acquire { .. } | Request::Reenter { .. } => Self::Entry,
             Request::Release { acquire } => Self::Release(acquire),
             Request::Cancel { acquire } => Self::Cancel(acquire),
-            Request::BeginOnce { acquire, .. } => Self::BeginOnce(acquire),
+            Request::BeginOnce { acquire, .. } | Request::BeginRun { acquire, .. } => {
+                Self::BeginOnce(acquire)
+            }
             Request::EndOnce { acquire, .. } => Self::EndOnce(acquire),
         }
     }

@@ -70,13 +70,18 @@ impl StateMachine {
             Request::Release { acquire } | Request::Cancel { acquire } if acquire == number => {
                 Err(Refusal::NumberReused)
             }
-            Request::BeginOnce { acquire, ref begin } => {
+            Request::BeginOnce { acquire, ref begin }
+            | Request::BeginRun { acquire, ref begin, .. } => {
+                let kind = match request {
+                    Request::BeginRun { kind, .. } => Some(kind),
+                    _ => None,
+                };
                 let own = self.sessions.get(&session).and_then(|client| client.ids.as_ref());
                 let payer = match ids {
                     Some(ids) => self.payer(ids.iter().copied(), &self.once.charges),
                     None => own.and_then(|own| self.payer(own.iter(), &self.once.charges)),
                 };
-                self.begin_once(session, acquire, begin, payer.as_ref(), context)
+                self.begin_once((session, acquire), (begin, kind), payer.as_ref(), context)
             }
             Request::EndOnce { acquire, ref end } => self.end_once(session, acquire, end, context),
             Request::Release { acquire } => self.release(session, acquire, context),

@@ -254,6 +254,7 @@ impl Model {
             Request::Cancel { acquire } => (RequestKind::Cancel(acquire.0), ""),
             Request::BeginOnce { acquire, .. } => (RequestKind::BeginOnce(acquire.0), ""),
             Request::EndOnce { acquire, .. } => (RequestKind::EndOnce(acquire.0), ""),
+            Request::BeginRun { .. } => unreachable!("the client crate has the model of schedules"),
         };
         if let Some((_, was, reply)) = session.replies.iter().find(|(n, ..)| *n == number) {
             let is_same = *was == kind;
@@ -287,6 +288,7 @@ impl Model {
                 let held = self.exclusive_hold(id, acquire);
                 done(held.and_then(|held| self.once.end(&held, end, self.now)))
             }
+            Request::BeginRun { .. } => unreachable!(),
         };
         if kind != RequestKind::Entry || matches!(reply, Reply::Refused(_)) {
             self.keep(id, number, kind, reply.clone());

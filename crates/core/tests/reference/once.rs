@@ -218,6 +218,7 @@ impl OnceModel {
             }
         };
         Some(OnceView {
+            calendar: None,
             name: key.into(),
             status: match newest.outcome {
                 Outcome::Done { .. } => OnceStatus::Done,

@@ -185,7 +185,22 @@ impl<'a> Admin<'a> {
     ///
     /// Only the [common errors](Admin#errors).
     pub async fn cluster(&self) -> Result<ClusterInfo, Error> {
-        let query = request::Body::ClusterStatus(native::ClusterStatus {});
+        self.query_cluster(false).await
+    }
+
+    /// Like [`Admin::cluster`], but the responding server also connects to all other servers, and
+    /// reports which of them are [down](crate::views::ServerInfo::is_down). This can take a few
+    /// seconds. Released servers that do not support the check omit the result.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Admin#errors).
+    pub async fn probe_cluster(&self) -> Result<ClusterInfo, Error> {
+        self.query_cluster(true).await
+    }
+
+    async fn query_cluster(&self, probe: bool) -> Result<ClusterInfo, Error> {
+        let query = request::Body::ClusterStatus(native::ClusterStatus { probe });
         match self.call(query, Kind::Repeatable).await? {
             response::Body::Cluster(cluster) => Ok(cluster.into()),
             other => Err(unexpected(&other)),
@@ -265,7 +280,9 @@ impl<'a> Admin<'a> {
             query.count_max = u32::try_from(wanted - items.len()).unwrap_or(u32::MAX);
             let page = self.onces_page(query.clone()).await?;
             let last = page.items.last().filter(|_| page.more).map(|key| key.name.clone());
-            let is_noted = |key: &Once| key.state != OnceState::Done || key.every.is_some();
+            let is_noted = |key: &Once| {
+                key.state != OnceState::Done || key.every.is_some() || key.schedule.is_some()
+            };
             items.extend(page.items.into_iter().filter(|key| !noted || is_noted(key)));
             match last {
                 Some(last) if items.len() < wanted => query.after = last,

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::future::Future;
 use std::ops::Deref;
+use std::time::{Duration, SystemTime};
 
 use lockkeeper_wire::native::{self, begin_once, begun, end_once, request};
 use serde::Serialize;
@@ -30,6 +31,8 @@ const RESULT_BYTES_MAX: usize = 32 << 10;
 pub struct Attempt {
     guard: Guard,
     interrupted: Vec<u64>,
+    scheduled_ms: Option<u64>,
+    is_extra: bool,
 }
 
 /// An interrupted run whose outcome is unknown. This value holds the key's lock until the caller
@@ -38,13 +41,20 @@ pub struct Attempt {
 pub struct Undecided {
     guard: Guard,
     attempts: Vec<u64>,
-    begin: Begin,
+    begin: Box<Begin>,
     requested_at: Boottime,
 }
 
 impl Attempt {
-    pub(super) const fn new(guard: Guard, interrupted: Vec<u64>) -> Self {
-        Self { guard, interrupted }
+    pub(super) fn new(guard: Guard, interrupted: Vec<u64>, begin: &Begin) -> Self {
+        let scheduled_ms = begin.times.as_ref().map(|times| times.at_stamp_ms);
+        Self { guard, interrupted, scheduled_ms, is_extra: begin.is_extra }
+    }
+
+    /// Returns the scheduled time that the call belongs to, or `None` if it has no schedule.
+    #[must_use]
+    pub fn scheduled_at(&self) -> Option<SystemTime> {
+        self.scheduled_ms.map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms))
     }
 
     /// Returns a [`Lease`] that other tasks can use to observe the key's lock. It does not keep the
@@ -100,7 +110,7 @@ impl Attempt {
     /// The same errors as [`Attempt::done`].
     pub async fn done_with(self, output: Output) -> Result<(), Error> {
         check_len(&output).map_err(|why| no_result(self.name(), why))?;
-        end(self.guard, end_once::End::Done(output.into())).await
+        end(self, end_once::End::Done(output.into())).await
     }
 
     /// Records that this attempt had no effect, which restores the key's previous state.
@@ -109,7 +119,7 @@ impl Attempt {
     ///
     /// The same errors as [`Attempt::done`].
     pub async fn undone(self) -> Result<(), Error> {
-        end(self.guard, end_once::End::Undone(true)).await
+        end(self, end_once::End::Undone(true)).await
     }
 
     /// Records that the job failed and may be partly done. The key enters the interrupted state,
@@ -120,7 +130,7 @@ impl Attempt {
     /// The same errors as [`Attempt::done`].
     pub async fn failed(self, code: i32, output: Output) -> Result<(), Error> {
         let output = Some(output.into());
-        end(self.guard, end_once::End::Failed(native::Failed { code, output })).await
+        end(self, end_once::End::Failed(native::Failed { code, output })).await
     }
 }
 
@@ -144,13 +154,13 @@ fn check_len(output: &Output) -> Result<(), String> {
 }
 
 impl Undecided {
-    pub(super) const fn new(
+    pub(super) fn new(
         guard: Guard,
         attempts: Vec<u64>,
         begin: Begin,
         requested_at: Boottime,
     ) -> Self {
-        Self { guard, attempts, begin, requested_at }
+        Self { guard, attempts, begin: Box::new(begin), requested_at }
     }
 
     /// Returns the fencing tokens of all attempts with unknown outcomes, oldest first. There are
@@ -193,7 +203,7 @@ impl Undecided {
         let Self { guard, begin, requested_at, .. } = self;
         let begun = begin.call(&guard, requested_at, again, None).await?;
         match begun.state() {
-            begun::State::Now => Ok(Attempt::new(guard, begun.attempts)),
+            begun::State::Now => Ok(Attempt::new(guard, begun.attempts, &begin)),
             _ => Err(Error::Unknown {
                 message: format!("unexpected response from the server: {begun:?}"),
             }),
@@ -202,7 +212,8 @@ impl Undecided {
 }
 
 /// Records the outcome of an attempt, and releases the lock after the servers respond.
-async fn end(guard: Guard, end: end_once::End) -> Result<(), Error> {
+async fn end(attempt: Attempt, end: end_once::End) -> Result<(), Error> {
+    let Attempt { guard, is_extra, .. } = attempt;
     guard.check()?;
     let settings = &guard.shared_session().settings;
     let (background, timeouts) = (settings.background.clone(), settings.connect_timeout);
@@ -213,6 +224,15 @@ async fn end(guard: Guard, end: end_once::End) -> Result<(), Error> {
         #[cfg(feature = "mutations")]
         let response = match response {
             Err(_) if mutated(Mutation::StoreWhenLost) => Ok(Outcome::Done),
+            response => response,
+        };
+        let response = match response {
+            // An extra run is not stored if its key has no record.
+            Err(Error::Refused(rejection))
+                if is_extra && rejection.code == RefusedCode::NotBegun =>
+            {
+                Ok(Outcome::Done)
+            }
             response => response,
         };
         response.map_err(|error| match error {

@@ -5,6 +5,10 @@
 
 mod attempt;
 mod input;
+#[cfg(feature = "schedule")]
+mod schedule;
+#[cfg(feature = "schedule")]
+mod scheduled;
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -25,6 +29,11 @@ use crate::settings::Settings;
 use crate::views::{self, Once, Output, QueueView};
 
 pub use attempt::{Attempt, Undecided};
+#[cfg(feature = "schedule")]
+pub use schedule::Schedule;
+
+/// How early a call may start and still belong to a scheduled time.
+pub(crate) const EARLY_MS_MAX: u64 = 30_000;
 
 /// A request to run a job once, created by [`Client::once`]. Call [`OnceRequest::begin`] to send
 /// it.
@@ -45,6 +54,14 @@ struct Begin {
     every_ms: u64,
     keep_ms: u64,
     repeats: bool,
+    is_extra: bool,
+    #[cfg(feature = "schedule")]
+    schedule: Option<Schedule>,
+    #[cfg(feature = "schedule")]
+    started_ms: Option<u64>,
+    /// The call's scheduled time, which is determined when the call starts.
+    times: Option<native::Schedule>,
+    check: begin_once::ScheduleCheck,
 }
 
 /// The state of a run-once key after this client has acquired its lock.
@@ -87,9 +104,10 @@ impl OnceRequest {
         self
     }
 
-    /// Runs the job once per interval. A new run starts only if at least 90% of `interval` has
-    /// passed since the previous run was requested. A call that comes sooner returns the result of
-    /// the latest run. If that run is still in progress, the call waits for it.
+    /// Sets a minimum interval between runs. A new run starts only if at least 90% of `interval`
+    /// has passed since the previous run was requested. A call that comes sooner returns the result
+    /// of the latest run. If that run is still in progress, the call waits for it. For a job that
+    /// runs at fixed times, use `schedule` instead.
     ///
     /// The interval can range from 1 s to 400 days. If the caller's clock differs from the leader's
     /// by more than 10% of the interval, the request fails with [`RefusedCode::ClocksDiffer`].
@@ -102,7 +120,8 @@ impl OnceRequest {
     /// again.
     ///
     /// By default, the result is retained for 24 hours and the completion record for 15 days. With
-    /// [`OnceRequest::every`], both are retained for at least two intervals.
+    /// [`OnceRequest::every`], both are retained for at least two intervals, and with a schedule
+    /// until two further scheduled times have passed.
     pub fn keep(mut self, time: Duration) -> Self {
         self.begin.keep_ms = millis(time).max(1);
         self
@@ -143,6 +162,14 @@ impl OnceRequest {
         self
     }
 
+    /// Makes an extra run under the key's lock, whatever the key's state. The run is listed in the
+    /// history of the key, if the key has a record. It changes nothing else: its result is not
+    /// stored, it resolves no interrupted run, and it does not count as a periodic run.
+    pub fn force(mut self) -> Self {
+        self.begin.is_extra = true;
+        self
+    }
+
     /// Acquires the key's lock and returns the state of the key. If the result is [`Begun::Now`], a
     /// majority of the servers has recorded the start of the run.
     ///
@@ -174,6 +201,10 @@ impl OnceRequest {
             return Err(Error::Config(input_error));
         }
         let requested_at = self.lock.client().boottime();
+        #[cfg_attr(not(feature = "schedule"), expect(unused_mut, reason = "no schedule to fix"))]
+        let mut begin = self.begin;
+        #[cfg(feature = "schedule")]
+        begin.fix_scheduled_time(self.lock.client().wall_ms())?;
         let background = self.lock.client().background();
         // A zero timeout skips queueing, but the request must still wait for the servers.
         let limit = self.wait_at_most.filter(|limit| !limit.is_zero());
@@ -188,7 +219,7 @@ impl OnceRequest {
             };
             let guard = lock.acquire().await?;
             let token = guard.token();
-            match self.begin.under(guard, requested_at, &own, until).await {
+            match begin.under(guard, requested_at, &own, until).await {
                 // The caller never received that attempt, so no work ran under it.
                 Err(Error::Lost(reason)) if is_session_timeout(reason) => own.push(token),
                 outcome => return outcome,
@@ -223,7 +254,7 @@ impl Begin {
                 let record = record(&guard).await?;
                 Ok(Begun::Done(record))
             }
-            begun::State::Now => Ok(Begun::Now(Attempt::new(guard, tokens))),
+            begun::State::Now => Ok(Begun::Now(Attempt::new(guard, tokens, self))),
             begun::State::Interrupted => {
                 let since = SystemTime::UNIX_EPOCH + Duration::from_millis(begun.since_stamp_ms);
                 let token = tokens.first().copied();
@@ -248,13 +279,15 @@ impl Begin {
         let session = guard.shared_session();
         let Settings { background, clock, .. } = &*session.settings;
         let rollback = RollbackOnDrop(guard);
+        #[cfg_attr(not(feature = "schedule"), expect(unused_mut, reason = "no schedule to check"))]
+        let mut check = self.check;
         loop {
             let now = session.settings.wall_ms();
             // Derive the request time from the current wall clock, which may have been adjusted
             // since.
             let requested_at = now.saturating_sub(millis(clock.boottime().since(requested_at)));
             let sent = background.now();
-            let begin = request::Body::BeginOnce(native::BeginOnce {
+            let begin = native::BeginOnce {
                 acquire: guard.number(),
                 input: self.input.clone(),
                 asked_stamp_ms: requested_at,
@@ -262,8 +295,14 @@ impl Begin {
                 every_ms: self.every_ms,
                 keep_ms: self.keep_ms,
                 again: again.into(),
+                schedule: self.times.clone(),
+                schedule_check: check.into(),
+                extra: self.is_extra,
+            };
+            let response = guard.number_request(match self.times.is_some() || self.is_extra {
+                true => request::Body::BeginRun(begin),
+                false => request::Body::BeginOnce(begin),
             });
-            let response = guard.number_request(begin);
             let response = match until {
                 None => response.await,
                 Some(until) => background.timeout_at(until, response).await.unwrap_or_else(|_| {
@@ -285,6 +324,16 @@ impl Begin {
                 Err(Error::Refused(rejection))
                     if rejection.code == RefusedCode::ClocksDiffer
                         && millis(background.now() - sent) > self.every_ms / 20 => {}
+                #[cfg(feature = "schedule")]
+                Err(Error::Refused(rejection))
+                    if matches!(
+                        rejection.code,
+                        RefusedCode::OtherSchedule | RefusedCode::Superseded
+                    ) =>
+                {
+                    self.reconcile(guard, check, rejection).await?;
+                    check = begin_once::ScheduleCheck::Equivalent;
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -333,6 +382,11 @@ impl Once {
 /// Whether the session was lost through missed heartbeats rather than an operator's action.
 const fn is_session_timeout(reason: LossReason) -> bool {
     matches!(reason, LossReason::Expired { .. } | LossReason::SessionEnded { .. })
+}
+
+/// Returns the earliest start time of a call that belongs to the scheduled time `at_ms`.
+pub(crate) fn earliest_ms(previous_ms: u64, at_ms: u64) -> u64 {
+    at_ms - EARLY_MS_MAX.min(at_ms.saturating_sub(previous_ms) / 10)
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -141,7 +141,7 @@ impl ControlPool {
 async fn diagnose_timeout(settings: &Settings) -> Option<Error> {
     let until = Instant::now() + Kind::DIAGNOSTIC_TIMEOUT;
     let mut connection = ControlConnection::open(settings, Handshake::Plain, until).await.ok()?;
-    let query = request::Body::ClusterStatus(native::ClusterStatus {});
+    let query = request::Body::ClusterStatus(native::ClusterStatus::default());
     let response = connection.call_once(query, Kind::Repeatable, until).await;
     let Ok(response::Body::Cluster(cluster)) = response else { return None };
     if cluster.leader != cluster.node {
@@ -218,7 +218,7 @@ impl ControlConnection {
     /// was already sent with the handshake.
     pub(crate) async fn cluster(&mut self) -> Option<native::Cluster> {
         if self.last_response.is_some() {
-            self.send(request::Body::ClusterStatus(native::ClusterStatus {})).await.ok()?;
+            self.send(request::Body::ClusterStatus(native::ClusterStatus::default())).await.ok()?;
         }
         match timeout_at(Instant::now() + Kind::DIAGNOSTIC_TIMEOUT, self.receive()).await {
             Ok(Ok(response::Body::Cluster(cluster))) => Some(cluster),

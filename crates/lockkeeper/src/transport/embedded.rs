@@ -22,25 +22,36 @@ pub trait Starter: Send + Sync + fmt::Debug + 'static {
 /// Returns the directory of the current user's embedded node. It has mode 0700, because any process
 /// with access to it can acquire this user's locks.
 ///
-/// The path is `$XDG_STATE_HOME/lockkeeper/embedded-<machine id>`, where `XDG_STATE_HOME` defaults
-/// to `~/.local/state`. It includes the machine ID because a home directory can be shared between
-/// machines.
+/// The path is `~/.local/state/lockkeeper/embedded-<machine id>`, unless the same directory exists
+/// under `XDG_STATE_HOME`, or `HOME` is not set. It includes the machine ID because a home
+/// directory can be shared between machines.
 ///
 /// # Errors
 ///
 /// [`Error::Config`] if neither `XDG_STATE_HOME` nor `HOME` is set, or if there is no machine ID.
 pub fn directory() -> Result<PathBuf, Error> {
-    let state = match std::env::var_os("XDG_STATE_HOME").map(PathBuf::from) {
-        Some(path) if path.is_absolute() => path,
-        _ => match std::env::var_os("HOME").map(PathBuf::from) {
-            Some(home) if home.is_absolute() => home.join(".local/state"),
-            _ => {
-                let what = "the embedded node needs a directory: set HOME or XDG_STATE_HOME";
-                return Err(Error::Config(what.to_owned()));
-            }
-        },
-    };
-    Ok(state.join("lockkeeper").join(format!("embedded-{}", machine_id()?)))
+    match locations()? {
+        (Some(default), xdg) => Ok(xdg.filter(|xdg| xdg.exists()).unwrap_or(default)),
+        (None, Some(xdg)) => Ok(xdg),
+        (None, None) => {
+            let what = "the embedded node needs a directory: set HOME or XDG_STATE_HOME";
+            Err(Error::Config(what.to_owned()))
+        }
+    }
+}
+
+/// Returns the candidates for [`directory`]: the one under `HOME`, and the one under
+/// `XDG_STATE_HOME`. The `lockkeeper` program links one to the other.
+///
+/// # Errors
+///
+/// [`Error::Config`] if there is no machine ID.
+pub fn locations() -> Result<(Option<PathBuf>, Option<PathBuf>), Error> {
+    let name = format!("lockkeeper/embedded-{}", machine_id()?);
+    let path =
+        |variable| std::env::var_os(variable).map(PathBuf::from).filter(|it| it.is_absolute());
+    let default = path("HOME").map(|home| home.join(".local/state").join(&name));
+    Ok((default, path("XDG_STATE_HOME").map(|state| state.join(&name))))
 }
 
 /// The Unix socket on which the embedded node listens, inside [`directory`].

@@ -3,7 +3,9 @@
 use std::io;
 
 use bytes::BytesMut;
-use lockkeeper_wire::native::{self, Frames, Request, Response, request, response};
+use lockkeeper_wire::native::{
+    self, Frames, Request, Response, TLS_REQUIRED_HINT, request, response,
+};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
@@ -174,7 +176,7 @@ impl Socket {
                 .map_err(|error| (Kind::Unverified, error.to_string()))?;
         }
         if with_cluster_query {
-            let body = Some(request::Body::ClusterStatus(native::ClusterStatus {}));
+            let body = Some(request::Body::ClusterStatus(native::ClusterStatus::default()));
             write_frame(&Request { id: CLUSTER_QUERY_ID, floor: 0, body }, &mut handshake);
         }
         self.writer.write_all(&handshake).await.map_err(broken)?;
@@ -185,7 +187,16 @@ impl Socket {
                 return Err((Kind::Unreachable, why.to_owned()));
             }
         }
-        if has_token { self.log_in(input).await } else { Ok(()) }
+        if has_token {
+            return self.log_in(input).await;
+        }
+        // A server that requires TLS sends its rejection together with its handshake.
+        match input.peek_response().map_err(|why| (Kind::WrongProtocol, why))? {
+            Some(response::Body::Goodbye(why)) if why.message.contains(TLS_REQUIRED_HINT) => {
+                Err((Kind::Denied, why.message.clone()))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Waits for the response to the authentication request.
@@ -250,11 +261,17 @@ const PEERS_MAGIC: &[u8] = b"LKPEER";
 pub(crate) struct Input {
     frames: Frames<Response>,
     is_handshake_done: bool,
+    /// A response that was decoded but not consumed.
+    peeked: Option<Response>,
 }
 
 impl Input {
     pub(crate) fn new() -> Self {
-        Self { frames: Frames::of_responses(BytesMut::new()), is_handshake_done: false }
+        Self {
+            frames: Frames::of_responses(BytesMut::new()),
+            is_handshake_done: false,
+            peeked: None,
+        }
     }
 
     /// Reserves space in the input buffer and returns the buffer.
@@ -301,6 +318,15 @@ impl Input {
         if !self.is_handshake_done()? {
             return Ok(None);
         }
+        if self.peeked.is_some() {
+            return Ok(self.peeked.take());
+        }
         self.frames.next_message().map_err(|error| error.to_string())
+    }
+
+    /// Like [`Input::next_response`], but does not consume the response.
+    fn peek_response(&mut self) -> Result<Option<&response::Body>, String> {
+        self.peeked = self.next_response()?;
+        Ok(self.peeked.as_ref().and_then(|response| response.body.as_ref()))
     }
 }

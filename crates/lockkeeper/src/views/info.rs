@@ -128,6 +128,9 @@ pub struct ServerInfo {
     /// Whether recent requests would have been faster with this server as the leader. If so,
     /// leadership should move to this server.
     pub is_better_leader: bool,
+    /// Whether the responding server failed to connect to this server. Only
+    /// [`Admin::probe_cluster`](crate::Admin::probe_cluster) reports it.
+    pub is_down: Option<bool>,
 }
 
 /// A lock event, together with the lock's protocol and the client's identity.
@@ -227,6 +230,7 @@ impl From<native::Cluster> for ClusterInfo {
             leader_priority: member.leader_priority,
             request_percent: member.request_percent,
             is_better_leader: member.is_better_leader,
+            is_down: member.is_down,
         };
         let servers = cluster.members.iter().map(server).collect();
         let key_space = cluster.key_space.map(|space| {

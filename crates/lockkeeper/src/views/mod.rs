@@ -15,7 +15,7 @@ pub use info::{
     ClusterInfo, HolderInfo, KeySpace, LockChange, LockInfo, Protocol, ServerInfo, SessionDetails,
     WaiterInfo,
 };
-pub use once::{Once, OnceState, Onces, Output};
+pub use once::{Once, OnceSchedule, OnceState, Onces, Output, PastRun};
 
 /// A session ID, displayed as 16 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -534,6 +534,8 @@ pub(crate) fn refused(mut refused: native::Refused, lock: String) -> Error {
         refused::Code::Silent => RefusedCode::Silent,
         refused::Code::OtherInput => RefusedCode::OtherInput,
         refused::Code::ClocksDiffer => RefusedCode::ClocksDiffer,
+        refused::Code::OtherSchedule => RefusedCode::OtherSchedule,
+        refused::Code::Superseded => RefusedCode::Superseded,
         refused::Code::NotBegun => RefusedCode::NotBegun,
         refused::Code::NotAllowed => RefusedCode::NotAllowed,
         refused::Code::NoSuchRule => RefusedCode::NotFound,

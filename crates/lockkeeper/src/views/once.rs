@@ -26,7 +26,7 @@ pub struct Once {
     pub host: String,
     /// The process ID of the latest attempt, or 0 if unknown.
     pub pid: u32,
-    /// The interval between runs, or `None` for a one-time key.
+    /// The interval between runs, or `None` for a one-time key or a key with a schedule.
     pub every: Option<Duration>,
     /// The result of the run, or the output of a failed attempt. It is `None` if the record is
     /// returned as part of a list, or if the output has expired.
@@ -39,6 +39,47 @@ pub struct Once {
     pub kept: Option<Duration>,
     /// Whether the next periodic run should already have been requested.
     pub is_overdue: bool,
+    /// The schedule of the latest run, if it has one.
+    pub schedule: Option<OnceSchedule>,
+    /// The last 20 attempts, oldest first. It is empty if the record is returned as part of a list,
+    /// or by a server whose release keeps no history.
+    pub history: Vec<PastRun>,
+}
+
+/// The schedule of a run-once key. Times are in milliseconds since the Unix epoch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OnceSchedule {
+    /// The schedule in crontab syntax.
+    pub expression: String,
+    /// The time zone of the expression.
+    pub zone: String,
+    /// The scheduled time of the latest run.
+    pub at_stamp_ms: u64,
+    /// The scheduled time that follows it.
+    pub next_stamp_ms: u64,
+}
+
+/// One attempt in the history of a run-once key. Times are in milliseconds since the Unix epoch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PastRun {
+    /// The fencing token of the attempt.
+    pub token: u64,
+    /// The state of the attempt.
+    pub state: OnceState,
+    /// The scheduled time, if the run had one.
+    pub scheduled_stamp_ms: Option<u64>,
+    /// When the attempt started.
+    pub begun_stamp_ms: u64,
+    /// When the attempt was recorded as completed.
+    pub done_stamp_ms: Option<u64>,
+    /// The name of the host that ran the attempt, or an empty string if unknown.
+    pub host: String,
+    /// The exit code, if the attempt failed.
+    pub failed: Option<i32>,
+    /// Whether the run was [forced](crate::OnceRequest::force).
+    pub is_forced: bool,
 }
 
 /// The state of one run of a job.
@@ -75,14 +116,37 @@ pub struct Onces {
     pub doubt: Option<(u64, u64)>,
 }
 
+impl From<once::State> for OnceState {
+    fn from(state: once::State) -> Self {
+        match state {
+            once::State::Running => Self::Running,
+            once::State::Done => Self::Done,
+            // Treat an unrecognized state as an unknown outcome.
+            once::State::Interrupted | once::State::Unspecified => Self::Interrupted,
+        }
+    }
+}
+
+impl From<native::PastRun> for PastRun {
+    fn from(run: native::PastRun) -> Self {
+        let state = run.state().into();
+        Self {
+            token: run.token,
+            state,
+            scheduled_stamp_ms: Some(run.scheduled_stamp_ms).filter(|at| *at > 0),
+            begun_stamp_ms: run.begun_stamp_ms,
+            done_stamp_ms: (state == OnceState::Done).then_some(run.done_stamp_ms),
+            host: run.host,
+            failed: run.failed,
+            is_forced: run.extra,
+        }
+    }
+}
+
 impl From<native::Once> for Once {
     fn from(once: native::Once) -> Self {
-        let state = match once.state() {
-            once::State::Running => OnceState::Running,
-            once::State::Done => OnceState::Done,
-            // Treat an unrecognized state as an unknown outcome.
-            once::State::Interrupted | once::State::Unspecified => OnceState::Interrupted,
-        };
+        let state = once.state().into();
+        let has_interval = once.every_ms > 0 && once.schedule.is_none();
         let is_done = state == OnceState::Done;
         Self {
             name: once.name,
@@ -93,12 +157,19 @@ impl From<native::Once> for Once {
             attempts: once.attempts,
             host: once.host,
             pid: once.pid,
-            every: (once.every_ms > 0).then(|| Duration::from_millis(once.every_ms)),
+            every: has_interval.then(|| Duration::from_millis(once.every_ms)),
             output: once.output.map(Into::into),
             output_len: once.output_bytes,
             failed: once.failed,
             kept: is_done.then(|| Duration::from_millis(once.kept_ms)),
             is_overdue: once.is_overdue,
+            schedule: once.schedule.map(|schedule| OnceSchedule {
+                expression: schedule.expression,
+                zone: schedule.zone,
+                at_stamp_ms: schedule.at_stamp_ms,
+                next_stamp_ms: schedule.next_stamp_ms,
+            }),
+            history: once.history.into_iter().map(Into::into).collect(),
         }
     }
 }

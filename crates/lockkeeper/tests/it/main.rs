@@ -26,6 +26,7 @@ mod real_servers;
 mod requests;
 mod run;
 mod runtimes;
+mod schedules;
 mod servers;
 #[cfg(feature = "tls")]
 mod tls;

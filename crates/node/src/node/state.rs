@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU64;
 use lockkeeper_core::{Event, FeatureLevel, StateMachine};
 use tokio::sync::{Notify, watch};
 
+use super::probe::LatestProbe;
 use crate::Monotonic;
 use crate::commands::Proposer;
 use crate::context::Context;
@@ -35,6 +36,7 @@ pub(crate) struct Node {
     pub(crate) key_news: watch::Sender<KeyNews>,
     /// The applied version of the access rules and access tokens.
     pub(crate) access_version: watch::Sender<u64>,
+    pub(crate) latest_probe: LatestProbe,
 }
 
 /// The status of the etcd key-value store as applied on this node.
@@ -59,6 +61,7 @@ pub struct KeyNews {
 impl Node {
     pub(crate) fn new(admin: Arc<ClusterAdmin>) -> Self {
         Self {
+            latest_probe: LatestProbe::default(),
             context: Arc::clone(&admin.context),
             storage: Arc::clone(&admin.storage),
             consensus: Arc::clone(&admin.consensus),

@@ -176,7 +176,10 @@ pub(crate) fn frees(command: &Command<'_>) -> bool {
     match command {
         Command::Request { request, .. } => match request {
             Request::Release { .. } | Request::Cancel { .. } | Request::EndOnce { .. } => true,
-            Request::Acquire { .. } | Request::Reenter { .. } | Request::BeginOnce { .. } => false,
+            Request::Acquire { .. }
+            | Request::Reenter { .. }
+            | Request::BeginOnce { .. }
+            | Request::BeginRun { .. } => false,
         },
         Command::EndSession { .. }
         | Command::RevokeSession { .. }

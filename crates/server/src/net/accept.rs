@@ -69,7 +69,8 @@ impl Plain {
     }
 }
 
-/// The error sent to a plaintext client when TLS is required.
+/// The error sent to a plaintext client when TLS is required. Clients recognize it by
+/// [`TLS_REQUIRED_HINT`](lockkeeper_wire::native::TLS_REQUIRED_HINT).
 const NEEDS_TLS: &str = "this server requires TLS for remote clients: use a URL with an access \
                          token (lockkeeper://lk1_…@host) or a CA certificate \
                          (lockkeeper://host?tls=ca.pem), or use https";

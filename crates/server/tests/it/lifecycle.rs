@@ -118,7 +118,7 @@ pub(crate) fn with_a_lock_at_the_leader(servers: &[Running], session: u64) -> (u
     loop {
         for (index, server) in servers.iter().enumerate() {
             let mut client = server.connect();
-            client.request(1, RequestBody::ClusterStatus(wire::ClusterStatus {}));
+            client.request(1, RequestBody::ClusterStatus(wire::ClusterStatus::default()));
             let Body::Cluster(cluster) = client.response(1) else { panic!("no status") };
             if cluster.leader == cluster.node && cluster.hold_count == 0 {
                 client.request(2, open(session, LONG_TTL_MS));

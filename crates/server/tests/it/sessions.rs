@@ -213,7 +213,7 @@ fn queries_show_holders_and_waiters() {
     // A new cluster may be assigned its ID only after its first requests.
     let cluster = (8..)
         .map(|id| {
-            visitor.request(id, RequestBody::ClusterStatus(wire::ClusterStatus {}));
+            visitor.request(id, RequestBody::ClusterStatus(wire::ClusterStatus::default()));
             let Body::Cluster(cluster) = visitor.response(id) else { panic!("no cluster") };
             cluster
         })

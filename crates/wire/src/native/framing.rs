@@ -19,6 +19,10 @@ pub const VERSION: u32 = 1;
 /// detect an older server, so it must not change.
 pub const UNKNOWN_REQUEST: &str = "the request says nothing that this version of the server knows";
 
+/// Text that every release includes in its `Goodbye` to a client that lacks TLS. Clients look for
+/// it to detect that a retry cannot help, so it must not change.
+pub const TLS_REQUIRED_HINT: &str = "(lockkeeper://host?tls=ca.pem)";
+
 /// The maximum size of a [`Request`] in bytes, excluding the length prefix. The largest fields are
 /// a lock name (1,024 bytes) and a session's owner metadata (about 5,000 bytes). The remaining
 /// space is reserved for future fields.

@@ -11,7 +11,7 @@ pub struct Request {
     pub floor: u64,
     #[prost(
         oneof = "request::Body",
-        tags = "10, 11, 12, 13, 14, 20, 21, 22, 23, 24, 25, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52"
+        tags = "10, 11, 12, 13, 14, 20, 21, 22, 23, 24, 25, 26, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52"
     )]
     pub body: ::core::option::Option<request::Body>,
 }
@@ -44,6 +44,10 @@ pub mod request {
         BeginOnce(super::BeginOnce),
         #[prost(message, tag = "25")]
         EndOnce(super::EndOnce),
+        /// A BeginOnce that sets `schedule` or `extra`. It has its own field number so that a server
+        /// without schedules rejects it, instead of ignoring those fields.
+        #[prost(message, tag = "26")]
+        BeginRun(super::BeginOnce),
         /// Queries, which are linearizable and need no session.
         #[prost(message, tag = "30")]
         GetLock(super::GetLock),
@@ -575,9 +579,61 @@ pub struct BeginOnce {
     pub keep_ms: u64,
     #[prost(enumeration = "begin_once::Again", tag = "7")]
     pub again: i32,
+    /// Runs once for `schedule.at_stamp_ms`. `asked_stamp_ms` and `every_ms` are then ignored.
+    #[prost(message, optional, tag = "8")]
+    pub schedule: ::core::option::Option<Schedule>,
+    #[prost(enumeration = "begin_once::ScheduleCheck", tag = "9")]
+    pub schedule_check: i32,
+    /// Starts a run in any case. It appears in the key's history, and does not change the key's state.
+    /// If the key has no record, nothing is stored, and EndOnce is rejected with NOT_BEGUN.
+    #[prost(bool, tag = "10")]
+    pub extra: bool,
 }
 /// Nested message and enum types in `BeginOnce`.
 pub mod begin_once {
+    /// How `schedule` is compared with the key's schedule.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum ScheduleCheck {
+        /// The expression and the zone must be equal, and the times consistent.
+        Same = 0,
+        /// The client has compared the schedules. Only the times must be consistent.
+        Equivalent = 1,
+        /// The key's schedule is replaced.
+        Replace = 2,
+    }
+    impl ScheduleCheck {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Same => "SAME",
+                Self::Equivalent => "EQUIVALENT",
+                Self::Replace => "REPLACE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "SAME" => Some(Self::Same),
+                "EQUIVALENT" => Some(Self::Equivalent),
+                "REPLACE" => Some(Self::Replace),
+                _ => None,
+            }
+        }
+    }
     /// How to handle an interrupted earlier run.
     #[derive(
         Clone,
@@ -621,6 +677,25 @@ pub mod begin_once {
             }
         }
     }
+}
+/// A calendar schedule and four consecutive times of it, which the client calculates. A call belongs
+/// to `at_stamp_ms` from shortly before that time until shortly before `next_stamp_ms`. "Shortly" is
+/// 30 s, or 10% of the distance to the preceding scheduled time if that is less.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Schedule {
+    /// In crontab syntax. At most 512 bytes together with `zone`.
+    #[prost(string, tag = "1")]
+    pub expression: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub zone: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub previous_stamp_ms: u64,
+    #[prost(uint64, tag = "4")]
+    pub at_stamp_ms: u64,
+    #[prost(uint64, tag = "5")]
+    pub next_stamp_ms: u64,
+    #[prost(uint64, tag = "6")]
+    pub after_next_stamp_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Begun {
@@ -728,7 +803,7 @@ pub struct GetOnce {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Once {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -771,6 +846,12 @@ pub struct Once {
     /// The current time on the responding server.
     #[prost(uint64, tag = "16")]
     pub now_stamp_ms: u64,
+    /// The schedule of the latest run. `every_ms` is then the distance to the next scheduled time.
+    #[prost(message, optional, tag = "17")]
+    pub schedule: ::core::option::Option<Schedule>,
+    /// The last 20 attempts, oldest first. Absent in list responses.
+    #[prost(message, repeated, tag = "18")]
+    pub history: ::prost::alloc::vec::Vec<PastRun>,
 }
 /// Nested message and enum types in `Once`.
 pub mod once {
@@ -817,6 +898,28 @@ pub mod once {
         }
     }
 }
+/// One attempt in the history of a `once` key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PastRun {
+    #[prost(uint64, tag = "1")]
+    pub token: u64,
+    #[prost(enumeration = "once::State", tag = "2")]
+    pub state: i32,
+    /// 0 if the run had no scheduled time.
+    #[prost(uint64, tag = "3")]
+    pub scheduled_stamp_ms: u64,
+    #[prost(uint64, tag = "4")]
+    pub begun_stamp_ms: u64,
+    #[prost(uint64, tag = "5")]
+    pub done_stamp_ms: u64,
+    #[prost(string, tag = "6")]
+    pub host: ::prost::alloc::string::String,
+    /// The exit code of a failed attempt.
+    #[prost(int32, optional, tag = "7")]
+    pub failed: ::core::option::Option<i32>,
+    #[prost(bool, tag = "8")]
+    pub extra: bool,
+}
 /// Lists `once` keys in name order. For the next page, set `after` to the last name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListOnces {
@@ -827,7 +930,7 @@ pub struct ListOnces {
     /// The page size. Defaults to 1,000 and is at most 10,000.
     #[prost(uint32, tag = "3")]
     pub count_max: u32,
-    /// List only keys that have an incomplete run or an interval.
+    /// List only keys that have an incomplete run, an interval or a schedule.
     #[prost(bool, tag = "4")]
     pub noted: bool,
 }
@@ -860,9 +963,9 @@ pub struct ForgetOnce {
 /// Declares that the restore lost no runs, so that keys without a record are treated as new.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TrustOnces {}
-/// The request was rejected. Codes 1 to 13, 15 to 19 and 25 come from the replicated state machine:
-/// every node reaches the same result, and nothing was changed. Other codes come from the responding
-/// node and apply only to this copy of the request, so an earlier copy may still be executed.
+/// The request was rejected. Codes 1 to 13, 15 to 19 and 25 to 27 come from the replicated state
+/// machine: every node reaches the same result, and nothing was changed. Other codes come from the
+/// responding node and apply only to this copy, so an earlier copy may still be executed.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Refused {
     #[prost(enumeration = "refused::Code", tag = "1")]
@@ -928,6 +1031,10 @@ pub mod refused {
         NoSuchRule = 19,
         /// The access rules have changed since `if_version`.
         AccessChanged = 25,
+        /// The key has a different schedule.
+        OtherSchedule = 26,
+        /// The key already has a run for a later scheduled time.
+        Superseded = 27,
         /// The responding node returns the following codes before it proposes the request.
         ///
         /// The request is malformed, or the connection has no session.
@@ -969,6 +1076,8 @@ pub mod refused {
                 Self::NotAllowed => "NOT_ALLOWED",
                 Self::NoSuchRule => "NO_SUCH_RULE",
                 Self::AccessChanged => "ACCESS_CHANGED",
+                Self::OtherSchedule => "OTHER_SCHEDULE",
+                Self::Superseded => "SUPERSEDED",
                 Self::BadRequest => "BAD_REQUEST",
                 Self::NotFound => "NOT_FOUND",
                 Self::Overloaded => "OVERLOADED",
@@ -1000,6 +1109,8 @@ pub mod refused {
                 "NOT_ALLOWED" => Some(Self::NotAllowed),
                 "NO_SUCH_RULE" => Some(Self::NoSuchRule),
                 "ACCESS_CHANGED" => Some(Self::AccessChanged),
+                "OTHER_SCHEDULE" => Some(Self::OtherSchedule),
+                "SUPERSEDED" => Some(Self::Superseded),
                 "BAD_REQUEST" => Some(Self::BadRequest),
                 "NOT_FOUND" => Some(Self::NotFound),
                 "OVERLOADED" => Some(Self::Overloaded),
@@ -1282,7 +1393,11 @@ pub struct Sessions {
     pub more: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ClusterStatus {}
+pub struct ClusterStatus {
+    /// Connect to all other members and set `is_down`. This can take a few seconds.
+    #[prost(bool, tag = "1")]
+    pub probe: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Cluster {
     /// The cluster ID, as 32 hex digits.
@@ -1388,6 +1503,9 @@ pub struct Member {
     /// Leadership should move to this member, because that would reduce request latency.
     #[prost(bool, tag = "10")]
     pub is_better_leader: bool,
+    /// Whether the responding node failed to connect to this member. Set only for `probe`.
+    #[prost(bool, optional, tag = "11")]
+    pub is_down: ::core::option::Option<bool>,
 }
 /// After the Done response, streams a WatchEvent for each state change of a lock whose name starts
 /// with `prefix`. If the client falls behind, the watch ends with Unavailable.

@@ -8,8 +8,9 @@ use std::{fs, io};
 
 use clap::ValueEnum;
 use lockkeeper::{AccessChange, AccessRule};
+use lockkeeper_core::check_rule_name;
 
-use super::rules::name_or_default;
+use super::rules::{covering_name, name_or_default};
 use crate::args::Right;
 use crate::output::exit::{Failure, Reason};
 use crate::output::text::Printable;
@@ -86,6 +87,13 @@ fn rule(words: Vec<String>) -> Result<Rule, String> {
     })?;
     let name =
         name_or_default(known, words.next()).map_err(|_| "the name is missing".to_owned())?;
+    if let Some(covering) = covering_name(&name) {
+        let advice = format!("a rule already covers all names below its name, so use {covering:?}");
+        return Err(format!("rules do not support wildcards: {name:?}; {advice}"));
+    }
+    if check_rule_name(&name).is_err() {
+        return Err(format!("{name:?} is not a lock name, a znode path or '*'"));
+    }
     match words.next() {
         None => Ok(Rule { id, right: known.into(), name }),
         Some(more) => Err(format!("unexpected word {more:?}; quote a name that contains spaces")),
@@ -99,6 +107,7 @@ fn words(line: &str) -> Option<Vec<String>> {
     while let Some(letter) = letters.next() {
         match letter {
             ' ' | '\t' => words.extend(word.take()),
+            '#' if word.is_none() && is_complete(&words) => break,
             '\'' => {
                 let word = word.get_or_insert_default();
                 loop {
@@ -126,6 +135,11 @@ fn words(line: &str) -> Option<Vec<String>> {
     Some(words)
 }
 
+/// Returns whether a comment can follow these words. Until then, `#` can start a name.
+fn is_complete(words: &[String]) -> bool {
+    words.len() > 2 || words.get(1).is_some_and(|right| right.eq_ignore_ascii_case("admin"))
+}
+
 /// Returns the changes needed to turn the current rules (`now`) into the desired rules (`wanted`).
 pub(super) fn changes(now: &[Rule], wanted: &[Rule]) -> Vec<AccessChange> {
     let is_left = |rule: &&Rule| {
@@ -145,6 +159,18 @@ mod tests {
 
     fn rule(id: &str, right: lockkeeper::Right, name: &str) -> Rule {
         Rule { id: id.to_owned(), right, name: name.to_owned() }
+    }
+
+    #[test]
+    fn comment_may_follow_a_complete_rule() {
+        assert_eq!(parse("ci write a # it's the CI\nme admin #1"), parse("ci write a\nme admin"));
+        assert_eq!(parse("ci write #1").unwrap()[0].name, "#1");
+    }
+
+    #[test]
+    fn name_that_matches_no_lock_is_rejected() {
+        assert!(parse("ci write deploy/*").unwrap_err().1.contains("use \"deploy\""));
+        assert!(parse("ci write deploy/").unwrap_err().1.contains("is not a lock name"));
     }
 
     #[test]

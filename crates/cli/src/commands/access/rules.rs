@@ -23,19 +23,17 @@ pub(super) fn right_name(right: lockkeeper::Right) -> &'static str {
 
 /// Rejects a name that looks like a wildcard pattern, because such a rule would match nothing.
 pub(super) fn check_name(name: Option<&str>) -> Result<(), Failure> {
-    match name {
-        Some(name) if name != EVERY_NAME && name.contains('*') => {
-            let above = name.split('*').next().unwrap_or_default().trim_end_matches('/');
-            let above = if above.is_empty() { EVERY_NAME } else { above };
-            let advice = format!(
-                "A rule already covers all names below its name, so use {}.",
-                ShellWord(above)
-            );
-            let what = format!("rules do not support wildcards: {}", Printable(name));
-            Err(Failure::new(Reason::Usage, what).advise(advice))
-        }
-        _ => Ok(()),
-    }
+    let Some((name, above)) = name.zip(name.and_then(covering_name)) else { return Ok(()) };
+    let advice =
+        format!("A rule already covers all names below its name, so use {}.", ShellWord(above));
+    let what = format!("rules do not support wildcards: {}", Printable(name));
+    Err(Failure::new(Reason::Usage, what).advise(advice))
+}
+
+/// If `name` looks like a wildcard pattern, returns the name that covers what it would match.
+pub(super) fn covering_name(name: &str) -> Option<&str> {
+    let (above, _) = name.split_once('*').filter(|_| name != EVERY_NAME)?;
+    Some(Some(above.trim_end_matches('/')).filter(|above| !above.is_empty()).unwrap_or(EVERY_NAME))
 }
 
 /// Returns the lock name that a rule applies to. For the `admin` permission, the name defaults to

@@ -28,7 +28,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Result<u8, 
     let admin = client.admin();
     match command {
         ClusterCommand::Status => {
-            let cluster = require_complete(admin.cluster().await?)?;
+            let cluster = require_complete(admin.probe_cluster().await?)?;
             match global.output {
                 Output::Json => output::document(&json::Cluster::from(&cluster))?,
                 Output::Table => {
@@ -190,13 +190,14 @@ async fn advise(admin: Admin<'_>, ids: &[u64]) -> Result<(), Failure> {
     }
     let list = voters.iter().map(|it| format!("{}={}", it.node, Printable(&it.peer_address)));
     let list = list.collect::<Vec<_>>().join(",");
+    output::line("Add the client address of each new server to the URL of all clients.")?;
     output::line(format!("Update the configuration of all servers: --cluster {list}"))
 }
 
 /// Runs `status`, which prints a short summary of cluster health.
 pub(crate) async fn status(global: &Global) -> Result<u8, Failure> {
     let target = Target::of(global)?;
-    let cluster = require_complete(target.connect(global).await?.admin().cluster().await?)?;
+    let cluster = require_complete(target.connect(global).await?.admin().probe_cluster().await?)?;
     match global.output {
         Output::Json => output::document(&json::Cluster::from(&cluster))?,
         Output::Table => {
@@ -234,6 +235,14 @@ fn summary(cluster: &ClusterInfo) -> Result<(), Failure> {
     );
     let servers = count(voters as u64, "voting server");
     output::line(format!("cluster {}: {servers}; {leader}", cluster.cluster_id))?;
+    for server in cluster.servers.iter().filter(|server| server.is_down == Some(true)) {
+        output::line(format!(
+            "WARNING: server {} is down, or server {} cannot reach it at {}",
+            server.member.node,
+            cluster.node,
+            Printable(&server.member.peer_address)
+        ))?;
+    }
     output::line(format!(
         "{} held, {} waiting, on {}; {}",
         count(cluster.hold_count, "lock"),
@@ -314,18 +323,12 @@ fn members(cluster: &ClusterInfo) -> Result<(), Failure> {
             None if is_leading => "never".to_owned(),
             None => String::new(),
         };
+        let role = if server.is_down == Some(true) { format!("{role}, DOWN") } else { role.into() };
         let address = Printable(&member.peer_address).to_string();
         let unknown = if is_leading { "unknown" } else { "" };
         let log = log_of(cluster, member).unwrap_or_else(|| unknown.to_owned());
         let round_trip = server.round_trip.map_or_else(String::new, milliseconds);
-        rows.add(vec![
-            member.node.to_string(),
-            role.to_owned(),
-            address,
-            last_contact,
-            round_trip,
-            log,
-        ]);
+        rows.add(vec![member.node.to_string(), role, address, last_contact, round_trip, log]);
     }
     rows.print("  ")?;
     if let Some(preference) = preference(cluster) {
@@ -336,8 +339,8 @@ fn members(cluster: &ClusterInfo) -> Result<(), Failure> {
     }
     match cluster.leader {
         Some(leader) if !is_leading && cluster.members.len() > 2 => output::line(format!(
-            "Only the leader, server {leader}, knows the state of all members. Query it for \
-             details."
+            "Only the leader, server {leader}, knows the logs and round-trip times of all \
+             members. Query it for details."
         )),
         _ => Ok(()),
     }

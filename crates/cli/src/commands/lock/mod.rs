@@ -9,6 +9,7 @@ mod request;
 mod ttl;
 mod wait;
 
+use std::io;
 use std::time::Duration;
 
 use lockkeeper::views::Owner;
@@ -21,6 +22,7 @@ use self::request::{LockRequest, check};
 use self::ttl::grace;
 use self::wait::{WaitOutcome, acquire};
 use crate::args::{Global, HoldOptions, WaitFor};
+use crate::commands::once::options::OnceOptions;
 use crate::commands::once::run as once;
 use crate::connect::target::Target;
 use crate::output::exit::Failure;
@@ -33,6 +35,10 @@ use crate::process::signals::Signals;
 /// The timeout for closing the session after the lock could not be acquired. Closing the session
 /// removes the request from the lock's queue.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The same timeout if the wait ended because the cluster is unavailable. No response is expected
+/// then, and `--wait` must not be exceeded for it.
+const OUTAGE_CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Acquires the lock, runs the command and releases the lock. Returns the command's exit code.
 ///
@@ -50,7 +56,10 @@ pub(crate) async fn run(
     let mut progress = Progress::new(options.progress, global, &request.name);
     let (start, mut client, reporter) = (Instant::now(), None, rx.reporter());
     let builder = target.client()?.owner(owner.clone());
-    target.warn_if_implicit(global);
+    target.warn_if_implicit();
+    if let Some(warning) = request.once.as_ref().and_then(OnceOptions::zone_warning) {
+        progress.warn(&warning);
+    }
     reporter.send(&Report::Asks);
     let waited = {
         let acquiring = acquire(&builder, &request, &mut client, &mut progress);
@@ -65,7 +74,8 @@ pub(crate) async fn run(
             progress.erase();
             if let Some(client) = client {
                 // If the close times out, the queue entry is removed when the session expires.
-                let _ = timeout(CLOSE_TIMEOUT, client.close()).await;
+                let limit = if failure.is_outage() { OUTAGE_CLOSE_TIMEOUT } else { CLOSE_TIMEOUT };
+                let _ = timeout(limit, client.close()).await;
             }
             let is_expected = global.quiet && failure.is_conflict();
             return Err(if is_expected { failure.without_message() } else { failure });
@@ -81,7 +91,7 @@ pub(crate) async fn run(
     let guard = match outcome {
         WaitOutcome::Held(guard) => guard,
         WaitOutcome::Once(begun) => {
-            let plan = request.once.unwrap_or_default();
+            let plan = request.once.ok_or_else(|| io::Error::other("`once` has no options"))?;
             let outcome = once::resolve(global, &plan, *begun, client.as_ref(), &mut progress);
             let attempt = match outcome.await {
                 Ok(attempt) => attempt,

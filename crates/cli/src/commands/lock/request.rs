@@ -6,7 +6,7 @@ use lockkeeper::Mode;
 
 use super::ttl::{grace, min_ttl};
 use crate::args::{self, HoldOptions};
-use crate::commands::once::run::{self as once, OnceOptions};
+use crate::commands::once::options::OnceOptions;
 use crate::output::exit::{Failure, Reason};
 
 /// A lock request, built from the arguments of `lock`, `try`, `sem`, `rw` or `once`.
@@ -52,17 +52,19 @@ impl From<args::Rw> for LockRequest {
     }
 }
 
-impl From<args::Once> for LockRequest {
-    fn from(once: args::Once) -> Self {
-        let plan = OnceOptions::from(&once);
-        Self {
+impl TryFrom<args::Once> for LockRequest {
+    type Error = Failure;
+
+    fn try_from(once: args::Once) -> Result<Self, Failure> {
+        let plan = OnceOptions::try_from(&once)?;
+        Ok(Self {
             // clap requires it.
             name: once.name.unwrap_or_default(),
             mode: Mode::Exclusive,
             wait: once.waiting.limit(),
             holding: once.holding,
             once: Some(plan),
-        }
+        })
     }
 }
 
@@ -76,7 +78,7 @@ pub(super) fn check(request: &LockRequest) -> Result<(), Failure> {
     check_permits(request.mode)?;
     match &request.once {
         Some(plan) if request.holding.command.is_empty() => {
-            Err(once::missing_command(&request.name, plan))
+            Err(plan.missing_command(&request.name))
         }
         _ => Ok(()),
     }

@@ -1,9 +1,10 @@
 //! The `once ls`, `once show`, `once forget` and `once trust` commands.
 
 use std::io;
+use std::time::Duration;
 
 use lockkeeper::Client;
-use lockkeeper::views::{Once, OnceState};
+use lockkeeper::views::{Once, OnceSchedule, OnceState, PastRun};
 
 use crate::args::{Confirmation, Global, OnceCommand, Output};
 use crate::commands::once::run::STOPPED;
@@ -65,7 +66,7 @@ async fn ls(global: &Global, prefix: &str, all: bool, max: usize) -> Result<(), 
             }
         });
     }
-    let mut rows = Rows::new(&["KEY", "STATE", "BEGUN", "BY", "EVERY"]);
+    let mut rows = Rows::new(&["KEY", "STATE", "BEGUN", "BY", "EVERY", "SCHEDULE"]);
     for key in &keys {
         let every = key.every.map_or_else(String::new, duration);
         rows.add(vec![
@@ -74,6 +75,7 @@ async fn ls(global: &Global, prefix: &str, all: bool, max: usize) -> Result<(), 
             local_time(key.begun_stamp_ms),
             Printable(&key.host).to_string(),
             every,
+            key.schedule.as_ref().map_or_else(String::new, schedule),
         ]);
     }
     rows.print("")?;
@@ -95,14 +97,43 @@ fn describe_restore(since: u64, until: u64) -> String {
 
 /// Formats a key's state for a table cell.
 fn state(key: &Once) -> String {
-    let state = match (key.state, key.failed) {
+    let state = run_state(key.state, key.failed);
+    if key.is_overdue { format!("{state}, OVERDUE") } else { state }
+}
+
+fn run_state(state: OnceState, failed: Option<i32>) -> String {
+    match (state, failed) {
         (OnceState::Running, _) => "running".to_owned(),
         (OnceState::Done, _) => "done".to_owned(),
         (_, Some(STOPPED)) => "INTERRUPTED (stopped)".to_owned(),
         (_, Some(code)) => format!("INTERRUPTED (exit code {code})"),
         (_, None) => "INTERRUPTED".to_owned(),
-    };
-    if key.is_overdue { format!("{state}, OVERDUE") } else { state }
+    }
+}
+
+fn schedule(schedule: &OnceSchedule) -> String {
+    format!("{} ({})", Printable(&schedule.expression), Printable(&schedule.zone))
+}
+
+/// Prints a key's recent runs, newest first.
+fn print_history(runs: &[PastRun]) -> Result<(), Failure> {
+    output::line("runs:")?;
+    let mut rows = Rows::new(&["SCHEDULED", "BEGUN", ">TOOK", "STATE", "BY", ">TOKEN"]);
+    for run in runs.iter().rev() {
+        let took = |done: u64| Duration::from_millis(done.saturating_sub(run.begun_stamp_ms));
+        rows.add(vec![
+            match run.is_forced {
+                true => "forced".to_owned(),
+                false => run.scheduled_stamp_ms.map_or_else(String::new, local_time),
+            },
+            local_time(run.begun_stamp_ms),
+            run.done_stamp_ms.map_or_else(String::new, |done| duration(rounded(took(done)))),
+            run_state(run.state, run.failed),
+            Printable(&run.host).to_string(),
+            run.token.to_string(),
+        ]);
+    }
+    rows.print("  ")
 }
 
 fn unknown(name: &str) -> Failure {
@@ -121,7 +152,14 @@ async fn show(global: &Global, name: &str) -> Result<(), Failure> {
     let mut row = |what: &str, value: String| rows.add(vec![what.to_owned(), value]);
     row("key", Printable(&key.name).to_string());
     row("state", state(&key));
-    row("asked for", format!("{} (client clock)", local_time(key.asked_stamp_ms)));
+    match &key.schedule {
+        Some(times) => {
+            row("schedule", schedule(times));
+            row("scheduled", local_time(times.at_stamp_ms));
+            row("next", local_time(times.next_stamp_ms));
+        }
+        None => row("asked for", format!("{} (client clock)", local_time(key.asked_stamp_ms))),
+    }
     let process = if key.pid == 0 { String::new() } else { format!(", process {}", key.pid) };
     let host = if key.host.is_empty() { "?".to_owned() } else { Printable(&key.host).to_string() };
     row("begun", format!("{} on {host}{process}", local_time(key.begun_stamp_ms)));
@@ -137,6 +175,9 @@ async fn show(global: &Global, name: &str) -> Result<(), Failure> {
         row("kept for", duration(rounded(kept)));
     }
     rows.print("")?;
+    if key.history.len() > 1 {
+        print_history(&key.history)?;
+    }
     let Some(output) = key.output.filter(|_| key.output_len > 0) else { return Ok(()) };
     output::line("output:")?;
     Ok(output::stored(io::stdout().lock(), &[output.result, output.errors].concat())?)

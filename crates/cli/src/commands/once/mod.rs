@@ -1,4 +1,6 @@
 //! The `once` command, which runs a job once per key, and its administrative subcommands.
 
 pub(crate) mod admin;
+pub(crate) mod options;
+mod replay;
 pub(crate) mod run;

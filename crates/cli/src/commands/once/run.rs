@@ -1,105 +1,32 @@
-//! Runs a command once per key, records its output, and replays that output to later callers.
+//! Runs a command once per key or scheduled time, and records its outcome.
 
-use std::io::{self, Write};
+use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, SystemTime};
 
 use lockkeeper::views::{Once, Output};
-use lockkeeper::{Attempt, Begun, Client, Error, OnceRequest};
+use lockkeeper::{Attempt, Begun, Client, Error};
 use rustix::process::Signal;
+use serde_json::json;
 use tokio::time::timeout;
 
-use crate::args::{self, Global};
-use crate::connect::target::credentials;
+use super::options::OnceOptions;
+use super::replay::{by, replay};
+use crate::args::Global;
+use crate::connect::secrets;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::line;
 use crate::output::progress::Progress;
-use crate::output::stored;
 use crate::output::text::{self, Printable, local_time};
 use crate::process::channel::{Control, Receiver};
 use crate::process::guardian::{self, Ended, Job};
-use crate::process::recorder::Recorder;
+use crate::process::recorder::{NOT_STORED_NOTICE, Recorder};
 
 /// The timeout for closing the session, which releases the lock.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The value recorded instead of an exit code when the command was stopped or interrupted.
 pub(crate) const STOPPED: i32 = -1;
-
-/// The `once` options that determine whether a command runs and how long its record is retained.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct OnceOptions {
-    every: Option<Duration>,
-    again: bool,
-    input: Option<String>,
-    keep: Option<Duration>,
-}
-
-impl From<&args::Once> for OnceOptions {
-    fn from(once: &args::Once) -> Self {
-        let args::Once { every, again, input, keep, .. } = once;
-        Self { every: *every, again: *again, input: input.clone(), keep: *keep }
-    }
-}
-
-impl OnceOptions {
-    pub(crate) fn request(
-        &self,
-        client: &Client,
-        name: &str,
-        wait: Option<Duration>,
-    ) -> OnceRequest {
-        let mut request = client.once(name);
-        if let Some(limit) = wait {
-            request = request.wait_at_most(limit);
-        }
-        if let Some(input) = &self.input {
-            request = request.input(input);
-        }
-        if let Some(interval) = self.every {
-            request = request.every(interval);
-        }
-        if let Some(time) = self.keep {
-            request = request.keep(time);
-        }
-        if self.again { request.repeat_interrupted() } else { request }
-    }
-
-    /// Returns a `lockkeeper once` command line with the same key and options, followed by the
-    /// arguments in `more`.
-    fn line(&self, name: &str, more: &[&str]) -> String {
-        let duration = |it: Duration| text::duration(it);
-        let options = [
-            ("--every", self.every.map(duration)),
-            ("--input", self.input.clone()),
-            ("--keep", self.keep.map(duration)),
-        ];
-        let mut words = vec!["once", name];
-        for (option, value) in &options {
-            if let Some(value) = value {
-                words.extend([option, &**value]);
-            }
-        }
-        words.extend(more);
-        line(&words)
-    }
-
-    /// Returns the command line that records an interrupted run as completed.
-    fn mark_done_command(&self, name: &str) -> String {
-        self.line(name, &["--again", "--", "true"])
-    }
-}
-
-/// Returns the usage error for running `once KEY` without a command.
-pub(crate) fn missing_command(name: &str, plan: &OnceOptions) -> Failure {
-    let what = format!("{}: missing the command to run", Printable(name));
-    let advice = if ["ls", "show", "forget", "trust"].contains(&name) {
-        format!("Put options after the subcommand: `{}`.", line(&["once", name]))
-    } else {
-        format!("Put the command after two dashes: `{}`.", plan.line(name, &["--", "CMD"]))
-    };
-    Failure::new(Reason::Usage, what).advise(advice)
-}
 
 /// Decides whether the command should run, and returns the attempt if so. Otherwise, `Err` contains
 /// the program's final result. This happens if the key has already completed, in which case its
@@ -114,14 +41,14 @@ pub(crate) async fn resolve(
     let ended = match begun {
         Begun::Now(attempt) => {
             progress.acquired(attempt.token());
-            if !attempt.interrupted().is_empty() {
+            if !attempt.interrupted().is_empty() && !plan.force {
                 progress.note("the previous run was interrupted; running the command again");
             }
             return Ok(attempt);
         }
         Begun::Done(record) => {
             progress.erase();
-            replay_output(global, &record)
+            replay(global, plan, &record, progress)
         }
         Begun::Interrupted { attempt, token, since } => {
             progress.erase();
@@ -146,32 +73,6 @@ pub(crate) async fn resolve(
     Err(ended)
 }
 
-/// Prints the recorded output of a completed run.
-fn replay_output(global: &Global, record: &Once) -> Result<u8, Failure> {
-    let name = Printable(&record.name);
-    let when = local_time(record.done_stamp_ms.unwrap_or(record.begun_stamp_ms));
-    let by = by(&record.host);
-    let output = record.output.as_ref();
-    let suffix = match output {
-        None => "; its output has expired",
-        Some(output) if output.result.is_empty() && output.errors.is_empty() => "",
-        Some(_) => "; this is its output",
-    };
-    if !global.quiet {
-        // A failed write to stderr cannot be reported.
-        let _ = writeln!(io::stderr(), "lockkeeper: {name}: done at {when}{by}{suffix}.");
-    }
-    if let Some(Output { result, errors }) = output {
-        let _ = stored(io::stderr().lock(), errors);
-        stored(io::stdout().lock(), result)?;
-    }
-    Ok(0)
-}
-
-fn by(host: &str) -> String {
-    if host.is_empty() { String::new() } else { format!(" by {}", Printable(host)) }
-}
-
 /// Returns the error to report if the job may have run after the backup was taken and before the
 /// cluster was restored.
 fn possibly_run_before_restore(name: &str, plan: &OnceOptions, since: SystemTime) -> Failure {
@@ -184,7 +85,7 @@ fn possibly_run_before_restore(name: &str, plan: &OnceOptions, since: SystemTime
     let advice = format!(
         "If the job did not run, retry with --again. If it did, record that with `{}`. If no job \
          has run since the backup, use `{}`.",
-        plan.mark_done_command(name),
+        plan.mark_due_run_done_command(name),
         line(&["once", "trust"])
     );
     Failure::new(Reason::OnceInterrupted, what).advise(advice)
@@ -204,14 +105,15 @@ fn interrupted(
     };
     let by = record.map_or_else(String::new, |record| by(&record.host));
     let what = format!("{shown}: not run: the previous run was started at {since}{by}, {how}");
-    let next = match record.and_then(|record| Some((record, record.every?))) {
-        Some((record, every)) => {
-            let ms = u64::try_from(every.as_millis()).unwrap_or(u64::MAX);
-            let due = record.asked_stamp_ms.saturating_add(ms - ms / 10);
-            format!(" The next run is due at {}.", local_time(due))
-        }
-        None => String::new(),
-    };
+    let due = record.and_then(|record| {
+        let Some(every) = record.every else {
+            return Some(record.schedule.as_ref()?.next_stamp_ms);
+        };
+        let ms = u64::try_from(every.as_millis()).unwrap_or(u64::MAX);
+        Some(record.asked_stamp_ms.saturating_add(ms - ms / 10))
+    });
+    let next =
+        due.map_or_else(String::new, |at| format!(" The next run is due at {}.", local_time(at)));
     let advice = format!(
         "Inspect the run with `{}`. If its work was completed, record that with `{}`. Otherwise, \
          retry with --again.{next}",
@@ -233,9 +135,19 @@ pub(crate) async fn attempt(
     let name = attempt.name().to_owned();
     let tokens: Vec<_> = attempt.interrupted().iter().map(ToString::to_string).collect();
     job.variables.push(("LOCKKEEPER_INTERRUPTED", tokens.join(" ")));
+    let scheduled = attempt.scheduled_at().map(text::utc_seconds);
+    // An empty value hides the scheduled time of an enclosing `once` command.
+    job.variables.push(("LOCKKEEPER_SCHEDULED_AT", scheduled.clone().unwrap_or_default()));
     let url = job.variables.iter().find(|(name, _)| *name == "LOCKKEEPER_URL");
-    let recorder = Recorder::start(url.map_or("", |(_, url)| credentials(url)))?;
-    job.recorder = Some(&recorder);
+    let start = || Recorder::start(secrets::of_url(url.map_or("", |(_, url)| url)));
+    let recorder = match (plan.stores_output && !plan.force).then(start).transpose() {
+        Ok(recorder) => recorder,
+        Err(error) => {
+            let _ = attempt.undone().await;
+            return Err(error.into());
+        }
+    };
+    job.recorder = recorder.as_ref();
     let lease = attempt.lease();
     let ended = guardian::run(&job, &lease, (receiver, kill_timer), progress).await;
     let recorded = match ended {
@@ -246,13 +158,18 @@ pub(crate) async fn attempt(
             Err(failure.about(&name))
         }
         Ended::Over { result, was_cancelled } => {
-            let (output, forwarded) = recorder.finish(is_cancelled(receiver)).await;
+            let (output, forwarded) = match recorder {
+                Some(recorder) => recorder.finish(is_cancelled(receiver)).await,
+                None => (Output { result: Vec::new(), errors: NOT_STORED_NOTICE.into() }, Ok(())),
+            };
             // A command that handles the stop signal may exit with 0 without having finished its
             // work.
             let result = match result {
                 Ok(0) if was_cancelled => Err(cancelled(&name, plan)),
                 result => result,
             };
+            let details = json!({ "exit_code": result.as_ref().ok(), "scheduled_at": scheduled });
+            progress.report("ran", details);
             record(plan, attempt, result, output).await.and_then(|code| match forwarded {
                 Err(error) if code == 0 => Err(not_written(&name, &error)),
                 _ => Ok(code),
@@ -275,6 +192,10 @@ async fn record(
     match ended {
         Ok(0) => match attempt.done_with(output).await {
             Ok(()) => Ok(0),
+            // Marking the key as done would consume a run that is still due.
+            Err(error) if plan.force => Err(Failure::from(error).about(name).advise(
+                "The command succeeded, but the key's history may list it as interrupted.",
+            )),
             Err(error) => Err(unrecorded(name, plan, &error)),
         },
         ended => {
@@ -289,6 +210,9 @@ async fn record(
 /// Returns the error to report if the command exited with code 0 after it was asked to stop.
 fn cancelled(name: &str, plan: &OnceOptions) -> Failure {
     let what = "the command received a stop signal, so its work may be incomplete";
+    if plan.force {
+        return Failure::new(Reason::OnceInterrupted, what);
+    }
     let advice = format!(
         "If the work was completed, record that with `{}`. Otherwise, retry with --again.",
         plan.mark_done_command(name)

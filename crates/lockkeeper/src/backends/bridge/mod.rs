@@ -399,7 +399,9 @@ impl<E: Backend> Handler<E> {
                 });
                 None
             }
-            RequestBody::BeginOnce(_) | RequestBody::EndOnce(_) if E::CAPABILITIES.has_once => {
+            RequestBody::BeginOnce(_) | RequestBody::BeginRun(_) | RequestBody::EndOnce(_)
+                if E::CAPABILITIES.has_once =>
+            {
                 records::handle_request(&self.shared, session, id, body)
             }
             other => Some(unsupported::<E>(&other)),

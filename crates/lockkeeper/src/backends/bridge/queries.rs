@@ -85,7 +85,7 @@ impl<E: Backend> Shared<E> {
                 // Only an unresolved run costs a request, so finish a page of completed runs.
                 let is_late = (is_noted || scanned == count) && Instant::now() >= until;
                 if is_noted || !request.noted || is_late {
-                    onces.push(native::Once { output: None, ..once });
+                    onces.push(native::Once { output: None, history: Vec::new(), ..once });
                 }
                 if is_late || onces.len() >= count_max {
                     let more = page.has_more || scanned < count;

@@ -28,7 +28,7 @@ pub(super) fn handle_request<E: Backend>(
     request: RequestBody,
 ) -> Option<Body> {
     let acquire = match &request {
-        RequestBody::BeginOnce(begin) => begin.acquire,
+        RequestBody::BeginOnce(begin) | RequestBody::BeginRun(begin) => begin.acquire,
         RequestBody::EndOnce(end) => end.acquire,
         _ => 0,
     };
@@ -79,7 +79,7 @@ async fn record<E: Backend>(
         let (host, pid) = (&*owner.host, owner.pid);
         let worker = Worker { token, entry_names: &entry_names, host, pid, now_ms: now_ms() };
         let response = match request {
-            RequestBody::BeginOnce(begin) => {
+            RequestBody::BeginOnce(begin) | RequestBody::BeginRun(begin) => {
                 let begun = shared.change(spec, token, |record| record.begin(begin, &worker)).await;
                 begun.map(|begun| begun.map(|begun| begun.map(Body::Begun)))
             }

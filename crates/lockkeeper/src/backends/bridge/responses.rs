@@ -92,6 +92,7 @@ pub(super) fn rejection(code: Code, message: impl Into<String>) -> Body {
 pub(super) fn unsupported<E: Backend>(body: &RequestBody) -> Body {
     let what = match body {
         RequestBody::BeginOnce(_)
+        | RequestBody::BeginRun(_)
         | RequestBody::EndOnce(_)
         | RequestBody::GetOnce(_)
         | RequestBody::ListOnces(_)

@@ -568,7 +568,11 @@ impl Requests {
             // Callers of run-once requests apply their own timeouts.
             let is_once = matches!(
                 open.request.body,
-                Some(request::Body::BeginOnce(_) | request::Body::EndOnce(_))
+                Some(
+                    request::Body::BeginOnce(_)
+                        | request::Body::BeginRun(_)
+                        | request::Body::EndOnce(_)
+                )
             );
             let timeouts = match (is_grant, is_once) {
                 (true, _) => timeouts.acquire,

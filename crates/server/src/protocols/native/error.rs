@@ -138,6 +138,15 @@ fn code_and_text(refusal: &Refusal) -> (Code, String) {
         Refusal::ClocksDiffer { own, other, is_leaders } => {
             return (Code::ClocksDiffer, clocks_differ(*own, *other, *is_leaders));
         }
+        Refusal::BadSchedule => (
+            Code::BadRequest,
+            "the schedule needs four increasing times and an expression, which may have at most \
+             512 bytes together with the zone",
+        ),
+        Refusal::OtherSchedule => (Code::OtherSchedule, "the key has a different schedule"),
+        Refusal::Superseded => {
+            (Code::Superseded, "the key already has a run for a later scheduled time")
+        }
         Refusal::NotBegun => (
             Code::NotBegun,
             "this session has no run in progress for the key, or the key has no record; see `once \

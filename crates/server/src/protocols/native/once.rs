@@ -1,10 +1,15 @@
 //! Handles requests and queries for run-once jobs.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use lockkeeper_core::{
-    self as core, Again, Begin, Begun, Command, End, Number, OnceStatus, OnceView, Schedule, Stamp,
+    self as core, Again, Begin, Begun, Calendar, Command, End, FeatureLevel, Number, OnceStatus,
+    OnceView, PastRun, RunKind, RunOutcome, Schedule, ScheduleCheck, ScheduledTimes, Stamp,
     StateMachine, Token,
 };
 use lockkeeper_wire::native::{self as wire, begin_once, begun, once, response::Body};
+use tokio::time::timeout;
 
 use super::convert::{ListSpace, count};
 use super::error::{self, ErrorBody, Subject};
@@ -16,6 +21,9 @@ use crate::net::limits::{PAGE_DEFAULT, PAGE_MAX};
 /// The name of this feature, as shown in the error when some cluster members do not support it.
 const ONCE: &str = "run-once jobs";
 
+/// How long a request waits for the feature level, which a new cluster raises after its election.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
+
 impl Requests {
     pub(super) fn begin_once(
         &self,
@@ -23,7 +31,9 @@ impl Requests {
         floor: u64,
         begin: wire::BeginOnce,
     ) -> Result<(), ErrorBody> {
-        self.when_supported(id, ONCE, move |this| {
+        let kind = run_kind(&begin);
+        let needs_level = kind.is_some();
+        let propose = move |this: &Self| {
             let again = match begin.again() {
                 begin_once::Again::Ask => Again::Ask,
                 begin_once::Again::Repeat => Again::Repeat,
@@ -32,12 +42,30 @@ impl Requests {
             let schedule = Schedule {
                 asked: Stamp(begin.asked_stamp_ms),
                 now: Stamp(begin.now_stamp_ms),
-                every_ms: begin.every_ms,
+                every_ms: if needs_level { 0 } else { begin.every_ms },
             };
-            let begin_core = Begin { input: &begin.input, schedule, keep_ms: begin.keep_ms, again };
             let acquire = Number(begin.acquire);
-            let request = core::Request::BeginOnce { acquire, begin: begin_core };
+            let begin = Begin { input: &begin.input, schedule, keep_ms: begin.keep_ms, again };
+            let request = match kind {
+                Some(kind) => core::Request::BeginRun { acquire, begin, kind },
+                None => core::Request::BeginOnce { acquire, begin },
+            };
             this.numbered_request_in_lock(id, floor, acquire, request)
+        };
+        if !needs_level {
+            return self.when_supported(id, ONCE, propose);
+        }
+        if self.node.query(|state, _| state.feature_level() >= FeatureLevel::SCHEDULES) {
+            return propose(self);
+        }
+        let this = self.clone();
+        self.spawn_responder(id, async move {
+            let mut news = this.node.key_news();
+            let raised = news.wait_for(|news| news.feature_level >= FeatureLevel::SCHEDULES);
+            if !matches!(timeout(LEVEL_TIMEOUT, raised).await, Ok(Ok(_))) {
+                return Err(error::not_supported_by_all("schedules and forced runs"));
+            }
+            propose(&this)
         })
     }
 
@@ -125,6 +153,26 @@ impl Requests {
     }
 }
 
+fn run_kind(begin: &wire::BeginOnce) -> Option<RunKind> {
+    if begin.extra {
+        return Some(RunKind::Extra);
+    }
+    let schedule = begin.schedule.as_ref()?;
+    let times = ScheduledTimes {
+        previous: Stamp(schedule.previous_stamp_ms),
+        at: Stamp(schedule.at_stamp_ms),
+        next: Stamp(schedule.next_stamp_ms),
+        after_next: Stamp(schedule.after_next_stamp_ms),
+    };
+    let (expression, zone) = (schedule.expression.as_str().into(), schedule.zone.as_str().into());
+    let check = match begin.schedule_check() {
+        begin_once::ScheduleCheck::Same => ScheduleCheck::Same,
+        begin_once::ScheduleCheck::Equivalent => ScheduleCheck::Equivalent,
+        begin_once::ScheduleCheck::Replace => ScheduleCheck::Replace,
+    };
+    Some(RunKind::Scheduled(Arc::new(Calendar { expression, zone, times }), check))
+}
+
 fn to_core(output: &wire::Output) -> core::Output<'_> {
     core::Output { result: &output.result, errors: &output.errors }
 }
@@ -147,7 +195,8 @@ pub(super) fn begun(begun: &Begun) -> Body {
 
 /// Looks up the run-once record of a key.
 pub(super) fn one(state: &StateMachine, name: &str, now: Stamp) -> Option<wire::Once> {
-    state.once(name).map(|view| once(view, now))
+    let history = state.once_history(name).into_iter().map(past_run).collect();
+    Some(wire::Once { history, ..once(state.once(name)?, now) })
 }
 
 pub(super) fn page(
@@ -206,6 +255,34 @@ fn once(view: OnceView, now: Stamp) -> wire::Once {
         kept_ms: view.kept_ms.unwrap_or(0),
         is_overdue,
         now_stamp_ms: now.0,
+        schedule: view.calendar.map(|Calendar { expression, zone, times }| wire::Schedule {
+            expression: expression.into(),
+            zone: zone.into(),
+            previous_stamp_ms: times.previous.0,
+            at_stamp_ms: times.at.0,
+            next_stamp_ms: times.next.0,
+            after_next_stamp_ms: times.after_next.0,
+        }),
+        history: Vec::new(),
+    }
+}
+
+fn past_run(run: PastRun) -> wire::PastRun {
+    let (state, done, failed) = match run.outcome {
+        RunOutcome::Unknown => (once::State::Interrupted, Stamp(0), None),
+        RunOutcome::Running => (once::State::Running, Stamp(0), None),
+        RunOutcome::Done(at) => (once::State::Done, at, None),
+        RunOutcome::Failed(code) => (once::State::Interrupted, Stamp(0), Some(code)),
+    };
+    wire::PastRun {
+        token: run.token.0,
+        state: state.into(),
+        scheduled_stamp_ms: run.scheduled.map_or(0, |at| at.0),
+        begun_stamp_ms: run.begun.0,
+        done_stamp_ms: done.0,
+        host: run.host.into(),
+        failed,
+        extra: run.is_extra,
     }
 }
 

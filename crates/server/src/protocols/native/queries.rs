@@ -400,13 +400,18 @@ fn page_of_sessions(
 ///
 /// A client without read permission on all names gets only the fields needed to check that its
 /// servers belong to one cluster.
-pub(super) fn cluster_status(
+pub(super) async fn cluster_status(
     node: &NodeHandle,
     caller: &Caller,
     key_bytes_max: Option<u64>,
+    probe: bool,
 ) -> ResponseResult {
-    let cluster = whole_cluster_status(node);
+    let mut cluster = whole_cluster_status(node);
     if node.query(|state, _| caller.may_see_all(state)) {
+        if probe {
+            let down = node.unreachable_members().await;
+            cluster.members.iter_mut().for_each(|it| it.is_down = Some(down.contains(&it.node)));
+        }
         let measure = |max| node.query(|state, _| KeySpace::of(state.keys(), max).into());
         return Ok(Body::Cluster(wire::Cluster {
             key_space: key_bytes_max.map(measure),
@@ -447,6 +452,7 @@ fn whole_cluster_status(node: &NodeHandle) -> wire::Cluster {
         leader_priority: member.leader_priority,
         request_percent: member.request_percent,
         is_better_leader: member.is_better_leader,
+        is_down: None,
     };
     let old_cluster = match node.silence() {
         Some(Unavailable::OldCluster { servers }) => servers,

@@ -184,7 +184,9 @@ impl Requests {
             RequestBody::Cancel(wire::Cancel { acquire }) => {
                 self.number(id, floor, core::Request::Cancel { acquire: Number(acquire) })
             }
-            RequestBody::BeginOnce(begin) => self.begin_once(id, floor, begin),
+            RequestBody::BeginOnce(begin) | RequestBody::BeginRun(begin) => {
+                self.begin_once(id, floor, begin)
+            }
             RequestBody::EndOnce(end) => self.end_once(id, floor, end),
             RequestBody::Authenticate(shown) => self.authenticate(id, &shown),
             RequestBody::OpenSession(open) => self.open(id, &open),
@@ -215,12 +217,11 @@ impl Requests {
             RequestBody::ListOnces(list) => {
                 self.spawn_responder(id, self.queries.clone().list_onces(id, list))
             }
-            RequestBody::ClusterStatus(_) => {
+            RequestBody::ClusterStatus(wire::ClusterStatus { probe }) => {
                 let (caller, max) = (Arc::clone(self.outbox.caller()), self.key_bytes_max);
-                self.spawn_query(
-                    id,
-                    |node| async move { queries::cluster_status(&node, &caller, max) },
-                )
+                self.spawn_query(id, move |node| async move {
+                    queries::cluster_status(&node, &caller, max, probe).await
+                })
             }
             RequestBody::Watch(wire::Watch { prefix }) => self.watch(id, &prefix),
             RequestBody::StopWatch(wire::StopWatch { watch }) => self.stop_watch(id, watch),

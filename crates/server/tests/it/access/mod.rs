@@ -89,7 +89,7 @@ impl SecuredServer {
     fn at_newest_level(mut self) -> Self {
         eventually("the feature level is raised", || {
             self.requests += 1;
-            let status = RequestBody::ClusterStatus(wire::ClusterStatus {});
+            let status = RequestBody::ClusterStatus(wire::ClusterStatus::default());
             self.administrator.request(self.requests, status);
             let status = self.administrator.response(self.requests);
             matches!(status, Body::Cluster(it) if it.feature_level == it.supported_feature_level)

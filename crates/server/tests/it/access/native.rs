@@ -135,12 +135,17 @@ fn example(request: &str, secured: &SecuredServer, own: &HeldLock) -> RequestBod
             acquire: acquire_id,
             ..wire::BeginOnce::default()
         }),
+        "BeginRun" => RequestBody::BeginRun(wire::BeginOnce {
+            acquire: acquire_id,
+            extra: true,
+            ..wire::BeginOnce::default()
+        }),
         "EndOnce" => RequestBody::EndOnce(wire::EndOnce { acquire: UNKNOWN, end: None }),
         "GetLock" => RequestBody::GetLock(wire::GetLock { lock, list_max: 0 }),
         "ListLocks" => RequestBody::ListLocks(wire::ListLocks::default()),
         "GetSession" => RequestBody::GetSession(wire::GetSession { session: UNKNOWN }),
         "ListSessions" => RequestBody::ListSessions(wire::ListSessions::default()),
-        "ClusterStatus" => RequestBody::ClusterStatus(wire::ClusterStatus {}),
+        "ClusterStatus" => RequestBody::ClusterStatus(wire::ClusterStatus::default()),
         "Watch" => RequestBody::Watch(wire::Watch { prefix: "a/".to_owned() }),
         "StopWatch" => RequestBody::StopWatch(wire::StopWatch { watch: UNKNOWN }),
         "Confirm" => RequestBody::Confirm(wire::Confirm { acquire: acquire_id }),

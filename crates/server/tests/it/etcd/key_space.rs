@@ -12,7 +12,7 @@ use crate::harness::{Running, http};
 #[track_caller]
 fn assert_reported(server: &Running, is_filling: bool, is_full: bool) {
     let mut client = server.connect();
-    client.request(1, RequestBody::ClusterStatus(wire::ClusterStatus {}));
+    client.request(1, RequestBody::ClusterStatus(wire::ClusterStatus::default()));
     let Body::Cluster(cluster) = client.response(1) else { panic!("no cluster status") };
     let space = cluster.key_space.unwrap();
     assert_eq!((space.is_filling, space.is_full), (is_filling, is_full), "{space:?}");

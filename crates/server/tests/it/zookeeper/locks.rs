@@ -147,7 +147,7 @@ fn a_watch_reports_transitions_of_zookeeper_locks() {
     watching.request(9, RequestBody::StopWatch(wire::StopWatch { watch: 1 }));
     watching.response(9);
     enqueue(&mut first, "/l/_c_0b13-lock-");
-    watching.request(10, RequestBody::ClusterStatus(wire::ClusterStatus {}));
+    watching.request(10, RequestBody::ClusterStatus(wire::ClusterStatus::default()));
     watching.response(10);
 }
 

@@ -4,10 +4,20 @@
 //! starts, and stays unresolved until a client reports its outcome. Unlike the servers, this module
 //! does not handle restores from a backup, and does not compare the client's clock with a leader's.
 //!
-//! Records are stored as JSON, so the field names and their order are a persistent format.
+//! Records are stored as JSON, so the field names and their order are a persistent format. Release
+//! `51a58a4` ignores the schedule and the history, and drops them when it writes a record.
 
-use lockkeeper_wire::native::{self, begin_once::Again, begun, end_once::End, once, refused::Code};
+mod calendar;
+mod history;
+#[cfg(all(test, feature = "schedule"))]
+mod schedule_tests;
+
+use lockkeeper_wire::native::begin_once::{Again, ScheduleCheck};
+use lockkeeper_wire::native::{self, begun, end_once::End, once, refused::Code};
 use serde::{Deserialize, Serialize};
+
+use self::calendar::Calendar;
+use self::history::PastRun;
 
 /// The default retention time of a completion record.
 const KEPT_MS: u64 = 15 * DAY_MS;
@@ -29,6 +39,9 @@ pub(super) struct Record {
     /// The unresolved runs, oldest first. If the latest attempt is undone, the record reverts to
     /// the entries before the last one.
     open: Vec<OpenRun>,
+    /// Earlier attempts and extra runs, oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    history: Vec<PastRun>,
 }
 
 /// The fields common to all runs. Timestamps are in milliseconds since the Unix epoch.
@@ -45,6 +58,9 @@ struct Run {
     host: String,
     pid: u32,
     begun_ms: u64,
+    /// With a schedule, `asked_ms` is the scheduled time and `every_ms` the distance to the next.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    calendar: Option<Calendar>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,6 +109,7 @@ pub(super) struct Worker<'a> {
 }
 
 /// The result of a state transition: a response, and possibly a record to write.
+#[expect(clippy::large_enum_variant, reason = "a short-lived return value")]
 pub(super) enum Verdict<T> {
     /// The record is unchanged.
     Unchanged(T),
@@ -110,6 +127,9 @@ impl Record {
         worker: &Worker<'_>,
     ) -> Result<Verdict<native::Begun>, Rejection> {
         check(begin)?;
+        if begin.extra {
+            return Ok(self.begin_extra(worker));
+        }
         let is_other = self.newest().is_some_and(|run| run.is_of_other_input(&begin.input));
         let other_input = || {
             let what =
@@ -127,32 +147,63 @@ impl Record {
             };
         }
         let run = Run::new(begin, worker);
-        let interrupted = if is_due(begin, self.newest())? {
-            self.begin_run(run, worker)
-        } else {
-            if is_other {
-                return other_input();
-            }
-            let Some(newest) = self.open.last() else {
-                let state = begun::State::Done.into();
-                return Ok(Verdict::Unchanged(native::Begun { state, ..Default::default() }));
-            };
-            if begin.again() == Again::Ask {
-                return Ok(Verdict::Unchanged(native::Begun {
-                    state: begun::State::Interrupted.into(),
-                    attempts: newest.attempts.clone(),
-                    since_stamp_ms: newest.run.begun_ms,
-                }));
-            }
-            let is_settled = begin.again() == Again::Settled;
-            if !is_settled && newest.attempts.len() >= ATTEMPTS_MAX {
-                let what = "attempts were interrupted with unknown outcomes; check their effects, \
-                            then run `lockkeeper once forget`";
-                return Err((Code::LimitReached, format!("{ATTEMPTS_MAX} {what}")));
-            }
-            self.repeat_run(run, worker, is_settled)
+        let is_due = match &run.calendar {
+            Some(calendar) => calendar.is_due(begin, self.newest())?,
+            None => is_due(begin, self.newest())?,
+        };
+        if !is_due && is_other {
+            return other_input();
+        }
+        if !is_due && let Some(response) = self.response_without_retry(begin.again())? {
+            return Ok(match self.adopt_schedule(run, begin.schedule_check()) {
+                true => Verdict::Write(self, response),
+                false => Verdict::Unchanged(response),
+            });
+        }
+        self.history = self.recent_attempts();
+        let interrupted = match is_due {
+            true => self.begin_run(run, worker),
+            false => self.repeat_run(run, worker, begin.again() == Again::Settled),
         };
         Ok(Verdict::Write(self, now(interrupted)))
+    }
+
+    /// Returns the response to a call for which no new run is due, or `None` if the call retries
+    /// the interrupted run.
+    fn response_without_retry(&self, again: Again) -> Result<Option<native::Begun>, Rejection> {
+        let Some(newest) = self.open.last() else {
+            let state = begun::State::Done.into();
+            return Ok(Some(native::Begun { state, ..Default::default() }));
+        };
+        match again {
+            Again::Ask => Ok(Some(native::Begun {
+                state: begun::State::Interrupted.into(),
+                attempts: newest.attempts.clone(),
+                since_stamp_ms: newest.run.begun_ms,
+            })),
+            Again::Repeat if newest.attempts.len() >= ATTEMPTS_MAX => {
+                let what = "attempts were interrupted with unknown outcomes; check their effects, \
+                            then run `lockkeeper once forget`";
+                Err((Code::LimitReached, format!("{ATTEMPTS_MAX} {what}")))
+            }
+            Again::Repeat | Again::Settled => Ok(None),
+        }
+    }
+
+    /// Gives the newest run the schedule of a call that started no run, if the call replaces the
+    /// schedule or the run has none. Returns whether the record changed.
+    fn adopt_schedule(&mut self, call: Run, check: ScheduleCheck) -> bool {
+        let open = self.open.last_mut().map(|open| &mut open.run);
+        let Some(newest) = open.or_else(|| self.done.as_mut().map(|done| &mut done.run)) else {
+            return false;
+        };
+        let is_adopted = call.calendar.is_some()
+            && newest.calendar != call.calendar
+            && (check == ScheduleCheck::Replace || newest.calendar.is_none());
+        if is_adopted {
+            (newest.calendar, newest.every_ms) = (call.calendar, call.every_ms);
+        }
+        is_adopted
     }
 
     /// Records the outcome of an attempt. `is_repeated` indicates that an earlier write may have
@@ -163,6 +214,9 @@ impl Record {
         worker: &Worker<'_>,
         is_repeated: bool,
     ) -> Result<Verdict<()>, Rejection> {
+        if self.end_extra(end, worker) {
+            return Ok(Verdict::Write(self, ()));
+        }
         let Some(mut open) = self.open.pop_if(|open| open.is_worked_on_under(worker.token)) else {
             // After a takeover, a closed attempt does not prove that this result was stored.
             let is_stored = self.done.as_ref().is_some_and(|done| done.token == worker.token);
@@ -247,7 +301,8 @@ impl Record {
     pub(super) fn kept_ms(&self) -> Option<u64> {
         let run = &self.done.as_ref().filter(|_| self.open.is_empty())?.run;
         let keep_ms = if run.keep_ms == 0 { KEPT_MS } else { run.keep_ms };
-        Some(keep_ms.max(run.every_ms.saturating_mul(2)))
+        let periods_ms = run.calendar.as_ref().map(Calendar::kept_ms);
+        Some(keep_ms.max(periods_ms.unwrap_or_else(|| run.every_ms.saturating_mul(2))))
     }
 
     /// Returns the wall-clock time at which the retention ends, or `None` while a run is
@@ -265,8 +320,8 @@ impl Record {
 
     /// Returns the names of the queue entry of the attempt that may still be running.
     pub(super) fn entry_names(&self) -> Option<&[String]> {
-        let open = self.open.last().filter(|open| open.failure.is_none())?;
-        Some(&open.place)
+        let open = self.open.last().filter(|open| open.failure.is_none());
+        self.extra_entry_names().or_else(|| open.map(|open| &open.place[..]))
     }
 
     /// Converts the record to its wire format. `is_running` indicates that the attempt's queue
@@ -279,7 +334,7 @@ impl Record {
         let output = failure.map(|it| &it.output).or_else(|| done.map(|it| &it.output));
         let state = match open {
             None => once::State::Done,
-            Some(_) if is_running => once::State::Running,
+            Some(_) if is_running && self.extra_entry_names().is_none() => once::State::Running,
             Some(_) => once::State::Interrupted,
         };
         let passed_ms = now_ms.saturating_sub(run.asked_ms);
@@ -305,8 +360,13 @@ impl Record {
             output: output.cloned().map(Into::into),
             failed: failure.map(|failure| failure.code),
             kept_ms: kept_ms.unwrap_or(0),
-            is_overdue: run.every_ms > 0 && passed_ms > run.every_ms + run.every_ms / 10,
+            is_overdue: match &run.calendar {
+                Some(calendar) => calendar.is_overdue(now_ms),
+                None => run.every_ms > 0 && passed_ms > run.every_ms + run.every_ms / 10,
+            },
             now_stamp_ms: now_ms,
+            schedule: run.calendar.clone().map(Into::into),
+            history: self.history_view(is_running),
         })
     }
 }
@@ -319,9 +379,12 @@ impl OpenRun {
 
 impl Run {
     fn new(begin: &native::BeginOnce, worker: &Worker<'_>) -> Self {
+        let calendar = begin.schedule.clone().map(Calendar::from);
+        let asked_ms = begin.asked_stamp_ms.min(begin.now_stamp_ms);
         Self {
-            asked_ms: begin.asked_stamp_ms.min(begin.now_stamp_ms),
-            every_ms: begin.every_ms,
+            asked_ms: calendar.as_ref().map_or(asked_ms, |calendar| calendar.at_ms),
+            every_ms: calendar.as_ref().map_or(begin.every_ms, Calendar::gap_ms),
+            calendar,
             keep_ms: begin.keep_ms,
             input: begin.input.clone(),
             host: worker.host.to_owned(),
@@ -338,6 +401,7 @@ impl Run {
             every_ms: if self.every_ms == 0 { earlier.every_ms } else { self.every_ms },
             keep_ms: if self.keep_ms == 0 { earlier.keep_ms } else { self.keep_ms },
             input: if self.input.is_empty() { earlier.input.clone() } else { self.input },
+            calendar: self.calendar.or_else(|| earlier.calendar.clone()),
             ..self
         }
     }
@@ -368,7 +432,7 @@ impl From<Output> for native::Output {
 
 fn check(begin: &native::BeginOnce) -> Result<(), Rejection> {
     let (shortest, longest) = EVERY_MS;
-    let wrong = match begin.every_ms {
+    let wrong = match if begin.schedule.is_some() { 0 } else { begin.every_ms } {
         every_ms if every_ms > 0 && every_ms < shortest => {
             format!("the shortest interval is {shortest} ms")
         }
@@ -392,17 +456,19 @@ fn is_due(begin: &native::BeginOnce, newest: Option<&Run>) -> Result<bool, Rejec
         return Ok(false);
     }
     if newest.asked_ms > now_ms.saturating_add(every_ms / 10) {
-        let ahead_s = (newest.asked_ms - now_ms).div_ceil(1_000);
-        return Err((
-            Code::ClocksDiffer,
-            format!(
-                "the job was not run: the latest run's timestamp is {ahead_s} s ahead of this \
-                 machine's clock; synchronize the clocks to within 10% of the interval"
-            ),
-        ));
+        return Err(clock_is_behind("the latest run's timestamp", newest.asked_ms - now_ms));
     }
     let due_ms = newest.asked_ms.saturating_add(every_ms - every_ms / 10);
     Ok(begin.asked_stamp_ms.min(now_ms) >= due_ms)
+}
+
+fn clock_is_behind(what: &str, ahead_ms: u64) -> Rejection {
+    let message = format!(
+        "the job was not run: {what} is {} s ahead of this machine's clock; synchronize the clocks \
+         to within 10% of the interval",
+        ahead_ms.div_ceil(1_000)
+    );
+    (Code::ClocksDiffer, message)
 }
 
 fn now(interrupted: Vec<u64>) -> native::Begun {
@@ -487,7 +553,10 @@ mod tests {
             begin(record.clone(), &begin_request(Again::Repeat, 0, 6), 8);
         assert_eq!((state, attempts), (begun::State::Now, vec![7]));
         // Undoing the retry restores the previous record.
-        assert_eq!(end(again.clone(), &End::Undone(true), 8), record);
+        assert_eq!(
+            end(again.clone(), &End::Undone(true), 8).view("k", false, 0),
+            record.view("k", false, 0)
+        );
         let settled = begin(record.clone(), &begin_request(Again::Settled, 0, 6), 8).0;
         assert!(end(settled, &End::Undone(true), 8).is_empty());
         let record = end(again, &done(), 8);
@@ -524,7 +593,7 @@ mod tests {
 
     #[test]
     fn completed_once_record_keeps_the_format_of_earlier_releases() {
-        let once = released(include_str!("../../testdata/once_51a58a4/done.json"));
+        let once = released(include_str!("../../../testdata/once_51a58a4/done.json"));
         assert_eq!(once.state(), once::State::Done);
         assert_eq!((once.asked_stamp_ms, once.every_ms), (1_798_235_924_435, 3_600_000));
         assert_eq!(once.input.len(), 32);
@@ -533,7 +602,7 @@ mod tests {
 
     #[test]
     fn interrupted_once_record_keeps_the_format_of_earlier_releases() {
-        let once = released(include_str!("../../testdata/once_51a58a4/failed.json"));
+        let once = released(include_str!("../../../testdata/once_51a58a4/failed.json"));
         assert_eq!(once.state(), once::State::Interrupted);
         assert_eq!((once.attempts, once.failed), (vec![6, 10], Some(4)));
         assert_eq!(once.output.unwrap().errors, b"declined\n");

@@ -1,0 +1,81 @@
+//! Replays the stored output of a completed run, and tells scripts how complete that output is.
+
+use std::io::{self, Write};
+use std::time::{Duration, SystemTime};
+
+use lockkeeper::views::{Once, Output};
+use serde_json::json;
+
+use super::options::OnceOptions;
+use crate::args::Global;
+use crate::output::exit::Failure;
+use crate::output::progress::Progress;
+use crate::output::stored;
+use crate::output::text::{self, Printable, local_time, rfc3339};
+use crate::process::recorder::{
+    MERGED_NOTICE, NOT_STORED_NOTICE, TRUNCATION_NOTICE, has_one_destination,
+};
+
+/// A call that starts this long after its scheduled time was probably not started by the scheduler,
+/// or the scheduler uses another zone.
+const LATE: Duration = Duration::from_secs(300);
+
+/// Prints the stored output, and returns the exit code.
+pub(super) fn replay(
+    global: &Global,
+    plan: &OnceOptions,
+    record: &Once,
+    progress: &mut Progress,
+) -> Result<u8, Failure> {
+    let scheduled = plan.scheduled_time();
+    if let Some(at) = scheduled.filter(|at| plan.started > *at + LATE) {
+        progress.warn(&late_warning(plan, at));
+    }
+    let Output { result, errors } = record.output.clone().unwrap_or_default();
+    let (is_merged, errors) = match errors.strip_suffix(MERGED_NOTICE) {
+        Some(rest) if has_one_destination() => (false, rest),
+        Some(_) => (true, &errors[..]),
+        None => (false, &errors[..]),
+    };
+    let (completeness, suffix) = match &record.output {
+        None => ("missing", "; its output has expired"),
+        Some(_) if errors == NOT_STORED_NOTICE => ("missing", ""),
+        Some(_) if errors.starts_with(TRUNCATION_NOTICE) => ("truncated", "; this is its output"),
+        Some(_) if is_merged => ("merged", "; this is its output"),
+        Some(_) if result.is_empty() && errors.is_empty() => ("complete", ""),
+        Some(_) => ("complete", "; this is its output"),
+    };
+    let done_ms = record.done_stamp_ms.unwrap_or(record.begun_stamp_ms);
+    let details = json!({
+        "output": completeness,
+        "done": rfc3339(done_ms),
+        "host": record.host,
+        "scheduled_at": scheduled.map(text::utc_seconds),
+    });
+    if !progress.report("replayed", details) && !global.quiet {
+        let (name, when, by) = (Printable(&record.name), local_time(done_ms), by(&record.host));
+        // A failed write to stderr cannot be reported.
+        let _ = writeln!(io::stderr(), "lockkeeper: {name}: done at {when}{by}{suffix}.");
+    }
+    let _ = stored(io::stderr().lock(), errors);
+    stored(io::stdout().lock(), &result)?;
+    let truncated = plan.truncated_exit_code.filter(|_| completeness != "complete");
+    Ok(truncated.unwrap_or(plan.replayed_exit_code))
+}
+
+fn late_warning(plan: &OnceOptions, at: SystemTime) -> String {
+    let late = plan.started.duration_since(at).unwrap_or_default();
+    let zone = plan.schedule.as_ref().map_or("", |schedule| schedule.zone());
+    format!(
+        "not run: this call started {} after its scheduled time {}, which has already run; use \
+         --force for an extra run, or check that the scheduler uses this schedule and the zone {}",
+        text::duration(Duration::from_secs(late.as_secs() / 60 * 60)),
+        text::time(at),
+        Printable(zone)
+    )
+}
+
+/// Formats a host as ` by HOST`, or as an empty string if it is unknown.
+pub(super) fn by(host: &str) -> String {
+    if host.is_empty() { String::new() } else { format!(" by {}", Printable(host)) }
+}

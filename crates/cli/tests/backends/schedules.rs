@@ -1,0 +1,73 @@
+//! A released `once --every` client and a `once --schedule` client on one key.
+
+use std::path::Path;
+use std::process::{Command, Output};
+
+use jiff::{SignedDuration, Timestamp};
+use lockkeeper_test_support::ports;
+
+use crate::interoperation::released;
+use crate::native::LOCKKEEPER;
+use crate::service::{Holder, POLL, Service, command};
+
+/// Returns a daily schedule whose latest time was an hour ago.
+fn schedule() -> String {
+    (Timestamp::now() - SignedDuration::from_hours(1)).strftime("%M %H * * *").to_string()
+}
+
+fn once(program: &Path, url: &str, key: &str, options: &[&str], script: &str) -> Output {
+    let mut once = Command::new(program);
+    once.args(["once", key, "--url", url]).args(options).args(["--", "sh", "-c", script]);
+    once.env("TZ", "UTC").output().unwrap()
+}
+
+fn share_a_key(service: &dyn Service) {
+    let (url, schedule) = (service.url("holder", &service.servers().ports), schedule());
+    let old = (released(), ["--every", "1d"]);
+    let new = (LOCKKEEPER.into(), ["--schedule", &schedule]);
+    for (key, first, second) in [("suite/a", &old, &new), ("suite/b", &new, &old)] {
+        let call = |(program, options): &(std::path::PathBuf, [&str; 2]), more: &[&str], script| {
+            let output = once(program, &url, key, &[options, more].concat(), script);
+            (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
+        };
+        assert_eq!(call(first, &[], "echo 1; false"), (1, "1\n".into()), "{key}");
+        assert_eq!(call(second, &[], "echo 2"), (65, String::new()), "{key}");
+        assert_eq!(call(second, &["--again"], "echo 3"), (0, "3\n".into()), "{key}");
+        assert_eq!(call(&new, &["--force"], "echo 4"), (0, "4\n".into()), "{key}");
+        for client in [first, second, first] {
+            assert_eq!(call(client, &[], "echo 5"), (0, "3\n".into()), "{key}");
+        }
+    }
+}
+
+#[test]
+fn released_interval_client_shares_a_scheduled_key_on_lockkeeper() {
+    share_a_key(&crate::native::Lockkeeper::start());
+}
+
+#[test]
+fn released_interval_client_shares_a_scheduled_key_on_etcd() {
+    share_a_key(&crate::etcd::Etcd::start());
+}
+
+#[test]
+fn released_interval_client_shares_a_scheduled_key_on_zookeeper() {
+    share_a_key(&crate::zookeeper::ZooKeeper::start());
+}
+
+#[test]
+fn released_server_rejects_a_schedule() {
+    let (directory, port) = (tempfile::tempdir().unwrap(), ports::free_port());
+    let mut server = command(released(), "server --listen-peer 127.0.0.1:0 --data-dir");
+    let _server =
+        Holder::spawn(server.arg(directory.path()).arg(format!("--listen=127.0.0.1:{port}")));
+    let url = format!("lockkeeper://127.0.0.1:{port}");
+    let call = |key, options: &[&str]| once(LOCKKEEPER.as_ref(), &url, key, options, "echo ran");
+    POLL.until("the server runs jobs", || call("ready", &["--wait=5s"]).status.success());
+    for options in [&["--schedule", "@daily"][..], &["--force"]] {
+        let output = call("job", options);
+        assert!(String::from_utf8_lossy(&output.stderr).contains("[LK-UNSUPPORTED]"), "{output:?}");
+        assert_eq!((output.status.code(), &*output.stdout), (Some(64), &b""[..]));
+    }
+    assert_eq!(call("job", &[]).stdout, b"ran\n");
+}

@@ -1,0 +1,68 @@
+//! Tests what `once` does with a command's output, and how scripts learn what a call did.
+
+use serde_json::Value;
+
+use crate::home::{Finished, Home, LOCKKEEPER, wait_for};
+
+fn once(home: &Home, key: &str, options: &str, script: &str) -> Finished {
+    let line = format!("{LOCKKEEPER} once {key} --local {options} -- sh -c \"$0\"");
+    Finished::run(home.shell().args(["-c", &line, script]))
+}
+
+#[test]
+fn scripts_can_tell_a_run_from_a_complete_or_truncated_replay() {
+    let home = Home::new();
+    let options = "--progress json --replayed-exit-code 10 --truncated-exit-code 11";
+    for (key, script, code, event, output) in [
+        ("short", "echo a", 0, "ran", None),
+        ("short", "echo a", 10, "replayed", Some("complete")),
+        ("long", "seq 20000", 0, "ran", None),
+        ("long", "seq 20000", 11, "replayed", Some("truncated")),
+    ] {
+        let finished = once(&home, key, options, script);
+        finished.assert(code, &[]);
+        let mut events = finished.stderr.lines().filter_map(|it| it.parse::<Value>().ok());
+        let last = events.next_back().unwrap();
+        assert_eq!((last["event"].as_str(), last["output"].as_str()), (Some(event), output));
+    }
+    once(&home, "long", "", "true").assert(0, &["only the end of the output was kept"]);
+}
+
+#[test]
+fn output_is_not_stored_on_request() {
+    let home = Home::new();
+    assert_eq!(once(&home, "x", "--no-store-output", "echo secret").stdout, "secret\n");
+    let replayed = once(&home, "x", "--truncated-exit-code 11", "true");
+    replayed.assert(11, &["the output was not stored"]);
+    assert_eq!(replayed.stdout, "");
+    assert!(!home.run(&["once", "show", "x"]).stdout.contains("secret"));
+}
+
+#[test]
+fn merged_streams_keep_their_order() {
+    let home = Home::new();
+    let script = "for i in $(seq 200); do echo out $i; echo err $i >&2; done";
+    let expected: String = (1..=200).map(|i| format!("out {i}\nerr {i}\n")).collect();
+    for _ in ["run", "replay"] {
+        assert_eq!(once(&home, "x", "-q 2>&1", script).stdout, expected);
+    }
+    once(&home, "x", "--truncated-exit-code 11", script).assert(11, &["stdout includes stderr"]);
+}
+
+#[test]
+fn background_process_survives_and_keeps_its_output() {
+    let script = "(until [ -e go ] || [ ! -e \"$PWD\" ]; do sleep 0.02; done; echo out; \
+                  echo err >&2; touch alive) &";
+    // Without a redirection, the streams are pipes, which the test reads until they are closed.
+    for (redirection, expected) in
+        [(">>log 2>&1", "out\nerr\n"), (">>log 2>>errors", "out\nerr\n"), ("", "")]
+    {
+        let home = Home::new();
+        once(&home, "x", redirection, script).assert(0, &[]);
+        home.touch("go");
+        wait_for("the background process writes", || {
+            let printed = home.read("log") + &home.read("errors");
+            (home.path("alive").exists() && printed == expected).then_some(())
+        });
+    }
+}

@@ -1,0 +1,163 @@
+//! Tests `once --schedule` over several days. libfaketime sets the wall clock of the client and of
+//! the embedded server.
+
+use std::cell::Cell;
+use std::fs;
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use crate::home::{Finished, Home};
+
+struct Site {
+    home: Home,
+    schedule: &'static str,
+    /// The wall clock of the latest call, in seconds since the Unix epoch.
+    now: Cell<i64>,
+}
+
+impl Site {
+    fn new(schedule: &'static str) -> Self {
+        Self { home: Home::new(), schedule, now: Cell::new(0) }
+    }
+
+    /// Runs `lockkeeper` at a time such as `04 03:00` in January 2036, whose 7th is a Monday.
+    fn run(&self, time: &str, arguments: &[&str]) -> Finished {
+        let time: Timestamp = format!("2036-01-{time}+01:00").parse().unwrap();
+        if self.now.replace(time.as_second()) != time.as_second() {
+            let offset = time.as_second() - Timestamp::now().as_second();
+            fs::write(self.home.path("clock.new"), format!("{offset:+}\n")).unwrap();
+            fs::rename(self.home.path("clock.new"), self.home.path("clock")).unwrap();
+        }
+        let mut command = self.home.command(arguments);
+        command
+            .env("LOCKKEEPER_URL", "embedded:")
+            .env("TZ", "Europe/Berlin")
+            .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1")
+            .env("FAKETIME_TIMESTAMP_FILE", self.home.path("clock"))
+            .envs([("FAKETIME_NO_CACHE", "1"), ("DONT_FAKE_MONOTONIC", "1")]);
+        Finished::run(&mut command)
+    }
+
+    /// Calls the job, which logs its scheduled time and then runs `end`.
+    fn call(&self, time: &str, options: &[&str], end: &str) -> Finished {
+        let script =
+            format!("echo $LOCKKEEPER_SCHEDULED_AT ${{LOCKKEEPER_INTERRUPTED:+!}} >> log; {end}");
+        let job = ["once", "job", "-q", "--schedule", self.schedule];
+        let zone: &[_] = if options.contains(&"--tz") { &[] } else { &["--tz", "Europe/Berlin"] };
+        self.run(time, &[&job, zone, options, &["--", "sh", "-c", &script]].concat())
+    }
+
+    fn succeed(&self, times: &[&str]) {
+        times.iter().for_each(|time| self.call(time, &[], "").assert(0, &[]));
+    }
+
+    /// Returns the scheduled times that ran, in UTC. `!` marks a reported interruption.
+    fn runs(&self) -> String {
+        let log = self.home.read("log").replace("2036-01-", "").replace(":00Z", "");
+        log.trim_end().replace('\n', ", ")
+    }
+
+    fn show(&self, time: &str) -> Value {
+        serde_json::from_str(&self.run(time, &["once", "show", "job", "-o", "json"]).stdout)
+            .unwrap()
+    }
+}
+
+#[test]
+fn trial_and_extra_runs_do_not_skip_a_night() {
+    let site = Site::new("0 3 * * *");
+    site.succeed(&["07 15:00", "08 03:00"]);
+    let second_site = site.call("08 03:04", &[], "");
+    assert_eq!((second_site.code, &*second_site.stderr), (Some(0), ""));
+    site.call("08 15:00", &[], "").assert(0, &["12h after its scheduled time", "--force"]);
+    site.call("08 15:00", &["--force"], "exit 3").assert(3, &[]);
+    site.succeed(&["08 15:01", "09 03:00"]);
+    assert_eq!(site.runs(), "07T02:00, 08T02:00, 08T02:00, 09T02:00");
+    let runs = site.show("09 04:00")["runs"].clone();
+    assert_eq!((&runs[2]["is_forced"], &runs[2]["exit_code"]), (&true.into(), &3.into()));
+    assert_eq!(runs[3]["scheduled_at"], "2036-01-09T02:00:00Z");
+    let shown = site.run("09 04:00", &["once", "show", "job"]).stdout;
+    for part in ["0 3 * * * (Europe/Berlin)", "forced", "INTERRUPTED (exit code 3)"] {
+        assert!(shown.contains(part), "{shown}");
+    }
+}
+
+#[test]
+fn repairs_of_a_failed_run_do_not_skip_a_night() {
+    let site = Site::new("0 2 * * *");
+    site.call("07 02:00", &[], "false").assert(1, &[]);
+    let hint = "once job --again --url embedded: -- true";
+    site.call("07 02:01", &[], "").assert(65, &[hint, "due at 2036-01-08 02:00:00"]);
+    site.call("08 00:30", &["--again"], "").assert(0, &[]);
+    site.call("08 02:00", &[], "false").assert(1, &[]);
+    site.run("08 12:00", &["once", "forget", "job", "-y"]).assert(0, &[]);
+    site.succeed(&["08 12:00"]);
+    site.call("09 02:00", &[], "false").assert(1, &[]);
+    site.succeed(&["10 02:00"]);
+    assert_eq!(site.runs(), "07T01:00, 07T01:00 !, 08T01:00, 08T01:00, 09T01:00, 10T01:00 !");
+}
+
+#[test]
+fn irregular_times_each_run_once() {
+    let site = Site::new("0 8,17 * * *");
+    site.succeed(&["07 08:00", "07 17:00", "08 07:59:45", "08 08:00"]);
+    assert_eq!(site.runs(), "07T07:00, 07T16:00, 08T07:00");
+    let site = Site::new("12 0 * * *");
+    site.succeed(&["07 00:12", "07 22:36", "08 00:12"]);
+    assert_eq!(site.runs(), "06T23:12, 07T23:12");
+}
+
+#[test]
+fn weekday_job_is_overdue_only_on_monday() {
+    let site = Site::new("0 3 * * 1-5");
+    site.succeed(&["11 03:00"]);
+    assert_eq!(site.show("13 23:00")["is_overdue"], false);
+    assert_eq!(site.show("14 05:00")["is_overdue"], true);
+}
+
+#[test]
+fn other_zone_is_rejected_unless_equivalent_or_changed() {
+    let site = Site::new("0 3 * * *");
+    site.succeed(&["07 03:00"]);
+    site.call("07 03:00", &["--tz", "Europe/Paris"], "").assert(0, &[]);
+    let both = ["(Europe/Berlin)", "(Europe/Kyiv)", "--change-schedule", "[LK-OTHER-SCHEDULE]"];
+    site.call("08 02:00", &["--tz", "Europe/Kyiv"], "").assert(65, &both);
+    site.call("08 02:00", &["--tz", "Europe/Kyiv", "--change-schedule"], "").assert(0, &[]);
+    site.call("08 03:00", &[], "").assert(65, &both);
+    assert_eq!(site.runs(), "07T02:00, 08T01:00");
+}
+
+#[test]
+fn suggested_repair_does_not_consume_a_later_time() {
+    let site = Site::new("0 3 * * *");
+    site.call("07 03:00", &[], "false").assert(1, &[]);
+    site.run("08 09:00", &["once", "job", "--again", "--", "true"]).assert(0, &[]);
+    site.succeed(&["08 09:00"]);
+    assert_eq!(site.runs(), "07T02:00, 08T02:00");
+}
+
+#[test]
+fn zone_from_the_environment_is_used_with_a_warning() {
+    let home = Home::new();
+    let mut command = home.command(&["once", "x", "-q", "--local", "--schedule", "@daily"]);
+    command.env("TZ", "Pacific/Marquesas").args(["--", "printenv", "LOCKKEEPER_SCHEDULED_AT"]);
+    let finished = Finished::run(&mut command);
+    finished.assert(0, &["TZ selects the zone Pacific/Marquesas"]);
+    assert!(finished.stdout.ends_with("T09:30:00Z\n"), "{finished:?}");
+}
+
+#[test]
+fn invalid_schedule_options_start_no_server() {
+    let home = Home::new();
+    for (options, cause) in [
+        (&["--schedule", "0 3 * *"][..], "five fields"),
+        (&["--schedule", "@daily", "--tz", "Berlin"], "unknown time zone"),
+        (&["--schedule", "@daily", "--every", "1d"], "cannot be used with"),
+        (&["--tz", "UTC"], "--schedule"),
+    ] {
+        let line = [&["once", "x", "--local"], options, &["--", "true"]].concat();
+        Finished::run(&mut home.command(&line)).assert(64, &[cause]);
+    }
+    assert!(home.node_directory().is_none());
+}

@@ -1,0 +1,197 @@
+//! Calendar schedules, under which each scheduled time runs once.
+//!
+//! The client evaluates the schedule and sends the scheduled times around its call. The state
+//! machine compares only those timestamps, so replicas need no time-zone data. The expression and
+//! the zone are stored as labels.
+//!
+//! A scheduled time owns the period from shortly before it until shortly before the next scheduled
+//! time. It has run if the newest run was requested in that period. This rule also covers runs that
+//! were started with an interval or with another schedule.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{RestoreGap, Run, Schedule};
+use crate::{Refusal, Stamp};
+
+/// How early a call may start and still belong to a scheduled time.
+const EARLY_MS_MAX: u64 = 30_000;
+
+/// How late a run may be requested before its job is overdue.
+const LATE_MS_MAX: u64 = 3_600_000;
+
+/// A call that starts this long after its scheduled time was not started by the scheduler.
+const MANUAL_AFTER_MS: u64 = 300_000;
+
+/// The maximum distance between the first and the last of four scheduled times: 200 years. A leap
+/// day can take 40 years to fall on the same weekday again.
+const SPAN_MS_MAX: u64 = 200 * 366 * 86_400_000;
+
+/// The maximum length of a schedule's expression and zone together, in bytes.
+const LABEL_BYTES_MAX: usize = 512;
+
+/// The fixed overhead of a stored schedule, in bytes.
+const CALENDAR_BYTES: usize = 96;
+
+/// Four consecutive times of a schedule.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduledTimes {
+    /// The scheduled time before `at`.
+    pub previous: Stamp,
+    /// The scheduled time that the call belongs to.
+    pub at: Stamp,
+    /// The scheduled time after `at`.
+    pub next: Stamp,
+    /// The scheduled time after `next`.
+    pub after_next: Stamp,
+}
+
+/// The schedule of a run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Calendar {
+    /// The schedule in crontab syntax.
+    pub expression: Box<str>,
+    /// The time zone of the expression.
+    pub zone: Box<str>,
+    /// The run's scheduled time and its neighbours.
+    pub times: ScheduledTimes,
+}
+
+/// How a caller's schedule is compared with the stored schedule.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ScheduleCheck {
+    /// The labels must be equal, and the scheduled times must be consistent.
+    #[default]
+    Same,
+    /// The client has found that both schedules are equivalent. Only the times are compared.
+    Equivalent,
+    /// The caller's schedule replaces the stored one.
+    Replace,
+}
+
+/// The kind of run that [`Request::BeginRun`](crate::Request::BeginRun) starts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RunKind {
+    /// The run for one scheduled time.
+    Scheduled(Arc<Calendar>, ScheduleCheck),
+    /// A run that is always due. It appears in the key's history, and does not change its state.
+    Extra,
+}
+
+impl ScheduledTimes {
+    /// Returns the earliest request time that belongs to this scheduled time.
+    fn start(&self) -> Stamp {
+        earliest(self.previous, self.at)
+    }
+
+    /// Returns the earliest request time that belongs to the next scheduled time.
+    fn end(&self) -> Stamp {
+        earliest(self.at, self.next)
+    }
+
+    fn gap_ms(&self) -> u64 {
+        self.next.0.saturating_sub(self.at.0)
+    }
+
+    /// Returns whether both lists can come from one schedule. This detects hosts that agree on a
+    /// zone's name but not on its offsets.
+    fn follows(&self, stored: &Self) -> bool {
+        let is_later = self.at >= stored.next || self.previous == stored.at;
+        self.at == stored.at || is_later || self.next <= stored.at
+    }
+
+    /// Returns the time after which the next run is overdue.
+    pub(super) fn overdue_after(&self) -> Stamp {
+        Stamp(self.next.0.saturating_add(LATE_MS_MAX.min(self.gap_ms() / 10)))
+    }
+
+    /// Returns the minimum retention of a run's record, which outlives two further scheduled times.
+    pub(super) fn kept_ms(&self) -> u64 {
+        let span_ms = self.after_next.0.saturating_sub(self.at.0);
+        span_ms.saturating_add(span_ms / 10)
+    }
+
+    /// Returns whether this scheduled time may have run between a backup and its restore.
+    pub(super) fn may_have_run_during(&self, gap: &RestoreGap) -> bool {
+        self.start() <= gap.until
+    }
+}
+
+fn earliest(previous: Stamp, at: Stamp) -> Stamp {
+    Stamp(at.0 - EARLY_MS_MAX.min(at.0.saturating_sub(previous.0) / 10))
+}
+
+impl Calendar {
+    pub(super) fn is_valid(&self) -> bool {
+        let ScheduledTimes { previous, at, next, after_next } = self.times;
+        [previous, at, next, after_next].is_sorted_by(|one, later| one < later)
+            && after_next.0 - previous.0 <= SPAN_MS_MAX
+            && !self.expression.is_empty()
+            && self.expression.len() + self.zone.len() <= LABEL_BYTES_MAX
+    }
+
+    pub(super) fn size_bytes(&self) -> usize {
+        self.expression.len() + self.zone.len() + CALENDAR_BYTES
+    }
+
+    /// Returns the request time and interval under which the run is stored. Clients that only know
+    /// intervals use them to decide when their next run is due.
+    pub(super) fn as_interval(&self, now: Stamp) -> Schedule {
+        Schedule { asked: self.times.at, now, every_ms: self.times.gap_ms() }
+    }
+
+    /// Returns whether the scheduled time is later than that of the `newest` run. `call` has the
+    /// times on the caller's clock.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the schedules or the clocks differ, or if a later scheduled time has run.
+    pub(super) fn is_due(
+        &self,
+        check: ScheduleCheck,
+        newest: Option<&Run>,
+        call: &Schedule,
+    ) -> Result<bool, Refusal> {
+        let now = call.now;
+        let clocks_differ = |other| Refusal::ClocksDiffer { own: now, other, is_leaders: false };
+        if now < self.times.start() {
+            return Err(clocks_differ(self.times.at));
+        }
+        let Some(newest) = newest else { return Ok(true) };
+        if newest.calendar.as_ref().is_some_and(|stored| !self.agrees_with(stored, check)) {
+            return Err(Refusal::OtherSchedule);
+        }
+        if newest.asked < self.times.end() {
+            return Ok(!self.is_covered_by(newest, check, call.request_time()));
+        }
+        if newest.asked.0 > now.0.saturating_add(EARLY_MS_MAX.max(self.times.gap_ms() / 10)) {
+            return Err(clocks_differ(newest.asked));
+        }
+        Err(Refusal::Superseded)
+    }
+
+    /// Returns whether `run`, which precedes the next scheduled time, counts as this time's run.
+    fn is_covered_by(&self, run: &Run, check: ScheduleCheck, requested_at: Stamp) -> bool {
+        let ScheduledTimes { previous, at, .. } = self.times;
+        let Some(stored) = run.calendar.as_ref().map(|calendar| calendar.times) else {
+            // Sites that share an interval may start up to 10% of it apart.
+            let tolerance_ms = run.every_ms.min(at.0 - previous.0) / 10;
+            return run.asked >= self.times.start().min(Stamp(at.0 - tolerance_ms));
+        };
+        // Changing the schedule by hand must not add a run for a time that has already passed.
+        let is_manual_change = check == ScheduleCheck::Replace
+            && at < stored.next
+            && requested_at.0 > at.0.saturating_add(MANUAL_AFTER_MS);
+        is_manual_change || run.asked.max(stored.at) >= self.times.start()
+    }
+
+    fn agrees_with(&self, stored: &Self, check: ScheduleCheck) -> bool {
+        let is_same = (&self.expression, &self.zone) == (&stored.expression, &stored.zone);
+        match check {
+            ScheduleCheck::Same => is_same && self.times.follows(&stored.times),
+            ScheduleCheck::Equivalent => self.times.follows(&stored.times),
+            ScheduleCheck::Replace => true,
+        }
+    }
+}

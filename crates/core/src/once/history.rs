@@ -1,0 +1,153 @@
+//! The recent attempts of a run-once key, and extra runs, which exist only in that history.
+//!
+//! The latest attempt is stored in the record itself, and is copied to the history when another
+//! attempt starts. A key that runs only once therefore uses no memory for its history.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Begun, Calendar, End, OnceRecord, Run, tokens_of};
+use crate::access::Payer;
+use crate::model::Outcome;
+use crate::{LockName, Reply, Stamp, StateMachine, Token};
+
+/// The number of attempts that are listed for a key.
+const HISTORY_MAX: usize = 20;
+
+/// The fixed size of a history entry, in bytes.
+const ENTRY_BYTES: usize = 80;
+
+/// One attempt in the history of a run-once key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PastRun {
+    /// The fencing token of the attempt.
+    pub token: Token,
+    /// The scheduled time, if the run had one.
+    pub scheduled: Option<Stamp>,
+    /// The start time of the attempt.
+    pub begun: Stamp,
+    /// The host of the attempt, or empty if unknown.
+    pub host: Box<str>,
+    /// How the attempt ended.
+    pub outcome: RunOutcome,
+    /// Whether this was an [extra run](crate::RunKind::Extra).
+    pub is_extra: bool,
+}
+
+/// How an attempt ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RunOutcome {
+    /// No outcome was reported.
+    Unknown,
+    /// No outcome was reported yet, and the attempt holds its lock. Only queries return this.
+    Running,
+    /// The attempt completed at this time.
+    Done(Stamp),
+    /// The attempt failed with this exit code.
+    Failed(i32),
+}
+
+/// The parts of a record that snapshots store separately, because version 3 has no fields for them.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct OnceDetails {
+    /// The schedule of each run, starting with the completed run.
+    calendars: Vec<Option<Arc<Calendar>>>,
+    history: Vec<PastRun>,
+}
+
+impl PastRun {
+    fn new(run: &Run, token: Token, outcome: RunOutcome) -> Self {
+        let scheduled = run.calendar.as_ref().map(|calendar| calendar.times.at);
+        let (begun, host) = (run.begun, run.host.clone());
+        Self { token, scheduled, begun, host, outcome, is_extra: false }
+    }
+
+    pub(super) fn size_bytes(&self) -> usize {
+        self.host.len() + ENTRY_BYTES
+    }
+}
+
+/// Adds an attempt to a history, or updates it, and drops the oldest attempts beyond the limit.
+fn add(history: &mut Vec<PastRun>, run: PastRun) {
+    history.retain(|past| (past.token, past.is_extra) != (run.token, run.is_extra));
+    history.insert(history.partition_point(|past| past.token <= run.token), run);
+    history.drain(..history.len().saturating_sub(HISTORY_MAX));
+}
+
+impl OnceRecord {
+    fn latest_attempt(&self) -> Option<PastRun> {
+        let Some(open) = self.open.last() else {
+            let done = self.done.as_ref()?;
+            return Some(PastRun::new(&done.run, done.token, RunOutcome::Done(done.at)));
+        };
+        let failed = open.failure.as_ref().map(|failure| RunOutcome::Failed(failure.code));
+        Some(PastRun::new(&open.run, *open.attempts.last()?, failed.unwrap_or(RunOutcome::Unknown)))
+    }
+
+    /// Returns the recent attempts, including the latest one, oldest first.
+    pub(super) fn recent_attempts(&self) -> Vec<PastRun> {
+        let mut history = self.history.clone();
+        if let Some(latest) = self.latest_attempt() {
+            add(&mut history, latest);
+        }
+        history
+    }
+
+    /// Records the outcome of an extra run. Returns `false` if `token` has no unfinished extra run.
+    pub(super) fn end_extra(&mut self, token: Token, end: &End<'_>, at: Stamp) -> bool {
+        let is_own = |run: &PastRun| {
+            run.is_extra && run.token == token && run.outcome == RunOutcome::Unknown
+        };
+        let Some(index) = self.history.iter().position(is_own) else { return false };
+        match *end {
+            End::Done(_) => self.history[index].outcome = RunOutcome::Done(at),
+            End::Failed { code, .. } => self.history[index].outcome = RunOutcome::Failed(code),
+            End::Undone => drop(self.history.remove(index)),
+        }
+        true
+    }
+
+    /// Returns the details to write to a snapshot, or `None` if there are none.
+    pub(crate) fn details(&self) -> Option<OnceDetails> {
+        let has_details = !self.history.is_empty() || self.runs().any(|run| run.calendar.is_some());
+        has_details.then(|| OnceDetails {
+            calendars: self.runs().map(|run| run.calendar.clone()).collect(),
+            history: self.history.clone(),
+        })
+    }
+
+    /// Adds details from a snapshot. Returns `None` if they do not fit the record.
+    pub(crate) fn with_details(mut self, details: OnceDetails) -> Option<Self> {
+        let OnceDetails { calendars, history } = details;
+        let is_valid = calendars.len() == self.runs().count()
+            && calendars.iter().flatten().all(|calendar| calendar.is_valid())
+            && history.len() <= HISTORY_MAX
+            && history.is_sorted_by_key(|run| run.token);
+        let done = self.done.iter_mut().map(|done| &mut done.run);
+        let runs = done.chain(self.open.iter_mut().map(|open| &mut open.run));
+        runs.zip(calendars).for_each(|(run, calendar)| run.calendar = calendar);
+        self.history = history;
+        is_valid.then_some(self)
+    }
+}
+
+impl StateMachine {
+    /// Records the start of an extra run. A key without a record has no history, so nothing is
+    /// stored for it.
+    pub(super) fn begin_extra(
+        &mut self,
+        (name, token): (LockName, Token),
+        run: &Run,
+        payer: Option<&Payer>,
+    ) -> Outcome {
+        let mut interrupted = Vec::new();
+        if let Some(mut record) = self.once.get(&name).cloned() {
+            interrupted = tokens_of(&record.open);
+            let run = PastRun { is_extra: true, ..PastRun::new(run, token, RunOutcome::Unknown) };
+            add(&mut record.history, run);
+            self.once.put_begun(&name, record, payer)?;
+        }
+        Ok(Reply::Begun(Begun::Now { interrupted }))
+    }
+}

@@ -1,0 +1,140 @@
+//! Tests of calendar schedules, on a server's state machine and on an external backend's record.
+
+mod stores;
+mod year;
+
+use lockkeeper_core::{ClusterId, Command, Stamp};
+use lockkeeper_wire::native::begin_once::ScheduleCheck;
+use lockkeeper_wire::native::refused::Code;
+
+use self::stores::Response::{Interrupted, Ran, RanAfterInterruption, Rejected, Replayed};
+use self::stores::{Call, Ending, Stores};
+use super::DAY_MS;
+use crate::Schedule;
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// Monday, 4 January 2027, 00:00 UTC.
+const MONDAY_MS: u64 = 1_799_020_800_000;
+
+fn utc(expression: &str) -> Schedule {
+    Schedule::in_zone(expression, "UTC").unwrap()
+}
+
+const fn time(day: u64, hour: u64) -> u64 {
+    MONDAY_MS + day * DAY_MS + hour * HOUR_MS
+}
+
+fn call(schedule: &Schedule, day: u64, hour: u64) -> Call<'_> {
+    Call { schedule: Some(schedule), started_ms: time(day, hour), ..Call::default() }
+}
+
+#[test]
+fn manual_runs_and_repairs_do_not_consume_the_next_scheduled_time() {
+    let (nightly, mut stores) = (utc("0 3 * * *"), Stores::new());
+    let at = |day, hour| call(&nightly, day, hour);
+    assert_eq!(stores.call(at(0, 15)), Ran);
+    assert_eq!([stores.call(at(1, 3)), stores.call(at(1, 15))], [Ran, Replayed]);
+    assert_eq!(stores.call(Call { force: true, ending: Ending::Crashes, ..at(1, 16) }), Ran);
+    assert_eq!(stores.call(Call { ending: Ending::Fails, ..at(2, 3) }), Ran);
+    assert_eq!(stores.call(at(2, 4)), Interrupted);
+    assert_eq!(stores.call(Call { again: true, ..at(3, 2) }), RanAfterInterruption);
+    assert_eq!(stores.call(Call { ending: Ending::Fails, ..at(3, 3) }), Ran);
+    stores.forget();
+    assert_eq!(stores.call(at(3, 12)), Ran);
+    assert_eq!(stores.call(Call { ending: Ending::Crashes, ..at(4, 3) }), Ran);
+    assert_eq!(stores.call(at(5, 3)), RanAfterInterruption);
+}
+
+#[test]
+fn waiting_call_keeps_its_time_and_does_not_run_after_a_later_time() {
+    let (hourly, mut stores) = (utc("@hourly"), Stores::new());
+    assert_eq!(stores.call(Call { waited_ms: 2 * HOUR_MS, ..call(&hourly, 0, 1) }), Ran);
+    assert_eq!(stores.call(call(&hourly, 0, 3)), Ran);
+    let overtaken = Call { waited_ms: HOUR_MS, again: true, ..call(&hourly, 0, 2) };
+    assert_eq!(stores.call(overtaken), Rejected(Code::Superseded));
+    assert_eq!(stores.call(call(&hourly, 0, 1)), Rejected(Code::ClocksDiffer));
+}
+
+#[test]
+fn different_schedule_is_rejected_unless_it_replaces_the_stored_one() {
+    let (old, new, mut stores) = (utc("0 3 * * *"), utc("0 2 * * *"), Stores::new());
+    assert_eq!(stores.call(call(&old, 0, 3)), Ran);
+    assert_eq!(stores.call(call(&new, 0, 12)), Rejected(Code::OtherSchedule));
+    assert_eq!(stores.call(Call { check: ScheduleCheck::Replace, ..call(&new, 0, 12) }), Replayed);
+    assert_eq!(stores.call(call(&new, 1, 2)), Ran);
+    assert_eq!(stores.call(call(&old, 1, 3)), Rejected(Code::OtherSchedule));
+    // A host whose zone has other offsets sends times between the stored ones.
+    let mistaken = Call { check: ScheduleCheck::Equivalent, ..call(&old, 1, 3) };
+    assert_eq!(stores.call(mistaken), Rejected(Code::OtherSchedule));
+}
+
+#[test]
+fn interval_and_schedule_share_a_key_without_a_repeat() {
+    let (nightly, mut stores) = (utc("0 3 * * *"), Stores::new());
+    let every =
+        |day, hour| Call { every_ms: DAY_MS, started_ms: time(day, hour), ..Call::default() };
+    assert_eq!([stores.call(every(0, 3)), stores.call(call(&nightly, 0, 3))], [Ran, Replayed]);
+    assert_eq!([stores.call(call(&nightly, 1, 3)), stores.call(every(1, 3))], [Ran, Replayed]);
+    assert_eq!([stores.call(every(2, 3)), stores.call(call(&nightly, 2, 3))], [Ran, Replayed]);
+    assert_eq!([stores.call(every(3, 15)), stores.call(call(&nightly, 4, 3))], [Ran, Ran]);
+}
+
+#[test]
+fn interval_run_shortly_before_a_scheduled_time_counts_for_it() {
+    let (nightly, mut stores) = (utc("0 3 * * *"), Stores::new());
+    for day in 0..3 {
+        let other_zone = Call { every_ms: DAY_MS, started_ms: time(day, 2), ..Call::default() };
+        assert_eq!(stores.call(other_zone), Ran);
+        assert_eq!([3, 4].map(|hour| stores.call(call(&nightly, day, hour))), [Replayed; 2]);
+    }
+    assert_eq!(stores.call(call(&nightly, 3, 3)), Ran);
+}
+
+#[test]
+fn manual_change_to_a_later_hour_does_not_repeat_the_day() {
+    let (old, new, mut stores) = (utc("0 3 * * *"), utc("0 4 * * *"), Stores::new());
+    assert_eq!(stores.call(call(&old, 0, 3)), Ran);
+    assert_eq!(stores.call(Call { check: ScheduleCheck::Replace, ..call(&new, 0, 12) }), Replayed);
+    assert_eq!([stores.call(call(&new, 0, 13)), stores.call(call(&new, 1, 4))], [Replayed, Ran]);
+}
+
+#[test]
+fn weekday_job_is_not_overdue_at_the_weekend() {
+    let (weekdays, mut stores) = (utc("0 3 * * 1-5"), Stores::new());
+    assert_eq!(stores.call(call(&weekdays, 4, 3)), Ran);
+    assert!(!stores.is_overdue(time(6, 23)) && !stores.is_overdue(time(7, 4)));
+    assert!(stores.is_overdue(time(7, 5)));
+}
+
+#[test]
+fn record_outlives_two_further_scheduled_times() {
+    let (irregular, mut stores) = (utc("0 3 4,5 1 *"), Stores::new());
+    assert_eq!(stores.call(call(&irregular, 0, 3)), Ran);
+    assert!(stores.record.kept_ms() > Some(366 * DAY_MS));
+    for (days, is_kept) in [(0, true), (366, true), (100, false)] {
+        stores.apply(&Command::PassTime { passed_ms: days * DAY_MS });
+        assert_eq!(stores.state.once("job").is_some_and(|it| it.output.is_some()), is_kept);
+    }
+}
+
+#[test]
+fn history_has_the_last_20_runs() {
+    let (nightly, mut stores) = (utc("0 3 * * *"), Stores::new());
+    (0..30).for_each(|day| assert_eq!(stores.call(call(&nightly, day, 3)), Ran));
+    let history = stores.state.once_history("job");
+    let scheduled: Vec<_> = history.iter().map(|run| run.scheduled.unwrap().0).collect();
+    assert_eq!(scheduled, (10..30).map(|day| time(day, 3)).collect::<Vec<_>>());
+}
+
+#[test]
+fn server_rejects_a_skewed_clock_and_doubts_times_before_a_restore() {
+    let (nightly, mut stores) = (utc("0 3 * * *"), Stores::new());
+    stores.is_server_only = true;
+    assert_eq!(stores.call(call(&nightly, 0, 3)), Ran);
+    let ahead = Call { skew_ms: -10_000_000, ..call(&nightly, 1, 3) };
+    assert_eq!(stores.call(ahead), Rejected(Code::ClocksDiffer));
+    stores.state = stores.state.restored(ClusterId(2), None, Stamp(time(2, 12)));
+    assert_eq!(stores.call(call(&nightly, 2, 13)), Interrupted);
+    assert_eq!(stores.call(call(&nightly, 3, 3)), Ran);
+}

@@ -1,0 +1,160 @@
+//! Tests of parsing, and of scheduled times against a minute-by-minute model of cron.
+
+use super::*;
+
+fn ms(time: &str) -> u64 {
+    time.parse::<Timestamp>().unwrap().as_millisecond().try_into().unwrap()
+}
+
+/// Returns the scheduled times between two instants, as `MM-DD HH:MM` in UTC.
+fn times(expression: &str, zone: &str, start: &str, end: &str) -> Vec<String> {
+    let times = Schedule::in_zone(expression, zone).unwrap().between(ms(start), ms(end));
+    let time = |ms: u64| Timestamp::from_millisecond(ms.try_into().unwrap()).unwrap();
+    times.into_iter().map(|ms| time(ms).strftime("%m-%d %H:%M").to_string()).collect()
+}
+
+/// Returns the scheduled days in February 2027, which starts on a Monday.
+fn days(expression: &str) -> String {
+    let times = times(expression, "UTC", "2027-02-01T00:00Z", "2027-02-28T23:59Z");
+    times.iter().map(|time| &time[3..5]).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn day_fields_follow_crontab() {
+    for sunday in ["0 3 * * 0", "0 3 * * 7", "0 3 * * sun", "@weekly", " 0\t3  * FEB Sun\r\n"] {
+        assert_eq!(days(sunday), "07 14 21 28", "{sunday}");
+    }
+    assert_eq!(days("0 3 * * 6-7"), "06 07 13 14 20 21 27 28");
+    assert_eq!(days("30 4 1,15 * 5"), "01 05 12 15 19 26");
+    assert_eq!(days("0 3 */10 * *"), "01 11 21");
+    assert_eq!(days("0 3 30 2 1"), "01 08 15 22");
+    // A field that starts with `*` counts as unrestricted, so both fields must match.
+    assert_eq!(days("0 3 */2 * 1"), "01 15");
+    assert_eq!(days("0 3 1-7 * */3"), "03 06 07");
+    assert_eq!(days("@monthly"), "01");
+}
+
+#[test]
+fn invalid_schedules_are_rejected_with_their_cause() {
+    for (expression, cause) in [
+        ("", "five fields"),
+        ("0 3 * *", "five fields"),
+        ("0 0 3 * * *", "five fields"),
+        ("0 3 * * * ./job", "five fields"),
+        ("@reboot", "@daily"),
+        ("@nightly", "@daily"),
+        ("60 3 * * *", "invalid schedule"),
+        ("*/0 3 * * *", "invalid schedule"),
+        ("0 22-2 * * *", "invalid schedule"),
+        ("0 3 L * *", "'L'"),
+        ("0 3 ? * 1", "'?'"),
+        ("0 3 * * 1#2", "'#'"),
+        ("0 3 30 2 *", "such a day"),
+        (&"0,".repeat(500), "at most 400 bytes"),
+    ] {
+        let error = Schedule::in_zone(expression, "UTC").unwrap_err().to_string();
+        assert!(error.contains(cause), "{expression}: {error}");
+    }
+    for zone in ["", "Berlin", "UTC+2", "../etc/passwd", "Etc/Unknown"] {
+        let error = Schedule::in_zone("@daily", zone).unwrap_err().to_string();
+        assert!(error.contains("unknown time zone"), "{zone}: {error}");
+    }
+}
+
+#[test]
+fn arbitrary_expressions_are_rejected_or_have_times() {
+    let parts =
+        ["*", "*/7", "0", "7", "29", "2", "31", "1-5", "5-", ",", "1,", "/", "feb", "ß", "65536"];
+    let mut seed = 1_u64;
+    for _ in 0..3_000 {
+        let mut part = || {
+            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let (index, is_simple) = (usize::try_from(seed >> 40).unwrap(), seed >> 62 > 0);
+            parts[index % if is_simple { 6 } else { parts.len() }]
+        };
+        let expression = [(); 5].map(|()| part()).join(" ");
+        if let Ok(schedule) = Schedule::in_zone(&expression, "UTC") {
+            assert!(schedule.around(ms("2027-01-01T00:00Z")).is_ok(), "{expression}");
+        }
+    }
+}
+
+#[test]
+fn daylight_saving_changes_follow_cron() {
+    let spring = |it| times(it, "Europe/Berlin", "2027-03-27T23:30Z", "2027-03-28T02:00Z");
+    assert_eq!(spring("30 2 * * *"), ["03-28 01:00"]);
+    assert_eq!(spring("0,30 2,3 * * *"), ["03-28 01:00", "03-28 01:30"]);
+    assert_eq!(spring("30 * * * *"), ["03-27 23:30", "03-28 00:30", "03-28 01:30"]);
+    assert!(spring("*/30 2 * * *").is_empty());
+    let autumn = |it| times(it, "Europe/Berlin", "2027-10-31T00:00Z", "2027-10-31T01:59Z");
+    assert_eq!(autumn("30 2 * * *"), ["10-31 00:30"]);
+    assert_eq!(autumn("30 * * * *"), ["10-31 00:30", "10-31 01:30"]);
+    assert_eq!(autumn("@hourly"), ["10-31 00:00", "10-31 01:00"]);
+}
+
+#[test]
+fn times_of_a_year_match_a_model_of_cron() {
+    let (start, end) = (ms("2027-01-01T00:00Z"), ms("2028-01-01T00:00Z"));
+    for zone in ["Europe/Berlin", "America/Santiago", "Australia/Lord_Howe", "Asia/Kathmandu"] {
+        for expression in ["15 0,2,23 * * *", "0,15 */2 * * 0,6"] {
+            let schedule = Schedule::in_zone(expression, zone).unwrap();
+            let fields = &schedule.fields;
+            let clock = |ms: u64| {
+                schedule
+                    .zone
+                    .to_datetime(Timestamp::from_millisecond(ms.try_into().unwrap()).unwrap())
+            };
+            let matches = |time: jiff::civil::DateTime| {
+                fields.matches(time.date())
+                    && fields.hours.contains(&time.hour())
+                    && fields.minutes.contains(&time.minute())
+            };
+            // cron remembers the latest time it has seen, and runs fixed jobs up to the clock.
+            let (mut expected, mut seen) = (Vec::new(), clock(start - 900_000));
+            for now in (start..=end).step_by(900_000) {
+                let mut is_due = fields.follows_clock && matches(clock(now));
+                while seen < clock(now) {
+                    seen += Duration::from_secs(900);
+                    is_due |= !fields.follows_clock && matches(seen);
+                }
+                expected.extend(is_due.then_some(now));
+            }
+            assert_eq!(schedule.between(start, end), expected, "{schedule}");
+        }
+    }
+}
+
+#[test]
+fn call_belongs_to_the_latest_scheduled_time() {
+    for (expression, started, expected) in [
+        ("0 3 * * *", "2027-05-02T02:59:29Z", "2027-05-01T03:00Z"),
+        ("0 3 * * *", "2027-05-02T02:59:30Z", "2027-05-02T03:00Z"),
+        ("0 3 * * *", "2027-05-02T03:00:00Z", "2027-05-02T03:00Z"),
+        ("0 3 * * *", "2027-05-02T23:00:00Z", "2027-05-02T03:00Z"),
+        ("* * * * *", "2027-05-02T02:59:53Z", "2027-05-02T02:59Z"),
+        ("* * * * *", "2027-05-02T02:59:54Z", "2027-05-02T03:00Z"),
+        ("0 0 29 2 *", "2027-05-02T00:00:00Z", "2024-02-29T00:00Z"),
+    ] {
+        let times = Schedule::in_zone(expression, "UTC").unwrap().around(ms(started)).unwrap();
+        assert_eq!(times.at_stamp_ms, ms(expected), "{expression} at {started}");
+    }
+    assert!(Schedule::in_zone("@daily", "UTC").unwrap().around(u64::MAX).is_err());
+}
+
+#[test]
+fn schedules_are_equivalent_if_their_times_are_equal() {
+    let own = Schedule::in_zone("0 3 * * *", "Europe/Berlin").unwrap();
+    for (expression, zone, expected) in [
+        ("00 03 * * 0-6", "Europe/Paris", true),
+        ("0 2 * * *", "Europe/London", true),
+        ("0 3 * * *", "CET-1CEST,M3.5.0,M10.5.0/3", true),
+        ("0 3 * * *", "local", true),
+        // These agree only in winter, or only on weekdays.
+        ("0 2 * * *", "UTC", false),
+        ("0 3 * * 1-5", "Europe/Berlin", false),
+        ("nonsense", "UTC", false),
+    ] {
+        let actual = own.is_equivalent_to(expression, zone, ms("2027-01-04T02:00Z"));
+        assert_eq!(actual, expected, "{expression} ({zone})");
+    }
+}

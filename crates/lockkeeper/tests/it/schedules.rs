@@ -1,0 +1,79 @@
+//! Calendar schedules on every backend that has run-once jobs. Calls claim to have started days
+//! ago, which is equivalent to having waited that long.
+
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::join_all;
+use lockkeeper::views::{OnceState, Output};
+use lockkeeper::{Begun, Client, Error, RefusedCode, Schedule};
+use lockkeeper_test_support::etcd::Etcd;
+use lockkeeper_test_support::zookeeper::ZooKeeper;
+
+use crate::real_servers::Node;
+
+fn code<T: std::fmt::Debug>(result: Result<T, Error>) -> RefusedCode {
+    match result {
+        Err(Error::Refused(refused)) => refused.code,
+        other => panic!("{other:?}"),
+    }
+}
+
+async fn check_schedules(url: &str) {
+    let clients: Vec<_> = join_all((0..8).map(async |_| Client::connect(url).await.unwrap())).await;
+    let (now, daily) = (SystemTime::now(), Schedule::in_zone("@daily", "UTC").unwrap());
+    let ago = |days: u64| now - Duration::from_secs(days * 86_400);
+    let call =
+        |client: &Client, days| client.once("job").schedule(daily.clone()).started_at(ago(days));
+    let client = &clients[0];
+    for days in (2..25).rev() {
+        let calls = clients.iter().map(async |client| match call(client, days).begin().await {
+            Ok(Begun::Now(attempt)) => {
+                assert_eq!(attempt.scheduled_at(), daily.time_of(ago(days)).ok());
+                attempt.done(&days).await.map(|()| 1).unwrap()
+            }
+            Ok(Begun::<u64>::Done(result)) if result == days => 0,
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(join_all(calls).await.iter().sum::<u32>(), 1);
+    }
+    assert_eq!(code(call(client, 3).begin::<u64>().await), RefusedCode::Superseded);
+    let other = |text| call(client, 2).schedule(Schedule::in_zone(text, "Etc/UTC").unwrap());
+    assert_eq!(code(other("@hourly").begin::<u64>().await), RefusedCode::OtherSchedule);
+    assert!(matches!(other("0 0 * * *").begin().await, Ok(Begun::Done(2))));
+
+    let Ok(Begun::Now(attempt)) = call(client, 1).begin::<u64>().await else { panic!() };
+    attempt.failed(3, Output::default()).await.unwrap();
+    let Ok(Begun::Now(extra)) = call(client, 1).force().begin::<u64>().await else { panic!() };
+    let key = client.admin().get_once("job").await.unwrap().unwrap();
+    assert_eq!((key.state, key.history[19].state), (OnceState::Interrupted, OnceState::Running));
+    extra.done(&0).await.unwrap();
+    assert!(matches!(call(client, 1).begin::<u64>().await, Ok(Begun::Interrupted { .. })));
+    let Ok(Begun::Now(attempt)) = call(client, 0).begin::<u64>().await else { panic!() };
+    assert_eq!(attempt.interrupted().len(), 1);
+    attempt.done(&0).await.unwrap();
+
+    let key = client.admin().get_once("job").await.unwrap().unwrap();
+    let runs: Vec<_> = key.history.iter().map(|run| (run.is_forced, run.failed)).collect();
+    assert_eq!(runs[16..], [(false, None), (false, Some(3)), (true, None), (false, None)]);
+    let listed = client.admin().list_onces("", None, true, 0).await.unwrap().items;
+    assert_eq!((&listed[0].schedule, listed[0].every), (&key.schedule, None));
+
+    let Ok(Begun::Now(extra)) = client.once("new").force().begin::<u64>().await else { panic!() };
+    extra.done(&0).await.unwrap();
+    assert_eq!(client.admin().get_once("new").await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn each_scheduled_time_runs_once_on_lockkeeper() {
+    check_schedules(&Node::start().await.url()).await;
+}
+
+#[tokio::test]
+async fn each_scheduled_time_runs_once_on_etcd() {
+    check_schedules(&Etcd::start().url()).await;
+}
+
+#[tokio::test]
+async fn each_scheduled_time_runs_once_on_zookeeper() {
+    check_schedules(&ZooKeeper::start("", "-Dzookeeper.extendedTypesEnabled=true").url()).await;
+}
