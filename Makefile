@@ -32,7 +32,7 @@ format:
 
 # Add new scripts outside scripts/ to this list.
 LINTED_SCRIPTS := $(shell find scripts -name '*.sh') .ci/shellcheck examples/actix/run.sh \
-	compat/released/build.sh compat/released/add-records.sh compat/kubernetes/run.sh \
+	compat/released/build.sh compat/released/add-records.sh compat/kubernetes/run.sh compat/cron/run.sh \
 	compat/engines/clients.sh \
 	$(wildcard compat/etcd/*.sh compat/etcd/*/run.sh)
 script-lints:
@@ -109,7 +109,7 @@ etcd-examples: | $(CLIENTS_AFTER)
 # --- Long-running tests ---------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl
-LONG := soak proof hunt core-hunt chaos crash-loop payments stress engines etcd-beside etcd-suites kubernetes datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load
+LONG := soak proof hunt core-hunt chaos crash-loop payments stress engines etcd-beside etcd-suites kubernetes cron datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load
 .PHONY: all packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%) pgo
 
 ## Runs every suite, continuing after failures. Requires root and takes a night.
@@ -178,6 +178,11 @@ server-bin:
 ## Usage: make stress [PROTOCOL=native|zookeeper|etcd_grpc|etcd_json] [STRESS_SEED=…]
 stress: server-bin
 	LOCKKEEPER_BIN=$(SERVER_BIN) $(CARGO_TEST) --test stress -- --nocapture --test-threads=1 $(PROTOCOL)
+
+## Runs the documented crontab line under Debian's cron on two hosts against 3 TLS servers, with a
+## partition. Requires root. Run after changing schedules or the client configuration.
+cron: server-bin
+	compat/cron/run.sh $(SERVER_BIN) $(TARGET_DIR)/cron
 
 ## Runs a real kube-apiserver on 3 servers. Uses kube-apiserver from PATH, or installs it with
 ## micromamba. Run after changing the etcd API.
