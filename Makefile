@@ -16,15 +16,15 @@ test: tools
 	@$(MAKE) --no-print-directory format script-lints lints documentation licences build
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target CLIENTS_AFTER=tests computations tests zookeeper-short etcd-examples script-tests
 
-## Installs cargo-nextest, cargo-deny, ShellCheck, PostgreSQL, etcd, ZooKeeper and iproute2 if they
-## are missing.
+## Installs cargo-nextest, cargo-deny, ShellCheck, PostgreSQL, etcd, ZooKeeper, iproute2 and
+## libfaketime if they are missing.
 tools:
 	@.ci/tools $(TOOLS)
 	@.ci/shellcheck $(TOOLS)
 	@.ci/postgres
 	@.ci/etcd $(TOOLS)
 	@.ci/zookeeper
-	@$(MAKE) --no-print-directory packages PACKAGES=ip:iproute2
+	@$(MAKE) --no-print-directory packages PACKAGES="ip:iproute2 faketime:faketime"
 
 format:
 	@printf '\n=== format\n'
@@ -78,7 +78,8 @@ COMPUTING := package(lockkeeper-core) + package(lockkeeper-sim)
 # These tests fail without root. For other users they are reported as skipped, except in CI.
 ROOT_TESTS := lock_command_works_as_pid_1_in_a_container \
 	command_running_as_root_is_not_reported_as_stopped a_real_file_system_runs_full \
-	readme_commands_run tutorial_runs
+	readme_commands_run tutorial_runs url_comes_from_flag_variable_user_file \
+	job_without_a_token_fails_on_a_remote_tls_server
 SKIPPED_TESTS := $(if $(or $(CI),$(filter 0,$(shell id -u))),,$(ROOT_TESTS))
 
 ## Runs the doctests and all workspace tests except the CPU-bound ones.

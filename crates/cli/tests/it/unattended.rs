@@ -74,12 +74,11 @@ fn terminal_fallback_warns_even_when_quiet() {
 /// Runs a script in its own network, mount and process namespaces, with a private `/etc`.
 fn isolated(home: &Home, script: &str) -> Finished {
     let script = format!(
-        "ip link set lo up; mkdir etc; mount -t tmpfs none etc; mkdir etc/upper etc/work
-         mount -t overlay none -o lowerdir=/etc,upperdir=etc/upper,workdir=etc/work /etc
+        "ip link set lo up; cp -a /etc etc; rm -rf etc/lockkeeper; mount --bind etc /etc
          lockkeeper() {{ {LOCKKEEPER} \"$@\"; }}; {script}"
     );
     let mut command = Command::new("unshare");
-    command.args(["--map-root-user", "--net", "--pid", "--fork", "--mount-proc", "--kill-child"]);
+    command.args(["--net", "--pid", "--fork", "--mount-proc", "--kill-child"]);
     command.args(["bash", "-euc", &script]).current_dir(home.path("."));
     let path = std::env::var_os("PATH").unwrap();
     Finished::run(command.env_clear().env("PATH", path).env("HOME", home.path(".")))
