@@ -169,9 +169,7 @@ impl Target {
     fn read(path: &Path) -> Result<Self, String> {
         let text = std::fs::read_to_string(path)
             .map_err(|error| format!("{}: {error}", path.display()))?;
-        let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
-        let lines: Vec<_> = lines.filter(|it| !it.is_empty() && !it.starts_with('#')).collect();
-        let url = lines.first().map_or("", |line| of_line(line));
+        let url = url_in(&text).unwrap_or_default();
         if url.starts_with("file:") {
             return Err(
                 "the file contains another file: URL; write the cluster URL into it instead"
@@ -179,7 +177,7 @@ impl Target {
             );
         }
         // The file may contain secrets, so the error must not quote it.
-        if lines.len() != 1 || !url.contains(':') {
+        if !url.contains(':') {
             return Err(format!(
                 "there is no URL in {}: the file must contain the URL on a single line",
                 path.display()
@@ -217,12 +215,15 @@ impl Target {
     }
 }
 
-/// Extracts the URL from a line of a file. The line contains either a bare URL or the shell
-/// assignment that the `access token` command prints.
-fn of_line(line: &str) -> &str {
+/// Extracts the URL from the contents of a file. Apart from comments, the file contains one line:
+/// either a bare URL or the shell assignment that the `access token` command prints.
+fn url_in(text: &str) -> Option<&str> {
+    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+    let mut lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let line = lines.next().filter(|_| lines.next().is_none())?;
     let line = line.strip_prefix("export ").unwrap_or(line).trim_start();
     let value = line.strip_prefix("LOCKKEEPER_URL=").unwrap_or(line);
-    value.trim_matches(['"', '\''])
+    Some(value.trim_matches(['"', '\'']))
 }
 
 /// Parses the query string of a URL.
@@ -337,7 +338,7 @@ mod tests {
             "LOCKKEEPER_URL=lockkeeper://a:1\n",
             "export LOCKKEEPER_URL='lockkeeper://a:1'\n",
         ] {
-            assert_eq!(of_line(text), url, "{text:?}");
+            assert_eq!(url_in(text), Some(url), "{text:?}");
         }
     }
 

@@ -161,8 +161,9 @@ mod tests {
             (
                 None,
                 Need::On(Right::Operate, "it's"),
-                "anonymous clients may not revoke lock \"it's\"; ask an administrator for a URL \
-                 with an access token: lockkeeper access token NAME operate 'it'\\''s'",
+                "anonymous clients may not revoke lock \"it's\" or delete its `once` record; ask \
+                 an administrator for a URL with an access token: lockkeeper access token NAME \
+                 operate 'it'\\''s'",
             ),
         ] {
             assert_eq!(denial_message(who, need), expected);

@@ -4,9 +4,10 @@ use super::Settings;
 use super::settings::nearest_key;
 
 /// Environment variables used by other subcommands or by tests.
-const OTHERS: [&str; 17] = [
+const OTHERS: [&str; 19] = [
     "ACQUIRED_AT",
     "BIN",
+    "CLIENT_CONFIG",
     "CONFIG",
     "CROWD",
     "EMBEDDED_IDLE",
@@ -16,6 +17,7 @@ const OTHERS: [&str; 17] = [
     "OWNER",
     "PID",
     "PROGRESS",
+    "SCHEDULED_AT",
     "SERVER",
     "SESSION",
     "TOKEN",

@@ -69,13 +69,16 @@ fn session_secret_is_rejected_from_a_different_client_identity() {
     assert!(matches!(own.response(3), Body::Released(_)), "the session must still hold its lock");
 }
 
-/// Returns the names of all request types in `native.proto`.
+/// Returns the names of all requests in `native.proto`. Two fields may share a message type, so
+/// the name is that of the field, in camel case.
 fn requests() -> Vec<String> {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../wire/proto/native.proto");
     let text = fs::read_to_string(file).unwrap();
     let message = text.split("message Request {").nth(1).unwrap().split("\n}").next().unwrap();
     let fields = message.lines().filter(|line| line.contains(" = ") && line.starts_with("    "));
-    let names = fields.map(|line| line.trim().split(' ').next().unwrap().to_owned());
+    let capitalised = |word: &str| word[..1].to_uppercase() + &word[1..];
+    let fields = fields.map(|line| line.split_whitespace().nth(1).unwrap());
+    let names = fields.map(|field| field.split('_').map(capitalised).collect::<String>());
     let names: Vec<_> = names.collect();
     assert!(names.len() > 30, "{names:?}");
     names
