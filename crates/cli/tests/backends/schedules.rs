@@ -5,6 +5,7 @@ use std::process::{Command, Output};
 
 use jiff::{SignedDuration, Timestamp};
 use lockkeeper_test_support::ports;
+use lockkeeper_test_support::zookeeper::ZooKeeper;
 
 use crate::interoperation::released;
 use crate::native::LOCKKEEPER;
@@ -21,13 +22,17 @@ fn once(program: &Path, url: &str, key: &str, options: &[&str], script: &str) ->
     once.env("TZ", "UTC").output().unwrap()
 }
 
-fn share_a_key(service: &dyn Service) {
-    let (url, schedule) = (service.url("holder", &service.servers().ports), schedule());
+fn share_a_key_on(service: &dyn Service) {
+    share_a_key(&service.url("holder", &service.servers().ports));
+}
+
+fn share_a_key(url: &str) {
+    let schedule = schedule();
     let old = (released(), ["--every", "1d"]);
     let new = (LOCKKEEPER.into(), ["--schedule", &schedule]);
     for (key, first, second) in [("suite/a", &old, &new), ("suite/b", &new, &old)] {
         let call = |(program, options): &(std::path::PathBuf, [&str; 2]), more: &[&str], script| {
-            let output = once(program, &url, key, &[options, more].concat(), script);
+            let output = once(program, url, key, &[options, more].concat(), script);
             (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
         };
         assert_eq!(call(first, &[], "echo 1; false"), (1, "1\n".into()), "{key}");
@@ -42,17 +47,17 @@ fn share_a_key(service: &dyn Service) {
 
 #[test]
 fn released_interval_client_shares_a_scheduled_key_on_lockkeeper() {
-    share_a_key(&crate::native::Lockkeeper::start());
+    share_a_key_on(&crate::native::Lockkeeper::start());
 }
 
 #[test]
 fn released_interval_client_shares_a_scheduled_key_on_etcd() {
-    share_a_key(&crate::etcd::Etcd::start());
+    share_a_key_on(&crate::etcd::Etcd::start());
 }
 
 #[test]
 fn released_interval_client_shares_a_scheduled_key_on_zookeeper() {
-    share_a_key(&crate::zookeeper::ZooKeeper::start());
+    share_a_key(&ZooKeeper::start("", "-Dzookeeper.extendedTypesEnabled=true").url());
 }
 
 #[test]

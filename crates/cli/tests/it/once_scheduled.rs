@@ -129,6 +129,19 @@ fn other_zone_is_rejected_unless_equivalent_or_changed() {
 }
 
 #[test]
+fn calls_that_suggest_a_wrong_crontab_warn_even_when_quiet() {
+    let mut site = Site::new("0 3 * * *");
+    site.call("08 02:00", &[], "")
+        .assert(0, &["for the scheduled time 2036-01-07 03:00:00, not yet"]);
+    site.run("08 03:00", &["once", "job", "-q", "--", "true"]).assert(0, &["has no --schedule"]);
+    site.succeed(&["08 03:00"]);
+    site.schedule = "0 5 * * *";
+    let changed = ["is now '0 5 * * *'", "next run is at 2036-01-09 05:00:00"];
+    site.call("08 12:00", &["--change-schedule"], "").assert(0, &changed);
+    assert_eq!(site.runs(), "07T02:00, 08T02:00");
+}
+
+#[test]
 fn suggested_repair_does_not_consume_a_later_time() {
     let site = Site::new("0 3 * * *");
     site.call("07 03:00", &[], "false").assert(1, &[]);

@@ -179,9 +179,10 @@ impl Calendar {
             let tolerance_ms = run.every_ms.min(at.0 - previous.0) / 10;
             return run.asked >= self.times.start().min(Stamp(at.0 - tolerance_ms));
         };
-        // Changing the schedule by hand must not add a run for a time that has already passed.
+        // After a change by hand, a time that has passed replaces the nearest time of the old
+        // schedule. It must not add a run, or drop one that is still to come.
         let is_manual_change = check == ScheduleCheck::Replace
-            && at < stored.next
+            && at.0 < stored.at.0.midpoint(stored.next.0)
             && requested_at.0 > at.0.saturating_add(MANUAL_AFTER_MS);
         is_manual_change || run.asked.max(stored.at) >= self.times.start()
     }

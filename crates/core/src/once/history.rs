@@ -58,7 +58,7 @@ pub(crate) struct OnceDetails {
 
 impl PastRun {
     fn new(run: &Run, token: Token, outcome: RunOutcome) -> Self {
-        let scheduled = run.calendar.as_ref().map(|calendar| calendar.times.at);
+        let scheduled = run.calendar.is_some().then_some(run.asked);
         let (begun, host) = (run.begun, run.host.clone());
         Self { token, scheduled, begun, host, outcome, is_extra: false }
     }

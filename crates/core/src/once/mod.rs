@@ -324,6 +324,9 @@ impl StateMachine {
         if !is_due && is_other {
             return Err(Refusal::OtherInput);
         }
+        if !is_due && record.would_move_open_run(&run) {
+            return Err(Refusal::OtherSchedule);
+        }
         if !is_due && let Some(reply) = record.reply_without_retry(begin.again)? {
             if record.adopt_schedule(run, check) {
                 self.once.put_begun(&name, record, payer)?;
@@ -470,6 +473,14 @@ impl OnceRecord {
             }
             Again::Repeat | Again::Settled => Ok(None),
         }
+    }
+
+    /// Returns whether a call would give the interrupted run another scheduled time. A retry would
+    /// then process the data of another day.
+    fn would_move_open_run(&self, call: &Run) -> bool {
+        let at = |run: &Run| run.calendar.as_ref().map(|calendar| calendar.times.at);
+        let stored = self.open.last().and_then(|open| at(&open.run));
+        stored.zip(at(call)).is_some_and(|(stored, own)| stored != own)
     }
 
     /// Gives the newest run the schedule of a call that started no run, if the call replaces the

@@ -76,6 +76,12 @@ impl Begin {
                  already started for the later time {}",
                 utc(record.asked_stamp_ms)
             );
+        } else if check == ScheduleCheck::Replace {
+            rejection.message = format!(
+                "lock {name:?}: the run for {} was interrupted; resolve it with the old schedule \
+                 before you change the schedule",
+                utc(record.asked_stamp_ms)
+            );
         } else if let Some(stored) = record.schedule {
             if check == ScheduleCheck::Same
                 && own.is_equivalent_to(&stored.expression, &stored.zone, times.at_stamp_ms)

@@ -166,7 +166,8 @@ impl From<native::Once> for Once {
             schedule: once.schedule.map(|schedule| OnceSchedule {
                 expression: schedule.expression,
                 zone: schedule.zone,
-                at_stamp_ms: schedule.at_stamp_ms,
+                // After a change of the schedule, its own times differ from the time that ran.
+                at_stamp_ms: once.asked_stamp_ms,
                 next_stamp_ms: schedule.next_stamp_ms,
             }),
             history: once.history.into_iter().map(Into::into).collect(),

@@ -12,13 +12,17 @@ use crate::output::exit::{Failure, Reason};
 use crate::output::hints::line;
 use crate::output::text::{self, Printable};
 
+/// A call that starts this long after its scheduled time was probably not started by the scheduler,
+/// or the scheduler uses another zone.
+pub(super) const LATE: Duration = Duration::from_secs(300);
+
 /// The `once` options that determine whether a command runs and what is recorded.
 #[derive(Clone, Debug)]
 pub(crate) struct OnceOptions {
-    every: Option<Duration>,
+    pub(super) every: Option<Duration>,
     pub(super) schedule: Option<Schedule>,
     has_default_zone: bool,
-    changes_schedule: bool,
+    pub(super) changes_schedule: bool,
     again: bool,
     pub(super) force: bool,
     input: Option<String>,
@@ -96,6 +100,21 @@ impl OnceOptions {
     /// Returns the scheduled time that this call belongs to.
     pub(super) fn scheduled_time(&self) -> Option<SystemTime> {
         self.schedule.as_ref()?.time_of(self.started).ok()
+    }
+
+    /// Returns a warning if this call starts in the last 10% before the next scheduled time. A
+    /// scheduler in another zone would otherwise run every job for the previous time.
+    pub(super) fn lateness_warning(&self) -> Option<String> {
+        let (schedule, at) = (self.schedule.as_ref()?, self.scheduled_time()?);
+        let late = self.started.duration_since(at).ok().filter(|late| *late > LATE)?;
+        let next = schedule.time_of(self.started + late / 9).ok().filter(|next| *next > at)?;
+        Some(format!(
+            "this run is for the scheduled time {}, not yet for {}; check that the scheduler uses \
+             this schedule and the zone {}",
+            text::time(at),
+            text::time(next),
+            Printable(schedule.zone())
+        ))
     }
 
     /// Returns a `lockkeeper once` command line with the same key and options, followed by the

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use lockkeeper::views::{Once, Output};
 use serde_json::json;
 
-use super::options::OnceOptions;
+use super::options::{LATE, OnceOptions};
 use crate::args::Global;
 use crate::output::exit::Failure;
 use crate::output::progress::Progress;
@@ -16,10 +16,6 @@ use crate::process::recorder::{
     MERGED_NOTICE, NOT_STORED_NOTICE, TRUNCATION_NOTICE, has_one_destination,
 };
 
-/// A call that starts this long after its scheduled time was probably not started by the scheduler,
-/// or the scheduler uses another zone.
-const LATE: Duration = Duration::from_secs(300);
-
 /// Prints the stored output, and returns the exit code.
 pub(super) fn replay(
     global: &Global,
@@ -28,8 +24,19 @@ pub(super) fn replay(
     progress: &mut Progress,
 ) -> Result<u8, Failure> {
     let scheduled = plan.scheduled_time();
-    if let Some(at) = scheduled.filter(|at| plan.started > *at + LATE) {
-        progress.warn(&late_warning(plan, at));
+    match (&record.schedule, scheduled) {
+        (Some(stored), _) if plan.changes_schedule => progress.warn(&format!(
+            "the schedule is now '{}' ({}); nothing ran, and the next run is at {}",
+            Printable(&stored.expression),
+            Printable(&stored.zone),
+            local_time(stored.next_stamp_ms)
+        )),
+        (Some(stored), None) if plan.every.is_none() => progress.warn(&format!(
+            "not run: the key has the schedule '{}', but this call has no --schedule",
+            Printable(&stored.expression)
+        )),
+        (_, Some(at)) if plan.started > at + LATE => progress.warn(&late_warning(plan, at)),
+        _ => {}
     }
     let Output { result, errors } = record.output.clone().unwrap_or_default();
     let (is_merged, errors) = match errors.strip_suffix(MERGED_NOTICE) {

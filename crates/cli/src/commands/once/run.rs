@@ -43,6 +43,8 @@ pub(crate) async fn resolve(
             progress.acquired(attempt.token());
             if !attempt.interrupted().is_empty() && !plan.force {
                 progress.note("the previous run was interrupted; running the command again");
+            } else if let Some(warning) = plan.lateness_warning().filter(|_| !plan.force) {
+                progress.warn(&warning);
             }
             return Ok(attempt);
         }

@@ -70,9 +70,10 @@ impl Calendar {
             let tolerance_ms = run.every_ms.min(self.at_ms.saturating_sub(self.previous_ms)) / 10;
             return run.asked_ms >= start_ms.min(self.at_ms - tolerance_ms);
         };
-        // Changing the schedule by hand must not add a run for a time that has already passed.
+        // After a change by hand, a time that has passed replaces the nearest time of the old
+        // schedule. It must not add a run, or drop one that is still to come.
         let is_manual_change = begin.schedule_check() == ScheduleCheck::Replace
-            && self.at_ms < stored.next_ms
+            && self.at_ms < stored.at_ms.midpoint(stored.next_ms)
             && begin.asked_stamp_ms.min(begin.now_stamp_ms) > self.at_ms + MANUAL_AFTER_MS;
         is_manual_change || run.asked_ms.max(stored.at_ms) >= start_ms
     }

@@ -26,7 +26,7 @@ pub(super) struct PastRun {
 
 impl PastRun {
     fn new(run: &Run, token: u64) -> Self {
-        let scheduled_ms = run.calendar.as_ref().map(|calendar| calendar.at_ms);
+        let scheduled_ms = run.calendar.is_some().then_some(run.asked_ms);
         let (begun_ms, host) = (run.begun_ms, run.host.clone());
         Self { token, scheduled_ms, begun_ms, host, ..Self::default() }
     }

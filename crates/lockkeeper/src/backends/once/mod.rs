@@ -154,6 +154,9 @@ impl Record {
         if !is_due && is_other {
             return other_input();
         }
+        if !is_due && self.would_move_open_run(&run) {
+            return Err((Code::OtherSchedule, "the key has a different schedule".to_owned()));
+        }
         if !is_due && let Some(response) = self.response_without_retry(begin.again())? {
             return Ok(match self.adopt_schedule(run, begin.schedule_check()) {
                 true => Verdict::Write(self, response),
@@ -188,6 +191,14 @@ impl Record {
             }
             Again::Repeat | Again::Settled => Ok(None),
         }
+    }
+
+    /// Returns whether a call would give the interrupted run another scheduled time. A retry would
+    /// then process the data of another day.
+    fn would_move_open_run(&self, call: &Run) -> bool {
+        let at = |run: &Run| run.calendar.as_ref().map(|calendar| calendar.at_ms);
+        let stored = self.open.last().and_then(|open| at(&open.run));
+        stored.zip(at(call)).is_some_and(|(stored, own)| stored != own)
     }
 
     /// Gives the newest run the schedule of a call that started no run, if the call replaces the

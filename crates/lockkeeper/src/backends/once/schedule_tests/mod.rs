@@ -100,6 +100,25 @@ fn manual_change_to_a_later_hour_does_not_repeat_the_day() {
 }
 
 #[test]
+fn manual_change_to_an_earlier_hour_does_not_skip_the_day() {
+    let (old, new, mut stores) = (utc("0 5 * * *"), utc("0 3 * * *"), Stores::new());
+    assert_eq!(stores.call(call(&old, 0, 5)), Ran);
+    assert_eq!(stores.call(Call { check: ScheduleCheck::Replace, ..call(&new, 1, 4) }), Ran);
+}
+
+#[test]
+fn change_does_not_move_a_past_run_to_another_time() {
+    let (old, new, mut stores) = (utc("0 3 * * *"), utc("0 5 * * *"), Stores::new());
+    let change = Call { check: ScheduleCheck::Replace, again: true, ..call(&new, 1, 4) };
+    assert_eq!(stores.call(Call { ending: Ending::Fails, ..call(&old, 1, 3) }), Ran);
+    assert_eq!(stores.call(change), Rejected(Code::OtherSchedule));
+    assert_eq!(stores.call(Call { again: true, ..call(&old, 1, 4) }), RanAfterInterruption);
+    assert_eq!(stores.call(change), Replayed);
+    let history = stores.state.once_history("job");
+    assert!(history.iter().all(|run| run.scheduled == Some(Stamp(time(1, 3)))), "{history:?}");
+}
+
+#[test]
 fn weekday_job_is_not_overdue_at_the_weekend() {
     let (weekdays, mut stores) = (utc("0 3 * * 1-5"), Stores::new());
     assert_eq!(stores.call(call(&weekdays, 4, 3)), Ran);
