@@ -100,6 +100,11 @@ fn leadership_stays_if_all_disks_are_equally_slow() {
 }
 
 #[test]
+fn retry_of_a_periodic_run_does_not_delay_the_next_run() {
+    passes(344_634_296_469, &Options { with_etcd: true, ..Options::default() });
+}
+
+#[test]
 fn directed_scenarios_pass() {
     for seed in 1..=5 {
         passes(seed, &Options { scenarios: true, ..Options::default() });

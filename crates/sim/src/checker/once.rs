@@ -7,7 +7,7 @@
 //!
 //! The checker assumes that no job record is deleted or expires during the history.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lockkeeper_core::Token;
 
@@ -34,8 +34,8 @@ pub fn check(history: &History) -> Vec<Violation> {
 /// What has been observed about one job so far.
 #[derive(Default)]
 struct Key {
-    /// For each attempt, the time at which its run was requested.
-    requested_at: BTreeMap<Token, Nanos>,
+    /// For each attempt, the times at which its run may have been requested.
+    requested_at: BTreeMap<Token, BTreeSet<Nanos>>,
     /// The attempts that performed their side effect, in order.
     effects: Vec<Token>,
     /// The latest attempt that performed its side effect. Cleared when a client tries to store the
@@ -136,8 +136,9 @@ impl Key {
         };
         // A request that waited for the lock may repeat a run that was requested after it. The
         // repetition belongs to that run, whose interval was checked when it began.
-        let repeated = interrupted.iter().filter_map(|token| self.requested_at.get(token).copied());
-        let since = repeated.fold(requested_at, Nanos::max).saturating_sub(self.requested_at[last]);
+        let repeated = interrupted.iter().filter_map(|token| self.requested_at.get(token));
+        let latest = repeated.flatten().copied().fold(requested_at, Nanos::max);
+        let since = latest.saturating_sub(self.requested_at[last].first().copied().unwrap_or(0));
         if checks_interval && since < every / 10 * TENTHS_MIN {
             let (since, every) = (At(since), At(every));
             return Err(format!(
@@ -148,17 +149,26 @@ impl Key {
         Ok(())
     }
 
-    /// Returns the time at which the run of a new attempt was requested. If the attempt retries an
-    /// interrupted run, this is the time of the original request, or 0 if no client observed that
-    /// run starting.
-    fn run_requested_at(&self, requested_at: Nanos, every: Nanos, interrupted: &[Token]) -> Nanos {
-        let earlier =
-            interrupted.iter().map(|token| self.requested_at.get(token).copied().unwrap_or(0));
+    /// Returns the times at which the run of a new attempt may have been requested. A retry of an
+    /// interrupted run keeps the time of the original request, which is 0 if no client observed it.
+    /// About one interval after that time, an attempt may be either a retry or a new run.
+    fn run_requested_at(
+        &self,
+        requested_at: Nanos,
+        every: Nanos,
+        interrupted: &[Token],
+    ) -> BTreeSet<Nanos> {
+        let times = |token| self.requested_at.get(token).cloned().unwrap_or_else(|| [0].into());
+        let mut earlier: BTreeSet<_> = interrupted.iter().flat_map(times).collect();
         // Runs may start in a different order than they were requested.
-        let is_repeated = |earlier: &Nanos| {
-            *earlier == 0 || requested_at.saturating_sub(*earlier) < every / 10 * 11
+        let is_within = |earlier: Nanos, tenths: Nanos| {
+            requested_at.saturating_sub(earlier) < every / 10 * tenths
         };
-        earlier.filter(is_repeated).min().unwrap_or(requested_at)
+        let may_be_new =
+            earlier.first().is_none_or(|&first| first == 0 || !is_within(first, TENTHS_MIN));
+        earlier.retain(|&earlier| earlier == 0 || is_within(earlier, 11));
+        earlier.extend(may_be_new.then_some(requested_at));
+        earlier
     }
 
     /// Returns the latest result that the servers had confirmed before `requested_at`.
@@ -288,6 +298,16 @@ mod tests {
         builder.begin(2 * S, every, 5, &[]).begin(8 * S, every, 7, &[5]).work(8 * S, every, 7);
         builder.store(9 * S, every, 7);
         assert_eq!(builder.begin(11 * S, every, 9, &[]).found(), []);
+    }
+
+    #[test]
+    fn attempt_after_about_one_interval_may_start_a_run_that_is_retried_later() {
+        let (mut builder, every) = (HistoryBuilder::default(), 10 * S);
+        builder.begin(2 * S, every, 1, &[]).begin(12 * S, every, 2, &[1]);
+        builder.begin(17 * S, every, 3, &[1, 2]).work(17 * S, every, 3).store(17 * S, every, 3);
+        let mut early = HistoryBuilder(builder.0.clone());
+        assert_eq!(builder.begin(22 * S, every, 4, &[]).found(), []);
+        assert_violation(&early.begin(18 * S, every, 4, &[]).found(), &["the interval is"]);
     }
 
     #[test]
