@@ -33,6 +33,7 @@ pub use config::{
     ConfigError, LogFormat, Network, ServerConfig, Settings, log_filter, misspelt_variable,
     parse_size,
 };
+pub use lockkeeper_core::check_rule_name;
 pub use net::tls::{ClientAuth, TlsError, TlsSettings};
 pub use protocols::etcd::as_etcd::{AsEtcd, EtcdCommand};
 pub use protocols::etcd::import::{

@@ -70,8 +70,8 @@ pub(crate) struct Global {
     #[arg(long, global = true, value_name = "URL", conflicts_with = "local")]
     pub(crate) url: Option<String>,
 
-    /// Use the embedded server, which starts on demand, and ignore any configured URL. Its locks are
-    /// shared only by processes on this machine with the same user and home directory
+    /// Use the embedded server, which starts on demand, and ignore any configured URL. Its locks
+    /// are shared only by processes on this machine with the same user and home directory
     #[arg(long, global = true)]
     pub(crate) local: bool,
 

@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use clap::ValueEnum;
 use lockkeeper::{AccessChange, AccessRule};
-use lockkeeper_core::check_rule_name;
+use lockkeeper_server::check_rule_name;
 
 use super::rules::{covering_name, name_or_default};
 use crate::args::Right;

@@ -13,7 +13,7 @@ use std::io;
 use std::time::Duration;
 
 use lockkeeper::views::Owner;
-use lockkeeper::{Lease, SessionId};
+use lockkeeper::{Client, Lease, SessionId};
 use tokio::time::{Instant, timeout};
 
 use self::cancel::{cancelled, interrupted};
@@ -72,11 +72,7 @@ pub(crate) async fn run(
         Ok(outcome) => outcome,
         Err(failure) => {
             progress.erase();
-            if let Some(client) = client {
-                // If the close times out, the queue entry is removed when the session expires.
-                let limit = if failure.is_outage() { OUTAGE_CLOSE_TIMEOUT } else { CLOSE_TIMEOUT };
-                let _ = timeout(limit, client.close()).await;
-            }
+            leave_queue(client, &failure).await;
             let is_expected = global.quiet && failure.is_conflict();
             return Err(if is_expected { failure.without_message() } else { failure });
         }
@@ -116,6 +112,15 @@ pub(crate) async fn run(
     let ended = ended.map_err(|failure| failure.about(&request.name));
     let held = start.elapsed() - acquired.waited;
     hold::release(client, guard, held, ended, &reporter, &mut progress).await
+}
+
+/// Closes the client after a failed wait. If that times out, the queue entry is removed when the
+/// session expires.
+async fn leave_queue(client: Option<Client>, failure: &Failure) {
+    if let Some(client) = client {
+        let limit = if failure.is_outage() { OUTAGE_CLOSE_TIMEOUT } else { CLOSE_TIMEOUT };
+        let _ = timeout(limit, client.close()).await;
+    }
 }
 
 /// Builds the guardian's job from the command-line options.

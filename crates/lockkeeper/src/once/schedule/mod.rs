@@ -40,7 +40,8 @@ const COMPARED_MAX: usize = 20_000;
 
 const DAY_MS: u64 = 86_400_000;
 
-/// A calendar schedule with a time zone, for [`OnceRequest::schedule`](super::OnceRequest::schedule).
+/// A calendar schedule with a time zone, for
+/// [`OnceRequest::schedule`](super::OnceRequest::schedule).
 ///
 /// The syntax is that of crontab(5): five fields, or a name such as `@daily`. If both day fields
 /// are restricted, a day matches if either field does.
