@@ -48,7 +48,7 @@ async fn serve_term(node: &Arc<Node>, Leadership { leader, term }: Leadership) {
             tracing::info!(term, "became leader");
             node.consensus.leader_lease.reset();
             node.begin_leading();
-            node.storage.disk_space.set_from_leader(None, &|| node.consensus.voters());
+            node.storage.disk_space.begin_leading(&|| node.consensus.voters());
             node.proposer.route.send_replace(Route::Local(term));
             propose(node, term).await;
         }

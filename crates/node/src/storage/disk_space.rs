@@ -36,8 +36,8 @@ pub(crate) struct DiskSpace {
     own: watch::Sender<Option<Shortage>>,
     /// The followers that are low on disk space.
     followers: Mutex<BTreeMap<NodeId, Shortage>>,
-    /// The disk shortage reported by the leader. Always `None` on the leader itself.
-    from_leader: Mutex<Option<Shortage>>,
+    /// The leader's decision, which replaces `followers`. Always `None` on the leader itself.
+    from_leader: Mutex<Option<Option<Shortage>>>,
     /// The shortage that makes this node reject new work. Also sent to its followers.
     reason: watch::Sender<Option<Shortage>>,
     /// Whether `reason` is set. Lets most requests avoid taking a lock.
@@ -122,18 +122,25 @@ impl DiskSpace {
         self.update(voters);
     }
 
-    /// Records the disk status sent by the leader. Called with `None` when this node becomes
-    /// leader.
+    /// Records the disk status sent by the leader. Former followers no longer report to this node,
+    /// so their reports are discarded.
     pub(crate) fn set_from_leader(&self, shortage: Option<Shortage>, voters: Voters<'_>) {
-        *self.from_leader.lock() = shortage;
+        self.followers.lock().clear();
+        *self.from_leader.lock() = Some(shortage);
+        self.update(voters);
+    }
+
+    /// Discards the previous leader's decision when this node becomes the leader.
+    pub(crate) fn begin_leading(&self, voters: Voters<'_>) {
+        *self.from_leader.lock() = None;
         self.update(voters);
     }
 
     fn update(&self, voters: Voters<'_>) {
         let own = *self.own.borrow();
-        let reason = own
-            .or_else(|| *self.from_leader.lock())
-            .or_else(|| self.find_critical_follower(voters));
+        let from_leader = *self.from_leader.lock();
+        let reason =
+            own.or_else(|| from_leader.unwrap_or_else(|| self.find_critical_follower(voters)));
         let was = *self.reason.borrow();
         self.reason.send_if_modified(|now| std::mem::replace(now, reason) != reason);
         self.is_refusing.store(reason.is_some(), Ordering::Relaxed);
@@ -218,5 +225,26 @@ pub(crate) fn frees(command: &Command<'_>) -> bool {
         | Command::RaiseRevision { .. }
         | Command::RaiseFeatureLevel { .. }
         | Command::Part(_) => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn former_leader_ignores_the_reports_of_its_followers() {
+        let space = DiskSpace::new(&NodeConfig::new(1, "data".into()), u64::MAX);
+        let voters = || Some(vec![1, 2]);
+        space.set_follower(2, Some(0), &voters);
+        assert!(space.is_refusing());
+        space.set_from_leader(None, &voters);
+        assert!(!space.is_refusing());
+        // A report may still arrive on a connection of the old term.
+        space.set_follower(2, Some(0), &voters);
+        assert!(!space.is_refusing());
+        space.set_from_leader(None, &voters);
+        space.begin_leading(&voters);
+        assert!(!space.is_refusing());
     }
 }
