@@ -17,6 +17,7 @@
 
 mod access;
 mod collections;
+mod consul;
 mod kv;
 mod locks;
 mod machine;
@@ -32,6 +33,11 @@ mod znodes;
 pub use access::{
     Access, AccessChange, AccessOp, AccessRecord, ByteQuotaView, EVERY_NAME, QuotaView, Right,
     RuleView, SUPER_SCHEME, TOKEN_SCHEME, TokenSum, TokenView, check_rule_name,
+};
+pub use consul::{
+    CONSUL_BYTES_MAX, CONSUL_KEY_BYTES_MAX, CONSUL_OPS_MAX, CONSUL_TREE_KEYS_MAX,
+    CONSUL_VALUE_BYTES_MAX, ConsulChange, ConsulCommand, ConsulEntry, ConsulError, ConsulHolder,
+    ConsulOp, ConsulResult, ConsulSession, ConsulStore, ConsulVerb,
 };
 pub use kv::{ImportedKey, KeyImport};
 pub use kv::{

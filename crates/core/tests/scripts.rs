@@ -585,6 +585,7 @@ fn format_reply(reply: &Reply) -> String {
             format!("interrupted since={}ms{}", since.0, format_attempts(attempts))
         }
         Reply::Keys(reply) => format!("{reply:?}"),
+        Reply::Consul(reply) => format!("{reply:?}"),
         Reply::Tree(replies) => {
             replies.iter().map(format_tree_reply).collect::<Vec<_>>().join("; ")
         }

@@ -58,6 +58,9 @@ pub struct NodeConfig {
     /// The minimum length of the restore grace period. If a protocol's session timeouts are not
     /// limited by `ttl_max`, set this to the longest such timeout.
     pub silence_min: Duration,
+    /// How long after its last renewal a session may protect its locks, if that can exceed
+    /// `ttl_max`. It is then the default restore grace period.
+    pub protection_max: Duration,
     /// [ZooKeeper sessions](lockkeeper_core::Lease::ends_with_tick) expire at the first multiple of
     /// this interval after their lease ends. Zero disables the rounding.
     pub tick: Duration,
@@ -132,6 +135,7 @@ impl NodeConfig {
             queue_bytes_max: 64 << 20,
             ttl_max: Duration::from_millis(u64::from(lockkeeper_core::TTL_MS_MAX)),
             silence_min: Duration::ZERO,
+            protection_max: Duration::ZERO,
             tick: Duration::ZERO,
             leader_priority: LEADER_PRIORITY_DEFAULT,
             how_to_join: None,

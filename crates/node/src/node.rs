@@ -29,6 +29,7 @@ mod client_connection;
 mod follower;
 mod leader;
 mod leader_tasks;
+mod lock_delays;
 mod once_retention;
 mod probe;
 mod remaining_work;

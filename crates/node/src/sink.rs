@@ -40,6 +40,10 @@ pub trait Sink: Send + Sync + 'static {
     fn keys_changed(&self, events: &[Event], state: &StateMachine, now: Stamp) {
         let _ = (events, state, now);
     }
+    /// Notifies a subscriber to tree changes that a command changed Consul keys or sessions.
+    fn consul_changed(&self, state: &StateMachine) {
+        let _ = state;
+    }
     /// Reports that a watch was dropped because the node's event rate limit was exceeded.
     fn shed(&self, watch: WatchId) {
         let _ = watch;

@@ -166,6 +166,14 @@ impl Subscribers {
         }
     }
 
+    /// Notifies tree watches that a command changed Consul keys or sessions.
+    pub(crate) fn publish_consul(&self, state: &StateMachine, flushes: &mut PendingFlushes) {
+        for sink in self.tree_watches.values() {
+            sink.consul_changed(state);
+            flushes.add(sink);
+        }
+    }
+
     /// Sends an event to the affected session and to all matching lock and tree watches.
     pub(crate) fn publish(
         &mut self,

@@ -35,6 +35,7 @@ pub use config::{
 };
 pub use lockkeeper_core::check_rule_name;
 pub use net::tls::{ClientAuth, TlsError, TlsSettings};
+pub use protocols::consul::{Consul, ConsulKeys, ConsulSettings};
 pub use protocols::etcd::as_etcd::{AsEtcd, EtcdCommand};
 pub use protocols::etcd::import::{
     EtcdImport, EtcdImportError, EtcdImported, EtcdSource, KeyProblem,

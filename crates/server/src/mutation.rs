@@ -10,11 +10,11 @@ use std::cell::Cell;
 pub enum Mutation {
     /// Responds to ZooKeeper clients whose session has not been confirmed recently.
     AnswerUnconfirmed,
-    /// Serves etcd reads without a read index.
+    /// Serves etcd and Consul reads without a read index.
     ReadKeysLocally,
     /// Starts etcd watches one revision late.
     SkipFirstRevision,
-    /// Reports an etcd lease as renewed without contacting the leader.
+    /// Reports an etcd lease or Consul session as renewed without contacting the leader.
     RenewLocally,
 }
 

@@ -37,8 +37,8 @@ pub(crate) enum AccessCommand {
     },
     /// Limit the sessions or the stored bytes of an identity
     ///
-    /// Native sessions, etcd leases and ZooKeeper sessions with ephemeral znodes share the session
-    /// quota. etcd key versions, znodes and run-once records share the byte quota, which counts
+    /// Native and Consul sessions, etcd leases and ZooKeeper sessions with ephemeral znodes share
+    /// the session quota. Keys, znodes and run-once records share the byte quota, which counts
     /// only data written while it is set. Lowering a quota ends no sessions and deletes no data.
     /// `access ls` shows the quotas and their usage.
     Quota(Quotas),

@@ -78,7 +78,8 @@ pub(crate) struct Restore {
     #[arg(long)]
     pub(crate) clients_are_stopped: bool,
 
-    /// Longest TTL used on the old cluster, which determines the length of the restore grace period
+    /// Longest TTL used on the old cluster, which sets the length of the restore grace period;
+    /// for a Consul session, count twice its TTL plus its lock-delay
     /// [default: the server's ttl_max setting, normally 1 day]
     #[arg(long, value_name = "DUR", value_parser = duration)]
     #[arg(conflicts_with = "clients_are_stopped")]

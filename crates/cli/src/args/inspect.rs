@@ -54,8 +54,7 @@ pub(crate) enum SessionCommand {
         /// Session ID, as shown by `session ls` and `who`
         #[arg(required_unless_present = "identity")]
         id: Option<SessionId>,
-        /// End all native sessions, ZooKeeper sessions and etcd leases of this identity, written as
-        /// in `access allow`
+        /// End all sessions and etcd leases of this identity, written as in `access allow`
         #[arg(long, conflicts_with = "id")]
         identity: Option<String>,
         #[command(flatten)]

@@ -9,6 +9,9 @@ use super::values::member;
 /// The default address on which the server accepts ZooKeeper clients.
 const ZOOKEEPER: &str = "127.0.0.1:2181";
 
+/// The default address on which the server accepts Consul clients.
+const CONSUL: &str = "127.0.0.1:8500";
+
 #[derive(Args, Debug, Default)]
 pub(crate) struct Server {
     /// Configuration file (TOML); command-line options and LOCKKEEPER_* variables override it
@@ -51,6 +54,10 @@ pub(crate) struct Server {
     #[arg(long)]
     pub(crate) etcd: bool,
 
+    /// Also serve the Consul lock API
+    #[arg(long, value_name = "HOST:PORT", num_args = 0..=1, default_missing_value = CONSUL)]
+    pub(crate) consul: Option<String>,
+
     /// Enable TLS on all ports, with a file from `lockkeeper cert new` or a directory that contains
     /// tls.crt, tls.key and ca.crt
     #[arg(long, value_name = "FILE|DIR")]
@@ -79,4 +86,8 @@ pub(crate) struct Dev {
     /// Also serve the etcd API on the client address
     #[arg(long)]
     pub(crate) etcd: bool,
+
+    /// Also serve the Consul lock API
+    #[arg(long, value_name = "HOST:PORT", num_args = 0..=1, default_missing_value = CONSUL)]
+    pub(crate) consul: Option<String>,
 }

@@ -84,7 +84,7 @@ pub(crate) struct Waiter {
     proven: Option<String>,
 }
 
-/// The protocol that a lock belongs to: `native`, `etcd` or `zookeeper`.
+/// The protocol that a lock belongs to: `native`, `etcd`, `zookeeper` or `consul`.
 ///
 /// For a ZooKeeper lock, the name is the parent znode's path, the fencing token is the child
 /// znode's `czxid`, and `since` is the child's creation time.
@@ -95,6 +95,7 @@ pub(crate) enum Kind {
     Native,
     ZooKeeper,
     Etcd,
+    Consul,
 }
 
 /// The output of `who`, and one entry of `ls`. In `ls`, `holders` and `waiters` may be truncated.
@@ -471,6 +472,7 @@ impl From<views::Protocol> for Kind {
         match protocol {
             views::Protocol::ZooKeeper => Self::ZooKeeper,
             views::Protocol::Etcd => Self::Etcd,
+            views::Protocol::Consul => Self::Consul,
             _ => Self::Native,
         }
     }

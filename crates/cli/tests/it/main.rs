@@ -10,6 +10,7 @@ mod bad_connections;
 mod bench;
 mod bootstrap;
 mod cluster;
+mod consul;
 mod embedded;
 mod etcd_import;
 mod fence;

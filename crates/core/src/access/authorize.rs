@@ -45,6 +45,7 @@ impl StateMachine {
                 return is_allowed.then_some(()).ok_or(Refusal::NotAllowed { right: Right::Write });
             }
             Command::RevokeLease { lease } => return self.authorize_lease_revocation(ids, *lease),
+            Command::Consul(command) => return self.authorize_consul(ids, command),
             Command::AsKeyUser { .. } => {
                 let inner = command.inner().ok_or(Refusal::InvalidName)?;
                 // `AsKeyUser` commands cannot be nested.
@@ -135,6 +136,8 @@ fn requirement<'a>(command: &Command<'a>) -> Requirement<'a> {
         Command::Keys(_) | Command::RevokeLease { .. } | Command::AsKeyUser { .. } => {
             Requirement::Nothing
         }
+        // Authorized by `authorize_consul`.
+        Command::Consul(_) => Requirement::Nothing,
         Command::OpenSession { .. } | Command::GrantLease { .. } => Requirement::AnyRight,
         // For these commands, the client proves that it owns the session.
         Command::ResumeSession { .. }

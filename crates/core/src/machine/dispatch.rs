@@ -148,6 +148,7 @@ impl StateMachine {
                 self.sweep_keys();
                 Ok(Reply::Done)
             }
+            Command::Consul(ref command) => self.execute_consul(command, ids, context),
             // `Checked` commands cannot be nested.
             Command::Checked { .. } => Err(Refusal::InvalidName),
         }

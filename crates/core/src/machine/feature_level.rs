@@ -45,6 +45,8 @@ impl FeatureLevel {
     pub const WITHDRAWN_RIGHTS: Self = Self(1);
     /// The level from which run-once jobs have calendar schedules, extra runs and a history.
     pub const SCHEDULES: Self = Self(1);
+    /// The level from which the Consul API is available.
+    pub const CONSUL: Self = Self(1);
     /// The highest level that this program supports.
     pub const SUPPORTED: Self = Self(1);
 

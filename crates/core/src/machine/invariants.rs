@@ -31,6 +31,7 @@ impl StateMachine {
         self.once.check()?;
         self.tree.check(self.revision, self.timestamp)?;
         self.keys.check()?;
+        self.check_consul()?;
         for lease in self.keys.leases() {
             ensure(
                 self.lease_seconds(lease).is_some(),

@@ -33,10 +33,12 @@ use crate::collections::Shards;
 use crate::locks::Lock;
 use crate::once::OnceTable;
 use crate::sessions::Session;
-use crate::{Access, ClusterId, KeyUsers, Keys, LockName, Revision, SessionId, Stamp, Tree};
+use crate::{
+    Access, ClusterId, ConsulStore, KeyUsers, Keys, LockName, Revision, SessionId, Stamp, Tree,
+};
 
-/// The complete replicated state: sessions, locks, run-once records, znodes, etcd keys and access
-/// rules.
+/// The complete replicated state: sessions, locks, run-once records, znodes, etcd keys, Consul
+/// keys and access rules.
 ///
 /// Only [`StateMachine::apply`], [`StateMachine::set_members`] and
 /// [`StateMachine::add_old_cluster`] modify the state. Query methods such as [`StateMachine::lock`]
@@ -70,6 +72,7 @@ pub struct StateMachine {
     pub(crate) access: Access,
     pub(crate) keys: Keys,
     pub(crate) key_users: KeyUsers,
+    pub(crate) consul: ConsulStore,
 }
 
 pub(crate) type Sessions = Shards<SessionId, Session, 1_024>;

@@ -80,6 +80,7 @@ impl StateMachine {
     #[must_use]
     pub fn lease_ms_max(&self) -> u32 {
         let before = self.restore_grace.map_or(0, |grace| grace.lease_ms_max);
+        let before = before.max(self.consul.protection_ms_max());
         self.sessions.iter().map(|(_, session)| session.ttl_ms).max().unwrap_or(0).max(before)
     }
 

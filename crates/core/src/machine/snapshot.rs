@@ -13,7 +13,7 @@
 //!      · (Once · OnceDetails?)* · ForgottenOnce* · Access*
 //!      · (Session · Connection? · Lease? · Ids? · Answer*)*
 //!      · (Lock · (Hold · Handle*)* · Waiter*)* · (Data* · Znode)+ · (Data* · Upload)*
-//!      · KeyUsers? · Key* · Charge* · End
+//!      · KeyUsers? · Key* · Consul* · Charge* · End
 //! ```
 //!
 //! Derived data is not written. A session's handles and queued requests are rebuilt from the lock
@@ -31,8 +31,8 @@
 //!   exist.
 //! - Version 4 is written once a command has arrived in [parts](crate::Part). Data longer than 1
 //!   MiB is split into `Data` records, which precede the record that holds the end of the data.
-//! - Version 5 adds `Features`, `OnceDetails` and quotas. It is written once the [feature
-//!   level](FeatureLevel) is raised.
+//! - Version 5 adds `Features`, `OnceDetails`, `Consul` and quotas. It is written once the
+//!   [feature level](FeatureLevel) is raised.
 //!
 //! The reader treats its input as untrusted. Records are limited to 4 MiB, memory grows only with
 //! the records read, inconsistencies are errors, and the result must pass [`StateMachine::check`].
@@ -46,6 +46,7 @@ use serde::{Deserialize, Serialize};
 
 use super::upload::{Upload, Uploads};
 use crate::access::{AccessPart, ChargeRecord, Ids};
+use crate::consul::ConsulRecord;
 use crate::kv::KeyRecord;
 use crate::locks::{Hold, Lock, Ticket, Waiter};
 use crate::model::octets;
@@ -129,6 +130,7 @@ impl StateMachine {
         for key in self.keys.records() {
             writer.write(&Record::Key(key))?;
         }
+        self.consul.records().try_for_each(|record| writer.write(&Record::Consul(record)))?;
         self.charge_records().try_for_each(|charge| writer.write(&Record::Charge(charge)))?;
         writer.write(&Record::End)?;
         writer.flush()
@@ -222,6 +224,7 @@ impl StateMachine {
             access: self.access.clone(),
             keys: self.keys.restored(),
             key_users: self.key_users.clone(),
+            consul: self.consul.restored(revision, self.feature_level),
             ..Self::default()
         }
     }
@@ -297,6 +300,9 @@ enum Record<'a> {
     Charge(ChargeRecord<'a>),
     /// The schedules and the history of a run-once key.
     OnceDetails(&'a str, OnceDetails),
+    /// A part of the Consul store.
+    #[serde(borrow)]
+    Consul(ConsulRecord<'a>),
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -448,6 +454,7 @@ struct Reader {
 
 impl Reader {
     fn add(&mut self, record: Record<'_>) -> Result<(), String> {
+        // A table.
         if self.has_head == matches!(record, Record::Head(_)) {
             return Err("the snapshot must start with exactly one head record".to_owned());
         }
@@ -480,6 +487,8 @@ impl Reader {
                 self.state.once.put(&name.into(), record);
                 Ok(())
             }
+            Record::Consul(record) if self.version > 4 => self.state.add_consul_record(record),
+            Record::Consul(_) => Err("a Consul record requires version 5".to_owned()),
             Record::OnceDetails(name, details) => self.add_once_details(name, details),
             Record::ForgottenOnce(name) => {
                 check_lock_name(name).map_err(|_| "a run-once key has an invalid name")?;

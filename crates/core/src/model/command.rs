@@ -289,6 +289,10 @@ pub enum Command<'a> {
         /// A random ID for the new connection.
         to: u64,
     },
+    /// Changes the keys or sessions of the Consul API.
+    ///
+    /// Requires [`FeatureLevel::CONSUL`].
+    Consul(#[serde(borrow)] crate::ConsulCommand<'a>),
 }
 
 /// A request within a session. Its request number ensures that it is executed at most once, even if

@@ -40,6 +40,9 @@ pub enum Reply {
     /// The result of an etcd transaction. This reply is never cached for retries.
     #[serde(skip)]
     Keys(KeyTxnReply),
+    /// The result of a Consul transaction. It is never stored.
+    #[serde(skip)]
+    Consul(crate::ConsulResult),
 }
 
 /// The reason why a command was rejected. A rejected command has no effect, and every replica

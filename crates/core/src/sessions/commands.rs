@@ -93,6 +93,9 @@ impl StateMachine {
         }
         self.tree_writer(context).end_session(id);
         self.keys.end_lease(id);
+        if client.consul.is_some() {
+            self.consul.end_session(id, reason, self.revision);
+        }
         context.events.push(Event::SessionEnded { session: id, reason });
         let waits = client.waits.values().map(|queued| &queued.lock);
         for name in waits.chain(client.handles.values().map(|handle| &handle.lock)) {
@@ -152,6 +155,10 @@ impl StateMachine {
     ) -> Outcome {
         let client = self.sessions.get_mut(&id);
         let client = client.ok_or(Refusal::UnknownSession)?;
+        if client.has_no_ttl() {
+            // Its client cannot be waited for. As in Consul, the lock-delay protects its keys.
+            return self.end_session(id, EndReason::Revoked, context);
+        }
         if !std::mem::replace(&mut client.is_revoked, true) {
             context.events.push(Event::SessionRevoked { session: id });
         }

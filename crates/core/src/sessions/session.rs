@@ -1,6 +1,7 @@
 //! The state of one session: its lock handles, queued requests and cached replies.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
@@ -9,8 +10,8 @@ use crate::access::Ids;
 use crate::locks::Ticket;
 use crate::sessions::ReplyCache;
 use crate::{
-    ITEMS_PER_SESSION_MAX, IdRef, LABEL_BYTES_MAX, LABELS_MAX, Limit, LockName, Number,
-    OWNER_FIELD_BYTES_MAX, OwnerRef, Refusal, Secret, Stamp, TTL_MS_MAX, TTL_MS_MIN, Token,
+    ConsulSession, ITEMS_PER_SESSION_MAX, IdRef, LABEL_BYTES_MAX, LABELS_MAX, Limit, LockName,
+    Number, OWNER_FIELD_BYTES_MAX, OwnerRef, Refusal, Secret, Stamp, TTL_MS_MAX, TTL_MS_MIN, Token,
 };
 
 /// A live session. Its deadline is not replicated: the leader tracks the deadline and proposes a
@@ -22,6 +23,8 @@ pub(crate) struct Session {
     pub(crate) ttl_ms: u32,
     /// The TTL in seconds if the session is an etcd lease. Leases have no secret.
     pub(crate) lease_s: Option<u64>,
+    /// The attributes of a Consul session, which has no secret either.
+    pub(crate) consul: Option<Arc<ConsulSession>>,
     pub(crate) owner: Owner,
     /// The client's authenticated identities, or `None` if access rules do not apply to the
     /// session.
@@ -60,6 +63,7 @@ impl Session {
             secret,
             ttl_ms,
             lease_s: None,
+            consul: None,
             owner: Owner::from_client(owner)?,
             ids: None,
             opened,
@@ -87,9 +91,17 @@ impl Session {
         Ok(Self { lease_s: Some(seconds), ..session })
     }
 
-    /// Returns the TTL in milliseconds. The TTL of an etcd lease is not capped.
+    /// Returns the TTL in milliseconds. The TTL of an etcd lease or Consul session is not capped.
     pub(crate) fn lease_ms(&self) -> u64 {
+        if let Some(consul) = &self.consul {
+            return consul.lease_ms();
+        }
         self.lease_s.map_or_else(|| self.ttl_ms.into(), |seconds| 1_000 * seconds)
+    }
+
+    /// Returns whether the session never expires, which is possible only in the Consul API.
+    pub(crate) fn has_no_ttl(&self) -> bool {
+        self.consul.as_ref().is_some_and(|consul| consul.ttl_ms == 0)
     }
 
     /// Returns whether `ids` are the session's recorded identities.
@@ -135,7 +147,9 @@ impl Session {
     /// Returns whether `secret` is the session's secret. Compares in constant time to prevent
     /// timing attacks.
     pub(crate) fn has_secret(&self, secret: &Secret) -> bool {
-        bool::from(self.secret.0.ct_eq(&secret.0)) && self.lease_s.is_none()
+        bool::from(self.secret.0.ct_eq(&secret.0))
+            && self.lease_s.is_none()
+            && self.consul.is_none()
     }
 }
 

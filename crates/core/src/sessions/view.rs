@@ -134,7 +134,7 @@ pub const ZOOKEEPER_PROGRAM: &str = "zookeeper";
 pub struct SessionView {
     /// The session ID.
     pub id: SessionId,
-    /// The session TTL in milliseconds.
+    /// The session TTL in milliseconds, or 0 if the session never expires.
     pub ttl_ms: u32,
     /// Metadata that the client reports about itself.
     pub owner: Owner,
@@ -158,7 +158,8 @@ pub struct SessionView {
 impl Lease {
     fn new(id: SessionId, session: &Session, state: &StateMachine) -> Self {
         let (tree, keys) = (&state.tree, &state.keys);
-        let further = tree.ephemeral_count_of(id) + keys.count_of_lease(id);
+        let further =
+            tree.ephemeral_count_of(id) + keys.count_of_lease(id) + state.consul.held_count(id);
         Self {
             session: id,
             ttl_ms: session.lease_ms(),
@@ -174,7 +175,7 @@ impl SessionView {
     fn new(id: SessionId, session: &Session, tree: &Tree) -> Self {
         Self {
             id,
-            ttl_ms: session.ttl_ms,
+            ttl_ms: if session.has_no_ttl() { 0 } else { session.ttl_ms },
             owner: session.owner.clone(),
             is_checked: session.ids.is_some(),
             opened: session.opened,

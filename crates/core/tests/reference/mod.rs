@@ -115,6 +115,7 @@ impl Model {
             }
             // The key-value store has its own reference model in `src/kv/tests.rs`.
             Command::Keys(_)
+            | Command::Consul(_)
             | Command::CompactKeys { .. }
             | Command::SweepKeys
             | Command::GrantLease { .. }

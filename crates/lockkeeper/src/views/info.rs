@@ -38,6 +38,8 @@ pub enum Protocol {
     ZooKeeper,
     /// The etcd API. The lock is a queue of keys with the lock name as their prefix.
     Etcd,
+    /// The Consul API. The lock is a key that a session has acquired.
+    Consul,
 }
 
 /// One holder of a lock.
@@ -173,6 +175,7 @@ const fn protocol(kind: Kind) -> Protocol {
         Kind::Native => Protocol::Native,
         Kind::Zookeeper => Protocol::ZooKeeper,
         Kind::Etcd => Protocol::Etcd,
+        Kind::Consul => Protocol::Consul,
     }
 }
 
@@ -263,8 +266,8 @@ impl From<native::WatchEvent> for LockChange {
 impl From<LockInfo> for Lock {
     fn from(lock: LockInfo) -> Self {
         let kind = match lock.protocol {
-            // `LockKind` has no variant for etcd.
-            Protocol::Native | Protocol::Etcd => LockKind::Native,
+            // `LockKind` has no variant for etcd or Consul.
+            Protocol::Native | Protocol::Etcd | Protocol::Consul => LockKind::Native,
             Protocol::ZooKeeper => LockKind::ZooKeeper,
         };
         Self {

@@ -98,7 +98,7 @@ async fn wait_for_old_cluster(admin: &Arc<ClusterAdmin>, term: u64, old_cluster:
 async fn count(admin: &Arc<ClusterAdmin>, term: u64, grace: Option<Silence>) {
     let Some(grace) = grace else { return std::future::pending().await };
     let config = &admin.context.config;
-    let count = Count::new(&grace, config.ttl_max, config.silence_min);
+    let count = Count::new(&grace, config.ttl_max.max(config.protection_max), config.silence_min);
     let begun = admin.context.now();
     tracing::warn!(
         left_s = (count.total - count.before.min(count.total)).as_secs(),

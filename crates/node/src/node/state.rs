@@ -32,6 +32,8 @@ pub(crate) struct Node {
     pub(crate) became_leader: Notify,
     /// Notified when the state machine has work left that didn't fit into one command.
     pub(crate) remaining_work: Notify,
+    /// Notified when a Consul lock-delay may have begun, or when this node became the leader.
+    pub(crate) lock_delays: Notify,
     pub(crate) leader_changes: AtomicU64,
     pub(crate) key_news: watch::Sender<KeyNews>,
     /// The applied version of the access rules and access tokens.
@@ -70,6 +72,7 @@ impl Node {
             admin,
             became_leader: Notify::new(),
             remaining_work: Notify::new(),
+            lock_delays: Notify::new(),
             leader_changes: AtomicU64::new(0),
             key_news: watch::Sender::default(),
             access_version: watch::Sender::default(),
@@ -85,6 +88,7 @@ impl Node {
         if replica.applied.is_some_and(|id| crate::raft::term_of(&id) == term) {
             self.tracker.expiry.begin_term(term, &replica.state, self.context.now());
             self.became_leader.notify_one();
+            self.lock_delays.notify_one();
             if let Some(observer) = &self.context.environment.observer {
                 observer.leads(term);
             }
@@ -108,6 +112,9 @@ impl ApplyHooks for Node {
         };
         let ended = events.iter().filter(is_end).count() as u64;
         if ended > 0 {
+            if state.consul().delays_after(0).next().is_some() {
+                self.lock_delays.notify_one();
+            }
             self.key_news.send_modify(|key_state| key_state.sessions_ended += ended);
         }
     }

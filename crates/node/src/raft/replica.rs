@@ -69,8 +69,7 @@ impl Replica {
         let mut requests = requests.iter().flat_map(|requests| requests.iter());
         let Self { state, subscribers, flushes, .. } = self;
         subscribers.begin(context.now, since.map(|since| context.now.since(since)));
-        let mut events = Vec::new();
-        let mut observed = Vec::new();
+        let (mut events, mut observed) = (Vec::new(), Vec::new());
         let mut rest = batch.commands;
         let mut count = 0;
         while !rest.is_empty() {
@@ -78,7 +77,7 @@ impl Replica {
             let decoded = Command::decode(rest).ok_or_else(unreadable)?;
             rest = decoded.rest;
             events.clear();
-            let key_revision = state.keys().revision();
+            let (key_revision, consul_index) = (state.keys().revision(), state.consul().index());
             let request = match requests.next() {
                 Some(request) => {
                     Some((request, state.apply(batch.timestamp, &decoded.command, &mut events)))
@@ -94,6 +93,9 @@ impl Replica {
             }
             if state.keys().revision() != key_revision {
                 subscribers.publish_keys(&events, state, flushes);
+            }
+            if state.consul().index() != consul_index {
+                subscribers.publish_consul(state, flushes);
             }
             context.hooks.on_events(&events, state, context.now);
             if context.is_observed {

@@ -149,7 +149,8 @@ impl Backup {
         if let Some(lease) = lease.filter(|lease| *lease < known) {
             let [lease, known] = [lease, known].map(humantime::format_duration);
             return Err(StartError::Config(format!(
-                "the backup contains a session with a TTL of {known}, which is longer than {lease}"
+                "the backup contains a session with a TTL of {known}, which is longer than {lease} \
+                 (for a Consul session, count twice its TTL plus its lock-delay)"
             )));
         }
         let left_ms = lease.map(|lease| u64::try_from(lease.as_millis()).unwrap_or(u64::MAX));

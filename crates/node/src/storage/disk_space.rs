@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use lockkeeper_core::{Command, KeyOp, Request, TreeOp};
+use lockkeeper_core::{Command, ConsulCommand, ConsulVerb, KeyOp, Request, TreeOp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -208,6 +208,10 @@ pub(crate) fn frees(command: &Command<'_>) -> bool {
         | Command::SetKeyAlarm { .. }
         | Command::ChangeKeyUsers(_)
         | Command::RevokeLease { .. } => true,
+        Command::Consul(ConsulCommand::Transaction(ops)) => ops
+            .iter()
+            .all(|op| !matches!(op.verb, ConsulVerb::Set | ConsulVerb::Cas | ConsulVerb::Lock)),
+        Command::Consul(command) => !matches!(command, ConsulCommand::CreateSession(_)),
         Command::Checked { .. } | Command::AsKeyUser { .. } => {
             command.inner().is_some_and(|inner| frees(&inner))
         }

@@ -33,6 +33,7 @@ use crate::net::limits::{
 };
 use crate::net::listeners::{self, Tls};
 use crate::net::tls::{ClusterTls, ClusterTlsSettings};
+use crate::protocols::consul::ConsulSettings;
 use crate::protocols::etcd::EtcdSettings;
 use crate::protocols::etcd::as_etcd::AsEtcd;
 use crate::protocols::zookeeper::ZooKeeperSettings;
@@ -90,6 +91,8 @@ pub struct ServerConfig {
     pub zookeeper: ZooKeeperSettings,
     /// The settings of the etcd front end, or `None` if the etcd API is disabled.
     pub etcd: Option<EtcdSettings>,
+    /// The settings of the Consul front end.
+    pub consul: ConsulSettings,
     /// Additional configuration from etcd flags, if the server was started as `etcd`.
     pub as_etcd: Option<AsEtcd>,
 }
@@ -120,6 +123,7 @@ impl ServerConfig {
             ends_sessions_of_earlier_boots: false,
             zookeeper,
             etcd: None,
+            consul: ConsulSettings::default(),
             as_etcd: None,
         }
     }
@@ -197,6 +201,8 @@ impl ServerConfig {
         if zookeeper.listen.is_some() || zookeeper.tls_listen.is_some() {
             node.silence_min = zookeeper.max_session_timeout;
         }
+        let consul = settings.consul.resolve();
+        node.protection_max = consul.protection_max(node.ttl_max);
         Ok(Self {
             node,
             listen: Some(settings.listen.unwrap_or_else(|| LISTEN.to_owned())),
@@ -217,6 +223,7 @@ impl ServerConfig {
             ends_sessions_of_earlier_boots: false,
             zookeeper,
             etcd: settings.etcd.unwrap_or(false).then(|| settings.etcd_keys.resolve()),
+            consul,
             as_etcd: None,
         })
     }
@@ -243,6 +250,7 @@ impl ServerConfig {
             }
         }
         self.zookeeper.check()?;
+        self.consul.check()?;
         self.etcd.iter().try_for_each(EtcdSettings::check)?;
         if let Some(address) = &self.node.listen_peer {
             self.check_peer_listener(address)?;
@@ -331,7 +339,8 @@ impl ServerConfig {
         let path = self.tls.clone()?;
         let peer_name = self.tls_peer_name.clone();
         let ZooKeeperSettings { listen, advertise, .. } = &self.zookeeper;
-        let listeners = [&self.listen, listen, advertise].into_iter().flatten();
+        let listeners =
+            [&self.listen, listen, advertise, &self.consul.listen].into_iter().flatten();
         let own = listeners.filter_map(|address| host_and_port(address)).map(|(host, _)| host);
         let machine = rustix::system::uname();
         let machine = machine.nodename().to_string_lossy();

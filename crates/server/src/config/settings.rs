@@ -13,6 +13,7 @@ use super::parse::{
     network, number, path,
 };
 use super::{ConfigError, log_filter};
+use crate::protocols::consul::ConsulKeys;
 use crate::protocols::etcd::EtcdKeys;
 use crate::protocols::zookeeper::ZooKeeperKeys;
 
@@ -83,6 +84,8 @@ layer! {
         zookeeper: ZooKeeperKeys;
         /// Settings of the etcd front end.
         etcd_keys: EtcdKeys;
+        /// Settings of the Consul front end.
+        consul: ConsulKeys;
     }
 }
 

@@ -1,5 +1,6 @@
-//! Presents the locks of ZooKeeper and etcd clients as Lockkeeper locks.
+//! Presents the locks of ZooKeeper, etcd and Consul clients as Lockkeeper locks.
 
+pub(crate) mod consul;
 pub(crate) mod key_events;
 pub(crate) mod keys;
 pub(crate) mod znodes;

@@ -31,6 +31,8 @@ pub(crate) struct Running {
     pub(crate) zookeeper: Option<SocketAddr>,
     /// The address of the ZooKeeper TLS listener, if enabled.
     pub(crate) zookeeper_tls: Option<SocketAddr>,
+    /// The address of the Consul listener, if enabled.
+    pub(crate) consul: Option<SocketAddr>,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
     data_dir: Option<TempDir>,
@@ -62,16 +64,18 @@ impl Running {
                     server.address_of("zookeeper_listen"),
                     server.address_of("zookeeper_tls_listen"),
                 );
-                started.send((server.tcp_address(), zookeeper)).unwrap();
+                let consul = server.address_of("consul_listen");
+                started.send((server.tcp_address(), zookeeper, consul)).unwrap();
                 let _ = stopped.await;
                 server.stop().await;
             });
         });
-        let (address, (zookeeper, zookeeper_tls)) =
+        let (address, (zookeeper, zookeeper_tls), consul) =
             has_started.recv_timeout(TIMEOUT).expect("the server starts");
         Self {
             zookeeper,
             zookeeper_tls,
+            consul,
             address: address.unwrap_or_else(|| ([127, 0, 0, 1], 0).into()),
             stop: Some(stop),
             thread: Some(thread),

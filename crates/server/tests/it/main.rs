@@ -5,6 +5,7 @@ mod access;
 mod bad_requests;
 mod base_level;
 mod config;
+mod consul;
 mod etcd;
 mod fairness;
 mod harness;

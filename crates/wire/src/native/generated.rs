@@ -1297,6 +1297,9 @@ pub mod lock {
         /// An etcd lock, held by the client with the oldest key. The fencing token is the key's create
         /// revision. `acquire` is 0, and there are no timestamps.
         Etcd = 2,
+        /// A Consul key that a session has acquired. The fencing token is the index of the acquisition.
+        /// `acquire` is 0, there is no queue, and `ttl_ms` is 0 if the session has no TTL.
+        Consul = 3,
     }
     impl Kind {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1308,6 +1311,7 @@ pub mod lock {
                 Self::Native => "NATIVE",
                 Self::Zookeeper => "ZOOKEEPER",
                 Self::Etcd => "ETCD",
+                Self::Consul => "CONSUL",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1316,6 +1320,7 @@ pub mod lock {
                 "NATIVE" => Some(Self::Native),
                 "ZOOKEEPER" => Some(Self::Zookeeper),
                 "ETCD" => Some(Self::Etcd),
+                "CONSUL" => Some(Self::Consul),
                 _ => None,
             }
         }

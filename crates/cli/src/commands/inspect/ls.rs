@@ -71,6 +71,7 @@ fn table(locks: &[LockInfo]) -> Result<(), Failure> {
         let kind = match kind {
             Protocol::ZooKeeper => "zookeeper",
             Protocol::Etcd => "etcd",
+            Protocol::Consul => "consul",
             _ => "native",
         };
         cells.extend([kind.to_owned()].into_iter().take(kinds));

@@ -56,7 +56,7 @@ async fn list(global: &Global, client: &Client, max: usize) -> Result<(), Failur
             },
             Printable(&session.owner.program).to_string(),
             local_time(session.opened_stamp_ms),
-            seconds(session.ttl),
+            if session.ttl.is_zero() { "NEVER EXPIRES".to_owned() } else { seconds(session.ttl) },
             session.lease_left.map_or_else(|| "?".to_owned(), seconds),
             session.item_count.to_string(),
         ]);
@@ -97,7 +97,13 @@ fn print_text(session: &SessionDetails) -> Result<(), Failure> {
     }
     add("since", local_time(session.opened_stamp_ms));
     let left = session.lease_left.map_or_else(|| "?".to_owned(), seconds);
-    add("lease", format!("{left} of {} left", seconds(session.ttl)));
+    add(
+        "lease",
+        match session.ttl.is_zero() {
+            true => "never expires; only its client or an operator can end it".to_owned(),
+            false => format!("{left} of {} left", seconds(session.ttl)),
+        },
+    );
     if session.is_revoked {
         add("revoked", "an operator has revoked this session".to_owned());
     }
@@ -131,7 +137,13 @@ async fn end(client: &Client, id: SessionId, consent: Confirmation) -> Result<()
     let session = find(client, id).await?;
     print_text(&session)?;
     let (held, ttl) = (count(session.holds.len() as u64, "lock"), seconds(session.ttl));
-    output::line(if consent.now {
+    let is_immediate = consent.now || session.ttl.is_zero();
+    output::line(if session.ttl.is_zero() {
+        format!(
+            "The session has no TTL, so it will lose {held} immediately. If its client is still \
+             running, only the lock-delay preserves mutual exclusion."
+        )
+    } else if consent.now {
         format!(
             "The session will lose {held} immediately. Mutual exclusion is not guaranteed for up \
              to {ttl}, because the client may not notice until then."
@@ -146,7 +158,7 @@ async fn end(client: &Client, id: SessionId, consent: Confirmation) -> Result<()
         return Ok(());
     }
     client.admin().revoke_session(id, consent.now).await?;
-    output::line(if consent.now { "ended" } else { "asked to end" })
+    output::line(if is_immediate { "ended" } else { "asked to end" })
 }
 
 async fn end_all(client: &Client, identity: &str, consent: Confirmation) -> Result<(), Failure> {
@@ -168,6 +180,10 @@ async fn end_all(client: &Client, identity: &str, consent: Confirmation) -> Resu
              expires, after {ttl} at the latest. To end them immediately, use --now."
         )
     })?;
+    // The server counts a session without a TTL as one that lasts for centuries.
+    if !consent.now && found.longest_ttl.as_secs() > u32::MAX.into() {
+        output::line("Consul sessions without a TTL end immediately.")?;
+    }
     if !confirm(consent, "End these sessions?")? {
         return Ok(());
     }

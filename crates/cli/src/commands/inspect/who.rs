@@ -99,6 +99,7 @@ pub(crate) const fn clients(protocol: Protocol) -> Option<&'static str> {
     match protocol {
         Protocol::ZooKeeper => Some("ZooKeeper clients"),
         Protocol::Etcd => Some("etcd clients"),
+        Protocol::Consul => Some("Consul clients"),
         _ => None,
     }
 }

@@ -9,7 +9,7 @@ use std::io;
 
 use lockkeeper_node::{Environment, Member};
 use lockkeeper_server::{
-    ConfigError, LogFormat, Server, ServerConfig, Settings, StartError, ZooKeeperKeys,
+    ConfigError, ConsulKeys, LogFormat, Server, ServerConfig, Settings, StartError, ZooKeeperKeys,
 };
 
 use crate::args::{self, Global};
@@ -46,13 +46,16 @@ fn misspelt((variable, value): (OsString, OsString)) -> Option<String> {
 
 /// Runs a single development server in a temporary directory, which is deleted on exit.
 pub(crate) async fn run_dev(global: &Global, flags: args::Dev) -> Result<u8, Failure> {
-    let directory = std::env::temp_dir().join(format!("lockkeeper-dev-{}", std::process::id()));
+    // A killed server leaves its directory behind, and process IDs repeat in containers.
+    let prefix = format!("lockkeeper-dev-{}-", std::process::id());
+    let directory = tempfile::TempDir::with_prefix(prefix)?.keep();
     let is_etcd = flags.etcd;
     let flags = args::Server {
         data_dir: Some(directory.clone()),
         listen: Some(flags.listen),
         zookeeper: flags.zookeeper,
         etcd: flags.etcd,
+        consul: flags.consul,
         // Use any free peer port, so that several development servers can run on one machine.
         listen_peer: Some("127.0.0.1:0".to_owned()),
         ..args::Server::default()
@@ -72,17 +75,16 @@ pub(crate) async fn run_dev(global: &Global, flags: args::Dev) -> Result<u8, Fai
         if let Some(address) = server.address_of("zookeeper_listen") {
             eprint(&format!("\x20 For ZooKeeper clients: {address}"))?;
         }
+        if let Some(address) = server.address_of("consul_listen") {
+            eprint(&format!("\x20 For Consul clients: export CONSUL_HTTP_ADDR={address}"))?;
+        }
         if is_etcd {
             eprint(&format!("\x20 For etcd clients: {url}"))?;
         }
         Ok(())
     })
     .await;
-    match std::fs::remove_dir_all(&directory) {
-        // The server failed before it created the directory.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        removed => removed?,
-    }
+    std::fs::remove_dir_all(&directory)?;
     served.map(|()| 0)
 }
 
@@ -128,6 +130,7 @@ fn settings(global: &Global, flags: args::Server) -> Settings {
         tls: flags.tls,
         zookeeper: ZooKeeperKeys { listen: flags.zookeeper, ..ZooKeeperKeys::default() },
         etcd: flags.etcd.then_some(true),
+        consul: ConsulKeys { listen: flags.consul, ..ConsulKeys::default() },
         log_level: global.log.clone(),
         log_format: global.log_format.map(Into::into),
         ..Settings::default()

@@ -82,7 +82,7 @@ fn protocols_with_http2() -> Vec<Vec<u8>> {
 pub(crate) enum Versions {
     /// TLS 1.3 only, for native and HTTP clients.
     New,
-    /// TLS 1.2 and 1.3, for ZooKeeper clients.
+    /// TLS 1.2 and 1.3, for ZooKeeper and Consul clients.
     Old,
 }
 

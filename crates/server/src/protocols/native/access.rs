@@ -17,7 +17,7 @@ use super::convert::{self, ListSpace};
 use super::error::{self, ErrorBody};
 use super::requests::Requests;
 use crate::auth::Need;
-use crate::lock_view::keys;
+use crate::lock_view::{consul, keys};
 use crate::net::limits::ACCESS_CHANGES_BYTES_MAX;
 use crate::net::tls::ClusterTls;
 
@@ -264,6 +264,7 @@ fn held(
         let Some(view) = state.session(session) else { return Vec::new() };
         let mut shown = convert::session(&view, &mut ListSpace::default(), state, now);
         convert::add_recipe_locks(&mut shown, &mut ListSpace::default(), state, now);
+        consul::add_to(&mut shown, &mut ListSpace::default(), state, now);
         shown.holds
     };
     let sessions = state.sessions_of(id, None).filter(|lease| lease.item_count > 0);

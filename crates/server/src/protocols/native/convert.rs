@@ -308,17 +308,20 @@ pub(crate) fn session(
     let holds = view.holds.iter().map(|(_, view)| hold(view, state, now));
     let holds = holds.take_while(|hold| space.fits(hold)).collect();
     let waits = view.waits.iter().map(|view| waiter(view, state, now));
+    // A Consul session may have no TTL.
+    let ttl_ms = state.lease(view.id).filter(|_| view.ttl_ms > 0).map(|lease| lease.ttl_ms);
+    let further = znodes::entry_count(state.tree(), view.id) + state.consul().held_count(view.id);
     wire::Session {
         session: view.id.0,
-        ttl_ms: lease_ms(state, view.id),
-        exact_ttl_ms: state.lease(view.id).map(|lease| lease.ttl_ms),
+        ttl_ms: ttl_ms.map_or(0, saturated),
+        exact_ttl_ms: ttl_ms,
         exact_lease_left_ms: None,
         owner: Some(owner(&view.owner)),
         opened_stamp_ms: view.opened.0,
         is_revoked: view.is_revoked,
         holds,
         waits: waits.take_while(|waiter| space.fits(waiter)).collect(),
-        item_count: count(view.item_count + znodes::entry_count(state.tree(), view.id)),
+        item_count: count(view.item_count + further),
         lease_left_ms: None,
         proven: state.proved_id(view.id).unwrap_or_default(),
     }
@@ -326,6 +329,7 @@ pub(crate) fn session(
 
 /// Sets the time that remains of a session's TTL.
 pub(crate) fn set_lease_left(session: &mut wire::Session, left_ms: Option<u64>) {
+    let left_ms = left_ms.filter(|_| session.ttl_ms > 0);
     session.lease_left_ms = left_ms.map(saturated);
     session.exact_lease_left_ms = left_ms;
 }

@@ -19,8 +19,8 @@ use super::error::{self, ErrorBody, Subject};
 use super::once;
 use super::outbox::{self, Outbox};
 use crate::auth::Caller;
-use crate::lock_view::keys;
 use crate::lock_view::znodes;
+use crate::lock_view::{consul, keys};
 use crate::net::limits::{
     LISTED_DEFAULT, LISTED_MAX, LOCK_CHILDREN_SCANNED_MAX, LOCK_PATH_BYTES_MAX, PAGE_DEFAULT,
     PAGE_MAX, SHORT_RESPONSE_ITEMS_MAX,
@@ -168,12 +168,14 @@ impl Queries {
         let is_long = |state: &StateMachine| {
             state.lease(session).is_some_and(|lease| lease.item_count > SHORT_RESPONSE_ITEMS_MAX)
                 || state.keys().of_lease(session).next().is_some()
+                || state.consul().held_count(session) > SHORT_RESPONSE_ITEMS_MAX
         };
         let query = move |state: &StateMachine, now| {
             let mut space = ListSpace::default();
             let mut found = convert::session(&state.session(session)?, &mut space, state, now);
             convert::add_recipe_locks(&mut found, &mut space, state, now);
             keys::add_to(&mut found, &mut space, state);
+            consul::add_to(&mut found, &mut space, state, now);
             Some(found)
         };
         let (found, permit) = self.query(is_long, query).await?;
@@ -298,13 +300,14 @@ impl Queries {
 }
 
 fn add_leases(holds: &mut [wire::Hold], leases: &Leases) {
-    for hold in holds {
+    // A Consul session may have no TTL.
+    for hold in holds.iter_mut().filter(|hold| hold.ttl_ms > 0) {
         hold.lease_left_ms =
             leases.get(&SessionId(hold.session)).copied().flatten().map(convert::saturated);
     }
 }
 
-/// Looks up a native, ZooKeeper or etcd lock. An unused lock is reported as free.
+/// Looks up a lock of any protocol. An unused lock is reported as free.
 fn one_lock(state: &StateMachine, now: Stamp, name: &str, list_max: usize) -> wire::Lock {
     if let Some(view) = state.lock(name, list_max) {
         return convert::lock(&view, list_max, &mut ListSpace::default(), state, now);
@@ -314,13 +317,15 @@ fn one_lock(state: &StateMachine, now: Stamp, name: &str, list_max: usize) -> wi
         Some(recipe) => convert::znode_lock(&recipe, &mut ListSpace::default(), state, now),
         None => {
             let free = || wire::Lock { name: name.to_owned(), ..wire::Lock::default() };
-            keys::lock(state, name, list_max).unwrap_or_else(free)
+            keys::lock(state, name, list_max)
+                .or_else(|| consul::lock(state, name, now))
+                .unwrap_or_else(free)
         }
     }
 }
 
-/// Lists the locks of all protocols by name. An etcd lock is omitted if another lock has the same
-/// name.
+/// Lists the locks of all protocols by name. An etcd or Consul lock is omitted if another lock has
+/// the same name.
 fn page_of_locks(
     state: &StateMachine,
     now: Stamp,
@@ -341,13 +346,15 @@ fn page_of_locks(
     let mut paths = paths.filter(|path| is_shown(path)).peekable();
     let key_locks = keys::names(state, &list.prefix, after);
     let mut key_locks = key_locks.into_iter().filter(|name| is_shown(name)).peekable();
+    let consul_locks = consul::names(state, &list.prefix, after);
+    let mut consul_locks = consul_locks.filter(|name| is_shown(name)).peekable();
     let (mut locks, mut space, mut steps) =
         (Vec::new(), ListSpace::default(), LOCK_CHILDREN_SCANNED_MAX);
     loop {
         let native = natives.peek().map(|native| &*native.name);
         let path = paths.peek().map(|path| &***path);
-        let Some(name) = [native, path, key_locks.peek().copied()].into_iter().flatten().min()
-        else {
+        let next = [native, path, key_locks.peek().copied(), consul_locks.peek().copied()];
+        let Some(name) = next.into_iter().flatten().min() else {
             return wire::Locks { locks, more: false, hidden: hidden.get() };
         };
         let (is_native, is_path) = (native == Some(name), path == Some(name));
@@ -356,6 +363,7 @@ fn page_of_locks(
         }
         let mut of_one = ListSpace::default();
         let key_lock = key_locks.next_if(|key_lock| *key_lock == name);
+        let consul_lock = consul_locks.next_if(|consul_lock| *consul_lock == name);
         let lock = if is_native {
             natives.next().map(|view| convert::lock(&view, 1, &mut of_one, state, now))
         } else if is_path {
@@ -370,6 +378,7 @@ fn page_of_locks(
             steps = steps.saturating_sub(entry_count);
             lock
         };
+        let lock = lock.or_else(|| consul::lock(state, consul_lock?, now));
         let Some(lock) = lock else { continue };
         if !space.fits(&lock) {
             return wire::Locks { locks, more: true, hidden: hidden.get() };

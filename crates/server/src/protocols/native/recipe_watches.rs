@@ -214,6 +214,13 @@ impl Sink for RecipeWatches {
         }
     }
 
+    fn consul_changed(&self, state: &StateMachine) {
+        let own = &mut *self.state.lock();
+        for event in crate::lock_view::consul::events(state, |lock| own.is_watched(lock)) {
+            own.send(&event, state);
+        }
+    }
+
     fn flush(&self) {
         let notified = std::mem::take(&mut self.state.lock().notified);
         notified.iter().for_each(|outbox| outbox.flush());

@@ -18,6 +18,7 @@ use crate::harness::{Client, Running, TIMEOUT};
 
 mod anonymous;
 mod audit;
+mod consul;
 mod etcd;
 mod http;
 mod leases;
@@ -57,6 +58,7 @@ impl SecuredServer {
             config.tls = Some(file);
             config.insecure = insecure;
             config.zookeeper.listen = Some("127.0.0.1:0".to_owned());
+            config.consul.listen = Some("127.0.0.1:0".to_owned());
             config.etcd = Some(Default::default());
             config.zookeeper.reconfig = true;
         });

@@ -169,6 +169,7 @@ enum Item<'a> {
     Key(KeyPlace),
     Znode(&'a str),
     Once(&'a str),
+    Consul(&'a str),
 }
 
 impl StateMachine {
@@ -179,7 +180,10 @@ impl StateMachine {
     }
 
     fn stored_bytes(&self, id: IdRef<'_>) -> u64 {
-        self.keys.charges.total(id) + self.tree.charges.total(id) + self.once.charges.total(id)
+        self.keys.charges.total(id)
+            + self.tree.charges.total(id)
+            + self.once.charges.total(id)
+            + self.consul.charges.total(id)
     }
 
     /// Returns the client with identities `ids` as a payer in the store that has `charges`.
@@ -200,7 +204,9 @@ impl StateMachine {
     pub(crate) fn charge_records(&self) -> impl Iterator<Item = ChargeRecord<'_>> {
         let keys = self.keys.charges.records(|position| Item::Key(*position));
         let znodes = self.tree.charges.records(|path| Item::Znode(path));
-        keys.chain(znodes).chain(self.once.charges.records(|name| Item::Once(name)))
+        keys.chain(znodes)
+            .chain(self.once.charges.records(|name| Item::Once(name)))
+            .chain(self.consul.charges.records(|key| Item::Consul(key)))
     }
 
     /// Adds a charge from a snapshot. [`StateMachine::check`] verifies that its item exists.
@@ -220,6 +226,7 @@ impl StateMachine {
         match *item {
             Item::Key(position) => self.keys.charges.set(&position, bytes, payer),
             Item::Znode(path) => self.tree.charges.set(&Arc::from(path), bytes, payer),
+            Item::Consul(key) => self.consul.charges.set(&key.into(), bytes, payer),
             Item::Once(name) => self.once.charges.set(&name.into(), bytes, payer),
         }
         Ok(())

@@ -255,7 +255,7 @@ impl Sink for Outbox {
         };
         let body = match reply {
             // Unreachable: this front end proposes no znode or key commands.
-            Ok(Reply::Tree(_) | Reply::Keys(_)) => Body::Done(wire::Done {}),
+            Ok(Reply::Tree(_) | Reply::Keys(_) | Reply::Consul(_)) => Body::Done(wire::Done {}),
             Ok(Reply::Done) => match target {
                 Some(Target::Open(session)) => return own.opened(id, session, state),
                 _ => Body::Done(wire::Done {}),

@@ -1,0 +1,189 @@
+//! `/v1/kv/`: reads, writes, locks and deletions of keys.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::response::{IntoResponse, Response};
+use hyper::StatusCode;
+use hyper::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+use lockkeeper_core::{
+    Access, CONSUL_KEY_BYTES_MAX, CONSUL_VALUE_BYTES_MAX, ConsulEntry, ConsulError, ConsulOp,
+    ConsulStore, ConsulVerb, Right,
+};
+
+use super::blocking::{SHORT_KEYS, Subject};
+use super::call::Call;
+use super::error::{Error, Result};
+use super::json::{self, Entry, List};
+use super::txn;
+use crate::auth::{Need, Principal};
+
+fn check_key(key: &str, may_be_empty: bool) -> Result<()> {
+    match key.len() {
+        0 if !may_be_empty => Err(Error::bad_request("Missing key name")),
+        ..=CONSUL_KEY_BYTES_MAX => Ok(()),
+        _ => {
+            Err(Error::too_large(format!("Key too large, max size: {CONSUL_KEY_BYTES_MAX} bytes")))
+        }
+    }
+}
+
+pub(super) async fn get(call: &Call<'_>, key: &str) -> Result<Response> {
+    let is_list = call.has("recurse") || call.has("keys");
+    check_key(key, is_list)?;
+    let key = Arc::<str>::from(key);
+    if is_list {
+        return list(call, key).await;
+    }
+    let read = call.read(&Subject::Key(Arc::clone(&key)), Need::On(Right::Read, &key)).await?;
+    let Some(entry) = read.store.get(&key).cloned() else {
+        return Ok(call.describe(&read, StatusCode::NOT_FOUND.into_response()));
+    };
+    let (bytes, is_raw) = (Entry::size_bytes(&key, &entry), call.has("raw"));
+    let encode = move |is_pretty| match is_raw {
+        true => entry.value.to_vec(),
+        false => json::encode(&[Entry::new(&key, &entry)], is_pretty),
+    };
+    let mut response = call.respond_with(bytes, encode).await?;
+    if is_raw {
+        // A browser must not interpret a client's value.
+        let headers = [(CONTENT_TYPE, "text/plain"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
+        for (name, value) in headers.into_iter().chain([(CONTENT_SECURITY_POLICY, "sandbox")]) {
+            response.headers_mut().insert(name, HeaderValue::from_static(value));
+        }
+    }
+    Ok(call.describe(&read, response))
+}
+
+/// The keys under a prefix that a client may read.
+struct Listing {
+    store: ConsulStore,
+    prefix: Arc<str>,
+    /// The access rules and the client, unless the client may read all keys.
+    filter: Option<(Access, Arc<Principal>)>,
+    /// For a list of names, the separator at which they are folded. It may be empty.
+    separator: Option<String>,
+}
+
+impl Listing {
+    fn entries(&self) -> impl Iterator<Item = (&Arc<str>, &ConsulEntry)> {
+        self.store.under(&self.prefix).filter(|(key, _)| {
+            let filter = self.filter.as_ref();
+            filter.is_none_or(|(access, client)| client.has(access, Need::On(Right::Read, key)))
+        })
+    }
+
+    fn names<'a>(&'a self, separator: &'a str) -> impl Iterator<Item = &'a str> {
+        let (start, mut previous) = (self.prefix.len(), None);
+        let names = self.entries().map(move |(key, _)| match key[start..].find(separator) {
+            Some(at) if !separator.is_empty() => &key[..start + at + separator.len()],
+            _ => &**key,
+        });
+        names.filter(move |name| previous.replace(*name) != Some(*name))
+    }
+
+    fn size_bytes(&self) -> usize {
+        match &self.separator {
+            Some(separator) => self.names(separator).map(|name| 6 * name.len() + 8).sum(),
+            None => self.entries().map(|(key, entry)| Entry::size_bytes(key, entry)).sum(),
+        }
+    }
+
+    fn encode(&self, is_pretty: bool) -> Vec<u8> {
+        let entries = || self.entries().map(|(key, entry)| Entry::new(key, entry));
+        match &self.separator {
+            Some(separator) => json::encode(&List(|| self.names(separator)), is_pretty),
+            None => json::encode(&List(entries), is_pretty),
+        }
+    }
+}
+
+async fn list(call: &Call<'_>, prefix: Arc<str>) -> Result<Response> {
+    let read = call.read(&Subject::Prefix(Arc::clone(&prefix)), Need::AnyRight).await?;
+    let filter = call.query(|state| {
+        let is_limited = !call.caller.may_see_all(state);
+        is_limited.then(|| (state.access().clone(), call.caller.principal()))
+    });
+    let separator = || call.parameter("separator").or_else(|| call.parameter("seperator"));
+    let separator = call.has("keys").then(|| separator().unwrap_or_default());
+    // Consul lists the names in an empty store as `[]`.
+    let may_be_empty = prefix.is_empty() && separator.is_some();
+    let is_short = read.store.under(&prefix).nth(SHORT_KEYS).is_none();
+    let listing = Listing { store: read.store.clone(), prefix, filter, separator };
+    let (bytes, listing) = call.convert(is_short, move || (listing.size_bytes(), listing)).await?;
+    let response = match bytes {
+        0 if !may_be_empty => StatusCode::NOT_FOUND.into_response(),
+        _ => {
+            // Folding and filtering scan many keys even for a short response.
+            let bytes = if is_short { bytes } else { bytes.max(super::call::SHORT_BYTES + 1) };
+            call.respond_with(bytes, move |is_pretty| listing.encode(is_pretty)).await?
+        }
+    };
+    Ok(call.describe(&read, response))
+}
+
+/// Parses a numeric parameter. Consul reports an invalid one with status 500.
+fn number(call: &Call<'_>, name: &str) -> Result<Option<u64>> {
+    let Some(text) = call.parameter(name) else { return Ok(None) };
+    let invalid =
+        || Error::internal(format!("strconv.ParseUint: parsing {text:?}: invalid syntax"));
+    text.parse().ok().filter(|_| !text.starts_with('+')).map(Some).ok_or_else(invalid)
+}
+
+fn check_conflicts(call: &Call<'_>, names: &[&str]) -> Result<()> {
+    let given: Vec<_> = names.iter().copied().filter(|name| call.has(name)).collect();
+    match given.len() {
+        ..=1 => Ok(()),
+        _ => Err(Error::bad_request(format!("Conflicting flags: {}", given.join(", ")))),
+    }
+}
+
+pub(super) async fn put(call: &Call<'_>, key: &str, body: Body) -> Result<Response> {
+    check_key(key, false)?;
+    check_conflicts(call, &["cas", "acquire", "release"])?;
+    let (flags, index) = (number(call, "flags")?.unwrap_or(0), number(call, "cas")?);
+    let (verb, session) = match (call.parameter("acquire"), call.parameter("release")) {
+        (Some(session), _) => (ConsulVerb::Lock, session),
+        (_, Some(session)) => (ConsulVerb::Unlock, session),
+        _ if index.is_some() => (ConsulVerb::Cas, String::new()),
+        _ => (ConsulVerb::Set, String::new()),
+    };
+    call.admit(Need::On(Right::Write, key)).await?;
+    let (value, _charge) = call.body(body, CONSUL_VALUE_BYTES_MAX).await?;
+    let (index, uuid) = (index.unwrap_or(0), txn::session_of(&session));
+    write(call, ConsulOp { verb, key, value: &value, flags, index, session: uuid }, &session).await
+}
+
+pub(super) async fn delete(call: &Call<'_>, key: &str) -> Result<Response> {
+    check_conflicts(call, &["recurse", "cas"])?;
+    check_key(key, call.has("recurse"))?;
+    let (verb, index) = match number(call, "cas")? {
+        Some(index) => (ConsulVerb::DeleteCas, index),
+        None if call.has("recurse") => (ConsulVerb::DeleteTree, 0),
+        None => (ConsulVerb::Delete, 0),
+    };
+    let op = ConsulOp { verb, key, index, ..ConsulOp::default() };
+    let (right, name) = op.requirement();
+    call.admit(Need::On(right, name)).await?;
+    write(call, op, "").await
+}
+
+/// Executes one operation, and responds with `true` or `false`.
+async fn write(call: &Call<'_>, op: ConsulOp<'_>, session: &str) -> Result<Response> {
+    let errors = match txn::execute(call, vec![op]).await? {
+        Ok(entries) => {
+            let mut response = call.respond(&true);
+            let holder = entries.first().and_then(|(_, entry)| entry.holder);
+            if let Some(holder) = holder.filter(|_| op.verb == ConsulVerb::Lock) {
+                response.headers_mut().insert("x-lockkeeper-token", holder.token.into());
+            }
+            return Ok(response);
+        }
+        Err(errors) => errors,
+    };
+    match errors.first().map(|(_, error)| *error) {
+        Some(ConsulError::OtherIndex(_) | ConsulError::OtherSession(_) | ConsulError::Delayed)
+        | None => Ok(call.respond(&false)),
+        Some(error) => Err(Error::internal(txn::describe(&op, session, error))),
+    }
+}

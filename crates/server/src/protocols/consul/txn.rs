@@ -1,0 +1,220 @@
+//! `/v1/txn`: transactions of key operations.
+
+use axum::body::Body;
+use axum::response::Response;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use hyper::StatusCode;
+use lockkeeper_core::{
+    CONSUL_KEY_BYTES_MAX, CONSUL_OPS_MAX, CONSUL_TREE_KEYS_MAX, CONSUL_VALUE_BYTES_MAX,
+    ConsulCommand, ConsulError, ConsulOp, ConsulResult, ConsulVerb, ITEMS_PER_SESSION_MAX, Reply,
+};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::blocking::Subject;
+use super::call::{Call, SHORT_BYTES};
+use super::error::{Error, Result};
+use super::json::{self, Entry, Fields, List, format_uuid, parse_uuid};
+use crate::auth::Need;
+
+const VERBS: [(&str, ConsulVerb); 13] = [
+    ("get", ConsulVerb::Get),
+    ("get-or-empty", ConsulVerb::GetOrEmpty),
+    ("get-tree", ConsulVerb::GetTree),
+    ("check-index", ConsulVerb::CheckIndex),
+    ("check-session", ConsulVerb::CheckSession),
+    ("check-not-exists", ConsulVerb::CheckNotExists),
+    ("set", ConsulVerb::Set),
+    ("cas", ConsulVerb::Cas),
+    ("lock", ConsulVerb::Lock),
+    ("unlock", ConsulVerb::Unlock),
+    ("delete", ConsulVerb::Delete),
+    ("delete-cas", ConsulVerb::DeleteCas),
+    ("delete-tree", ConsulVerb::DeleteTree),
+];
+
+/// One operation as the client sent it.
+#[derive(Debug)]
+struct Operation {
+    verb: String,
+    key: String,
+    value: Vec<u8>,
+    flags: u64,
+    index: u64,
+    session: String,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Committed<R> {
+    results: R,
+    errors: (),
+}
+
+#[derive(Serialize)]
+struct KvResult<'a> {
+    #[serde(rename = "KV")]
+    kv: Entry<'a>,
+}
+
+/// Converts a session parameter. Text that is not a UUID becomes the UUID 0, which no session has.
+pub(super) fn session_of(text: &str) -> Option<u128> {
+    (!text.is_empty()).then(|| parse_uuid(text).unwrap_or(0))
+}
+
+impl Operation {
+    fn parse(value: Value) -> std::result::Result<Self, String> {
+        let kv = Fields::new(value)?.take("KV");
+        let mut fields = Fields::new(kv.ok_or("only KV operations are supported")?)?;
+        let value: String = fields.get("Value")?.unwrap_or_default();
+        Ok(Self {
+            verb: fields.get("Verb")?.unwrap_or_default(),
+            key: fields.get("Key")?.unwrap_or_default(),
+            value: STANDARD.decode(value.replace(['\r', '\n'], "")).map_err(|it| it.to_string())?,
+            flags: fields.get("Flags")?.unwrap_or(0),
+            index: fields.get("Index")?.unwrap_or(0),
+            session: fields.get("Session")?.unwrap_or_default(),
+        })
+    }
+
+    fn as_op(&self) -> std::result::Result<ConsulOp<'_>, String> {
+        let verb = VERBS.iter().find(|(name, _)| *name == self.verb).map(|(_, verb)| *verb);
+        let verb = verb.ok_or_else(|| format!("unknown KV operation: {:.64}", self.verb))?;
+        let Self { key, value, flags, index, .. } = self;
+        let session = session_of(&self.session);
+        Ok(ConsulOp { verb, key, value, flags: *flags, index: *index, session })
+    }
+}
+
+fn parse(body: &[u8]) -> Result<Vec<Operation>> {
+    let invalid = |why: String| Error::bad_request(format!("Failed to parse body: {why}"));
+    let values: Option<Vec<Value>> =
+        serde_json::from_slice(body).map_err(|it| invalid(it.to_string()))?;
+    let values = values.unwrap_or_default();
+    if values.len() > CONSUL_OPS_MAX {
+        let counts = format!("{} > {CONSUL_OPS_MAX}", values.len());
+        return Err(Error::too_large(format!(
+            "Transaction contains too many operations ({counts})"
+        )));
+    }
+    values.into_iter().map(|value| Operation::parse(value).map_err(invalid)).collect()
+}
+
+/// Executes operations through the log.
+pub(super) async fn execute(call: &Call<'_>, ops: Vec<ConsulOp<'_>>) -> Result<ConsulResult> {
+    for op in ops.iter().filter(|op| op.verb == ConsulVerb::Lock) {
+        op.session.map(|uuid| call.authorize_session(uuid)).transpose()?;
+    }
+    match call.execute(ConsulCommand::Transaction(ops)).await? {
+        Reply::Consul(result) => Ok(result),
+        other => Err(Error::internal(format!("unexpected reply: {other:?}"))),
+    }
+}
+
+pub(super) async fn put(call: &Call<'_>, body: Body) -> Result<Response> {
+    call.admit(Need::AnyRight).await?;
+    let (body, _charge) = call.body(body, CONSUL_VALUE_BYTES_MAX).await?;
+    let sent = call.convert(body.len() <= SHORT_BYTES, move || parse(&body)).await??;
+    let (mut ops, mut errors) = (Vec::new(), Vec::new());
+    for (position, operation) in sent.iter().enumerate() {
+        match operation.as_op() {
+            Ok(op) => ops.push(op),
+            Err(what) => errors.push((position, what)),
+        }
+    }
+    if !errors.is_empty() {
+        return rolled_back(call, errors).await;
+    }
+    let read = match ops.iter().all(|op| op.verb.is_read()) {
+        true => Some(call.without_blocking().read(&Subject::Sessions, Need::AnyRight).await?),
+        false => None,
+    };
+    for (right, name) in ops.iter().map(ConsulOp::requirement) {
+        call.admit(Need::On(right, name)).await?;
+    }
+    let result = match &read {
+        Some(read) => read.store.read(&ops),
+        None => execute(call, ops.clone()).await?,
+    };
+    let response = match result {
+        Ok(entries) => {
+            let bytes = entries.iter().map(|(key, entry)| Entry::size_bytes(key, entry));
+            let bytes = bytes.sum::<usize>() + 64;
+            let encode = move |is_pretty| {
+                let results =
+                    || entries.iter().map(|(key, it)| KvResult { kv: Entry::new(key, it) });
+                json::encode(&Committed { results: List(results), errors: () }, is_pretty)
+            };
+            call.respond_with(bytes, encode).await?
+        }
+        Err(errors) => {
+            let what = |(at, error): (usize, _)| (at, describe(&ops[at], &sent[at].session, error));
+            rolled_back(call, errors.into_iter().map(what).collect()).await?
+        }
+    };
+    Ok(match &read {
+        Some(read) => call.describe(read, response),
+        None => response,
+    })
+}
+
+async fn rolled_back(call: &Call<'_>, errors: Vec<(usize, String)>) -> Result<Response> {
+    let bytes = errors.iter().map(|(_, what)| 2 * what.len() + 100).sum();
+    let errors: Vec<_> =
+        errors.into_iter().map(|(at, what)| json!({ "OpIndex": at, "What": what })).collect();
+    let body = json!({ "Results": null, "Errors": errors });
+    let mut response = call.respond_with(bytes, move |pretty| json::encode(&body, pretty)).await?;
+    *response.status_mut() = StatusCode::CONFLICT;
+    Ok(response)
+}
+
+/// Returns Consul's message for a failed operation. Clients match on these texts.
+pub(super) fn describe(op: &ConsulOp<'_>, session: &str, error: ConsulError) -> String {
+    let ConsulOp { key, index, .. } = op;
+    let session = &session[..session.floor_char_boundary(64)];
+    match (error, op.verb) {
+        (ConsulError::Missing, ConsulVerb::CheckIndex) => {
+            format!("failed to check index, key {key:?} doesn't exist")
+        }
+        (ConsulError::Missing, ConsulVerb::CheckSession) => {
+            format!("failed to check session, key {key:?} doesn't exist")
+        }
+        (ConsulError::Missing, _) => format!("key {key:?} doesn't exist"),
+        (ConsulError::Exists, _) => format!("key {key:?} exists"),
+        (ConsulError::OtherIndex(own), ConsulVerb::CheckIndex) => {
+            format!("failed index check for key {key:?}, current modify index {own} != {index}")
+        }
+        (ConsulError::OtherIndex(_), ConsulVerb::DeleteCas) => {
+            format!("failed to delete key {key:?}, index is stale")
+        }
+        (ConsulError::OtherIndex(_), _) => format!("failed to set key {key:?}, index is stale"),
+        (ConsulError::OtherSession(_), ConsulVerb::Lock) => {
+            format!("failed to lock key {key:?}, lock is already held")
+        }
+        (ConsulError::OtherSession(_), ConsulVerb::Unlock) => {
+            format!("failed to unlock key {key:?}, lock isn't held, or is held by another session")
+        }
+        (ConsulError::OtherSession(own), _) => {
+            let own = own.map(format_uuid).unwrap_or_default();
+            format!("failed session check for key {key:?}, current session {own:?} != {session:?}")
+        }
+        (ConsulError::NoSession, _) => "missing session".to_owned(),
+        (ConsulError::InvalidSession, _) => format!("invalid session {session:?}"),
+        (ConsulError::Delayed, _) => format!("failed to lock key {key:?} due to lock delay"),
+        (ConsulError::Invalid, _) if key.is_empty() => "Must provide key".to_owned(),
+        (ConsulError::Invalid, _) => {
+            format!("Key too large, max size: {CONSUL_KEY_BYTES_MAX} bytes")
+        }
+        (ConsulError::TooManyKeys, ConsulVerb::Lock) => {
+            format!("a session can hold at most {ITEMS_PER_SESSION_MAX} keys")
+        }
+        (ConsulError::TooManyKeys, _) => format!(
+            "a request can delete or read at most {CONSUL_TREE_KEYS_MAX} keys by prefix; use \
+             several longer prefixes"
+        ),
+        (ConsulError::Full(max), _) => {
+            format!("the store or the client's quota is full: the limit is {max} bytes")
+        }
+    }
+}

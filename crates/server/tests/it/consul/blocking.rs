@@ -1,0 +1,61 @@
+//! Blocking queries.
+
+use std::time::{Duration, Instant};
+
+use super::{connect, start};
+
+#[test]
+fn every_kind_of_change_wakes_the_queries_that_cover_it() {
+    let (server, mut client) = start();
+    let session = client.create_session(r#"{"Behavior":"delete"}"#);
+    for (method, path) in [
+        ("PUT", "kv/a/b".to_owned()),
+        ("PUT", "kv/a/b?flags=1".to_owned()),
+        ("DELETE", "kv/a/b".to_owned()),
+        ("PUT", format!("kv/a/b?acquire={session}")),
+        ("PUT", format!("kv/a/b?release={session}")),
+        ("DELETE", "kv/a?recurse".to_owned()),
+        ("PUT", format!("kv/a/b?acquire={session}")),
+        ("PUT", format!("session/destroy/{session}")),
+    ] {
+        let queries = ["kv/a/b?", "kv/a/?recurse&", "kv/?keys&"].map(|query| {
+            let (mut waiter, seen) = (connect(&server), client.get(query).index());
+            waiter.send("GET", &format!("{query}index={seen}"), "");
+            (query, waiter, seen)
+        });
+        assert!(!client.put("kv/a/b?cas=999999", ""));
+        assert!(queries.iter().all(|(_, waiter, _)| !waiter.has_response()), "before {path}");
+        assert_eq!(client.call(method, &path, "").text, "true");
+        for (query, mut waiter, seen) in queries {
+            let woken = waiter.receive();
+            assert!(woken.index() > seen, "{query} after {path}");
+            assert_eq!(woken.text, client.get(query).text, "{query} after {path}");
+        }
+    }
+}
+
+#[test]
+fn query_without_a_change_ends_after_its_wait_with_the_same_index() {
+    let (_server, mut client) = start();
+    let (seen, started) = (client.get("kv/a").index(), Instant::now());
+    let response = client.get(&format!("kv/a?index={seen}&wait=300ms"));
+    assert_eq!((response.status, response.index()), (404, seen));
+    assert!(started.elapsed() >= Duration::from_millis(300));
+}
+
+#[test]
+fn read_only_transaction_never_blocks() {
+    let (_server, mut client) = start();
+    assert_eq!(client.call("PUT", "txn?index=9999999999999999999", "[]").status, 200);
+}
+
+#[test]
+fn stopping_server_ends_its_queries_with_a_status_that_clients_retry() {
+    let (server, mut client) = start();
+    let mut other = connect(&server);
+    client.send("GET", "kv/a?index=9999999999999999999", "");
+    // The write takes a round through the log, during which the server reads the query.
+    assert!(other.put("kv/b", ""));
+    drop(server);
+    assert_eq!(client.receive().status, 500);
+}
