@@ -34,6 +34,8 @@ pub struct History {
     pub once: Vec<OnceEntry>,
     /// The history of etcd keys and leases.
     pub keys: KeyHistory,
+    /// The history of Consul keys and sessions.
+    pub consul: KeyHistory,
     /// The time of the first wall clock jump, or `None` if no clock jumped. Before that time, the
     /// wall clocks differed only because of drift.
     pub first_clock_jump: Option<Nanos>,

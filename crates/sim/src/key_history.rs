@@ -1,13 +1,16 @@
-//! The history of etcd keys and leases. It consists of the changes in the log and the clients'
-//! observations.
+//! The history of keys and leases in the etcd or Consul API. It consists of the changes in the log
+//! and the clients' observations. A Consul session counts as a lease with twice its TTL.
 
 use std::collections::BTreeMap;
 
-use lockkeeper_core::{Event, KeyPlace, StateMachine};
+use lockkeeper_core::{Event, KeyPlace, SessionId, StateMachine};
 
 use crate::Nanos;
 
-/// The etcd part of a [`History`](crate::History).
+/// The prefix of the Consul keys whose changes are recorded.
+pub const CONSUL_PREFIX: &str = "k/";
+
+/// The etcd or Consul part of a [`History`](crate::History).
 #[derive(Clone, Debug, Default)]
 pub struct KeyHistory {
     /// All key changes, ordered by revision.
@@ -45,7 +48,7 @@ pub struct LeaseLife {
     pub ended: Option<Nanos>,
 }
 
-/// A timestamped observation of an etcd client.
+/// A timestamped observation of a client.
 #[derive(Clone, Debug)]
 pub struct KeyEntry {
     /// When the request was sent.
@@ -56,7 +59,7 @@ pub struct KeyEntry {
     pub observed: KeyObservation,
 }
 
-/// An action or a response that an etcd client recorded.
+/// An action or a response that a client recorded.
 #[derive(Clone, Debug)]
 pub enum KeyObservation {
     /// The client completed a linearizable read of all keys with a given prefix.
@@ -107,6 +110,17 @@ pub enum KeyObservation {
     Renewed(i64),
     /// The client is about to send a request to revoke this lease.
     Revoking(i64),
+    /// A Consul session acquired the lock.
+    Acquired {
+        /// The session's ID.
+        session: i64,
+        /// The index of the acquisition.
+        token: i64,
+        /// The session's lock-delay.
+        delay: Nanos,
+    },
+    /// The client is about to release the lock of this Consul session.
+    Releasing(i64),
 }
 
 impl KeyHistory {
@@ -117,11 +131,36 @@ impl KeyHistory {
         self.log.extend(
             changes.map(|it| Version::new(it.place.revision, it.created, &it.key, &it.value)),
         );
+        self.track_leases(at, events, |id| Some(state.lease_seconds(id)? * 1_000_000_000));
+    }
+
+    /// Like [`Self::applied`], for the Consul API. Its store keeps no earlier versions, but clients
+    /// write only by check-and-set, so a log entry changes each key at most once.
+    pub fn applied_to_consul(&mut self, at: Nanos, events: &[Event], state: &StateMachine) {
+        let (store, last) = (state.consul(), self.log.last().map_or(0, |last| last.revision));
+        let versions = store.under(CONSUL_PREFIX).map(|(key, entry)| {
+            let [modified, created] = [entry.modified, entry.created].map(u64::cast_signed);
+            Version::new(modified, created, key.as_bytes(), &entry.value)
+        });
+        let mut new: Vec<_> = versions.filter(|version| version.revision > last).collect();
+        new.sort_by_key(|version| version.revision);
+        self.log.extend(new);
+        self.track_leases(at, events, |id| {
+            Some(Nanos::from(store.session_by_id(id)?.ttl_ms) * 2_000_000)
+        });
+    }
+
+    fn track_leases(
+        &mut self,
+        at: Nanos,
+        events: &[Event],
+        ttl_of: impl Fn(SessionId) -> Option<Nanos>,
+    ) {
         for event in events {
             match *event {
                 Event::SessionOpened { session } => {
-                    let Some(seconds) = state.lease_seconds(session) else { continue };
-                    let life = LeaseLife { ttl: seconds * 1_000_000_000, granted: at, ended: None };
+                    let Some(ttl) = ttl_of(session) else { continue };
+                    let life = LeaseLife { ttl, granted: at, ended: None };
                     self.leases.insert(session.0.cast_signed(), life);
                 }
                 Event::SessionEnded { session, .. } => {

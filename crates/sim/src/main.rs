@@ -31,6 +31,9 @@ struct Clusters {
     /// Run etcd clients in addition to the other clients
     #[arg(long)]
     with_etcd: bool,
+    /// Run Consul clients in addition to the other clients
+    #[arg(long)]
+    with_consul: bool,
 }
 
 #[derive(Debug, Args)]
@@ -92,10 +95,10 @@ fn main() -> anyhow::Result<ExitCode> {
             Ok(run_clusters(&seeds, &Options { scenarios: true, ..Options::default() }))
         }
         None => {
-            let Clusters { seeds, through_zookeeper, with_etcd } = clusters;
+            let Clusters { seeds, through_zookeeper, with_etcd, with_consul } = clusters;
             Ok(run_clusters(
                 &seeds,
-                &Options { through_zookeeper, with_etcd, ..Options::default() },
+                &Options { through_zookeeper, with_etcd, with_consul, ..Options::default() },
             ))
         }
     }

@@ -83,6 +83,13 @@ impl Recorder {
         inner.history.keys.observed.push(KeyEntry { requested_at, at, observed });
     }
 
+    /// Like [`Self::record_keys`], for a Consul client.
+    pub fn record_consul(&self, requested_at: Nanos, at: Nanos, observed: KeyObservation) {
+        let mut inner = self.inner.lock();
+        inner.append_trace(at, &observed);
+        inner.history.consul.observed.push(KeyEntry { requested_at, at, observed });
+    }
+
     /// Records that a machine's wall clock jumped.
     pub fn record_clock_jump(&self, at: Nanos) {
         self.inner.lock().history.first_clock_jump.get_or_insert(at);
@@ -194,6 +201,7 @@ impl Observer for NodeObserver {
             None => {
                 inner.log.insert(index, events.to_vec());
                 inner.history.keys.applied(self.clock.now(), events, state);
+                inner.history.consul.applied_to_consul(self.clock.now(), events, state);
             }
             Some(known) if known == events => {}
             Some(known) => {

@@ -106,6 +106,15 @@ fn detects_result_stored_after_losing_the_lock() {
 }
 
 #[test]
+fn detects_stale_consul_reads_and_early_session_expiry() {
+    let options = Options { with_consul: true, ..Options::default() };
+    for mutation in [OfServer::ReadKeysLocally, OfServer::RenewLocally] {
+        let run_one = |seed| mutation.during(|| run_seed(seed, &options));
+        assert_detected_within(&format!("{mutation:?}"), 30, run_one);
+    }
+}
+
+#[test]
 fn detects_stale_etcd_reads_watch_gaps_and_early_lease_expiry() {
     let options = Options { with_etcd: true, ..Options::default() };
     for mutation in [OfServer::ReadKeysLocally, OfServer::SkipFirstRevision, OfServer::RenewLocally]

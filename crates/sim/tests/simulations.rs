@@ -82,6 +82,17 @@ fn etcd_simulations_pass_and_are_deterministic() {
 }
 
 #[test]
+fn consul_simulations_pass_and_are_deterministic() {
+    let options = Options { with_consul: true, ..Options::default() };
+    let [first, again, _] = [1, 1, 2].map(|seed| {
+        let outcome = passes(seed, &options);
+        assert!(outcome.stats.key_changes > 50, "seed {seed}: {}", outcome.stats);
+        outcome.trace
+    });
+    assert_eq!(first, again);
+}
+
+#[test]
 fn retried_cluster_id_proposal_causes_no_connection_burst() {
     let outcome = passes(20_046, &Options { with_etcd: true, ..Options::default() });
     assert!(outcome.stats.faults.contains_key("slow-disks"), "{}", outcome.stats);

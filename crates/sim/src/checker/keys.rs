@@ -1,4 +1,4 @@
-//! Checks that etcd keys are linearizable and that watches have no gaps or duplicates.
+//! Checks that etcd and Consul keys are linearizable and that watches have no gaps or duplicates.
 //!
 //! Every response includes its revision, so the checker does not have to search for a valid order.
 //! A response must match the log at that revision. The revision must be at least as new as every
@@ -11,10 +11,14 @@ use crate::checker::Violation;
 use crate::checker::violations::{At, Violations};
 use crate::key_history::{KeyEntry, KeyHistory, KeyObservation};
 
-/// Compares the observations of etcd clients with the log.
+/// Compares the observations of clients with the log.
 #[must_use]
 pub fn check(history: &History) -> Vec<Violation> {
-    let (mut violations, keys) = (Violations::of("keys"), &history.keys);
+    [&history.keys, &history.consul].into_iter().flat_map(check_store).collect()
+}
+
+fn check_store(keys: &KeyHistory) -> Vec<Violation> {
+    let mut violations = Violations::of("keys");
     let mut written = BTreeSet::new();
     for version in keys.log.iter().filter(|it| !it.value.is_empty() && !written.insert(&it.value)) {
         violations.add(|| format!("one request was executed twice: {version:?}"));
@@ -34,7 +38,9 @@ pub fn check(history: &History) -> Vec<Violation> {
             KeyObservation::Watched { revision, .. } => (revision, 0),
             KeyObservation::Renewing(_)
             | KeyObservation::Renewed(_)
-            | KeyObservation::Revoking(_) => (0, 0),
+            | KeyObservation::Revoking(_)
+            | KeyObservation::Acquired { .. }
+            | KeyObservation::Releasing(_) => (0, 0),
         };
         if revision < least {
             violations.add(|| {
@@ -76,9 +82,11 @@ fn is_in_log(keys: &KeyHistory, observed: &KeyObservation) -> bool {
         KeyObservation::Watched { prefix, after, revision, ref events } => {
             revision >= after && keys.changes(prefix, after, revision).eq(events)
         }
-        KeyObservation::Renewing(_) | KeyObservation::Renewed(_) | KeyObservation::Revoking(_) => {
-            true
-        }
+        KeyObservation::Renewing(_)
+        | KeyObservation::Renewed(_)
+        | KeyObservation::Revoking(_)
+        | KeyObservation::Acquired { .. }
+        | KeyObservation::Releasing(_) => true,
     }
 }
 

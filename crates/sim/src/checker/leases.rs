@@ -1,8 +1,8 @@
-//! Checks that etcd leases expire neither early nor much too late.
+//! Checks that etcd leases and Consul sessions expire neither early nor much too late.
 
 use crate::checker::Violation;
 use crate::checker::violations::{At, Violations};
-use crate::key_history::{KeyObservation, LeaseLife};
+use crate::key_history::{KeyHistory, KeyObservation, LeaseLife};
 use crate::{History, Nanos, Observation};
 
 const MILLI: Nanos = 1_000_000;
@@ -17,24 +17,35 @@ const DEGRADED_LATE_MAX: Nanos = 5_000 * MILLI;
 /// Checks the time at which each lease ended against the times at which it was renewed.
 #[must_use]
 pub fn check(history: &History) -> Vec<Violation> {
+    [&history.keys, &history.consul].into_iter().flat_map(|it| check_store(history, it)).collect()
+}
+
+/// Returns the earliest time at which a lease may end, according to what its client observed.
+pub(super) fn guaranteed_until(keys: &KeyHistory, id: i64) -> Nanos {
+    let ttl = keys.leases.get(&id).map_or(0, |life| life.ttl);
+    keys.observed.iter().fold(0, |until, entry| match entry.observed {
+        // Allow for clock drift of up to 0.5%.
+        KeyObservation::Renewed(lease) if lease == id => entry.requested_at + ttl - ttl / 100,
+        KeyObservation::Revoking(lease) if lease == id => until.min(entry.at),
+        _ => until,
+    })
+}
+
+fn check_store(history: &History, keys: &KeyHistory) -> Vec<Violation> {
     let mut violations = Violations::of("leases");
     let time_of =
         |observed| history.observed.iter().find(|it| it.observed == observed).map(|it| it.at);
     let (healed_at, finished_at) = (time_of(Observation::Healed), time_of(Observation::Finished));
-    for (&id, &LeaseLife { ttl, granted, ended }) in &history.keys.leases {
-        let (mut guaranteed_until, mut renewed, mut unacknowledged) = (0, granted, 0_u32);
-        for entry in &history.keys.observed {
+    for (&id, &LeaseLife { ttl, granted, ended }) in &keys.leases {
+        let guaranteed_until = guaranteed_until(keys, id);
+        let (mut renewed, mut unacknowledged) = (granted, 0_u32);
+        for entry in &keys.observed {
             match entry.observed {
                 KeyObservation::Renewing(lease) if lease == id => {
                     (renewed, unacknowledged) = (entry.at, unacknowledged + 1)
                 }
                 KeyObservation::Renewed(lease) if lease == id => {
-                    // Allow for clock drift of up to 0.5%.
-                    guaranteed_until = entry.requested_at + ttl - ttl / 100;
                     (renewed, unacknowledged) = (entry.at, unacknowledged.saturating_sub(1));
-                }
-                KeyObservation::Revoking(lease) if lease == id => {
-                    guaranteed_until = guaranteed_until.min(entry.at)
                 }
                 _ => {}
             }

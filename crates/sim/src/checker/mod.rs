@@ -19,8 +19,9 @@
 //! | [`session_ends`] | Large sessions end one at a time. |
 //! | [`ephemerals`] | Ephemeral znodes are deleted with their sessions. |
 //! | [`once`] | Run-once jobs are never silently repeated, and results are never lost. |
-//! | [`keys`] | etcd keys are linearizable, and watches have no gaps or duplicates. |
-//! | [`leases`] | etcd leases expire on time. |
+//! | [`keys`] | etcd and Consul keys are linearizable, and watches have no gaps or duplicates. |
+//! | [`leases`] | etcd leases and Consul sessions expire on time. |
+//! | [`lock_delay`] | A Consul lock never passes to another session early. |
 //! | [`raft`] | Each term has at most one leader, and committed entries never change. |
 
 use std::fmt;
@@ -37,6 +38,7 @@ pub mod keys;
 pub mod leases;
 pub mod linearizability;
 pub mod liveness;
+pub mod lock_delay;
 mod lock_table;
 pub mod once;
 pub mod raft;
@@ -82,7 +84,7 @@ pub fn check_log_only(history: &History) -> Vec<Violation> {
     checkers.iter().flat_map(|check| check(history)).collect()
 }
 
-const CHECKERS: [fn(&History) -> Vec<Violation>; 16] = [
+const CHECKERS: [fn(&History) -> Vec<Violation>; 17] = [
     well_formed::check,
     exclusion::check,
     tokens::check,
@@ -97,6 +99,7 @@ const CHECKERS: [fn(&History) -> Vec<Violation>; 16] = [
     once::check,
     keys::check,
     leases::check,
+    lock_delay::check,
     replicas::check,
     raft::check,
 ];

@@ -121,7 +121,7 @@ impl Faults {
             lost: count(|observed| matches!(observed, Observation::Lost { .. })),
             side_effects: history.once.iter().filter(|entry| is_effect(&entry.observed)).count()
                 as u64,
-            key_changes: history.keys.log.len() as u64,
+            key_changes: (history.keys.log.len() + history.consul.log.len()) as u64,
             entries: history.commits.iter().map(|commit| commit.index).max().unwrap_or(0),
             terms: terms.len() as u64,
         }

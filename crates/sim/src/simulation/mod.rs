@@ -27,8 +27,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use self::faults::Faults;
 use self::network::{MachineId, Net, Sockets};
 use self::process::{Machine, ProcessState};
-pub(crate) use self::server::ETCD_PORT;
 use self::server::Server;
+pub(crate) use self::server::{CONSUL_PORT, ETCD_PORT};
 use self::time::GlobalClock;
 pub use self::time::{ClientClock, MachineClock};
 use crate::checker::{self, Violation};
@@ -90,6 +90,8 @@ pub struct Options {
     pub through_zookeeper: bool,
     /// Whether to run etcd clients in addition to the other clients.
     pub with_etcd: bool,
+    /// Whether to run Consul clients in addition to the other clients.
+    pub with_consul: bool,
     /// Whether to run the scripted [`scenarios`] instead of injecting random faults.
     pub scenarios: bool,
 }
@@ -100,10 +102,11 @@ impl Options {
     pub fn replay_arguments(&self, seed: u64) -> String {
         let flag = |is_set: bool, text: &'static str| if is_set { text } else { "" };
         format!(
-            "{}--seed {seed}{}{}",
+            "{}--seed {seed}{}{}{}",
             flag(self.scenarios, "scenarios "),
             flag(self.through_zookeeper, " --through-zookeeper"),
             flag(self.with_etcd, " --with-etcd"),
+            flag(self.with_consul, " --with-consul"),
         )
     }
 }
@@ -117,6 +120,7 @@ impl Default for Options {
             verbose: false,
             through_zookeeper: false,
             with_etcd: false,
+            with_consul: false,
             scenarios: false,
         }
     }
@@ -148,7 +152,7 @@ pub struct Stats {
     pub lost: u64,
     /// The number of side effects of run-once jobs.
     pub side_effects: u64,
-    /// The number of etcd key changes.
+    /// The number of etcd and Consul key changes.
     pub key_changes: u64,
     /// The number of log entries.
     pub entries: u64,
@@ -222,6 +226,7 @@ enum Protocol {
     Native,
     ZooKeeper,
     Etcd,
+    Consul,
 }
 
 /// A machine that runs a client process.
@@ -243,6 +248,7 @@ fn choose_clients(seed: u64, options: &Options, rng: &mut Rng) -> Vec<(Protocol,
         (zookeepers, (Protocol::ZooKeeper, false)),
         (u64::from(has_reader), (Protocol::ZooKeeper, true)),
         (if options.with_etcd { 3 } else { 0 }, (Protocol::Etcd, false)),
+        (if options.with_consul { 3 } else { 0 }, (Protocol::Consul, false)),
     ];
     kinds.into_iter().flat_map(|(count, kind)| (0..count).map(move |_| kind)).collect()
 }
@@ -445,6 +451,7 @@ impl Simulation {
                     Protocol::Native => workload::native::run(context).await,
                     Protocol::ZooKeeper => workload::zookeeper::run(context).await,
                     Protocol::Etcd => workload::etcd::run(context).await,
+                    Protocol::Consul => workload::consul::run(context).await,
                 }
             }
         });

@@ -9,7 +9,8 @@ use lockkeeper_node::{
     Environment, Member, NodeConfig, NodeHandle, NodeId, Random, Start, Threads, Timers,
 };
 use lockkeeper_server::{
-    Etcd, EtcdSettings, Native, ZooKeeper, ZooKeeperClient, ZooKeeperSettings,
+    Consul, ConsulSettings, Etcd, EtcdSettings, Native, ZooKeeper, ZooKeeperClient,
+    ZooKeeperSettings,
 };
 use parking_lot::Mutex;
 
@@ -24,6 +25,7 @@ const PEER_PORT: u16 = 2380;
 /// The port for etcd clients. They need a separate port, because the simulator's listeners cannot
 /// detect which protocol a client uses.
 pub(crate) const ETCD_PORT: u16 = 2378;
+pub(crate) const CONSUL_PORT: u16 = 8500;
 const ZOOKEEPER_PORT: u16 = 2181;
 
 /// The longest lease that servers grant.
@@ -258,6 +260,15 @@ async fn serve(
             tokio::spawn(Arc::clone(&etcd).serve_stream(stream, Vec::new()));
         }
     };
+    let settings =
+        ConsulSettings { session_ttl_min: Duration::from_millis(500), ..Default::default() };
+    let consul = Arc::new(Consul::new(node.clone(), &config, settings, Arc::clone(&random)));
+    let accepting_consul = async {
+        let Ok(mut accept) = sockets.bind(CONSUL_PORT) else { return };
+        while let Ok((stream, _)) = accept.next().await {
+            tokio::spawn(Arc::clone(&consul).serve_stream(stream, None, Vec::new()));
+        }
+    };
     let zookeeper = ZooKeeper::new(node.clone(), zookeeper_settings(), clock, random);
     let mut accept_zookeeper = match sockets.bind(ZOOKEEPER_PORT) {
         Ok(accept) => accept,
@@ -276,6 +287,7 @@ async fn serve(
         fault = node.fault() => format!("fatal error: {fault}"),
         () = accepting => "the native listener stopped".to_owned(),
         () = accepting_etcd => "the etcd listener stopped".to_owned(),
+        () = accepting_consul => "the Consul listener stopped".to_owned(),
         () = accepting_zookeeper => "the ZooKeeper listener stopped".to_owned(),
     }
 }
