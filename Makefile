@@ -34,7 +34,7 @@ format:
 LINTED_SCRIPTS := $(shell find scripts -name '*.sh') .ci/shellcheck examples/actix/run.sh \
 	compat/released/build.sh compat/released/add-records.sh compat/kubernetes/run.sh compat/cron/run.sh \
 	compat/engines/clients.sh \
-	$(wildcard compat/etcd/*.sh compat/etcd/*/run.sh)
+	$(wildcard compat/etcd/*.sh compat/etcd/*/run.sh compat/consul/*.sh compat/consul/*/run.sh)
 script-lints:
 	@printf '\n=== script lints\n'
 	@shellcheck --external-sources $(LINTED_SCRIPTS)
@@ -110,7 +110,7 @@ etcd-examples: | $(CLIENTS_AFTER)
 # --- Long-running tests ---------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl
-LONG := soak proof hunt core-hunt chaos crash-loop payments stress engines etcd-beside etcd-suites kubernetes cron datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load
+LONG := soak proof hunt core-hunt chaos crash-loop payments stress engines etcd-beside etcd-suites consul-suites kubernetes cron datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load
 .PHONY: all packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%) pgo
 
 ## Runs every suite, continuing after failures. Requires root and takes a night.
@@ -132,14 +132,15 @@ proof:
 	cargo test --profile hunt --package lockkeeper-sim --features mutations --test mutations --test core_mutations
 
 ## Simulates clusters with SEEDS seeds on 2 threads, then 10% as many with the ZooKeeper backend and
-## 25% as many with etcd clients. Prints a replay command for each violation. Run after changing
-## core, node or the client.
+## 25% as many with etcd and with Consul clients. Prints a replay command for each violation. Run
+## after changing core, node or the client.
 ## Usage: make hunt SEEDS=2000 [FROM=…]
 SEEDS ?= 2000
 hunt:
 	$(SIM) --seeds $(SEEDS) $(if $(FROM),--from $(FROM)) --threads 2
 	$(SIM) --seeds $$(( $(SEEDS) / 10 )) $(if $(FROM),--from $(FROM)) --threads 2 --through-zookeeper
 	$(SIM) --seeds $$(( $(SEEDS) / 4 )) $(if $(FROM),--from $(FROM)) --threads 2 --with-etcd
+	$(SIM) --seeds $$(( $(SEEDS) / 4 )) $(if $(FROM),--from $(FROM)) --threads 2 --with-consul
 
 ## Runs randomized state machine tests. Run after changing core.
 ## Usage: make core-hunt CORE_SEEDS=200000
@@ -176,7 +177,7 @@ server-bin:
 ## Sends large, parallel, cancelled, unread and expensive requests to 3 servers with limited memory,
 ## while other clients hold locks with 2 s leases. Requires an idle machine. Run after changing a
 ## front end or a limit.
-## Usage: make stress [PROTOCOL=native|zookeeper|etcd_grpc|etcd_json] [STRESS_SEED=…]
+## Usage: make stress [PROTOCOL=native|zookeeper|etcd_grpc|etcd_json|consul] [STRESS_SEED=…]
 stress: server-bin
 	LOCKKEEPER_BIN=$(SERVER_BIN) $(CARGO_TEST) --test stress -- --nocapture --test-threads=1 $(PROTOCOL)
 
@@ -199,6 +200,12 @@ etcd-suites: $(ETCD_SUITES)
 
 $(ETCD_SUITES): etcd-suite-%: server-bin
 	compat/etcd/$*/run.sh $(SERVER_BIN)
+
+## Runs the tests of Consul's Go client, and a Patroni failover. Downloads Go modules and Python
+## packages. Run after changing the Consul API.
+consul-suites: tools server-bin
+	compat/consul/go-api/run.sh $(SERVER_BIN)
+	compat/consul/patroni/run.sh $(SERVER_BIN)
 
 ## Tests the etcd, ZooKeeper and Consul backends against real clusters, with TLS, accounts, faults,
 ## other lock clients and large queues. Also runs the payment test on the backends that support

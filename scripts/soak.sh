@@ -10,16 +10,18 @@ cd "$(dirname "$0")/.."
 : "${SOAK_SIM_SEEDS:=400}"
 : "${SOAK_SIM_ZOOKEEPER_SEEDS:=60}"
 : "${SOAK_SIM_ETCD_SEEDS:=150}"
+: "${SOAK_SIM_CONSUL_SEEDS:=100}"
 : "${SOAK_CORE_SEEDS:=10000}"
 : "${SOAK_SCENARIO_SEEDS:=20}"
 : "${SOAK_CHAOS_SECONDS:=90}"
 : "${SOAK_PAYMENTS:=300}"
 : "${SOAK_DIFF_ETCD_SEEDS:=20}"
+: "${SOAK_DIFF_CONSUL_SEEDS:=10}"
 : "${SOAK_DIFF_ZOOKEEPER_CASES:=200}"
 # The first seed. Each stage continues where the previous one ended.
 : "${SOAK_FROM:=$(($(od -An -N4 -tu4 /dev/urandom) * 1000 + 1))}"
 
-all_stages='sim sim-zookeeper sim-etcd core scenarios chaos payments stress backends diff-etcd diff-zookeeper upgrades'
+all_stages='sim sim-zookeeper sim-etcd sim-consul core scenarios chaos payments stress backends diff-etcd diff-consul diff-zookeeper upgrades'
 read -ra stages <<< "${SOAK_STAGES:-$all_stages}"
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 cargo_test=(cargo test --workspace --locked)
@@ -55,7 +57,7 @@ build() {
     cargo build --locked --release --package lockkeeper-cli || return
     "${cargo_test[@]}" --test stress --no-run || return
   fi
-  if is_selected backends; then
+  if is_selected 'backends|diff-consul'; then
     compat/engines/build.sh "$target/engines" || return
     "${cargo_test[@]}" --test backends --no-run || return
   fi
@@ -108,6 +110,7 @@ run_stage() {
     sim) simulate "$SOAK_SIM_SEEDS" --threads "$(nproc)" ;;
     sim-zookeeper) simulate "$SOAK_SIM_ZOOKEEPER_SEEDS" --threads "$(nproc)" --through-zookeeper ;;
     sim-etcd) simulate "$SOAK_SIM_ETCD_SEEDS" --threads "$(nproc)" --with-etcd ;;
+    sim-consul) simulate "$SOAK_SIM_CONSUL_SEEDS" --threads "$(nproc)" --with-consul ;;
     scenarios) simulate "$SOAK_SCENARIO_SEEDS" scenarios ;;
     core)
       n=$SOAK_CORE_SEEDS
@@ -125,12 +128,12 @@ run_stage() {
         env NEMESIS_SEED="$seed" PAYMENTS="$n" "${cargo_test[@]}" --test nemesis -- payments_are_made_once --exact
       ;;
     stress)
-      check 4 protocols 1 600 '/^[a-z_]+: all checks passed$/ { n++ }' \
+      check 5 protocols 1 600 '/^[a-z_]+: all checks passed$/ { n++ }' \
         env -u STRESS_PHASE -u STRESS_TTL STRESS_SEED="$seed" LOCKKEEPER_BIN="$target/release/lockkeeper" \
         "${cargo_test[@]}" --test stress -- --nocapture --test-threads=1
       ;;
     backends)
-      check 4 backends 1 1200 '/^all scenarios passed$/ { n++ }' \
+      check 5 backends 1 1200 '/^all scenarios passed$/ { n++ }' \
         env PATH="$target/engines/bin:$PATH" BACKENDS_SEED="$seed" \
         "${cargo_test[@]}" --test backends -- scenarios_pass --nocapture --test-threads=1
       ;;
@@ -138,6 +141,12 @@ run_stage() {
       n=$SOAK_DIFF_ETCD_SEEDS
       check "$n" seeds "$n" $((300 + n * 30)) '/seed [0-9]+: no difference$/ { n++ }' \
         env FIRST_SEED="$seed" SEEDS="$n" "${cargo_test[@]}" --test it -- random_requests_get_the_same_responses_as_from_etcd --nocapture
+      ;;
+    diff-consul)
+      n=$SOAK_DIFF_CONSUL_SEEDS
+      check "$n" seeds "$n" $((300 + n * 30)) '/seed [0-9]+: no difference$/ { n++ }' \
+        env PATH="$target/engines/bin:$PATH" FIRST_SEED="$seed" SEEDS="$n" \
+        "${cargo_test[@]}" --test backends -- random_requests_get_the_same_responses_as_from_consul --nocapture
       ;;
     diff-zookeeper)
       n=$SOAK_DIFF_ZOOKEEPER_CASES

@@ -37,10 +37,10 @@ expect failure '^soak FAILED \(build\)' env CARGO_STATUS=101 $soak
 expect failure 'unknown stage' env SOAK_STAGES=simm $soak
 expect failure 'positive integer' env SOAK_SIM_SEEDS=0 $soak
 expect failure 'is not an executable' env SOAK_STAGES=upgrades RELEASED_BINARIES="$work/none" $soak
-expect success 'stress 4/4 protocols \(seed 100\)' env SOAK_STAGES=stress PROTOCOLS='a b c d' $soak
-expect failure '^soak FAILED.* stress 3/4' env SOAK_STAGES=stress PROTOCOLS='a b c' $soak
+expect success 'stress 5/5 protocols \(seed 100\)' env SOAK_STAGES=stress PROTOCOLS='a b c d e' $soak
+expect failure '^soak FAILED.* stress 3/5' env SOAK_STAGES=stress PROTOCOLS='a b c' $soak
 # A test filter that matches nothing exits with status 0.
-for stage in core chaos payments stress backends diff-etcd upgrades; do
+for stage in core chaos payments stress backends diff-etcd diff-consul upgrades; do
   expect failure "^soak FAILED.* $stage 0/" env SOAK_STAGES=$stage $soak
 done
 report

@@ -10,6 +10,7 @@
 #[path = "../../../lockkeeper/tests/common/conformance.rs"]
 mod conformance;
 mod consul;
+mod consul_api;
 mod contention;
 mod etcd;
 mod interoperation;
@@ -37,4 +38,9 @@ fn scenarios_pass_on_zookeeper() {
 #[test]
 fn scenarios_pass_on_consul() {
     scenarios::run(&consul::Consul::start());
+}
+
+#[test]
+fn scenarios_pass_on_the_consul_api_of_lockkeeper() {
+    scenarios::run(&consul_api::ConsulApi::start());
 }

@@ -13,6 +13,15 @@ pub(crate) struct Lockkeeper(Servers);
 
 impl Lockkeeper {
     pub(crate) fn start() -> Self {
+        Self::start_with("--listen")
+    }
+
+    /// Starts a cluster whose client ports serve the Consul API.
+    pub(crate) fn start_for_consul_clients() -> Self {
+        Self::start_with("--listen 127.0.0.1:0 --consul")
+    }
+
+    fn start_with(listen: &str) -> Self {
         let [a, b, c, peers @ ..]: [u16; 6] = free_ports();
         let cluster = Self(Servers::new([a, b, c]));
         let (servers, tls) = (&cluster.0, cluster.0.path("cluster.pem"));
@@ -20,7 +29,7 @@ impl Lockkeeper {
         let members = [0, 1, 2].map(|n| format!("{}=127.0.0.1:{}", n + 1, peers[n])).join(",");
         for (id, (port, peer)) in (1..).zip(servers.ports.iter().zip(peers)) {
             let flags = format!(
-                "server --id {id} --cluster {members} --listen 127.0.0.1:{port} --listen-peer \
+                "server --id {id} --cluster {members} {listen} 127.0.0.1:{port} --listen-peer \
                  127.0.0.1:{peer} --data-dir {} --tls {tls}",
                 servers.path(&format!("data{id}"))
             );

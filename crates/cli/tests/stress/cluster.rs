@@ -26,6 +26,7 @@ pub(crate) struct Addresses {
     /// The address for the native protocol and the etcd API.
     pub(crate) client: String,
     pub(crate) zookeeper: String,
+    pub(crate) consul: String,
     peer: String,
 }
 
@@ -42,8 +43,8 @@ impl Cluster {
     /// Starts the servers without waiting for them.
     pub(crate) fn start(binary: &Path, holder_ttl: Duration) -> Result<Self> {
         let addresses = [0, 1, 2].map(|index| {
-            let [client, zookeeper, peer] = free_addresses(&loopback_host(index));
-            Addresses { client, zookeeper, peer }
+            let [client, zookeeper, consul, peer] = free_addresses(&loopback_host(index));
+            Addresses { client, zookeeper, consul, peer }
         });
         let directory = TempDir::with_prefix("lockkeeper-stress-")?;
         let binary = binary.to_owned();
@@ -85,6 +86,8 @@ impl Cluster {
             .env("LOCKKEEPER_HEARTBEAT_INTERVAL", "60ms")
             .env("LOCKKEEPER_ELECTION_TIMEOUT", election_timeout)
             .env("LOCKKEEPER_ZOOKEEPER_LISTEN", &own.zookeeper)
+            .env("LOCKKEEPER_CONSUL_LISTEN", &own.consul)
+            .env("LOCKKEEPER_CONSUL_SESSION_TTL_MIN", "500ms")
             // All clients connect from the same address.
             .env("LOCKKEEPER_ZOOKEEPER_MAX_CLIENT_CONNECTIONS", "0")
             .env("LOCKKEEPER_ZOOKEEPER_MIN_SESSION_TIMEOUT", "1s")

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Addresses;
-use crate::{etcd, zookeeper};
+use crate::{consul, etcd, zookeeper};
 
 /// The holders. They have their own thread, so the load generator cannot delay their renewals.
 pub(crate) struct Holders {
@@ -33,6 +33,7 @@ enum Hold {
     Native { guard: Guard, client: Client },
     Etcd { keeper: JoinHandle<anyhow::Error>, address: String },
     ZooKeeper { keeper: JoinHandle<anyhow::Error>, address: String },
+    Consul { keeper: JoinHandle<anyhow::Error>, address: String },
 }
 
 impl Holders {
@@ -40,17 +41,16 @@ impl Holders {
     pub(crate) fn acquire(servers: &[Addresses], ttl: Duration, timeout: Duration) -> Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let holders = (1..).zip(servers).flat_map(|(id, server)| {
-            let Addresses { client, zookeeper, .. } = server;
-            [("lockkeeper", client), ("etcd", client), ("zookeeper", zookeeper)].map(
-                |(scheme, address)| {
+            let Addresses { client, zookeeper, consul, .. } = server;
+            [("lockkeeper", client), ("etcd", client), ("zookeeper", zookeeper), ("consul", consul)]
+                .map(|(scheme, address)| {
                     let name = format!("the {scheme} holder on server {id}");
                     Holder::acquire(
                         name,
                         async move || Hold::acquire(scheme, address, ttl).await,
                         timeout,
                     )
-                },
-            )
+                })
         });
         let holders = runtime.block_on(try_join_all(holders))?;
         Ok(Self { holders, timeout, runtime })
@@ -102,6 +102,10 @@ impl Hold {
             let keeper = tokio::spawn(zookeeper::hold(address, &unique_lock_name(), ttl).await?);
             return Ok(Self::ZooKeeper { keeper, address: address.to_owned() });
         }
+        if scheme == "consul" {
+            let keeper = tokio::spawn(consul::hold(address, &unique_lock_name(), ttl).await?);
+            return Ok(Self::Consul { keeper, address: address.to_owned() });
+        }
         let url = format!("{scheme}://{address}");
         let client = Client::builder().url(url).ttl(ttl).connect().await?;
         Ok(Self::Native { guard: client.lock(unique_lock_name()).acquire().await?, client })
@@ -115,13 +119,16 @@ impl Hold {
             }
             Self::Etcd { address, .. } => etcd::probe(address, &unique_lock_name()).await,
             Self::ZooKeeper { address, .. } => zookeeper::probe(address, &unique_lock_name()).await,
+            Self::Consul { address, .. } => consul::probe(address, &unique_lock_name()).await,
         }
     }
 
     fn loss(&mut self) -> Option<anyhow::Error> {
         match self {
             Self::Native { guard, .. } => guard.check().err().map(Into::into),
-            Self::Etcd { keeper, .. } | Self::ZooKeeper { keeper, .. } => {
+            Self::Etcd { keeper, .. }
+            | Self::ZooKeeper { keeper, .. }
+            | Self::Consul { keeper, .. } => {
                 Some(keeper.now_or_never()?.unwrap_or_else(Into::into))
             }
         }

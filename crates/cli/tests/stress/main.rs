@@ -19,6 +19,7 @@
 #![expect(clippy::print_stdout, reason = "test progress and reports")]
 
 mod cluster;
+mod consul;
 mod etcd;
 mod etcd_client;
 mod holders;
@@ -47,4 +48,9 @@ fn etcd_grpc() {
 #[test]
 fn etcd_json() {
     runner::run(&etcd::workload::<Json>("etcd_json"));
+}
+
+#[test]
+fn consul() {
+    runner::run(&consul::workload());
 }
