@@ -77,7 +77,7 @@ fn restored_server_wakes_queries_and_waits_for_twice_the_longest_ttl_and_lock_de
     };
     let mut client = connect(&mut old);
     wait_for("a write", || (client.call("PUT", "kv/a", "first").status == 200).then_some(()));
-    run(&old, &format!("cluster backup {backup}"));
+    old.run(&["cluster", "snapshot", &backup]).assert(0, &[]);
     assert!(client.put("kv/a", "second"));
     let seen = client.get("kv/a").index();
     old.kill(1);
