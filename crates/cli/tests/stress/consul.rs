@@ -81,11 +81,19 @@ async fn verify(load: &Load) -> Result<()> {
     Ok(())
 }
 
+/// The requests exceed the memory budget together, so clients retry after status 429.
 async fn large_requests(load: &Load) -> Result<()> {
     let clients = (0..load.between(40, 60)).map(async |n| {
-        let mut client = Client::connect(&load.target.consul).await?;
-        client.call("PUT", "kv/large", vec![n as u8; LARGE_BYTES]).await?;
-        client.call("GET", "kv/large", "").await
+        loop {
+            let mut client = Client::connect(&load.target.consul).await?;
+            match client.call("PUT", "kv/large", vec![n as u8; LARGE_BYTES]).await {
+                Ok(_) => return client.call("GET", "kv/large", "").await,
+                Err(error) if error.to_string().contains("429 Too Many Requests") => {
+                    sleep(Duration::from_millis(load.between(50, 500) as u64)).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
     });
     try_join_all(clients).await.map(drop)
 }
