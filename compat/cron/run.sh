@@ -4,6 +4,9 @@
 #
 # Usage: compat/cron/run.sh LOCKKEEPER WORK_DIRECTORY
 set -euo pipefail
+# shellcheck source=scripts/checks.sh
+. "$(dirname "$0")/../../scripts/checks.sh"
+supervise 1 900 "$@"
 
 fail() { echo "cron: FAILED: $*; see $work" >&2; exit 1; }
 
@@ -146,3 +149,4 @@ work=$(mktemp -d)
 unshare --net --pid --fork --mount-proc --kill-child "$0" --isolated "$(realpath "$1")" \
   "$(realpath "$2")/package/usr/sbin/cron" "$work" "$(realpath "$(dirname "$0")/../..")"
 rm -rf "$work"
+echo 'PASSED 1 FAILED 0 SKIPPED 0'
