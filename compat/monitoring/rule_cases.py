@@ -1,0 +1,199 @@
+"""Cases for `promtool test rules`.
+
+Each series has one sample per minute, in promtool's notation: `1x9` is ten samples of 1, `0+5x9`
+counts up in steps of 5, and `_` is a missing sample.
+"""
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+
+Series = dict[str, str]
+
+
+@dataclass
+class Case:
+    """Input series, and the alert's labels at minute 20, or None if it must not be firing."""
+
+    alert: str
+    name: str
+    series: Series
+    labels: str | None
+    # Whether the alert must not be pending or firing at any earlier time either.
+    is_always_quiet: bool = False
+
+    def write(self, path: Path, rules: Path) -> None:
+        """Writes the case as a test file. JSON is valid YAML."""
+        selector = f'alertname="Lockkeeper{self.alert}"'
+        if self.is_always_quiet:
+            query = f"count_over_time(ALERTS{{{selector}}}[20m])"
+        else:
+            firing = f'ALERTS{{{selector},alertstate="firing"}}'
+            query = f"sum without (alertname, alertstate, severity) ({firing})"
+        labels = f'{{job="locks",{self.labels}}}'
+        expected = [] if self.labels is None else [{"labels": labels, "value": 1}]
+        inputs = (HEALTHY | self.series).items()
+        test = {
+            "interval": "1m",
+            "input_series": [{"series": name, "values": values} for name, values in inputs],
+            "promql_expr_test": [{"expr": query, "eval_time": "20m", "exp_samples": expected}],
+        }
+        path.write_text(json.dumps({"rule_files": [str(rules)], "tests": [test]}))
+
+
+def fires(alert: str, name: str, series: Series, labels: str = "") -> Case:
+    return Case(alert, f"fires {name}", series, labels)
+
+
+def quiet(alert: str, name: str, series: Series) -> Case:
+    return Case(alert, f"is quiet {name}", series, None, is_always_quiet=True)
+
+
+def resolves(alert: str, name: str, series: Series) -> Case:
+    return Case(alert, f"resolves {name}", series, None)
+
+
+def metric(name: str, values: str, labels: str = "", servers: str = "abc") -> Series:
+    name = name if name == "up" else f"lockkeeper_{name}"
+    return {f'{name}{{job="locks",instance="{server}",{labels}}}': values for server in servers}
+
+
+def lost(values: str, reason: str = "expired", servers: str = "abc") -> Series:
+    return metric("lost_total", values, f'class="jobs",reason="{reason}"', servers)
+
+
+def renewals(late_per_minute: int) -> Series:
+    counts = {"0.1": late_per_minute, "0.2": late_per_minute, "0.9": late_per_minute, "+Inf": 1000}
+    series = {}
+    for bound, count in counts.items():
+        series |= metric("lease_margin_ratio_bucket", f"0+{count}x20", f'le="{bound}"', "a")
+    return series
+
+
+def gauge_cases(alert: str, name: str, labels: str = "") -> list[Case]:
+    """Returns the cases for an alert on a gauge with cluster scope."""
+    healthy = metric(name, "0x20", labels)
+    stale = metric(name, "1x20", labels, "c") | metric("ready", "0x20", servers="c")
+    election = metric("ready", "1x19 0")
+    return [
+        fires(alert, "while the gauge is 1", metric(name, "0x9 1x10", labels)),
+        fires(alert, "during an election", metric(name, "1x20", labels) | election),
+        quiet(alert, "while the gauge is 0", healthy),
+        quiet(alert, "if only a partitioned server reports it", healthy | stale),
+    ]
+
+
+HEALTHY = (
+    metric("up", "1x20")
+    | metric("ready", "1x20")
+    | metric("log_fsyncs_total", "1000+10x20")
+    | metric("raft_voters", "3x20")
+    | metric("raft_voters_reached", "3x20")
+    | metric("raft_is_leader", "0x20")
+    | metric("raft_is_leader", "1x20", servers="a")
+)
+# These servers restart between minutes 14 and 15.
+ALL_RESTART = metric("log_fsyncs_total", "1000+10x14 5+10x5")
+C_RESTARTS = metric("log_fsyncs_total", "1000+10x14 5+10x5", servers="c")
+C_RETURNS = (
+    metric("log_fsyncs_total", "1000 stale _x13 5+10x5", servers="c")
+    | metric("ready", "1 stale _x13 0 1x4", servers="c")
+    | lost("2 stale _x13 0 2x4", servers="c")
+)
+EXPIRED = 'class="jobs",reason="expired"'
+JOBS = 'class="jobs"'
+
+CASES = [
+    fires("NoQuorum", "if no server is ready", metric("ready", "1x9 0x10")),
+    fires(
+        "NoQuorum",
+        "if all servers are down",
+        metric("ready", "1x9 stale") | metric("up", "1x9 0x10"),
+    ),
+    quiet("NoQuorum", "if one server is not ready", metric("ready", "0x20", servers="c")),
+    quiet("NoQuorum", "if another job is down", {'up{job="other",instance="d"}': "0x20"}),
+    quiet(
+        "NoQuorum",
+        "after the job is removed",
+        metric("ready", "1x9 stale") | metric("up", "1x9 stale"),
+    ),
+    fires("DiskFull", "if a disk is full", metric("disk_full", "0x9 1x10")),
+    quiet("DiskFull", "if no disk is full", metric("disk_full", "0x20")),
+    fires(
+        "ServerUnreachable",
+        "if the leader misses a voter",
+        metric("raft_voters_reached", "3x9 2x10", servers="a"),
+    ),
+    quiet(
+        "ServerUnreachable",
+        "if only a follower misses a voter",
+        metric("raft_voters_reached", "2x20", servers="b"),
+    ),
+    fires(
+        "FrequentLeaderChanges",
+        "after 5 changes",
+        metric("raft_leader_changes_total", "0x9 1+1x4 5x5"),
+    ),
+    quiet(
+        "FrequentLeaderChanges", "after 1 change", metric("raft_leader_changes_total", "7x9 8x10")
+    ),
+    fires(
+        "KeySpaceFilling",
+        "at 80%",
+        metric("key_space_filling", "1x20") | metric("key_space_full", "0x20"),
+    ),
+    fires(
+        "KeySpaceFilling",
+        "if the key space is full",
+        metric("key_space_filling", "0x20") | metric("key_space_full", "1x20"),
+    ),
+    quiet(
+        "KeySpaceFilling",
+        "below 80%",
+        metric("key_space_filling", "0x20") | metric("key_space_full", "0x20"),
+    ),
+    fires(
+        "HistoryDropped",
+        "after a dropped record",
+        metric("history_dropped_total", "0x14 1x5", servers="b"),
+        'instance="b"',
+    ),
+    quiet("HistoryDropped", "after a restart", metric("history_dropped_total", "4x14 0x5")),
+    *gauge_cases("Deadlock", "problems", 'cause="deadlock"'),
+    quiet("Deadlock", "for other causes", metric("problems", "1x20", 'cause="blocked"')),
+    *gauge_cases("LongHold", "problems", 'cause="long_hold"'),
+    fires("LongWait", "after 30 minutes", metric("queue_oldest_seconds", "900+60x20", JOBS), JOBS),
+    quiet("LongWait", "after 20 minutes", metric("queue_oldest_seconds", "0+60x20", JOBS)),
+    fires("LockLost", "after a loss", lost("0x14 1x5"), EXPIRED),
+    fires("LockLost", "if a new series starts at 1", lost("_x15 1x5"), EXPIRED),
+    fires(
+        "LockLost",
+        "for a loss while one server restarts",
+        lost("3x14 4x5") | lost("3x14 0x5", servers="c") | C_RESTARTS,
+        EXPIRED,
+    ),
+    fires("LockLost", "for a loss after a restart", lost("3x14 0x2 1x2") | ALL_RESTART, EXPIRED),
+    resolves("LockLost", "after 10 minutes", lost("0x4 1x15")),
+    quiet("LockLost", "for closed sessions", lost("0+1x20", "closed")),
+    quiet("LockLost", "for losses before the first scrape", lost("3x20")),
+    quiet(
+        "LockLost",
+        "while a restarted server catches up",
+        lost("5x20") | lost("5x14 2x5", servers="c") | C_RESTARTS,
+    ),
+    quiet("LockLost", "after all servers restart", lost("5x14 0 5x4") | ALL_RESTART),
+    quiet("LockLost", "after a server returns from an outage", lost("2x20") | C_RETURNS),
+    fires("LateRenewals", "if 5% of renewals are late", renewals(50)),
+    quiet("LateRenewals", "if 0.5% of renewals are late", renewals(5)),
+    fires("NameCollision", "after a short collision", metric("name_collisions_total", "0x14 1x5")),
+    fires(
+        "NameCollision",
+        "during a long collision",
+        metric("name_collisions_total", "1x20")
+        | metric("problems", "1x20", 'cause="name_collision"'),
+    ),
+    quiet("NameCollision", "after a restart", metric("name_collisions_total", "2x14 0x5")),
+    *gauge_cases("RunInterrupted", "once_interrupted"),
+    *gauge_cases("RunOverdue", "once_overdue"),
+    *gauge_cases("OnceNeedsTrust", "once_needs_trust"),
+]

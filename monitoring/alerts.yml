@@ -1,0 +1,219 @@
+# Prometheus alerting rules for Lockkeeper. Add this file to `rule_files`.
+#
+# The rules assume one scrape job per cluster and a scrape interval of at most 1 minute. Every
+# server reports the metrics with cluster scope, so the rules take their maximum. Rules about locks
+# and runs ignore a server that has not been ready for 2 minutes, because its state is out of date.
+groups:
+  - name: lockkeeper-cluster
+    rules:
+      # The one-day range identifies the cluster's job even if no server responds to scrapes.
+      - alert: LockkeeperNoQuorum
+        expr: |
+          max by (job) (max_over_time(lockkeeper_ready[1d]))
+            and on (job) up
+            unless on (job) lockkeeper_ready == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: No Lockkeeper server is ready
+          description: >-
+            The cluster has no quorum, or Prometheus cannot scrape it. Without a quorum, clients
+            cannot acquire locks, and holders stop their jobs before their sessions expire. Run
+            `lockkeeper explain`, and check /readyz on each server.
+
+      - alert: LockkeeperDiskFull
+        expr: max by (job) (lockkeeper_disk_full) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The cluster rejects new locks because a disk is nearly full
+          description: >-
+            Clients can still release locks. Free space on the server with the lowest
+            lockkeeper_log_disk_free_bytes, then confirm the recovery with `lockkeeper explain`.
+
+      - alert: LockkeeperServerUnreachable
+        expr: |
+          max by (job) (
+            (lockkeeper_raft_voters - lockkeeper_raft_voters_reached)
+              and lockkeeper_raft_is_leader == 1
+          ) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The leader cannot reach {{ $value }} of the voters
+          description: >-
+            The cluster still has a quorum, but tolerates fewer failures. Run
+            `lockkeeper cluster status` to find the unreachable servers.
+
+      - alert: LockkeeperFrequentLeaderChanges
+        expr: max by (job) (increase(lockkeeper_raft_leader_changes_total[1h])) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: The leader changed more than 3 times in the last hour
+          description: >-
+            Requests wait during each election. Check lockkeeper_peer_rtt_seconds for network delays
+            and lockkeeper_raft_commit_seconds for slow disks.
+
+      - alert: LockkeeperKeySpaceFilling
+        expr: max by (job) (lockkeeper_key_space_filling + lockkeeper_key_space_full) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: At least 80% of the etcd key space is used
+          description: >-
+            When the key space is full, puts and new etcd locks fail. Run `etcdctl compact`, or set
+            etcd_retention.
+
+      - alert: LockkeeperHistoryDropped
+        expr: increase(lockkeeper_history_dropped_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Server {{ $labels.instance }} dropped history records
+          description: >-
+            The history queue was full, or a write failed. Locks are not affected, but
+            `lockkeeper history` is incomplete on this server. Check its log and its disk.
+
+  - name: lockkeeper-locks
+    rules:
+      - alert: LockkeeperDeadlock
+        expr: |
+          max by (job) (
+            lockkeeper_problems{cause="deadlock"}
+              and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+          ) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Jobs are deadlocked
+          description: >-
+            Each job in a cycle waits for a lock that the next one holds. Run `lockkeeper explain`
+            to see the cycle, then stop one of the jobs.
+
+      - alert: LockkeeperLongHold
+        expr: |
+          max by (job) (
+            lockkeeper_problems{cause="long_hold"}
+              and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+          ) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Jobs are waiting for a lock that has been held for unusually long
+          description: >-
+            Run `lockkeeper explain` to find the holder, and `lockkeeper history NAME` to compare
+            earlier holds. If long holds are normal for this lock, add its prefix to the
+            long_holds_expected setting.
+
+      - alert: LockkeeperLongWait
+        expr: |
+          max by (job, class) (
+            lockkeeper_queue_oldest_seconds
+              and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+          ) > 1800
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            A job has waited {{ $value | humanizeDuration }} for a lock of class {{ $labels.class }}
+          description: >-
+            Find the lock with `lockkeeper ls`, then run `lockkeeper explain NAME`. If long waits
+            are normal for this class, such as for standby processes, exclude it from this rule.
+
+      # increase() is unsuitable here. It misses a series whose first value is 1, and a restarted
+      # server counts the losses that it missed as it catches up. The rule therefore compares
+      # each counter with its value 1 minute earlier, on servers that were ready at that time and
+      # have not restarted since. The subquery keeps the alert firing for 10 minutes.
+      - alert: LockkeeperLockLost
+        expr: |
+          max_over_time(
+            max by (job, class, reason) (
+              (
+                lockkeeper_lost_total{reason!="closed"}
+                  - (lockkeeper_lost_total offset 1m or lockkeeper_lost_total * 0)
+              )
+                and on (job, instance) lockkeeper_ready offset 1m == 1
+                unless on (job, instance) resets(lockkeeper_log_fsyncs_total[3m]) > 0
+            )[10m:10s]
+          ) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A holder lost a lock of class {{ $labels.class }} ({{ $labels.reason }})
+          description: >-
+            The holder's job may not have finished. Run `lockkeeper history --since 15m` to find the
+            lock and its holder.
+
+      - alert: LockkeeperLateRenewals
+        expr: |
+          histogram_quantile(
+            0.01, sum by (job, le) (rate(lockkeeper_lease_margin_ratio_bucket[10m]))
+          ) < 0.2
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Sessions are close to expiring when clients renew them
+          description: >-
+            More than 1% of renewals arrive with less than 20% of the TTL left. Look for client
+            pauses and network delays, or raise the TTL. `lockkeeper history` shows whether holders
+            have lost locks.
+
+      # The counter detects short collisions, and the gauge detects those that continue.
+      - alert: LockkeeperNameCollision
+        expr: |
+          max by (job) (
+            (
+              increase(lockkeeper_name_collisions_total[10m]) > 0
+                or lockkeeper_problems{cause="name_collision"}
+            )
+              and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+          ) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: One lock name was held through two protocols at the same time
+          description: >-
+            Locks of different protocols do not exclude each other, so both jobs ran. Find the lock
+            with `lockkeeper explain`, or with `lockkeeper history --since 15m` if it has been
+            released. Use one protocol for all of its clients.
+
+  - name: lockkeeper-once
+    rules:
+      - alert: LockkeeperRunInterrupted
+        expr: |
+          max by (job) (
+            lockkeeper_once_interrupted
+              and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+          ) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A run-once job failed or was interrupted
+          description: >-
+            Run `lockkeeper explain` to find the key and the next steps, and
+            `lockkeeper history NAME` to see how the run ended.
+
+      - alert: LockkeeperRunOverdue
+        expr: |
+          max by (job) (
+            lockkeeper_once_overdue
+              and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+          ) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A recurring job did not start on time
+          description: >-
+            Run `lockkeeper explain` to find the key, and check the scheduler that starts its job.
+            If the job is no longer needed, delete its record with `lockkeeper once forget`.
+
+      - alert: LockkeeperOnceNeedsTrust
+        expr: |
+          max by (job) (
+            lockkeeper_once_needs_trust
+              and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+          ) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: New run-once keys are rejected after a restore
+          description: >-
+            Check which jobs ran since the backup, then run `lockkeeper once trust`. Until then,
+            calls with new keys exit with code 65.
