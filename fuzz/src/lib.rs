@@ -12,7 +12,7 @@ use lockkeeper_node::fuzzing as node;
 use lockkeeper_server::fuzzing as server;
 
 /// All targets.
-pub const TARGETS: [Target; 13] = [
+pub const TARGETS: [Target; 14] = [
     wire::WIRE,
     jute::JUTE,
     state::COMMANDS,
@@ -26,6 +26,7 @@ pub const TARGETS: [Target; 13] = [
     from_server(server::JSON),
     from_server(server::AUTHORITY),
     from_server(server::SASL),
+    from_server(server::CONSUL),
 ];
 
 const fn from_node(target: node::Target) -> Target {

@@ -12,6 +12,7 @@ use prost::Message;
 use crate::Users;
 use crate::http::http2::authority::AuthorityFilter;
 use crate::http::messages::{Framing, GRPC_PREFIX_BYTES, GrpcFrames, JsonObjects, ReadError};
+use crate::protocols::consul;
 use crate::protocols::etcd::transport::codec::count_ops;
 use crate::protocols::etcd::transport::grpc::gunzip;
 use crate::protocols::zookeeper::auth::sasl::{DigestMd5, Step};
@@ -47,6 +48,15 @@ pub const AUTHORITY: Target = Target {
 /// Fuzzes the parsers for SASL DIGEST-MD5 responses and JAAS files.
 pub const SASL: Target =
     Target { name: "sasl", run: sasl, seeds: sasl_seeds, bytes_flat: 8 << 10, bytes_each: 128 };
+
+/// Fuzzes the Consul API's parsers for paths, durations, session IDs and request bodies.
+pub const CONSUL: Target = Target {
+    name: "consul",
+    run: consul::fuzzing::parse,
+    seeds: consul::fuzzing::seeds,
+    bytes_flat: 16 << 10,
+    bytes_each: 512,
+};
 
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
 
@@ -218,6 +228,11 @@ mod tests {
     #[test]
     fn authority_filter_handles_fuzzed_input() {
         check(AUTHORITY, 20_000);
+    }
+
+    #[test]
+    fn consul_parsers_handle_fuzzed_input() {
+        check(CONSUL, 20_000);
     }
 
     #[test]

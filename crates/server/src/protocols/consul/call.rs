@@ -14,7 +14,7 @@ use lockkeeper_node::{ClientConnection, Unavailable};
 use lockkeeper_tls::Token;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::error::{Error, Result};
 use super::{Consul, json};
@@ -27,7 +27,8 @@ use crate::net::limits::FRAME_TIMEOUT;
 /// How long a request waits for a leader. The value is Consul's `rpc_hold_timeout`.
 pub(super) const HOLD_TIMEOUT: Duration = Duration::from_secs(7);
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The backoff after a request is rejected although the node is ready, as under overload.
+const BACKOFF: Duration = Duration::from_millis(50);
 
 /// Requests and responses of up to this size are converted on the node's thread.
 pub(super) const SHORT_BYTES: usize = 32 << 10;
@@ -142,15 +143,22 @@ impl<'a> Call<'a> {
     {
         let until = Instant::now() + HOLD_TIMEOUT;
         loop {
-            match attempt().await {
+            let why = match attempt().await {
                 Err(
-                    Unavailable::NoQuorum { .. }
+                    why @ (Unavailable::NoQuorum { .. }
                     | Unavailable::Waiting { .. }
-                    | Unavailable::Overloaded { .. },
-                ) if Instant::now() < until => {
-                    sleep(RETRY_INTERVAL).await;
-                }
+                    | Unavailable::Overloaded { .. }),
+                ) if Instant::now() < until => why,
                 result => return Ok(result?),
+            };
+            let mut readiness = self.consul.node.readiness();
+            if readiness.borrow().is_ready {
+                sleep(BACKOFF).await;
+                continue;
+            }
+            let ready = timeout_at(until, readiness.wait_for(|it| it.is_ready));
+            if !matches!(ready.await, Ok(Ok(_))) {
+                return Err(why.into());
             }
         }
     }

@@ -15,6 +15,8 @@ mod call;
 mod cluster;
 mod duration;
 mod error;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod fuzzing;
 mod json;
 mod kv;
 mod routes;

@@ -1,5 +1,7 @@
 //! Routes requests. Paths are not normalized, so two different keys never become one lock.
 
+use std::borrow::Cow;
+
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
@@ -70,8 +72,9 @@ const UNSUPPORTED: [&str; 17] = [
 
 pub(super) async fn respond(peer: &Peer, request: Request<Incoming>) -> Response {
     let (head, body) = request.into_parts();
-    let Ok(path) = percent_decode_str(head.uri.path()).decode_utf8() else {
-        return Error::bad_request("the path is not valid UTF-8").into_response();
+    let path = match decode_path(head.uri.path()) {
+        Ok(path) => path,
+        Err(error) => return error.into_response(),
     };
     let path = path.strip_prefix("/v1/").unwrap_or_default();
     let matches = |&(start, methods, route): &(&str, &'static str, Route)| {
@@ -113,6 +116,22 @@ pub(super) async fn respond(peer: &Peer, request: Request<Incoming>) -> Response
         }
     };
     responded.await.unwrap_or_else(IntoResponse::into_response)
+}
+
+/// Decodes a path. As in Consul, an invalid escape or a control character is an error. Otherwise
+/// `%zz` and `%25zz` would name the same key.
+pub(super) fn decode_path(path: &str) -> Result<Cow<'_, str>> {
+    let is_escape = |rest: &str| rest.get(..2).is_some_and(|it| hex::decode(it).is_ok());
+    if !path.split('%').skip(1).all(is_escape) {
+        return Err(Error::bad_request("the path has an invalid percent escape"));
+    }
+    match percent_decode_str(path).decode_utf8() {
+        Ok(path) if path.contains(char::is_control) => {
+            Err(Error::bad_request("the path has a control character"))
+        }
+        Ok(path) => Ok(path),
+        Err(_) => Err(Error::bad_request("the path is not valid UTF-8")),
+    }
 }
 
 fn unknown(path: &str) -> Error {

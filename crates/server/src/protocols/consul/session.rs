@@ -61,7 +61,7 @@ impl<'a> Session<'a> {
 }
 
 /// The fields of a request to create a session.
-struct Requested {
+pub(super) struct Requested {
     name: String,
     node: String,
     ttl: String,
@@ -71,7 +71,7 @@ struct Requested {
 }
 
 impl Requested {
-    fn parse(body: &[u8]) -> std::result::Result<Self, String> {
+    pub(super) fn parse(body: &[u8]) -> std::result::Result<Self, String> {
         let value = match body.trim_ascii() {
             [] => Value::Null,
             body => serde_json::from_slice(body).map_err(|error| error.to_string())?,
@@ -80,11 +80,12 @@ impl Requested {
         let lock_delay_ns = match fields.take("LockDelay") {
             None => Some(LOCK_DELAY_NS_DEFAULT),
             Some(Value::String(text)) => duration::parse(&text),
-            // Consul reads a small number as seconds, and any other as nanoseconds.
-            Some(Value::Number(number)) => duration::parse(&format!("{number}ns"))
-                .map(|ns| if (0..1_000).contains(&ns) { ns * 1_000_000_000 } else { ns }),
+            Some(Value::Number(number)) => duration::parse(&format!("{number}ns")),
             Some(_) => None,
         };
+        // Consul reads fewer than 1,000 ns as that many seconds, even if the value has a unit.
+        let lock_delay_ns =
+            lock_delay_ns.map(|ns| if (0..1_000).contains(&ns) { ns * 1_000_000_000 } else { ns });
         let old: Option<Vec<String>> = fields.get("Checks")?;
         let mut checks = match (old, fields.get::<Vec<String>>("NodeChecks")?) {
             (None, None) => vec![SERF_CHECK.to_owned()],

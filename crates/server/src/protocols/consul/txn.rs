@@ -36,7 +36,7 @@ const VERBS: [(&str, ConsulVerb); 13] = [
 
 /// One operation as the client sent it.
 #[derive(Debug)]
-struct Operation {
+pub(super) struct Operation {
     verb: String,
     key: String,
     value: Vec<u8>,
@@ -78,7 +78,7 @@ impl Operation {
         })
     }
 
-    fn as_op(&self) -> std::result::Result<ConsulOp<'_>, String> {
+    pub(super) fn as_op(&self) -> std::result::Result<ConsulOp<'_>, String> {
         let verb = VERBS.iter().find(|(name, _)| *name == self.verb).map(|(_, verb)| *verb);
         let verb = verb.ok_or_else(|| format!("unknown KV operation: {:.64}", self.verb))?;
         let Self { key, value, flags, index, .. } = self;
@@ -87,7 +87,7 @@ impl Operation {
     }
 }
 
-fn parse(body: &[u8]) -> Result<Vec<Operation>> {
+pub(super) fn parse(body: &[u8]) -> Result<Vec<Operation>> {
     let invalid = |why: String| Error::bad_request(format!("Failed to parse body: {why}"));
     let values: Option<Vec<Value>> =
         serde_json::from_slice(body).map_err(|it| invalid(it.to_string()))?;
