@@ -131,7 +131,8 @@ const SCENARIOS: &[Scenario] = &[
             Press(SUSPEND),
             Enter("jobs | grep -c Stopped >> out; bg; jobs | grep -c Running >> out; touch up"),
             Await("up"),
-            Enter("touch go; wait $!; echo $? >> out; touch done"),
+            // After an external command, bash may report the job and forget its exit status.
+            Enter(": > go; wait $!; echo $? >> out; touch done"),
         ],
     },
     Scenario {
