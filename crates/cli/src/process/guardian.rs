@@ -361,11 +361,13 @@ impl Guardian<'_> {
             Some(stop) if stop.is_killing => now() + KILL_INTERVAL,
             Some(stop) => stop.kill_at,
             None => {
+                let max_hold = self.max_hold_at.filter(|_| self.cause.is_none()).unwrap_or(never);
+                if self.job.on_lost == OnLost::Warn {
+                    return max_hold;
+                }
                 let check =
                     USER_CHECKS.get(self.user_checks).map_or(never, |check| self.started + *check);
-                let stop = if self.job.on_lost == OnLost::Warn { never } else { self.stop_at() };
-                let max_hold = self.max_hold_at.filter(|_| self.cause.is_none());
-                check.min(stop).min(max_hold.unwrap_or(never))
+                check.min(self.stop_at()).min(max_hold)
             }
         }
     }

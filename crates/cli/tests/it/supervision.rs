@@ -279,6 +279,17 @@ fn command_keeps_running_after_losing_the_lock_when_on_lost_is_warn() {
 }
 
 #[test]
+fn signal_reaches_the_command_when_on_lost_is_warn() {
+    let home = Home::new();
+    // The command outlasts the guardian's first timer before it is signalled.
+    let script = "trap 'exit 4' TERM; sleep 0.2; echo $$ > pid; while :; do sleep 0.02; done";
+    let mut holder = home.start(&["--on-lost", "warn"], script);
+    home.wait_for_number("pid");
+    holder.signal(Signal::TERM);
+    holder.assert(4, &[]);
+}
+
+#[test]
 fn custom_stop_command_runs_after_losing_the_lock_when_on_lost_is_exec() {
     let home = Home::new();
     let script = "trap 'exit 0' USR1; trap '' TERM; echo $$ > pid; while :; do sleep 0.02; done";
