@@ -36,11 +36,11 @@ test("'Release immediately' requires the typed name", async (t) => {
   await follow(page, "link", "Release immediately…");
   assert.equal(await page.locator("[name=confirm]:invalid").count(), 1);
   await page.getByLabel("to confirm").fill("report");
-  assert.equal((await follow(page, "button", "Revoke")).status(), 400);
+  assert.equal((await follow(page, "button", "Release")).status(), 400);
   await sees(page, "[role=alert]", "Nothing was changed");
   assert.equal((await server.who(name)).holders[0].is_revoked, false);
   await page.getByLabel("to confirm").fill(shown(name));
-  await follow(page, "button", "Revoke");
+  await follow(page, "button", "Release");
   assert.equal((await server.who(name)).holder_count, 0);
   await sees(page, "#history tr", "lost immediately, revoked by alice");
   await checkPage(page);

@@ -28,10 +28,10 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, Parser};
 
 use crate::args::{Cli, Command};
-use crate::commands::inspect::{ls, session, watch, who};
+use crate::commands::inspect::{explain, history, ls, session, watch, who};
 use crate::commands::server::{as_etcd, embedded};
 use crate::commands::{
-    access, bench, cert, cluster, demo, etcd, fence, import, lock, once, server, unlock,
+    access, bench, cert, cluster, demo, etcd, fence, import, lock, once, server, ui, unlock,
 };
 use crate::connect::target;
 use crate::output::exit::{Failure, Reason};
@@ -107,6 +107,9 @@ fn run(cli: Cli, fds: Option<SupervisorFds>) -> Result<u8, Failure> {
             },
             Command::Ls(flags) => ls::run(&global, flags).await,
             Command::Who(flags) => who::run(&global, flags).await,
+            Command::Explain(flags) => explain::run(&global, flags).await,
+            Command::History(flags) => history::run(&global, flags).await,
+            Command::Ui(flags) => ui::run(&global, flags).await,
             Command::Watch(flags) => watch::run(&global, flags).await,
             Command::Session(command) => session::run(&global, command).await,
             Command::Unlock(flags) => unlock::run(&global, flags).await,

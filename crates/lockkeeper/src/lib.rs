@@ -179,6 +179,7 @@ pub use admin::access::{
     Access, AccessChange, AccessLogEntry, AccessRule, ByteQuota, Right, SessionQuota,
     SessionSummary,
 };
+pub use admin::http::HttpResponse;
 pub use admin::{Admin, Page, Watch};
 pub use backends::Promises;
 pub use client::{Client, ClientBuilder, end_session};

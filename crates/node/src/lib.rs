@@ -30,6 +30,7 @@ mod error;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
+mod listener;
 mod members;
 #[cfg(feature = "mutations")]
 pub mod mutation;
@@ -48,6 +49,7 @@ pub use env::{
     Observer, PeerStream, Random, Threads, Transport, TransportListener,
 };
 pub use error::{Fault, MembershipError, ReconfigureError, StartError, Unavailable};
+pub use listener::{LockWatches, StateChange, StateListener};
 pub use members::ensemble::Ensemble;
 pub use node::{
     Attached, BackupStream, ClientConnection, Events, KeyNews, LeaseMargins, MemberStatus,

@@ -21,7 +21,7 @@ use crate::storage::disk_space;
 use crate::storage::snapshot::write_image;
 use crate::{
     ClusterMember, Ensemble, Environment, Fault, Member, MembershipError, NodeConfig, NodeId,
-    Readiness, ReconfigureError, Role, StartError, Unavailable,
+    Readiness, ReconfigureError, Role, StartError, StateListener, Unavailable,
 };
 
 mod backup;
@@ -72,8 +72,20 @@ impl NodeHandle {
     ///
     /// Returns a [`StartError`] if the configuration, data directory or peer address is unusable.
     pub async fn start(config: NodeConfig, environment: Environment) -> Result<Self, StartError> {
-        let node = start::start(config, environment).await?;
-        Ok(Self { node })
+        Ok(Self { node: start::start(config, environment, None).await? })
+    }
+
+    /// Like [`NodeHandle::start`], and reports every change of the state to `listener`.
+    ///
+    /// # Errors
+    ///
+    /// The same errors as [`NodeHandle::start`].
+    pub async fn start_with_listener(
+        config: NodeConfig,
+        environment: Environment,
+        listener: Box<dyn StateListener>,
+    ) -> Result<Self, StartError> {
+        Ok(Self { node: start::start(config, environment, Some(listener)).await? })
     }
 
     /// Queues a command for replication without blocking. The result is passed to [`Sink::reply`]

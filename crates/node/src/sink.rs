@@ -35,6 +35,11 @@ pub trait Sink: Send + Sync + 'static {
         let _ = shared;
         self.event(Some(watch), event, state, now);
     }
+    /// Delivers an event of the lock `name` that a [`StateListener`](crate::StateListener) has
+    /// derived from znodes or keys. `body` returns the encoded event.
+    fn derived(&self, watch: WatchId, name: &str, state: &StateMachine, body: &dyn Fn() -> Bytes) {
+        let _ = (watch, name, state, body);
+    }
     /// Notifies a subscriber to tree changes that a command created a new etcd revision and
     /// produced `events`.
     fn keys_changed(&self, events: &[Event], state: &StateMachine, now: Stamp) {

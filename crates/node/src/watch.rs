@@ -209,16 +209,20 @@ impl Subscribers {
     }
 
     fn publish_to_watches(&mut self, event: &Event, state: &StateMachine, now: Stamp) {
-        let mut matching = std::mem::take(&mut self.matching);
         // Session events have no lock name, so they match only the empty prefix.
-        let name = lock_name_of(event).unwrap_or("");
+        let (name, shared) = (event.lock().map_or("", |name| name), OnceCell::new());
+        self.for_each_watch(name, |id, sink| sink.watched(id, event, state, now, &shared));
+    }
+
+    /// Delivers one event to each watch whose prefix matches `name`, within the rate limit.
+    pub(crate) fn for_each_watch(&mut self, name: &str, deliver: impl Fn(WatchId, &dyn Sink)) {
+        let mut matching = std::mem::take(&mut self.matching);
         let candidates = Candidates::new(&self.watches, name);
         matching.extend(candidates.filter(|prefix| name.starts_with(&***prefix)).cloned());
-        let shared = OnceCell::new();
         for prefix in matching.drain(..) {
             let Some(watches) = self.watches.get_mut(&prefix) else { continue };
             for watch in watches.all.values() {
-                watch.sink.watched(watch.id, event, state, now, &shared);
+                deliver(watch.id, &*watch.sink);
             }
             self.event_count += watches.all.len();
             if !std::mem::replace(&mut watches.needs_flush, true) {
@@ -317,22 +321,6 @@ fn session_of(event: &Event) -> Option<SessionId> {
 fn denied_waiter(event: &Event, state: &StateMachine) -> Option<SessionId> {
     let Event::Cancelled { lock, session, ended: None, .. } = event else { return None };
     state.is_denied_waiter(*session, lock).then_some(*session)
-}
-
-fn lock_name_of(event: &Event) -> Option<&str> {
-    match event {
-        Event::Queued { lock, .. }
-        | Event::Granted { lock, .. }
-        | Event::Released { lock, .. }
-        | Event::Cancelled { lock, .. }
-        | Event::Revoked { lock, .. }
-        | Event::Lost { lock, .. } => Some(lock),
-        Event::SessionOpened { .. }
-        | Event::SessionEnded { .. }
-        | Event::SessionRevoked { .. }
-        | Event::SessionMoved { .. }
-        | Event::Node { .. } => None,
-    }
 }
 
 /// The set of sinks to flush after the current log entry.

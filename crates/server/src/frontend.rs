@@ -16,6 +16,7 @@ use crate::net::listeners::{Addresses, ListenerSpec};
 use crate::net::socket::Stream;
 use crate::net::tls::{ClusterTls, Handshakes};
 use crate::telemetry::lock_metrics::LockMetrics;
+use crate::web::Web;
 
 /// The entry points of a client protocol.
 #[derive(Clone, Copy)]
@@ -41,6 +42,8 @@ pub(crate) struct Context<'a> {
     /// The certificates configured by the `tls` setting.
     pub(crate) tls: Option<&'a Arc<ClusterTls>>,
     pub(crate) tls_handshakes: &'a Arc<Handshakes>,
+    /// The HTTP API and the console.
+    pub(crate) web: &'a Arc<Web>,
 }
 
 /// The front end of one protocol.

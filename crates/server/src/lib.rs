@@ -16,7 +16,10 @@ mod frontend;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
+mod history;
 mod http;
+mod inspect;
+mod lock_stream;
 mod lock_view;
 #[cfg(feature = "mutations")]
 pub mod mutation;
@@ -26,6 +29,7 @@ mod scans;
 mod server;
 mod start_error;
 mod telemetry;
+mod web;
 
 pub use auth::Enforcement;
 pub use auth::identity::Identity;

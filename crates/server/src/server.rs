@@ -19,6 +19,9 @@ use tokio::time::{sleep, timeout};
 use crate::auth::{AccessLog, AccessMetrics};
 use crate::config::{ConfigError, ServerConfig};
 use crate::frontend::{Context, Frontend};
+use crate::history::History;
+use crate::inspect::{Inspector, ProblemMetrics};
+use crate::lock_stream::LockStream;
 use crate::net::accept::{self, Acceptor, Plain, Route};
 use crate::net::connections::Connections;
 use crate::net::file_limit;
@@ -34,6 +37,7 @@ use crate::start_error::StartError;
 use crate::telemetry::lock_events;
 use crate::telemetry::lock_metrics::LockMetrics;
 use crate::telemetry::metrics::Metrics;
+use crate::web::{self, Web};
 use crate::{boot_id, http};
 
 /// A running node with its front ends.
@@ -49,6 +53,7 @@ pub struct Server {
     http_ended: Mutex<Option<oneshot::Receiver<()>>>,
     /// The certificates configured by the `tls` setting.
     tls: Option<Arc<ClusterTls>>,
+    history: Option<Arc<History>>,
     /// Stops the HTTP thread and the lock event log.
     stopping: watch::Sender<bool>,
     addresses: Addresses,
@@ -90,12 +95,13 @@ impl Server {
         let tls_thread =
             has_tls.then(|| start_tls_thread(tls.as_ref(), &tls_handshakes)).transpose()?;
         let environment = with_peer_tls(environment, peer_tls.zip(tls_thread.clone()), &config);
-        let node = NodeHandle::start(config.node.clone(), environment).await?;
+        let metrics = Arc::new(LockMetrics::new(config.client_bytes_max));
+        let (node, inspector, history) = start_node(&config, environment, &metrics).await?;
         listeners::bind_admin(&mut listeners).await?;
         if config.ends_sessions_of_earlier_boots {
             end_earlier_sessions(&node, &config.node.data_dir).await?;
         }
-        let metrics = Arc::new(LockMetrics::new(config.client_bytes_max));
+        let (problems, web) = (ProblemMetrics::new(&inspector), Arc::new(Web::new(inspector)));
         let stopping = watch::Sender::new(false);
         lock_events::start(&node, &metrics, &clock, stopping.subscribe());
         let access_log = Arc::new(AccessLog::default());
@@ -109,27 +115,27 @@ impl Server {
             addresses: &addresses,
             tls: tls.as_ref(),
             tls_handshakes: &tls_handshakes,
+            web: &web,
         };
         let frontends: Vec<_> = PROTOCOLS.iter().map(|it| (it.start)(&context)).collect();
         let connections = Arc::new(Connections::new(connection_limit(config.connections_max)));
-        let (mut collectors, pages) = collect_from_frontends(&frontends, &listeners);
-        let open = Arc::clone(&connections);
-        collectors.extend(security_metrics(&access_log, tls.as_ref()));
-        let memory = Arc::clone(&metrics.memory);
-        let metrics = Arc::new(Metrics::new(node.clone(), open, metrics, clock, collectors));
+        let (collectors, pages) = collect_from_frontends(&frontends, &listeners, &context);
+        let (open, memory) = (Arc::clone(&connections), Arc::clone(&metrics.memory));
+        let metrics =
+            Arc::new(Metrics::new(node.clone(), open, metrics, clock, problems, collectors));
         let (frame_timeout, is_stopping) = (config.frame_timeout, stopping.subscribe());
         let rules = http::Rules::new(&node, config.enforcement(), &access_log);
         let http = http::start(rules, metrics, memory, pages, frame_timeout, is_stopping);
         let (http, http_ended, pages) = http.map_err(StartError::Http)?;
+        web.set_runtime(http.runtime.clone());
         frontends.iter().for_each(|frontend| frontend.set_pages(&pages));
         let handshake_timeout = config.handshake_timeout;
         let is_accepting = watch::Sender::new(true);
         let acceptor = Arc::new(Acceptor { connections, http, handshake_timeout, is_accepting });
         tracing::info!(node = node.status().id, %addresses, "serving clients");
         let plain = if config.insecure { Plain::Allowed } else { Plain::Loopback };
-        let plain = (plain, &access_log);
-        let accept_tasks =
-            accept_from(listeners, &frontends, tls_thread.as_ref(), plain, &acceptor);
+        let (tls_thread, plain) = (tls_thread.as_ref(), (plain, &access_log));
+        let accept_tasks = accept_from(listeners, &frontends, tls_thread, plain, &acceptor);
         Ok(Self {
             node,
             frontends,
@@ -137,6 +143,7 @@ impl Server {
             accept_tasks: Mutex::new(accept_tasks),
             http_ended: Mutex::new(Some(http_ended)),
             tls,
+            history,
             stopping,
             addresses,
             ends_when_idle_for: config.ends_when_idle_for,
@@ -232,6 +239,10 @@ impl Server {
         }
         let drained = join_all(self.frontends.iter().map(|frontend| frontend.drain()));
         let _ = timeout(DRAIN_TIMEOUT, drained).await;
+        // The node still holds the lock on the data directory, which contains the history.
+        if let Some(writer) = self.history.as_ref().and_then(|history| history.close()) {
+            let _ = timeout(CLOSE_TIMEOUT, self.node.run_blocking(|| writer.join().is_ok())).await;
+        }
         self.node.stop().await;
         self.stopping.send_replace(true);
         self.frontends.iter().for_each(|frontend| frontend.stop());
@@ -248,6 +259,21 @@ impl fmt::Debug for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Server").field("addresses", &self.addresses()).finish_non_exhaustive()
     }
+}
+
+/// Starts the node together with the stream of lock events and its consumers.
+async fn start_node(
+    config: &ServerConfig,
+    environment: Environment,
+    metrics: &Arc<LockMetrics>,
+) -> Result<(NodeHandle, Arc<Inspector>, Option<Arc<History>>), StartError> {
+    let (directory, bytes_max) = (config.node.data_dir.join("history"), config.history_bytes_max);
+    let history = (bytes_max > 0).then(|| Arc::new(History::new(directory, bytes_max)));
+    let (queues, clock) = (Arc::default(), Arc::clone(&environment.clock));
+    let stream = Box::new(LockStream::new(&queues, history.as_ref(), metrics, clock.wall_ms()));
+    let node = NodeHandle::start_with_listener(config.node.clone(), environment, stream).await?;
+    let inspector = Arc::new(Inspector::new(&node, &clock, (queues, history.clone()), config));
+    Ok((node, inspector, history))
 }
 
 /// Wraps the environment's peer transport in TLS, if `tls` is given.
@@ -279,18 +305,21 @@ fn peer_tls(
 fn collect_from_frontends(
     frontends: &[Arc<dyn Frontend>],
     listeners: &[BoundListener],
+    context: &Context<'_>,
 ) -> (Vec<Box<dyn Collector>>, http::Pages) {
     let is_served = |protocol| listeners.iter().any(|listener| listener.protocol == protocol);
     let served = frontends.iter().enumerate().filter(|(protocol, _)| is_served(*protocol));
     let served: Vec<_> = served.map(|(_, frontend)| frontend).collect();
     let collectors = served.iter().filter_map(|frontend| frontend.metrics());
     let own = frontends.iter().filter_map(|frontend| Arc::clone(frontend).own_metrics());
-    let collectors = collectors.chain(own).collect();
+    let security = security_metrics(context.access_log, context.tls);
+    let collectors = collectors.chain(own).chain(security).collect();
     let checked = served.iter().fold(Router::new(), |all, it| all.merge(it.http_pages()));
     let api = frontends.iter().map(|it| Arc::clone(it).http_api());
     let api = api.fold(Router::new(), Router::merge);
     let versions = frontends.iter().flat_map(|it| it.versions()).copied().collect();
-    (collectors, http::Pages { checked, api, versions })
+    let web = web::http::routes(context.web, context.config, context.access_log);
+    (collectors, http::Pages { checked, api, web, versions })
 }
 
 /// Returns the collectors for access control and certificate expiry metrics.

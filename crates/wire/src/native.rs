@@ -22,6 +22,7 @@
 mod framing;
 #[rustfmt::skip]
 #[expect(missing_docs, reason = "generated from proto/native.proto, which has the comments")]
+#[expect(clippy::use_self, reason = "generated code")]
 mod generated;
 
 pub use framing::{

@@ -1,7 +1,11 @@
-//! Arguments of `ls`, `who`, `watch`, `session` and `unlock`.
+//! Arguments of the commands that inspect and revoke locks and sessions.
+
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use lockkeeper::SessionId;
+
+use super::values::{duration, past_time};
 
 #[derive(Args, Debug)]
 pub(crate) struct Ls {
@@ -27,6 +31,43 @@ pub(crate) struct Who {
     #[arg(long, value_name = "N", default_value_t = 100)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub(crate) max: u32,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Explain {
+    /// Lock name or run-once key. If omitted, all problems are listed
+    pub(crate) name: Option<String>,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct History {
+    /// Lock name. If omitted, the holds of all locks that have ended are listed
+    pub(crate) name: Option<String>,
+
+    /// Show the holds during this minute or second, such as 03:00, 03:00:15 or "2026-01-31 03:00".
+    /// The time is local unless it has an offset
+    #[arg(long, value_name = "TIME", value_parser = past_time, conflicts_with = "since")]
+    pub(crate) at: Option<(u64, u64)>,
+
+    /// Show the holds of this period until now, such as 2h
+    #[arg(long, value_name = "DUR", value_parser = duration)]
+    pub(crate) since: Option<Duration>,
+
+    /// Maximum number of past entries
+    #[arg(long, value_name = "N", default_value_t = 50)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=1_000))]
+    pub(crate) max: u16,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Ui {
+    /// Loopback port to listen on [default: any free port]
+    #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
+    pub(crate) port: u16,
+
+    /// Only print the link, and do not open a browser
+    #[arg(long)]
+    pub(crate) no_open: bool,
 }
 
 #[derive(Args, Debug)]
@@ -57,6 +98,10 @@ pub(crate) enum SessionCommand {
         /// End all sessions and etcd leases of this identity, written as in `access allow`
         #[arg(long, conflicts_with = "id")]
         identity: Option<String>,
+        /// Reason to record in the lock history
+        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+        #[arg(conflicts_with = "identity")]
+        reason: String,
         #[command(flatten)]
         consent: Confirmation,
     },
@@ -88,6 +133,10 @@ pub(crate) struct Unlock {
     /// on a terminal, you are asked to confirm the current holder
     #[arg(long, value_name = "T")]
     pub(crate) if_token: Option<u64>,
+
+    /// Reason to record in the lock history
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    pub(crate) reason: String,
 
     #[command(flatten)]
     pub(crate) consent: Confirmation,

@@ -21,7 +21,9 @@ pub(crate) use self::cluster::{
     CertCommand, ClusterCommand, Import, NewCert, Restore, ZooKeeperCommand,
 };
 pub(crate) use self::etcd::EtcdCommand;
-pub(crate) use self::inspect::{Confirmation, Ls, SessionCommand, Unlock, Watch, Who};
+pub(crate) use self::inspect::{
+    Confirmation, Explain, History, Ls, SessionCommand, Ui, Unlock, Watch, Who,
+};
 pub(crate) use self::lock::{
     HoldOptions, Lock, Once, OnceCommand, ProgressFormat, Rw, Sem, Try, WaitFor,
 };
@@ -139,6 +141,12 @@ pub(crate) enum Command {
     Ls(Ls),
     /// Show the holders and waiters of a lock
     Who(Who),
+    /// Find out why a job waits, or list all problems
+    Explain(Explain),
+    /// Show who held a lock, and how each hold ended
+    History(History),
+    /// Open the web console
+    Ui(Ui),
     /// Stream lock events
     Watch(Watch),
     /// List, inspect and end client sessions

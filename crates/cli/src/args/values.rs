@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use jiff::{Timestamp, Zoned, civil};
+use lockkeeper_api::Time;
 use rustix::process::Signal;
 
 /// Parses a duration. Every value except zero needs a unit.
@@ -11,6 +13,31 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     }
     humantime::parse_duration(text)
         .map_err(|error| format!("{error}; durations look like 200ms, 30s, 5m, 1h30m"))
+}
+
+/// Parses a minute or a second in the past. Returns its first and last millisecond.
+pub(super) fn past_time(text: &str) -> Result<(u64, u64), String> {
+    past_time_before(text.trim(), &Zoned::now())
+}
+
+fn past_time_before(text: &str, now: &Zoned) -> Result<(u64, u64), String> {
+    let local =
+        |time: civil::DateTime| time.to_zoned(now.time_zone().clone()).map(|it| it.timestamp());
+    // People omit the leading zero of an hour.
+    let padded = if text.find(':') == Some(1) { format!("0{text}") } else { text.to_owned() };
+    let latest = |time: civil::Time| match local(now.date().to_datetime(time))? {
+        today if today <= now.timestamp() => Ok(today),
+        _ => local(now.date().yesterday()?.to_datetime(time)),
+    };
+    let start = text.parse::<Timestamp>().or_else(|_| local(text.parse()?));
+    let start = start.or_else(|_| latest(padded.parse()?)).ok().filter(|_| text.contains(':'));
+    let start = start.ok_or("expected a time such as 03:00, 03:00:15 or \"2026-01-31 03:00\"")?;
+    if start > now.timestamp() {
+        return Err("the time is in the future".to_owned());
+    }
+    let has_seconds = text.split(['+', '-']).any(|part| part.matches(':').count() == 2);
+    let Time(start) = start.into();
+    Ok((start, start + if has_seconds { 999 } else { 59_999 }))
 }
 
 /// The value of `--ttl`.
@@ -90,6 +117,27 @@ mod tests {
         assert_eq!(duration("0"), Ok(Duration::ZERO));
         assert_eq!(duration("1h30m"), Ok(Duration::from_secs(5_400)));
         assert_eq!(duration("200ms"), Ok(Duration::from_millis(200)));
+    }
+
+    #[test]
+    fn time_without_a_date_is_its_latest_local_occurrence() {
+        let now = "2026-01-31T04:00:00+01:00[+01:00]".parse().unwrap();
+        let parsed = |text| {
+            past_time_before(text, &now).map(|(from, to)| (Time(from).to_string(), to - from))
+        };
+        for (text, start, ms) in [
+            ("03:00", "2026-01-31T02:00:00Z", 59_999),
+            ("3:00:15", "2026-01-31T02:00:15Z", 999),
+            ("23:30", "2026-01-30T22:30:00Z", 59_999),
+            ("2026-01-02 03:00", "2026-01-02T02:00:00Z", 59_999),
+            ("2026-01-02T03:00-05:00", "2026-01-02T08:00:00Z", 59_999),
+            ("2026-01-02T03:00:07Z", "2026-01-02T03:00:07Z", 999),
+        ] {
+            assert_eq!(parsed(text), Ok((start.to_owned(), ms)), "{text}");
+        }
+        for wrong in ["", "3", "2026-01-02", "25:00", "night", "2027-01-01 00:00"] {
+            assert!(parsed(wrong).is_err(), "{wrong}");
+        }
     }
 
     #[test]

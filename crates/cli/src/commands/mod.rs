@@ -12,4 +12,5 @@ pub(crate) mod inspect;
 pub(crate) mod lock;
 pub(crate) mod once;
 pub(crate) mod server;
+pub(crate) mod ui;
 pub(crate) mod unlock;

@@ -38,7 +38,7 @@ pub(crate) async fn run(global: &Global, flags: Unlock) -> Result<u8, Failure> {
     let hold = choose(&flags, lock.as_ref())?;
     preview(lock.as_ref(), hold, flags.consent)?;
     if confirm(flags.consent, "Revoke this lock?")? {
-        revoke(&client, hold, flags.consent.now).await?;
+        revoke(&client, hold, &flags).await?;
     }
     Ok(0)
 }
@@ -109,10 +109,13 @@ fn preview(lock: Option<&LockInfo>, hold: &Hold, consent: Confirmation) -> Resul
 }
 
 /// Revokes a hold and waits until the lock is released.
-async fn revoke(client: &Client, hold: &Hold, now: bool) -> Result<(), Failure> {
+async fn revoke(client: &Client, hold: &Hold, flags: &Unlock) -> Result<(), Failure> {
     // Start the watch before the revocation, so that the release event is not missed.
     let mut events = client.admin().watch(&hold.lock).await?;
-    client.admin().revoke(&hold.lock, hold.token, now).await?;
+    client
+        .admin()
+        .revoke_with_reason(&hold.lock, hold.token, flags.consent.now, &flags.reason)
+        .await?;
     let released = async {
         loop {
             let event = events.next().await?;

@@ -3,15 +3,14 @@
 
 use std::env;
 use std::ffi::{OsStr, OsString};
-use std::fmt::{self, Write};
 use std::io::{self, IsTerminal};
 use std::path::Path;
 use std::sync::OnceLock;
 
 use lockkeeper::printable_url;
+pub(crate) use lockkeeper_api::text::ShellWord;
 
 use crate::args::Global;
-use crate::output::text::is_printable;
 
 /// The `--url` or `--local` arguments to add to suggested command lines.
 static SERVERS: OnceLock<Vec<String>> = OnceLock::new();
@@ -47,30 +46,6 @@ pub(crate) fn line(words: &[&str]) -> String {
         line.push_str(&format!(" {}", ShellWord(word)));
     }
     line
-}
-
-/// Displays a string as a single quoted shell word, with control characters escaped.
-pub(crate) struct ShellWord<'a>(pub(crate) &'a str);
-
-impl fmt::Display for ShellWord<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_plain = |c: char| c.is_alphanumeric() || "_@%+=:,./-".contains(c);
-        if !self.0.is_empty() && self.0.chars().all(is_plain) {
-            return f.write_str(self.0);
-        }
-        if self.0.chars().all(is_printable) {
-            return write!(f, "'{}'", self.0.replace('\'', r"'\''"));
-        }
-        f.write_str("$'")?;
-        for c in self.0.chars() {
-            match c {
-                '\'' | '\\' => write!(f, "\\{c}")?,
-                c if is_printable(c) => f.write_char(c)?,
-                c => write!(f, "\\U{:08x}", u32::from(c))?,
-            }
-        }
-        f.write_char('\'')
-    }
 }
 
 /// Returns a hint that suggests running `lockkeeper` itself under `sudo`. It is shown if the
@@ -118,26 +93,4 @@ pub(crate) fn sudo_hint(command: &[OsString], url: &str) -> String {
     add("--");
     rest.iter().for_each(|word| add(word));
     line
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quoted_words_round_trip_through_bash() {
-        for (word, shown) in [
-            ("deploy/prod", "deploy/prod"),
-            ("", "''"),
-            ("a b;c", "'a b;c'"),
-            ("it's", r"'it'\''s'"),
-            ("a\u{1b}'", r"$'a\U0000001b\''"),
-        ] {
-            assert_eq!(ShellWord(word).to_string(), shown);
-            let echo = std::process::Command::new("bash")
-                .args(["-c", &format!("printf %s {shown}")])
-                .output();
-            assert_eq!(echo.expect("bash").stdout, word.as_bytes());
-        }
-    }
 }

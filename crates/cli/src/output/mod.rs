@@ -2,7 +2,6 @@
 
 pub(crate) mod exit;
 pub(crate) mod hints;
-pub(crate) mod json;
 pub(crate) mod logs;
 pub(crate) mod progress;
 pub(crate) mod prompt;
@@ -14,6 +13,7 @@ use std::io::{self, IsTerminal, Write};
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, ContentArrangement, Table};
+pub(crate) use lockkeeper_api as json;
 use serde::Serialize;
 
 use crate::output::exit::Failure;

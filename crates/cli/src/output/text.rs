@@ -1,7 +1,7 @@
 //! Formats names, durations and timestamps for display.
 
 use std::env;
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::fs;
 use std::time::{Duration, SystemTime};
 
@@ -9,25 +9,10 @@ use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use lockkeeper::views::{Hold, Owner, Waiter};
 use lockkeeper::{Mode, SessionId};
+use lockkeeper_api::text::timestamp;
+pub(crate) use lockkeeper_api::text::{Printable, clock, count, is_printable, rfc3339, seconds};
 use nix::unistd::{Uid, User};
 use rustix::process::Pid;
-
-/// Displays untrusted text safely on a terminal, by escaping control characters and bidirectional
-/// formatting characters.
-pub(crate) struct Printable<'a>(pub(crate) &'a str);
-
-impl fmt::Display for Printable<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for c in self.0.chars() {
-            if is_printable(c) {
-                f.write_char(c)?;
-            } else {
-                write!(f, "{}", c.escape_default())?;
-            }
-        }
-        Ok(())
-    }
-}
 
 /// Like [`Printable`], for text that may consist of several lines. Line breaks and tabs are kept.
 pub(crate) struct PrintableLines<'a>(pub(crate) &'a str);
@@ -41,13 +26,6 @@ impl fmt::Display for PrintableLines<'_> {
         }
         Ok(())
     }
-}
-
-/// Returns whether a character can be printed to a terminal without escaping.
-pub(crate) fn is_printable(c: char) -> bool {
-    let is_bidi_control =
-        matches!(c, '\u{200e}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    !c.is_control() && !is_bidi_control
 }
 
 /// Formats a holder and its purpose, such as `alice@build-7 (pid 4121, "release 8.2")`.
@@ -115,29 +93,6 @@ pub(crate) fn session(id: SessionId, znode: Option<&str>) -> String {
     if znode.is_some() { format!("0x{:x}", id.0) } else { id.to_string() }
 }
 
-/// Formats an elapsed time: `0:41`, `3:10`, `1:02:03`, `2d 3:04:05`.
-pub(crate) fn clock(duration: Duration) -> String {
-    let all = duration.as_secs();
-    let (seconds, minutes, hours) = (all % 60, all / 60 % 60, all / 3_600 % 24);
-    match (all / 86_400, hours) {
-        (0, 0) => format!("{minutes}:{seconds:02}"),
-        (0, _) => format!("{hours}:{minutes:02}:{seconds:02}"),
-        (days, _) => format!("{days}d {hours}:{minutes:02}:{seconds:02}"),
-    }
-}
-
-/// Formats a short duration: `40 ms`, `0.4 s`, `3 s`, `14 s`.
-pub(crate) fn seconds(duration: Duration) -> String {
-    let ms = duration.as_millis();
-    if ms < 100 && ms > 0 {
-        format!("{ms} ms")
-    } else if ms >= 10_000 || ms.is_multiple_of(1_000) {
-        format!("{} s", duration.as_secs())
-    } else {
-        format!("{:.1} s", duration.as_secs_f64())
-    }
-}
-
 /// Formats a wall-clock time in the same way as [`local_time`].
 pub(crate) fn time(time: SystemTime) -> String {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -169,11 +124,6 @@ pub(crate) fn rounded(duration: Duration) -> Duration {
     }
 }
 
-/// Formats a Unix timestamp in milliseconds as RFC 3339 in UTC.
-pub(crate) fn rfc3339(unix_ms: u64) -> String {
-    timestamp(unix_ms).to_string()
-}
-
 /// Returns the current system time as RFC 3339 in UTC.
 pub(crate) fn now_rfc3339() -> String {
     format!("{:.3}", Timestamp::now())
@@ -199,35 +149,9 @@ pub(crate) fn local_time(unix_ms: u64) -> String {
     time.strftime(form).to_string()
 }
 
-fn timestamp(unix_ms: u64) -> Timestamp {
-    let ms = i64::try_from(unix_ms).unwrap_or(i64::MAX);
-    Timestamp::from_millisecond(ms).unwrap_or(Timestamp::MAX)
-}
-
-/// Formats a count with a singular or plural noun: `1 lock`, `2 locks`.
-pub(crate) fn count(number: u64, one: &str) -> String {
-    if number == 1 { format!("1 {one}") } else { format!("{number} {one}s") }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn control_and_bidi_characters_are_escaped_for_display() {
-        assert_eq!(Printable("a/b\u{1b}[2J\n\u{202e}c").to_string(), "a/b\\u{1b}[2J\\n\\u{202e}c");
-        assert_eq!(Printable("täglich/批").to_string(), "täglich/批");
-    }
-
-    #[test]
-    fn durations_are_formatted_in_clock_notation_and_in_seconds() {
-        let text = |s| clock(Duration::from_secs(s));
-        assert_eq!([text(41), text(190), text(3_723)], ["0:41", "3:10", "1:02:03"]);
-        assert_eq!(text(2 * 86_400 + 61), "2d 0:01:01");
-        let text = |ms| seconds(Duration::from_millis(ms));
-        assert_eq!([text(8_940), text(14_400), text(3_000)], ["8.9 s", "14 s", "3 s"]);
-        assert_eq!([text(0), text(7), text(430)], ["0 s", "7 ms", "0.4 s"]);
-    }
 
     #[test]
     fn formatted_durations_round_trip_through_option_parser() {
@@ -235,11 +159,5 @@ mod tests {
             assert_eq!(duration(crate::args::duration(text).unwrap()), text);
         }
         assert_eq!(duration(Duration::from_secs(90)), "1m30s");
-    }
-
-    #[test]
-    fn timestamps_format_as_rfc_3339() {
-        assert_eq!(rfc3339(0), "1970-01-01T00:00:00Z");
-        assert_eq!(rfc3339(1_500), "1970-01-01T00:00:01.5Z");
     }
 }

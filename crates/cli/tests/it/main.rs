@@ -13,6 +13,7 @@ mod cluster;
 mod consul;
 mod embedded;
 mod etcd_import;
+mod explain;
 mod fence;
 mod flock;
 mod home;

@@ -154,7 +154,11 @@ async fn expensive_queue(load: &Load) -> Result<()> {
     let mut session = Connection::with_session(load, LONG_TTL_MS).await?;
     let waits = repeat_n(acquire("queue".to_owned()), load.between(6_000, 8_000));
     session.expect(waits, |reply| matches!(reply, Reply::Granted(_) | Reply::Queued(_))).await?;
-    let get = Body::GetLock(wire::GetLock { lock: "queue".to_owned(), list_max: 1_000 });
+    let get = Body::GetLock(wire::GetLock {
+        lock: "queue".to_owned(),
+        list_max: 1_000,
+        with_same_name: false,
+    });
     session.expect(repeat_n(get, 60), |reply| matches!(reply, Reply::Lock(_))).await?;
     let end = Body::EndSession(wire::EndSession::default());
     session.expect([end], |reply| matches!(reply, Reply::Done(_))).await

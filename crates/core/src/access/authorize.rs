@@ -147,6 +147,7 @@ fn requirement<'a>(command: &Command<'a>) -> Requirement<'a> {
             Requirement::Everywhere(Right::Operate)
         }
         Command::RevokeHold { lock, .. } => Requirement::On(Right::Operate, lock),
+        Command::Revoke { revocation, .. } => requirement(&revocation.into()),
         Command::ForgetOnce { name, .. } => Requirement::On(Right::Operate, name),
         Command::TrustOnce | Command::CompactKeys { .. } => Requirement::Everywhere(Right::Operate),
         Command::EndSilence

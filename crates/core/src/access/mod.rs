@@ -115,10 +115,11 @@ impl StateMachine {
     }
 
     /// Returns the authenticated identity of a session's client, formatted as in access rules, or
-    /// `None` if the client is anonymous.
+    /// `None` if the client is anonymous. The session may have ended with the latest command.
     #[must_use]
     pub fn proved_id(&self, session: SessionId) -> Option<String> {
-        client_identity(self.ids(session)?.iter()).map(|id| id.to_string())
+        let ids = self.recent_session(session)?.ids.as_ref()?;
+        client_identity(ids.iter()).map(|id| id.to_string())
     }
 
     /// Returns whether `ids` could belong to the client that opened `session`. This is the case if
@@ -272,7 +273,7 @@ fn specificity(name: &str) -> usize {
 }
 
 /// Returns the first identity that identifies a specific client.
-fn client_identity<'a>(ids: impl IntoIterator<Item = IdRef<'a>>) -> Option<IdRef<'a>> {
+pub fn client_identity<'a>(ids: impl IntoIterator<Item = IdRef<'a>>) -> Option<IdRef<'a>> {
     ids.into_iter().find(|id| identifies_client(*id))
 }
 

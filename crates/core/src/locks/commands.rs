@@ -354,6 +354,9 @@ impl StateMachine {
         let lock = self.locks.get_mut(name).expect("a handle's lock exists");
         let hold = lock.leave(token).expect("a handle's hold exists");
         self.hold_count -= 1;
+        if !hold.purpose().is_empty() {
+            self.departed.holds.insert(token, hold.purpose().into());
+        }
         if hold.is_revoked
             && let Some(client) = self.sessions.get_mut(&hold.session)
         {
@@ -367,6 +370,9 @@ impl StateMachine {
         let lock = self.locks.get_mut(&*queued.lock).expect("a queued request's lock exists");
         let waiter = lock.unqueue(queued.ticket).expect("a queued request has a waiter");
         self.waiter_count -= 1;
+        if !waiter.purpose.is_empty() {
+            self.departed.waiters.insert((waiter.session, waiter.number), waiter.purpose.clone());
+        }
         waiter
     }
 

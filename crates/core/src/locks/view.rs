@@ -35,17 +35,39 @@ impl StateMachine {
         count_max: usize,
         mut is_shown: impl FnMut(&str) -> bool,
     ) -> Vec<LockView> {
+        let names = self.lock_names(prefix, after).filter(|name| is_shown(name));
+        names.take(count_max).filter_map(|name| self.lock(name, 0)).collect()
+    }
+
+    /// Iterates in order over the lock names that start with `prefix` and sort after `after`.
+    pub fn lock_names<'a>(
+        &'a self,
+        prefix: &'a str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = &'a str> + use<'a> {
         let start = match after {
             Some(after) if after >= prefix => Bound::Excluded(after),
             _ => Bound::Included(prefix),
         };
-        self.locks
-            .iter_from(start)
-            .take_while(|(name, _)| name.starts_with(prefix))
-            .filter(|(name, _)| is_shown(name))
-            .take(count_max)
-            .map(|(name, lock)| LockView::new(name, lock, 0))
-            .collect()
+        let names = self.locks.iter_from(start).map(|(name, _)| &**name);
+        names.take_while(move |name| name.starts_with(prefix))
+    }
+
+    /// Iterates over the names of all locks in unspecified order, which is several times faster
+    /// than name order. Each name comes with the session and the purpose of each hold.
+    pub fn lock_holders(
+        &self,
+    ) -> impl Iterator<Item = (&LockName, impl Iterator<Item = (SessionId, &str)>)> {
+        let locks = self.locks.iter();
+        locks.map(|(name, lock)| (name, lock.holds().map(|hold| (hold.session, hold.purpose()))))
+    }
+
+    /// Iterates over the lock name of every queued request, in unspecified order. The cost does not
+    /// depend on the number of locks without waiters.
+    pub fn awaited_locks(&self) -> impl Iterator<Item = &LockName> {
+        let sessions =
+            self.sessions.iter().take(if self.waiter_count > 0 { usize::MAX } else { 0 });
+        sessions.flat_map(|(_, session)| session.waits.values().map(|queued| &queued.lock))
     }
 }
 

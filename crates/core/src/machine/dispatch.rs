@@ -33,6 +33,7 @@ impl StateMachine {
         events: &mut Vec<Event>,
         wants_reply: bool,
     ) -> Reply {
+        self.departed.clear();
         self.revision.0 += 1;
         self.timestamp = self.timestamp.max(at);
         let context = &mut ApplyContext::new(self.timestamp, at, events);
@@ -71,6 +72,7 @@ impl StateMachine {
             Command::RevokeHold { lock, if_token, now } => {
                 self.revoke_hold(lock, if_token, now, context)
             }
+            Command::Revoke { revocation, .. } => self.execute(&revocation.into(), ids, context),
             Command::FoundCluster { cluster } => {
                 self.cluster.get_or_insert(cluster);
                 Ok(Reply::Done)

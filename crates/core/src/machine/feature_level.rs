@@ -47,6 +47,8 @@ impl FeatureLevel {
     pub const SCHEDULES: Self = Self(1);
     /// The level from which the Consul API is available.
     pub const CONSUL: Self = Self(1);
+    /// The level from which [`Command::Revoke`](crate::Command::Revoke) is available.
+    pub const REVOCATION_REASONS: Self = Self(1);
     /// The highest level that this program supports.
     pub const SUPPORTED: Self = Self(1);
 

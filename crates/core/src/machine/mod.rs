@@ -11,6 +11,7 @@
 //! - **Fencing tokens are unique.** The revision advances once per command and once more for each
 //!   additional grant. It also jumps forward to follow the wall clock ([`Revision::of_clock`]).
 
+mod departed;
 mod dispatch;
 mod feature_level;
 mod invariants;
@@ -22,6 +23,7 @@ mod view;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use departed::Departed;
 pub use feature_level::FeatureLevel;
 pub use restore_grace::{OldCluster, Silence};
 pub use upload::Part;
@@ -73,6 +75,7 @@ pub struct StateMachine {
     pub(crate) keys: Keys,
     pub(crate) key_users: KeyUsers,
     pub(crate) consul: ConsulStore,
+    pub(crate) departed: Departed,
 }
 
 pub(crate) type Sessions = Shards<SessionId, Session, 1_024>;

@@ -293,6 +293,50 @@ pub enum Command<'a> {
     ///
     /// Requires [`FeatureLevel::CONSUL`].
     Consul(#[serde(borrow)] crate::ConsulCommand<'a>),
+    /// Performs a revocation, and carries the operator's reason to every server's lock history.
+    ///
+    /// Requires [`FeatureLevel::REVOCATION_REASONS`].
+    Revoke {
+        /// What to revoke.
+        #[serde(borrow)]
+        revocation: Revocation<'a>,
+        /// The operator's reason. It does not affect the state.
+        reason: &'a str,
+    },
+}
+
+/// An operator's request to take a hold or a session away from its client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Revocation<'a> {
+    /// The same as [`Command::RevokeHold`].
+    Hold {
+        /// The lock name.
+        lock: &'a str,
+        /// The fencing token of the hold.
+        if_token: Token,
+        /// Whether the hold ends immediately.
+        now: bool,
+    },
+    /// The same as [`Command::RevokeSession`], or as a forced [`Command::EndSession`].
+    Session {
+        /// The session to revoke.
+        session: SessionId,
+        /// Whether the session ends immediately.
+        now: bool,
+    },
+}
+
+impl<'a> From<Revocation<'a>> for Command<'a> {
+    /// Returns the command without a reason, which every feature level supports.
+    fn from(revocation: Revocation<'a>) -> Self {
+        match revocation {
+            Revocation::Hold { lock, if_token, now } => Self::RevokeHold { lock, if_token, now },
+            Revocation::Session { session, now: false } => Self::RevokeSession { session },
+            Revocation::Session { session, now: true } => {
+                Self::EndSession { session, reason: EndReason::Forced }
+            }
+        }
+    }
 }
 
 /// A request within a session. Its request number ensures that it is executed at most once, even if
@@ -436,6 +480,22 @@ impl<'a> Command<'a> {
             Self::Tree { ops, .. } => ops.iter().filter(|op| op.counts_subtree()).count(),
             _ => 0,
         }
+    }
+
+    /// Returns the revocation that this command performs, if any, and the operator's reason.
+    #[must_use]
+    pub fn revocation(&self) -> Option<(Revocation<'a>, &'a str)> {
+        let revocation = match *self {
+            Self::Revoke { revocation, reason } => return Some((revocation, reason)),
+            Self::Checked { .. } => return self.inner()?.revocation(),
+            Self::RevokeHold { lock, if_token, now } => Revocation::Hold { lock, if_token, now },
+            Self::RevokeSession { session } => Revocation::Session { session, now: false },
+            Self::EndSession { session, reason: EndReason::Forced } => {
+                Revocation::Session { session, now: true }
+            }
+            _ => return None,
+        };
+        Some((revocation, ""))
     }
 
     /// Decodes the command wrapped by a [`Command::Checked`] or a [`Command::AsKeyUser`].

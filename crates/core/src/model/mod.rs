@@ -9,7 +9,7 @@ pub(crate) mod octets;
 mod reply;
 
 pub(crate) use apply_context::{ApplyContext, Outcome};
-pub use command::{Command, Decoded, EndReason, Mode, OwnerRef, Request};
+pub use command::{Command, Decoded, EndReason, Mode, OwnerRef, Request, Revocation};
 pub use event::{Event, LossReason};
 pub use ids::{ClusterId, LockName, Number, Revision, Secret, SessionId, Stamp, Token};
 pub use limits::*;

@@ -101,6 +101,7 @@ impl StateMachine {
         for name in waits.chain(client.handles.values().map(|handle| &handle.lock)) {
             self.grant_waiters(name, context);
         }
+        self.departed.session = Some((id, reason, client));
         Ok(Reply::Done)
     }
 

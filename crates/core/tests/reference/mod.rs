@@ -108,6 +108,10 @@ impl Model {
                     Reply::Done
                 }
             },
+            Command::Revoke { revocation, .. } => {
+                self.revision -= 1;
+                return self.apply(at, &(*revocation).into());
+            }
             Command::RevokeHold { lock, if_token, now } => self.revoke(lock, if_token.0, *now),
             // Access rules have their own reference implementation in `src/access/tests.rs`.
             Command::Checked { .. } | Command::SetAccess { .. } => {

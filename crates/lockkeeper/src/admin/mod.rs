@@ -4,6 +4,7 @@
 //! before the query was sent. Each query costs one round trip to a server and one between servers.
 
 pub(crate) mod access;
+pub(crate) mod http;
 
 use std::fmt;
 use std::sync::Arc;
@@ -63,12 +64,34 @@ impl<'a> Admin<'a> {
     /// [`Error::Refused`] if the name is invalid.
     pub async fn lock(&self, name: &str, list_max: u32) -> Result<Option<LockInfo>, Error> {
         let lock = name.to_owned();
-        let query = request::Body::GetLock(native::GetLock { lock, list_max });
+        let query =
+            request::Body::GetLock(native::GetLock { lock, list_max, with_same_name: false });
         match found(self.call(query, Kind::Repeatable).await)? {
             None => Ok(None),
             Some(response::Body::Lock(lock)) => {
                 let is_in_use = lock.hold_count > 0 || lock.waiter_count > 0;
                 Ok(is_in_use.then(|| lock.into()))
+            }
+            Some(other) => Err(unexpected(&other)),
+        }
+    }
+
+    /// Returns the locks in use that have this name in any protocol. For `deploy`, these include
+    /// ZooKeeper's `/deploy` and Consul's `deploy/.lock`. They do not exclude each other.
+    ///
+    /// The result of [`Admin::lock`] comes first. The other locks list only their first holder.
+    ///
+    /// # Errors
+    ///
+    /// The same errors as [`Admin::lock`].
+    pub async fn locks_named(&self, name: &str, list_max: u32) -> Result<Vec<LockInfo>, Error> {
+        let query = native::GetLock { lock: name.to_owned(), list_max, with_same_name: true };
+        match found(self.call(request::Body::GetLock(query), Kind::Repeatable).await)? {
+            None => Ok(Vec::new()),
+            Some(response::Body::Lock(mut lock)) => {
+                let others = std::mem::take(&mut lock.same_name);
+                let own = (lock.hold_count > 0 || lock.waiter_count > 0).then_some(lock);
+                Ok(own.into_iter().chain(others).map(Into::into).collect())
             }
             Some(other) => Err(unexpected(&other)),
         }
@@ -358,8 +381,23 @@ impl<'a> Admin<'a> {
     /// - [`Error::Refused`] with [`RefusedCode::StaleToken`] if that hold has ended.
     /// - [`Error::Unknown`] if the response was lost.
     pub async fn revoke(&self, lock: &str, if_token: u64, now: bool) -> Result<(), Error> {
-        let lock = lock.to_owned();
-        self.change(request::Body::Revoke(native::Revoke { lock, if_token, now })).await
+        self.revoke_with_reason(lock, if_token, now, "").await
+    }
+
+    /// Like [`Admin::revoke`], with a reason of at most 256 bytes for the lock's history.
+    ///
+    /// # Errors
+    ///
+    /// The same errors as [`Admin::revoke`].
+    pub async fn revoke_with_reason(
+        &self,
+        lock: &str,
+        if_token: u64,
+        now: bool,
+        reason: &str,
+    ) -> Result<(), Error> {
+        let (lock, reason) = (lock.to_owned(), reason.to_owned());
+        self.change(request::Body::Revoke(native::Revoke { lock, if_token, now, reason })).await
     }
 
     /// Revokes a session in the same way as [`Admin::revoke`] revokes a lock. If `now` is set, the
@@ -369,8 +407,22 @@ impl<'a> Admin<'a> {
     ///
     /// [`Error::Refused`] with [`RefusedCode::UnknownSession`], or [`Error::Unknown`].
     pub async fn revoke_session(&self, id: SessionId, now: bool) -> Result<(), Error> {
-        let session = id.0;
-        self.change(request::Body::RevokeSession(native::RevokeSession { session, now })).await
+        self.revoke_session_with_reason(id, now, "").await
+    }
+
+    /// Like [`Admin::revoke_session`], with a reason of at most 256 bytes for the lock history.
+    ///
+    /// # Errors
+    ///
+    /// The same errors as [`Admin::revoke_session`].
+    pub async fn revoke_session_with_reason(
+        &self,
+        id: SessionId,
+        now: bool,
+        reason: &str,
+    ) -> Result<(), Error> {
+        let revoke = native::RevokeSession { session: id.0, now, reason: reason.to_owned() };
+        self.change(request::Body::RevokeSession(revoke)).await
     }
 
     /// Adds a server that was started in join mode, and waits until it has caught up and is a

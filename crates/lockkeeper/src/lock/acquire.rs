@@ -278,7 +278,7 @@ async fn query_lock(session: &Session, number: u64) -> FinalQuery {
     let Some(QueueView { lock, .. }) = session.queue_view(number) else {
         return FinalQuery::Skipped;
     };
-    let query = native::GetLock { lock, list_max: FINAL_QUERY_WAITERS };
+    let query = native::GetLock { lock, list_max: FINAL_QUERY_WAITERS, with_same_name: false };
     let lock = match session.call(request::Body::GetLock(query)).await {
         Ok(response::Body::Lock(lock)) => lock,
         Ok(response::Body::Unavailable(why)) => {

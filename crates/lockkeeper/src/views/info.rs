@@ -141,8 +141,8 @@ pub struct ServerInfo {
 pub struct LockChange {
     /// The details of the event.
     pub event: LockEvent,
-    /// The protocol of the lock's clients. For etcd locks, the wait and hold durations are unknown
-    /// and reported as zero.
+    /// The protocol of the lock's clients. For etcd locks, the wait and hold durations are zero if
+    /// they are unknown.
     pub protocol: Protocol,
     /// The client's authenticated identity. See [`HolderInfo::proven`].
     pub proven: Option<String>,

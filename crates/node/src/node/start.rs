@@ -29,8 +29,8 @@ use crate::storage::log::{Log, LogOptions};
 use crate::storage::snapshot::SnapshotStore;
 use crate::storage::snapshots::Snapshots;
 use crate::{
-    BoxFuture, DirectoryGuard, Environment, Fault, NodeConfig, NodeId, Start, StartError, Timers,
-    TransportListener,
+    BoxFuture, DirectoryGuard, Environment, Fault, NodeConfig, NodeId, Start, StartError,
+    StateListener, Timers, TransportListener,
 };
 
 /// The size of the log's internal read cache, in bytes.
@@ -44,13 +44,15 @@ const LOG_CACHE_BYTES: usize = 256 << 10;
 pub(crate) fn start(
     config: NodeConfig,
     environment: Environment,
+    state_listener: Option<Box<dyn StateListener>>,
 ) -> BoxFuture<'static, Result<Arc<Node>, StartError>> {
-    Box::pin(start_inner(config, environment))
+    Box::pin(start_inner(config, environment, state_listener))
 }
 
 async fn start_inner(
     config: NodeConfig,
     environment: Environment,
+    state_listener: Option<Box<dyn StateListener>>,
 ) -> Result<Arc<Node>, StartError> {
     check(&config)?;
     let dir_lock = DirLock::new(take_directory(&config, &environment)?);
@@ -62,6 +64,8 @@ async fn start_inner(
     )?;
     let listener = listen(&config, &environment).await?;
     let (node, store) = open(config, environment, identity, dir_lock)?;
+    node.consensus.replica.lock().listener = state_listener;
+    node.consensus.replica.lock().reset_listener();
     if let Some(listener) = &listener {
         let _ = node.admin.peer_address.set(listener.local_address());
     }

@@ -11,6 +11,7 @@ use lockkeeper_core::{Event, StateMachine};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend};
+use parking_lot::Mutex;
 use tokio::task::yield_now;
 
 #[cfg(feature = "mutations")]
@@ -110,6 +111,8 @@ impl Applier {
             hooks: &*self.hooks,
             now: consensus.context.now(),
             is_observed: consensus.context.environment.observer.is_some(),
+            index: id.index(),
+            is_leader: consensus.leading().is_some(),
         };
         let mut replica = consensus.replica.lock();
         let was_in_grace_period = replica.state.is_silent();
@@ -204,9 +207,13 @@ impl RaftStateMachine<Types> for Applier {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        let replica = self.consensus.replica.lock();
+        let replica = &mut *self.consensus.replica.lock();
+        let (meta, listener) = (replica.meta(), replica.listener.as_mut());
         Builder {
-            meta: replica.meta(),
+            prepare: Mutex::new(
+                listener.map(|it| it.before_snapshot(meta.index(), &replica.state)),
+            ),
+            meta,
             state: replica.state.clone(),
             store: self.consensus.storage.snapshots.store.clone(),
             consensus: Arc::clone(&self.consensus),
@@ -266,6 +273,8 @@ async fn turn() {
 
 /// Writes a snapshot from an immutable copy of the state, on a separate thread.
 pub(crate) struct Builder {
+    /// The listener's work, in a mutex because openraft requires `Sync`.
+    prepare: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     meta: Meta,
     state: StateMachine,
     store: SnapshotStore,
@@ -280,7 +289,11 @@ impl RaftSnapshotBuilder<Types> for Builder {
         // Take the state, so that it is freed as soon as the snapshot is written.
         let state = std::mem::take(&mut self.state);
         let consensus = Arc::clone(&self.consensus);
-        let build = move || store.build(meta, &state, || !consensus.storage.dir_lock.is_released());
+        let prepare = self.prepare.get_mut().take();
+        let build = move || {
+            prepare.into_iter().for_each(|prepare| prepare());
+            store.build(meta, &state, || !consensus.storage.dir_lock.is_released())
+        };
         let snapshot = self.consensus.storage.run_locked_low_priority("snapshot", build).await?;
         self.consensus.storage.snapshots.set(snapshot.clone());
         tracing::info!(index = snapshot.meta.index(), bytes = snapshot.len, "took a snapshot");

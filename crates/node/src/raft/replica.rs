@@ -11,7 +11,10 @@ use crate::raft::applier::ApplyHooks;
 use crate::raft::{LogId, StoredMembership, entry, member};
 use crate::storage::meta::Meta;
 use crate::watch::{PendingFlushes, Subscribers};
-use crate::{ClusterMember, Fault, Monotonic, NodeId, Sink, Unavailable};
+use crate::{
+    ClusterMember, Fault, LockWatches, Monotonic, NodeId, Sink, StateChange, StateListener,
+    Unavailable,
+};
 
 /// The state machine and its subscribers. The replica is locked while one entry is applied or one
 /// query runs.
@@ -22,6 +25,7 @@ pub(crate) struct Replica {
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: StoredMembership,
     pub(crate) subscribers: Subscribers,
+    pub(crate) listener: Option<Box<dyn StateListener>>,
     /// The number of client commands that each server has originated since the leader's last
     /// sample.
     pub(crate) commands_by_origin: BTreeMap<NodeId, u64>,
@@ -36,6 +40,9 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) now: Monotonic,
     /// Whether events must be collected for an observer.
     pub(crate) is_observed: bool,
+    /// The entry's log index.
+    pub(crate) index: u64,
+    pub(crate) is_leader: bool,
 }
 
 impl Replica {
@@ -67,7 +74,7 @@ impl Replica {
         let batch = entry::decode(bytes).ok_or_else(unreadable)?;
         let (requests, since) = context.hooks.take_waiters(batch.id, context.now).unzip();
         let mut requests = requests.iter().flat_map(|requests| requests.iter());
-        let Self { state, subscribers, flushes, .. } = self;
+        let Self { state, subscribers, flushes, listener, .. } = self;
         subscribers.begin(context.now, since.map(|since| context.now.since(since)));
         let (mut events, mut observed) = (Vec::new(), Vec::new());
         let mut rest = batch.commands;
@@ -87,16 +94,16 @@ impl Replica {
                     None
                 }
             };
-            let now = state.stamp();
-            for event in &events {
-                subscribers.publish(event, state, now, flushes);
-            }
-            if state.keys().revision() != key_revision {
-                subscribers.publish_keys(&events, state, flushes);
-            }
-            if state.consul().index() != consul_index {
-                subscribers.publish_consul(state, flushes);
-            }
+            let change = StateChange {
+                index: context.index,
+                command: &decoded.command,
+                events: &events,
+                state,
+                changed_keys: state.keys().revision() != key_revision,
+                changed_consul: state.consul().index() != consul_index,
+                is_leader: context.is_leader,
+            };
+            publish(&change, subscribers, listener, flushes);
             context.hooks.on_events(&events, state, context.now);
             if context.is_observed {
                 observed.extend_from_slice(&events);
@@ -112,7 +119,7 @@ impl Replica {
                 {
                     subscribers.attach(*session, sink);
                 }
-                sink.reply(id, Ok(&reply), state, now);
+                sink.reply(id, Ok(&reply), state, state.stamp());
                 flushes.add(sink);
             }
         }
@@ -187,7 +194,15 @@ impl Replica {
         if let Some(id) = meta.last_log_id() {
             self.advance(id);
         }
+        self.reset_listener();
         hooks.on_entry_applied(&self.state, was_in_grace_period);
+    }
+
+    /// Tells the listener to continue from the current state.
+    pub(crate) fn reset_listener(&mut self) {
+        if let Some(listener) = &mut self.listener {
+            listener.reset(self.applied.map_or(0, |id| id.index), &self.state);
+        }
     }
 
     /// Fails a request whose command was not applied on this node.
@@ -224,5 +239,27 @@ impl Replica {
             (count, items) = (count + 1, items + own);
         }
         (count, items)
+    }
+}
+
+/// Delivers the effects of a command to the subscribers and the listener.
+fn publish(
+    change: &StateChange<'_>,
+    subscribers: &mut Subscribers,
+    listener: &mut Option<Box<dyn StateListener>>,
+    flushes: &mut PendingFlushes,
+) {
+    let StateChange { events, state, .. } = *change;
+    for event in events {
+        subscribers.publish(event, state, state.stamp(), flushes);
+    }
+    if change.changed_keys {
+        subscribers.publish_keys(events, state, flushes);
+    }
+    if change.changed_consul {
+        subscribers.publish_consul(state, flushes);
+    }
+    if let Some(listener) = listener {
+        listener.applied(change, &mut LockWatches { subscribers, state });
     }
 }

@@ -191,6 +191,7 @@ pub(crate) fn frees(command: &Command<'_>) -> bool {
         Command::EndSession { .. }
         | Command::RevokeSession { .. }
         | Command::RevokeHold { .. }
+        | Command::Revoke { .. }
         | Command::ResumeSession { .. }
         | Command::MoveSession { .. }
         | Command::CollectNode { .. }

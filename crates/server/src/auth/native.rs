@@ -63,6 +63,8 @@ pub(crate) fn need(body: &Body) -> (Need<'_>, AuthorizationPoint) {
         Body::GetSession(_) | Body::ListSessions(_) => (Need::Everywhere(Right::Read), AfterRead),
         // Clients use this to check that their servers form one cluster. Other details are hidden.
         Body::ClusterStatus(_) => (Need::AnyRight, Now),
+        // Each route authorizes itself.
+        Body::Http(_) => (Need::Nothing, Now),
 
         Body::Revoke(revoke) => (Need::On(Right::Operate, &revoke.lock), InLog),
         Body::ForgetOnce(forget) => (Need::On(Right::Operate, &forget.name), InLog),

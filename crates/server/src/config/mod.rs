@@ -41,6 +41,8 @@ use crate::protocols::zookeeper::ZooKeeperSettings;
 const LISTEN: &str = "127.0.0.1:2379";
 const LISTEN_PEER: &str = "127.0.0.1:2380";
 const LOG_LEVEL: &str = "info";
+const HISTORY_BYTES: u64 = 64 << 20;
+const HISTORY_BYTES_MIN: u64 = 1 << 20;
 
 /// The configuration of a server.
 #[derive(Clone, Debug)]
@@ -87,6 +89,12 @@ pub struct ServerConfig {
     /// Whether to end sessions from a previous boot at startup. This is safe only if all clients
     /// run on the server's machine.
     pub ends_sessions_of_earlier_boots: bool,
+    /// Disk space for the lock history, in bytes. 0 turns the history off.
+    pub history_bytes_max: u64,
+    /// Prefixes of locks for which a long hold is not a problem.
+    pub long_holds_expected: Vec<String>,
+    /// Further host names under which the console is served without an access token.
+    pub http_names: Vec<String>,
     /// The settings of the ZooKeeper front end.
     pub zookeeper: ZooKeeperSettings,
     /// The settings of the etcd front end, or `None` if the etcd API is disabled.
@@ -121,6 +129,9 @@ impl ServerConfig {
             idle_timeout: IDLE_TIMEOUT,
             ends_when_idle_for: None,
             ends_sessions_of_earlier_boots: false,
+            history_bytes_max: HISTORY_BYTES,
+            long_holds_expected: Vec::new(),
+            http_names: Vec::new(),
             zookeeper,
             etcd: None,
             consul: ConsulSettings::default(),
@@ -137,6 +148,7 @@ impl ServerConfig {
             listen_unix: Some(socket),
             ends_when_idle_for: Some(ends_when_idle_for),
             ends_sessions_of_earlier_boots: true,
+            history_bytes_max: 0,
             ..Self::loopback(1, data_dir)
         }
     }
@@ -221,6 +233,9 @@ impl ServerConfig {
             idle_timeout: settings.idle_timeout.unwrap_or(IDLE_TIMEOUT),
             ends_when_idle_for: None,
             ends_sessions_of_earlier_boots: false,
+            history_bytes_max: settings.history_bytes_max.unwrap_or(HISTORY_BYTES),
+            long_holds_expected: settings.long_holds_expected.unwrap_or_default(),
+            http_names: settings.http_names.unwrap_or_default(),
             zookeeper,
             etcd: settings.etcd.unwrap_or(false).then(|| settings.etcd_keys.resolve()),
             consul,
@@ -277,6 +292,11 @@ impl ServerConfig {
         }
         if self.client_bytes_max == 0 {
             return Err(ConfigError::Zero { key: "client_bytes_max" });
+        }
+        if (1..HISTORY_BYTES_MIN).contains(&self.history_bytes_max) {
+            let value = self.history_bytes_max.to_string();
+            let reason = "expected at least \"1MiB\", or 0 to turn the history off".to_owned();
+            return Err(ConfigError::Place { key: "history_bytes_max", value, reason });
         }
         for (key, duration) in
             [("handshake_timeout", self.handshake_timeout), ("idle_timeout", self.idle_timeout)]

@@ -71,6 +71,14 @@ pub(crate) fn hosts(text: &str) -> Result<Vec<String>, String> {
     list(text).iter().map(|item| host(item)).collect()
 }
 
+/// Parses a comma-separated list of lock name prefixes.
+pub(crate) fn prefixes(text: &str) -> Result<Vec<String>, String> {
+    match text.contains('*') {
+        true => Err("expected prefixes without a wildcard, such as \"leader/\"".to_owned()),
+        false => Ok(list(text)),
+    }
+}
+
 pub(crate) fn boolean(text: &str) -> Result<bool, String> {
     text.parse().map_err(|_| "expected true or false".to_owned())
 }

@@ -10,7 +10,7 @@ use toml::de::{DeTable, DeValue};
 use super::layer::layer;
 use super::parse::{
     address, boolean, bytes, duration, duration_range, host, hosts, length, log_format, members,
-    network, number, path,
+    network, number, path, prefixes,
 };
 use super::{ConfigError, log_filter};
 use crate::protocols::consul::ConsulKeys;
@@ -78,6 +78,12 @@ layer! {
         free_space_bytes_min: u64 = bytes;
         /// Maximum session TTL that a client may request. Default: 24 h.
         ttl_max: Duration = duration;
+        /// Disk space for the lock history, in bytes. 0 turns the history off. Default: 64 MiB.
+        history_bytes_max: u64 = bytes;
+        /// Prefixes of locks that are meant to be held indefinitely, such as leader elections.
+        long_holds_expected: Vec<String> = prefixes;
+        /// Further host names under which the console is served without an access token.
+        http_names: Vec<String> = hosts;
     }
     sections {
         /// Settings of the ZooKeeper front end.

@@ -1,4 +1,5 @@
-//! HTTP endpoints on the native port: health, readiness, metrics and version.
+//! HTTP on the native port: health, readiness, metrics, the version, and the routes of other
+//! modules.
 //!
 //! HTTP runs on a dedicated thread and runtime, so that slow or numerous scrapers do not delay the
 //! node. The node's thread reads a connection's first bytes, then passes them and the socket to the
@@ -17,7 +18,7 @@ use axum::Router;
 use axum::body::{Body, HttpBody, to_bytes};
 use axum::extract::{Extension, RawQuery, State};
 use axum::http::{HeaderMap, Request, StatusCode, Uri, header};
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::{Buf, Bytes, BytesMut};
@@ -31,7 +32,7 @@ use lockkeeper_node::{NodeHandle, Unavailable};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use crate::auth::identity::Identity;
 use crate::net::call_memory::{CallMemory, ConnectionMemory, Exhausted, Urgency};
@@ -42,6 +43,7 @@ use crate::net::socket::{Stream, linger};
 use crate::scans::ScanQueue;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::prometheus_text;
+use crate::web::http::same_origin;
 
 pub(crate) mod http2;
 pub(crate) mod messages;
@@ -73,10 +75,14 @@ const QUEUED_MAX: usize = 128;
 /// How long an HTTP connection may be idle between two requests.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
+/// How long a scrape waits for the number of problems.
+const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Hands connections to the HTTP thread.
 #[derive(Clone, Debug)]
 pub(crate) struct Handle {
     sender: mpsc::Sender<HandedOver>,
+    pub(crate) runtime: tokio::runtime::Handle,
 }
 
 impl Handle {
@@ -108,6 +114,8 @@ pub(crate) struct Pages {
     pub(crate) checked: Router,
     /// Routes that perform their own authorization.
     pub(crate) api: Router,
+    /// The routes of the HTTP API and the console, which also perform their own authorization.
+    pub(crate) web: Router,
     /// Additional fields of the `/version` response.
     pub(crate) versions: Vec<(&'static str, &'static str)>,
 }
@@ -132,43 +140,51 @@ pub(crate) fn start(
     let (ended, has_ended) = oneshot::channel();
     let (sender, receiver) = mpsc::channel(QUEUED_MAX);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let scrapes = ScanQueue::default();
-    let (api, has_api) = (pages.api.clone(), pages.api.has_routes());
+    let (scrapes, handle) =
+        (ScanQueue::default(), Handle { sender, runtime: runtime.handle().clone() });
+    let (api, has_gateway) = (pages.api.clone().merge(pages.web.clone()), pages.api.has_routes());
     let without_api = router(AppState { node: rules.node.clone(), metrics, scrapes }, pages, rules);
-    let router = without_api.clone().merge(api);
-    let with_api = has_api.then(|| router.clone());
+    let router = without_api.clone().merge(api).layer(from_fn(same_origin));
+    let routers = Routers { with_api: router.clone(), without_api, has_gateway };
     thread::Builder::new().name("http".to_owned()).spawn(move || {
         runtime.block_on(async {
             tokio::select! {
-                () = serve(receiver, &memory, request_timeout, with_api, without_api) => {}
+                () = serve(receiver, &memory, request_timeout, routers) => {}
                 _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
             }
         });
         drop(runtime);
         let _ = ended.send(());
     })?;
-    Ok((Handle { sender }, has_ended, router))
+    Ok((handle, has_ended, router))
 }
 
-/// Serves each connection in a task. `with_api` is `None` if no front end has an HTTP API.
+/// The routes for client ports, and for ports that serve only health checks and metrics.
+struct Routers {
+    with_api: Router,
+    without_api: Router,
+    /// Whether a front end has an HTTP API, whose calls a client may cancel.
+    has_gateway: bool,
+}
+
+/// Serves each connection in a task.
 async fn serve(
     mut receiver: mpsc::Receiver<HandedOver>,
     memory: &Arc<ClientMemory>,
     request_timeout: Duration,
-    with_api: Option<Router>,
-    without_api: Router,
+    routers: Routers,
 ) {
     while let Some(mut handed_over) = receiver.recv().await {
         let mut http = http1::Builder::new();
         // Simple health checkers half-close after sending a GET. For other methods, a half-close
         // means that the client has cancelled the request.
         let may_half_close = handed_over.read.starts_with(b"GET ");
-        let with_api = with_api.as_ref().filter(|_| handed_over.has_api);
+        let has_gateway = routers.has_gateway && handed_over.has_api;
         // The mode applies to the whole connection, so API calls must not follow such a request.
-        http.half_close(may_half_close).keep_alive(!may_half_close || with_api.is_none());
+        http.half_close(may_half_close).keep_alive(!may_half_close || !has_gateway);
         http.max_buf_size(HTTP_HEADER_BYTES_MAX);
         let client = Client(std::mem::take(&mut handed_over.identities).into());
-        let router = with_api.unwrap_or(&without_api);
+        let router = if handed_over.has_api { &routers.with_api } else { &routers.without_api };
         let Ok(connection) = Connection::new(handed_over, request_timeout) else { continue };
         let exemptions = Extension(Arc::clone(&connection.exemptions));
         let address = client.address();
@@ -346,6 +362,9 @@ async fn metrics(State(state): State<AppState>, headers: HeaderMap) -> Response 
     let accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
     let is_openmetrics =
         accepted.into_iter().any(|types| types.contains("application/openmetrics-text"));
+    // A slow analysis must not fail the scrape, which then has the previous counts.
+    let problems = state.metrics.problems.clone();
+    let _ = timeout(ANALYSIS_TIMEOUT, tokio::spawn(async move { problems.refresh().await })).await;
     let scrape = state.scrapes.run(move || match is_openmetrics {
         true => state.metrics.encode(),
         false => prometheus_text::from_openmetrics(&state.metrics.encode()),
@@ -356,7 +375,7 @@ async fn metrics(State(state): State<AppState>, headers: HeaderMap) -> Response 
 
 async fn not_found() -> (StatusCode, &'static str) {
     const PATHS: &str = "not found; available paths: /livez, /readyz, /health, /metrics and \
-                         /version\n";
+                         /version. Client ports also serve the console at / and /api/v1\n";
     (StatusCode::NOT_FOUND, PATHS)
 }
 

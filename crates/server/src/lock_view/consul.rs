@@ -1,6 +1,6 @@
 //! Presents acquired Consul keys as Lockkeeper locks. Consul has no queue, so they have no waiters.
 
-use lockkeeper_core::{ConsulHolder, EndReason, LossReason, Mode, SessionId, Stamp, StateMachine};
+use lockkeeper_core::{Mode, SessionId, Stamp, StateMachine};
 use lockkeeper_wire::native as wire;
 
 use crate::net::limits::LOCK_PATH_BYTES_MAX;
@@ -56,38 +56,4 @@ fn hold(state: &StateMachine, name: &str, now: Stamp) -> Option<wire::Hold> {
         proven: state.proved_id(session).unwrap_or_default(),
         ..wire::Hold::default()
     })
-}
-
-/// Returns the lock events of the latest command, for the locks that match `is_watched`.
-pub(crate) fn events(
-    state: &StateMachine,
-    is_watched: impl Fn(&str) -> bool,
-) -> Vec<wire::WatchEvent> {
-    let mut events = Vec::new();
-    for change in state.consul().changes().iter().filter(|change| change.before != change.after) {
-        if change.key.len() > LOCK_PATH_BYTES_MAX || !is_watched(&change.key) {
-            continue;
-        }
-        let event = |kind: &str, holder: ConsulHolder| wire::WatchEvent {
-            event: kind.to_owned(),
-            lock: change.key.to_string(),
-            kind: wire::lock::Kind::Consul.into(),
-            session: holder.session().0,
-            token: holder.token,
-            stamp_ms: state.stamp().0,
-            held_ms: state.stamp().0.saturating_sub(holder.since.0),
-            owner: convert::owner_of(state, holder.session()),
-            proven: state.proved_id(holder.session()).unwrap_or_default(),
-            ..wire::WatchEvent::default()
-        };
-        let reason = |ended: EndReason| convert::loss_reason(LossReason::SessionEnded(ended));
-        events.extend(change.before.map(|holder| match change.ended {
-            Some(ended) => {
-                wire::WatchEvent { reason: reason(ended).into(), ..event("lost", holder) }
-            }
-            None => event("released", holder),
-        }));
-        events.extend(change.after.map(|holder| event("granted", holder)));
-    }
-    events
 }

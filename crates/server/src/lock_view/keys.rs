@@ -9,21 +9,28 @@ use lockkeeper_core::{
 };
 use lockkeeper_wire::native as wire;
 
+use super::entries::{Description, Holders};
 use crate::net::limits::{LOCK_CHILDREN_SCANNED_MAX, LOCK_PATH_BYTES_MAX};
 use crate::protocols::native::convert::{self, ListSpace, count, wire_mode};
 
 /// Looks up an etcd lock. Returns `None` if its queue is empty.
 pub(crate) fn lock(state: &StateMachine, name: &str, list_max: usize) -> Option<wire::Lock> {
     let queue = queue(state, name);
-    let (first, waiters) = queue.split_first()?;
+    let (holders, waiters) = queue.split_at(count_holders(&queue));
+    holders.first()?;
     let waiters_shown = waiters.iter().zip(1..).take(list_max);
+    let waiters_shown = waiters_shown.map(|(key, position)| waiter(state, name, key, position));
+    let space = &mut ListSpace::default();
+    let holds = holders.iter().take(list_max.max(1)).map(|key| hold(state, name, key));
+    let holds = holds.take_while(|hold| space.fits(hold)).collect();
     Some(wire::Lock {
         name: name.to_owned(),
-        holds: vec![hold(state, name, first)],
-        hold_count: 1,
-        waiters: waiters_shown.map(|(key, position)| waiter(state, name, key, position)).collect(),
+        holds,
+        hold_count: count(holders.len()),
+        waiters: waiters_shown.take_while(|waiter| space.fits(waiter)).collect(),
         waiter_count: count(waiters.len()),
         kind: wire::lock::Kind::Etcd.into(),
+        same_name: Vec::new(),
     })
 }
 
@@ -45,10 +52,11 @@ pub(crate) fn add_to(session: &mut wire::Session, space: &mut ListSpace, state: 
         let Some(name) = lock_of(key, lease) else { continue };
         let queue = queue(state, name);
         steps = steps.saturating_sub(queue.len());
-        let Some((own, position)) = queue.iter().zip(0..).find(|(own, _)| own.lease == lease)
+        let Some((own, position)) = queue.iter().zip(1_u32..).find(|(own, _)| own.key == *key)
         else {
             continue;
         };
+        let position = position.saturating_sub(count(count_holders(&queue)));
         let fits = if position == 0 {
             let hold = hold(state, name, own);
             let fits = space.fits(&hold);
@@ -71,8 +79,10 @@ pub(crate) fn add_to(session: &mut wire::Session, space: &mut ListSpace, state: 
 /// that is too long for listings and watch events does not count as a lock.
 pub(crate) fn lock_of(key: &[u8], lease: SessionId) -> Option<&str> {
     let (name, last) = std::str::from_utf8(key).ok()?.rsplit_once('/')?;
-    // The Lock service adds a suffix when a lease acquires the same lock again.
-    let last = last.split_once('.').map_or(last, |(lease, _)| lease);
+    // The Lock service adds `.N` when a lease acquires a lock again, and the etcd backend adds
+    // `-N`.
+    let separators: &[char] = if lease.0 == 0 { &['.'] } else { &['.', '-'] };
+    let last = last.split_once(separators).map_or(last, |(lease, _)| lease);
     let is_lease = match lease {
         // A key copied without its lease, as by `etcdctl make-mirror`, blocks the lock permanently.
         SessionId(0) => (14..=16).contains(&last.len()) && u64::from_str_radix(last, 16).is_ok(),
@@ -88,6 +98,27 @@ pub(crate) fn queue(state: &StateMachine, name: &str) -> Vec<Arc<KeyVersion>> {
     keys.retain(|key| lock_of(&key.key, key.lease) == Some(name));
     keys.sort_by_key(|key| key.created);
     keys
+}
+
+/// Counts the keys at the start of a queue that hold the lock.
+pub(crate) fn count_holders(queue: &[Arc<KeyVersion>]) -> usize {
+    let mut holders = Holders::default();
+    for mode in queue.iter().map(|key| mode(key)) {
+        if !holders.admits(mode) {
+            break;
+        }
+        holders.add(mode);
+    }
+    holders.count
+}
+
+fn mode(key: &KeyVersion) -> Mode {
+    Description::parse(&key.value).map_or(Mode::Exclusive, |it| it.mode())
+}
+
+fn owner(state: &StateMachine, key: &KeyVersion) -> Option<wire::Owner> {
+    let described = Description::parse(&key.value).map(Description::into_owner);
+    described.or_else(|| convert::owner_of(state, key.lease))
 }
 
 /// Returns whether [`queue`] would visit too many keys for the node's thread.
@@ -110,8 +141,8 @@ fn hold(state: &StateMachine, name: &str, key: &KeyVersion) -> wire::Hold {
         lock: name.to_owned(),
         session: key.lease.0,
         token: key.created.cast_unsigned(),
-        mode: Some(wire_mode(Mode::Exclusive)),
-        owner: convert::owner_of(state, key.lease),
+        mode: Some(wire_mode(mode(key))),
+        owner: owner(state, key),
         ttl_ms: convert::lease_ms(state, key.lease),
         proven: state.proved_id(key.lease).unwrap_or_default(),
         ..wire::Hold::default()
@@ -122,9 +153,9 @@ fn waiter(state: &StateMachine, name: &str, key: &KeyVersion, position: u32) -> 
     wire::Waiter {
         lock: name.to_owned(),
         session: key.lease.0,
-        mode: Some(wire_mode(Mode::Exclusive)),
+        mode: Some(wire_mode(mode(key))),
         place: position,
-        owner: convert::owner_of(state, key.lease),
+        owner: owner(state, key),
         proven: state.proved_id(key.lease).unwrap_or_default(),
         ..wire::Waiter::default()
     }

@@ -1,6 +1,147 @@
-//! Presents the locks of ZooKeeper, etcd and Consul clients as Lockkeeper locks.
+//! One view of the locks of all protocols.
+//!
+//! A lock is identified by its protocol and its name. For each protocol, the view needs the lock
+//! names in order, the contenders of one lock, and the entries of one session.
+
+use lockkeeper_core::{SessionId, Stamp, StateMachine};
+use lockkeeper_wire::native::{self as wire, lock::Kind};
+
+use crate::net::limits::{LOCK_CHILDREN_SCANNED_MAX, SHORT_RESPONSE_ITEMS_MAX};
+use crate::protocols::native::convert::{self, ListSpace};
 
 pub(crate) mod consul;
-pub(crate) mod key_events;
+pub(crate) mod entries;
 pub(crate) mod keys;
+pub(crate) mod same_name;
 pub(crate) mod znodes;
+
+/// All protocols. If several have a lock with one name, a lookup by name returns the first.
+pub(crate) const KINDS: [Kind; 4] = [Kind::Native, Kind::Zookeeper, Kind::Etcd, Kind::Consul];
+
+/// The state at one time.
+#[derive(Clone, Copy)]
+pub(crate) struct Locks<'a> {
+    pub(crate) state: &'a StateMachine,
+    /// The time up to which durations are measured.
+    pub(crate) now: Stamp,
+}
+
+impl<'a> Locks<'a> {
+    /// Iterates in order over the names that start with `prefix` and sort after `after`.
+    pub(crate) fn names(
+        self,
+        kind: Kind,
+        prefix: &'a str,
+        after: Option<&'a str>,
+    ) -> Box<dyn Iterator<Item = &'a str> + 'a> {
+        let state = self.state;
+        match kind {
+            Kind::Native => Box::new(state.lock_names(prefix, after)),
+            Kind::Zookeeper => Box::new(znodes::paths(state.tree(), prefix, after).map(|it| &**it)),
+            Kind::Etcd => Box::new(keys::names(state, prefix, after).into_iter()),
+            Kind::Consul => Box::new(consul::names(state, prefix, after)),
+        }
+    }
+
+    /// Returns a lock that is in use, with its first holder and at most `list_max` holders and
+    /// waiters.
+    pub(crate) fn get(self, kind: Kind, name: &str, list_max: usize) -> Option<wire::Lock> {
+        let (Self { state, now }, space) = (self, &mut ListSpace::default());
+        match kind {
+            Kind::Native => Some(convert::lock(
+                &state.lock(name, list_max)?,
+                list_max.max(1),
+                space,
+                state,
+                now,
+            )),
+            Kind::Zookeeper => {
+                let lock = znodes::lock(state.tree(), name, list_max)?;
+                Some(convert::znode_lock(&lock, space, state, now))
+            }
+            Kind::Etcd => keys::lock(state, name, list_max),
+            Kind::Consul => consul::lock(state, name, now),
+        }
+    }
+
+    /// Looks up a lock of any protocol.
+    pub(crate) fn find(self, name: &str, list_max: usize) -> Option<wire::Lock> {
+        KINDS.into_iter().find_map(|kind| self.get(kind, name, list_max))
+    }
+
+    /// Returns whether [`Self::find`] would take too long for the node's thread.
+    pub(crate) fn is_long(state: &StateMachine, name: &str, list_max: usize) -> bool {
+        let items = state.lock(name, 0).map_or(0, |it| it.hold_count.max(it.waiter_count));
+        // Finding the holder of a ZooKeeper lock requires scanning its contenders.
+        name.starts_with('/')
+            || items.min(list_max) > SHORT_RESPONSE_ITEMS_MAX
+            || (items == 0 && keys::is_long_queue(state, name))
+    }
+
+    /// Returns the session of each waiter of a lock, with the start of its wait if that is stored.
+    pub(crate) fn waiters(self, kind: Kind, name: &str) -> Vec<(SessionId, Option<Stamp>)> {
+        let state = self.state;
+        match kind {
+            Kind::Native => {
+                let waiters = state.lock(name, usize::MAX).into_iter().flat_map(|it| it.waiters);
+                waiters.map(|it| (it.session, Some(it.since))).collect()
+            }
+            Kind::Zookeeper => {
+                let lock = znodes::lock(state.tree(), name, LOCK_CHILDREN_SCANNED_MAX);
+                let waiters = lock.into_iter().flat_map(|it| it.waiters);
+                waiters.map(|it| (it.session, Some(it.since))).collect()
+            }
+            Kind::Etcd => {
+                let queue = keys::queue(state, name);
+                queue[keys::count_holders(&queue)..].iter().map(|key| (key.lease, None)).collect()
+            }
+            Kind::Consul => Vec::new(),
+        }
+    }
+
+    /// Returns a session with the locks of all protocols that it holds or waits for.
+    pub(crate) fn session(self, id: SessionId) -> Option<wire::Session> {
+        let (Self { state, now }, space) = (self, &mut ListSpace::default());
+        let mut session = convert::session(&state.session(id)?, space, state, now);
+        convert::add_recipe_locks(&mut session, space, state, now);
+        keys::add_to(&mut session, space, state);
+        consul::add_to(&mut session, space, state, now);
+        Some(session)
+    }
+
+    /// Lists up to `count_max` locks in name order, each with its first holder. Locks with the same
+    /// name are always on the same page.
+    pub(crate) fn page(
+        self,
+        (prefix, after): (&'a str, Option<&'a str>),
+        count_max: usize,
+        is_shown: impl Fn(&str) -> bool,
+    ) -> wire::Locks {
+        let mut names = KINDS.map(|kind| (kind, self.names(kind, prefix, after).peekable()));
+        let (mut page, mut space) = (wire::Locks::default(), ListSpace::default());
+        let mut steps = LOCK_CHILDREN_SCANNED_MAX;
+        while let Some(name) = names.iter_mut().filter_map(|(_, it)| it.peek().copied()).min() {
+            let kinds = names.each_mut().map(|(kind, it)| it.next_if_eq(&name).map(|_| *kind));
+            if !is_shown(name) {
+                page.hidden = true;
+                continue;
+            }
+            page.more = page.locks.len() >= count_max || steps == 0;
+            if page.more {
+                break;
+            }
+            // Only an etcd lock lists its first waiter.
+            let get = |kind| self.get(kind, name, usize::from(kind == Kind::Etcd));
+            let locks: Vec<_> = kinds.into_iter().flatten().filter_map(get).collect();
+            page.more = !locks.iter().all(|lock| space.fits(lock));
+            if page.more {
+                break;
+            }
+            for lock in locks.iter().filter(|lock| lock.kind() != Kind::Native) {
+                steps = steps.saturating_sub((lock.hold_count + lock.waiter_count) as usize);
+            }
+            page.locks.extend(locks);
+        }
+        page
+    }
+}

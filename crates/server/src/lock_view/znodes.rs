@@ -12,12 +12,14 @@
 //! Only the clients know how many permits a semaphore has. Clients join its queue one at a time, so
 //! every client except the last one is known to hold a permit.
 //!
-//! A Curator writer that also acquires the read lock has a second child with the same number.
+//! A Curator writer that also acquires the read lock has a second child with the same number. A
+//! request of Lockkeeper's ZooKeeper backend has three children, which count as one contender.
 
 use std::sync::Arc;
 
 use lockkeeper_core::{Mode, Revision, SessionId, Stamp, Tree, sequence_number};
 
+use super::entries::{Description, Holders};
 use crate::net::limits::{
     CHILD_NAME_BYTES_MAX, LISTED_MAX, LOCK_CHILDREN_SCANNED_MAX, LOCK_PATH_BYTES_MAX,
 };
@@ -44,8 +46,6 @@ pub(crate) struct RecipeLock<'a> {
     /// The lock's waiters, oldest first. The list is truncated to the requested length.
     pub(crate) waiters: Vec<Contender<'a>>,
     pub(crate) waiter_count: usize,
-    /// The number of children that were scanned.
-    pub(crate) steps: usize,
 }
 
 /// A child znode in a lock queue.
@@ -58,6 +58,8 @@ pub(crate) struct Contender<'a> {
     /// The fencing token: the revision that created the znode.
     pub(crate) token: Revision,
     pub(crate) since: Stamp,
+    /// The znode's data.
+    pub(crate) value: &'a [u8],
 }
 
 /// A session's position in a lock's queue.
@@ -87,64 +89,60 @@ pub(crate) fn paths<'a>(
 /// Returns the lock at `path`, with at most `list_max` holders and at most `list_max` waiters.
 /// Returns `None` if the lock's queue is empty.
 pub(crate) fn lock<'a>(tree: &'a Tree, path: &'a str, list_max: usize) -> Option<RecipeLock<'a>> {
-    find(tree, path, (list_max.max(1), list_max))
+    if path.len() > LOCK_PATH_BYTES_MAX {
+        return None;
+    }
+    let holder_count = count_holders(tree, path)?;
+    let unscanned = tree.line_len(path).saturating_sub(LOCK_CHILDREN_SCANNED_MAX);
+    let all = || requests(tree.line(path).take(LOCK_CHILDREN_SCANNED_MAX));
+    let contender = |path| contender(tree, path);
+    Some(RecipeLock {
+        path,
+        holders: all().take(holder_count.min(list_max.max(1))).filter_map(contender).collect(),
+        holder_count,
+        waiters: all().skip(holder_count).take(list_max).filter_map(contender).collect(),
+        waiter_count: all().count() + unscanned - holder_count,
+    })
 }
 
-/// Returns the lock at `path`, listing only its first holder.
-pub(crate) fn lock_with_first_holder<'a>(tree: &'a Tree, path: &'a str) -> Option<RecipeLock<'a>> {
-    find(tree, path, (1, 0))
-}
-
-/// How a lock queue changed when a child znode was created or deleted.
-#[derive(Debug, PartialEq)]
-pub(crate) struct QueueChange<'a> {
-    /// Whether the child holds the lock, or held it before its deletion.
-    pub(crate) holds: bool,
-    /// The 1-based position among the waiters, if the created child has to wait.
-    pub(crate) position: u32,
-    /// The children that acquired the lock as a result of the deletion.
-    pub(crate) granted: Vec<Contender<'a>>,
-}
-
-/// Returns how the lock at `path` changed when `child` was created or deleted. Returns `None` if
-/// the child was created but has already been deleted.
-pub(crate) fn queue_change<'a>(
+/// Iterates over all contenders of the lock at `path`, with their paths.
+pub(crate) fn contenders<'a>(
     tree: &'a Tree,
     path: &'a str,
-    child: &str,
-    has_come: bool,
-) -> Option<QueueChange<'a>> {
-    let queue = || tree.line(path).map(|other| &**other);
-    let first = queue().next();
-    let count = first.map_or(0, |first| count_holders(tree, path, first));
-    if has_come {
-        tree.node(child)?;
-        let holds = queue().take(count).any(|other| other == child);
-        let position = u32::try_from(tree.line_len(path) - count).unwrap_or(u32::MAX);
-        return Some(QueueChange { holds, position, granted: Vec::new() });
-    }
-    let order = |path| (split(path).1, path);
-    let before = queue().take(count + 1).take_while(|other| order(*other) < order(child)).count();
-    let has_same_number = |other: &&str| split(other).1 == split(child).1;
-    let own = mode(child);
-    let shares_lock = |other: &str| own != Mode::Exclusive && mode(other) == own;
-    let holds = queue().take(before).all(|other| has_same_number(&other) || shares_lock(other));
-    // The number of children that already held the lock.
-    let held_before = match (holds, first) {
-        (false, _) => before,
-        (true, Some(first))
-            if own != Mode::Exclusive && (shares_lock(first) || has_same_number(&first)) =>
-        {
-            count
+) -> impl Iterator<Item = (&'a Arc<str>, Contender<'a>)> {
+    requests(tree.line(path)).filter_map(|path| Some((path, contender(tree, path)?)))
+}
+
+/// Selects one child for each request in a queue.
+fn requests<'a>(
+    children: impl Iterator<Item = &'a Arc<str>>,
+) -> impl Iterator<Item = &'a Arc<str>> {
+    let mut children = children.peekable();
+    std::iter::from_fn(move || {
+        loop {
+            let path = children.next()?;
+            if is_request(path, children.peek().map(|next| &***next)) {
+                return Some(path);
+            }
         }
-        (true, _) => queue().take(count).take_while(has_same_number).count(),
-    };
-    let granted = tree.line(path).take(count).skip(held_before).take(LISTED_MAX);
-    Some(QueueChange {
-        holds,
-        position: 0,
-        granted: granted.filter_map(|path| contender(tree, path)).collect(),
     })
+}
+
+/// Returns whether a child represents a request. `next` is the child that follows it.
+///
+/// Lockkeeper's ZooKeeper backend creates `_c_UUID-lock-N`, `_c_HEX__READ__N` or `_c_HEX__WRIT__N`,
+/// and `_c_HEX__lock__N`. The second of these represents the request.
+pub(crate) fn is_request(path: &str, next: Option<&str>) -> bool {
+    fn id<'a>(path: &'a str, kinds: &[&str]) -> Option<&'a str> {
+        let stem = split(path).0.rsplit('/').next()?.strip_prefix("_c_")?;
+        kinds.iter().find_map(|kind| stem.strip_suffix(kind))
+    }
+    let is_last = id(path, &["__lock__"]).is_some_and(|id| id.len() == 32);
+    let is_first = id(path, &["-lock-"]).is_some_and(|uuid| {
+        let hex = next.and_then(|next| id(next, &["__READ__", "__WRIT__"]));
+        hex.is_some_and(|hex| uuid.bytes().filter(|byte| *byte != b'-').eq(hex.bytes()))
+    });
+    !is_first && !is_last
 }
 
 /// Returns the session's znodes that are in a lock queue.
@@ -167,10 +165,15 @@ pub(crate) fn session_entries<'a>(tree: &'a Tree, session: SessionId) -> Vec<Que
             return None;
         }
         let path = parent(child).filter(|path| path.len() <= LOCK_PATH_BYTES_MAX)?;
-        let holder_count = count_holders(tree, path, tree.line(path).next()?);
-        let before = tree.line(path).take(steps).position(|other| **other == **child);
-        steps = steps.saturating_sub(holder_count + before.unwrap_or(steps) + 1);
-        let position = (before? + 1).saturating_sub(holder_count);
+        let holder_count = count_holders(tree, path)?;
+        let up_to = |other: &&Arc<str>| (split(other).1, *other) <= (split(child).1, child);
+        let queue = requests(tree.line(path).take(steps)).take_while(up_to);
+        let (before, last) = queue.enumerate().last()?;
+        steps = steps.saturating_sub(holder_count + before + 1);
+        if last != child {
+            return None;
+        }
+        let position = (before + 1).saturating_sub(holder_count);
         let position = (position > 0).then(|| u32::try_from(position).unwrap_or(u32::MAX));
         Some(QueueEntry { path, contender: contender(tree, child)?, position })
     };
@@ -180,55 +183,30 @@ pub(crate) fn session_entries<'a>(tree: &'a Tree, session: SessionId) -> Vec<Que
     entries
 }
 
-fn find<'a>(
-    tree: &'a Tree,
-    path: &'a str,
-    (holders_max, waiters_max): (usize, usize),
-) -> Option<RecipeLock<'a>> {
-    if path.len() > LOCK_PATH_BYTES_MAX {
-        return None;
+/// Counts the holders, which are the first requests of the queue. Returns `None` if it is empty.
+fn count_holders(tree: &Tree, path: &str) -> Option<usize> {
+    let (mut holders, mut first) = (Holders::default(), None);
+    for child in requests(tree.line(path).take(LOCK_CHILDREN_SCANNED_MAX)) {
+        let (number, mode) = (split(child).1, contender(tree, child)?.mode);
+        if *first.get_or_insert(number) != number && !holders.admits(mode) {
+            break;
+        }
+        holders.add(mode);
     }
-    let all = tree.line_len(path);
-    let first = tree.line(path).next()?;
-    let holder_count = count_holders(tree, path, first);
-    let contender = |path: &'a Arc<str>| contender(tree, path);
-    let listed = holder_count.min(holders_max);
-    let waiters = tree.line(path).skip(holder_count).take(waiters_max);
-    Some(RecipeLock {
-        path,
-        holders: tree.line(path).take(listed).filter_map(contender).collect(),
-        holder_count,
-        waiters: waiters.filter_map(contender).collect(),
-        waiter_count: all.saturating_sub(holder_count),
-        steps: holder_count + 1,
-    })
+    first.map(|_| holders.count)
 }
 
-/// Counts the holders, which are the first children of the queue.
-fn count_holders(tree: &Tree, path: &str, first: &str) -> usize {
-    let queue = || tree.line(path).take(LOCK_CHILDREN_SCANNED_MAX);
-    let (_, number) = split(first);
-    let has_same_number = |path: &&Arc<str>| split(path).1 == number;
-    let mode = if queue().take_while(has_same_number).any(|path| mode(path) == Mode::Exclusive) {
-        Mode::Exclusive
-    } else {
-        mode(first)
-    };
-    match mode {
-        Mode::Exclusive => queue().take_while(has_same_number).count(),
-        shared => queue().take_while(|path| self::mode(path) == shared).count(),
-    }
-}
-
-fn contender<'a>(tree: &'a Tree, path: &'a Arc<str>) -> Option<Contender<'a>> {
-    let stat = tree.node(path)?.stat;
+pub(crate) fn contender<'a>(tree: &'a Tree, path: &'a Arc<str>) -> Option<Contender<'a>> {
+    let node = tree.node(path)?;
+    let (stat, value) = (node.stat, node.data.unwrap_or_default());
     let name = path.rsplit('/').next()?;
     Some(Contender {
         name: cut(name),
         session: stat.ephemeral_owner?,
-        mode: mode(path),
+        mode: Description::parse(value).map_or_else(|| mode(path), |it| it.mode()),
         token: stat.czxid,
         since: stat.ctime,
+        value,
     })
 }
 
@@ -352,36 +330,16 @@ mod tests {
     }
 
     #[test]
-    fn deleting_a_child_grants_the_lock_to_the_next_waiters() {
-        let (read, write) = ("_c_a-__READ__", "_c_b-__WRIT__");
-        let gone = |stems: &[(&str, u32)], at: usize| {
-            let names = named(stems);
-            let mut state = directory(&names);
-            let child = format!("/l/{}", names[at]);
-            let (session, ids) = (SessionId(99), Vec::new());
-            let ops = vec![TreeOp::Delete { path: &child, version: -1 }];
-            let delete = Command::Tree { session, connection: 0, ids, enforce_quota: false, ops };
-            apply(&mut state, 9, &delete);
-            let QueueChange { holds, granted, .. } =
-                queue_change(state.tree(), "/l", &child, false).unwrap();
-            (holds, granted.iter().map(|contender| contender.session.0).collect::<Vec<_>>())
+    fn three_children_of_a_backend_request_are_one_contender() {
+        let stems = |kind| {
+            [format!("_c_{UUID}-lock-"), format!("_c_{HEX}{kind}"), format!("_c_{HEX}__lock__")]
         };
-        let mixed = [(read, 1), (read, 2), (write, 3), (read, 4), (read, 5), (write, 6)];
-        assert_eq!(gone(&mixed, 0), (true, vec![]), "another reader still holds the lock");
-        assert_eq!(gone(&mixed[1..], 0), (true, vec![2]));
-        assert_eq!(gone(&mixed[2..], 0), (true, vec![2, 3]));
-        assert_eq!(
-            gone(&mixed, 2),
-            (false, vec![4, 5]),
-            "the queued writer was blocking these readers"
-        );
-        assert_eq!(gone(&mixed, 4), (false, vec![]));
-        assert_eq!(gone(&mixed, 5), (false, vec![]));
-        assert_eq!(gone(&mixed[..1], 0), (true, vec![]));
-        // A writer that also holds the read lock has two children.
-        let both = [(write, 4), (read, 4), (read, 5)];
-        assert_eq!(gone(&both, 0), (true, vec![3]));
-        assert_eq!(gone(&both, 1), (true, vec![]));
+        let queue = |kinds: [&'static str; 2]| {
+            let stems = kinds.map(stems).concat();
+            shown(&named(&stems.iter().map(String::as_str).zip(1..).collect::<Vec<_>>()))
+        };
+        assert_eq!(queue(["__WRIT__", "__READ__"]), (vec![2], vec![5]));
+        assert_eq!(queue(["__READ__", "__READ__"]), (vec![2, 5], vec![]));
     }
 
     /// When a Curator writer also acquires the read lock, its second child is not sequential and is
@@ -417,6 +375,7 @@ mod tests {
             mode: Mode::Exclusive,
             token: stat.czxid,
             since: stat.ctime,
+            value: b"",
         };
         assert_eq!(view.waiters, [second]);
         assert_eq!(view.holders[0].name.len(), CHILD_NAME_BYTES_MAX, "the name is truncated");

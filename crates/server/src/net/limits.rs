@@ -226,10 +226,6 @@ pub(crate) const UNREAD_CHANGES_MAX: usize = 128;
 /// A child list is cached only if it has at least this many children.
 pub(crate) const CACHED_CHILDREN_MIN: usize = 64;
 
-/// Maximum number of lock znodes that are tracked for logging ZooKeeper lock events. Once the limit
-/// is reached, acquisitions of additional locks are not logged.
-pub(crate) const LOCK_LOG_CHILDREN_MAX: usize = 200_000;
-
 /// Maximum number of child znodes that one query about ZooKeeper locks scans. Children that were
 /// not scanned are reported as waiters.
 pub(crate) const LOCK_CHILDREN_SCANNED_MAX: usize = 100_000;

@@ -32,6 +32,7 @@ pub(crate) struct LockMetrics {
     handover_seconds: Family<HandoverLabels, Histogram, fn() -> Histogram>,
     lost: Family<LossLabels, Counter>,
     refused: Family<RejectionLabels, Counter>,
+    name_collisions: Counter,
     commit_seconds: Histogram,
     ttl_seconds: Histogram,
     /// The total memory limit for all clients.
@@ -150,6 +151,7 @@ impl LockMetrics {
             handover_seconds: Family::new_with_constructor(commits),
             lost: Family::default(),
             refused: Family::default(),
+            name_collisions: Counter::default(),
             commit_seconds: commits(),
             ttl_seconds: Histogram::new(LEASES),
             memory: Arc::new(ClientMemory::new(client_bytes_max)),
@@ -184,6 +186,11 @@ impl LockMetrics {
             self.handover_seconds.clone(),
         );
         registry.register("lost", "Holds that ended without a release", self.lost.clone());
+        registry.register(
+            "name_collisions",
+            "Grants of a lock whose name was also held through another protocol",
+            self.name_collisions.clone(),
+        );
         registry.register("refused", "Requests rejected by this node", self.refused.clone());
         registry.register(
             "raft_commit_seconds",
@@ -260,6 +267,16 @@ impl LockMetrics {
         }
     }
 
+    /// Counts a lost hold of a ZooKeeper, etcd or Consul lock.
+    pub(crate) fn count_loss(&self, lock: &str, reason: &'static str) {
+        let class = self.class(&mut self.table.lock(), lock.trim_start_matches('/')).name.clone();
+        self.lost.get_or_create(&LossLabels { class, reason }).inc();
+    }
+
+    pub(crate) fn count_collision(&self) {
+        self.name_collisions.inc();
+    }
+
     /// Counts a rejected request. `code` is a native protocol error code.
     pub(crate) fn count_rejection(&self, code: &'static str) {
         self.refused.get_or_create(&RejectionLabels { code }).inc();
@@ -332,6 +349,10 @@ impl LockMetrics {
         let name = if has_own_class { name } else { OTHER };
         if !classes.contains_key(name) {
             classes.insert(name.into(), Class::new(name));
+            // Prometheus sees no increase in the first value of a series.
+            for reason in ["expired", "revoked", "forced"] {
+                drop(self.lost.get_or_create(&LossLabels { class: name.to_owned(), reason }));
+            }
         }
         classes.get_mut(name).expect("the class was just inserted")
     }

@@ -25,6 +25,7 @@ use prometheus_client::registry::Registry;
 
 use super::histogram::seconds;
 use super::lock_metrics::{ClassQueues, LockMetrics};
+use crate::inspect::ProblemMetrics;
 use crate::net::connections::Connections;
 
 /// All metrics of a server.
@@ -32,6 +33,7 @@ pub(crate) struct Metrics {
     registry: Registry,
     /// Metrics without the prefix `lockkeeper`.
     unprefixed: Registry,
+    pub(crate) problems: ProblemMetrics,
 }
 
 impl Metrics {
@@ -40,6 +42,7 @@ impl Metrics {
         connections: Arc<Connections>,
         locks: Arc<LockMetrics>,
         clock: Arc<dyn Clock>,
+        problems: ProblemMetrics,
         collectors: Vec<Box<dyn Collector>>,
     ) -> Self {
         let mut registry = Registry::with_prefix("lockkeeper");
@@ -47,11 +50,12 @@ impl Metrics {
         registry.register("build", "Server build information", version);
         locks.register(&mut registry);
         registry.register_collector(Box::new(NodeCollector { node, connections, locks, clock }));
+        registry.register_collector(Box::new(problems.clone()));
         let mut unprefixed = Registry::default();
         for collector in collectors {
             unprefixed.register_collector(collector);
         }
-        Self { registry, unprefixed }
+        Self { registry, unprefixed, problems }
     }
 
     /// Encodes all metrics in the OpenMetrics text format.
@@ -226,20 +230,21 @@ pub(crate) fn encode_gauge<V: EncodeGaugeValue>(
     gauge.encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)
 }
 
-struct Writer<'a>(DescriptorEncoder<'a>);
+/// Encodes metrics during a scrape.
+pub(crate) struct Writer<'a>(pub(crate) DescriptorEncoder<'a>);
 
 impl Writer<'_> {
     fn gauge(&mut self, name: &str, help: &str, value: u64) -> fmt::Result {
         encode_gauge(&mut self.0, name, help, value)
     }
 
-    fn counter(&mut self, name: &str, help: &str, value: u64) -> fmt::Result {
+    pub(crate) fn counter(&mut self, name: &str, help: &str, value: u64) -> fmt::Result {
         let counter = ConstCounter::new(value);
         counter.encode(self.0.encode_descriptor(name, help, None, counter.metric_type())?)
     }
 
     /// Encodes one gauge per label value.
-    fn gauges<V: EncodeGaugeValue + Copy>(
+    pub(crate) fn gauges<V: EncodeGaugeValue + Copy>(
         &mut self,
         name: &str,
         help: &str,

@@ -23,7 +23,7 @@ fn health_checks_are_served_on_the_native_port() {
         ("/readyz", "200 OK", "ok\n"),
         ("/health", "200 OK", r#"{"health":"true"}"#),
         ("/version", "200 OK", r#"{"lockkeeper":""#),
-        ("/", "404 Not Found", "/metrics"),
+        ("/", "403 Forbidden", "http_names"),
     ] {
         let response = get(&server, path);
         assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{path}: {response}");
@@ -204,8 +204,15 @@ fn metrics_record_handover_time_by_cause() {
     }
     releasing.request(3, RequestBody::Release(Release { acquire: 2 }));
     leaving.request(3, RequestBody::EndSession(EndSession::default()));
-    revoked
-        .request(3, RequestBody::Revoke(Revoke { lock: "revoke".to_owned(), if_token, now: true }));
+    revoked.request(
+        3,
+        RequestBody::Revoke(Revoke {
+            lock: "revoke".to_owned(),
+            if_token,
+            now: true,
+            reason: String::new(),
+        }),
+    );
     let names = ["release", "disconnect", "revoke", "expiry"];
     for name in names {
         let labels = format!("{{class=\"{name}\",cause=\"{name}\"}}");

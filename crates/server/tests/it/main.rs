@@ -14,4 +14,5 @@ mod large_responses;
 mod lifecycle;
 mod load;
 mod sessions;
+mod web;
 mod zookeeper;

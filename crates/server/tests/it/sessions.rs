@@ -256,8 +256,9 @@ fn revoking_a_lock_requires_the_current_fencing_token_and_notifies_the_holder() 
     holder.open(fresh_id());
     let token = holder.acquire(2, "a");
     let mut operator = server.connect();
-    let revoke =
-        |if_token, now| RequestBody::Revoke(Revoke { lock: "a".to_owned(), if_token, now });
+    let revoke = |if_token, now| {
+        RequestBody::Revoke(Revoke { lock: "a".to_owned(), if_token, now, reason: String::new() })
+    };
 
     operator.request(1, revoke(token - 1, false));
     let refused = operator.rejection(1);
@@ -299,7 +300,10 @@ fn confirm(client: &mut Client, id: u64, acquire: u64) -> Result<u64, Code> {
 }
 
 fn get_lock(client: &mut Client, id: u64, lock: &str) -> wire::Lock {
-    client.request(id, RequestBody::GetLock(GetLock { lock: lock.to_owned(), list_max: 0 }));
+    client.request(
+        id,
+        RequestBody::GetLock(GetLock { lock: lock.to_owned(), list_max: 0, with_same_name: false }),
+    );
     match client.response(id) {
         Body::Lock(lock) => lock,
         other => panic!("{other:?}"),

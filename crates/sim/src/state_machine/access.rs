@@ -49,6 +49,7 @@ impl Model {
             Command::RevokeHold { if_token, .. } | Command::ForgetOnce { if_token, .. } => {
                 if_token.0
             }
+            Command::Revoke { revocation, .. } => return self.sender(&(*revocation).into()),
             Command::TrustOnce => 0,
             _ => return None,
         };
@@ -120,7 +121,10 @@ impl Model {
                 };
                 return self.is_used.then(|| (client(session.0), Right::Write, lock));
             }
-            Command::RevokeHold { lock, .. } => (Right::Operate, (*lock).to_owned()),
+            Command::RevokeHold { lock, .. }
+            | Command::Revoke {
+                revocation: lockkeeper_core::Revocation::Hold { lock, .. }, ..
+            } => (Right::Operate, (*lock).to_owned()),
             Command::ForgetOnce { name, .. } => (Right::Operate, (*name).to_owned()),
             Command::RevokeSession { .. } | Command::TrustOnce => {
                 (Right::Operate, EVERY_NAME.to_owned())

@@ -118,7 +118,11 @@ impl Clients {
             true => Token(rng.below(20)),
             false => rng.pick(&holds).token,
         };
-        Command::RevokeHold { lock, if_token, now: rng.one_in(2) }
+        let revocation = lockkeeper_core::Revocation::Hold { lock, if_token, now: rng.one_in(2) };
+        match if_token.0.is_multiple_of(2) {
+            true => revocation.into(),
+            false => Command::Revoke { revocation, reason: "stuck" },
+        }
     }
 
     /// Generates a new request, which is either delivered now or delayed.

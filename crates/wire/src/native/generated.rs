@@ -11,7 +11,7 @@ pub struct Request {
     pub floor: u64,
     #[prost(
         oneof = "request::Body",
-        tags = "10, 11, 12, 13, 14, 20, 21, 22, 23, 24, 25, 26, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52"
+        tags = "10, 11, 12, 13, 14, 20, 21, 22, 23, 24, 25, 26, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53"
     )]
     pub body: ::core::option::Option<request::Body>,
 }
@@ -97,6 +97,8 @@ pub mod request {
         GetAccess(super::GetAccess),
         #[prost(message, tag = "52")]
         RevokeSessionsOf(super::RevokeSessionsOf),
+        #[prost(message, tag = "53")]
+        Http(super::HttpRequest),
     }
 }
 /// A message from server to client. A reply has the ID of its request. Session events have ID 0, and
@@ -107,7 +109,7 @@ pub struct Response {
     pub id: u64,
     #[prost(
         oneof = "response::Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 50"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 40, 41, 50"
     )]
     pub body: ::core::option::Option<response::Body>,
 }
@@ -166,6 +168,9 @@ pub mod response {
         /// Watch events.
         #[prost(message, tag = "40")]
         WatchEvent(super::WatchEvent),
+        /// The reply to HttpRequest.
+        #[prost(message, tag = "41")]
+        Http(super::HttpResponse),
         /// The server is about to close the connection, and gives a human-readable reason.
         #[prost(message, tag = "50")]
         Goodbye(super::Goodbye),
@@ -1257,6 +1262,9 @@ pub struct GetLock {
     /// 1,000.
     #[prost(uint32, tag = "2")]
     pub list_max: u32,
+    /// Also fill in `Lock.same_name`.
+    #[prost(bool, tag = "3")]
+    pub with_same_name: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Lock {
@@ -1272,6 +1280,10 @@ pub struct Lock {
     pub waiter_count: u32,
     #[prost(enumeration = "lock::Kind", tag = "6")]
     pub kind: i32,
+    /// The locks of other protocols that users would expect to be this lock, such as `/deploy` and
+    /// `deploy/.lock` for `deploy`. They are independent of it. Each lists only its first holder.
+    #[prost(message, repeated, tag = "7")]
+    pub same_name: ::prost::alloc::vec::Vec<Lock>,
 }
 /// Nested message and enum types in `Lock`.
 pub mod lock {
@@ -1327,7 +1339,8 @@ pub mod lock {
     }
 }
 /// Lists locks of all kinds that have holders or waiters, in name order. For the next page, set
-/// `after` to the last name.
+/// `after` to the last name. Locks of several kinds with one name are always on the same page, which
+/// can therefore exceed `count_max` by two.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListLocks {
     #[prost(string, tag = "1")]
@@ -1554,7 +1567,7 @@ pub struct WatchEvent {
     /// The client's authenticated identity. See `Hold.proven`.
     #[prost(string, tag = "12")]
     pub proven: ::prost::alloc::string::String,
-    /// The kind of lock. For etcd locks, `waited_ms` and `held_ms` are unknown and set to 0.
+    /// The kind of lock. For etcd locks, `waited_ms` and `held_ms` are 0 if they are unknown.
     #[prost(enumeration = "lock::Kind", tag = "13")]
     pub kind: i32,
 }
@@ -1569,13 +1582,41 @@ pub struct Revoke {
     pub if_token: u64,
     #[prost(bool, tag = "3")]
     pub now: bool,
+    /// At most 256 bytes. From feature level 1, the lock history records it.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeSession {
     #[prost(fixed64, tag = "1")]
     pub session: u64,
     #[prost(bool, tag = "2")]
     pub now: bool,
+    /// See `Revoke.reason`.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+/// Executes a request of the HTTP API or the console with this connection's identity. The response
+/// is HttpResponse. Older servers respond with BAD_REQUEST.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HttpRequest {
+    /// `GET` or `POST`.
+    #[prost(string, tag = "1")]
+    pub method: ::prost::alloc::string::String,
+    /// The path and the query, such as `/api/v1/explain?name=deploy`.
+    #[prost(string, tag = "2")]
+    pub target: ::prost::alloc::string::String,
+    #[prost(bytes = "vec", tag = "3")]
+    pub body: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HttpResponse {
+    #[prost(uint32, tag = "1")]
+    pub status: u32,
+    #[prost(message, repeated, tag = "2")]
+    pub headers: ::prost::alloc::vec::Vec<Label>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub body: ::prost::alloc::vec::Vec<u8>,
 }
 /// Revokes the next batch of an identity's sessions in ID order, each as with RevokeSession. The
 /// response is RevokedSessions. Repeating the request is safe. Older servers respond with

@@ -20,9 +20,11 @@ pub(crate) async fn run(global: &Global, command: SessionCommand) -> Result<u8, 
     match command {
         SessionCommand::Ls { max } => list(global, &client, max).await?,
         SessionCommand::Show { id } => show(global, &client, id).await?,
-        SessionCommand::End { id: Some(id), consent, .. } => end(&client, id, consent).await?,
+        SessionCommand::End { id: Some(id), consent, reason, .. } => {
+            end(&client, id, consent, &reason).await?
+        }
         // The argument parser requires an identity if there is no session ID.
-        SessionCommand::End { id: None, identity, consent } => {
+        SessionCommand::End { id: None, identity, consent, .. } => {
             end_all(&client, &identity.unwrap_or_default(), consent).await?;
         }
     }
@@ -133,7 +135,12 @@ fn items(session: &SessionDetails) -> Result<(), Failure> {
     if all > shown { output::line(format!("  … and {} more", all - shown)) } else { Ok(()) }
 }
 
-async fn end(client: &Client, id: SessionId, consent: Confirmation) -> Result<(), Failure> {
+async fn end(
+    client: &Client,
+    id: SessionId,
+    consent: Confirmation,
+    reason: &str,
+) -> Result<(), Failure> {
     let session = find(client, id).await?;
     print_text(&session)?;
     let (held, ttl) = (count(session.holds.len() as u64, "lock"), seconds(session.ttl));
@@ -157,7 +164,7 @@ async fn end(client: &Client, id: SessionId, consent: Confirmation) -> Result<()
     if !confirm(consent, "End this session?")? {
         return Ok(());
     }
-    client.admin().revoke_session(id, consent.now).await?;
+    client.admin().revoke_session_with_reason(id, consent.now, reason).await?;
     output::line(if is_immediate { "ended" } else { "asked to end" })
 }
 

@@ -15,22 +15,27 @@ use crate::output::text::{
 };
 use crate::output::{self, Rows};
 
-pub(crate) async fn run(global: &Global, flags: Who) -> Result<u8, Failure> {
+/// Rejects a name that is probably a mistake.
+pub(super) fn check_name(name: &str) -> Result<(), Failure> {
     // A name with a leading slash is the znode path of a ZooKeeper lock.
-    if !flags.name.starts_with('/') && flags.name.split('/').any(str::is_empty) {
+    if !name.starts_with('/') && name.split('/').any(str::is_empty) {
         let what = format!(
-            "invalid lock name {:?}: it has an empty segment (is a shell variable unset?)",
-            flags.name
+            "invalid lock name {name:?}: it has an empty segment (is a shell variable unset?)"
         );
         return Err(Failure::new(Reason::BadRequest, what));
     }
+    Ok(())
+}
+
+pub(crate) async fn run(global: &Global, flags: Who) -> Result<u8, Failure> {
+    check_name(&flags.name)?;
     let client = Target::of(global)?.connect_for_query(global).await?;
-    let lock = client.admin().lock(&flags.name, flags.max).await?;
+    let locks = client.admin().locks_named(&flags.name, flags.max).await?;
+    let lock = locks.first().filter(|lock| lock.name == flags.name);
     let is_held = lock.as_ref().is_some_and(|lock| lock.holder_count > 0);
     let grace_notice = if is_held { None } else { restore_grace::query(&client).await };
     match (global.output, &lock) {
-        (Output::Json, Some(lock)) => output::document(&json::Lock::from(lock))?,
-        (Output::Json, None) => output::document(&json::Lock::free(&flags.name))?,
+        (Output::Json, _) => output::document(&json::Lock::named(&flags.name, &locks))?,
         (Output::Table, Some(lock)) => print_text(lock)?,
         (Output::Table, None) if grace_notice.is_some() => {
             output::line(format!("{} has no holder", Printable(&flags.name)))?;
@@ -42,7 +47,29 @@ pub(crate) async fn run(global: &Global, flags: Who) -> Result<u8, Failure> {
     if let (Output::Table, Some(grace_notice)) = (global.output, grace_notice) {
         output::line(grace_notice)?;
     }
+    if global.output == Output::Table {
+        print_same_name(&flags.name, &locks[usize::from(lock.is_some())..])?;
+    }
     Ok(0)
+}
+
+/// Warns about the locks of other protocols that users would expect to be the lock `name`.
+fn print_same_name(name: &str, others: &[LockInfo]) -> Result<(), Failure> {
+    for (lock, hold) in others.iter().filter_map(|lock| Some((lock, lock.holders.first()?))) {
+        let (kind, holder) = (json::Kind::from(lock.protocol), json::Holder::from(hold).client());
+        output::line(format!(
+            "note: the separate {kind} lock {} is held by {holder}",
+            Printable(&lock.name)
+        ))?;
+    }
+    if others.is_empty() {
+        return Ok(());
+    }
+    output::line(format!(
+        "  Locks of different protocols do not exclude each other. To share {} with those clients, \
+         use a zookeeper://, etcd:// or consul:// URL of this cluster.",
+        Printable(name)
+    ))
 }
 
 fn print_text(lock: &LockInfo) -> Result<(), Failure> {

@@ -26,6 +26,8 @@ pub(super) fn owner(holding: &HoldOptions) -> Owner {
         Some(program) => program_name(program),
         None => "lockkeeper".to_owned(),
     };
+    // `explain` uses this label to find deadlocks between nested commands.
+    owner.labels.extend(text::enclosing_session().map(|id| ("parent".to_owned(), id.to_string())));
     owner
 }
 

@@ -70,7 +70,8 @@ pub(crate) async fn run_dev(global: &Global, flags: args::Dev) -> Result<u8, Fai
             "lockkeeper: development server started; its data is deleted when it exits.\n\
              \x20 In another terminal:\n\
              \x20   export LOCKKEEPER_URL=lockkeeper://{url}\n\
-             \x20   lockkeeper lock hello -- sleep 10"
+             \x20   lockkeeper lock hello -- sleep 10\n\
+             \x20 Console: http://{url}/"
         ))?;
         if let Some(address) = server.address_of("zookeeper_listen") {
             eprint(&format!("\x20 For ZooKeeper clients: {address}"))?;

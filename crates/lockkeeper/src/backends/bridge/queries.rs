@@ -143,6 +143,7 @@ fn view<E: Backend>(get: &native::GetLock, queue: &LockQueue, listed: &Listed) -
         native::Waiter { waited_ms, owner, place: position, ..of }
     };
     Body::Lock(native::Lock {
+        same_name: Vec::new(),
         name: get.lock.clone(),
         hold_count: listed.counts.0,
         waiter_count: listed.counts.1,

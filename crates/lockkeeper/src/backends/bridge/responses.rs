@@ -99,6 +99,7 @@ pub(super) fn unsupported<E: Backend>(body: &RequestBody) -> Body {
         | RequestBody::ForgetOnce(_) => "run-once jobs",
         RequestBody::TrustOnces(_) => "`once trust`",
         RequestBody::ListLocks(_) => "listing locks",
+        RequestBody::Http(_) => "`explain`, `history` and the console",
         RequestBody::Watch(_) => "watches",
         RequestBody::Revoke(_) => "revoking locks",
         RequestBody::GetSession(_)

@@ -202,7 +202,7 @@ mod tests {
             listen_peer: Some("127.0.0.1:0".to_owned()),
             ..NodeConfig::new(2, directory.path().to_owned())
         };
-        let node = start::start(config, Environment::system()).await.unwrap();
+        let node = start::start(config, Environment::system(), None).await.unwrap();
         let (consensus, vote) = (&node.consensus, VoteOf::new_committed(2, 1));
         let entries = (0..6).map(|index| EntryOf::new(log_id(2, index), Payload::Blank)).collect();
         let append = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };

@@ -4,12 +4,13 @@ use std::iter::Peekable;
 use std::vec::IntoIter;
 
 use lockkeeper_core::{
-    EndReason, Event, HoldView, LockName, LockView, LossReason, Mode, Number, Owner, OwnerRef,
-    SessionId, SessionView, Stamp, StateMachine, Token, WaiterView,
+    EndReason, HoldView, LockName, LockView, LossReason, Mode, Number, Owner, OwnerRef, SessionId,
+    SessionView, Stamp, StateMachine, Token, WaiterView,
 };
 use lockkeeper_wire::native as wire;
 use prost::Message;
 
+use crate::lock_view::entries::Description;
 use crate::lock_view::znodes::{self, Contender, RecipeLock};
 use crate::net::limits::SESSION_PART_BYTES;
 
@@ -227,6 +228,7 @@ pub(crate) fn lock(
         waiters: waiters.take_while(|waiter| space.fits(waiter)).collect(),
         waiter_count: count(view.waiter_count),
         kind: wire::lock::Kind::Native.into(),
+        same_name: Vec::new(),
     }
 }
 
@@ -249,6 +251,7 @@ pub(crate) fn znode_lock(
         waiters: waiters.take_while(|waiter| space.fits(waiter)).collect(),
         waiter_count: count(lock.waiter_count),
         kind: wire::lock::Kind::Zookeeper.into(),
+        same_name: Vec::new(),
     }
 }
 
@@ -267,13 +270,18 @@ fn znode_hold(
         mode: Some(wire_mode(contender.mode)),
         since_stamp_ms: contender.since.0,
         held_ms: now.0.saturating_sub(contender.since.0),
-        owner: owner_of(state, contender.session),
+        owner: znode_owner(contender, state),
         ttl_ms: lease_ms(state, contender.session),
         is_revoked: state.lease(contender.session).is_some_and(|lease| lease.is_revoked),
         znode: contender.name.to_owned(),
         proven: state.proved_id(contender.session).unwrap_or_default(),
         ..wire::Hold::default()
     }
+}
+
+fn znode_owner(contender: &Contender<'_>, state: &StateMachine) -> Option<wire::Owner> {
+    let described = Description::parse(contender.value).map(Description::into_owner);
+    described.or_else(|| owner_of(state, contender.session))
 }
 
 fn znode_waiter(
@@ -290,7 +298,7 @@ fn znode_waiter(
         since_stamp_ms: contender.since.0,
         waited_ms: now.0.saturating_sub(contender.since.0),
         place: position,
-        owner: owner_of(state, contender.session),
+        owner: znode_owner(contender, state),
         znode: contender.name.to_owned(),
         proven: state.proved_id(contender.session).unwrap_or_default(),
         ..wire::Waiter::default()
@@ -362,61 +370,8 @@ pub(crate) fn add_recipe_locks(
     }
 }
 
-/// Converts a state machine event to a watch event. Returns `None` if the event is not about a
-/// lock.
-pub(crate) fn watch_event(
-    event: &Event,
-    state: &StateMachine,
-    now: Stamp,
-) -> Option<wire::WatchEvent> {
-    let mut shown = wire::WatchEvent { stamp_ms: now.0, ..wire::WatchEvent::default() };
-    let (kind, lock, session, number) = match event {
-        Event::Queued { lock, session, number, place: position } => {
-            shown.place = *position;
-            ("queued", lock, session, number)
-        }
-        Event::Granted { lock, session, number, token, waited_ms, mode: _ } => {
-            shown.token = token.0;
-            shown.waited_ms = waited_ms.unwrap_or(0);
-            ("granted", lock, session, number)
-        }
-        Event::Released { lock, session, number, token, held_ms } => {
-            shown.token = token.0;
-            shown.held_ms = *held_ms;
-            ("released", lock, session, number)
-        }
-        Event::Cancelled { lock, session, number, waited_ms, ended } => {
-            shown.waited_ms = *waited_ms;
-            shown.reason = ended.map_or("", end_reason).to_owned();
-            ("cancelled", lock, session, number)
-        }
-        Event::Revoked { lock, session, number, token } => {
-            shown.token = token.0;
-            ("revoked", lock, session, number)
-        }
-        Event::Lost { lock, session, number, token, held_ms, reason } => {
-            shown.token = token.0;
-            shown.held_ms = *held_ms;
-            shown.reason = loss_reason(*reason).to_owned();
-            ("lost", lock, session, number)
-        }
-        Event::SessionOpened { .. }
-        | Event::SessionEnded { .. }
-        | Event::SessionRevoked { .. }
-        | Event::SessionMoved { .. }
-        | Event::Node { .. } => return None,
-    };
-    shown.event = kind.to_owned();
-    shown.lock = lock.to_string();
-    shown.session = session.0;
-    shown.acquire = number.0;
-    shown.owner = owner_of(state, *session);
-    shown.proven = state.proved_id(*session).unwrap_or_default();
-    Some(shown)
-}
-
 pub(crate) fn owner_of(state: &StateMachine, session: SessionId) -> Option<wire::Owner> {
-    state.owner(session).map(owner)
+    state.recent_owner(session).map(owner)
 }
 
 fn owner(owner: &Owner) -> wire::Owner {

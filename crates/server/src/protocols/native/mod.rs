@@ -39,17 +39,18 @@ use crate::net::listeners::{ListenAddress, ListenerSpec, Tls};
 use crate::net::tls::Versions;
 use crate::scans::ScanQueue;
 use crate::telemetry::lock_metrics::LockMetrics;
+use crate::web::Web;
 
 mod access;
+pub(crate) mod cluster;
 mod connection;
 pub(crate) mod convert;
 pub(crate) mod error;
 mod identity_sessions;
-mod once;
+pub(crate) mod once;
 mod operators;
 mod outbox;
-mod queries;
-mod recipe_watches;
+pub(crate) mod queries;
 mod requests;
 mod watch_pacer;
 
@@ -85,6 +86,7 @@ fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
         idle_timeout: config.idle_timeout,
         frame_timeout: config.frame_timeout,
         metrics: Arc::clone(metrics),
+        web: Some(Arc::clone(context.web)),
         ..Native::new((*node).clone(), config.node.ttl_max).with_clock(clock)
     })
 }
@@ -110,8 +112,8 @@ pub struct Native {
     pub(crate) pages: Arc<tokio::sync::Semaphore>,
     /// Runs long queries one at a time.
     pub(crate) scans: ScanQueue,
-    /// The watches that may match ZooKeeper or etcd locks.
-    pub(crate) recipe_watches: Arc<RecipeWatches>,
+    /// Serves the HTTP API and the console over this protocol.
+    pub(crate) web: Option<Arc<Web>>,
     /// The clock used to compute how long locks have been held or awaited. Without a clock,
     /// durations are measured up to the timestamp of the latest log entry, which can be hours old
     /// in an idle cluster.
@@ -136,7 +138,7 @@ impl Native {
             access_log: Arc::default(),
             invitation: Arc::default(),
             scans: ScanQueue::default(),
-            recipe_watches: Arc::default(),
+            web: None,
             clock: None,
         }
     }
@@ -207,7 +209,7 @@ impl std::fmt::Debug for Native {
 }
 
 pub(crate) use access::Invitation;
-pub(crate) use recipe_watches::RecipeWatches;
+pub(crate) use outbox::event_body;
 pub(crate) use watch_pacer::WatchPacer;
 
 pub(crate) use convert::{end_reason, hold, loss_reason, wire_mode};

@@ -194,12 +194,12 @@ pub(super) fn begun(begun: &Begun) -> Body {
 }
 
 /// Looks up the run-once record of a key.
-pub(super) fn one(state: &StateMachine, name: &str, now: Stamp) -> Option<wire::Once> {
+pub(crate) fn one(state: &StateMachine, name: &str, now: Stamp) -> Option<wire::Once> {
     let history = state.once_history(name).into_iter().map(past_run).collect();
     Some(wire::Once { history, ..once(state.once(name)?, now) })
 }
 
-pub(super) fn page(
+pub(crate) fn page(
     state: &StateMachine,
     list: &wire::ListOnces,
     now: Stamp,
@@ -231,7 +231,7 @@ pub(super) fn page(
     }
 }
 
-fn once(view: OnceView, now: Stamp) -> wire::Once {
+pub(crate) fn once(view: OnceView, now: Stamp) -> wire::Once {
     let is_overdue = view.is_overdue(now);
     let state = match view.status {
         OnceStatus::Running => once::State::Running,

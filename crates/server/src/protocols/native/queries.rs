@@ -4,12 +4,11 @@
 //! separate thread from a copy of the state. They run one at a time per server and per connection,
 //! and only after the client has read most earlier responses.
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use lockkeeper_core::{FeatureLevel, Number, Refusal, Secret, SessionId, Stamp, StateMachine};
-use lockkeeper_node::{Clock, NodeHandle, Unavailable};
+use lockkeeper_core::{Number, Refusal, Secret, SessionId, Stamp, StateMachine};
+use lockkeeper_node::{Clock, NodeHandle};
 use lockkeeper_wire::native::{self as wire, response::Body};
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 
@@ -19,14 +18,13 @@ use super::error::{self, ErrorBody, Subject};
 use super::once;
 use super::outbox::{self, Outbox};
 use crate::auth::Caller;
-use crate::lock_view::znodes;
-use crate::lock_view::{consul, keys};
+use crate::lock_view::Locks;
 use crate::net::limits::{
-    LISTED_DEFAULT, LISTED_MAX, LOCK_CHILDREN_SCANNED_MAX, LOCK_PATH_BYTES_MAX, PAGE_DEFAULT,
-    PAGE_MAX, SHORT_RESPONSE_ITEMS_MAX,
+    LISTED_DEFAULT, LISTED_MAX, LOCK_PATH_BYTES_MAX, PAGE_DEFAULT, PAGE_MAX,
+    SHORT_RESPONSE_ITEMS_MAX,
 };
-use crate::protocols::etcd::KeySpace;
 use crate::scans::ScanQueue;
+use crate::web::{self, Web};
 
 type ResponseResult = Result<Body, ErrorBody>;
 
@@ -94,6 +92,7 @@ pub(super) struct Queries {
     all: ScanQueue,
     pages: Arc<Semaphore>,
     clock: Option<Arc<dyn Clock>>,
+    web: Option<Arc<Web>>,
 }
 
 /// A connection's permit for a long query, held until the response is in the outbox.
@@ -109,7 +108,8 @@ impl Queries {
     pub(super) fn new(native: &Native, outbox: &Arc<Outbox>) -> Self {
         let (node, outbox, all) = (native.node.clone(), Arc::clone(outbox), native.scans.clone());
         let pages = Arc::clone(&native.pages);
-        Self { node, outbox, own: ScanQueue::default(), all, pages, clock: native.clock.clone() }
+        let (clock, web) = (native.clock.clone(), native.web.clone());
+        Self { node, outbox, own: ScanQueue::default(), all, pages, clock, web }
     }
 
     /// Returns the current time for computing durations. `newest` is the latest log entry's
@@ -127,15 +127,22 @@ impl Queries {
                  etcd or ZooKeeper client"
             )));
         }
-        let name = get.lock.clone();
-        let is_long = |state: &StateMachine| {
-            let items = state.lock(&name, 0).map_or(0, |it| it.hold_count.max(it.waiter_count));
-            // Finding the holder of a ZooKeeper lock requires scanning its contenders.
-            name.starts_with('/')
-                || items.min(list_max) > SHORT_RESPONSE_ITEMS_MAX
-                || (items == 0 && keys::is_long_queue(state, &name))
+        let (name, with_same_name) = (get.lock.clone(), get.with_same_name);
+        let is_long =
+            |state: &StateMachine| with_same_name || Locks::is_long(state, &name, list_max);
+        let caller = Arc::clone(self.outbox.caller());
+        let query = move |state: &StateMachine, now| {
+            let (locks, name) = (Locks { state, now }, get.lock);
+            let mut found = match with_same_name {
+                true => locks.named(&name, (list_max, 0), |name| caller.may_see(state, name)),
+                false => Vec::from_iter(locks.find(&name, list_max)),
+            };
+            let lock = match found.first() {
+                Some(first) if first.name == name => found.remove(0),
+                _ => wire::Lock { name, ..wire::Lock::default() },
+            };
+            wire::Lock { same_name: found, ..lock }
         };
-        let query = move |state: &StateMachine, now| one_lock(state, now, &get.lock, list_max);
         let (mut lock, permit) = self.query(is_long, query).await?;
         let leases = self.leases(lock.holds.iter().map(|hold| hold.session).collect()).await;
         let build = move || {
@@ -149,7 +156,8 @@ impl Queries {
         let count_max = clamp_count(list.count_max, PAGE_DEFAULT, PAGE_MAX);
         let caller = Arc::clone(self.outbox.caller());
         let query = move |state: &StateMachine, now| {
-            let page = page_of_locks(state, now, &list, count_max, &caller);
+            let range = (&*list.prefix, Some(&*list.after).filter(|after| !after.is_empty()));
+            let page = Locks { state, now }.page(range, count_max, |it| caller.may_see(state, it));
             let holds = page.locks.iter().flat_map(|lock| &lock.holds);
             let holders = holds.map(|hold| hold.session).collect();
             (page, holders)
@@ -170,14 +178,7 @@ impl Queries {
                 || state.keys().of_lease(session).next().is_some()
                 || state.consul().held_count(session) > SHORT_RESPONSE_ITEMS_MAX
         };
-        let query = move |state: &StateMachine, now| {
-            let mut space = ListSpace::default();
-            let mut found = convert::session(&state.session(session)?, &mut space, state, now);
-            convert::add_recipe_locks(&mut found, &mut space, state, now);
-            keys::add_to(&mut found, &mut space, state);
-            consul::add_to(&mut found, &mut space, state, now);
-            Some(found)
-        };
+        let query = move |state: &StateMachine, now| Locks { state, now }.session(session);
         let (found, permit) = self.query(is_long, query).await?;
         let Some(mut found) = found else {
             return Err(error::not_found(format!(
@@ -225,6 +226,17 @@ impl Queries {
         let query = move |state: &StateMachine, now| once::page(state, &list, now, &caller);
         let (page, permit) = self.query(|_| true, query).await?;
         self.respond(id, permit, move || Body::Onces(page)).await
+    }
+
+    /// Serves a request of the HTTP API or the console. It counts as a long query.
+    pub(super) async fn http(self, id: u64, request: wire::HttpRequest) -> Result<(), ErrorBody> {
+        let web = self.web.as_ref().ok_or_else(|| error::bad_request(wire::UNKNOWN_REQUEST))?;
+        let _turn = self.own.turn().await;
+        self.outbox.wait_for_long_response().await;
+        let request = web::Request::new(&request.method, &request.target, request.body);
+        let response = web.respond(Arc::clone(self.outbox.caller()), request).await;
+        self.outbox.respond(id, Body::Http(response.into()));
+        Ok(())
     }
 
     /// Runs `query` on a state that includes everything committed before the request. A long query
@@ -307,87 +319,7 @@ fn add_leases(holds: &mut [wire::Hold], leases: &Leases) {
     }
 }
 
-/// Looks up a lock of any protocol. An unused lock is reported as free.
-fn one_lock(state: &StateMachine, now: Stamp, name: &str, list_max: usize) -> wire::Lock {
-    if let Some(view) = state.lock(name, list_max) {
-        return convert::lock(&view, list_max, &mut ListSpace::default(), state, now);
-    }
-    // A native lock's name is never a path.
-    match znodes::lock(state.tree(), name, list_max) {
-        Some(recipe) => convert::znode_lock(&recipe, &mut ListSpace::default(), state, now),
-        None => {
-            let free = || wire::Lock { name: name.to_owned(), ..wire::Lock::default() };
-            keys::lock(state, name, list_max)
-                .or_else(|| consul::lock(state, name, now))
-                .unwrap_or_else(free)
-        }
-    }
-}
-
-/// Lists the locks of all protocols by name. An etcd or Consul lock is omitted if another lock has
-/// the same name.
-fn page_of_locks(
-    state: &StateMachine,
-    now: Stamp,
-    list: &wire::ListLocks,
-    count_max: usize,
-    caller: &Caller,
-) -> wire::Locks {
-    let after = (!list.after.is_empty()).then_some(list.after.as_str());
-    let hidden = Cell::new(false);
-    let is_shown = |name: &str| {
-        let is_shown = caller.may_see(state, name);
-        hidden.set(hidden.get() || !is_shown);
-        is_shown
-    };
-    let natives = state.locks_where(&list.prefix, after, count_max + 1, is_shown);
-    let mut natives = natives.into_iter().peekable();
-    let paths = znodes::paths(state.tree(), &list.prefix, after);
-    let mut paths = paths.filter(|path| is_shown(path)).peekable();
-    let key_locks = keys::names(state, &list.prefix, after);
-    let mut key_locks = key_locks.into_iter().filter(|name| is_shown(name)).peekable();
-    let consul_locks = consul::names(state, &list.prefix, after);
-    let mut consul_locks = consul_locks.filter(|name| is_shown(name)).peekable();
-    let (mut locks, mut space, mut steps) =
-        (Vec::new(), ListSpace::default(), LOCK_CHILDREN_SCANNED_MAX);
-    loop {
-        let native = natives.peek().map(|native| &*native.name);
-        let path = paths.peek().map(|path| &***path);
-        let next = [native, path, key_locks.peek().copied(), consul_locks.peek().copied()];
-        let Some(name) = next.into_iter().flatten().min() else {
-            return wire::Locks { locks, more: false, hidden: hidden.get() };
-        };
-        let (is_native, is_path) = (native == Some(name), path == Some(name));
-        if locks.len() == count_max || steps == 0 {
-            return wire::Locks { locks, more: true, hidden: hidden.get() };
-        }
-        let mut of_one = ListSpace::default();
-        let key_lock = key_locks.next_if(|key_lock| *key_lock == name);
-        let consul_lock = consul_locks.next_if(|consul_lock| *consul_lock == name);
-        let lock = if is_native {
-            natives.next().map(|view| convert::lock(&view, 1, &mut of_one, state, now))
-        } else if is_path {
-            paths.next().and_then(|path| {
-                let recipe = znodes::lock_with_first_holder(state.tree(), path)?;
-                steps = steps.saturating_sub(recipe.steps);
-                Some(convert::znode_lock(&recipe, &mut of_one, state, now))
-            })
-        } else {
-            let lock = key_lock.and_then(|name| keys::lock(state, name, 1));
-            let entry_count = lock.as_ref().map_or(0, |lock| lock.waiter_count as usize + 1);
-            steps = steps.saturating_sub(entry_count);
-            lock
-        };
-        let lock = lock.or_else(|| consul::lock(state, consul_lock?, now));
-        let Some(lock) = lock else { continue };
-        if !space.fits(&lock) {
-            return wire::Locks { locks, more: true, hidden: hidden.get() };
-        }
-        locks.push(lock);
-    }
-}
-
-fn page_of_sessions(
+pub(crate) fn page_of_sessions(
     state: &StateMachine,
     now: Stamp,
     list: &wire::ListSessions,
@@ -402,100 +334,6 @@ fn page_of_sessions(
         .map(|view| convert::session(view, &mut ListSpace::default(), state, now));
     let sessions: Vec<_> = listed.take_while(|session| space.fits(session)).collect();
     wire::Sessions { more: sessions.len() < found.len(), sessions }
-}
-
-/// Returns the cluster status as this node sees it. This is the only query that works without a
-/// quorum, because operators need the status most when the quorum is lost.
-///
-/// A client without read permission on all names gets only the fields needed to check that its
-/// servers belong to one cluster.
-pub(super) async fn cluster_status(
-    node: &NodeHandle,
-    caller: &Caller,
-    key_bytes_max: Option<u64>,
-    probe: bool,
-) -> ResponseResult {
-    let mut cluster = whole_cluster_status(node);
-    if node.query(|state, _| caller.may_see_all(state)) {
-        if probe {
-            let down = node.unreachable_members().await;
-            cluster.members.iter_mut().for_each(|it| it.is_down = Some(down.contains(&it.node)));
-        }
-        let measure = |max| node.query(|state, _| KeySpace::of(state.keys(), max).into());
-        return Ok(Body::Cluster(wire::Cluster {
-            key_space: key_bytes_max.map(measure),
-            ..cluster
-        }));
-    }
-    let voter = |member: wire::Member| wire::Member {
-        node: member.node,
-        is_voter: member.is_voter,
-        ..wire::Member::default()
-    };
-    Ok(Body::Cluster(wire::Cluster {
-        cluster_id: cluster.cluster_id,
-        node: cluster.node,
-        leader: cluster.leader,
-        members: cluster.members.into_iter().map(voter).collect(),
-        version: cluster.version,
-        is_silent: cluster.is_silent,
-        silent_until_stamp_ms: cluster.silent_until_stamp_ms,
-        is_ready: cluster.is_ready,
-        feature_level: cluster.feature_level,
-        supported_feature_level: cluster.supported_feature_level,
-        hidden: true,
-        ..wire::Cluster::default()
-    }))
-}
-
-fn whole_cluster_status(node: &NodeHandle) -> wire::Cluster {
-    let status = node.status();
-    let member = |member: &lockkeeper_node::MemberStatus| wire::Member {
-        node: member.member.id,
-        peer_address: member.member.peer_address.clone(),
-        is_voter: member.is_voter,
-        is_leader: status.leader == Some(member.member.id),
-        heard_ms_ago: member.heard_ms_ago,
-        matched_index: member.matched_index,
-        round_trip_micros: member.round_trip_micros,
-        leader_priority: member.leader_priority,
-        request_percent: member.request_percent,
-        is_better_leader: member.is_better_leader,
-        is_down: None,
-    };
-    let old_cluster = match node.silence() {
-        Some(Unavailable::OldCluster { servers }) => servers,
-        _ => String::new(),
-    };
-    let of_state = node.query(|state, _| {
-        let counts = state.counts();
-        let grace_until = state.silence().and_then(|grace| grace.until);
-        wire::Cluster {
-            cluster_id: state.cluster().map(|id| id.to_string()).unwrap_or_default(),
-            revision: state.revision().0,
-            session_count: counts.sessions as u64,
-            lock_count: counts.locks as u64,
-            hold_count: counts.holds as u64,
-            waiter_count: counts.waiters as u64,
-            is_ready: status.is_ready,
-            feature_level: state.feature_level().get(),
-            supported_feature_level: FeatureLevel::SUPPORTED.get(),
-            is_silent: state.is_silent(),
-            silent_until_stamp_ms: grace_until.map_or(0, |until| until.0),
-            ..wire::Cluster::default()
-        }
-    });
-    wire::Cluster {
-        node: status.id,
-        leader: status.leader.unwrap_or(0),
-        term: status.term,
-        members: status.members.iter().map(member).collect(),
-        applied_index: status.applied_index,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        old_cluster,
-        waits_for: status.waits_for.unwrap_or_default(),
-        ..of_state
-    }
 }
 
 /// Runs `query` after a linearizable read.

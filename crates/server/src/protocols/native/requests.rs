@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use lockkeeper_core::{
     self as core, Command, EndReason, LABEL_BYTES_MAX, LABELS_MAX, LOCK_NAME_BYTES_MAX, Limit,
-    Number, OWNER_FIELD_BYTES_MAX, PURPOSE_BYTES_MAX, Secret, SessionId, Token,
+    Number, OWNER_FIELD_BYTES_MAX, PURPOSE_BYTES_MAX, Revocation, Secret, SessionId, Token,
 };
 use lockkeeper_node::{NodeHandle, Sink, Unavailable};
 use lockkeeper_wire::native::{self as wire, request::Body as RequestBody, response::Body};
@@ -14,8 +14,9 @@ use tokio::sync::oneshot;
 use super::error::{self, ErrorBody, Subject};
 use super::outbox::{Outbox, Target};
 use super::queries::{self, Queries};
-use super::{Invitation, Native, RecipeWatches, convert, operators};
+use super::{Invitation, Native, cluster, convert, operators};
 use crate::auth::{self, AuthorizationPoint, Need};
+use crate::inspect::revocation;
 use crate::net::limits::WATCHES_MAX;
 
 const ETCD_AUTH_REQUIRED: &str = "this server runs as etcd with `auth enable`, and the native \
@@ -34,7 +35,6 @@ pub(super) struct Requests {
     /// The connection's outbox, as the sink to which the node delivers replies and events.
     sink: Arc<dyn Sink>,
     pub(super) queries: Queries,
-    recipe_watches: Arc<RecipeWatches>,
     ttl_ms_max: u32,
     key_bytes_max: Option<u64>,
     defers_to_etcd_auth: bool,
@@ -54,7 +54,6 @@ impl Requests {
             outbox: Arc::clone(outbox),
             sink: Arc::clone(outbox) as Arc<dyn Sink>,
             queries: Queries::new(native, outbox),
-            recipe_watches: Arc::clone(&native.recipe_watches),
             defers_to_etcd_auth: native.defers_to_etcd_auth && outbox.caller().is_remote(),
             ttl_ms_max: native.ttl_ms_max,
             key_bytes_max: native.key_bytes_max,
@@ -85,7 +84,6 @@ impl Requests {
     pub(super) fn disconnect(&self) {
         self.outbox.discard();
         self.node.detach(&self.sink);
-        self.recipe_watches.forget(&self.node, None, &self.outbox);
     }
 
     /// Tells the node that the client has sent frames. This activity keeps the session alive.
@@ -98,7 +96,6 @@ impl Requests {
     /// Unregisters a watch from the node after the outbox has cancelled it.
     pub(super) fn forget_watch(&self, id: u64) {
         self.node.unwatch(id, &self.sink);
-        self.recipe_watches.forget(&self.node, Some(id), &self.outbox);
     }
 
     /// Authorizes and executes a request.
@@ -220,8 +217,11 @@ impl Requests {
             RequestBody::ClusterStatus(wire::ClusterStatus { probe }) => {
                 let (caller, max) = (Arc::clone(self.outbox.caller()), self.key_bytes_max);
                 self.spawn_query(id, move |node| async move {
-                    queries::cluster_status(&node, &caller, max, probe).await
+                    Ok(Body::Cluster(cluster::status(&node, &caller, max, probe).await))
                 })
+            }
+            RequestBody::Http(http) => {
+                self.spawn_responder(id, self.queries.clone().http(id, http))
             }
             RequestBody::Watch(wire::Watch { prefix }) => self.watch(id, &prefix),
             RequestBody::StopWatch(wire::StopWatch { watch }) => self.stop_watch(id, watch),
@@ -403,7 +403,7 @@ impl Requests {
     // ------------------------------------------------------------ operators
 
     fn revoke(&self, id: u64, revoke: &wire::Revoke) -> Result<(), ErrorBody> {
-        let wire::Revoke { lock, if_token, now } = revoke;
+        let wire::Revoke { lock, if_token, now, reason } = revoke;
         if lock.starts_with('/') {
             return Err(error::bad_request(format!(
                 "lock {lock:?}: a name that starts with / is a ZooKeeper lock, which cannot be \
@@ -411,17 +411,15 @@ impl Requests {
             )));
         }
         check_name(lock)?;
-        let command = Command::RevokeHold { lock, if_token: Token(*if_token), now: *now };
+        let hold = Revocation::Hold { lock, if_token: Token(*if_token), now: *now };
+        let command = revocation(&self.node, hold, reason).map_err(error::bad_request)?;
         self.propose(id, Target::Lock(lock.clone()), &command)
     }
 
     fn revoke_session(&self, id: u64, revoke: &wire::RevokeSession) -> Result<(), ErrorBody> {
         let session = session_id(revoke.session)?;
-        let command = if revoke.now {
-            Command::EndSession { session, reason: EndReason::Forced }
-        } else {
-            Command::RevokeSession { session }
-        };
+        let whole = Revocation::Session { session, now: revoke.now };
+        let command = revocation(&self.node, whole, &revoke.reason).map_err(error::bad_request)?;
         self.propose(id, Target::Session(session), &command)
     }
 
@@ -440,7 +438,6 @@ impl Requests {
         // Respond before registering the watch, so that the response precedes all events.
         self.outbox.respond(id, Body::Done(wire::Done {}));
         self.node.watch(prefix, id, &self.sink);
-        self.recipe_watches.watch(&self.node, prefix, id, &self.outbox);
         Ok(())
     }
 

@@ -39,7 +39,7 @@ mod admin;
 pub(crate) mod auth;
 mod connection;
 mod import;
-mod lock_log;
+pub(crate) mod lock_log;
 mod maintenance;
 mod requests;
 mod settings;
@@ -53,7 +53,6 @@ use admin::stats_source::ServerInfo;
 pub use auth::sasl::Users;
 use connection::traffic::Latency;
 pub use import::{ImportError, Imported, import};
-use lock_log::LockLog;
 pub use settings::{ZooKeeperKeys, ZooKeeperSettings};
 use watch_table::WatchTable;
 
@@ -186,9 +185,7 @@ impl ZooKeeper {
     ) -> Self {
         settings.max_buffer = settings.max_buffer.min(ZOOKEEPER_FRAME_BYTES_MAX);
         let counters = Arc::new(Counters::default());
-        let lock_log = LockLog::new(node.clone());
-        let watch_table =
-            Arc::new(WatchTable::new(lock_log, Arc::clone(&counters), Arc::clone(&memory)));
+        let watch_table = Arc::new(WatchTable::new(Arc::clone(&counters), Arc::clone(&memory)));
         let watch_sink: Arc<dyn Sink> = watch_table.clone();
         let shared = Arc::new(Shared {
             node,

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 
 use super::admin::metrics::Counters;
 use super::connection::outbox::Outbox;
-use super::lock_log::LockLog;
+use super::lock_log;
 use super::requests::children_cache::ChildrenCache;
 use crate::lock_view::znodes::parent;
 use crate::net::client_memory::ClientMemory;
@@ -61,7 +61,6 @@ pub(super) mod mode {
 pub(super) struct WatchTable {
     tables: Mutex<Tables>,
     pub(super) children_cache: ChildrenCache,
-    lock_log: LockLog,
     counters: Arc<Counters>,
     /// A generation counter. Its value is odd while the table is subscribed to node events, and
     /// watches are set only during that time.
@@ -311,15 +310,10 @@ fn ancestor(path: &str, length: usize) -> Option<&str> {
 }
 
 impl WatchTable {
-    pub(super) fn new(
-        lock_log: LockLog,
-        counters: Arc<Counters>,
-        memory: Arc<ClientMemory>,
-    ) -> Self {
+    pub(super) fn new(counters: Arc<Counters>, memory: Arc<ClientMemory>) -> Self {
         Self {
             tables: Mutex::new(Tables { memory, ..Tables::default() }),
             children_cache: ChildrenCache::default(),
-            lock_log,
             counters,
             subscription: AtomicU64::new(0),
         }
@@ -482,7 +476,7 @@ impl WatchTable {
                 let notified = outbox.notify(&frame, changed);
                 count += u64::from(notified.is_some());
                 if let Some(session) = notified.filter(|_| changed.kind == EventType::NodeDeleted) {
-                    self.lock_log.watch_fired(changed.path, session);
+                    lock_log::watch_fired(changed.path, session);
                 }
             }
             self.counters.notified(changed.path, count);
@@ -527,17 +521,13 @@ impl WatchTable {
 impl Sink for WatchTable {
     fn event(&self, _: Option<WatchId>, event: &Event, state: &StateMachine, _: Stamp) {
         match event {
-            Event::Node { path, change, session, zxid, acl, acl_above, .. } => {
+            Event::Node { path, change, zxid, acl, acl_above, .. } => {
                 let zxid = zxid.0.cast_signed();
                 self.children_cache.follow(path, *change, zxid);
                 self.node_changed(path, *change, zxid, (acl, acl_above.as_ref()), state.access());
-                self.lock_log.follow(path, *change, *session, state);
             }
-            Event::SessionEnded { session, reason } => {
-                if *reason == EndReason::Expired {
-                    self.counters.session_expired();
-                }
-                self.lock_log.ended(*session, *reason);
+            Event::SessionEnded { reason: EndReason::Expired, .. } => {
+                self.counters.session_expired()
             }
             _ => {}
         }

@@ -70,7 +70,11 @@ impl Counters {
         }
         let mut native = self.secured.connect_as(&self.secured.token);
         native.open(fresh_id());
-        let get = RequestBody::GetLock(wire::GetLock { lock: "a".to_owned(), list_max: 0 });
+        let get = RequestBody::GetLock(wire::GetLock {
+            lock: "a".to_owned(),
+            list_max: 0,
+            with_same_name: false,
+        });
         for (request, id) in [acquire("a"), get].into_iter().zip(2..) {
             native.request(id, request.clone());
             native.response(id);

@@ -26,6 +26,7 @@ mod names;
 mod native;
 mod quotas;
 mod revocation;
+mod web;
 mod zookeeper;
 
 /// The name of the client whose permissions are tested.

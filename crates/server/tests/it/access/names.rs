@@ -33,6 +33,9 @@ async fn oversized_lock_names_are_left_out_of_listings_and_watches() {
     let names: Vec<_> = page.locks.iter().map(|lock| &*lock.name).collect();
     assert_eq!((names, page.more), (vec!["l"], false));
     // The lock is held, so it must not be reported as free.
-    native.request(3, RequestBody::GetLock(wire::GetLock { lock: path, list_max: 0 }));
+    native.request(
+        3,
+        RequestBody::GetLock(wire::GetLock { lock: path, list_max: 0, with_same_name: false }),
+    );
     assert!(native.rejection(3).message.contains("cannot be shown"));
 }

@@ -116,6 +116,7 @@ fn is_allowed(secured: &SecuredServer, own: &HeldLock, request: &str) -> bool {
 
 /// Builds a request that targets `a/b` and has as few side effects as possible.
 fn example(request: &str, secured: &SecuredServer, own: &HeldLock) -> RequestBody {
+    // A table.
     const UNKNOWN: u64 = 77;
 
     let (lock, acquire_id) = ("a/b".to_owned(), own.held);
@@ -144,7 +145,9 @@ fn example(request: &str, secured: &SecuredServer, own: &HeldLock) -> RequestBod
             ..wire::BeginOnce::default()
         }),
         "EndOnce" => RequestBody::EndOnce(wire::EndOnce { acquire: UNKNOWN, end: None }),
-        "GetLock" => RequestBody::GetLock(wire::GetLock { lock, list_max: 0 }),
+        "GetLock" => {
+            RequestBody::GetLock(wire::GetLock { lock, list_max: 0, with_same_name: false })
+        }
         "ListLocks" => RequestBody::ListLocks(wire::ListLocks::default()),
         "GetSession" => RequestBody::GetSession(wire::GetSession { session: UNKNOWN }),
         "ListSessions" => RequestBody::ListSessions(wire::ListSessions::default()),
@@ -154,10 +157,17 @@ fn example(request: &str, secured: &SecuredServer, own: &HeldLock) -> RequestBod
         "Confirm" => RequestBody::Confirm(wire::Confirm { acquire: acquire_id }),
         "GetOnce" => RequestBody::GetOnce(wire::GetOnce { name: lock }),
         "ListOnces" => RequestBody::ListOnces(wire::ListOnces::default()),
-        "Revoke" => RequestBody::Revoke(wire::Revoke { lock, if_token: 1, now: false }),
-        "RevokeSession" => {
-            RequestBody::RevokeSession(wire::RevokeSession { session: UNKNOWN, now: false })
-        }
+        "Revoke" => RequestBody::Revoke(wire::Revoke {
+            lock,
+            if_token: 1,
+            now: false,
+            reason: String::new(),
+        }),
+        "RevokeSession" => RequestBody::RevokeSession(wire::RevokeSession {
+            session: UNKNOWN,
+            now: false,
+            reason: String::new(),
+        }),
         "AddMember" => RequestBody::AddMember(wire::AddMember::default()),
         "RemoveMember" => RequestBody::RemoveMember(wire::RemoveMember { node: UNKNOWN }),
         "TransferLeadership" => {
@@ -177,6 +187,7 @@ fn example(request: &str, secured: &SecuredServer, own: &HeldLock) -> RequestBod
             id: "nobody".to_owned(),
             ..Default::default()
         }),
+        "Http" => RequestBody::Http(wire::HttpRequest::default()),
         "GetAccess" => RequestBody::GetAccess(wire::GetAccess::default()),
         _ => panic!("add an example for the new request type {request}"),
     }

@@ -152,7 +152,7 @@ fn revoked_sessions_of_an_identity_keep_their_locks_unless_ended_immediately() {
     assert_eq!(secured.revoke_all(&wire::RevokeSessionsOf::default()), found);
     let sessions = secured.sessions();
     assert_eq!((sessions.len(), revoked_count(&sessions)), (4, 3));
-    let lock = wire::GetLock { lock: "a".to_owned(), list_max: 0 };
+    let lock = wire::GetLock { lock: "a".to_owned(), list_max: 0, with_same_name: false };
     let lock = secured.administer(RequestBody::GetLock(lock));
     assert!(matches!(&lock, Body::Lock(lock) if lock.hold_count == 1), "{lock:?}");
 

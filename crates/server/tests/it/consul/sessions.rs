@@ -60,6 +60,7 @@ fn lock_is_listed_with_its_protocol_and_is_separate_from_native_locks() {
     native.request(3, RequestBody::ListLocks(wire::ListLocks::default()));
     let Body::Locks(listed) = native.response(3) else { panic!("expected a list") };
     let found: Vec<_> = listed.locks.iter().map(|lock| (&*lock.name, lock.kind())).collect();
-    assert_eq!(found, [("a", wire::lock::Kind::Native), ("b", wire::lock::Kind::Consul)]);
-    assert_eq!(listed.locks[1].holds[0].owner.as_ref().unwrap().purpose, "deploy");
+    let (native, consul) = (wire::lock::Kind::Native, wire::lock::Kind::Consul);
+    assert_eq!(found, [("a", native), ("a", consul), ("b", consul)]);
+    assert_eq!(listed.locks[2].holds[0].owner.as_ref().unwrap().purpose, "deploy");
 }

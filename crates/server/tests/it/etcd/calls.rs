@@ -77,7 +77,8 @@ async fn revoked_lease_is_reported_as_ended_and_does_not_delay_others_on_its_str
     let (mut client, mut operator) = (client(&server).await, server.connect());
     let (revoked, kept) = (grant(&mut client, 600).await, grant(&mut client, 600).await);
     put(&mut client, "held", revoked).await;
-    let revoke = RevokeSession { session: revoked.cast_unsigned(), now: false };
+    let revoke =
+        RevokeSession { session: revoked.cast_unsigned(), now: false, reason: String::new() };
     operator.request(1, request::Body::RevokeSession(revoke));
     assert!(!matches!(operator.response(1), response::Body::Refused(_)));
 
@@ -266,7 +267,7 @@ async fn native_queries_show_the_queue_of_an_etcd_lock() {
     soon("a queue entry", async { while count(&mut client, "l/").await != 2 {} }).await;
     let seen = tokio::task::spawn_blocking(move || {
         let mut native = server.connect();
-        let get = GetLock { lock: "l".to_owned(), list_max: 10 };
+        let get = GetLock { lock: "l".to_owned(), list_max: 10, with_same_name: false };
         native.request(1, request::Body::GetLock(get));
         native.request(2, request::Body::ListLocks(ListLocks::default()));
         let session = leases[1].cast_unsigned();

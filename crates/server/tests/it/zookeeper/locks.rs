@@ -19,7 +19,7 @@ impl Operator<'_> {
     }
 
     fn lock(&self, lock: &str) -> wire::Lock {
-        let query = wire::GetLock { lock: lock.to_owned(), list_max: 0 };
+        let query = wire::GetLock { lock: lock.to_owned(), list_max: 0, with_same_name: false };
         let Body::Lock(lock) = self.call(RequestBody::GetLock(query)) else { panic!("a lock") };
         lock
     }
@@ -224,7 +224,7 @@ fn zookeeper_lock_can_be_revoked_only_by_ending_the_session_of_its_holder() {
     enqueue(&mut zk, "/l/x-");
     enqueue(&mut other, "/l/x-");
     let if_token = operator.lock("/l").holds[0].token;
-    let revoke = wire::Revoke { lock: "/l".to_owned(), if_token, now: true };
+    let revoke = wire::Revoke { lock: "/l".to_owned(), if_token, now: true, reason: String::new() };
     let Body::Refused(refused) = operator.call(RequestBody::Revoke(revoke)) else {
         panic!("a rejection")
     };
@@ -232,7 +232,7 @@ fn zookeeper_lock_can_be_revoked_only_by_ending_the_session_of_its_holder() {
     assert!(refused.message.contains("end the holder's session"), "{}", refused.message);
 
     let session = zk.session.cast_unsigned();
-    let end = wire::RevokeSession { session, now: true };
+    let end = wire::RevokeSession { session, now: true, reason: String::new() };
     assert_eq!(operator.call(RequestBody::RevokeSession(end)), Body::Done(wire::Done {}));
     let lock = operator.lock("/l");
     assert_eq!(sessions(lock.holds.iter().map(|hold| &hold.session)), [other.session]);

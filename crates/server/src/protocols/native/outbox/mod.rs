@@ -26,7 +26,7 @@ mod session;
 mod watches;
 
 pub(super) use self::output::{WriteStep, frame};
-pub(super) use self::watches::event_body;
+pub(crate) use self::watches::event_body;
 
 /// The output buffer of one connection. The node's thread appends to the buffer, and the
 /// connection's task writes it to the socket.
@@ -319,14 +319,20 @@ impl Sink for Outbox {
         watch: WatchId,
         event: &Event,
         state: &StateMachine,
-        now: Stamp,
+        _: Stamp,
         shared: &OnceCell<Bytes>,
     ) {
         if event.lock().is_some_and(|lock| !self.caller.may_see(state, lock)) {
             return;
         }
-        let body = || shared.get_or_init(|| watch_body(event, state, now));
+        let body = || shared.get_or_init(|| watch_body(event, state));
         self.state.lock().watched(watch, body);
+    }
+
+    fn derived(&self, watch: WatchId, name: &str, state: &StateMachine, body: &dyn Fn() -> Bytes) {
+        if self.caller.may_see(state, name) {
+            self.state.lock().watched(watch, body);
+        }
     }
 
     fn shed(&self, watch: WatchId) {

@@ -1,224 +1,317 @@
-//! The output types for `-o json`.
-//!
-//! Field names are stable: fields may be added but are never renamed. Timestamps are RFC 3339 in
-//! UTC and come from the leader's clock. Durations are in milliseconds (`_ms`). A session ID is 16
-//! hexadecimal digits, and a fencing token is an unsigned 64-bit integer. A `_count` or `more`
-//! field always shows whether a list is truncated.
+//! Locks, sessions, run-once keys and the cluster, as `-o json` and the HTTP API show them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lockkeeper::Mode;
 use lockkeeper::views;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::output::text::rfc3339;
+use crate::text::rfc3339;
 
 /// Converts a duration to whole milliseconds, rounding down.
-pub(crate) fn ms(duration: Duration) -> u64 {
+pub fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// A client's self-reported description. The servers do not verify it.
-#[derive(Debug, Serialize)]
-pub(crate) struct Owner {
-    host: String,
-    pid: u32,
-    user: String,
-    program: String,
-    purpose: String,
-    labels: BTreeMap<String, String>,
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Owner {
+    /// The host name.
+    pub host: String,
+    /// The process ID, or 0 if it is unknown.
+    pub pid: u32,
+    /// The user name.
+    pub user: String,
+    /// The program name.
+    pub program: String,
+    /// The purpose that the client gave.
+    pub purpose: String,
+    /// Custom labels.
+    pub labels: BTreeMap<String, String>,
 }
 
 /// The lock mode: `exclusive`, `shared` or `permits`.
 ///
 /// For a ZooKeeper semaphore, the total number of permits is unknown, so the `of` field is 0.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(tag = "kind", rename_all = "lowercase")]
-pub(crate) enum LockMode {
+pub enum LockMode {
+    /// Excludes all other holders.
     Exclusive,
+    /// Allows other shared holders.
     Shared,
-    Permits { take: u32, of: u32 },
+    /// Permits of a semaphore.
+    Permits {
+        /// The number of permits of this request.
+        take: u32,
+        /// The total number of permits.
+        of: u32,
+    },
 }
 
 /// A holder of a lock.
-#[derive(Debug, Serialize)]
-pub(crate) struct Holder {
-    lock: String,
-    token: u64,
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Holder {
+    /// The lock name.
+    pub lock: String,
+    /// The fencing token.
+    pub token: u64,
     /// The session ID. Null if another program holds the lock on an etcd backend.
-    session: Option<String>,
-    mode: LockMode,
-    owner: Owner,
+    pub session: Option<String>,
+    /// The lock mode.
+    pub mode: LockMode,
+    /// The client's description of itself.
+    pub owner: Owner,
     /// The purpose that the client gave for this hold.
-    purpose: String,
+    pub purpose: String,
     /// When the lock was granted. Null if another program holds the lock on an etcd backend.
-    since: Option<String>,
-    held_ms: u64,
-    ttl_ms: u64,
+    pub since: Option<String>,
+    /// How long the lock has been held.
+    pub held_ms: u64,
+    /// The session's TTL, or 0 if it never expires.
+    pub ttl_ms: u64,
     /// The remaining lease time. Null if the leader could not be queried.
-    lease_left_ms: Option<u64>,
+    pub lease_left_ms: Option<u64>,
     /// Whether an operator has revoked the hold.
-    is_revoked: bool,
+    pub is_revoked: bool,
     /// The name of the holder's znode for a ZooKeeper lock, otherwise null.
-    znode: Option<String>,
+    pub znode: Option<String>,
     /// The client's authenticated identity, as used in access rules. Null if access control is off.
-    proven: Option<String>,
+    pub proven: Option<String>,
 }
 
 /// A request in a lock's queue.
-#[derive(Debug, Serialize)]
-pub(crate) struct Waiter {
-    lock: String,
-    place: u32,
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Waiter {
+    /// The lock name.
+    pub lock: String,
+    /// The queue position, starting at 1.
+    pub place: u32,
     /// The session ID, or null if it is unknown.
-    session: Option<String>,
-    mode: LockMode,
-    owner: Owner,
-    purpose: String,
-    since: Option<String>,
-    waited_ms: u64,
+    pub session: Option<String>,
+    /// The lock mode.
+    pub mode: LockMode,
+    /// The client's description of itself.
+    pub owner: Owner,
+    /// The purpose that the client gave.
+    pub purpose: String,
+    /// When the request was queued. Null if it is unknown.
+    pub since: Option<String>,
+    /// The time in the queue.
+    pub waited_ms: u64,
     /// The name of the waiter's znode for a ZooKeeper lock, otherwise null.
-    znode: Option<String>,
+    pub znode: Option<String>,
     /// The client's authenticated identity. Null if access control is off.
-    proven: Option<String>,
+    pub proven: Option<String>,
 }
 
 /// The protocol that a lock belongs to: `native`, `etcd`, `zookeeper` or `consul`.
 ///
 /// For a ZooKeeper lock, the name is the parent znode's path, the fencing token is the child
 /// znode's `czxid`, and `since` is the child's creation time.
-#[derive(Debug, Default, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Kind {
+pub enum Kind {
+    /// The native protocol.
     #[default]
     Native,
+    /// The ZooKeeper protocol.
     ZooKeeper,
+    /// The etcd API.
     Etcd,
+    /// The Consul API.
     Consul,
 }
 
+impl std::fmt::Display for Kind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Native => "native",
+            Self::ZooKeeper => "ZooKeeper",
+            Self::Etcd => "etcd",
+            Self::Consul => "Consul",
+        })
+    }
+}
+
 /// The output of `who`, and one entry of `ls`. In `ls`, `holders` and `waiters` may be truncated.
-#[derive(Debug, Default, Serialize)]
-pub(crate) struct Lock {
-    lock: String,
-    holders: Vec<Holder>,
-    holder_count: u32,
-    waiters: Vec<Waiter>,
-    waiter_count: u32,
-    kind: Kind,
+#[derive(Clone, Debug, Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Lock {
+    /// The lock name.
+    pub lock: String,
+    /// The holders, oldest first.
+    pub holders: Vec<Holder>,
+    /// The number of holders.
+    pub holder_count: u32,
+    /// The waiters, in queue order.
+    pub waiters: Vec<Waiter>,
+    /// The number of waiters.
+    pub waiter_count: u32,
+    /// The lock's protocol.
+    pub kind: Kind,
+    /// In `who`, the independent locks that have the same name in other protocols.
+    pub same_name: Vec<Self>,
 }
 
 /// The output of `ls`.
-#[derive(Debug, Serialize)]
-pub(crate) struct Locks {
-    pub(crate) locks: Vec<Lock>,
-    /// Whether `--max` truncated the list.
-    pub(crate) more: bool,
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Locks {
+    /// The locks, in name order.
+    pub locks: Vec<Lock>,
+    /// Whether the list is truncated.
+    pub more: bool,
     /// Whether access rules may hide other locks from this client.
-    pub(crate) is_partial: bool,
+    pub is_partial: bool,
 }
 
 /// The output of `session show`, and one entry of `session ls`. In `session ls`, the `holds` and
 /// `waits` fields are empty.
-#[derive(Debug, Serialize)]
-pub(crate) struct Session {
-    session: String,
-    owner: Owner,
-    opened: String,
-    ttl_ms: u64,
-    lease_left_ms: Option<u64>,
-    is_revoked: bool,
-    item_count: u32,
-    holds: Vec<Holder>,
-    waits: Vec<Waiter>,
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Session {
+    /// The session ID.
+    pub session: String,
+    /// The client's description of itself.
+    pub owner: Owner,
+    /// When the session was opened.
+    pub opened: String,
+    /// The session's TTL, or 0 if it never expires.
+    pub ttl_ms: u64,
+    /// The remaining lease time. Null if the leader could not be queried.
+    pub lease_left_ms: Option<u64>,
+    /// Whether an operator has revoked the session.
+    pub is_revoked: bool,
+    /// The number of holds and queued requests.
+    pub item_count: u32,
+    /// The session's holds.
+    pub holds: Vec<Holder>,
+    /// The session's queued requests.
+    pub waits: Vec<Waiter>,
     /// The client's authenticated identity. Null if access control is off.
-    proven: Option<String>,
+    pub proven: Option<String>,
 }
 
 /// The output of `session ls`.
-#[derive(Debug, Serialize)]
-pub(crate) struct Sessions {
-    pub(crate) sessions: Vec<Session>,
-    /// Whether `--max` truncated the list.
-    pub(crate) more: bool,
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Sessions {
+    /// The sessions, in ID order.
+    pub sessions: Vec<Session>,
+    /// Whether the list is truncated.
+    pub more: bool,
 }
 
 /// The output of `once show`, and one entry of `once ls`. In `once ls`, the stored output is
 /// omitted.
-#[derive(Debug, Serialize)]
-pub(crate) struct Once {
-    key: String,
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Once {
+    /// The key, which is also the name of its lock.
+    pub key: String,
     /// The key's state: `running`, `done` or `interrupted`.
-    state: &'static str,
-    is_overdue: bool,
+    pub state: &'static str,
+    /// Whether the next run should already have started.
+    pub is_overdue: bool,
     /// The time of the request, according to the requesting client's clock.
-    asked: String,
-    begun: String,
+    pub asked: String,
+    /// When the attempt started.
+    pub begun: String,
     /// The completion time. Null if the run has not completed.
-    done: Option<String>,
+    pub done: Option<String>,
     /// The fencing tokens of all attempts, oldest first.
-    attempts: Vec<u64>,
-    host: String,
-    pid: u32,
+    pub attempts: Vec<u64>,
+    /// The host name.
+    pub host: String,
+    /// The process ID, or 0 if it is unknown.
+    pub pid: u32,
     /// The interval between runs. Null for a one-time key.
-    every_ms: Option<u64>,
+    pub every_ms: Option<u64>,
     /// The exit code of the failed attempt.
-    exit_code: Option<i32>,
+    pub exit_code: Option<i32>,
     /// How much longer the record of the completed run will be retained.
-    kept_ms: Option<u64>,
-    output: Option<RecordedOutput>,
+    pub kept_ms: Option<u64>,
+    /// The stored output, if any.
+    pub output: Option<RecordedOutput>,
     /// Null if the key has no schedule.
-    schedule: Option<Schedule>,
+    pub schedule: Option<Schedule>,
     /// The last 20 runs, oldest first. Empty in `once ls`.
-    runs: Vec<PastRun>,
+    pub runs: Vec<PastRun>,
 }
 
 /// The schedule of a run-once key.
-#[derive(Debug, Serialize)]
-struct Schedule {
-    expression: String,
-    zone: String,
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Schedule {
+    /// The schedule in crontab syntax.
+    pub expression: String,
+    /// The time zone of the expression.
+    pub zone: String,
     /// The scheduled time of the latest run.
-    scheduled_at: String,
-    next: String,
+    pub scheduled_at: String,
+    /// The next scheduled time.
+    pub next: String,
 }
 
 /// One run in the history of a run-once key.
-#[derive(Debug, Serialize)]
-struct PastRun {
-    token: u64,
-    state: &'static str,
-    scheduled_at: Option<String>,
-    begun: String,
-    done: Option<String>,
-    host: String,
-    exit_code: Option<i32>,
-    is_forced: bool,
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct PastRun {
+    /// The fencing token.
+    pub token: u64,
+    /// One of `running`, `done` and `interrupted`.
+    pub state: &'static str,
+    /// The scheduled time, if the run had one.
+    pub scheduled_at: Option<String>,
+    /// When the attempt started.
+    pub begun: String,
+    /// The completion time, if the run has completed.
+    pub done: Option<String>,
+    /// The host name.
+    pub host: String,
+    /// The exit code, if the attempt failed.
+    pub exit_code: Option<i32>,
+    /// Whether the run was started with `--force`.
+    pub is_forced: bool,
 }
 
 /// A command's recorded output. Invalid UTF-8 is replaced with U+FFFD.
-#[derive(Debug, Serialize)]
-struct RecordedOutput {
-    stdout: String,
-    stderr: String,
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct RecordedOutput {
+    /// The standard output.
+    pub stdout: String,
+    /// The standard error.
+    pub stderr: String,
 }
 
 /// The output of `once ls`.
-#[derive(Debug, Serialize)]
-pub(crate) struct Onces {
-    pub(crate) onces: Vec<Once>,
-    /// Whether `--max` truncated the list.
-    pub(crate) more: bool,
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Onces {
+    /// The keys, in name order.
+    pub onces: Vec<Once>,
+    /// Whether the list is truncated.
+    pub more: bool,
     /// After a restore, the period for which run records may be missing.
-    pub(crate) doubt: Option<RestoreGap>,
+    pub doubt: Option<RestoreGap>,
 }
 
 /// The period from the last change in a backup until that backup was restored.
-#[derive(Debug, Serialize)]
-pub(crate) struct RestoreGap {
-    since: String,
-    until: String,
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct RestoreGap {
+    /// The time of the last change in the backup.
+    pub since: String,
+    /// When the backup was restored.
+    pub until: String,
 }
 
 impl From<(u64, u64)> for RestoreGap {
@@ -281,87 +374,118 @@ const fn once_state(state: views::OnceState) -> &'static str {
 }
 
 /// One line of `watch` output.
-#[derive(Debug, Serialize)]
-pub(crate) struct Event {
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Event {
     /// The event type: `queued`, `granted`, `released`, `cancelled`, `revoked` or `lost`.
-    event: String,
-    time: String,
-    lock: String,
-    session: String,
+    pub event: String,
+    /// The time of the event.
+    pub time: String,
+    /// The lock name.
+    pub lock: String,
+    /// The session ID.
+    pub session: String,
     /// The fencing token. Null if the event has none.
-    token: Option<u64>,
-    owner: Owner,
-    waited_ms: u64,
-    held_ms: u64,
+    pub token: Option<u64>,
+    /// The client's description of itself.
+    pub owner: Owner,
+    /// The time in the queue.
+    pub waited_ms: u64,
+    /// How long the lock has been held.
+    pub held_ms: u64,
     /// The queue position for a `queued` event, otherwise 0.
-    place: u32,
+    pub place: u32,
     /// The cause of a `lost` or `cancelled` event.
-    reason: String,
+    pub reason: String,
     /// The client's authenticated identity. Null if access control is off.
-    proven: Option<String>,
-    /// The lock's protocol. For etcd locks, `waited_ms` and `held_ms` are unknown and set to 0.
-    kind: Kind,
+    pub proven: Option<String>,
+    /// The lock's protocol. For etcd locks, `waited_ms` and `held_ms` are 0 if unknown.
+    pub kind: Kind,
 }
 
 /// The output of `cluster status` and `status`.
-#[derive(Debug, Serialize)]
-pub(crate) struct Cluster {
-    cluster_id: String,
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Cluster {
+    /// The cluster ID, as 32 hexadecimal digits.
+    pub cluster_id: String,
     /// The ID of the responding server.
-    node: u64,
+    pub node: u64,
     /// The leader's ID, or 0 if no leader is known.
-    leader: u64,
-    term: u64,
-    version: String,
-    feature_level: u32,
+    pub leader: u64,
+    /// The Raft term.
+    pub term: u64,
+    /// The version of the responding server.
+    pub version: String,
+    /// The cluster's feature level.
+    pub feature_level: u32,
     /// The highest feature level that the responding server supports.
-    supported_feature_level: u32,
-    applied_index: u64,
-    revision: u64,
-    session_count: u64,
-    lock_count: u64,
-    hold_count: u64,
-    waiter_count: u64,
+    pub supported_feature_level: u32,
+    /// The last log index that the responding server has applied.
+    pub applied_index: u64,
+    /// The responding server's revision.
+    pub revision: u64,
+    /// The number of sessions.
+    pub session_count: u64,
+    /// The number of native locks in use.
+    pub lock_count: u64,
+    /// The number of holds on native locks.
+    pub hold_count: u64,
+    /// The number of waiters.
+    pub waiter_count: u64,
     /// Whether the cluster is in its restore grace period and grants no locks.
-    is_silent: bool,
+    pub is_silent: bool,
     /// When the restore grace period ends. Null if there is no grace period or its end is unknown.
-    silent_until: Option<String>,
-    members: Vec<Member>,
+    pub silent_until: Option<String>,
+    /// The members, in ID order.
+    pub members: Vec<Member>,
     /// Null if the responding server does not serve the etcd API.
-    key_space: Option<KeySpace>,
+    pub key_space: Option<KeySpace>,
 }
 
 /// The usage of the etcd key space.
-#[derive(Debug, Serialize)]
-struct KeySpace {
-    bytes: u64,
-    bytes_max: u64,
-    is_filling: bool,
-    is_full: bool,
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct KeySpace {
+    /// The total size of all key versions.
+    pub bytes: u64,
+    /// The capacity.
+    pub bytes_max: u64,
+    /// Whether at least 80% is used.
+    pub is_filling: bool,
+    /// Whether puts are rejected.
+    pub is_full: bool,
 }
 
 /// A member of the cluster.
-#[derive(Debug, Serialize)]
-pub(crate) struct Member {
-    node: u64,
-    peer_address: String,
-    is_voter: bool,
-    is_leader: bool,
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Member {
+    /// The server ID.
+    pub node: u64,
+    /// The address for other servers.
+    pub peer_address: String,
+    /// Whether the member is a voter rather than a learner.
+    pub is_voter: bool,
+    /// Whether the member is the leader.
+    pub is_leader: bool,
     /// The time since the responding server last received a message from this member. Null if no
     /// message has been received, or if neither server is the leader.
-    heard_ms_ago: Option<u64>,
+    pub heard_ms_ago: Option<u64>,
     /// The highest log index known to be on this member's disk. Null unless the responding server
     /// is the leader.
-    matched_index: Option<u64>,
+    pub matched_index: Option<u64>,
     /// The round-trip time to this member. Null unless the responding server is the leader.
-    round_trip_micros: Option<u64>,
+    pub round_trip_micros: Option<u64>,
     /// This member's leader priority. The voter with the highest priority is the preferred leader.
     /// Null if the responding server does not know the priority.
-    leader_priority: Option<u32>,
-    request_percent: Option<u32>,
-    is_better_leader: bool,
+    pub leader_priority: Option<u32>,
+    /// The member's share of recent requests. Only the leader reports it.
+    pub request_percent: Option<u32>,
+    /// Whether recent requests would have been faster with this member as the leader.
+    pub is_better_leader: bool,
     /// Whether the responding server could not reach this member. Null if it did not check.
-    is_down: Option<bool>,
+    pub is_down: Option<bool>,
 }
 
 impl From<&views::Owner> for Owner {
@@ -439,14 +563,20 @@ impl From<&views::LockInfo> for Lock {
             waiters: lock.waiters.iter().map(Into::into).collect(),
             waiter_count: lock.waiter_count,
             kind: lock.protocol.into(),
+            same_name: Vec::new(),
         }
     }
 }
 
 impl Lock {
-    /// Returns the output for a lock that has no holders and no waiters.
-    pub(crate) fn free(lock: &str) -> Self {
-        Self { lock: lock.to_owned(), ..Self::default() }
+    /// Builds the output of `who NAME` from the locks that have this name in any protocol.
+    pub fn named(name: &str, locks: &[views::LockInfo]) -> Self {
+        let mut same_name: Vec<Self> = locks.iter().map(Into::into).collect();
+        let lock = match same_name.first() {
+            Some(first) if first.lock == name => same_name.remove(0),
+            _ => Self { lock: name.to_owned(), ..Self::default() },
+        };
+        Self { same_name, ..lock }
     }
 }
 

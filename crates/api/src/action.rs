@@ -1,0 +1,83 @@
+//! The requests and responses of the HTTP API's actions, and its errors.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Holder, Waiter};
+
+/// A request to revoke a native lock.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Unlock {
+    /// The lock name.
+    pub name: String,
+    /// The fencing token of the hold. The request fails if that hold has ended.
+    pub if_token: u64,
+    /// Release the lock immediately. Two clients may then use it for up to one TTL.
+    #[serde(default)]
+    pub now: bool,
+    /// A reason for the history, of at most 256 bytes.
+    #[serde(default)]
+    pub reason: String,
+    /// Only describe the effect.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// A request to end a session of any protocol.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct EndSession {
+    /// The session ID.
+    pub id: String,
+    /// End the session immediately. Two clients may then use its locks for up to one TTL.
+    #[serde(default)]
+    pub now: bool,
+    /// A reason for the history, of at most 256 bytes.
+    #[serde(default)]
+    pub reason: String,
+    /// Only describe the effect.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The effect of an action, as seen just before it.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Preview {
+    /// False for a dry run.
+    pub is_done: bool,
+    /// The affected client, for people.
+    pub client: String,
+    /// What will happen, for people.
+    pub effect: String,
+    /// Up to 100 holds that end.
+    pub holds: Vec<Holder>,
+    /// The first waiter of each of those locks that has one.
+    pub next_waiters: Vec<Waiter>,
+    /// Up to 100 other holds, which end too if the client does not release the revoked lock.
+    pub at_risk: Vec<Holder>,
+    /// Whether the session may have holds that are not listed.
+    pub is_partial: bool,
+}
+
+/// The body of an error response.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Error {
+    /// The error.
+    pub error: ErrorDetails,
+}
+
+/// Why a request failed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ErrorDetails {
+    /// The same stable code as on the command line, such as `LK-STALE-TOKEN`.
+    pub code: String,
+    /// What failed, and why.
+    pub message: String,
+    /// What to do. May be empty.
+    pub advice: String,
+}

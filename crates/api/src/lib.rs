@@ -1,0 +1,23 @@
+//! The JSON types and text formats that the command line, the HTTP API and the console share.
+//!
+//! Timestamps are RFC 3339 in UTC and come from the leader's clock. Durations are in milliseconds
+//! (`_ms`). A session ID is 16 hexadecimal digits, and a fencing token is an unsigned 64-bit
+//! integer. A `_count`, `more` or `next` field always shows whether a list is truncated.
+//!
+//! **Invariant.** Fields may be added, but are never renamed or removed.
+
+mod action;
+mod explain;
+mod history;
+#[cfg(test)]
+mod openapi;
+mod state;
+pub mod text;
+
+pub use action::{EndSession, Error, ErrorDetails, Preview, Unlock};
+pub use explain::{Explanation, Link, Problem};
+pub use history::{Gap, History, HistoryEntry, Time};
+pub use state::*;
+
+/// The OpenAPI description of `/api/v1`. A test generates it from the types in this crate.
+pub const OPENAPI: &str = include_str!("../../../docs/reference/openapi.json");

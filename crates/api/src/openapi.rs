@@ -1,0 +1,136 @@
+//! Generates `docs/reference/openapi.json`. Run the test with `UPDATE=1` to rewrite the file.
+
+use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, SchemaGenerator};
+use serde_json::{Value, json};
+
+use crate::{
+    Cluster, EndSession, Error, Explanation, History, Lock, Locks, Onces, Preview, Session,
+    Sessions, Unlock,
+};
+
+/// The fields that every successful response has.
+#[derive(JsonSchema)]
+#[expect(dead_code, reason = "only the schema is used")]
+struct Source {
+    /// The ID of the responding server.
+    server: u64,
+    /// A revision that the response includes.
+    revision: u64,
+    /// False if the server could not reach a quorum, and responded from its last known state.
+    is_current: bool,
+}
+
+/// The position of a page in its list.
+#[derive(JsonSchema)]
+#[expect(dead_code, reason = "only the schema is used")]
+struct Page {
+    /// The value of `after` for the next page, or null on the last page.
+    next: Option<String>,
+}
+
+/// A query parameter: its name, its type and its description. A final `!` marks it as required.
+type Parameter = (&'static str, &'static str, &'static str);
+
+const AFTER: Parameter = ("after", "string", "The `next` field of the previous page.");
+const LIMIT: Parameter = ("limit", "integer", "The page size, from 1 to 1,000. Default: 100.");
+const PREFIX: Parameter = ("prefix", "string", "List only names with this prefix.");
+
+fn operation<T: JsonSchema>(
+    types: &mut SchemaGenerator,
+    summary: &str,
+    all: &[Parameter],
+) -> Value {
+    let parameter = |(name, kind, description): &Parameter| {
+        json!({
+            "name": name.trim_end_matches('!'), "in": "query", "required": name.ends_with('!'),
+            "description": description, "schema": { "type": kind },
+        })
+    };
+    let mut parts = vec![types.subschema_for::<T>(), types.subschema_for::<Source>()];
+    parts.extend(all.contains(&AFTER).then(|| types.subschema_for::<Page>()));
+    let error = "The request failed, with status 400, 401, 403, 404, 405, 409, 413 or 503.";
+    json!({
+        "summary": summary,
+        "parameters": all.iter().map(parameter).collect::<Vec<_>>(),
+        "responses": {
+            "200": { "description": "The result.", "content": content(&json!({ "allOf": parts })) },
+            "default": {
+                "description": error, "content": content(types.subschema_for::<Error>().as_value()),
+            },
+        },
+    })
+}
+
+fn get<T: JsonSchema>(types: &mut SchemaGenerator, summary: &str, all: &[Parameter]) -> Value {
+    json!({ "get": operation::<T>(types, summary, all) })
+}
+
+fn post<T: JsonSchema>(types: &mut SchemaGenerator, summary: &str) -> Value {
+    let mut post = operation::<Preview>(types, summary, &[]);
+    let body = content(types.subschema_for::<T>().as_value());
+    post["requestBody"] = json!({ "required": true, "content": body });
+    json!({ "post": post })
+}
+
+fn content(schema: &Value) -> Value {
+    json!({ "application/json": { "schema": schema } })
+}
+
+fn paths(types: &mut SchemaGenerator) -> Value {
+    let name = ("name", "string", "A lock name. Omit it for all locks.");
+    let locks = [
+        PREFIX,
+        ("contains", "string", "Text in the name, or in a holder's description, in any case."),
+        AFTER,
+        LIMIT,
+    ];
+    let history = [
+        name,
+        ("since", "string", "Omit entries that ended before this RFC 3339 time."),
+        ("until", "string", "Omit entries that began after this RFC 3339 time."),
+        ("at", "string", "Sets both `since` and `until`."),
+        AFTER,
+        LIMIT,
+    ];
+    let lock = [("name!", "string", "The lock name.")];
+    let session = [("id!", "string", "The session ID.")];
+    let jobs = "List run-once jobs that are scheduled, running or interrupted";
+    json!({
+        "/explain": get::<Explanation>(types, "Find the root causes of problems", &[name]),
+        "/locks": get::<Locks>(types, "List the locks in use", &locks),
+        "/lock": get::<Lock>(types, "Show the holders and waiters of a lock", &lock),
+        "/history": get::<History>(types, "List past holds", &history),
+        "/jobs": get::<Onces>(types, jobs, &[PREFIX, AFTER, LIMIT]),
+        "/sessions": get::<Sessions>(types, "List sessions", &[AFTER, LIMIT]),
+        "/session": get::<Session>(types, "Show a session and its locks", &session),
+        "/cluster": get::<Cluster>(types, "Show the cluster's status", &[]),
+        "/unlock": post::<Unlock>(types, "Revoke a native lock"),
+        "/end-session": post::<EndSession>(types, "End a session"),
+    })
+}
+
+#[test]
+fn openapi_description_matches_the_types() {
+    let settings = SchemaSettings::draft2020_12();
+    let settings = settings.with(|it| it.definitions_path = "/components/schemas".into());
+    let mut types = settings.into_generator();
+    let paths = paths(&mut types);
+    let description = json!({
+        "openapi": "3.1.0",
+        "info": { "title": "Lockkeeper", "version": "1" },
+        "servers": [{ "url": "/api/v1" }],
+        "security": [{}, { "accessToken": [] }],
+        "paths": paths,
+        "components": {
+            "schemas": types.definitions(),
+            "securitySchemes": { "accessToken": { "type": "http", "scheme": "bearer" } },
+        },
+    });
+    let text = format!("{description:#}\n");
+    if std::env::var_os("UPDATE").is_some() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/openapi.json");
+        return std::fs::write(path, text).unwrap();
+    }
+    assert!(crate::OPENAPI == text, "openapi.json is out of date: run this test with UPDATE=1");
+}

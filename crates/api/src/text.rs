@@ -1,0 +1,210 @@
+//! Formats names, clients, commands and durations for people.
+
+use std::fmt::{self, Write as _};
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use crate::{HistoryEntry, Holder, Owner, Session, Waiter};
+
+/// Displays untrusted text safely, by escaping control characters and bidirectional
+/// formatting characters.
+#[derive(Debug)]
+pub struct Printable<'a>(pub &'a str);
+
+impl fmt::Display for Printable<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for c in self.0.chars() {
+            if is_printable(c) {
+                f.write_char(c)?;
+            } else {
+                write!(f, "{}", c.escape_default())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a character can be printed to a terminal without escaping.
+pub fn is_printable(c: char) -> bool {
+    let is_bidi_control =
+        matches!(c, '\u{200e}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    !c.is_control() && !is_bidi_control
+}
+
+/// Displays a string as a single quoted shell word, with control characters escaped.
+#[derive(Debug)]
+pub struct ShellWord<'a>(pub &'a str);
+
+impl fmt::Display for ShellWord<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let is_plain = |c: char| c.is_alphanumeric() || "_@%+=:,./-".contains(c);
+        if !self.0.is_empty() && self.0.chars().all(is_plain) {
+            return f.write_str(self.0);
+        }
+        if self.0.chars().all(is_printable) {
+            return write!(f, "'{}'", self.0.replace('\'', r"'\''"));
+        }
+        f.write_str("$'")?;
+        for c in self.0.chars() {
+            match c {
+                '\'' | '\\' => write!(f, "\\{c}")?,
+                c if is_printable(c) => f.write_char(c)?,
+                c => write!(f, "\\U{:08x}", u32::from(c))?,
+            }
+        }
+        f.write_char('\'')
+    }
+}
+
+/// Formats an elapsed time: `0:41`, `3:10`, `1:02:03`, `2d 3:04:05`.
+pub fn clock(duration: Duration) -> String {
+    let all = duration.as_secs();
+    let (seconds, minutes, hours) = (all % 60, all / 60 % 60, all / 3_600 % 24);
+    match (all / 86_400, hours) {
+        (0, 0) => format!("{minutes}:{seconds:02}"),
+        (0, _) => format!("{hours}:{minutes:02}:{seconds:02}"),
+        (days, _) => format!("{days}d {hours}:{minutes:02}:{seconds:02}"),
+    }
+}
+
+/// Formats a short duration: `40 ms`, `0.4 s`, `3 s`, `14 s`.
+pub fn seconds(duration: Duration) -> String {
+    let ms = duration.as_millis();
+    if ms < 100 && ms > 0 {
+        format!("{ms} ms")
+    } else if ms >= 10_000 || ms.is_multiple_of(1_000) {
+        format!("{} s", duration.as_secs())
+    } else {
+        format!("{:.1} s", duration.as_secs_f64())
+    }
+}
+
+/// Formats a Unix timestamp in milliseconds as RFC 3339 in UTC.
+pub fn rfc3339(unix_ms: u64) -> String {
+    timestamp(unix_ms).to_string()
+}
+
+/// Converts a Unix timestamp in milliseconds.
+pub fn timestamp(unix_ms: u64) -> Timestamp {
+    let ms = i64::try_from(unix_ms).unwrap_or(i64::MAX);
+    Timestamp::from_millisecond(ms).unwrap_or(Timestamp::MAX)
+}
+
+/// Formats a count with a singular or plural noun: `1 lock`, `2 locks`.
+pub fn count(number: u64, one: &str) -> String {
+    if number == 1 { format!("1 {one}") } else { format!("{number} {one}s") }
+}
+
+/// Like [`clock`], for a duration in milliseconds.
+pub fn clock_ms(ms: u64) -> String {
+    clock(Duration::from_millis(ms))
+}
+
+/// Formats a duration in milliseconds with [`seconds`] if it is under 10 s, and else with
+/// [`clock`].
+pub fn span_ms(ms: u64) -> String {
+    if ms < 10_000 { seconds(Duration::from_millis(ms)) } else { clock_ms(ms) }
+}
+
+/// Formats a `lockkeeper` command line that can be pasted into a shell.
+pub fn command(arguments: &[String]) -> String {
+    let words = arguments.iter().map(|word| format!(" {}", ShellWord(word)));
+    words.fold("lockkeeper".to_owned(), |line, word| line + &word)
+}
+
+impl Owner {
+    /// Describes a client, such as `alice@build-7 (pid 4121, deploy.sh, "release 8.2")`. `purpose`
+    /// replaces the session's purpose, and `session` names a client that has no description.
+    pub fn describe(&self, purpose: &str, proven: Option<&str>, session: Option<&str>) -> String {
+        let mut text = proven.map(|id| format!("{id}: ")).unwrap_or_default();
+        text += &match (&*self.user, &*self.host) {
+            ("", "") => format!("session {}", session.unwrap_or("?")),
+            ("", one) | (one, "") => one.to_owned(),
+            (user, host) => format!("{user}@{host}"),
+        };
+        let purpose = if purpose.is_empty() { &self.purpose } else { purpose };
+        let details = [
+            (self.pid > 0).then(|| format!("pid {}", self.pid)),
+            (!self.program.is_empty()).then(|| self.program.clone()),
+            (!purpose.is_empty()).then(|| format!("\"{purpose}\"")),
+        ];
+        let details: Vec<_> = details.into_iter().flatten().collect();
+        if !details.is_empty() {
+            text += &format!(" ({})", details.join(", "));
+        }
+        Printable(&text).to_string()
+    }
+}
+
+impl Holder {
+    /// Describes the client.
+    pub fn client(&self) -> String {
+        self.owner.describe(&self.purpose, self.proven.as_deref(), self.session.as_deref())
+    }
+}
+
+impl Waiter {
+    /// Describes the client.
+    pub fn client(&self) -> String {
+        self.owner.describe(&self.purpose, self.proven.as_deref(), self.session.as_deref())
+    }
+}
+
+impl Session {
+    /// Describes the client.
+    pub fn client(&self) -> String {
+        self.owner.describe("", self.proven.as_deref(), Some(&self.session))
+    }
+}
+
+impl HistoryEntry {
+    /// Describes the client.
+    pub fn client(&self) -> String {
+        self.owner.describe(&self.purpose, self.proven.as_deref(), Some(&self.session))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_and_bidi_characters_are_escaped_for_display() {
+        assert_eq!(Printable("a/b\u{1b}[2J\n\u{202e}c").to_string(), "a/b\\u{1b}[2J\\n\\u{202e}c");
+        assert_eq!(Printable("täglich/批").to_string(), "täglich/批");
+    }
+
+    #[test]
+    fn durations_are_formatted_in_clock_notation_and_in_seconds() {
+        let text = |s| clock(Duration::from_secs(s));
+        assert_eq!([text(41), text(190), text(3_723)], ["0:41", "3:10", "1:02:03"]);
+        assert_eq!(text(2 * 86_400 + 61), "2d 0:01:01");
+        let text = |ms| seconds(Duration::from_millis(ms));
+        assert_eq!([text(8_940), text(14_400), text(3_000)], ["8.9 s", "14 s", "3 s"]);
+        assert_eq!([text(0), text(7), text(430)], ["0 s", "7 ms", "0.4 s"]);
+    }
+
+    #[test]
+    fn timestamps_format_as_rfc_3339() {
+        assert_eq!(rfc3339(0), "1970-01-01T00:00:00Z");
+        assert_eq!(rfc3339(1_500), "1970-01-01T00:00:01.5Z");
+    }
+
+    #[test]
+    fn quoted_words_round_trip_through_bash() {
+        for (word, shown) in [
+            ("deploy/prod", "deploy/prod"),
+            ("", "''"),
+            ("a b;c", "'a b;c'"),
+            ("it's", r"'it'\''s'"),
+            ("a\u{1b}'", r"$'a\U0000001b\''"),
+        ] {
+            assert_eq!(ShellWord(word).to_string(), shown);
+            let echo = std::process::Command::new("bash")
+                .args(["-c", &format!("printf %s {shown}")])
+                .output();
+            assert_eq!(echo.expect("bash").stdout, word.as_bytes());
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! The `explain` command, which shows the root causes of problems.
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{api, who};
+use crate::args::{Explain, Global, Output};
+use crate::connect::target::Target;
+use crate::output::exit::{Failure, Reason};
+use crate::output::json::{Explanation, Problem};
+use crate::output::text::{Printable, count};
+use crate::output::{self, hints};
+
+pub(crate) async fn run(global: &Global, flags: Explain) -> Result<u8, Failure> {
+    flags.name.iter().try_for_each(|name| who::check_name(name))?;
+    let client = Target::of(global)?.connect_for_query(global).await?;
+    let document: Value =
+        api::get(&client, &api::target("explain", &[("name", flags.name)])).await?;
+    if global.output == Output::Json {
+        return output::document(&document).map(|()| 0);
+    }
+    let explanation = Explanation::deserialize(document)
+        .map_err(|error| Failure::new(Reason::Protocol, format!("invalid response: {error}")))?;
+    output::line(&explanation.summary)?;
+    explanation.problems.iter().try_for_each(print)?;
+    let omitted = explanation.problem_count.saturating_sub(explanation.problems.len());
+    if omitted > 0 {
+        output::line(format!("\n… and {omitted} more"))?;
+    }
+    if explanation.is_partial && explanation.lock.is_none() && !global.quiet {
+        output::line("\nAccess rules or the number of locks may hide other problems.")?;
+    }
+    Ok(0)
+}
+
+fn print(problem: &Problem) -> Result<(), Failure> {
+    let lock = problem.lock.as_ref().map(|lock| format!("{}: ", Printable(lock)));
+    let blocked = match problem.blocked_count {
+        0 => String::new(),
+        waiters => format!("; blocks {}", count(waiters.into(), "waiter")),
+    };
+    output::line(format!("\n{}{}{blocked}", lock.unwrap_or_default(), problem.title))?;
+    let also = problem.blocked.iter().map(|link| Printable(&link.holder.lock).to_string());
+    let also = also.reduce(|all, name| format!("{all}, {name}"));
+    let also = also.map(|names| format!("It also blocks the holders of {names}."));
+    for (at, sentence) in problem.why.iter().chain(&also).enumerate() {
+        output::line(format!("  {:<5}{sentence}", if at == 0 { "why" } else { "" }))?;
+    }
+    output::line(format!("  do   {}", problem.advice))?;
+    if problem.command.is_empty() {
+        return Ok(());
+    }
+    let words: Vec<_> = problem.command.iter().map(String::as_str).collect();
+    output::line(format!("       {}", hints::line(&words)))
+}

@@ -1,0 +1,168 @@
+//! The operators' view of a cluster: problems, locks, history, sessions and revocations. The HTTP
+//! API, the console and the `problems` metric use only this module.
+//!
+//! Every result is limited to the names that the caller may read. Without a quorum, results come
+//! from the server's last known state and are marked as such. Searches run one at a time on another
+//! thread, against a short-lived copy of the state.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockkeeper_core::{Access, EVERY_NAME, Right, Stamp};
+use lockkeeper_node::{Clock, NodeHandle};
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+pub(crate) use self::actions::revocation;
+use self::cache::Cache;
+pub(crate) use self::error::{Error, Result};
+use self::facts::Facts;
+pub(crate) use self::lists::Filter;
+pub(crate) use self::metrics::ProblemMetrics;
+use crate::auth::{Caller, Need, Principal};
+use crate::config::ServerConfig;
+use crate::history::{History, Record};
+use crate::lock_stream::Queues;
+use crate::lock_view::Locks;
+use crate::scans::ScanQueue;
+
+mod actions;
+mod cache;
+mod error;
+mod explain;
+mod facts;
+mod graph;
+mod lists;
+mod metrics;
+mod past;
+mod problems;
+
+/// How long a request waits for the leader before it uses the local state.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// Answers operators' questions.
+pub(crate) struct Inspector {
+    node: NodeHandle,
+    clock: Arc<dyn Clock>,
+    queues: Arc<Mutex<Queues>>,
+    history: Option<Arc<History>>,
+    long_holds_expected: Vec<String>,
+    /// The capacity of the etcd key space, or `None` if the etcd API is disabled.
+    key_bytes_max: Option<u64>,
+    state_scans: ScanQueue,
+    history_scans: ScanQueue,
+    facts: Cache<Facts>,
+    incidents: Cache<Vec<Record>>,
+}
+
+/// One authorized request.
+#[derive(Clone)]
+pub(crate) struct Scope {
+    inspector: Arc<Inspector>,
+    pub(crate) caller: Arc<Caller>,
+    /// The access rules and the client, unless the client may read all names.
+    filter: Option<(Access, Arc<Principal>)>,
+    /// Whether the state includes everything that was committed before the request.
+    pub(crate) is_current: bool,
+    pub(crate) revision: u64,
+    /// How old a shared analysis may be.
+    pub(crate) age_max: Duration,
+}
+
+impl Inspector {
+    pub(crate) fn new(
+        node: &NodeHandle,
+        clock: &Arc<dyn Clock>,
+        (queues, history): (Arc<Mutex<Queues>>, Option<Arc<History>>),
+        config: &ServerConfig,
+    ) -> Self {
+        Self {
+            node: node.clone(),
+            clock: Arc::clone(clock),
+            queues,
+            history,
+            long_holds_expected: config.long_holds_expected.clone(),
+            key_bytes_max: config.etcd.as_ref().map(crate::EtcdSettings::quota),
+            state_scans: ScanQueue::default(),
+            history_scans: ScanQueue::default(),
+            facts: Cache::default(),
+            incidents: Cache::default(),
+        }
+    }
+
+    pub(crate) const fn node(&self) -> &NodeHandle {
+        &self.node
+    }
+
+    /// Waits briefly for a linearizable read, and returns whether it succeeded.
+    pub(crate) async fn catch_up(&self) -> bool {
+        let read = timeout(LEADER_TIMEOUT, self.node.read_index());
+        matches!(read.await, Ok(Ok(())))
+    }
+
+    /// Starts a request of a client that has some permission.
+    pub(crate) async fn scope(self: &Arc<Self>, caller: Arc<Caller>) -> Result<Scope> {
+        let is_current = self.catch_up().await;
+        let scope = self.local_scope(caller, is_current);
+        scope.require(Need::AnyRight)?;
+        Ok(scope)
+    }
+
+    fn local_scope(self: &Arc<Self>, caller: Arc<Caller>, is_current: bool) -> Scope {
+        let (filter, revision) = self.node.query(|state, _| {
+            let is_limited = !caller.may_see_all(state);
+            (is_limited.then(|| (state.access().clone(), caller.principal())), state.revision().0)
+        });
+        let inspector = Arc::clone(self);
+        Scope { inspector, caller, filter, is_current, revision, age_max: Duration::ZERO }
+    }
+
+    /// Returns the time up to which durations are measured. The log may be idle, and the local
+    /// clock may be behind the leader's.
+    fn now(&self) -> Stamp {
+        self.node.query(|_, newest| newest).max(Stamp(self.clock.wall_ms()))
+    }
+
+    /// Runs `work` on another thread, with a copy of the state.
+    async fn scan<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(Locks<'_>) -> T + Send + 'static,
+    ) -> Result<T> {
+        let turn = self.state_scans.turn().await;
+        let (state, now) = (self.node.query(|state, _| state.clone()), self.now());
+        let work = move || (work(Locks { state: &state, now }), drop(turn)).0;
+        Ok(self.node.run_blocking(work).await?)
+    }
+}
+
+impl Scope {
+    /// Fails unless the client has a permission.
+    pub(crate) fn require(&self, need: Need<'_>) -> Result<()> {
+        let checked = self.inspector.node.query(|state, _| self.caller.authorize(state, need));
+        checked.map_err(|denial| Error::denied(&self.caller, denial))
+    }
+
+    fn may_see(&self, name: &str) -> bool {
+        let filter = self.filter.as_ref();
+        filter.is_none_or(|(access, client)| client.has(access, Need::On(Right::Read, name)))
+    }
+
+    pub(crate) const fn may_see_all(&self) -> bool {
+        self.filter.is_none()
+    }
+
+    /// Returns whether the client may revoke the lock `name`, or end sessions if there is no name.
+    pub(crate) fn may_operate(&self, name: Option<&str>) -> bool {
+        let need = Need::On(Right::Operate, name.unwrap_or(EVERY_NAME));
+        let has = |access: &Access| self.caller.principal().has(access, need);
+        !self.caller.is_checked() || self.inspector.node.query(|state, _| has(state.access()))
+    }
+
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.inspector.now().0
+    }
+
+    pub(crate) fn server(&self) -> u64 {
+        self.inspector.node.status().id
+    }
+}

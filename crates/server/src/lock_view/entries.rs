@@ -1,0 +1,86 @@
+//! What ZooKeeper and etcd queues have in common: which entries hold the lock, and the description
+//! that Lockkeeper's own backends store in an entry.
+
+use lockkeeper_core::Mode;
+use lockkeeper_wire::native as wire;
+use serde::Deserialize;
+
+/// A larger value is not a description.
+const DESCRIPTION_BYTES_MAX: usize = 4 << 10;
+
+/// The holders of a lock, which are the first entries of its queue.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Holders {
+    pub(crate) count: usize,
+    shared: usize,
+    permit_holders: usize,
+    permits: u64,
+}
+
+impl Holders {
+    /// Returns whether the next entry of the queue can hold the lock too.
+    pub(crate) fn admits(&self, mode: Mode) -> bool {
+        match mode {
+            _ if self.count == 0 => true,
+            Mode::Exclusive => false,
+            Mode::Shared => self.shared == self.count,
+            // Only the clients of a Curator semaphore know its number of permits.
+            Mode::Permits { take, of } => {
+                let fits = of == 0 || self.permits + u64::from(take) <= of.into();
+                self.permit_holders == self.count && fits
+            }
+        }
+    }
+
+    pub(crate) fn add(&mut self, mode: Mode) {
+        self.count += 1;
+        self.shared += usize::from(mode == Mode::Shared);
+        if let Mode::Permits { take, .. } = mode {
+            self.permit_holders += 1;
+            self.permits += u64::from(take);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, mode: Mode) {
+        self.count -= 1;
+        self.shared -= usize::from(mode == Mode::Shared);
+        if let Mode::Permits { take, .. } = mode {
+            self.permit_holders -= 1;
+            self.permits -= u64::from(take);
+        }
+    }
+}
+
+/// The value of an entry that a `zookeeper://` or `etcd://` client created.
+#[derive(Deserialize)]
+pub(crate) struct Description {
+    mode: String,
+    take: u32,
+    of: u32,
+    host: String,
+    pid: u32,
+    user: String,
+    program: String,
+    purpose: String,
+}
+
+impl Description {
+    /// Returns `None` for the values of other clients.
+    pub(crate) fn parse(value: &[u8]) -> Option<Self> {
+        let is_own = value.starts_with(b"{\"mode\":") && value.len() <= DESCRIPTION_BYTES_MAX;
+        is_own.then(|| serde_json::from_slice(value).ok())?
+    }
+
+    pub(crate) fn mode(&self) -> Mode {
+        match &*self.mode {
+            "shared" => Mode::Shared,
+            "permits" => Mode::Permits { take: self.take, of: self.of },
+            _ => Mode::Exclusive,
+        }
+    }
+
+    pub(crate) fn into_owner(self) -> wire::Owner {
+        let Self { host, pid, user, program, purpose, .. } = self;
+        wire::Owner { host, pid, user, program, purpose, labels: Vec::new() }
+    }
+}

@@ -1,0 +1,115 @@
+//! The routes of `/api/v1`, which `docs/reference/openapi.json` describes.
+
+use hyper::StatusCode;
+use lockkeeper::views::LockInfo;
+use lockkeeper_api::{Lock, Time};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::{Fields, Request, Response, wrong_method};
+use crate::history::Query;
+use crate::inspect::{Error, Filter, Result, Scope};
+
+pub(super) const PREFIX: &str = "api/v1/";
+
+const LIMIT_DEFAULT: usize = 100;
+const LIMIT_MAX: usize = 1_000;
+
+pub(super) async fn respond(scope: &Scope, route: &str, request: &Request) -> Result<Response> {
+    if request.is_post()? != matches!(route, "unlock" | "end-session") {
+        return Err(wrong_method());
+    }
+    let fields = |known: &[&str]| Fields::parse(&request.query).only(known);
+    let mut body = match route {
+        "explain" => match fields(&["name"])?.get("name") {
+            Some(name) => json!(scope.explain(name).await?),
+            None => json!(scope.explain_all().await?),
+        },
+        "lock" => {
+            let fields = fields(&["name"])?;
+            let name = fields.required("name")?;
+            let locks = scope.locks_named(name, LIMIT_DEFAULT).await?.into_iter();
+            json!(Lock::named(name, &locks.map(LockInfo::from).collect::<Vec<_>>()))
+        }
+        "locks" => {
+            let page =
+                scope.locks(filter(&fields(&["prefix", "contains", "after", "limit"])?)?).await?;
+            with_next(&page, page.locks.last().filter(|_| page.more).map(|it| &it.lock))
+        }
+        "jobs" => {
+            let page = scope.jobs(filter(&fields(&["prefix", "after", "limit"])?)?).await?;
+            with_next(&page, page.onces.last().filter(|_| page.more).map(|it| &it.key))
+        }
+        "sessions" => {
+            let page = scope.sessions(filter(&fields(&["after", "limit"])?)?).await?;
+            with_next(&page, page.sessions.last().filter(|_| page.more).map(|it| &it.session))
+        }
+        "history" => {
+            let fields = fields(&["name", "at", "since", "until", "after", "limit"])?;
+            json!(scope.history(fields.get("name"), history_query(&fields)?).await?)
+        }
+        "session" => json!(scope.session(fields(&["id"])?.required("id")?).await?),
+        "cluster" => json!(fields(&[]).map(|_| scope.cluster(true))?.await),
+        // A parameter such as `dry_run` in the query must not be ignored.
+        "unlock" => json!(scope.unlock(&fields(&[]).and_then(|_| body(request))?).await?),
+        "end-session" => json!(scope.end_session(&fields(&[]).and_then(|_| body(request))?).await?),
+        _ => return Err(Error::not_found("no such route; see /api/v1/openapi.json")),
+    };
+    body["server"] = scope.server().into();
+    body["is_current"] = scope.is_current.into();
+    if body.get("revision").is_none() {
+        body["revision"] = scope.revision.into();
+    }
+    Ok(document(StatusCode::OK, &body))
+}
+
+pub(super) fn failure(Error { status, details }: Error) -> Response {
+    document(status, &json!(lockkeeper_api::Error { error: details }))
+}
+
+fn document(status: StatusCode, body: &Value) -> Response {
+    Response::new(status, "application/json", format!("{body}\n").into_bytes())
+}
+
+fn with_next(page: &impl Serialize, next: Option<&String>) -> Value {
+    let mut page = json!(page);
+    page["next"] = json!(next);
+    page
+}
+
+fn body<T: DeserializeOwned>(request: &Request) -> Result<T> {
+    let body = request.body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&request.body);
+    serde_json::from_slice(body)
+        .map_err(|it| Error::bad_request(format!("invalid JSON body: {it}")))
+}
+
+fn limit(fields: &Fields) -> Result<usize> {
+    let expected = "a number from 1 to 1,000";
+    match fields.value("limit", expected)?.unwrap_or(LIMIT_DEFAULT) {
+        limit @ 1..=LIMIT_MAX => Ok(limit),
+        _ => Err(Error::bad_request(format!("the parameter limit must be {expected}"))),
+    }
+}
+
+fn filter(fields: &Fields) -> Result<Filter> {
+    let [prefix, contains, after] = ["prefix", "contains", "after"].map(|name| fields.text(name));
+    Ok(Filter { prefix, contains, after, count_max: limit(fields)? })
+}
+
+fn history_query(fields: &Fields) -> Result<Query> {
+    let time = |name| {
+        let expected = "an RFC 3339 time, such as 2026-01-31T03:00:00Z (write + as %2B)";
+        Ok::<_, Error>(fields.value::<Time>(name, expected)?.map(|time| time.0))
+    };
+    let (since, until) = match (time("at")?, time("since")?, time("until")?) {
+        (Some(at), None, None) => (at, at),
+        (None, since, until) => (since.unwrap_or(0), until.unwrap_or(u64::MAX)),
+        _ => return Err(Error::bad_request("at cannot be combined with since or until")),
+    };
+    if since > until {
+        return Err(Error::bad_request("since is later than until"));
+    }
+    let after = fields.value("after", "the next field of a previous response")?;
+    Ok(Query { since, until, after, ..Query::latest(limit(fields)?) })
+}

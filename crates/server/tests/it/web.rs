@@ -1,0 +1,169 @@
+//! The HTTP API and the console, without access rules.
+
+use lockkeeper_test_support::consul::Client as ConsulClient;
+use lockkeeper_wire::native::response::Body;
+use serde_json::{Value, json};
+
+use crate::harness::{Client, Running, acquire, fresh_id, http};
+
+/// Sends a request, and returns its status and its body.
+pub(crate) fn send(server: &Running, line: &str, headers: &str, body: &str) -> (u16, String) {
+    let host = if headers.contains("Host:") { "" } else { "Host: localhost\r\n" };
+    let length = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());
+    let response = http(server, &format!("{line} HTTP/1.1\r\n{host}{headers}{length}\r\n{body}"));
+    (response[9..12].parse().unwrap(), response.split_once("\r\n\r\n").unwrap().1.to_owned())
+}
+
+fn call(server: &Running, method: &str, route: &str, body: &Value) -> (u16, Value) {
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    let (status, body) = send(server, &format!("{method} /api/v1/{route}"), "", &body);
+    (status, serde_json::from_str(&body).expect(&body))
+}
+
+#[track_caller]
+fn get(server: &Running, route: &str) -> Value {
+    let (status, body) = call(server, "GET", route, &Value::Null);
+    assert_eq!(status, 200, "{route}: {body}");
+    body
+}
+
+/// Returns the holder of a lock, its fencing token, and a waiter.
+fn contend(server: &Running, lock: &str) -> (Client, u64, Client) {
+    let (mut holder, mut waiter) = (server.connect(), server.connect());
+    holder.open(fresh_id());
+    waiter.open(fresh_id());
+    let token = holder.acquire(2, lock);
+    waiter.request(2, acquire(lock));
+    assert!(matches!(waiter.response(2), Body::Queued(_)));
+    (holder, token, waiter)
+}
+
+#[test]
+fn every_route_of_the_openapi_description_is_served_with_its_fields() {
+    let server = Running::start();
+    let (_holder, token, _waiter) = contend(&server, "a");
+    let id = get(&server, "lock?name=a")["holders"][0]["session"].clone();
+    let description = get(&server, "openapi.json");
+    for (path, item) in description["paths"].as_object().unwrap() {
+        let (method, operation) = item.as_object().unwrap().iter().next().unwrap();
+        let (query, body) = match &**path {
+            "/lock" => ("?name=a".to_owned(), Value::Null),
+            "/session" => (format!("?id={}", id.as_str().unwrap()), Value::Null),
+            "/unlock" => {
+                (String::new(), json!({ "name": "a", "if_token": token, "dry_run": true }))
+            }
+            "/end-session" => (String::new(), json!({ "id": id, "dry_run": true })),
+            _ => (String::new(), Value::Null),
+        };
+        let (status, found) =
+            call(&server, &method.to_uppercase(), &(path[1..].to_owned() + &query), &body);
+        assert_eq!(status, 200, "{path}: {found}");
+        let parts =
+            &operation["responses"]["200"]["content"]["application/json"]["schema"]["allOf"];
+        let parts = parts.as_array().unwrap().iter();
+        let parts =
+            parts.map(|it| description.pointer(&it["$ref"].as_str().unwrap()[1..]).unwrap());
+        let mut fields: Vec<_> =
+            parts.flat_map(|it| it["properties"].as_object().unwrap().keys()).collect();
+        fields.sort();
+        fields.dedup();
+        assert_eq!(found.as_object().unwrap().keys().collect::<Vec<_>>(), fields, "{path}");
+    }
+    assert_eq!(get(&server, "lock?name=a")["holders"][0]["is_revoked"], false);
+}
+
+#[test]
+fn invalid_and_cross_site_requests_change_nothing() {
+    let server = Running::start_with(|config| {
+        config.etcd = Some(Default::default());
+        config.http_names = vec!["locks.example".to_owned()];
+    });
+    let (_holder, token, _waiter) = contend(&server, "a");
+    let unlock = json!({ "name": "a", "if_token": token, "now": true }).to_string();
+    let (post, revoke) = ("POST /api/v1/unlock", format!("POST /revoke?name=a&token={token}"));
+    for (status, line, headers, body) in [
+        (403, post, "Origin: http://other.example\r\n", &*unlock),
+        (403, post, "Origin: null\r\n", &unlock),
+        (403, post, "Origin: http://localhost:81\r\n", &unlock),
+        (403, post, "Sec-Fetch-Site: same-site\r\n", &unlock),
+        (403, post, "Host: other.example\r\nOrigin: http://other.example\r\n", &unlock),
+        (403, &revoke, "Sec-Fetch-Site: cross-site\r\n", ""),
+        (403, "POST /v3/kv/put", "Origin: http://other.example\r\n", r#"{"key":"YQ=="}"#),
+        (403, "GET /", "Host: other.example\r\n", ""),
+        (200, "GET /", "Host: Locks.Example:443\r\n", ""),
+        (200, "GET /", "Host: [::1]:1\r\n", ""),
+        (200, &revoke.replace("POST", "GET"), "", ""),
+        (400, &format!("{revoke}&now=true"), "", "confirm=b"),
+        (405, "GET /api/v1/unlock", "", &unlock),
+        (405, "PUT /api/v1/unlock", "", &unlock),
+        (400, "POST /api/v1/unlock?dry_run=true", "", &unlock),
+        (400, post, "", &unlock.replace("now", "dryrun")),
+        (
+            400,
+            post,
+            "",
+            &unlock.replace("\"now\":true", &format!("\"reason\":\"{}\"", "x".repeat(257))),
+        ),
+        (409, post, "", &unlock.replace(&token.to_string(), "1")),
+        (413, post, "", &" ".repeat(17 << 10)),
+        (404, "POST /api/v1/end-session", "", r#"{"id":"0"}"#),
+        (400, "GET /api/v1/locks?limit=0", "", ""),
+        (400, "GET /api/v1/history?at=03:00", "", ""),
+        (400, "GET /api/v1/explain?lock=a", "", ""),
+        (404, "GET /api/v1/nothing", "", ""),
+    ] {
+        let (found, text) = send(&server, line, headers, body);
+        assert_eq!(found, status, "{line} {headers} {text}");
+    }
+    let holder = &get(&server, "lock?name=a")["holders"][0];
+    assert_eq!((&holder["token"], &holder["is_revoked"]), (&token.into(), &false.into()));
+    assert_eq!(send(&server, post, "Origin: http://localhost\r\n", &unlock).0, 200);
+    assert_ne!(get(&server, "lock?name=a")["holders"][0]["token"], token);
+}
+
+#[test]
+fn one_name_in_two_protocols_is_listed_twice_and_reported() {
+    let server =
+        Running::start_with(|config| config.consul.listen = Some("127.0.0.1:0".to_owned()));
+    let _clients = contend(&server, "deploy");
+    let mut consul = ConsulClient::connect(server.consul.unwrap());
+    let session = consul.create_session(r#"{"Name":"Weekly"}"#);
+    assert!(["deploy", "deploy/.lock", "z"].iter().all(|key| consul.acquire(key, &session)));
+    let listed = |query: &str| {
+        let page = get(&server, &format!("locks?{query}"));
+        let locks = page["locks"].as_array().unwrap().iter();
+        let locks: Vec<_> = locks.map(|it| format!("{}:{}", it["kind"], it["lock"])).collect();
+        format!("{} {}", locks.join(" "), page["next"]).replace('"', "")
+    };
+    assert_eq!(listed("limit=1"), "native:deploy consul:deploy deploy");
+    assert_eq!(listed("after=deploy"), "consul:deploy/.lock consul:z null");
+    assert_eq!(listed("contains=PLOY&limit=1"), "native:deploy consul:deploy deploy");
+    assert_eq!(listed("contains=weekly&after=deploy/.lock"), "consul:z null");
+    assert_eq!(get(&server, "lock?name=deploy")["same_name"].as_array().unwrap().len(), 2);
+    for route in ["explain", "explain?name=deploy", "explain?name=/deploy"] {
+        let problem = &get(&server, route)["problems"][0];
+        assert_eq!(problem["cause"], "name_collision", "{route}");
+        assert!(problem["advice"].as_str().unwrap().contains("consul://"), "{problem}");
+    }
+    let (_, metrics) = send(&server, "GET /metrics", "", "");
+    for line in ["lockkeeper_name_collisions_total 2\n", "{cause=\"name_collision\"} 1\n"] {
+        assert!(metrics.contains(line), "{line}");
+    }
+}
+
+#[test]
+fn pages_show_hostile_names_as_text() {
+    let server = Running::start();
+    let name = "<script>\"'&\u{202e}x";
+    let (_holder, token, _waiter) = contend(&server, name);
+    let encoded = "%3Cscript%3E%22%27%26%E2%80%AEx";
+    let revoke = format!("revoke?name={encoded}&token={token}&now=true");
+    for page in
+        ["", "locks", &format!("locks?q={encoded}"), &format!("lock?name={encoded}"), &revoke]
+    {
+        let (status, html) = send(&server, &format!("GET /{page}"), "", "");
+        assert_eq!(status, 200, "{html}");
+        assert!(html.contains("&#60;script&#62;&#34;&#39;&#38;\\u{202e}x"), "{page}: {html}");
+        assert!(html.contains(encoded) && !html.contains("<script>"), "{page}: {html}");
+    }
+}
