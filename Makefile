@@ -8,23 +8,23 @@ export PATH := $(TOOLS)/bin:$(PATH)
 # Suppress cargo's progress output in CI.
 QUIET := $(if $(CI),--quiet)
 
-.PHONY: test tools format script-lints script-tests lints documentation licences build tests computations zookeeper-short etcd-examples
+.PHONY: test tools format script-lints script-tests lints documentation licences build tests computations zookeeper-short etcd-examples console
 
 ## Runs all required checks. Takes up to 15 minutes on 2 cores from a fresh clone. CPU-bound tests
 ## run at low priority, in parallel with the tests that wait for servers.
 test: tools
 	@$(MAKE) --no-print-directory format script-lints lints documentation licences build
-	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target CLIENTS_AFTER=tests computations tests zookeeper-short etcd-examples script-tests
+	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target CLIENTS_AFTER=tests computations tests zookeeper-short etcd-examples console script-tests
 
-## Installs cargo-nextest, cargo-deny, ShellCheck, PostgreSQL, etcd, ZooKeeper, iproute2 and
-## libfaketime if they are missing.
+## Installs cargo-nextest, cargo-deny, ShellCheck, PostgreSQL, etcd, ZooKeeper, iproute2,
+## libfaketime and Chromium if they are missing.
 tools:
 	@.ci/tools $(TOOLS)
 	@.ci/shellcheck $(TOOLS)
 	@.ci/postgres
 	@.ci/etcd $(TOOLS)
 	@.ci/zookeeper
-	@$(MAKE) --no-print-directory packages PACKAGES="ip:iproute2 faketime:faketime"
+	@$(MAKE) --no-print-directory packages PACKAGES="ip:iproute2 faketime:faketime chromium:chromium"
 
 format:
 	@printf '\n=== format\n'
@@ -33,7 +33,8 @@ format:
 # Add new scripts outside scripts/ to this list.
 LINTED_SCRIPTS := $(shell find scripts -name '*.sh') .ci/shellcheck examples/actix/run.sh \
 	compat/released/build.sh compat/released/add-records.sh compat/kubernetes/run.sh compat/cron/run.sh \
-	compat/engines/clients.sh \
+	compat/engines/clients.sh bench/console.sh \
+	$(wildcard compat/console/*.sh compat/monitoring/*.sh) \
 	$(wildcard compat/etcd/*.sh compat/etcd/*/run.sh compat/consul/*.sh compat/consul/*/run.sh)
 script-lints:
 	@printf '\n=== script lints\n'
@@ -105,12 +106,18 @@ zookeeper-short: | $(CLIENTS_AFTER)
 etcd-examples: | $(CLIENTS_AFTER)
 	@printf "\n=== etcd clients\n"
 	@cd bench/etcd && go vet .
+	@cd bench/consul && go vet .
 	@examples/etcd/run.sh $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper)
+
+## Tests the console in headless Chromium.
+console: | $(CLIENTS_AFTER)
+	@printf "\n=== console\n"
+	@compat/console/run.sh $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper)
 
 # --- Long-running tests ---------------------------------------------------------------------------
 
-FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl
-LONG := soak proof hunt core-hunt chaos crash-loop payments stress engines etcd-beside etcd-suites consul-suites kubernetes cron datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load
+FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl consul
+LONG := soak proof hunt core-hunt chaos crash-loop payments stress engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load
 .PHONY: all packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%) pgo
 
 ## Runs every suite, continuing after failures. Requires root and takes a night.
@@ -201,11 +208,21 @@ etcd-suites: $(ETCD_SUITES)
 $(ETCD_SUITES): etcd-suite-%: server-bin
 	compat/etcd/$*/run.sh $(SERVER_BIN)
 
-## Runs the tests of Consul's Go client, and a Patroni failover. Downloads Go modules and Python
-## packages. Run after changing the Consul API.
-consul-suites: tools server-bin
-	compat/consul/go-api/run.sh $(SERVER_BIN)
-	compat/consul/patroni/run.sh $(SERVER_BIN)
+CONSUL_SUITES := $(patsubst compat/consul/%/run.sh,consul-suite-%,$(wildcard compat/consul/*/run.sh))
+.PHONY: $(CONSUL_SUITES)
+
+## Runs the suites in compat/consul, which download their clients. To run one suite, use its target,
+## such as consul-suite-go. Results are in docs/reference/consul-api.md. Run after changing the
+## Consul API.
+consul-suites: $(CONSUL_SUITES)
+
+$(CONSUL_SUITES): consul-suite-%: tools server-bin
+	compat/consul/$*/run.sh $(SERVER_BIN)
+
+## Tests the alert rules and the dashboard's queries with a real Prometheus. Run after changing a
+## metric or a file in monitoring/.
+monitoring: server-bin
+	compat/monitoring/run.sh $(SERVER_BIN)
 
 ## Tests the etcd, ZooKeeper and Consul backends against real clusters, with TLS, accounts, faults,
 ## other lock clients and large queues. Also runs the payment test on the backends that support
@@ -303,10 +320,10 @@ growth:
 		PROGRAMS="$$released $(TARGET_DIR)/release/lockkeeper" bench/growth.sh
 
 ZOOKEEPER_LOAD := zookeeper-load zookeeper-handover zookeeper-full zookeeper-stalls
-.PHONY: $(ZOOKEEPER_LOAD) etcd-load
+.PHONY: $(ZOOKEEPER_LOAD) etcd-load consul-load console-load
 
 ## Runs all of the following benchmarks, for docs/reference/performance.md.
-load: $(ZOOKEEPER_LOAD) etcd-load
+load: $(ZOOKEEPER_LOAD) etcd-load consul-load console-load
 
 ## Benchmarks etcd 3.6 and Lockkeeper with etcd's Go client, each on 3 durable servers.
 ## Usage: make etcd-load [LOAD="-run mutex -runs 3"]
@@ -314,6 +331,17 @@ etcd-load:
 	compat/engines/build.sh $(ENGINES) etcd
 	cargo build --release --locked --package lockkeeper-cli
 	cd bench/etcd && go run . $(LOAD) $(ENGINES)/bin/etcd $(TARGET_DIR)/release/lockkeeper
+
+## Benchmarks Consul and Lockkeeper with Consul's Go client, each on 3 durable servers.
+## Usage: make consul-load [LOAD="-runs 3 -duration 3s"]
+consul-load: server-bin
+	compat/engines/build.sh $(ENGINES) consul
+	cd bench/consul && go run . $(LOAD) $(ENGINES)/bin/consul $(SERVER_BIN)
+
+## Measures the throughput that the lock history and ten viewers of the console cost.
+## Usage: make console-load [RUNS=5] [HELD=100000] [LOAD="--workers 1024"]
+console-load: server-bin
+	bench/console.sh $(SERVER_BIN)
 
 ## Benchmarks the ZooKeeper lock recipe on Apache ZooKeeper (after a 75 s warm-up) and Lockkeeper,
 ## each on 3 durable servers.
