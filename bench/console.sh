@@ -2,10 +2,11 @@
 # Measures the cost of the lock history and the web console: console.sh PROGRAM.
 #
 # Compares three servers without history or viewers ("off") with three servers that have the default
-# history and ten viewers ("on"). Each run starts a new cluster. The order is off, on, on, off, and
-# so on, so that a drift in the machine's speed affects both alike.
+# history and ten viewers ("on"). Each run starts both clusters and loads them at the same time, so
+# that changes in the machine's speed affect both alike.
 #
-#   RUNS=5   runs of each configuration
+#   RUNS=5   the number of runs
+#   OFF=PROGRAM   the program for "off", such as an earlier release
 #   LOAD="--workers 64 --sessions 16 --duration 4s --warm-up 1s"   flags of `bench uncontended`
 #   HELD=0   further locks that are held during each run, such as 100000
 set -euo pipefail
@@ -46,26 +47,32 @@ wait_for() {
   done
 }
 
-# start [NAME=VALUE...]: starts three servers with these variables, and sets `url` and `http`.
+# start NAME PROGRAM [VARIABLE=VALUE...]: starts three servers, and sets `url`, `http` and `pids`.
 start() {
   local ports cluster='' id
   read -ra ports < <(python3 "$root/bench/ports.py" 6)
-  url=lockkeeper:// http=()
+  url=lockkeeper:// http=() pids=''
   for id in 1 2 3; do
     cluster+=${cluster:+,}$id=127.0.0.1:${ports[id + 2]}
     url+=${http:+,}127.0.0.1:${ports[id - 1]}
     http+=("127.0.0.1:${ports[id - 1]}")
   done
   for id in 1 2 3; do
-    env LOCKKEEPER_LOG=warn "$@" "$program" server --data-dir "$scratch/data-$id" --id $id \
+    env LOCKKEEPER_LOG=warn "${@:3}" "$2" server --data-dir "$scratch/data-$1-$id" --id $id \
       --cluster "$cluster" --listen "${http[id - 1]}" --listen-peer "127.0.0.1:${ports[id + 2]}" \
-      > "$scratch/server-$id.log" 2>&1 &
-    processes+=($!)
+      > "$scratch/server-$1-$id.log" 2>&1 &
+    processes+=($!) pids+=${pids:+,}$!
   done
   for id in 1 2 3; do
     "$program" lock --quiet --url "lockkeeper://${http[id - 1]}" --wait 30s $viewed -- true ||
       fail "server $id did not start"
   done
+  if [ "$HELD" != 0 ]; then
+    "$program" bench hold --locks "$HELD" --duration 1h --ttl 60s --url "$url" \
+      > "$scratch/hold-$1.log" 2>&1 &
+    processes+=($!)
+    wait_for "$HELD held locks" $! are_locks_held
+  fi
 }
 
 are_locks_held() {
@@ -73,56 +80,54 @@ are_locks_held() {
     awk -v held="$HELD" '$1 == "lockkeeper_holds" { n = $2 } END { exit n < held }'
 }
 
-# measure off|on: makes one run, and appends "CONFIGURATION NAME VALUE" lines to the results.
+# Makes one run, and appends "CONFIGURATION NAME VALUE" lines to the results.
 measure() {
-  local viewers
-  if [ "$1" = off ]; then start LOCKKEEPER_HISTORY_BYTES_MAX=0; else start; fi
-  if [ "$HELD" != 0 ]; then
-    "$program" bench hold --locks "$HELD" --duration 1h --ttl 60s --url "$url" \
-      > "$scratch/hold.log" 2>&1 &
-    processes+=($!)
-    wait_for "$HELD held locks" $! are_locks_held
-  fi
-  if [ "$1" = on ]; then
-    : > "$scratch/viewers.log"
-    python3 "$root/bench/viewers.py" 10 $viewed "${http[@]}" >> "$scratch/viewers.log" 2>&1 &
-    viewers=$!
-    processes+=("$viewers")
-    wait_for "the viewers" "$viewers" grep -qx ready "$scratch/viewers.log"
-  fi
-  "$program" bench uncontended "${load[@]}" --url "$url" > "$scratch/load.log" ||
+  local off viewers other name
+  start off "${OFF:-$program}" LOCKKEEPER_HISTORY_BYTES_MAX=0
+  off=(--url "$url" --pids "$pids")
+  start on "$program"
+  : > "$scratch/viewers.log"
+  python3 "$root/bench/viewers.py" 10 $viewed "${http[@]}" >> "$scratch/viewers.log" 2>&1 &
+  viewers=$!
+  processes+=("$viewers")
+  wait_for "the viewers" "$viewers" grep -qx ready "$scratch/viewers.log"
+  "$program" bench uncontended "${load[@]}" "${off[@]}" > "$scratch/off.log" &
+  other=$!
+  processes+=("$other")
+  "$program" bench uncontended "${load[@]}" --url "$url" --pids "$pids" > "$scratch/on.log" ||
     fail "the load failed"
-  grep -qE '^errors +0$' "$scratch/load.log" || fail "the load reported errors"
-  if [ "$1" = on ]; then
-    kill "$viewers" 2> /dev/null || true
-    wait "$viewers" || fail "a viewer failed"
-    unset 'processes[-1]'
-    sed -n 's/^refreshes/on &/p' "$scratch/viewers.log" >> "$scratch/results"
-  fi
+  wait "$other" || fail "the load failed"
+  kill "$viewers" 2> /dev/null || true
+  wait "$viewers" || fail "a viewer failed"
+  processes=("${processes[@]:0:${#processes[@]}-2}")
+  sed -n 's/^refreshes/on &/p' "$scratch/viewers.log" >> "$scratch/results"
   are_locks_held || fail "fewer than $HELD locks remained held"
-  awk -v name="$1" '$1 ~ /^(pairs_per_s|p50_ms|p99_ms)$/ { print name, $1, $2 }' \
-    "$scratch/load.log" | tee -a "$scratch/results" | grep pairs_per_s >&2
+  for name in off on; do
+    grep -qE '^errors +0$' "$scratch/$name.log" || fail "the load reported errors"
+    awk -v name=$name '$1 ~ /^(pairs_per_s|server_cpu_us_per_op|p50_ms|p99_ms)$/ {
+      print name, $1, $2
+    }' "$scratch/$name.log" | tee -a "$scratch/results" | grep pairs_per_s >&2
+  done
   stop
 }
 
-for ((run = 0; run < RUNS; run++)); do
-  if ((run % 2 == 0)); then measure off; measure on; else measure on; measure off; fi
-done
+for ((run = 0; run < RUNS; run++)); do measure; done
 
-# The spread is the range of the runs as a percentage of their median. A positive cost means that
-# throughput is lower, or latency is higher, with history and viewers.
-LC_ALL=C sort -k3,3g "$scratch/results" | awk '
-  function median(k) { return (value[k, int((n[k] + 1) / 2)] + value[k, int(n[k] / 2) + 1]) / 2 }
-  function spread(k) { return 100 * (value[k, n[k]] - value[k, 1]) / median(k) }
-  function row(name, sign,  off, on) {
-    off = "off " name; on = "on " name
-    printf "%-12s %11.2f %6.1f%% %11.2f %6.1f%% %+6.1f%%\n", name, median(off), spread(off),
-      median(on), spread(on), sign * 100 * (median(on) / median(off) - 1)
-  }
-  { key = $1 " " $2; value[key, ++n[key]] = $3 }
-  END {
-    printf "%-12s %11s %7s %11s %7s %7s\n", "",
-      "median off", "spread", "median on", "spread", "cost"
-    row("pairs_per_s", -1); row("p50_ms", 1); row("p99_ms", 1)
-    printf "page refreshes per run: %d\n", median("on refreshes")
-  }'
+# A ratio compares the two clusters in one run.
+python3 - "$scratch/results" << 'END'
+import collections
+import statistics
+import sys
+
+values = collections.defaultdict(list)
+with open(sys.argv[1]) as results:
+    for configuration, name, value in map(str.split, results):
+        values[configuration, name].append(float(value))
+print(f"{'median':22}{'off':>10}{'on':>10}  on / off (range)")
+for name in ("pairs_per_s", "server_cpu_us_per_op", "p50_ms", "p99_ms"):
+    off, on = values["off", name], values["on", name]
+    ratios = [b / a for a, b in zip(off, on)]
+    print(f"{name:22}{statistics.median(off):10.2f}{statistics.median(on):10.2f}",
+          f" {statistics.median(ratios):.3f} ({min(ratios):.2f}-{max(ratios):.2f})")
+print(f"page refreshes per run: {statistics.median(values['on', 'refreshes']):.0f}")
+END
