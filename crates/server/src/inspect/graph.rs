@@ -1,9 +1,9 @@
 //! Follows wait chains to their roots.
 //!
 //! The nodes are locks. A lock depends on another if one of its holders waits for that other lock.
-//! A waiter waits for all holders, because queues are FIFO. A semaphore with several holders depends
-//! on nothing, because any of them can free a permit. Nothing depends on a lock whose long holds
-//! are expected: a standby of a leader election keeps working while it waits.
+//! A waiter waits for all holders, because queues are FIFO. A semaphore with several holders
+//! depends on nothing, because any of them can free a permit. Nothing depends on a lock whose long
+//! holds are expected: a standby of a leader election keeps working while it waits.
 
 use lockkeeper_core::SessionId;
 use lockkeeper_wire::native::{self as wire, lock::Kind, mode};
