@@ -19,8 +19,6 @@
   <properties>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <maven.compiler.release>17</maven.compiler.release>
-    <!-- Override with -Dbuild.directory=DIR to run several builds at once. -->
-    <build.directory>${project.basedir}/target</build.directory>
   </properties>
 
   <dependencies>
@@ -38,7 +36,6 @@
   </dependencies>
 
   <build>
-    <directory>${build.directory}</directory>
     <plugins>
       <plugin>
         <artifactId>maven-clean-plugin</artifactId>
@@ -104,4 +101,17 @@
       </plugin>
     </plugins>
   </build>
+
+  <profiles>
+    <!-- -Dbuild.directory=DIR moves the output, so that several builds can run at once. -->
+    <profile>
+      <id>build-directory</id>
+      <activation>
+        <property><name>build.directory</name></property>
+      </activation>
+      <build>
+        <directory>${build.directory}</directory>
+      </build>
+    </profile>
+  </profiles>
 </project>
