@@ -19,6 +19,8 @@
   <properties>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <maven.compiler.release>17</maven.compiler.release>
+    <!-- Override with -Dtarget.directory=DIR to run several builds at once. -->
+    <target.directory>${project.basedir}/target</target.directory>
   </properties>
 
   <dependencies>
@@ -36,6 +38,7 @@
   </dependencies>
 
   <build>
+    <directory>${target.directory}</directory>
     <plugins>
       <plugin>
         <artifactId>maven-clean-plugin</artifactId>
@@ -101,17 +104,4 @@
       </plugin>
     </plugins>
   </build>
-
-  <profiles>
-    <!-- -Dbuild.directory=DIR moves the output, so that several builds can run at once. -->
-    <profile>
-      <id>build-directory</id>
-      <activation>
-        <property><name>build.directory</name></property>
-      </activation>
-      <build>
-        <directory>${build.directory}</directory>
-      </build>
-    </profile>
-  </profiles>
 </project>
