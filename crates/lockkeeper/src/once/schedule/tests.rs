@@ -158,3 +158,22 @@ fn schedules_are_equivalent_if_their_times_are_equal() {
         assert_eq!(actual, expected, "{expression} ({zone})");
     }
 }
+
+/// The Java client has its own implementation, and is tested with the same file.
+#[test]
+fn times_match_the_shared_test_vectors() {
+    let vectors = include_str!("../../../testdata/schedules.txt");
+    for line in vectors.lines().filter(|line| !line.starts_with('#')) {
+        let [expression, zone, started_ms, expected] = line.split('|').collect::<Vec<_>>()[..]
+        else {
+            panic!("expected four columns: {line}");
+        };
+        let actual = Schedule::in_zone(expression, zone).map(|schedule| {
+            let it = schedule.around(started_ms.parse().unwrap()).unwrap();
+            [it.previous_stamp_ms, it.at_stamp_ms, it.next_stamp_ms, it.after_next_stamp_ms]
+                .map(|ms| ms.to_string())
+                .join(" ")
+        });
+        assert_eq!(actual.as_deref().unwrap_or("invalid"), expected, "{line}");
+    }
+}

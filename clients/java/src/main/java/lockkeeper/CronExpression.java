@@ -1,0 +1,69 @@
+package lockkeeper;
+
+import java.time.LocalDate;
+import java.time.LocalTime;
+import java.time.Month;
+import java.util.ArrayList;
+import java.util.BitSet;
+import java.util.List;
+import java.util.Locale;
+
+/** The dates and wall-clock times that a crontab expression matches, without a time zone. */
+final class CronExpression {
+    private final List<LocalTime> times = new ArrayList<>();
+    private final BitSet days;
+    private final BitSet months;
+    private final BitSet weekdays;
+    /** Whether a date must match both day fields, because one of them starts with a star. */
+    private final boolean needsBothDays;
+    private final boolean followsClock;
+
+    /** Parses an expression whose fields are separated by single spaces. */
+    CronExpression(String expression) {
+        String[] fields = expand(expression.toUpperCase(Locale.ROOT)).split(" ");
+        if (fields.length != CronField.values().length) {
+            throw new IllegalArgumentException("expected five fields (minute, hour, day of month, "
+                    + "month, day of week) without a seconds field, or a name such as @daily");
+        }
+        BitSet minutes = CronField.MINUTE.parse(fields[0]);
+        CronField.HOUR.parse(fields[1]).stream().forEach(
+                hour -> minutes.stream().forEach(minute -> times.add(LocalTime.of(hour, minute))));
+        days = CronField.DAY.parse(fields[2]);
+        months = CronField.MONTH.parse(fields[3]);
+        weekdays = CronField.WEEKDAY.parse(fields[4]);
+        needsBothDays = fields[2].startsWith("*") || fields[4].startsWith("*");
+        followsClock = fields[0].startsWith("*") || fields[1].startsWith("*");
+        int firstDay = days.nextSetBit(0);
+        if (needsBothDays && months.stream().allMatch(it -> Month.of(it).maxLength() < firstDay)) {
+            throw new IllegalArgumentException("none of its months has such a day");
+        }
+    }
+
+    private static String expand(String expression) {
+        if (!expression.startsWith("@")) {
+            return expression;
+        }
+        return switch (expression) {
+            case "@HOURLY" -> "0 * * * *";
+            case "@DAILY", "@MIDNIGHT" -> "0 0 * * *";
+            case "@WEEKLY" -> "0 0 * * 0";
+            case "@MONTHLY" -> "0 0 1 * *";
+            case "@YEARLY", "@ANNUALLY" -> "0 0 1 1 *";
+            default -> throw new IllegalArgumentException("the names are @hourly, @daily, "
+                    + "@midnight, @weekly, @monthly, @yearly and @annually");
+        };
+    }
+
+    /** Returns the matching wall-clock times of a date, in order. */
+    List<LocalTime> timesOn(LocalDate date) {
+        boolean isDay = days.get(date.getDayOfMonth());
+        boolean isWeekday = weekdays.get(date.getDayOfWeek().getValue() % 7);
+        boolean matches = needsBothDays ? isDay && isWeekday : isDay || isWeekday;
+        return matches && months.get(date.getMonthValue()) ? times : List.of();
+    }
+
+    /** Returns whether the minute or the hour starts with a star. */
+    boolean followsClock() {
+        return followsClock;
+    }
+}

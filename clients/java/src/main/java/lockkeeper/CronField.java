@@ -1,0 +1,96 @@
+package lockkeeper;
+
+import java.util.BitSet;
+import java.util.List;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
+
+/** The five fields of a crontab expression, each with its range and its parser. */
+enum CronField {
+    MINUTE("minute", 0, 59),
+    HOUR("hour", 0, 23),
+    DAY("day of month", 1, 31),
+    MONTH("month", 1, 12,
+            "JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC"),
+    WEEKDAY("day of week", 0, 7, "SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT");
+
+    private static final Pattern ENTRY = Pattern.compile(
+            "(?:\\*|(?<first>[0-9A-Z]+)(?:-(?<last>[0-9A-Z]+))?)(?:/(?<step>[0-9]+))?");
+    private static final Pattern NUMBER = Pattern.compile("0*[0-9]{1,4}");
+    private static final int STEP_MAX = 9999;
+
+    private final String label;
+    private final int min;
+    private final int max;
+    private final List<String> names;
+
+    CronField(String label, int min, int max, String... names) {
+        this.label = label;
+        this.min = min;
+        this.max = max;
+        this.names = List.of(names);
+    }
+
+    /** Returns the values that a field in upper case matches. Sunday is always returned as 0. */
+    BitSet parse(String text) {
+        BitSet values = new BitSet();
+        for (String entry : text.split(",", -1)) {
+            add(entry, values);
+        }
+        if (this == WEEKDAY && values.get(max)) {
+            values.clear(max);
+            values.set(min);
+        }
+        return values;
+    }
+
+    private void add(String entry, BitSet values) {
+        Matcher parts = ENTRY.matcher(entry);
+        if (!parts.matches()) {
+            throw invalid(entry, "expected *, a value or a range, as in 5, 1-5 or */15");
+        }
+        String firstText = parts.group("first");
+        String lastText = parts.group("last");
+        String stepText = parts.group("step");
+        int first = firstText == null ? min : value(firstText);
+        int last = max;
+        if (lastText != null) {
+            // A range such as FRI-SUN ends at the second number for Sunday.
+            boolean endsOnSunday = this == WEEKDAY && "SUN".equals(lastText);
+            last = endsOnSunday && !"SUN".equals(firstText) ? max : value(lastText);
+        } else if (firstText != null) {
+            if (stepText != null) {
+                throw invalid(entry, "a step must follow * or a range");
+            }
+            last = first;
+        }
+        if (first > last) {
+            throw invalid(entry, "the range ends before it starts");
+        }
+        int step = stepText == null ? 1 : number(stepText);
+        if (step < 1) {
+            throw invalid(entry, "the step must be from 1 to " + STEP_MAX);
+        }
+        for (int value = first; value <= last; value += step) {
+            values.set(value);
+        }
+    }
+
+    private int value(String text) {
+        int value = names.contains(text) ? min + names.indexOf(text) : number(text);
+        if (value < min || value > max) {
+            String orName = names.isEmpty() ? "" : ", or a name such as " + names.get(0);
+            throw invalid(text, "expected a number from " + min + " to " + max + orName);
+        }
+        return value;
+    }
+
+    /** Returns -1 unless the text is a number with at most four significant digits. */
+    private static int number(String text) {
+        return NUMBER.matcher(text).matches() ? Integer.parseInt(text) : -1;
+    }
+
+    private IllegalArgumentException invalid(String text, String why) {
+        return new IllegalArgumentException("the " + label + " cannot be \"" + text + "\": " + why);
+    }
+}

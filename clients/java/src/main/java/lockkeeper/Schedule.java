@@ -1,0 +1,226 @@
+package lockkeeper;
+
+import java.nio.charset.StandardCharsets;
+import java.time.Instant;
+import java.time.LocalDate;
+import java.time.LocalDateTime;
+import java.time.LocalTime;
+import java.time.ZoneId;
+import java.time.ZoneOffset;
+import java.time.zone.ZoneOffsetTransition;
+import java.time.zone.ZoneRules;
+import java.time.zone.ZoneRulesProvider;
+import java.util.Arrays;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.function.LongConsumer;
+import java.util.regex.Pattern;
+import java.util.stream.Collectors;
+import java.util.stream.LongStream;
+
+/**
+ * A calendar schedule with a time zone, for run-once jobs. Instances are immutable.
+ *
+ * <p>The syntax is that of crontab(5): five fields, or a name such as {@code @daily}. Unlike
+ * Spring's and Quartz's expressions, it has no seconds field. If both day fields are restricted, a
+ * day matches if either field does.
+ *
+ * <p>At a daylight saving change, a fixed time that does not exist becomes the first instant after
+ * the gap, and a fixed time that is repeated means its first occurrence. If the minute or the hour
+ * starts with {@code *}, the schedule follows the clock, so it also matches in the repeated hour.
+ */
+public final class Schedule {
+    // These limits and the algorithms below must match the Rust client. If two clients compute
+    // different times, a job can run twice. Both are tested with testdata/schedules.txt.
+    private static final int EXPRESSION_BYTES_MAX = 400;
+    private static final long EARLY_MS_MAX = 30_000;
+    private static final long DAY_MS = 86_400_000;
+    private static final long WEEK_MS = 7 * DAY_MS;
+    /** A leap day falls on a given weekday only every 28 to 40 years. */
+    private static final long SEARCH_MS_MAX = DAY_MS << 16;
+    /** Schedules are equivalent if they agree for this many weeks, or on COMPARED_MAX times. */
+    private static final int COMPARED_WEEKS = 58;
+    private static final int COMPARED_MAX = 20_000;
+
+    private static final long WALL_MS_MAX = Instant.parse("9000-01-01T00:00:00Z").toEpochMilli();
+    private static final Pattern WHITESPACE = Pattern.compile("\\p{IsWhite_Space}+");
+
+    private final String expression;
+    private final ZoneId zone;
+    private final String zoneName;
+    private final ZoneRules rules;
+    private final CronExpression cron;
+
+    /** The scheduled time of a call and its neighbours, in milliseconds since the Unix epoch. */
+    record Times(long previousMs, long atMs, long nextMs, long afterNextMs) { }
+
+    private Schedule(String expression, ZoneId zone) {
+        this.expression = expression;
+        this.zone = zone;
+        this.zoneName = ianaName(zone);
+        this.rules = zone.getRules();
+        this.cron = new CronExpression(expression);
+    }
+
+    /**
+     * Parses a schedule.
+     *
+     * @param expression a crontab expression, such as {@code 0 3 * * *}
+     * @param zone a region such as {@code Europe/Berlin}, or an offset of whole hours
+     * @return the schedule
+     * @throws IllegalArgumentException if the expression is invalid or never matches, or if the
+     *     zone has no IANA name
+     */
+    public static Schedule parse(String expression, ZoneId zone) {
+        Objects.requireNonNull(expression, "expression");
+        Objects.requireNonNull(zone, "zone");
+        if (expression.getBytes(StandardCharsets.UTF_8).length > EXPRESSION_BYTES_MAX) {
+            throw new IllegalArgumentException(
+                    "a schedule can be at most " + EXPRESSION_BYTES_MAX + " bytes");
+        }
+        String normalized = WHITESPACE.splitAsStream(expression)
+                .filter(field -> !field.isEmpty())
+                .collect(Collectors.joining(" "));
+        try {
+            return new Schedule(normalized, zone);
+        } catch (IllegalArgumentException e) {
+            throw new IllegalArgumentException(
+                    "invalid schedule \"" + normalized + "\": " + e.getMessage(), e);
+        }
+    }
+
+    /**
+     * Returns the schedule in crontab syntax.
+     *
+     * @return the expression, with single spaces between its fields
+     */
+    public String expression() {
+        return expression;
+    }
+
+    /**
+     * Returns the zone in which the expression is interpreted.
+     *
+     * @return the time zone
+     */
+    public ZoneId zone() {
+        return zone;
+    }
+
+    @Override
+    public String toString() {
+        return "\"" + expression + "\" (" + zoneName + ")";
+    }
+
+    /** Returns the zone's IANA name, which is stored with the key for other clients. */
+    String zoneName() {
+        return zoneName;
+    }
+
+    /**
+     * Returns the scheduled time of a call that starts at {@code wallMs}, and its neighbours. A
+     * call may start early by 30 s, or by 10% of the gap before the scheduled time if that is less.
+     *
+     * @throws IllegalArgumentException if the schedule has no times around {@code wallMs}
+     */
+    Times timesAt(long wallMs) {
+        return search(wallMs).orElseThrow(() -> new IllegalArgumentException(
+                "the schedule " + this + " has no times around " + Instant.ofEpochMilli(wallMs)));
+    }
+
+    /**
+     * Returns whether a stored schedule has the same times as this one from {@code wallMs} on. A
+     * zone that this JVM does not know is assumed to be this schedule's zone. The servers detect a
+     * wrong assumption from the scheduled times.
+     */
+    boolean isEquivalentTo(String otherExpression, String otherZone, long wallMs) {
+        Schedule other;
+        try {
+            other = parse(otherExpression, isRegion(otherZone) ? ZoneId.of(otherZone) : zone);
+        } catch (IllegalArgumentException e) {
+            return false;
+        }
+        int compared = 0;
+        for (int week = 0; week < COMPARED_WEEKS && compared < COMPARED_MAX; week++) {
+            long startMs = wallMs + week * WEEK_MS;
+            long[] times = between(startMs, startMs + WEEK_MS);
+            if (!Arrays.equals(times, other.between(startMs, startMs + WEEK_MS))) {
+                return false;
+            }
+            compared += times.length;
+        }
+        return search(wallMs).map(Times::nextMs).equals(other.search(wallMs).map(Times::nextMs));
+    }
+
+    private Optional<Times> search(long wallMs) {
+        if (wallMs < 0 || wallMs > WALL_MS_MAX) {
+            return Optional.empty();
+        }
+        for (long radiusMs = DAY_MS; radiusMs <= SEARCH_MS_MAX; radiusMs *= 2) {
+            long[] times = between(Math.max(0, wallMs - radiusMs), wallMs + radiusMs);
+            int found = Arrays.binarySearch(times, wallMs);
+            int at = found >= 0 ? found : -found - 2;
+            if (at >= 1 && at + 3 < times.length) {
+                long earlyMs = Math.min(EARLY_MS_MAX, (times[at + 1] - times[at]) / 10);
+                if (wallMs >= times[at + 1] - earlyMs) {
+                    at++;
+                }
+                return Optional.of(
+                        new Times(times[at - 1], times[at], times[at + 1], times[at + 2]));
+            }
+        }
+        return Optional.empty();
+    }
+
+    /** Returns the scheduled times from {@code startMs} up to and including {@code endMs}. */
+    private long[] between(long startMs, long endMs) {
+        // A change of the offset can move a time to a neighbouring day.
+        LocalDate first = LocalDate.ofInstant(Instant.ofEpochMilli(startMs), zone).minusDays(1);
+        LocalDate last = LocalDate.ofInstant(Instant.ofEpochMilli(endMs), zone).plusDays(1);
+        LongStream.Builder seconds = LongStream.builder();
+        for (LocalDate date = first; !date.isAfter(last); date = date.plusDays(1)) {
+            for (LocalTime time : cron.timesOn(date)) {
+                addInstants(date.atTime(time), seconds);
+            }
+        }
+        return seconds.build().map(second -> second * 1000)
+                .filter(ms -> startMs <= ms && ms <= endMs).sorted().distinct().toArray();
+    }
+
+    /** Adds the epoch seconds at which cron starts a job for a time on the wall clock. */
+    private void addInstants(LocalDateTime time, LongConsumer seconds) {
+        ZoneOffsetTransition change = rules.getTransition(time);
+        if (change == null) {
+            seconds.accept(time.toEpochSecond(rules.getOffset(time)));
+        } else if (change.isOverlap()) {
+            seconds.accept(time.toEpochSecond(change.getOffsetBefore()));
+            if (cron.followsClock()) {
+                seconds.accept(time.toEpochSecond(change.getOffsetAfter()));
+            }
+        } else if (!cron.followsClock()) {
+            seconds.accept(change.toEpochSecond());
+        }
+    }
+
+    private static boolean isRegion(String name) {
+        return ZoneRulesProvider.getAvailableZoneIds().contains(name);
+    }
+
+    /** Clients in other languages do not understand Java's offset IDs, such as Z or UTC+02:00. */
+    private static String ianaName(ZoneId zone) {
+        if (isRegion(zone.getId())) {
+            return zone.getId();
+        }
+        if (zone.normalized() instanceof ZoneOffset offset
+                && offset.getTotalSeconds() % 3600 == 0) {
+            // The IANA names have the opposite sign.
+            int hours = -offset.getTotalSeconds() / 3600;
+            String name = hours == 0 ? "UTC" : "Etc/GMT" + (hours > 0 ? "+" : "") + hours;
+            if (isRegion(name)) {
+                return name;
+            }
+        }
+        throw new IllegalArgumentException(
+                "the time zone " + zone + " has no IANA name: use a region such as Asia/Kolkata");
+    }
+}
