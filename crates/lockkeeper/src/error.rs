@@ -115,6 +115,29 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns the stable `LK-…` code of the error. The `lockkeeper` command and the Python and
+    /// Java clients use the same codes.
+    #[must_use]
+    pub fn code(&self) -> &'static str {
+        match self {
+            Self::TimedOut { .. } => "LK-TIMEOUT",
+            Self::Busy { .. } => "LK-BUSY",
+            Self::Lost(reason) | Self::Interrupted { reason, .. } => match reason {
+                LossReason::Revoked => "LK-REVOKED",
+                _ => "LK-LOST",
+            },
+            Self::NoQuorum { .. } => "LK-NO-QUORUM",
+            Self::Unreachable { .. } => "LK-UNREACHABLE",
+            Self::Unavailable { .. } => "LK-UNAVAILABLE",
+            Self::Refused(refused) => refused.error_code(),
+            Self::Unknown { .. } => "LK-UNKNOWN-OUTCOME",
+            Self::NoResult { .. } => "LK-NO-RESULT",
+            Self::Protocol { .. } => "LK-PROTOCOL",
+            Self::Config(_) => "LK-CONFIG",
+            Self::Closed => "LK-CLOSED",
+        }
+    }
+
     /// Returns whether the same call may succeed if it is retried later.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
@@ -220,6 +243,36 @@ pub struct Refused {
     pub limit: Option<(String, u64)>,
     /// For [`RefusedCode::ModeConflict`], the mode in which the lock is currently used.
     pub current_mode: Option<Mode>,
+}
+
+impl Refused {
+    fn error_code(&self) -> &'static str {
+        use RefusedCode as Code;
+        match self.code {
+            Code::InvalidName | Code::BadPermits | Code::BadRequest => "LK-BAD-REQUEST",
+            Code::UnknownSession | Code::NotFound | Code::NotBegun => "LK-NOT-FOUND",
+            Code::WrongSecret | Code::NotAllowed => "LK-DENIED",
+            Code::LimitReached => match self.limit.as_ref().map(|(name, _)| &**name) {
+                Some(
+                    "waiters_per_lock" | "holds_per_lock" | "sessions" | "open_requests"
+                    | "once_bytes" | "session_quota" | "byte_quota" | "backend_storage",
+                ) => "LK-FULL",
+                _ => "LK-LIMIT",
+            },
+            Code::ModeConflict => "LK-MODE-CONFLICT",
+            Code::Unsupported => "LK-UNSUPPORTED",
+            Code::NotHeld => "LK-LOST",
+            Code::StaleToken | Code::Changed => "LK-STALE-TOKEN",
+            Code::Revoked => "LK-REVOKED",
+            Code::Membership => "LK-MEMBERSHIP",
+            Code::Silent => "LK-SILENT",
+            Code::OtherInput => "LK-OTHER-INPUT",
+            Code::ClocksDiffer => "LK-CLOCKS-DIFFER",
+            Code::OtherSchedule => "LK-OTHER-SCHEDULE",
+            Code::Superseded => "LK-SUPERSEDED",
+            Code::Other => "LK-INTERNAL",
+        }
+    }
 }
 
 impl fmt::Display for Refused {

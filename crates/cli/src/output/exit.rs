@@ -8,7 +8,7 @@ use std::fmt;
 use std::io::{self, Write};
 
 use lockkeeper::views::Hold;
-use lockkeeper::{Error, LossReason, RefusedCode};
+use lockkeeper::{Error, RefusedCode};
 
 use crate::output::hints;
 use crate::output::text::{
@@ -324,47 +324,37 @@ fn by(holder: Option<&Hold>) -> String {
     })
 }
 
+/// The reasons whose codes the client library's errors can have.
+const LIBRARY_REASONS: &[Reason] = &[
+    Reason::BadRequest,
+    Reason::NotFound,
+    Reason::Limit,
+    Reason::ModeConflict,
+    Reason::Unsupported,
+    Reason::OtherInput,
+    Reason::OtherSchedule,
+    Reason::Superseded,
+    Reason::ClocksDiffer,
+    Reason::Unreachable,
+    Reason::NoQuorum,
+    Reason::Unavailable,
+    Reason::RestoreGrace,
+    Reason::UnknownOutcome,
+    Reason::Protocol,
+    Reason::Full,
+    Reason::Timeout,
+    Reason::Busy,
+    Reason::StaleToken,
+    Reason::Membership,
+    Reason::Lost,
+    Reason::Revoked,
+    Reason::Denied,
+    Reason::Config,
+];
+
 fn reason_of(error: &Error) -> Reason {
-    match error {
-        Error::TimedOut { .. } => Reason::Timeout,
-        Error::Busy { .. } => Reason::Busy,
-        Error::Lost(LossReason::Revoked) => Reason::Revoked,
-        Error::Lost(_) => Reason::Lost,
-        Error::NoQuorum { .. } => Reason::NoQuorum,
-        Error::Unreachable { .. } => Reason::Unreachable,
-        Error::Unavailable { .. } => Reason::Unavailable,
-        Error::Unknown { .. } => Reason::UnknownOutcome,
-        Error::Protocol { .. } => Reason::Protocol,
-        Error::Config(_) => Reason::Config,
-        Error::Refused(refused) => match refused.code {
-            RefusedCode::InvalidName | RefusedCode::BadPermits | RefusedCode::BadRequest => {
-                Reason::BadRequest
-            }
-            RefusedCode::UnknownSession | RefusedCode::NotFound => Reason::NotFound,
-            RefusedCode::WrongSecret | RefusedCode::NotAllowed => Reason::Denied,
-            RefusedCode::LimitReached => match refused.limit.as_ref().map(|(name, _)| &**name) {
-                Some(
-                    "waiters_per_lock" | "holds_per_lock" | "sessions" | "open_requests"
-                    | "once_bytes" | "session_quota" | "byte_quota" | "backend_storage",
-                ) => Reason::Full,
-                _ => Reason::Limit,
-            },
-            RefusedCode::ModeConflict => Reason::ModeConflict,
-            RefusedCode::Unsupported => Reason::Unsupported,
-            RefusedCode::NotHeld => Reason::Lost,
-            RefusedCode::StaleToken | RefusedCode::Changed => Reason::StaleToken,
-            RefusedCode::Revoked => Reason::Revoked,
-            RefusedCode::Membership => Reason::Membership,
-            RefusedCode::Silent => Reason::RestoreGrace,
-            RefusedCode::OtherInput => Reason::OtherInput,
-            RefusedCode::ClocksDiffer => Reason::ClocksDiffer,
-            RefusedCode::OtherSchedule => Reason::OtherSchedule,
-            RefusedCode::Superseded => Reason::Superseded,
-            RefusedCode::NotBegun => Reason::NotFound,
-            _ => Reason::Internal,
-        },
-        _ => Reason::Internal,
-    }
+    let mut reasons = LIBRARY_REASONS.iter().copied();
+    reasons.find(|reason| reason.code() == error.code()).unwrap_or(Reason::Internal)
 }
 
 #[cfg(test)]
@@ -390,6 +380,15 @@ mod tests {
             count += 1;
         }
         assert!(count > 30, "{count} codes were found");
+    }
+
+    #[test]
+    fn every_error_code_of_the_library_has_an_exit_code() {
+        let source = include_str!("../../../lockkeeper/src/error.rs");
+        let mut unmapped: Vec<_> =
+            source.split('"').filter(|text| text.starts_with("LK-")).collect();
+        unmapped.retain(|code| LIBRARY_REASONS.iter().all(|reason| reason.code() != *code));
+        assert_eq!(unmapped, ["LK-NO-RESULT", "LK-CLOSED", "LK-INTERNAL"]);
     }
 
     #[test]
