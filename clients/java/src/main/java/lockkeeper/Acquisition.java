@@ -1,0 +1,158 @@
+package lockkeeper;
+
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
+import java.util.concurrent.Future;
+import java.util.function.Consumer;
+import java.util.function.Supplier;
+
+/**
+ * One call that acquires or re-enters a lock. If the session times out while the call waits, the
+ * call queues again in a new session. A grant that arrives after a cancellation is released.
+ */
+final class Acquisition {
+    private record Submitted(Session session, Call call) { }
+
+    private final Supplier<Session> sessions;
+    private final String name;
+    private final byte[] body;
+    private final Hold parent;
+    private final Consumer<Response.Queued> onQueued;
+    private final CompletableFuture<Response> result = new CompletableFuture<>();
+    private volatile Submitted current;
+
+    /** {@code parent} is the hold to re-enter, or null. {@code onWait} may be null. */
+    Acquisition(Supplier<Session> sessions, String name, byte[] body, Hold parent,
+            Consumer<QueuePosition> onWait) {
+        this.sessions = sessions;
+        this.name = name;
+        this.body = body;
+        this.parent = parent;
+        Executor serial = onWait == null ? null : Background.serial();
+        onQueued = onWait == null ? null : queued -> serial.execute(() -> onWait.accept(
+            new QueuePosition(name, queued.position(), Optional.ofNullable(queued.holder()))));
+    }
+
+    /** Blocks until the lock is granted, or throws. */
+    Hold await(long timeout) throws InterruptedException {
+        if (Thread.interrupted()) {
+            throw new InterruptedException();
+        }
+        submit();
+        try {
+            if (Waits.get(result, timeout) == null) {
+                timeOut(timeout);
+            }
+        } catch (InterruptedException interrupt) {
+            cancel();
+            throw interrupt;
+        }
+        return unwrap(result.join());
+    }
+
+    /** Returns a future that completes in the background. Completing it cancels the request. */
+    CompletableFuture<HeldLock> start(long timeout) {
+        CompletableFuture<HeldLock> future = new CompletableFuture<>();
+        submit();
+        if (timeout < Waits.FOREVER) {
+            Future<?> timer = Background.schedule(timeout, () -> timeOut(timeout));
+            result.thenRun(() -> timer.cancel(false));
+        }
+        result.thenAccept(response -> Background.execute(() -> complete(future, response)));
+        future.whenComplete((lock, error) -> stop(Failure.CLOSED));
+        return future;
+    }
+
+    private void complete(CompletableFuture<HeldLock> future, Response response) {
+        try {
+            Hold hold = unwrap(response);
+            if (!future.complete(new HeldLock(hold))) {
+                release(hold);
+            }
+        } catch (LockkeeperException error) {
+            future.completeExceptionally(error);
+        }
+    }
+
+    private void submit() {
+        Session session;
+        try {
+            session = sessions.get();
+        } catch (ClientClosedException closed) {
+            result.complete(Failure.CLOSED);
+            return;
+        }
+        Call call = new Call(parent == null ? Call.Kind.ACQUIRE : Call.Kind.REENTER, body,
+            this::receive);
+        call.lock = name;
+        call.hold = parent;
+        call.onQueued = onQueued;
+        if (session.settings.limitsAcquire()) {
+            call.expiresAt = session.settings.clock().now() + session.settings.connectTimeout();
+        }
+        current = new Submitted(session, call);
+        session.submit(call);
+        if (result.isDone()) {
+            // A cancellation may have seen the previous call, or this one before its submission.
+            session.abandon(call);
+        }
+    }
+
+    private void receive(Response response) {
+        if (parent == null && response instanceof Failure failure && failure.loss() != null
+                && failure.loss().isSessionTimeout() && !result.isDone()) {
+            submit();
+        } else if (!result.complete(response)) {
+            release(response);
+        }
+    }
+
+    private void timeOut(long timeout) {
+        Submitted submitted = current;
+        if (result.isDone()) {
+            return;
+        }
+        Response why = submitted.session.whyUnanswered(submitted.call);
+        stop(!(why instanceof Response.Queued queued) ? why : new Failure("timed out", null, () ->
+            new LockTimeoutException(name, timeout / 1_000_000, queued.position(),
+                queued.holder())));
+    }
+
+    private void cancel() {
+        if (!stop(Failure.CLOSED)) {
+            release(result.join());
+        }
+    }
+
+    /** Ends the call with an error, unless it already has a result. */
+    private boolean stop(Response why) {
+        boolean isFirst = result.complete(why);
+        if (isFirst) {
+            Submitted submitted = current;
+            submitted.session.abandon(submitted.call);
+        }
+        return isFirst;
+    }
+
+    private Hold unwrap(Response response) {
+        if (response instanceof Hold hold) {
+            return hold;
+        }
+        if (response instanceof Response.Refused refused
+                && refused.code() == Response.Refused.BUSY) {
+            throw new LockBusyException(name, refused.holder());
+        }
+        if (Failure.isRefusal(response, Response.Refused.NOT_HELD)) {
+            // The lock was granted and force-released while the client was disconnected.
+            throw new LockLostException(LossReason.FORCED);
+        }
+        throw Failure.of(response).exception();
+    }
+
+    private static void release(Response response) {
+        if (response instanceof Hold hold) {
+            hold.session.release(hold, null);
+        }
+    }
+}

@@ -1,0 +1,150 @@
+package lockkeeper;
+
+import java.time.Instant;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicBoolean;
+
+/**
+ * A run that this client must perform. It holds the key's lock until {@link #done}, {@link #undone}
+ * or {@link #failed} records the outcome. If the attempt is closed or loses its lock first, the key
+ * is interrupted.
+ *
+ * <p>Recording an outcome takes at most the connect timeout, and an interrupt does not end it.
+ *
+ * @param <T> the job's result
+ */
+public final class Attempt<T> extends Lease implements AutoCloseable {
+    private final OnceJob job;
+    private final Json json;
+    private final List<Long> earlierAttempts;
+    private final AtomicBoolean hasEnded = new AtomicBoolean();
+
+    Attempt(Hold hold, OnceJob job, Json json, List<Long> earlierAttempts) {
+        super(hold);
+        this.job = job;
+        this.json = json;
+        this.earlierAttempts = earlierAttempts;
+    }
+
+    /** Returns the scheduled time that the call belongs to, if it has a schedule. */
+    public Optional<Instant> scheduledAt() {
+        return Optional.ofNullable(job.times()).map(times -> Instant.ofEpochMilli(times.atMs()));
+    }
+
+    /** Returns the fencing tokens of earlier attempts with unknown outcomes, oldest first. */
+    public List<Long> earlierAttempts() {
+        return earlierAttempts;
+    }
+
+    /** Runs {@code work} as in {@link HeldLock#call}. Record the outcome afterwards. */
+    public <R, E extends Exception> R call(LockedCallable<R, E> work)
+            throws E, InterruptedException {
+        return InterruptScope.call(hold, false, work);
+    }
+
+    /**
+     * Records that the job completed, stores its result and releases the lock.
+     *
+     * @throws LockLostException if the lock was already lost, so that the key is interrupted
+     * @throws UnknownOutcomeException if no server responded in time. The client keeps retrying
+     *     until its lease expires.
+     * @throws NoResultException if the result is not JSON of at most 32 KiB. The key is then
+     *     interrupted, because the job did run.
+     */
+    public void done(T result) {
+        try {
+            end(Requests.endOnceDone(hold.number, json.encode(name(), result)));
+        } finally {
+            close();
+        }
+    }
+
+    /** Records that this attempt had no effect, which restores the key's previous state. */
+    public void undone() {
+        end(Requests.endOnceUndone(hold.number));
+    }
+
+    /** Records that the job failed and may be partly done. The key is then interrupted. */
+    public void failed() {
+        end(Requests.endOnceFailed(hold.number, ""));
+    }
+
+    /** Releases the lock in the background, unless an outcome is being recorded. */
+    @Override
+    public void close() {
+        if (!hasEnded.getAndSet(true)) {
+            hold.session.release(hold, null);
+        }
+    }
+
+    /** Runs the work and records its outcome. */
+    <E extends Exception> T complete(LockedCallable<T, E> work) throws E, InterruptedException {
+        AtomicBoolean hasStarted = new AtomicBoolean();
+        T result;
+        try {
+            result = this.<T, E>call(lease -> {
+                hasStarted.set(true);
+                return work.call(lease);
+            });
+        } catch (Exception | Error error) {
+            recordFailure(error, hasStarted.get());
+            throw error;
+        }
+        try {
+            done(result);
+        } catch (LockLostException lost) {
+            // The work ran, so the caller must not treat the error as retryable.
+            throw new WorkInterruptedException(name(), lost.reason(), result, null);
+        }
+        return result;
+    }
+
+    void end(byte[] body) {
+        if (hasEnded.getAndSet(true)) {
+            throw new IllegalStateException("the attempt has already ended");
+        }
+        check();
+        CompletableFuture<Response> result = new CompletableFuture<>();
+        // The lock stays held until the response arrives, even if the caller stops waiting.
+        hold.session.submit(new Call(Call.Kind.ONCE, body, response -> {
+            LossReason loss = Failure.isRefusal(response, Response.Refused.NOT_HELD)
+                ? hold.session.notHeld(hold) : null;
+            hold.session.release(hold, null);
+            result.complete(loss != null ? Failure.lost(loss) : interpret(response));
+        }));
+        Response response =
+            Waits.getUninterruptibly(result, hold.session.settings.connectTimeout());
+        if (response == null) {
+            throw new UnknownOutcomeException(
+                "no server has responded yet; retrying in the background");
+        }
+        if (!(response instanceof Response.Done)) {
+            throw Failure.of(response).exception();
+        }
+    }
+
+    private Response interpret(Response response) {
+        if (response instanceof Failure failure) {
+            // The request may have arrived before the session ended.
+            return Failure.unknown("no server confirmed it: " + failure.message());
+        }
+        // An extra run is not stored if its key has no record.
+        boolean isUnrecordedExtra =
+            job.isExtra() && Failure.isRefusal(response, Response.Refused.NOT_BEGUN);
+        return isUnrecordedExtra ? new Response.Done() : response;
+    }
+
+    private void recordFailure(Throwable error, boolean hasStarted) {
+        try {
+            // Only the class is stored, because a message may contain secrets.
+            end(hasStarted ? Requests.endOnceFailed(hold.number, error.getClass().getName() + "\n")
+                : Requests.endOnceUndone(hold.number));
+        } catch (LockkeeperException unrecorded) {
+            if (!(error instanceof LockLostException)) {
+                error.addSuppressed(unrecorded);
+            }
+        }
+    }
+}

@@ -1,0 +1,282 @@
+package lockkeeper;
+
+import java.util.Iterator;
+import java.util.LinkedHashMap;
+import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.function.Consumer;
+import java.util.stream.Stream;
+
+/**
+ * A session's unfinished requests. A request keeps its number and is sent again until it has a
+ * response. This class performs no I/O, and the session's lock guards it.
+ */
+final class Calls {
+    /** The maximum distance from the low watermark. Servers accept twice as much. */
+    private static final int WINDOW_MAX = 4_096;
+    /** The maximum number of queries in flight. Servers accept 64. */
+    private static final int QUERIES_MAX = 32;
+    /** The maximum backlog for new acquires and queries. Cleanup requests are always accepted. */
+    private static final int BACKLOG_MAX = 1 << 17;
+
+    private final Holds holds;
+    private final Consumer<Runnable> deliveries;
+    private final Set<Call> backlog = new LinkedHashSet<>();
+    private final Set<Call> queryBacklog = new LinkedHashSet<>();
+    /** The requests without a response, in ascending order. The first is the low watermark. */
+    private final Map<Long, Call> window = new LinkedHashMap<>();
+    /** The queued acquires. The servers store them, so they do not hold back the low watermark. */
+    private final Map<Long, Call> waits = new LinkedHashMap<>();
+    private final Map<Long, Call> queries = new LinkedHashMap<>();
+    private final Set<Call> postponed = new LinkedHashSet<>();
+    private long nextNumber = 1;
+    /** The IDs of heartbeats, queries and handshakes have the highest bit set. */
+    private long lastUnnumbered = Long.MIN_VALUE;
+
+    Calls(Holds holds, Consumer<Runnable> deliveries) {
+        this.holds = holds;
+        this.deliveries = deliveries;
+    }
+
+    long unnumberedId() {
+        return ++lastUnnumbered;
+    }
+
+    void add(Call call) {
+        Set<Call> queue = call.kind == Call.Kind.QUERY ? queryBacklog : backlog;
+        if (queue.size() >= BACKLOG_MAX && (call.seeksGrant() || queue == queryBacklog)) {
+            deliver(call, Failure.unavailable("this client has too many pending requests"));
+        } else {
+            queue.add(call);
+        }
+    }
+
+    /** Cancels an acquire that has no result yet, whether it is unsent, in flight or queued. */
+    void abandon(Call call) {
+        call.receiver = null;
+        if (call.isAbandoned || backlog.remove(call) || queryBacklog.remove(call)) {
+            return;
+        }
+        if (call.seeksGrant() && (waits.remove(call.id) != null || window.containsKey(call.id))) {
+            cancel(call);
+        }
+    }
+
+    /** Encodes the requests that were never sent, as far as the window allows. */
+    void writeNew(ProtoWriter out) {
+        while (!backlog.isEmpty() && nextNumber - floor() < WINDOW_MAX) {
+            Call call = removeFirst(backlog);
+            call.id = nextNumber++;
+            window.put(call.id, call);
+            write(call, out);
+        }
+        while (!queryBacklog.isEmpty() && queries.size() < QUERIES_MAX) {
+            Call call = removeFirst(queryBacklog);
+            call.id = unnumberedId();
+            queries.put(call.id, call);
+            write(call, out);
+        }
+    }
+
+    /** Encodes all unanswered requests for a new connection. */
+    void writeUnanswered(ProtoWriter out) {
+        postponed.clear();
+        window.values().forEach(call -> write(call, out));
+        queries.values().forEach(call -> write(call, out));
+    }
+
+    void writePostponed(ProtoWriter out) {
+        postponed.forEach(call -> write(call, out));
+        postponed.clear();
+    }
+
+    boolean hasPostponed() {
+        return !postponed.isEmpty();
+    }
+
+    boolean hasCallers() {
+        return backlog.stream().anyMatch(call -> call.receiver != null);
+    }
+
+    /** Records that the server cannot process a request now. Returns whether it is pending. */
+    boolean postpone(long number, Failure why) {
+        Call call = window.get(number);
+        if (call != null) {
+            call.postponement = why;
+            postponed.add(call);
+        }
+        return call != null;
+    }
+
+    void answerQuery(long id, Response response) {
+        Call call = queries.remove(id);
+        if (call != null) {
+            deliver(call, response);
+        }
+    }
+
+    /** Handles the response to a numbered request. */
+    void answer(long number, Response response) {
+        Call call = window.remove(number);
+        if (call == null) {
+            if (response instanceof Response.Refused refused && waits.containsKey(number)) {
+                waits.get(number).rejection = refused;
+            }
+            return;
+        }
+        postponed.remove(call);
+        if (call.kind == Call.Kind.RELEASE) {
+            holds.released(call.hold);
+        }
+        if (call.isAbandoned) {
+            // The Cancel that follows removes the waiter or releases the grant.
+            return;
+        }
+        if (call.seeksGrant() && response instanceof Response.Granted granted) {
+            grant(call, granted.token());
+        } else if (call.seeksGrant() && response instanceof Response.Queued queued) {
+            waits.put(number, call);
+            move(call, queued);
+        } else if (response instanceof Response.Refused refused && !refused.isFinal()
+                && call.copies > 1) {
+            refuseCopy(call, refused);
+        } else {
+            deliver(call, response);
+        }
+    }
+
+    void granted(long number, long token) {
+        Call call = waits.remove(number);
+        if (call != null) {
+            grant(call, token);
+        } else if (window.containsKey(number)) {
+            // The Queued response was lost with an earlier connection.
+            answer(number, new Response.Granted(token));
+        }
+    }
+
+    void revoked(long number) {
+        Call call = window.get(number);
+        if (call != null) {
+            call.isRevoked = true;
+        }
+        holds.revoke(number);
+    }
+
+    void lost(long number, LossReason reason) {
+        holds.lose(number, reason);
+        Call call = waits.remove(number);
+        if (call != null) {
+            deliver(call, call.rejection != null ? call.rejection : Failure.lost(reason));
+        }
+    }
+
+    /** Recovers the events that were lost with the previous connection. */
+    void reconcile(Response.SessionState state) {
+        holds.retain(state.holds().keySet());
+        for (Call call : List.copyOf(waits.values())) {
+            Response.HeldItem held = state.holds().get(call.id);
+            Integer position = state.positions().get(call.id);
+            if (held != null) {
+                granted(call.id, held.token());
+            } else if (position == null) {
+                lost(call.id, LossReason.FORCED);
+            } else if (position != call.queued.position()) {
+                move(call, new Response.Queued(position, call.queued.holder()));
+            }
+        }
+        state.holds().values().stream().filter(Response.HeldItem::isRevoked)
+            .forEach(item -> revoked(item.acquire()));
+        if (state.isRevoked()) {
+            holds.revoke(0);
+        }
+    }
+
+    /**
+     * Fails the acquires that no server could process in time, and returns the next such time.
+     * {@code disconnection} is null while the session is connected.
+     */
+    long expire(long now, Failure disconnection) {
+        long next = Long.MAX_VALUE;
+        for (Call call : Stream.concat(window.values().stream(), backlog.stream()).toList()) {
+            Failure why = call.postponement != null ? call.postponement : disconnection;
+            if (why == null || call.receiver == null) {
+                continue;
+            }
+            if (now >= call.expiresAt) {
+                deliver(call, why);
+                abandon(call);
+            } else {
+                next = Math.min(next, call.expiresAt);
+            }
+        }
+        return next;
+    }
+
+    /** Fails all requests because the session has ended. */
+    void end(Failure why) {
+        for (var calls : List.of(waits.values(), window.values(), backlog, queries.values(),
+                queryBacklog)) {
+            calls.forEach(call -> deliver(call, why));
+            calls.clear();
+        }
+        postponed.clear();
+    }
+
+    void deliver(Call call, Response response) {
+        Consumer<Response> receiver = call.receiver;
+        call.receiver = null;
+        if (receiver != null) {
+            deliveries.accept(() -> receiver.accept(response));
+        }
+    }
+
+    /** Handles a rejection of one copy. An earlier copy may have been executed. */
+    private void refuseCopy(Call call, Response.Refused refused) {
+        if (call.seeksGrant()) {
+            deliver(call, refused);
+            cancel(call);
+        } else {
+            deliver(call, Failure.unknown("a retry was rejected: " + refused.message()));
+        }
+    }
+
+    private void cancel(Call call) {
+        call.isAbandoned = true;
+        backlog.add(new Call(Call.Kind.CANCEL, Requests.cancel(call.id), null));
+    }
+
+    private void grant(Call call, long token) {
+        if (call.receiver == null) {
+            // The caller gave up just before the request was submitted.
+            cancel(call);
+        } else {
+            deliver(call, holds.add(call, token));
+        }
+    }
+
+    private static void move(Call call, Response.Queued queued) {
+        call.queued = queued;
+        if (call.onQueued != null) {
+            call.onQueued.accept(queued);
+        }
+    }
+
+    private void write(Call call, ProtoWriter out) {
+        call.copies++;
+        out.frame(call.id, call.kind == Call.Kind.QUERY ? 0 : floor(), call.body);
+    }
+
+    private long floor() {
+        return window.isEmpty() ? nextNumber : window.keySet().iterator().next();
+    }
+
+    private static Call removeFirst(Set<Call> calls) {
+        Iterator<Call> iterator = calls.iterator();
+        Call first = iterator.next();
+        iterator.remove();
+        return first;
+    }
+}

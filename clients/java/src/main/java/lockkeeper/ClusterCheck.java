@@ -1,0 +1,109 @@
+package lockkeeper;
+
+import java.io.IOException;
+import java.net.UnknownHostException;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.Comparator;
+import java.util.List;
+import java.util.Map;
+import java.util.TreeMap;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
+import java.util.function.Function;
+
+/**
+ * Verifies that the servers in a URL belong to one cluster. A server that was started without its
+ * peers forms a cluster of its own, and both clusters would grant the same lock.
+ */
+final class ClusterCheck {
+    private static final long PROBE_TIMEOUT = TimeUnit.SECONDS.toNanos(2);
+    private static final long DNS_TIMEOUT = TimeUnit.SECONDS.toNanos(3);
+
+    /** A server and its cluster ID, which is null if the server did not report one. */
+    private record Member(Server server, String cluster) { }
+
+    private ClusterCheck() { }
+
+    /**
+     * If the first server is a single voter, queries the others. If the clusters differ, restricts
+     * the client to the cluster that has more than half of the servers, or fails.
+     *
+     * @return whether {@code first} belongs to the cluster that the client uses
+     */
+    static boolean check(Servers servers, Connection first) throws InterruptedException {
+        Response.Cluster own = first.cluster();
+        if (servers.count() < 2 || own == null || own.voters() != 1) {
+            return true;
+        }
+        List<Member> members = survey(servers.target(), new Member(first.server(), own.id()));
+        Map<String, List<Server>> clusters = new TreeMap<>();
+        members.stream().filter(member -> member.cluster != null).forEach(member ->
+            clusters.computeIfAbsent(member.cluster, id -> new ArrayList<>()).add(member.server));
+        if (clusters.size() == 1) {
+            return true;
+        }
+        String largest = Collections.max(clusters.keySet(),
+            Comparator.comparingInt(id -> clusters.get(id).size()));
+        List<Endpoint> kept = clusters.get(largest).stream().map(Server::endpoint).toList();
+        // A host name with addresses in several clusters cannot be kept.
+        boolean isAmbiguous = members.stream().anyMatch(member -> member.cluster != null
+            && !member.cluster.equals(largest) && kept.contains(member.server.endpoint()));
+        if (isAmbiguous || 2 * kept.size() <= members.size()) {
+            throw new ConfigException("the servers in this URL belong to different clusters, "
+                + "which could each grant the same lock: " + clusters + ". Keep one cluster, and "
+                + "add the other servers to it with `lockkeeper cluster add`");
+        }
+        Background.log(System.Logger.Level.WARNING,
+            "the servers in the URL belong to different clusters; using only " + kept);
+        servers.restrictTo(kept);
+        return largest.equals(own.id());
+    }
+
+    private static List<Member> survey(Target target, Member first) throws InterruptedException {
+        List<Endpoint> endpoints = target.endpoints().stream().distinct().toList();
+        List<Server> all = inParallel(endpoints, ClusterCheck::resolve,
+            endpoint -> List.of(new Server(endpoint, null)), DNS_TIMEOUT)
+            .stream().flatMap(List::stream).filter(server -> !server.equals(first.server)).toList();
+        List<Member> members = inParallel(all, server -> probe(target, server),
+            server -> new Member(server, null), 2 * PROBE_TIMEOUT);
+        members.add(first);
+        return members;
+    }
+
+    private static <A, B> List<B> inParallel(List<A> inputs, Function<A, B> task,
+            Function<A, B> fallback, long timeout) throws InterruptedException {
+        long start = System.nanoTime();
+        List<CompletableFuture<B>> futures = inputs.stream().map(input ->
+            CompletableFuture.supplyAsync(() -> task.apply(input), Background::execute)).toList();
+        List<B> results = new ArrayList<>();
+        for (int index = 0; index < inputs.size(); index++) {
+            B result = Waits.get(futures.get(index), timeout - (System.nanoTime() - start));
+            results.add(result != null ? result : fallback.apply(inputs.get(index)));
+        }
+        return results;
+    }
+
+    private static List<Server> resolve(Endpoint endpoint) {
+        try {
+            return Server.resolve(endpoint);
+        } catch (UnknownHostException unresolved) {
+            return null;
+        }
+    }
+
+    private static Member probe(Target target, Server server) {
+        if (server.address() == null) {
+            return null;
+        }
+        try {
+            Connection connection = new Connection(server);
+            connection.open(target, true, PROBE_TIMEOUT);
+            connection.close();
+            Response.Cluster cluster = connection.cluster();
+            return cluster == null ? null : new Member(server, cluster.id());
+        } catch (IOException | ConfigException unreachable) {
+            return null;
+        }
+    }
+}

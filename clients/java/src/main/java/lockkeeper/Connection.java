@@ -1,0 +1,172 @@
+package lockkeeper;
+
+import java.io.Closeable;
+import java.io.IOException;
+import java.io.InputStream;
+import java.io.OutputStream;
+import java.net.InetSocketAddress;
+import java.net.Proxy;
+import java.net.Socket;
+import java.net.StandardProtocolFamily;
+import java.net.UnixDomainSocketAddress;
+import java.nio.ByteBuffer;
+import java.nio.channels.Channels;
+import java.nio.channels.SocketChannel;
+import java.util.concurrent.Future;
+import java.util.concurrent.atomic.AtomicBoolean;
+
+/**
+ * A blocking connection to one server. Only the library's own threads read and write, so
+ * interrupting a caller cannot close it.
+ */
+final class Connection {
+    private static final long AUTHENTICATE_ID = 1;
+    private static final long CLUSTER_STATUS_ID = 2;
+    private static final String TLS_REQUIRED = "(lockkeeper://host?tls=ca.pem)";
+
+    /** The server rejected the client's credentials. */
+    static final class Denied extends IOException {
+        private static final long serialVersionUID = 1;
+
+        Denied(String message) {
+            super(message);
+        }
+    }
+
+    private final Server server;
+    /** The socket below TLS. Closing an SSLSocket instead could block behind a stalled write. */
+    private final Closeable transport;
+    private FrameReader reader;
+    private OutputStream output;
+    private Response.Cluster cluster;
+
+    Connection(Server server) throws IOException {
+        this.server = server;
+        transport = server.endpoint().isUnix() ? SocketChannel.open(StandardProtocolFamily.UNIX)
+            : new Socket(Proxy.NO_PROXY);
+    }
+
+    /** Connects and authenticates within the timeout, or closes the connection. */
+    void open(Target target, boolean queriesCluster, long timeout) throws IOException {
+        AtomicBoolean isSettled = new AtomicBoolean();
+        Future<?> timer = Background.schedule(timeout, () -> {
+            if (!isSettled.getAndSet(true)) {
+                close();
+            }
+        });
+        try {
+            connect(target);
+            handshake(server.endpoint().isUnix() ? null : target.token(), queriesCluster);
+        } catch (IOException | RuntimeException error) {
+            if (!isSettled.getAndSet(true)) {
+                close();
+                throw error;
+            }
+        } finally {
+            timer.cancel(false);
+        }
+        if (isSettled.getAndSet(true)) {
+            throw new IOException("the connection timed out after " + timeout / 1_000_000 + " ms");
+        }
+    }
+
+    Server server() {
+        return server;
+    }
+
+    FrameReader reader() {
+        return reader;
+    }
+
+    OutputStream output() {
+        return output;
+    }
+
+    /** Returns the cluster status, or null if it was not requested or the server has none. */
+    Response.Cluster cluster() {
+        return cluster;
+    }
+
+    /** Closes the connection, and unblocks its threads. */
+    void close() {
+        try {
+            transport.close();
+        } catch (IOException error) {
+            Background.log(System.Logger.Level.DEBUG, "cannot close " + server + ": " + error);
+        }
+    }
+
+    private void connect(Target target) throws IOException {
+        Endpoint endpoint = server.endpoint();
+        if (transport instanceof SocketChannel channel) {
+            channel.connect(UnixDomainSocketAddress.of(endpoint.host()));
+            reader = new FrameReader(new ChannelInput(channel));
+            output = Channels.newOutputStream(channel);
+            return;
+        }
+        Socket socket = (Socket) transport;
+        socket.setTcpNoDelay(true);
+        socket.connect(new InetSocketAddress(server.address(), endpoint.port()));
+        if (target.token() != null || target.tls() != null) {
+            socket = Tls.connect(socket, endpoint, target);
+        }
+        reader = new FrameReader(socket.getInputStream());
+        output = socket.getOutputStream();
+    }
+
+    private void handshake(AccessToken token, boolean queriesCluster) throws IOException {
+        var request = new ProtoWriter().raw(FrameReader.HANDSHAKE, FrameReader.HANDSHAKE.length);
+        if (token != null) {
+            request.frame(AUTHENTICATE_ID, 0, Requests.authenticate(token.reveal()));
+        }
+        if (queriesCluster) {
+            request.frame(CLUSTER_STATUS_ID, 0, Requests.CLUSTER_STATUS);
+        }
+        request.drainTo(output);
+        reader.readHandshake();
+        if (token != null) {
+            Response response = await(AUTHENTICATE_ID);
+            if (!(response instanceof Response.Done)) {
+                String why = Failure.of(response).message();
+                throw response instanceof Response.Refused ? new Denied(why) : new IOException(why);
+            }
+        }
+        if (queriesCluster && await(CLUSTER_STATUS_ID) instanceof Response.Cluster status
+                && !status.id().isEmpty()) {
+            cluster = status;
+        }
+    }
+
+    private Response await(long id) throws IOException {
+        while (true) {
+            Response.Frame frame = reader.read();
+            if (frame.body() instanceof Response.Goodbye goodbye) {
+                String why = goodbye.message();
+                throw why.contains(TLS_REQUIRED) ? new Denied(why) : new IOException(why);
+            }
+            if (frame.id() == id) {
+                return frame.body();
+            }
+        }
+    }
+
+    /** On Java 17, a read from {@code Channels.newInputStream} would block all writes. */
+    private static final class ChannelInput extends InputStream {
+        private final SocketChannel channel;
+
+        ChannelInput(SocketChannel channel) {
+            this.channel = channel;
+        }
+
+        @Override
+        public int read() throws IOException {
+            byte[] one = new byte[1];
+            return read(one, 0, 1) < 0 ? -1 : one[0] & 0xff;
+        }
+
+        @Override
+        public int read(byte[] bytes, int offset, int length) throws IOException {
+            return channel.read(ByteBuffer.wrap(bytes, offset, length));
+        }
+    }
+}

@@ -1,0 +1,225 @@
+package lockkeeper;
+
+import java.io.IOException;
+import java.net.UnknownHostException;
+import java.security.cert.CertificateException;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.Deque;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.locks.Condition;
+import java.util.concurrent.locks.ReentrantLock;
+import java.util.regex.Pattern;
+import java.util.stream.Collectors;
+import javax.net.ssl.SSLException;
+
+/**
+ * One round of connection attempts. Servers are tried in URL order, with those that failed recently
+ * last. A slow attempt continues while the next one starts, and the first handshake wins.
+ */
+final class Dial {
+    private static final long HEAD_START = TimeUnit.MILLISECONDS.toNanos(200);
+    private static final long HEAD_START_BEFORE_FAILED = TimeUnit.MILLISECONDS.toNanos(600);
+    private static final Pattern NO_SUCH_HOST = Pattern.compile("not known|No such|No address");
+
+    /** The error of one attempt. */
+    private record Miss(Server server, Exception error) { }
+
+    private final Settings settings;
+    private final Servers servers;
+    private final boolean queriesCluster;
+    private final ReentrantLock lock = new ReentrantLock();
+    private final Condition changed = lock.newCondition();
+    private final Deque<Server> waiting = new ArrayDeque<>();
+    private final Map<Server, Long> running = new HashMap<>();
+    private final List<Connection> opening = new ArrayList<>();
+    private final List<Miss> misses = new ArrayList<>();
+    private long lastStart;
+    private boolean startsNext = true;
+    private boolean isOver;
+    private Connection winner;
+
+    Dial(Settings settings, boolean queriesCluster) {
+        this.settings = settings;
+        this.queriesCluster = queriesCluster;
+        servers = settings.servers();
+    }
+
+    /** Opens a client's first connection. Retries temporary errors until the connect timeout. */
+    static Connection first(Settings settings) throws InterruptedException {
+        long end = System.nanoTime() + settings.connectTimeout();
+        for (int round = 1;; round++) {
+            Dial dial = new Dial(settings, true);
+            Connection connection = dial.run(Math.max(HEAD_START, end - System.nanoTime()));
+            if (connection != null) {
+                return connection;
+            }
+            LockkeeperException permanent = dial.permanentError();
+            long left = end - System.nanoTime();
+            if (permanent != null || left <= 0) {
+                throw permanent != null ? permanent : dial.failure().exception();
+            }
+            TimeUnit.NANOSECONDS.sleep(Math.min(left, Waits.backoff(round)));
+        }
+    }
+
+    /** Returns the first connection that completes its handshake, or null. */
+    Connection run(long timeout) throws InterruptedException {
+        Target target = servers.reload();
+        long start = System.nanoTime();
+        lock.lock();
+        try {
+            waiting.addAll(servers.byPreference(target.endpoints().stream().distinct()
+                .map(endpoint -> new Server(endpoint, null)).toList()));
+            while (winner == null && !(waiting.isEmpty() && running.isEmpty())) {
+                long left = timeout - (System.nanoTime() - start);
+                if (left <= 0) {
+                    break;
+                }
+                changed.awaitNanos(Math.min(left, startIfDue(target)));
+            }
+            opening.remove(winner);
+            return winner;
+        } finally {
+            finish();
+            lock.unlock();
+        }
+    }
+
+    /** Describes a round without a winner. */
+    Failure failure() {
+        return Failure.unreachable(reasons());
+    }
+
+    /** Returns the error of a round without a winner if a retry cannot help, otherwise null. */
+    private LockkeeperException permanentError() {
+        if (misses.stream().anyMatch(miss -> miss.error instanceof Connection.Denied)) {
+            return new RefusedException(
+                new Response.Refused(Response.Refused.NOT_ALLOWED, reasons(), "", null));
+        }
+        if (misses.isEmpty() || !misses.stream().allMatch(miss -> isPermanent(miss.error))) {
+            return null;
+        }
+        return misses.stream().allMatch(miss -> miss.error instanceof ProtoMessage.Malformed)
+            ? new ProtocolException(reasons())
+            : new ConfigException("no server can be reached: " + reasons());
+    }
+
+    /** Starts the next attempt if it is due, and returns the time until the next check. */
+    private long startIfDue(Target target) {
+        if (waiting.isEmpty()) {
+            return Waits.FOREVER;
+        }
+        long now = System.nanoTime();
+        long delay = servers.hasFailed(waiting.peek()) ? HEAD_START_BEFORE_FAILED : HEAD_START;
+        if (!startsNext && now - lastStart < delay) {
+            return delay - (now - lastStart);
+        }
+        Server server = waiting.remove();
+        startsNext = false;
+        lastStart = now;
+        running.put(server, now);
+        Background.execute(() -> attempt(server, target));
+        return 0;
+    }
+
+    private void attempt(Server candidate, Target target) {
+        Server server = candidate;
+        try {
+            if (server.address() == null) {
+                server = resolve(candidate);
+            }
+            Connection connection = new Connection(server);
+            if (!update(() -> opening.add(connection))) {
+                connection.close();
+                return;
+            }
+            connection.open(target, queriesCluster, settings.dialTimeout());
+            update(() -> winner = winner == null ? connection : winner);
+        } catch (IOException | RuntimeException error) {
+            Miss miss = new Miss(server, error);
+            update(() -> {
+                running.remove(miss.server);
+                misses.add(miss);
+                servers.failed(miss.server);
+                startsNext = true;
+            });
+        }
+    }
+
+    /** Returns the preferred address of a host, and queues its other addresses. */
+    private Server resolve(Server host) throws UnknownHostException {
+        List<Server> addresses = servers.byPreference(Server.resolve(host.endpoint()));
+        servers.resolved(addresses.size());
+        update(() -> {
+            running.put(addresses.get(0), running.remove(host));
+            for (int index = addresses.size() - 1; index > 0; index--) {
+                waiting.addFirst(addresses.get(index));
+            }
+        });
+        return addresses.get(0);
+    }
+
+    /** Applies a change unless the round is over. */
+    private boolean update(Runnable change) {
+        lock.lock();
+        try {
+            if (!isOver) {
+                change.run();
+                changed.signal();
+            }
+            return !isOver;
+        } finally {
+            lock.unlock();
+        }
+    }
+
+    private void finish() {
+        isOver = true;
+        opening.forEach(Connection::close);
+        running.forEach((server, start) -> {
+            misses.add(new Miss(server, new IOException("the server did not respond")));
+            if (System.nanoTime() - start >= HEAD_START) {
+                servers.failed(server);
+            }
+        });
+        if (winner != null) {
+            servers.succeeded(winner.server());
+        }
+    }
+
+    private String reasons() {
+        return misses.stream().map(miss -> miss.server + describe(miss.error))
+            .collect(Collectors.joining("; "));
+    }
+
+    private static String describe(Exception error) {
+        if (error instanceof ProtoMessage.Malformed) {
+            return " does not speak the Lockkeeper protocol: " + error.getMessage();
+        }
+        if (error instanceof UnknownHostException) {
+            return ": cannot resolve the host name: " + error.getMessage();
+        }
+        if (isPlaintextAnswer(error)) {
+            return ": the server does not use TLS";
+        }
+        return (error instanceof SSLException ? ": TLS failed: " : ": ")
+            + String.valueOf(error.getMessage()).replace(" [LK-CONFIG]", "");
+    }
+
+    private static boolean isPermanent(Exception error) {
+        if (error instanceof UnknownHostException) {
+            return NO_SUCH_HOST.matcher(String.valueOf(error.getMessage())).find();
+        }
+        return error instanceof ProtoMessage.Malformed || error instanceof ConfigException
+            || error.getCause() instanceof CertificateException || isPlaintextAnswer(error);
+    }
+
+    private static boolean isPlaintextAnswer(Exception error) {
+        return error instanceof SSLException
+            && String.valueOf(error.getMessage()).contains("nrecognized SSL message");
+    }
+}

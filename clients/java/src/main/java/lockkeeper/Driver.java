@@ -1,0 +1,388 @@
+package lockkeeper;
+
+import java.util.ArrayDeque;
+import java.util.Deque;
+import java.util.concurrent.TimeUnit;
+
+/**
+ * Keeps a session connected: opens or resumes it on each new connection, sends heartbeats, replaces
+ * unresponsive servers and dispatches responses. The session's lock guards this class.
+ */
+final class Driver {
+    private static final long NEVER = Long.MAX_VALUE;
+    private static final long SECOND = TimeUnit.SECONDS.toNanos(1);
+    private static final long HEARTBEAT_INTERVAL_MAX = 10 * SECOND;
+    /** A server takes up to 1.25 s to report that it has lost its quorum. */
+    private static final long OPENING_MIN = 2 * SECOND;
+    /** The timeout for one round of connection attempts, which allows for slow DNS. */
+    private static final long DIAL_MAX = 15 * SECOND;
+    /** A disconnection counts as an outage once it has lasted longer than an election. */
+    private static final long OUTAGE_MIN = SECOND;
+
+    private record Heartbeat(long id, long sent) { }
+
+    private final Session session;
+    private final Settings settings;
+    private final Calls calls;
+    private final Deque<Heartbeat> unconfirmed = new ArrayDeque<>();
+    private long ttl;
+    private Connection first;
+    private Link link;
+    /** Whether the session is open on the current connection, so that requests can be sent. */
+    private boolean isBound;
+    private long dialAt;
+    private long handshakeId;
+    private long handshakeSent;
+    /** The parts of the session state that have arrived so far, or null. */
+    private Response.SessionState partialState;
+    /** When the first OpenSession was sent. The lease cannot have started earlier. */
+    private long openedAt = NEVER;
+    private long lastHeartbeat;
+    private long lastRevocation;
+    private boolean wasRevoked;
+    private long resendAt = NEVER;
+    private int postponements;
+    /** The number of connection failures since the last confirmed heartbeat. */
+    private int failures;
+    /** A server's report about the cluster stays the reported error until this many failures. */
+    private int keepErrorUntil;
+    private Failure error = Failure.unreachable("no server has responded yet");
+    private long disconnectedAt = NEVER;
+    private boolean isOutageLogged;
+
+    Driver(Session session, Connection first) {
+        this.session = session;
+        this.first = first;
+        settings = session.settings;
+        calls = session.calls;
+        ttl = settings.ttl();
+    }
+
+    /** Returns why requests cannot be sent, or null if they can. */
+    Failure disconnection() {
+        return isBound ? null : error;
+    }
+
+    boolean isOutage(long now) {
+        return !isBound && now - disconnectedAt >= OUTAGE_MIN;
+    }
+
+    /** Returns the heartbeat interval, which is also the time that a server may take to respond. */
+    long responseTimeout() {
+        return Math.min(ttl / 3, HEARTBEAT_INTERVAL_MAX);
+    }
+
+    void flush() {
+        if (isBound) {
+            calls.writeNew(link.out());
+        }
+        if (link != null) {
+            link.flush();
+        }
+    }
+
+    /** Performs the work that is due, and returns the time of the next work. */
+    long runTimers(long now) {
+        noteRevocation(now);
+        if (now >= responseDeadline()) {
+            boolean isOpening = session.phase() == Session.Phase.OPENING;
+            disconnect(isOpening ? notOpened()
+                : Failure.unreachable(link.server() + " stopped responding"), isOpening);
+        }
+        if (now >= dialAt) {
+            dial();
+        }
+        long next = NEVER;
+        if (isBound && session.phase() == Session.Phase.OPEN) {
+            if (now - lastHeartbeat >= responseTimeout()
+                    || session.deadline().wantsHeartbeat(lastHeartbeat)) {
+                sendHeartbeat(now);
+            }
+            if (now >= resendAt) {
+                resendAt = NEVER;
+                calls.writePostponed(link.out());
+            }
+            next = Math.min(resendAt, lastHeartbeat + responseTimeout());
+        }
+        return Math.min(next, Math.min(dialAt, responseDeadline()));
+    }
+
+    /** Starts ending the session on the servers. */
+    void close(long now) {
+        if (openedAt == NEVER) {
+            session.finish(Failure.CLOSED);
+        } else if (link != null) {
+            isBound = false;
+            unconfirmed.clear();
+            sendHandshake(now);
+        }
+    }
+
+    void dropLink() {
+        if (link != null) {
+            link.close();
+        }
+        if (first != null) {
+            Background.execute(first::close);
+        }
+        first = null;
+        link = null;
+        isBound = false;
+        partialState = null;
+        resendAt = NEVER;
+        unconfirmed.clear();
+    }
+
+    /** Closes the connection and schedules an attempt on the next server. */
+    void disconnect(Failure why, boolean isServerReport) {
+        long now = session.now();
+        int count = settings.servers().count();
+        if (isServerReport || failures >= keepErrorUntil) {
+            error = why;
+            keepErrorUntil = isServerReport ? failures + count : 0;
+        }
+        if (link != null) {
+            settings.servers().failed(link.server());
+        }
+        dropLink();
+        disconnectedAt = Math.min(disconnectedAt, now);
+        if (isOutage(now) && !isOutageLogged) {
+            isOutageLogged = true;
+            session.log(System.Logger.Level.WARNING, error.message());
+        } else {
+            session.log(System.Logger.Level.DEBUG, why.message());
+        }
+        int round = failures++ / count;
+        dialAt = now + (round == 0 ? 0 : Waits.backoff(round));
+        session.wakeBy(now);
+    }
+
+    void receive(long id, Response body) {
+        if (body instanceof Response.Unrecognized) {
+            return;
+        }
+        if (body instanceof Response.Goodbye goodbye) {
+            disconnect(Failure.unreachable(link.server() + ": " + goodbye.message()), false);
+        } else if (id == 0) {
+            receiveEvent(body);
+        } else if (id > 0) {
+            receiveNumbered(id, body);
+        } else if (body instanceof Response.HeartbeatConfirmed) {
+            confirmed(id);
+        } else if (id == handshakeId) {
+            receiveHandshake(body);
+        } else {
+            calls.answerQuery(id, body);
+        }
+        noteRevocation(session.now());
+    }
+
+    private void dial() {
+        dialAt = NEVER;
+        Connection established = first;
+        first = null;
+        if (established != null) {
+            attach(established);
+            return;
+        }
+        Background.execute(() -> {
+            Dial dial = new Dial(settings, false);
+            try {
+                Connection connection = dial.run(DIAL_MAX);
+                session.update(() -> dialed(connection, dial.failure()));
+            } catch (InterruptedException interrupt) {
+                session.update(() -> dialed(null, Failure.unreachable("interrupted")));
+            }
+        });
+    }
+
+    private void dialed(Connection connection, Failure why) {
+        if (session.phase() == Session.Phase.OVER) {
+            if (connection != null) {
+                Background.execute(connection::close);
+            }
+        } else if (connection != null) {
+            attach(connection);
+        } else {
+            // The attempt covered all servers, so it counts as a full round.
+            failures += settings.servers().count() - 1;
+            disconnect(why, false);
+        }
+    }
+
+    private void attach(Connection connection) {
+        link = new Link(session, this, connection);
+        if (session.phase() == Session.Phase.OPENING) {
+            openedAt = Math.min(openedAt, session.now());
+            if (failures >= keepErrorUntil) {
+                error = notOpened();
+            }
+        }
+        sendHandshake(session.now());
+        link.start();
+    }
+
+    private void sendHandshake(long now) {
+        handshakeId = calls.unnumberedId();
+        handshakeSent = now;
+        link.out().frame(handshakeId, 0, switch (session.phase()) {
+            case OPENING -> Requests.openSession(session.id, session.secret,
+                TimeUnit.NANOSECONDS.toMillis(settings.ttl()), settings.owner());
+            case OPEN -> Requests.resumeSession(session.id, session.secret);
+            default -> Requests.endSession(session.id, session.secret);
+        });
+        session.wakeBy(responseDeadline());
+    }
+
+    private void sendHeartbeat(long now) {
+        long id = calls.unnumberedId();
+        link.out().frame(id, 0, Requests.HEARTBEAT);
+        unconfirmed.add(new Heartbeat(id, now));
+        lastHeartbeat = now;
+    }
+
+    /** Heartbeats are not confirmed during a revocation, so one is needed as soon as it ends. */
+    private void noteRevocation(long now) {
+        boolean isRevoked = session.holds.isAnyRevoked();
+        if (isRevoked || wasRevoked) {
+            lastRevocation = now;
+        }
+        if (wasRevoked && !isRevoked && isBound) {
+            sendHeartbeat(now);
+        }
+        wasRevoked = isRevoked;
+    }
+
+    /** Returns the time at which the connection counts as unresponsive. */
+    private long responseDeadline() {
+        if (link == null || isBound && unconfirmed.isEmpty()) {
+            return NEVER;
+        }
+        if (!unconfirmed.isEmpty()) {
+            return Math.max(lastRevocation, unconfirmed.peek().sent) + responseTimeout();
+        }
+        // The limit grows with each failure, to allow for slow disks.
+        long limit = OPENING_MIN * (1L + failures);
+        if (session.phase() != Session.Phase.OPENING) {
+            limit = Math.min(limit, responseTimeout());
+        } else if (settings.servers().count() == 1) {
+            limit = Math.max(limit, responseTimeout());
+        }
+        return handshakeSent + limit;
+    }
+
+    private void receiveEvent(Response body) {
+        if (body instanceof Response.GrantedEvent event) {
+            calls.granted(event.acquire(), event.token());
+        } else if (body instanceof Response.RevokedEvent event) {
+            calls.revoked(event.acquire());
+        } else if (body instanceof Response.LostEvent event) {
+            calls.lost(event.acquire(), LossReason.parse(event.reason()));
+        } else if (body instanceof Response.SessionEndedEvent event) {
+            ended(LossReason.parse(event.reason()));
+        }
+    }
+
+    private void receiveNumbered(long number, Response body) {
+        if (Failure.isRefusal(body, Response.Refused.UNKNOWN_SESSION)) {
+            ended(LossReason.SESSION_ENDED);
+        } else if (!isTemporary(body)) {
+            postponements = 0;
+            calls.answer(number, body);
+        } else if (calls.postpone(number, Failure.of(body))) {
+            if (body instanceof Response.Unavailable why && why.lacksQuorum()
+                    && settings.servers().count() > 1) {
+                disconnect(Failure.of(body), true);
+            } else if (resendAt == NEVER) {
+                resendAt = session.now() + Waits.backoff(++postponements);
+                session.wakeBy(session.now());
+            }
+        }
+    }
+
+    private void receiveHandshake(Response body) {
+        if (isTemporary(body)) {
+            disconnect(Failure.of(body), true);
+        } else if (session.phase() == Session.Phase.CLOSING) {
+            session.finish(Failure.CLOSED);
+        } else if (body instanceof Response.SessionState part) {
+            if (partialState != null) {
+                part.holds().putAll(partialState.holds());
+                part.positions().putAll(partialState.positions());
+            }
+            partialState = part.hasMore() ? part : null;
+            if (!part.hasMore()) {
+                attached(part);
+            }
+        } else if (!(body instanceof Response.Refused)) {
+            disconnect(Failure.protocol(link.server() + " sent an unexpected response"), false);
+        } else if (session.phase() == Session.Phase.OPEN) {
+            ended(LossReason.SESSION_ENDED);
+        } else {
+            session.finish(Failure.of(body));
+        }
+    }
+
+    private void attached(Response.SessionState state) {
+        sendHeartbeat(session.now());
+        if (session.phase() == Session.Phase.OPEN) {
+            calls.reconcile(state);
+            bind();
+            return;
+        }
+        if (state.ttlMs() > 0) {
+            ttl = Math.min(ttl, TimeUnit.MILLISECONDS.toNanos(state.ttlMs()));
+        }
+        // A lease that is nearly over could expire just after its first grant. In that case, the
+        // heartbeat's confirmation opens the session.
+        openIfFresh(openedAt);
+    }
+
+    private void openIfFresh(long renewed) {
+        Deadline deadline = new Deadline(ttl, renewed, settings.clock().jumpedNanos());
+        if (deadline.stateAt(session.now()) == LeaseState.HELD) {
+            session.open(deadline);
+            bind();
+        }
+    }
+
+    private void bind() {
+        isBound = true;
+        disconnectedAt = NEVER;
+        calls.writeUnanswered(link.out());
+        session.wakeBy(session.now());
+        if (isOutageLogged) {
+            isOutageLogged = false;
+            session.log(System.Logger.Level.INFO, link.server() + " is available again");
+        }
+    }
+
+    private void confirmed(long id) {
+        // A confirmation also covers all earlier heartbeats.
+        while (!unconfirmed.isEmpty() && unconfirmed.peek().id <= id) {
+            long sent = unconfirmed.remove().sent;
+            failures = 0;
+            keepErrorUntil = 0;
+            if (session.phase() == Session.Phase.OPEN) {
+                session.confirm(sent);
+            } else if (session.phase() == Session.Phase.OPENING) {
+                openIfFresh(sent);
+            }
+        }
+    }
+
+    private void ended(LossReason reason) {
+        boolean isClosing = session.phase() == Session.Phase.CLOSING;
+        session.finish(isClosing ? Failure.CLOSED : Failure.lost(reason));
+    }
+
+    private Failure notOpened() {
+        return Failure.unavailable(link.server() + " is reachable but has not opened a session; "
+            + "a majority of the servers must be available");
+    }
+
+    private static boolean isTemporary(Response body) {
+        return body instanceof Response.Unavailable
+            || Failure.isRefusal(body, Response.Refused.OVERLOADED);
+    }
+}

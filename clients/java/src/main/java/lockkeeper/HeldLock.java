@@ -1,0 +1,99 @@
+package lockkeeper;
+
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
+
+/**
+ * A held lock. It belongs to no thread, so any thread may release it. It stays held until it is
+ * released, it is lost, or the client is closed.
+ */
+public final class HeldLock extends Lease implements AutoCloseable {
+    private static final long CLOSE_TIMEOUT = TimeUnit.SECONDS.toNanos(2);
+
+    HeldLock(Hold hold) {
+        super(hold);
+    }
+
+    /** Like {@link #call}, for work without a result. */
+    public <E extends Exception> void run(LockedRunnable<E> work) throws E, InterruptedException {
+        call(lease -> {
+            work.run(lease);
+            return null;
+        });
+    }
+
+    /**
+     * Runs {@code work} on the calling thread, and interrupts that thread if the lock is lost. The
+     * lock stays held afterwards. Work that cannot be interrupted should call {@link Lease#check}.
+     *
+     * <p>This method clears its own interrupt before it throws. It preserves an interrupt from
+     * another source, unless that arrives between its own interrupt and the end of the work: a
+     * thread has only one interrupt flag.
+     *
+     * @throws LockLostException if the lock was lost before the work started
+     * @throws WorkInterruptedException if the lock was lost during the work
+     */
+    public <T, E extends Exception> T call(LockedCallable<T, E> work)
+            throws E, InterruptedException {
+        return InterruptScope.call(hold, false, work);
+    }
+
+    /**
+     * Returns another handle with the same fencing token. The lock is released with its last
+     * handle. A second {@link LockRequest#acquire} would queue behind this lock instead.
+     *
+     * @throws LockLostException if this handle is no longer held
+     */
+    public HeldLock reenter() throws InterruptedException {
+        check();
+        byte[] body = Requests.reenter(name(), token());
+        return new HeldLock(
+            new Acquisition(() -> hold.session, name(), body, hold, null).await(Waits.FOREVER));
+    }
+
+    /**
+     * Releases the lock and waits for the cluster's confirmation. The release continues in the
+     * background after an interrupt or a timeout.
+     *
+     * @throws LockLostException if the lock was no longer held
+     * @throws UnknownOutcomeException if no server responded within the connect timeout
+     */
+    public void release() throws InterruptedException {
+        confirmRelease(Waits.get(startRelease(), hold.session.settings.connectTimeout()));
+    }
+
+    /** Like {@link #release}, but returns at once. The future fails if no confirmation arrives. */
+    public CompletableFuture<Void> releaseAsync() {
+        return startRelease().thenAcceptAsync(HeldLock::confirmRelease, Background::execute);
+    }
+
+    /**
+     * Releases the lock if it is still held, and waits up to 2 s for the confirmation. This method
+     * never throws. To detect a lost lock, use {@link #run}, {@link #check} or {@link #release}.
+     */
+    @Override
+    public void close() {
+        Waits.getUninterruptibly(startRelease(), CLOSE_TIMEOUT);
+    }
+
+    private CompletableFuture<Response> startRelease() {
+        CompletableFuture<Response> response = new CompletableFuture<>();
+        LossReason loss = hold.session.release(hold, response::complete);
+        if (loss != null) {
+            response.complete(Failure.lost(loss));
+        }
+        return response;
+    }
+
+    private static void confirmRelease(Response response) {
+        if (response == null) {
+            throw new UnknownOutcomeException("no server has confirmed the release yet");
+        }
+        if (Failure.isRefusal(response, Response.Refused.NOT_HELD)) {
+            throw new LockLostException(LossReason.FORCED);
+        }
+        if (!(response instanceof Response.Released)) {
+            throw Failure.of(response).exception();
+        }
+    }
+}

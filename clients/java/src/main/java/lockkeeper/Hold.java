@@ -1,0 +1,47 @@
+package lockkeeper;
+
+import java.util.ArrayList;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Set;
+
+/** One handle of a granted lock. The session's lock guards the mutable fields. */
+final class Hold implements Response {
+    /** Observes a hold. It is called with the session's lock, and must not block. */
+    interface Watcher {
+        void changed(Status status);
+    }
+
+    /** A snapshot of a hold. {@code loss} is null unless the state is LOST. */
+    record Status(LeaseState state, LossReason loss, boolean isRevoked, boolean isPauseSuspected,
+            long remainingNanos) { }
+
+    /** The state that all handles of a re-entered lock share. */
+    static final class Grant {
+        /** The number of the Acquire. Events can use it even after its handle was released. */
+        final long number;
+        final Set<Hold> handles = new HashSet<>(2);
+        boolean isRevoked;
+        LossReason loss;
+
+        Grant(long number) {
+            this.number = number;
+        }
+    }
+
+    final Session session;
+    final String name;
+    final long number;
+    final long token;
+    final Grant grant;
+    final List<Watcher> watchers = new ArrayList<>(0);
+    LossReason loss;
+
+    Hold(Session session, Call call, long token, Grant grant) {
+        this.session = session;
+        this.token = token;
+        this.grant = grant;
+        name = call.lock;
+        number = call.id;
+    }
+}

@@ -1,0 +1,132 @@
+package lockkeeper;
+
+import java.util.Objects;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.locks.ReentrantLock;
+
+/**
+ * Runs work on the calling thread, and interrupts that thread if the lock is lost. The scope clears
+ * its own interrupt when it ends, unless the thread was already interrupted from outside or an
+ * enclosing scope has also fired.
+ */
+final class InterruptScope implements Hold.Watcher {
+    private static final ThreadLocal<Worker> WORKERS = new ThreadLocal<>();
+
+    /** The state that the nested scopes of one thread share. */
+    private static final class Worker {
+        private final Thread thread = Thread.currentThread();
+        private final ReentrantLock lock = new ReentrantLock();
+        private int depth;
+        private int firedScopes;
+        private boolean hasOutsideInterrupt;
+    }
+
+    private final Worker worker;
+    private final boolean stopsOnRevocation;
+    private volatile boolean hasFired;
+    private boolean hasEnded;
+
+    private InterruptScope(boolean stopsOnRevocation) {
+        this.stopsOnRevocation = stopsOnRevocation;
+        worker = Objects.requireNonNullElseGet(WORKERS.get(), Worker::new);
+        worker.depth++;
+        WORKERS.set(worker);
+    }
+
+    static <T, E extends Exception> T call(Hold hold, boolean stopsOnRevocation,
+            LockedCallable<T, E> work) throws E, InterruptedException {
+        awaitConfirmedLease(hold);
+        InterruptScope scope = new InterruptScope(stopsOnRevocation);
+        T result;
+        try {
+            try {
+                hold.session.watch(hold, scope);
+                result = work.call(new Lease(hold));
+            } finally {
+                scope.end();
+                hold.session.unwatch(hold, scope);
+            }
+        } catch (Exception error) {
+            scope.throwIfLost(hold, null, error);
+            throw error;
+        }
+        scope.throwIfLost(hold, result, null);
+        return result;
+    }
+
+    @Override
+    public void changed(Hold.Status status) {
+        if (status.loss() != null || stopsOnRevocation && status.isRevoked()) {
+            // Thread.interrupt can block, because it closes the thread's interruptible channel.
+            Background.execute(this::fire);
+        }
+    }
+
+    /** After a suspected pause, work must not start until a heartbeat is confirmed. */
+    private static void awaitConfirmedLease(Hold hold) throws InterruptedException {
+        Hold.Status status = hold.session.status(hold);
+        if (status.isPauseSuspected()) {
+            CompletableFuture<Hold.Status> settled = new CompletableFuture<>();
+            Hold.Watcher watcher = next -> {
+                if (!next.isPauseSuspected()) {
+                    settled.complete(next);
+                }
+            };
+            hold.session.watch(hold, watcher);
+            try {
+                status = Waits.get(settled, Waits.FOREVER);
+            } finally {
+                hold.session.unwatch(hold, watcher);
+            }
+        }
+        if (status.loss() != null) {
+            throw new LockLostException(status.loss());
+        }
+    }
+
+    private void throwIfLost(Hold hold, Object result, Exception error) {
+        LossReason loss = hold.session.status(hold).loss();
+        if (loss == null && !hasFired) {
+            return;
+        }
+        if (error instanceof InterruptedException && !hasFired) {
+            // The interrupt came from outside, and the exception below would hide it.
+            worker.thread.interrupt();
+        }
+        LossReason reason = loss != null ? loss : LossReason.REVOKED;
+        throw new WorkInterruptedException(hold.name, reason, result, error);
+    }
+
+    private void fire() {
+        worker.lock.lock();
+        try {
+            if (hasEnded || hasFired) {
+                return;
+            }
+            hasFired = true;
+            if (worker.firedScopes++ == 0) {
+                worker.hasOutsideInterrupt = worker.thread.isInterrupted();
+            }
+            worker.thread.interrupt();
+        } finally {
+            worker.lock.unlock();
+        }
+    }
+
+    private void end() {
+        worker.lock.lock();
+        try {
+            hasEnded = true;
+            if (hasFired && (--worker.firedScopes > 0 || worker.hasOutsideInterrupt)) {
+                worker.thread.interrupt();
+            } else if (hasFired) {
+                Thread.interrupted();
+            }
+        } finally {
+            worker.lock.unlock();
+        }
+        if (--worker.depth == 0) {
+            WORKERS.remove();
+        }
+    }
+}

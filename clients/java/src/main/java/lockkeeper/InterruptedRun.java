@@ -1,0 +1,87 @@
+package lockkeeper;
+
+import java.time.Instant;
+import java.util.List;
+import java.util.concurrent.atomic.AtomicBoolean;
+
+/**
+ * A run whose outcome is unknown. It holds the key's lock until the caller resolves the run with
+ * {@link #again}, {@link #done} or {@link #undone}. If it is closed first, the key stays
+ * interrupted.
+ *
+ * @param <T> the job's result
+ */
+public final class InterruptedRun<T> extends Lease implements AutoCloseable {
+    private final OnceJob job;
+    private final Json json;
+    private final Interruption interruption;
+    private final AtomicBoolean isResolved = new AtomicBoolean();
+    private volatile Attempt<T> attempt;
+
+    InterruptedRun(Hold hold, OnceJob job, Json json, Interruption interruption) {
+        super(hold);
+        this.job = job;
+        this.json = json;
+        this.interruption = interruption;
+    }
+
+    /** Returns the fencing tokens of the attempts. See {@link Interruption#attempts}. */
+    public List<Long> attempts() {
+        return interruption.attempts();
+    }
+
+    /** Returns when the interrupted run started. See {@link Interruption#since}. */
+    public Instant since() {
+        return interruption.since();
+    }
+
+    /** Records that the earlier attempts had no effect, and starts a new attempt. */
+    public Attempt<T> again() throws InterruptedException {
+        return begin(OnceJob.Again.SETTLED);
+    }
+
+    /** Records that the run did complete, and stores its result. See {@link Attempt#done}. */
+    public void done(T result) throws InterruptedException {
+        byte[] body = Requests.endOnceDone(hold.number, json.encode(name(), result));
+        // With REPEAT, the earlier attempts stay unresolved until the result is stored.
+        begin(OnceJob.Again.REPEAT).end(body);
+    }
+
+    /** Records that the earlier attempts had no effect, so that the next caller runs the job. */
+    public void undone() throws InterruptedException {
+        again().undone();
+    }
+
+    /** Releases the lock in the background. This also closes the attempt from {@link #again}. */
+    @Override
+    public void close() {
+        isResolved.set(true);
+        if (attempt != null) {
+            attempt.close();
+        } else {
+            hold.session.release(hold, null);
+        }
+    }
+
+    Interruption interruption() {
+        return interruption;
+    }
+
+    private Attempt<T> begin(OnceJob.Again again) throws InterruptedException {
+        if (isResolved.getAndSet(true)) {
+            throw new IllegalStateException("the run is already resolved or closed");
+        }
+        try {
+            Response.Begun begun = job.begin(hold, again, Waits.FOREVER);
+            if (begun.state() != Response.Begun.NOW) {
+                throw Failure.of(begun).exception();
+            }
+            attempt = new Attempt<>(hold, job, json, begun.attempts());
+            return attempt;
+        } finally {
+            if (attempt == null) {
+                close();
+            }
+        }
+    }
+}

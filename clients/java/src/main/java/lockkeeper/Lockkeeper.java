@@ -1,0 +1,260 @@
+package lockkeeper;
+
+import com.fasterxml.jackson.databind.ObjectMapper;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.Objects;
+import java.util.concurrent.locks.ReentrantLock;
+import java.util.function.Supplier;
+
+/**
+ * A thread-safe Lockkeeper client. Share one client in a process.
+ *
+ * <pre>{@code
+ * try (var client = Lockkeeper.connect(url);
+ *      var lock = client.lock("deploy/prod").acquire(Duration.ofSeconds(30))) {
+ *     lock.run(lease -> deploy(lease.token())); // interrupted if the lock is lost
+ * }
+ * }</pre>
+ *
+ * <p>All locks of a client share one session. The first request opens it, and daemon threads renew
+ * it. If the session is lost, so are its locks, and the next request opens a new session.
+ */
+public final class Lockkeeper implements AutoCloseable {
+    private final Settings settings;
+    private final Json json;
+    private final ReentrantLock lock = new ReentrantLock();
+    /** The connection that the first session takes over, or null. */
+    private Connection first;
+    private volatile Session session;
+    private volatile boolean isClosed;
+
+    private Lockkeeper(Settings settings, Json json, Connection first) {
+        this.settings = settings;
+        this.json = json;
+        this.first = first;
+    }
+
+    /** Connects to the URL in {@code LOCKKEEPER_URL}. See {@link Builder#connect}. */
+    public static Lockkeeper connect() throws InterruptedException {
+        return builder().connect();
+    }
+
+    /** Connects with the default settings. See {@link Builder#url} and {@link Builder#connect}. */
+    public static Lockkeeper connect(String url) throws InterruptedException {
+        return builder().url(url).connect();
+    }
+
+    /** Returns a builder with the default settings. */
+    public static Builder builder() {
+        return new Builder();
+    }
+
+    /** Describes a request for the lock {@code name}, such as {@code deploy/prod}. */
+    public LockRequest lock(String name) {
+        return new LockRequest(this, name);
+    }
+
+    /** Describes a job that runs once for {@code key}, and stores its result for later callers. */
+    public OnceRequest once(String key) {
+        return new OnceRequest(lock(key), settings.clock(), json);
+    }
+
+    /**
+     * Ends the session, which releases all locks and fails all waiting calls. Waits for the
+     * cluster's confirmation for at most the TTL or the connect timeout, whichever is shorter.
+     */
+    @Override
+    public void close() {
+        lock.lock();
+        try {
+            isClosed = true;
+            if (first != null) {
+                first.close();
+                first = null;
+            }
+        } finally {
+            lock.unlock();
+        }
+        if (session != null) {
+            long timeout = Math.min(settings.ttl(), settings.connectTimeout());
+            session.close(timeout);
+            Waits.getUninterruptibly(session.ended, timeout);
+        }
+    }
+
+    @Override
+    public String toString() {
+        return "Lockkeeper" + settings.servers().target().endpoints();
+    }
+
+    Settings settings() {
+        return settings;
+    }
+
+    /** Returns the current session, and opens one if necessary. */
+    Session session() {
+        Session current = session;
+        if (current != null && current.isUsable() && !isClosed) {
+            return current;
+        }
+        lock.lock();
+        try {
+            if (isClosed) {
+                throw new ClientClosedException();
+            }
+            if (session == null || !session.isUsable()) {
+                Session next = new Session(settings, first);
+                first = null;
+                next.start();
+                session = next;
+            }
+            return session;
+        } finally {
+            lock.unlock();
+        }
+    }
+
+    /** The settings of a client. */
+    public static final class Builder {
+        private static final Duration TTL_MIN = Duration.ofMillis(200);
+        private static final Duration DURATION_MAX = Duration.ofHours(24);
+        private static final Duration DURATION_DEFAULT = Duration.ofSeconds(10);
+
+        private final Map<String, String> labels = new HashMap<>();
+        private String url;
+        private Duration ttl = DURATION_DEFAULT;
+        private Duration connectTimeout;
+        private Supplier<AccessToken> token;
+        private Path tls;
+        private String purpose = "";
+        private Json json = new Json(null);
+        private TimeSource time = TimeSource.SYSTEM;
+
+        private Builder() { }
+
+        /**
+         * Sets the URL: {@code lockkeeper://[TOKEN@]host[:port][,host...][?tls=PATH]},
+         * {@code unix:/path}, or {@code file:PATH} for a file that contains a URL and is read again
+         * for each connection. The default is {@code LOCKKEEPER_URL}.
+         */
+        public Builder url(String value) {
+            url = Objects.requireNonNull(value, "url");
+            return this;
+        }
+
+        /** Sets how long locks outlive a crash, from 200 ms to 24 h. The default is 10 s. */
+        public Builder ttl(Duration value) {
+            if (value.compareTo(TTL_MIN) < 0 || value.compareTo(DURATION_MAX) > 0) {
+                throw new ConfigException(
+                    "invalid TTL " + value + "; choose a value from 200 ms to 24 h");
+            }
+            ttl = Duration.ofMillis(value.toMillis());
+            return this;
+        }
+
+        /**
+         * Sets how long a call waits for an available server. By default, acquire requests wait
+         * until their own timeout, and other calls wait for 10 s.
+         */
+        public Builder connectTimeout(Duration value) {
+            if (value.isNegative() || value.isZero()) {
+                throw new ConfigException("the connect timeout must be positive");
+            }
+            connectTimeout = value.compareTo(DURATION_MAX) > 0 ? DURATION_MAX : value;
+            return this;
+        }
+
+        /** Sets the access token, which enables TLS and replaces a token in the URL. */
+        public Builder accessToken(String value) {
+            AccessToken parsed = new AccessToken(value.strip());
+            token = () -> parsed;
+            return this;
+        }
+
+        /** Like {@link #accessToken}, from a file that is read again for each connection. */
+        public Builder accessTokenFile(Path file) {
+            Objects.requireNonNull(file, "file");
+            token = () -> new AccessToken(TextFile.onlyLine(file, "the access token"));
+            return this;
+        }
+
+        /**
+         * Enables TLS like {@code ?tls=PATH}. The path is a PEM file with the trusted CAs and
+         * optionally a client certificate and key, or a directory with {@code ca.crt} and
+         * optionally {@code tls.crt} and {@code tls.key}.
+         */
+        public Builder tls(Path path) {
+            tls = Objects.requireNonNull(path, "path");
+            return this;
+        }
+
+        /** Sets a description of the session, which other clients can see. */
+        public Builder purpose(String value) {
+            purpose = Requests.checked("the purpose", value);
+            return this;
+        }
+
+        /** Adds a label to the session, which other clients can see. */
+        public Builder label(String key, String value) {
+            labels.put(Requests.checked("a label", key), Requests.checked("a label", value));
+            return this;
+        }
+
+        /** Sets the mapper for the inputs and results of run-once jobs. */
+        public Builder objectMapper(ObjectMapper mapper) {
+            json = new Json(Objects.requireNonNull(mapper, "mapper"));
+            return this;
+        }
+
+        Builder timeSource(TimeSource source) {
+            time = source;
+            return this;
+        }
+
+        /**
+         * Connects to one of the servers.
+         *
+         * @throws UnavailableException if no server is reachable within the connect timeout
+         * @throws ConfigException if a setting is invalid, the server's certificate is not trusted,
+         *     or the servers belong to different clusters
+         * @throws RefusedException if the server rejects the access token, or requires TLS
+         * @throws ProtocolException if the address is not a Lockkeeper server's client port
+         */
+        public Lockkeeper connect() throws InterruptedException {
+            Owner owner = Owner.ofThisProcess(purpose, labels);
+            Requests.checkLength("the owner description", Requests.owner(owner).length);
+            Settings settings = new Settings(new Servers(targets()), ttl.toNanos(),
+                Objects.requireNonNullElse(connectTimeout, DURATION_DEFAULT).toNanos(),
+                connectTimeout != null, owner, new BootClock(time));
+            Connection connection = Dial.first(settings);
+            boolean isKept = false;
+            try {
+                isKept = ClusterCheck.check(settings.servers(), connection);
+                return new Lockkeeper(settings, json, isKept ? connection : null);
+            } finally {
+                if (!isKept) {
+                    connection.close();
+                }
+            }
+        }
+
+        private Supplier<Target> targets() {
+            String text = url != null ? url : System.getenv("LOCKKEEPER_URL");
+            if (text == null || url == null && text.isEmpty()) {
+                throw new ConfigException(
+                    "LOCKKEEPER_URL is not set; set it to lockkeeper://host:port[,host:port...]");
+            }
+            Supplier<AccessToken> tokens = token;
+            Path files = tls;
+            return () -> {
+                Target target = Target.parse(text);
+                return new Target(target.endpoints(),
+                    tokens != null ? tokens.get() : target.token(),
+                    files != null ? files : target.tls());
+            };
+        }
+    }
+}

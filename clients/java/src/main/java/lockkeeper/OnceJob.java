@@ -1,0 +1,106 @@
+package lockkeeper;
+
+import java.time.Instant;
+import java.util.concurrent.CompletableFuture;
+
+/**
+ * The parameters of one run-once call, and the BeginOnce exchange.
+ *
+ * @param schedule the schedule, or null
+ * @param times the call's scheduled time, or null without a schedule
+ * @param requestedAt when the call started, on the client's {@link BootClock}
+ */
+record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedule schedule,
+        Schedule.Times times, ScheduleCheck check, long requestedAt) {
+    private static final int STALE_RETRIES_MAX = 8;
+
+    /** The ordinals are the values in {@code native.proto}. */
+    enum Again { ASK, REPEAT, SETTLED }
+
+    /** The ordinals are the values in {@code native.proto}. */
+    enum ScheduleCheck { SAME, EQUIVALENT, REPLACE }
+
+    /**
+     * Records the start of a run, or reads the key's state. If the call fails, an attempt that it
+     * may have started is rolled back, because no work ran under it.
+     */
+    Response.Begun begin(Hold hold, Again again, long timeout) throws InterruptedException {
+        try {
+            return exchange(hold, again, timeout);
+        } catch (InterruptedException | RuntimeException error) {
+            byte[] rollback = Requests.endOnceUndone(hold.number);
+            hold.session.submit(new Call(Call.Kind.ONCE, rollback, null));
+            throw error;
+        }
+    }
+
+    /** Reads the record of the key whose lock is held. */
+    static Response.Once read(Hold hold) throws InterruptedException {
+        Response response = hold.session.query(Requests.getOnce(hold.name));
+        if (response instanceof Response.Once once) {
+            return once;
+        }
+        throw Failure.of(response).exception();
+    }
+
+    private Response.Begun exchange(Hold hold, Again again, long timeout)
+            throws InterruptedException {
+        long start = System.nanoTime();
+        ScheduleCheck current = check;
+        int staleRetries = 0;
+        while (true) {
+            long sent = System.nanoTime();
+            long left = timeout >= Waits.FOREVER ? timeout : timeout - (sent - start);
+            Response response = send(hold, again, current, left);
+            if (response instanceof Response.Begun begun) {
+                return begun;
+            }
+            if (Failure.isRefusal(response, Response.Refused.NOT_HELD)) {
+                throw new LockLostException(hold.session.notHeld(hold));
+            }
+            // A request that was delayed has a stale timestamp, although the clocks agree.
+            boolean isStale = Failure.isRefusal(response, Response.Refused.CLOCKS_DIFFER)
+                && (System.nanoTime() - sent) / 1_000_000 > everyMs / 20;
+            if (times != null && Failure.isRefusal(response, Response.Refused.OTHER_SCHEDULE)) {
+                requireEquivalentSchedule(hold, current, (Response.Refused) response);
+                current = ScheduleCheck.EQUIVALENT;
+            } else if (!isStale || ++staleRetries > STALE_RETRIES_MAX) {
+                throw Failure.of(response).exception();
+            }
+        }
+    }
+
+    private Response send(Hold hold, Again again, ScheduleCheck current, long timeout)
+            throws InterruptedException {
+        BootClock clock = hold.session.settings.clock();
+        // Derive the request time from the current wall clock, which may have been adjusted.
+        long nowMs = clock.wallMillis();
+        long askedMs = Math.max(0, nowMs - (clock.now() - requestedAt) / 1_000_000);
+        byte[] body = Requests.beginOnce(hold.number, this, askedMs, nowMs, again, current);
+        CompletableFuture<Response> result = new CompletableFuture<>();
+        Call call = new Call(Call.Kind.ONCE, body, result::complete);
+        hold.session.submit(call);
+        Response response = Waits.get(result, timeout);
+        return response != null ? response : hold.session.whyUnanswered(call);
+    }
+
+    /** Returns only if the key's schedule is written differently but has the same times. */
+    private void requireEquivalentSchedule(Hold hold, ScheduleCheck current,
+            Response.Refused refused) throws InterruptedException {
+        Response.Once stored = read(hold);
+        String why = refused.message();
+        if (current == ScheduleCheck.REPLACE) {
+            why = "the run of " + hold.name + " for " + Instant.ofEpochMilli(stored.askedMs())
+                + " was interrupted; resolve it with the old schedule before you change it";
+        } else if (!stored.expression().isEmpty()) {
+            if (current == ScheduleCheck.SAME
+                    && schedule.isEquivalentTo(stored.expression(), stored.zone(), times.atMs())) {
+                return;
+            }
+            why = hold.name + " has the schedule \"" + stored.expression() + "\" (" + stored.zone()
+                + "), but this call has \"" + schedule.expression() + "\" (" + schedule.zoneName()
+                + "); use the same schedule everywhere, or changeSchedule()";
+        }
+        throw new RefusedException(refused.withMessage(why));
+    }
+}

@@ -1,0 +1,290 @@
+package lockkeeper;
+
+import com.fasterxml.jackson.core.type.TypeReference;
+import java.lang.reflect.Type;
+import java.time.Duration;
+import java.time.Instant;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.TimeUnit;
+import java.util.function.Consumer;
+
+/**
+ * An immutable, reusable description of a run-once job. A call acquires the lock that has the key's
+ * name, and the cluster records the start of the run before the work begins. A concurrent caller
+ * waits for the lock, and then receives the stored result.
+ *
+ * <pre>{@code
+ * Receipt receipt = client.once("charge/" + order.id()).input(order)
+ *     .run(Receipt.class, lease -> charge(order, lease.token()));
+ * }</pre>
+ */
+public final class OnceRequest {
+    private final BootClock clock;
+    private final Json json;
+    /** Not changed after the constructor, so that the final field publishes it safely. */
+    private final Options options;
+
+    private static final class Options implements Cloneable {
+        private LockRequest lock;
+        private byte[] input = new byte[0];
+        private long everyMs;
+        private long keepMs;
+        private long timeout = Waits.FOREVER;
+        private boolean repeats;
+        private boolean isExtra;
+        private Schedule schedule;
+        private Instant startedAt;
+        private OnceJob.ScheduleCheck check = OnceJob.ScheduleCheck.SAME;
+
+        Options copy() {
+            try {
+                return (Options) clone();
+            } catch (CloneNotSupportedException error) {
+                throw new AssertionError(error);
+            }
+        }
+    }
+
+    OnceRequest(LockRequest lock, BootClock clock, Json json) {
+        this.clock = clock;
+        this.json = json;
+        options = new Options();
+        options.lock = lock;
+    }
+
+    private OnceRequest(OnceRequest base, Consumer<Options> change) {
+        clock = base.clock;
+        json = base.json;
+        options = base.options.copy();
+        change.accept(options);
+    }
+
+    /**
+     * Associates the job's parameters with the key. A call with the same key and a different input
+     * fails with {@code LK-OTHER-INPUT}. Only a hash of the input's canonical JSON is sent.
+     *
+     * @throws ConfigException if the input has no canonical JSON form
+     */
+    public OnceRequest input(Object input) {
+        return new OnceRequest(this, next -> next.input = json.digest(input));
+    }
+
+    /**
+     * Runs the job again once 90% of {@code interval} has passed since the previous run was
+     * requested. An earlier call returns the latest result. The range is 1 s to 400 days.
+     */
+    public OnceRequest every(Duration interval) {
+        return new OnceRequest(this, next -> next.everyMs = millis(interval));
+    }
+
+    /**
+     * Sets how long the result and the completion record are retained. After that, the key can run
+     * again. By default, the result is retained for 24 hours and the record for 15 days.
+     */
+    public OnceRequest keep(Duration retention) {
+        return new OnceRequest(this, next -> next.keepMs = millis(retention));
+    }
+
+    /**
+     * Runs the job once for each time of {@code schedule}. A call belongs to the latest scheduled
+     * time at its start. It fails with {@code LK-OTHER-SCHEDULE} if the key's schedule has other
+     * times, and with {@code LK-SUPERSEDED} if a later scheduled time has already started.
+     */
+    public OnceRequest schedule(Schedule schedule) {
+        return new OnceRequest(this, next -> next.schedule = Objects.requireNonNull(schedule));
+    }
+
+    /** Replaces the key's schedule if it differs from that of this request. */
+    public OnceRequest changeSchedule() {
+        return new OnceRequest(this, next -> next.check = OnceJob.ScheduleCheck.REPLACE);
+    }
+
+    /** Sets the moment that determines the scheduled time. The default is the start of the call. */
+    public OnceRequest startedAt(Instant time) {
+        return new OnceRequest(this, next -> next.startedAt = Objects.requireNonNull(time));
+    }
+
+    /**
+     * Makes an extra run under the key's lock, whatever the key's state. The run appears in the
+     * key's history and changes nothing else: its result is not stored.
+     */
+    public OnceRequest force() {
+        return new OnceRequest(this, next -> next.isExtra = true);
+    }
+
+    /** Repeats an interrupted run instead of reporting it. Use this only for idempotent work. */
+    public OnceRequest repeatInterrupted() {
+        return new OnceRequest(this, next -> next.repeats = true);
+    }
+
+    /**
+     * Limits the time for acquiring the key's lock and recording the start. It does not limit the
+     * work. See {@link LockRequest#acquire(Duration)}.
+     */
+    public OnceRequest timeout(Duration timeout) {
+        return new OnceRequest(this, next -> next.timeout = Waits.nanos(timeout));
+    }
+
+    /** See {@link LockRequest#purpose}. */
+    public OnceRequest purpose(String text) {
+        return new OnceRequest(this, next -> next.lock = next.lock.purpose(text));
+    }
+
+    /** See {@link LockRequest#onWait}. */
+    public OnceRequest onWait(Consumer<QueuePosition> listener) {
+        return new OnceRequest(this, next -> next.lock = next.lock.onWait(listener));
+    }
+
+    /**
+     * Returns the stored result, or runs {@code work} as in {@link HeldLock#call} and stores its
+     * result as JSON of at most 32 KiB. If the work throws, the run is recorded as failed, and the
+     * key is interrupted.
+     *
+     * @throws OnceInterruptedException if the outcome of an earlier run is unknown
+     * @throws WorkInterruptedException if the lock was lost during the work
+     * @throws UnknownOutcomeException if the work completed, but its result may not be stored
+     * @throws NoResultException if the job completed, but its result cannot be stored or read
+     */
+    public <T, E extends Exception> T run(Class<T> type, LockedCallable<T, E> work)
+            throws E, InterruptedException {
+        return finish(begin(type), work, null);
+    }
+
+    /** Like {@link #run(Class, LockedCallable)}, for a generic result type. */
+    public <T, E extends Exception> T run(TypeReference<T> type, LockedCallable<T, E> work)
+            throws E, InterruptedException {
+        return finish(begin(type), work, null);
+    }
+
+    /** Like {@link #run(Class, LockedCallable)}, but resolves an interrupted run. */
+    public <T, E extends Exception> T run(Class<T> type, LockedCallable<T, E> work,
+            Resolver<T, E> resolver) throws E, InterruptedException {
+        Objects.requireNonNull(resolver, "resolver");
+        return finish(begin(type), work, resolver);
+    }
+
+    /** Like {@link #run(Class, LockedCallable, Resolver)}, for a generic result type. */
+    public <T, E extends Exception> T run(TypeReference<T> type, LockedCallable<T, E> work,
+            Resolver<T, E> resolver) throws E, InterruptedException {
+        Objects.requireNonNull(resolver, "resolver");
+        return finish(begin(type), work, resolver);
+    }
+
+    /**
+     * Acquires the key's lock and returns the key's state. Close the returned value. If this method
+     * throws, no work is due. It throws the errors of {@link LockRequest#acquire(Duration)}.
+     *
+     * @throws RefusedException for example with {@code LK-OTHER-INPUT}
+     * @throws NoResultException if the job completed, but its result has expired or is no {@code T}
+     */
+    public <T> Begun<T> begin(Class<T> type) throws InterruptedException {
+        return start(Objects.requireNonNull(type, "type"));
+    }
+
+    /** Like {@link #begin(Class)}, for a generic result type. */
+    public <T> Begun<T> begin(TypeReference<T> type) throws InterruptedException {
+        return start(type.getType());
+    }
+
+    private <T> Begun<T> start(Type type) throws InterruptedException {
+        OnceJob job = job();
+        long start = System.nanoTime();
+        // The attempts that this call may have started but never returned to the caller.
+        Set<Long> own = new HashSet<>();
+        while (true) {
+            Hold hold = options.lock.await(options.timeout == 0 ? 0 : timeLeft(start));
+            boolean keepsLock = false;
+            try {
+                Begun<T> begun = under(hold, job, type, own, start);
+                keepsLock = !(begun instanceof Begun.Done);
+                return begun;
+            } catch (LockLostException lost) {
+                if (!lost.reason().isSessionTimeout()) {
+                    throw lost;
+                }
+                own.add(hold.token);
+            } finally {
+                if (!keepsLock) {
+                    hold.session.release(hold, null);
+                }
+            }
+        }
+    }
+
+    private <T> Begun<T> under(Hold hold, OnceJob job, Type type, Set<Long> own,
+            long start) throws InterruptedException {
+        OnceJob.Again again = options.repeats ? OnceJob.Again.REPEAT : OnceJob.Again.ASK;
+        Response.Begun begun = job.begin(hold, again, timeLeft(start));
+        if (begun.state() == Response.Begun.INTERRUPTED && !begun.attempts().isEmpty()
+                && own.containsAll(begun.attempts())) {
+            // All unresolved attempts came from this call, and did no work.
+            begun = job.begin(hold, OnceJob.Again.SETTLED, timeLeft(start));
+        }
+        List<Long> attempts = begun.attempts().stream().filter(it -> !own.contains(it)).toList();
+        return switch (begun.state()) {
+            case Response.Begun.DONE ->
+                new Begun.Done<>(json.<T>decode(hold.name, OnceJob.read(hold).result(), type));
+            case Response.Begun.NOW -> new Begun.Now<>(new Attempt<>(hold, job, json, attempts));
+            case Response.Begun.INTERRUPTED -> new Begun.Interrupted<>(new InterruptedRun<>(hold,
+                job, json,
+                new Interruption(hold.name, attempts, Instant.ofEpochMilli(begun.sinceMs()))));
+            default -> throw Failure.of(begun).exception();
+        };
+    }
+
+    /** A timeout of zero skips the queue, but the call must still wait for the servers. */
+    private long timeLeft(long start) {
+        return options.timeout == 0 || options.timeout >= Waits.FOREVER ? Waits.FOREVER
+            : Math.max(0, options.timeout - (System.nanoTime() - start));
+    }
+
+    private OnceJob job() {
+        Schedule.Times times = null;
+        long everyMs = options.everyMs;
+        if (options.schedule != null) {
+            if (everyMs > 0) {
+                throw new ConfigException("a job cannot have both an interval and a schedule");
+            }
+            try {
+                times = options.schedule.timesAt(options.startedAt == null ? clock.wallMillis()
+                    : Math.max(0, options.startedAt.toEpochMilli()));
+            } catch (IllegalArgumentException | ArithmeticException error) {
+                throw new ConfigException("cannot evaluate the schedule: " + error.getMessage());
+            }
+            everyMs = times.nextMs() - times.atMs();
+        }
+        return new OnceJob(options.input, everyMs, options.keepMs, options.isExtra,
+            options.schedule, times, options.check, clock.now());
+    }
+
+    private static <T, E extends Exception> T finish(Begun<T> begun, LockedCallable<T, E> work,
+            Resolver<T, E> resolver) throws E, InterruptedException {
+        try (begun) {
+            if (begun instanceof Begun.Done<T> done) {
+                return done.result();
+            }
+            if (begun instanceof Begun.Now<T> now) {
+                return now.attempt().complete(work);
+            }
+            InterruptedRun<T> run = ((Begun.Interrupted<T>) begun).run();
+            if (resolver == null) {
+                throw new OnceInterruptedException(run.interruption());
+            }
+            Optional<T> found = InterruptScope.<Optional<T>, E>call(run.hold, false,
+                lease -> resolver.resolve(run.interruption()));
+            if (found.isEmpty()) {
+                return run.again().complete(work);
+            }
+            run.done(found.get());
+            return found.get();
+        }
+    }
+
+    private static long millis(Duration duration) {
+        return Math.max(1, TimeUnit.MILLISECONDS.convert(duration));
+    }
+}

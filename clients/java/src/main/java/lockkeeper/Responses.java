@@ -1,0 +1,83 @@
+package lockkeeper;
+
+import java.nio.ByteBuffer;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.Set;
+
+/** Decodes responses. The field numbers are those of {@code native.proto}. */
+final class Responses {
+    private static final Set<Integer> BODIES =
+        Set.of(10, 11, 12, 13, 14, 15, 16, 17, 18, 24, 26, 30, 31, 32, 33, 50);
+
+    private Responses() { }
+
+    /** Decodes a message without its length prefix. The result does not refer to the buffer. */
+    static Response.Frame decode(ByteBuffer bytes) throws ProtoMessage.Malformed {
+        ProtoMessage response = new ProtoMessage(bytes);
+        int field = response.oneOf(BODIES);
+        return new Response.Frame(response.number(1), body(field, response.message(field)));
+    }
+
+    private static Response body(int field, ProtoMessage body) throws ProtoMessage.Malformed {
+        return switch (field) {
+            case 10 -> new Response.Done();
+            case 11 -> new Response.Granted(body.number(1));
+            case 12 -> new Response.Queued(body.integer(1), holder(body, 2));
+            case 13 -> new Response.Released(body.number(1), body.integer(2));
+            case 14 -> new Response.Refused(
+                body.integer(1), body.string(2), body.string(4), holder(body, 7));
+            case 15 -> new Response.Unavailable(body.string(2), body.integer(3), body.integer(4));
+            case 16 -> sessionState(body);
+            case 17 -> new Response.HeartbeatConfirmed();
+            case 18 -> new Response.Begun(body.integer(1), body.numbers(2), body.number(3));
+            case 24 -> cluster(body);
+            case 26 -> new Response.Once(body.number(3),
+                body.has(11) ? body.message(11).bytes(1) : null,
+                body.message(17).string(1), body.message(17).string(2));
+            case 30 -> new Response.GrantedEvent(body.number(1), body.number(2));
+            case 31 -> new Response.RevokedEvent(body.number(1));
+            case 32 -> new Response.LostEvent(body.number(1), body.string(2));
+            case 33 -> new Response.SessionEndedEvent(body.string(1));
+            case 50 -> new Response.Goodbye(body.string(1));
+            default -> new Response.Unrecognized();
+        };
+    }
+
+    private static Response sessionState(ProtoMessage body) throws ProtoMessage.Malformed {
+        Map<Long, Response.HeldItem> holds = new HashMap<>();
+        for (ProtoMessage item : body.messages(3)) {
+            long acquire = item.number(1);
+            holds.put(acquire, new Response.HeldItem(acquire, item.number(3), item.flag(4)));
+        }
+        Map<Long, Integer> positions = new HashMap<>();
+        for (ProtoMessage item : body.messages(4)) {
+            positions.put(item.number(1), item.integer(3));
+        }
+        long ttlMs = Integer.toUnsignedLong(body.integer(2));
+        return new Response.SessionState(ttlMs, holds, positions, body.flag(7), body.flag(8));
+    }
+
+    private static Response cluster(ProtoMessage body) throws ProtoMessage.Malformed {
+        int voters = 0;
+        for (ProtoMessage member : body.messages(5)) {
+            voters += member.flag(3) ? 1 : 0;
+        }
+        return new Response.Cluster(body.string(1), voters);
+    }
+
+    private static Holder holder(ProtoMessage parent, int field) throws ProtoMessage.Malformed {
+        if (!parent.has(field)) {
+            return null;
+        }
+        ProtoMessage hold = parent.message(field);
+        ProtoMessage owner = hold.message(10);
+        Map<String, String> labels = new HashMap<>();
+        for (ProtoMessage label : owner.messages(6)) {
+            labels.put(label.string(1), label.string(2));
+        }
+        return new Holder(hold.number(2), hold.number(4), hold.string(8), new Owner(
+            owner.string(1), owner.number(2), owner.string(3), owner.string(4), owner.string(5),
+            labels));
+    }
+}

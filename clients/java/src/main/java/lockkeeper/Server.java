@@ -1,0 +1,33 @@
+package lockkeeper;
+
+import java.net.InetAddress;
+import java.net.UnknownHostException;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.List;
+
+/**
+ * One address of an endpoint.
+ *
+ * @param address null for a Unix socket, and for a host name that is not resolved yet
+ */
+record Server(Endpoint endpoint, InetAddress address) {
+    /** Returns the endpoint's addresses in random order, which spreads the load. */
+    static List<Server> resolve(Endpoint endpoint) throws UnknownHostException {
+        if (endpoint.isUnix()) {
+            return List.of(new Server(endpoint, null));
+        }
+        List<Server> servers = new ArrayList<>();
+        for (InetAddress address : InetAddress.getAllByName(endpoint.host())) {
+            servers.add(new Server(endpoint, address));
+        }
+        Collections.shuffle(servers);
+        return servers;
+    }
+
+    @Override
+    public String toString() {
+        boolean isLiteral = address == null || address.getHostAddress().equals(endpoint.host());
+        return isLiteral ? endpoint.toString() : endpoint + " (" + address.getHostAddress() + ")";
+    }
+}

@@ -1,0 +1,17 @@
+package lockkeeper;
+
+import java.util.concurrent.TimeUnit;
+
+/**
+ * A client's configuration and shared resources. Durations are in nanoseconds.
+ *
+ * @param limitsAcquire whether {@code connectTimeout} also applies to acquire requests
+ */
+record Settings(Servers servers, long ttl, long connectTimeout, boolean limitsAcquire, Owner owner,
+        BootClock clock) {
+    /** Returns the timeout for connecting to one address, including the handshakes. */
+    long dialTimeout() {
+        long second = TimeUnit.SECONDS.toNanos(1);
+        return Math.max(second, Math.min(12 * second, ttl / 4));
+    }
+}

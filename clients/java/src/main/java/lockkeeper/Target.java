@@ -1,0 +1,106 @@
+package lockkeeper;
+
+import java.nio.file.InvalidPathException;
+import java.nio.file.Path;
+import java.util.List;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
+import java.util.stream.Stream;
+
+/**
+ * A parsed URL. Errors do not quote the URL, which may contain a secret.
+ *
+ * @param token the access token, or null
+ * @param tls the PEM file or directory, or null
+ */
+record Target(List<Endpoint> endpoints, AccessToken token, Path tls) {
+    private static final String SCHEME = "lockkeeper://";
+    private static final int ENDPOINTS_MAX = 64;
+    private static final Pattern ASSIGNMENT =
+        Pattern.compile("^(?:export\\s+)?(?:LOCKKEEPER_URL=)?[\"']*|[\"']+$");
+
+    Target {
+        if (token != null && tls != null) {
+            throw new ConfigException("use either an access token or TLS files, not both");
+        }
+    }
+
+    /** Parses a URL. A {@code file:} URL is read from the file. */
+    static Target parse(String text) {
+        String url = text.strip();
+        if (url.startsWith("file:")) {
+            return read(path(withoutSlashes(url.substring("file:".length()))));
+        }
+        if (url.startsWith("unix:")) {
+            String path = withoutSlashes(url.substring("unix:".length()));
+            if (!path(path).isAbsolute()) {
+                throw invalid("the path of the socket must be absolute");
+            }
+            return new Target(List.of(new Endpoint(path, 0)), null, null);
+        }
+        if (url.startsWith(SCHEME)) {
+            return parseServers(url.substring(SCHEME.length()));
+        }
+        Matcher scheme = Pattern.compile("([a-zA-Z+]{1,20})://|(embedded):").matcher(url);
+        if (scheme.lookingAt()) {
+            throw invalid("the Java client does not support the scheme \""
+                + scheme.group(scheme.group(1) == null ? 2 : 1) + "\"");
+        }
+        throw invalid(url.isEmpty() ? "the URL is empty" : "the URL has no scheme");
+    }
+
+    static ConfigException invalid(String why) {
+        return new ConfigException("invalid URL: " + why + "; use lockkeeper://host:port"
+            + "[,host:port...], unix:/path/to/socket or file:/path/to/a/url");
+    }
+
+    private static Target parseServers(String rest) {
+        String[] parts = rest.split("\\?", 2);
+        int at = parts[0].lastIndexOf('@');
+        AccessToken token = at < 0 ? null : new AccessToken(parts[0].substring(0, at));
+        String list = parts[0].substring(at + 1).replaceFirst("/$", "");
+        List<Endpoint> endpoints = Stream.of(list.split(",", -1)).map(Endpoint::parse).toList();
+        if (endpoints.size() > ENDPOINTS_MAX) {
+            throw invalid("the URL lists more than " + ENDPOINTS_MAX + " servers");
+        }
+        return new Target(endpoints, token, parts.length == 2 ? parseQuery(parts[1]) : null);
+    }
+
+    private static Path parseQuery(String query) {
+        Path tls = null;
+        for (String option : query.split("&")) {
+            if (option.startsWith("tls=")) {
+                tls = path(option.substring("tls=".length()));
+            } else if (!option.isEmpty()) {
+                throw invalid("the only option is tls=PATH");
+            }
+        }
+        return tls;
+    }
+
+    private static Target read(Path file) {
+        String url = ASSIGNMENT.matcher(TextFile.onlyLine(file, "the URL")).replaceAll("").strip();
+        if (url.startsWith("file:")) {
+            throw invalid(file + " contains another file: URL");
+        }
+        if (!url.contains(":")) {
+            throw invalid("there is no URL in " + file);
+        }
+        return parse(url);
+    }
+
+    private static String withoutSlashes(String path) {
+        return path.startsWith("//") ? path.substring(2) : path;
+    }
+
+    private static Path path(String text) {
+        if (text.isEmpty()) {
+            throw invalid("a path is missing");
+        }
+        try {
+            return Path.of(text);
+        } catch (InvalidPathException error) {
+            throw invalid("a path is invalid: " + error.getReason());
+        }
+    }
+}

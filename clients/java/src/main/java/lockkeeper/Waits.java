@@ -1,0 +1,57 @@
+package lockkeeper;
+
+import java.time.Duration;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
+
+/** Timeouts, and waiting for internal futures, which never complete exceptionally. */
+final class Waits {
+    /** A timeout of 73 years, in nanoseconds. Adding it to a time does not overflow. */
+    static final long FOREVER = Long.MAX_VALUE / 4;
+
+    private Waits() { }
+
+    /** Converts a timeout to nanoseconds from 0 to {@link #FOREVER}. */
+    static long nanos(Duration timeout) {
+        return Math.max(0, Math.min(FOREVER, TimeUnit.NANOSECONDS.convert(timeout)));
+    }
+
+    /** Returns the future's value, or null after the timeout. */
+    static <T> T get(CompletableFuture<T> future, long nanos) throws InterruptedException {
+        try {
+            return nanos >= FOREVER ? future.get() : future.get(nanos, TimeUnit.NANOSECONDS);
+        } catch (TimeoutException timeout) {
+            return null;
+        } catch (ExecutionException error) {
+            throw new IllegalStateException(error);
+        }
+    }
+
+    /** Like {@link #get}, but an interrupt does not end the wait. It stays pending. */
+    static <T> T getUninterruptibly(CompletableFuture<T> future, long nanos) {
+        long start = System.nanoTime();
+        boolean isInterrupted = false;
+        try {
+            while (true) {
+                try {
+                    return get(future, nanos - (System.nanoTime() - start));
+                } catch (InterruptedException interrupt) {
+                    isInterrupted = true;
+                }
+            }
+        } finally {
+            if (isInterrupted) {
+                Thread.currentThread().interrupt();
+            }
+        }
+    }
+
+    /** Returns the exponential backoff before retry {@code round}, with up to 50% jitter. */
+    static long backoff(int round) {
+        long full = TimeUnit.MILLISECONDS.toNanos(Math.min(1000, 10L << Math.min(round, 10)));
+        return ThreadLocalRandom.current().nextLong(full / 2, full);
+    }
+}
