@@ -1,0 +1,88 @@
+"""The Python client for Lockkeeper, a distributed lock service.
+
+    with lockkeeper.connect(url) as client:
+        with client.lock("deploy/prod", timeout=30) as lock:
+            deploy(lock.token)
+        receipt = client.once(f"charge/{order.id}", input=payload).run(charge)
+
+`lockkeeper.aio` has the same API for asyncio.
+"""
+
+from . import _native, aio
+from ._client import Client, connect
+from ._errors import (
+    Cancelled,
+    ClientClosed,
+    ConfigError,
+    InputMismatch,
+    InvalidArgument,
+    LockBusy,
+    LockkeeperError,
+    LockLost,
+    LockTimeout,
+    NoQuorum,
+    NoResult,
+    NotAcquired,
+    PermissionDenied,
+    ProtocolError,
+    Refused,
+    RunInterrupted,
+    Unavailable,
+    UnknownOutcome,
+    Unreachable,
+    Unsupported,
+)
+from ._lock import Leader, Lease, Lock, LockRequest
+from ._once import Attempt, Interrupted, OnceRequest
+from ._types import AGAIN, Done, Duration, Event, Holder, QueuePosition, Resolution, State, Stats
+from ._wait import Cancellation
+
+__version__ = _native.VERSION
+
+__all__ = [
+    "AGAIN",
+    "Attempt",
+    "Cancellation",
+    "Cancelled",
+    "Client",
+    "ClientClosed",
+    "ConfigError",
+    "Done",
+    "Duration",
+    "Event",
+    "Holder",
+    "InputMismatch",
+    "Interrupted",
+    "InvalidArgument",
+    "Leader",
+    "Lease",
+    "Lock",
+    "LockBusy",
+    "LockLost",
+    "LockRequest",
+    "LockTimeout",
+    "LockkeeperError",
+    "NoQuorum",
+    "NoResult",
+    "NotAcquired",
+    "OnceRequest",
+    "PermissionDenied",
+    "ProtocolError",
+    "QueuePosition",
+    "Refused",
+    "Resolution",
+    "RunInterrupted",
+    "State",
+    "Stats",
+    "Unavailable",
+    "UnknownOutcome",
+    "Unreachable",
+    "Unsupported",
+    "aio",
+    "connect",
+]
+
+# Tracebacks and pickles use the public names.
+for _class in [globals()[name] for name in __all__]:
+    if isinstance(_class, type) and issubclass(_class, LockkeeperError):
+        _class.__module__ = __name__

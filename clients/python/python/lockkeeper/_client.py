@@ -1,0 +1,117 @@
+"""The client for blocking code."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Callable
+
+from ._base import BaseClient
+from ._lock import LockRequest
+from ._once import OnceRequest
+from ._options import NO_INPUT, lock_options, once_options, seconds
+from ._types import Duration, QueuePosition
+from ._wait import Cancellation, wait
+
+
+class Client(BaseClient):
+    """A client for one cluster. Its locks share one session, which a background thread renews.
+
+    A client is thread-safe. In a forked child, it opens a separate session on first use.
+    """
+
+    def lock(
+        self,
+        name: str,
+        *,
+        shared: bool = False,
+        timeout: Duration | None = None,
+        purpose: str = "",
+        on_wait: Callable[[QueuePosition], object] | None = None,
+        cancel: Cancellation | None = None,
+    ) -> LockRequest:
+        """Creates a request for an exclusive or shared lock. Use it in a `with` statement.
+
+        `timeout` covers connecting and queueing. It is unlimited by default, and 0 does not queue.
+        `purpose` is shown to waiters. `on_wait` runs in the waiting thread when the request is
+        queued.
+        """
+        return LockRequest(self, lock_options(name, timeout, purpose, shared), on_wait, cancel)
+
+    def semaphore(
+        self,
+        name: str,
+        permits: int,
+        *,
+        take: int = 1,
+        timeout: Duration | None = None,
+        purpose: str = "",
+        on_wait: Callable[[QueuePosition], object] | None = None,
+        cancel: Cancellation | None = None,
+    ) -> LockRequest:
+        """Creates a request for `take` permits of a semaphore that has `permits` in total."""
+        options = lock_options(name, timeout, purpose, permits=(take, permits))
+        return LockRequest(self, options, on_wait, cancel)
+
+    def once(
+        self,
+        key: str,
+        *,
+        input: object = NO_INPUT,
+        every: Duration | None = None,
+        keep: Duration | None = None,
+        schedule: str | None = None,
+        tz: str | None = None,
+        change_schedule: bool = False,
+        force: bool = False,
+        repeat_interrupted: bool = False,
+        timeout: Duration | None = None,
+        purpose: str = "",
+        on_wait: Callable[[QueuePosition], object] | None = None,
+        cancel: Cancellation | None = None,
+    ) -> OnceRequest:
+        """Creates a request to run a job once per key, interval (`every`) or crontab `schedule`.
+
+        A later request with a different `input` raises `InputMismatch`. `keep` sets how long the
+        record is retained. `force` makes an extra run, whose result is not stored.
+        `repeat_interrupted` retries an interrupted run, so its work may be done twice.
+        """
+        options = once_options(
+            key, input, every, keep, schedule, tz, change_schedule, force, repeat_interrupted,
+            timeout, purpose,
+        )  # fmt: skip
+        return OnceRequest(self, options, on_wait, cancel)
+
+    def close(self, *, drain: Duration | None = None) -> bool:
+        """Ends the session, which releases its locks and cancels its waiting requests.
+
+        With `drain`, first waits that long for the locks to be released, and returns False if some
+        were still in use.
+        """
+        return bool(wait(self._native.close(seconds("drain", drain))))
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        call = self._native.close(None)
+        # After Ctrl-C, the session ends in the background.
+        if not isinstance(error, KeyboardInterrupt):
+            wait(call)
+
+
+def connect(
+    url: str | None = None,
+    *,
+    ttl: Duration | None = None,
+    connect_timeout: Duration | None = None,
+    labels: Mapping[str, str] | None = None,
+) -> Client:
+    """Connects to a cluster. The URL defaults to the environment variable `LOCKKEEPER_URL`.
+
+    `ttl` is how long the cluster keeps the locks without a heartbeat, and `connect_timeout` is how
+    long a call waits for an available server. Both default to 10 s. `labels` describe the session
+    to operators.
+    """
+    client = Client(url, ttl=ttl, connect_timeout=connect_timeout, labels=labels)
+    wait(client._start().connect())
+    return client

@@ -1,0 +1,93 @@
+"""The JSON encoding of the inputs and results of run-once jobs."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import json
+import math
+from collections.abc import Mapping
+from typing import Any, NoReturn
+
+from ._errors import InvalidArgument, NoResult
+
+# The Rust client decodes at most 127 levels.
+_DEPTH_MAX = 100
+
+
+def plain_input(value: object) -> object:
+    """Returns a copy of the input that consists only of JSON types."""
+    try:
+        return _plain(value, "input", 0, limit_integers=True)
+    except ValueError as error:
+        raise InvalidArgument(str(error)) from None
+
+
+def encode_result(key: str, value: object) -> str:
+    try:
+        plain = _plain(value, "result", 0, limit_integers=False)
+        return json.dumps(plain, ensure_ascii=False, separators=(",", ":"))
+    except ValueError as error:
+        raise NoResult(f"job {key} completed, but its result cannot be stored: {error}") from None
+
+
+def decode_result(key: str, stored: bytes | None) -> Any:
+    if stored is None:
+        raise NoResult(f"job {key} completed, but its result has expired")
+    try:
+        return json.loads(stored.decode(), parse_constant=_reject_constant)
+    except (ValueError, RecursionError) as error:
+        raise NoResult(f"job {key} completed, but its result is not JSON: {error}") from None
+
+
+def _reject_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not a JSON value")
+
+
+def _plain(value: object, path: str, depth: int, limit_integers: bool) -> object:
+    if isinstance(value, enum.Enum):
+        return _plain(value.value, path, depth, limit_integers)
+    if value is None or isinstance(value, (bool, int, float, str)):
+        _check_scalar(value, path, limit_integers)
+        return value
+    if depth == _DEPTH_MAX:
+        raise ValueError(f"{path:.40}… contains itself or has more than {_DEPTH_MAX} levels")
+    if isinstance(value, (list, tuple)):
+        return [
+            _plain(item, f"{path}[{index}]", depth + 1, limit_integers)
+            for index, item in enumerate(value)
+        ]
+    return {
+        _key(name, path): _plain(item, f"{path}[{name!r}]", depth + 1, limit_integers)
+        for name, item in _members(value, path).items()
+    }
+
+
+def _members(value: object, path: str) -> Mapping[object, object]:
+    if isinstance(value, Mapping):
+        return value
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    raise ValueError(
+        f"{path} has the type {type(value).__name__}, which has no JSON form; "
+        "convert it to a str, int, float, bool, list, dict or dataclass"
+    )
+
+
+def _key(name: object, path: str) -> str:
+    if not isinstance(name, str):
+        raise ValueError(f"{path} has a key of the type {type(name).__name__}; keys must be str")
+    _check_scalar(name, f"a key of {path}", False)
+    return name
+
+
+def _check_scalar(value: object, path: str, limit_integers: bool) -> None:
+    if isinstance(value, str):
+        try:
+            value.encode()
+        except UnicodeEncodeError:
+            raise ValueError(f"{path} contains an unpaired surrogate") from None
+    elif isinstance(value, float) and not math.isfinite(value):
+        raise ValueError(f"{path} is {value}, which JSON cannot represent")
+    elif isinstance(value, int) and limit_integers and not -(2**63) <= value < 2**64:
+        raise ValueError(f"{path} is outside the range -2^63 to 2^64-1; pass it as a str")

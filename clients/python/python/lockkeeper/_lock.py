@@ -1,0 +1,209 @@
+"""Locks and leader election for blocking code."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from typing import Any, Callable, TypeVar
+
+from . import _native
+from ._base import RETRY_DELAY, BaseClient, BaseLease, BaseLock, Blocks, is_temporary
+from ._errors import Cancelled, LockBusy, LockkeeperError, LockLost
+from ._log import logger
+from ._options import check_callback
+from ._types import Duration, Event, QueuePosition
+from ._wait import Cancellation, wait
+
+T = TypeVar("T")
+
+
+class Lease(BaseLease):
+    """The read-only view of a held lock. It can be used from any thread."""
+
+    def confirm(self) -> None:
+        """Verifies with the cluster that the lock is still held, or raises `LockLost`."""
+        wait(self._hold.confirm())
+
+    def wait_lost(self, timeout: Duration | None = None) -> bool:
+        """Waits until the lock is lost or released. Returns False on timeout."""
+        return wait(self._hold.next_event(None, False), timeout=timeout) is not None
+
+    def wait_revoked(self, timeout: Duration | None = None) -> bool:
+        """Waits until the lock is revoked, lost or released. Returns False on timeout."""
+        return wait(self._hold.next_event(None, True), timeout=timeout) is not None
+
+    def events(self) -> Iterator[Event]:
+        """Yields the lock's events until it is lost or released."""
+        return _events(self._hold)
+
+    def add_listener(self, callback: Callable[[Event], object]) -> None:
+        """Calls `callback` with each event, on a new daemon thread. Exceptions are logged."""
+        check_callback("callback", callback, allow_async=False)
+        name, args = "lockkeeper-listener", (self._hold, callback)
+        threading.Thread(target=_notify, args=args, name=name, daemon=True).start()
+
+
+def _events(hold: _native.Hold) -> Iterator[Event]:
+    suspended = revoked = False
+    while (event := wait(hold.next_event(suspended, not revoked))) != "released":
+        yield Event(event)
+        if event == "lost":
+            return
+        if event == "revoked":
+            revoked = True
+        else:
+            suspended = not suspended
+
+
+def _notify(hold: _native.Hold, callback: Callable[[Event], object]) -> None:
+    for event in _events(hold):
+        try:
+            callback(event)
+        except Exception:
+            logger.exception("a listener of %s failed", hold.name)
+
+
+class Lock(Lease, BaseLock):
+    """A held lock. Leaving its `with` block releases it, and raises `LockLost` if it was lost."""
+
+    def release(self) -> None:
+        """Releases the lock and waits for the confirmation. A second call does nothing.
+
+        Raises `LockLost` if the lock was lost, and `UnknownOutcome` if no server responded.
+        """
+        if self._hold.state != "released":
+            wait(self._hold.release())
+
+    def reenter(self) -> Lock:
+        """Returns another `Lock` with the same fencing token. Both must be released."""
+        return _lock_from(self._hold.reenter())
+
+    def __enter__(self) -> Lock:
+        self._check_entry()
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if (call := self._start_exit(error)) is not None:
+            try:
+                wait(call)
+            except LockkeeperError as failure:
+                self._handle_exit_failure(failure, error)
+
+
+def _lock_from(
+    call: _native.Call,
+    cancel: Cancellation | None = None,
+    on_wait: Callable[[QueuePosition], object] | None = None,
+) -> Lock:
+    try:
+        return Lock(wait(call, cancel, on_wait))
+    except BaseException:
+        call.abort()
+        raise
+
+
+class Leader(Lease):
+    """The argument of the work of `LockRequest.keep_running`."""
+
+    def __init__(self, hold: _native.Hold, stop: Cancellation) -> None:
+        super().__init__(hold)
+        self._stop = stop
+
+    @property
+    def active(self) -> bool:
+        """Whether the work should continue: the lock is held, not revoked, and not stopped."""
+        return self.held and not self.revoked and not self._stop.cancelled
+
+    def sleep(self, duration: Duration) -> bool:
+        """Sleeps for `duration`, or until `active` becomes False. Returns `active`."""
+        try:
+            wait(self._hold.next_event(None, True), self._stop, timeout=duration)
+        except Cancelled:
+            return False
+        return self.active
+
+
+class LockRequest:
+    """A request for a lock. It can be used repeatedly, and by several threads at once."""
+
+    def __init__(
+        self,
+        client: BaseClient,
+        options: dict[str, Any],
+        on_wait: Callable[[QueuePosition], object] | None,
+        cancel: Cancellation | None,
+    ) -> None:
+        self._client = client
+        self._options = options
+        self._on_wait = on_wait
+        self._cancel = cancel
+        self._blocks: Blocks[Lock] = Blocks()
+
+    def acquire(self) -> Lock:
+        """Waits for the lock. Keep the result, because garbage collection releases the lock."""
+        return self._acquire(self._options, self._cancel)
+
+    def try_acquire(self) -> Lock | None:
+        """Acquires the lock without queueing. Returns None if the lock is busy."""
+        try:
+            return self._acquire({**self._options, "timeout": 0}, self._cancel)
+        except LockBusy:
+            return None
+
+    def keep_running(
+        self, work: Callable[[Leader], T], *, stop: Cancellation | None = None
+    ) -> T | None:
+        """Runs `work` whenever this process holds the lock. This implements leader election.
+
+        The work must return when `Leader.active` becomes False. After a loss or a revocation, the
+        request then rejoins the queue. Returns the result of work that finishes while it is
+        active, or None after `stop` is cancelled. `stop` defaults to the request's `cancel`.
+        """
+        check_callback("work", work, allow_async=False)
+        stop = stop or self._cancel or Cancellation()
+        while (lock := self._campaign(stop)) is not None:
+            leader = Leader(lock._hold, stop)
+            try:
+                with lock:
+                    result = work(leader)
+                    if leader.active:
+                        return result
+            except LockLost as error:
+                # The work may have lost a different lock.
+                if lock._hold.state != "lost":
+                    raise
+                logger.warning("%s; queueing again", error)
+        return None
+
+    def __enter__(self) -> Lock:
+        lock = self.acquire()
+        try:
+            self._blocks.push(threading.get_ident(), lock.__enter__())
+            return lock
+        except BaseException:
+            lock._hold.abandon()
+            raise
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._blocks.pop(threading.get_ident()).__exit__(kind, error, traceback)
+
+    def __repr__(self) -> str:
+        return f"<LockRequest {self._options['name']!r}>"
+
+    def _acquire(self, options: dict[str, Any], cancel: Cancellation | None) -> Lock:
+        call = self._client._start().acquire(options, self._on_wait is not None)
+        return _lock_from(call, cancel, self._on_wait)
+
+    def _campaign(self, stop: Cancellation) -> Lock | None:
+        """Waits for the lock, and retries after temporary errors. Returns None when stopped."""
+        while not stop.cancelled:
+            try:
+                return self._acquire(self._options, stop)
+            except Cancelled:
+                break
+            except LockkeeperError as error:
+                if not is_temporary(error):
+                    raise
+                logger.warning("cannot acquire %s; retrying: %s", self._options["name"], error)
+            stop.wait(RETRY_DELAY)
+        return None

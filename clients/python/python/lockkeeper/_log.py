@@ -1,0 +1,46 @@
+"""Passes the native library's log events to the `lockkeeper` logger."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import logging
+import threading
+
+from ._errors import Cancelled
+from ._native import Failure, Log
+from ._wait import wait
+
+logger = logging.getLogger("lockkeeper")
+
+# How long an exiting process waits for the remaining events to be logged, in seconds.
+_FLUSH_MAX = 1.0
+
+_thread: threading.Thread | None = None
+
+
+def start_forwarding() -> None:
+    """Starts the forwarding thread of this process, unless it has been started."""
+    global _thread
+    log = Log.open()
+    if log is None:
+        return
+    thread = threading.Thread(target=_forward, args=(log,), name="lockkeeper-log", daemon=True)
+    # Threads cannot be started during interpreter shutdown.
+    with contextlib.suppress(RuntimeError):
+        thread.start()
+        _thread = thread
+
+
+def _forward(log: Log) -> None:
+    # A green thread survives a fork, and then gets one of these errors.
+    with contextlib.suppress(Cancelled, Failure):
+        while (record := wait(log.next_record())) is not None:
+            logger.log(*record)
+
+
+@atexit.register
+def _stop_forwarding() -> None:
+    Log.close()
+    if _thread is not None:
+        _thread.join(_FLUSH_MAX)

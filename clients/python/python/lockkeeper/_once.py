@@ -1,0 +1,151 @@
+"""Run-once jobs for blocking code."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from typing import Any, Callable
+
+from . import _native
+from ._base import BaseAttempt, BaseClient, BaseInterrupted, check_resolution, done_of
+from ._errors import LockkeeperError
+from ._json import encode_result
+from ._lock import Lease
+from ._options import check_callback
+from ._types import Done, QueuePosition, Resolution
+from ._wait import Cancellation, wait
+
+
+def _store(hold: _native.Hold, result: object) -> Any:
+    encoded = encode_result(hold.name, result)
+    decoded = json.loads(encoded)
+    try:
+        wait(hold.done(encoded))
+    except LockkeeperError as error:
+        error.result = decoded
+        raise
+    return decoded
+
+
+class Attempt(Lease, BaseAttempt):
+    """A run that this client has started. It holds the key's lock until its outcome is recorded.
+
+    Leaving its `with` block without an outcome leaves the key interrupted.
+    """
+
+    def done(self, result: object = None) -> Any:
+        """Stores the result as JSON of at most 32 KiB. Returns it as later callers will see it."""
+        return _store(self._hold, result)
+
+    def undone(self) -> None:
+        """Records that the attempt had no effect, so that the next caller runs the job."""
+        wait(self._hold.undone())
+
+    def failed(self, message: str = "") -> None:
+        """Records that the job failed and may be partly done. The key becomes interrupted."""
+        wait(self._start_failure(message))
+
+    def __enter__(self) -> Attempt:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if (call := self._start_exit(error)) is not None:
+            # The key is interrupted even if the failure cannot be recorded.
+            with contextlib.suppress(LockkeeperError):
+                wait(call)
+
+
+class Interrupted(BaseInterrupted):
+    """An earlier run whose outcome is unknown. It holds the key's lock until it is resolved."""
+
+    def again(self) -> Attempt:
+        """Records that the earlier attempts had no effect, and starts a new attempt."""
+        call = self._hold.again()
+        try:
+            return Attempt(wait(call))
+        except BaseException:
+            call.abort()
+            raise
+
+    def done(self, result: object = None) -> Any:
+        """Records that the run did complete. Returns the result as later callers will see it."""
+        return _store(self._hold, result)
+
+    def undone(self) -> None:
+        """Records that the earlier attempts had no effect, so that the next caller runs the job."""
+        wait(self._hold.undone())
+
+    def __enter__(self) -> Interrupted:
+        return self
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        self.release()
+
+
+class OnceRequest:
+    """A request to run a job once. Call `run` or `begin` to send it."""
+
+    def __init__(
+        self,
+        client: BaseClient,
+        options: dict[str, Any],
+        on_wait: Callable[[QueuePosition], object] | None,
+        cancel: Cancellation | None,
+    ) -> None:
+        self._client = client
+        self._options = options
+        self._on_wait = on_wait
+        self._cancel = cancel
+
+    def run(
+        self,
+        work: Callable[[Attempt], object],
+        *,
+        resolve: Callable[[Interrupted], Resolution] | None = None,
+    ) -> Any:
+        """Runs `work(attempt)` unless the job has run, and returns the result decoded from JSON.
+
+        If `work` raises an exception, the key becomes interrupted. For an interrupted key, `run`
+        raises `RunInterrupted`, or calls `resolve`, which returns `Done(result)` or `AGAIN`.
+        """
+        check_callback("work", work, allow_async=False)
+        if resolve is not None:
+            check_callback("resolve", resolve, allow_async=False)
+        begun = self.begin()
+        if isinstance(begun, Interrupted):
+            begun = _resolve(begun, resolve)
+        if isinstance(begun, Done):
+            return begun.result
+        with begun as attempt:
+            attempt.check()
+            result = work(attempt)
+            # The work may have recorded the outcome itself.
+            return result if attempt.state == "released" else attempt.done(result)
+
+    def begin(self) -> Done | Attempt | Interrupted:
+        """Acquires the key's lock and returns the state of the key."""
+        call = self._client._start().begin(self._options, self._on_wait is not None)
+        try:
+            begun = wait(call, self._cancel, self._on_wait)
+            if isinstance(begun, _native.Hold):
+                return Interrupted(begun) if begun.interrupted else Attempt(begun)
+            return done_of(self._options["key"], begun)
+        except BaseException:
+            call.abort()
+            raise
+
+    def __repr__(self) -> str:
+        return f"<OnceRequest {self._options['key']!r}>"
+
+
+def _resolve(
+    interrupted: Interrupted, resolve: Callable[[Interrupted], Resolution] | None
+) -> Done | Attempt:
+    with interrupted:
+        if resolve is None:
+            raise interrupted._error()
+        resolution = resolve(interrupted)
+        check_resolution(resolution)
+        if isinstance(resolution, Done):
+            return Done(interrupted.done(resolution.result))
+        return interrupted.again()

@@ -1,0 +1,104 @@
+"""Validates the arguments of requests before anything is sent."""
+
+from __future__ import annotations
+
+import inspect
+from datetime import timedelta
+from typing import Any, Callable, Final
+
+from ._errors import InvalidArgument
+from ._json import plain_input
+from ._types import Duration
+
+
+class _NoInput:
+    def __repr__(self) -> str:
+        return "<no input>"
+
+
+NO_INPUT: Final[object] = _NoInput()
+
+
+def seconds(name: str, duration: Duration | None) -> float | None:
+    if duration is None:
+        return None
+    if isinstance(duration, timedelta):
+        duration = duration.total_seconds()
+    elif isinstance(duration, bool) or not isinstance(duration, (int, float)):
+        kind = type(duration).__name__
+        raise TypeError(f"{name} must be a number of seconds or a timedelta, not {kind}")
+    if not duration >= 0:
+        raise InvalidArgument(f"{name} must be 0 or more seconds, not {duration}")
+    return duration
+
+
+def text(name: str, value: str) -> str:
+    if not isinstance(value, str):
+        raise TypeError(f"{name} must be a str, not {type(value).__name__}")
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        raise InvalidArgument(f"{name} contains an unpaired surrogate") from None
+    return value
+
+
+def lock_options(
+    name: str,
+    timeout: Duration | None,
+    purpose: str,
+    shared: bool = False,
+    permits: tuple[int, int] | None = None,
+) -> dict[str, Any]:
+    if permits is not None and not 1 <= permits[0] <= permits[1] < 2**32:
+        raise InvalidArgument(f"cannot acquire {permits[0]} of {permits[1]} permits")
+    return {
+        "name": text("the lock name", name),
+        "shared": bool(shared),
+        "permits": permits,
+        "timeout": seconds("timeout", timeout),
+        "purpose": text("purpose", purpose),
+    }
+
+
+def once_options(
+    key: str,
+    input: object,
+    every: Duration | None,
+    keep: Duration | None,
+    schedule: str | None,
+    tz: str | None,
+    change_schedule: bool,
+    force: bool,
+    repeat_interrupted: bool,
+    timeout: Duration | None,
+    purpose: str,
+) -> dict[str, Any]:
+    if schedule is None and (tz is not None or change_schedule):
+        raise InvalidArgument("tz and change_schedule require a schedule")
+    return {
+        "key": text("the key", key),
+        "input": [] if input is NO_INPUT else [plain_input(input)],
+        "every": seconds("every", every),
+        "keep": seconds("keep", keep),
+        "schedule": None if schedule is None else text("schedule", schedule),
+        "tz": None if tz is None else text("tz", tz),
+        "change_schedule": bool(change_schedule),
+        "force": bool(force),
+        "repeat_interrupted": bool(repeat_interrupted),
+        "timeout": seconds("timeout", timeout),
+        "purpose": text("purpose", purpose),
+    }
+
+
+def check_callback(name: str, function: Callable[..., object], *, allow_async: bool) -> None:
+    """Rejects a function that cannot be called. Calling it would leave a key interrupted."""
+    if not callable(function):
+        raise TypeError(f"{name} must be a function, not {type(function).__name__}")
+    if not allow_async and inspect.iscoroutinefunction(function):
+        raise TypeError(f"{name} is a coroutine function; use lockkeeper.aio")
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(None)
+    except TypeError as error:
+        raise TypeError(f"{name} must accept one argument: {error}") from None
+    except ValueError:
+        pass  # Some built-in functions have no signature.

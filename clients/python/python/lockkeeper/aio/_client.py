@@ -1,0 +1,101 @@
+"""The client for asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Callable
+
+from .._base import BaseClient
+from .._options import NO_INPUT, lock_options, once_options, seconds
+from .._types import Duration, QueuePosition
+from ._lock import LockRequest
+from ._once import OnceRequest
+from ._wait import Opening, wait
+
+
+class Client(BaseClient):
+    """A client for one cluster. Its locks share one session, which a background thread renews.
+
+    A client is not bound to an event loop, and several loops can use it at once. In a forked child,
+    it opens a separate session on first use.
+    """
+
+    def lock(
+        self,
+        name: str,
+        *,
+        shared: bool = False,
+        timeout: Duration | None = None,
+        purpose: str = "",
+        on_wait: Callable[[QueuePosition], object] | None = None,
+    ) -> LockRequest:
+        """Creates a request for `async with`. See `lockkeeper.Client.lock`."""
+        return LockRequest(self, lock_options(name, timeout, purpose, shared), on_wait)
+
+    def semaphore(
+        self,
+        name: str,
+        permits: int,
+        *,
+        take: int = 1,
+        timeout: Duration | None = None,
+        purpose: str = "",
+        on_wait: Callable[[QueuePosition], object] | None = None,
+    ) -> LockRequest:
+        """Creates a request for `take` permits of a semaphore that has `permits` in total."""
+        options = lock_options(name, timeout, purpose, permits=(take, permits))
+        return LockRequest(self, options, on_wait)
+
+    def once(
+        self,
+        key: str,
+        *,
+        input: object = NO_INPUT,
+        every: Duration | None = None,
+        keep: Duration | None = None,
+        schedule: str | None = None,
+        tz: str | None = None,
+        change_schedule: bool = False,
+        force: bool = False,
+        repeat_interrupted: bool = False,
+        timeout: Duration | None = None,
+        purpose: str = "",
+        on_wait: Callable[[QueuePosition], object] | None = None,
+    ) -> OnceRequest:
+        """Creates a request to run a job once. See `lockkeeper.Client.once`."""
+        options = once_options(
+            key, input, every, keep, schedule, tz, change_schedule, force, repeat_interrupted,
+            timeout, purpose,
+        )  # fmt: skip
+        return OnceRequest(self, options, on_wait)
+
+    async def close(self, *, drain: Duration | None = None) -> bool:
+        """Ends the session. See `lockkeeper.Client.close`."""
+        return bool(await wait(self._native.close(seconds("drain", drain))))
+
+    async def __aenter__(self) -> Client:
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        call = self._native.close(None)
+        # After a cancellation, the session ends in the background.
+        if not isinstance(error, (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit)):
+            await wait(call)
+
+
+def connect(
+    url: str | None = None,
+    *,
+    ttl: Duration | None = None,
+    connect_timeout: Duration | None = None,
+    labels: Mapping[str, str] | None = None,
+) -> Opening[Client]:
+    """Connects to a cluster, with `await` or `async with`. See `lockkeeper.connect`."""
+
+    async def start() -> Client:
+        client = Client(url, ttl=ttl, connect_timeout=connect_timeout, labels=labels)
+        await wait(client._start().connect())
+        return client
+
+    return Opening(start)

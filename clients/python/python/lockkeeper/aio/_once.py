@@ -1,0 +1,150 @@
+"""Run-once jobs for asyncio."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Awaitable
+from typing import Any, Callable, Union
+
+from .. import _native
+from .._base import BaseAttempt, BaseClient, BaseInterrupted, check_resolution, done_of
+from .._errors import LockkeeperError
+from .._json import encode_result
+from .._options import check_callback
+from .._types import Done, QueuePosition, Resolution
+from ._lock import Lease
+from ._wait import CancelOnLoss, resolved, wait
+
+
+async def _store(hold: _native.Hold, result: object) -> Any:
+    encoded = encode_result(hold.name, result)
+    decoded = json.loads(encoded)
+    try:
+        await wait(hold.done(encoded))
+    except LockkeeperError as error:
+        error.result = decoded
+        raise
+    return decoded
+
+
+class Attempt(Lease, BaseAttempt):
+    """A run that this client has started. It holds the key's lock until its outcome is recorded.
+
+    If the lock is lost, its `async with` block is cancelled and raises `LockLost`. Leaving the
+    block without an outcome leaves the key interrupted.
+    """
+
+    _watcher: CancelOnLoss | None = None
+
+    async def done(self, result: object = None) -> Any:
+        """Stores the result as JSON of at most 32 KiB. Returns it as later callers will see it."""
+        return await _store(self._hold, result)
+
+    async def undone(self) -> None:
+        """Records that the attempt had no effect, so that the next caller runs the job."""
+        await wait(self._hold.undone())
+
+    async def failed(self, message: str = "") -> None:
+        """Records that the job failed and may be partly done. The key becomes interrupted."""
+        await wait(self._start_failure(message))
+
+    async def __aenter__(self) -> Attempt:
+        if self._watcher is not None:
+            raise RuntimeError(f"the attempt at {self.name} is already used in a block")
+        self._watcher = CancelOnLoss(self._hold)
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        watcher, self._watcher = self._watcher, None
+        if watcher is not None and watcher.stop(error):
+            self._hold.abandon()
+            self.check()
+        if (call := self._start_exit(error)) is not None:
+            # The key is interrupted even if the failure cannot be recorded.
+            with contextlib.suppress(LockkeeperError):
+                await wait(call)
+
+
+class Interrupted(BaseInterrupted):
+    """An earlier run whose outcome is unknown. It holds the key's lock until it is resolved."""
+
+    async def again(self) -> Attempt:
+        """Records that the earlier attempts had no effect, and starts a new attempt."""
+        return Attempt(await wait(self._hold.again()))
+
+    async def done(self, result: object = None) -> Any:
+        """Records that the run did complete. Returns the result as later callers will see it."""
+        return await _store(self._hold, result)
+
+    async def undone(self) -> None:
+        """Records that the earlier attempts had no effect, so that the next caller runs the job."""
+        await wait(self._hold.undone())
+
+    async def __aenter__(self) -> Interrupted:
+        return self
+
+    async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
+        self.release()
+
+
+Resolver = Callable[[Interrupted], Union[Awaitable[Resolution], Resolution]]
+
+
+class OnceRequest:
+    """A request to run a job once. Call `run` or `begin` to send it."""
+
+    def __init__(
+        self,
+        client: BaseClient,
+        options: dict[str, Any],
+        on_wait: Callable[[QueuePosition], object] | None,
+    ) -> None:
+        self._client = client
+        self._options = options
+        self._on_wait = on_wait
+
+    async def run(
+        self, work: Callable[[Attempt], object], *, resolve: Resolver | None = None
+    ) -> Any:
+        """Runs `work(attempt)` unless the job has run, and returns the result decoded from JSON.
+
+        If `work` raises an exception or is cancelled, the key becomes interrupted. For an
+        interrupted key, `run` raises `RunInterrupted`, or calls `resolve`, which returns
+        `Done(result)` or `AGAIN`.
+        """
+        check_callback("work", work, allow_async=True)
+        if resolve is not None:
+            check_callback("resolve", resolve, allow_async=True)
+        begun = await self.begin()
+        if isinstance(begun, Interrupted):
+            begun = await _resolve(begun, resolve)
+        if isinstance(begun, Done):
+            return begun.result
+        async with begun as attempt:
+            attempt.check()
+            result = await resolved(work(attempt))
+            # The work may have recorded the outcome itself.
+            return result if attempt.state == "released" else await attempt.done(result)
+
+    async def begin(self) -> Done | Attempt | Interrupted:
+        """Acquires the key's lock and returns the state of the key."""
+        call = self._client._start().begin(self._options, self._on_wait is not None)
+        begun = await wait(call, self._on_wait)
+        if isinstance(begun, _native.Hold):
+            return Interrupted(begun) if begun.interrupted else Attempt(begun)
+        return done_of(self._options["key"], begun)
+
+    def __repr__(self) -> str:
+        return f"<OnceRequest {self._options['key']!r}>"
+
+
+async def _resolve(interrupted: Interrupted, resolve: Resolver | None) -> Done | Attempt:
+    async with interrupted:
+        if resolve is None:
+            raise interrupted._error()
+        resolution: Resolution = await resolved(resolve(interrupted))
+        check_resolution(resolution)
+        if isinstance(resolution, Done):
+            return Done(await interrupted.done(resolution.result))
+        return await interrupted.again()

@@ -1,0 +1,195 @@
+//! A client that has a separate connection and session in each process that uses it.
+
+use std::sync::{Arc, Mutex};
+
+use lockkeeper::{Begun, ClientBuilder, Error, Owner, Stats};
+use pyo3::prelude::*;
+use tokio::sync::oneshot;
+
+use crate::call::{Call, Output, Position};
+use crate::error::Details;
+use crate::hold::Hold;
+use crate::lock;
+use crate::process::{Background, Local};
+use crate::request::{LockOptions, OnceOptions, duration};
+
+/// The library's client in one process. Its session ends when the Python client and all its calls
+/// and locks are dropped, or when the interpreter exits.
+pub(crate) struct Connection {
+    client: lockkeeper::Client,
+    pub(crate) background: Background,
+    _in_use: oneshot::Sender<()>,
+}
+
+impl Connection {
+    fn new(client: lockkeeper::Client, background: Background) -> Arc<Self> {
+        let (_in_use, unused) = oneshot::channel();
+        let (closing, exited) = (client.clone(), background.exited());
+        background.spawn(async move {
+            tokio::select! {
+                _ = unused => {}
+                () = exited => {}
+            }
+            closing.close().await;
+        });
+        Arc::new(Self { client, background, _in_use })
+    }
+}
+
+#[derive(Default)]
+struct State {
+    connection: Option<Local<Arc<Connection>>>,
+    is_closed: bool,
+}
+
+impl State {
+    fn current(&self) -> Option<Arc<Connection>> {
+        self.connection.as_ref()?.get().cloned()
+    }
+}
+
+/// The fields of `lockkeeper.Stats`.
+#[derive(IntoPyObject)]
+struct Counters {
+    held: usize,
+    waiting: usize,
+    granted: u64,
+    sessions_lost: u64,
+    connections: u64,
+    unavailable: bool,
+}
+
+#[pyclass(frozen, module = "lockkeeper._native")]
+pub(crate) struct Client {
+    builder: ClientBuilder,
+    program: String,
+    labels: Vec<(String, String)>,
+    #[pyo3(get)]
+    printable_url: String,
+    state: Arc<Mutex<State>>,
+}
+
+impl Client {
+    /// Returns a builder for a connection of this process.
+    fn builder(&self) -> Result<(ClientBuilder, Background), Error> {
+        let background = Background::get().map_err(|error| {
+            Error::Config(format!("cannot start the background thread: {error}"))
+        })?;
+        let (program, labels) = (self.program.clone(), self.labels.clone());
+        let owner = Owner { program, labels, ..Owner::of_this_process() };
+        Ok((self.builder.clone().owner(owner).runtime(background.runtime.clone()), background))
+    }
+
+    /// Returns the connection of this process, creating it if necessary.
+    fn connection(&self) -> Result<Arc<Connection>, Details> {
+        let mut state = lock(&self.state);
+        if state.is_closed {
+            return Err(Error::Closed.into());
+        }
+        if let Some(connection) = state.current() {
+            return Ok(connection);
+        }
+        let (builder, background) = self.builder()?;
+        let connection = Connection::new(builder.connect_lazy()?, background);
+        state.connection = Some(Local::new(Arc::clone(&connection)));
+        Ok(connection)
+    }
+}
+
+#[pymethods]
+impl Client {
+    /// Validates the configuration, without contacting a server.
+    #[new]
+    fn new(
+        url: String,
+        ttl: Option<f64>,
+        connect_timeout: Option<f64>,
+        program: String,
+        labels: Vec<(String, String)>,
+    ) -> PyResult<Self> {
+        let printable_url = lockkeeper::printable_url(&url).to_string();
+        let mut builder = lockkeeper::Client::builder().url(url);
+        if let Some(ttl) = ttl {
+            builder = builder.ttl(duration(ttl));
+        }
+        if let Some(limit) = connect_timeout {
+            builder = builder.connect_timeout(duration(limit));
+        }
+        let client = Self { builder, program, labels, printable_url, state: Arc::default() };
+        client.connection()?;
+        Ok(client)
+    }
+
+    /// Connects to a server. This must precede all requests, because it replaces the connection.
+    fn connect(&self) -> Call {
+        let (builder, state) = (self.builder(), Arc::clone(&self.state));
+        Call::new(async move {
+            let (builder, background) = builder?;
+            let connection = Connection::new(builder.connect().await?, background);
+            lock(&state).connection = Some(Local::new(connection));
+            Ok(Output::None)
+        })
+    }
+
+    fn acquire(&self, options: LockOptions, report_position: bool) -> Call {
+        let (connection, position) = (self.connection(), report_position.then(Position::default));
+        let reported = position.clone();
+        let call = Call::new(async move {
+            let connection = connection?;
+            let guard = options.build(&connection.client, position.as_ref()).acquire().await?;
+            Ok(Output::Hold(Hold::of_guard(connection, guard)))
+        });
+        call.reporting(reported)
+    }
+
+    fn begin(&self, options: OnceOptions, report_position: bool) -> Call {
+        let (connection, position) = (self.connection(), report_position.then(Position::default));
+        let reported = position.clone();
+        let call = Call::new(async move {
+            let connection = connection?;
+            let request = options.build(&connection.client, position.as_ref())?;
+            Ok(match request.begin_record().await? {
+                Begun::Done(record) => Output::Done(Box::new(record)),
+                Begun::Now(attempt) => Output::Hold(Hold::of_attempt(connection, attempt)),
+                Begun::Interrupted { attempt, since, .. } => {
+                    Output::Hold(Hold::of_interrupted(connection, attempt, since))
+                }
+            })
+        });
+        call.reporting(reported)
+    }
+
+    /// Ends the session of this process, after waiting up to `drain` seconds for it to become idle.
+    /// Returns false if that wait timed out. Cancelling the call does not stop the closing.
+    fn close(&self, drain: Option<f64>) -> Call {
+        let connection = {
+            let mut state = lock(&self.state);
+            state.is_closed = true;
+            state.current()
+        };
+        let Some(connection) = connection else {
+            return Call::new(async { Ok(Output::Flag(true)) });
+        };
+        let closed = connection.background.clone().spawn(async move {
+            if let Some(limit) = drain {
+                return connection.client.close_when_idle(duration(limit)).await;
+            }
+            connection.client.close().await;
+            true
+        });
+        Call::new(async { Ok(Output::Flag(closed.await.unwrap_or(false))) })
+    }
+
+    #[getter]
+    fn session_id(&self) -> Option<String> {
+        let connection = lock(&self.state).current()?;
+        Some(connection.client.session()?.id.to_string())
+    }
+
+    fn stats(&self) -> Counters {
+        let stats = lock(&self.state).current().map(|connection| connection.client.stats());
+        let Stats { held, waiting, granted, sessions_lost, connections, is_unserved, .. } =
+            stats.unwrap_or_default();
+        Counters { held, waiting, granted, sessions_lost, connections, unavailable: is_unserved }
+    }
+}

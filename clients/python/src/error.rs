@@ -1,0 +1,187 @@
+//! Describes the library's errors as plain data, from which Python builds its typed exceptions.
+
+use lockkeeper::views::Hold;
+use lockkeeper::{Error, LossReason, Refused, RefusedCode};
+use pyo3::exceptions::PyException;
+use pyo3::prelude::*;
+
+pyo3::create_exception!(lockkeeper._native, Failure, PyException, "A failed call.");
+
+/// The limits that mean that the cluster is full, rather than that the request is too large.
+const CAPACITY_LIMITS: [&str; 8] = [
+    "waiters_per_lock",
+    "holds_per_lock",
+    "sessions",
+    "open_requests",
+    "once_bytes",
+    "session_quota",
+    "byte_quota",
+    "backend_storage",
+];
+
+/// The argument of a [`Failure`].
+#[derive(Clone, IntoPyObject)]
+pub(crate) struct Details {
+    code: &'static str,
+    message: String,
+    retryable: bool,
+    outcome_unknown: bool,
+    pub(crate) reason: Option<&'static str>,
+    position: Option<u32>,
+    holder: Option<Box<Holder>>,
+}
+
+/// The fields of `lockkeeper.Holder`.
+#[derive(Clone, IntoPyObject)]
+pub(crate) struct Holder {
+    token: u64,
+    session_id: String,
+    host: String,
+    pid: u32,
+    user: String,
+    purpose: String,
+}
+
+impl<'py> IntoPyObject<'py> for Box<Holder> {
+    type Target = pyo3::types::PyDict;
+    type Output = Bound<'py, Self::Target>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        (*self).into_pyobject(py)
+    }
+}
+
+impl From<&Hold> for Holder {
+    fn from(hold: &Hold) -> Self {
+        let owner = &hold.owner;
+        Self {
+            token: hold.token,
+            session_id: hold.session.to_string(),
+            host: owner.host.clone(),
+            pid: owner.pid,
+            user: owner.user.clone(),
+            purpose: if hold.purpose.is_empty() { &owner.purpose } else { &hold.purpose }.clone(),
+        }
+    }
+}
+
+impl Details {
+    pub(crate) fn new(code: &'static str, message: impl Into<String>) -> Self {
+        Self {
+            code,
+            message: message.into(),
+            retryable: false,
+            outcome_unknown: false,
+            reason: None,
+            position: None,
+            holder: None,
+        }
+    }
+
+    /// Describes the loss of a held lock. The work under it may be partly or completely done.
+    pub(crate) fn lost(lock: &str, reason: &'static str, why: impl std::fmt::Display) -> Self {
+        let code = if reason == "revoked" { "LK-REVOKED" } else { "LK-LOST" };
+        let message = format!("{lock} is no longer held: {why}");
+        Self { reason: Some(reason), outcome_unknown: true, ..Self::new(code, message) }
+    }
+
+    /// Describes an error of an operation on a held lock.
+    pub(crate) fn while_holding(lock: &str, error: Error) -> Self {
+        match error {
+            // The caller knows whether it released the lock itself.
+            Error::Lost(LossReason::Released) => {
+                Self::lost(lock, "closed", "the client was closed")
+            }
+            Error::Lost(reason) => Self::lost(lock, reason_name(reason), reason),
+            error => error.into(),
+        }
+    }
+
+    pub(crate) fn forked() -> Self {
+        Self::new("LK-INTERRUPTED", "the call started before a fork and continues in the parent")
+    }
+}
+
+impl From<Error> for Details {
+    fn from(error: Error) -> Self {
+        let mut details = Self::new(code(&error), error.to_string());
+        details.retryable = error.is_retryable();
+        details.outcome_unknown = error.outcome_is_unknown();
+        let describe = |hold: Box<Hold>| Box::new(Holder::from(&*hold));
+        match error {
+            Error::TimedOut { place, holder, .. } => {
+                (details.position, details.holder) = (place, holder.map(describe));
+            }
+            Error::Busy { holder, .. } => details.holder = holder.map(describe),
+            Error::Lost(reason) | Error::Interrupted { reason, .. } => {
+                details.reason = Some(reason_name(reason));
+            }
+            _ => {}
+        }
+        details
+    }
+}
+
+impl From<Details> for PyErr {
+    fn from(details: Details) -> Self {
+        Failure::new_err((details,))
+    }
+}
+
+const fn reason_name(reason: LossReason) -> &'static str {
+    match reason {
+        LossReason::Expired { .. } => "expired",
+        LossReason::Revoked => "revoked",
+        LossReason::Forced => "forced",
+        LossReason::Rebooted => "rebooted",
+        LossReason::Released => "closed",
+        _ => "session-ended",
+    }
+}
+
+/// Returns the code that the `lockkeeper` command prints for the error. `LK-CLOSED` and
+/// `LK-NO-RESULT` occur only in libraries.
+fn code(error: &Error) -> &'static str {
+    match error {
+        Error::TimedOut { .. } => "LK-TIMEOUT",
+        Error::Busy { .. } => "LK-BUSY",
+        Error::Lost(LossReason::Revoked) => "LK-REVOKED",
+        Error::Lost(_) | Error::Interrupted { .. } => "LK-LOST",
+        Error::NoQuorum { .. } => "LK-NO-QUORUM",
+        Error::Unreachable { .. } => "LK-UNREACHABLE",
+        Error::Unavailable { .. } => "LK-UNAVAILABLE",
+        Error::Unknown { .. } => "LK-UNKNOWN-OUTCOME",
+        Error::NoResult { .. } => "LK-NO-RESULT",
+        Error::Protocol { .. } => "LK-PROTOCOL",
+        Error::Config(_) => "LK-CONFIG",
+        Error::Closed => "LK-CLOSED",
+        Error::Refused(refused) => refusal_code(refused),
+        _ => "LK-INTERNAL",
+    }
+}
+
+fn refusal_code(refused: &Refused) -> &'static str {
+    use RefusedCode as Code;
+    match refused.code {
+        Code::InvalidName | Code::BadPermits | Code::BadRequest => "LK-BAD-REQUEST",
+        Code::UnknownSession | Code::NotFound | Code::NotBegun => "LK-NOT-FOUND",
+        Code::WrongSecret | Code::NotAllowed => "LK-DENIED",
+        Code::LimitReached => match &refused.limit {
+            Some((name, _)) if CAPACITY_LIMITS.contains(&name.as_str()) => "LK-FULL",
+            _ => "LK-LIMIT",
+        },
+        Code::ModeConflict => "LK-MODE-CONFLICT",
+        Code::Unsupported => "LK-UNSUPPORTED",
+        Code::NotHeld => "LK-LOST",
+        Code::StaleToken | Code::Changed => "LK-STALE-TOKEN",
+        Code::Revoked => "LK-REVOKED",
+        Code::Membership => "LK-MEMBERSHIP",
+        Code::Silent => "LK-SILENT",
+        Code::OtherInput => "LK-OTHER-INPUT",
+        Code::ClocksDiffer => "LK-CLOCKS-DIFFER",
+        Code::OtherSchedule => "LK-OTHER-SCHEDULE",
+        Code::Superseded => "LK-SUPERSEDED",
+        _ => "LK-INTERNAL",
+    }
+}

@@ -1,0 +1,321 @@
+//! A held lock: a plain guard, an attempt at a run-once job, or an interrupted run.
+
+use std::future::Future;
+use std::mem;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Waker};
+use std::time::SystemTime;
+
+use lockkeeper::{Attempt, Error, Guard, Lease, SessionId, State, Undecided, views};
+use pyo3::prelude::*;
+use serde_json::value::RawValue;
+
+use crate::call::{Call, Output};
+use crate::client::Connection;
+use crate::error::Details;
+use crate::lock;
+use crate::process::Local;
+
+/// The value that keeps the lock held, or the reason why there is none.
+enum Slot {
+    Guard(Arc<Guard>),
+    Attempt(Attempt),
+    Interrupted(Undecided),
+    Ended(Details),
+}
+
+/// The part of a hold that exists only in the process that acquired the lock.
+struct Live {
+    slot: Mutex<Slot>,
+    lease: Lease,
+    connection: Arc<Connection>,
+}
+
+struct Inner {
+    live: Local<Live>,
+    name: String,
+    token: u64,
+    session: SessionId,
+    run: Run,
+}
+
+/// The details of a run-once job.
+#[derive(Default)]
+struct Run {
+    is_interrupted: bool,
+    /// The fencing tokens of earlier attempts with unknown outcomes.
+    attempts: Vec<u64>,
+    /// The scheduled time of an attempt, or the start of an interrupted run.
+    time: Option<SystemTime>,
+}
+
+#[pyclass(frozen, module = "lockkeeper._native")]
+#[derive(Clone)]
+pub(crate) struct Hold(Arc<Inner>);
+
+impl Hold {
+    pub(crate) fn of_guard(connection: Arc<Connection>, guard: Guard) -> Self {
+        Self::new(connection, guard.lease(), Slot::Guard(Arc::new(guard)), Run::default())
+    }
+
+    pub(crate) fn of_attempt(connection: Arc<Connection>, attempt: Attempt) -> Self {
+        let (attempts, time) = (attempt.interrupted().to_vec(), attempt.scheduled_at());
+        let run = Run { is_interrupted: false, attempts, time };
+        Self::new(connection, attempt.lease(), Slot::Attempt(attempt), run)
+    }
+
+    pub(crate) fn of_interrupted(
+        connection: Arc<Connection>,
+        undecided: Undecided,
+        since: SystemTime,
+    ) -> Self {
+        let attempts = undecided.attempts().to_vec();
+        let run = Run { is_interrupted: true, attempts, time: Some(since) };
+        Self::new(connection, Lease::clone(&undecided), Slot::Interrupted(undecided), run)
+    }
+
+    fn new(connection: Arc<Connection>, lease: Lease, slot: Slot, run: Run) -> Self {
+        let (name, token, session) = (lease.name().to_owned(), lease.token(), lease.session().id);
+        let live = Local::new(Live { slot: Mutex::new(slot), lease, connection });
+        Self(Arc::new(Inner { live, name, token, session, run }))
+    }
+
+    fn live(&self) -> Result<&Live, Details> {
+        let forked = || Details::lost(&self.0.name, "forked", "it belongs to the parent process");
+        self.0.live.get().ok_or_else(forked)
+    }
+
+    fn describe(&self, error: Error) -> Details {
+        Details::while_holding(&self.0.name, error)
+    }
+
+    /// Returns whether the lock is suspended, or why it is no longer held.
+    fn status(&self) -> Result<bool, Details> {
+        let live = self.live()?;
+        if let Slot::Ended(details) = &*lock(&live.slot) {
+            return Err(details.clone());
+        }
+        match live.lease.state() {
+            State::Held => Ok(false),
+            State::Suspended { .. } => Ok(true),
+            State::Lost(reason) => Err(self.describe(reason.into())),
+        }
+    }
+
+    /// Ends the hold, and returns the value that keeps the lock held. If the lock is already lost,
+    /// that value is dropped instead.
+    fn take(&self) -> Result<Slot, Details> {
+        let (live, status) = (self.live()?, self.status());
+        let released = || Details::lost(&self.0.name, "released", "it was released");
+        let end = status.clone().err().unwrap_or_else(released);
+        let slot = mem::replace(&mut *lock(&live.slot), Slot::Ended(end));
+        status.map(|_| slot)
+    }
+
+    /// Ends the hold with `finish`, which returns `None` if it does not apply to this kind of hold.
+    fn end_with<F>(&self, finish: impl FnOnce(Slot, Arc<Connection>) -> F + Send + 'static) -> Call
+    where
+        F: Future<Output = Option<Result<Output, Error>>> + Send,
+    {
+        let (hold, slot) = (self.clone(), self.take());
+        Call::new(async move {
+            let live = hold.live()?;
+            let outcome = finish(slot?, Arc::clone(&live.connection)).await;
+            if let Some(Err(lost @ Error::Lost(_))) = &outcome {
+                *lock(&live.slot) = Slot::Ended(hold.describe(lost.clone()));
+            }
+            outcome.ok_or_else(wrong_kind)?.map_err(|error| hold.describe(error))
+        })
+    }
+
+    /// Releases a hold that never reached the caller. No work ran under it, so an attempt is undone.
+    pub(crate) fn roll_back(&self) {
+        if let (Ok(Slot::Attempt(attempt)), Ok(live)) = (self.take(), self.live()) {
+            let connection = Arc::clone(&live.connection);
+            live.connection.background.spawn(async move { (attempt.undone().await, connection) });
+        }
+    }
+}
+
+#[pymethods]
+impl Hold {
+    #[getter]
+    fn name(&self) -> &str {
+        &self.0.name
+    }
+
+    #[getter]
+    fn token(&self) -> u64 {
+        self.0.token
+    }
+
+    #[getter]
+    fn session_id(&self) -> String {
+        self.0.session.to_string()
+    }
+
+    #[getter]
+    fn interrupted(&self) -> bool {
+        self.0.run.is_interrupted
+    }
+
+    #[getter]
+    fn attempts(&self) -> Vec<u64> {
+        self.0.run.attempts.clone()
+    }
+
+    #[getter]
+    fn timestamp(&self) -> Option<f64> {
+        Some(self.0.run.time?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs_f64())
+    }
+
+    #[getter]
+    fn state(&self) -> &'static str {
+        match self.status() {
+            Ok(false) => "held",
+            Ok(true) => "suspended",
+            Err(details) if details.reason == Some("released") => "released",
+            Err(_) => "lost",
+        }
+    }
+
+    /// Whether this process still has to release the hold.
+    #[getter]
+    fn open(&self) -> bool {
+        self.live().is_ok_and(|live| !matches!(*lock(&live.slot), Slot::Ended(_)))
+    }
+
+    #[getter]
+    fn revoked(&self) -> bool {
+        let Ok(live) = self.live() else { return false };
+        let revoked = pin!(live.lease.revoked()).poll(&mut Context::from_waker(Waker::noop()));
+        match self.status() {
+            Ok(_) => revoked.is_ready(),
+            Err(details) => details.reason == Some("revoked"),
+        }
+    }
+
+    #[getter]
+    fn remaining(&self) -> f64 {
+        let live = self.status().and_then(|_| self.live());
+        live.map_or(0.0, |live| live.lease.remaining().as_secs_f64())
+    }
+
+    fn check(&self) -> PyResult<()> {
+        Ok(self.status().map(drop)?)
+    }
+
+    /// Waits until the lock is lost or released, until it is revoked (if `revocation` is set), or
+    /// until its suspension differs from `suspended` (if given). Returns the name of the event.
+    fn next_event(&self, suspended: Option<bool>, revocation: bool) -> Call {
+        let hold = self.clone();
+        Call::new(async move {
+            let mut event = "lost";
+            if let Ok(live) = hold.status().and_then(|_| hold.live()) {
+                event = next_event(&live.lease, suspended, revocation).await;
+            }
+            Ok(Output::Event(match hold.state() {
+                end @ ("lost" | "released") => end,
+                _ => event,
+            }))
+        })
+    }
+
+    fn confirm(&self) -> Call {
+        let hold = self.clone();
+        Call::new(async move {
+            hold.status()?;
+            let confirmed = hold.live()?.lease.confirm().await;
+            hold.status()?;
+            confirmed.map(|()| Output::None).map_err(|error| hold.describe(error))
+        })
+    }
+
+    fn reenter(&self) -> Call {
+        let hold = self.clone();
+        Call::new(async move {
+            hold.status()?;
+            let live = hold.live()?;
+            let guard = match &*lock(&live.slot) {
+                Slot::Guard(guard) => Arc::clone(guard),
+                _ => return Err(wrong_kind()),
+            };
+            let guard = guard.reenter().await.map_err(|error| hold.describe(error))?;
+            Ok(Output::Hold(Self::of_guard(Arc::clone(&live.connection), guard)))
+        })
+    }
+
+    /// Releases the lock in the background. An open attempt leaves its key interrupted.
+    fn abandon(&self) {
+        drop(self.take());
+    }
+
+    fn release(&self) -> Call {
+        self.end_with(async |slot, _| {
+            let Slot::Guard(guard) = slot else { return None };
+            Some(match Arc::into_inner(guard) {
+                Some(guard) => guard.release().await.map(|_| Output::None),
+                // A concurrent `reenter` releases the guard when it finishes.
+                None => Ok(Output::None),
+            })
+        })
+    }
+
+    fn done(&self, json: String) -> Call {
+        self.end_with(async move |slot, _| {
+            let result = RawValue::from_string(json).ok()?;
+            let done = match slot {
+                Slot::Attempt(attempt) => attempt.done(&result).await,
+                Slot::Interrupted(undecided) => undecided.done(&result).await,
+                Slot::Guard(_) | Slot::Ended(_) => return None,
+            };
+            Some(done.map(|()| Output::None))
+        })
+    }
+
+    fn undone(&self) -> Call {
+        self.end_with(async |slot, _| {
+            let undone = match slot {
+                Slot::Attempt(attempt) => attempt.undone().await,
+                Slot::Interrupted(undecided) => undecided.undone().await,
+                Slot::Guard(_) | Slot::Ended(_) => return None,
+            };
+            Some(undone.map(|()| Output::None))
+        })
+    }
+
+    fn failed(&self, message: Vec<u8>) -> Call {
+        self.end_with(async move |slot, _| {
+            let Slot::Attempt(attempt) = slot else { return None };
+            let output = views::Output { result: Vec::new(), errors: message };
+            Some(attempt.failed(1, output).await.map(|()| Output::None))
+        })
+    }
+
+    fn again(&self) -> Call {
+        self.end_with(async |slot, connection| {
+            let Slot::Interrupted(undecided) = slot else { return None };
+            let attempt = undecided.again().await;
+            Some(attempt.map(|attempt| Output::Hold(Self::of_attempt(connection, attempt))))
+        })
+    }
+}
+
+async fn next_event(lease: &Lease, suspended: Option<bool>, revocation: bool) -> &'static str {
+    let mut states = lease.watch_state();
+    let has_changed = |state: &State| Some(matches!(state, State::Suspended { .. })) != suspended;
+    let changed = async { states.wait_for(has_changed).await.is_ok() };
+    tokio::select! {
+        biased;
+        _ = lease.lost() => "lost",
+        () = lease.revoked(), if revocation => "revoked",
+        true = changed, if suspended.is_some() => {
+            if suspended == Some(true) { "resumed" } else { "suspended" }
+        }
+    }
+}
+
+fn wrong_kind() -> Details {
+    Details::new("LK-INTERNAL", "the operation does not apply to this kind of hold")
+}
