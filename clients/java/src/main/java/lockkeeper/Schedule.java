@@ -107,6 +107,19 @@ public final class Schedule {
         return zone;
     }
 
+    /**
+     * Returns the scheduled time that a call belongs to if it starts at {@code started}. Pass the
+     * same moment to {@link OnceRequest#startedAt}.
+     *
+     * @param started the start of the call
+     * @return the latest scheduled time at or before that moment. A call may start early by 30 s,
+     *     or by 10% of the gap before the scheduled time if that is less.
+     * @throws IllegalArgumentException if the schedule has no times around that moment
+     */
+    public Instant timeOf(Instant started) {
+        return Instant.ofEpochMilli(timesAt(started.toEpochMilli()).atMs());
+    }
+
     @Override
     public String toString() {
         return "\"" + expression + "\" (" + zoneName + ")";
@@ -118,8 +131,7 @@ public final class Schedule {
     }
 
     /**
-     * Returns the scheduled time of a call that starts at {@code wallMs}, and its neighbours. A
-     * call may start early by 30 s, or by 10% of the gap before the scheduled time if that is less.
+     * Returns the scheduled time of a call that starts at {@code wallMs}, and its neighbours.
      *
      * @throws IllegalArgumentException if the schedule has no times around {@code wallMs}
      */

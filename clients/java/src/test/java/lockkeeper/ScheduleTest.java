@@ -43,6 +43,14 @@ class ScheduleTest {
     }
 
     @Test
+    void callMayStartThirtySecondsEarly() {
+        Schedule schedule = Schedule.parse("0 3 * * *", ZoneId.of("Europe/Berlin"));
+        Instant monday = Instant.ofEpochMilli(MONDAY_MS);
+        assertEquals(monday, schedule.timeOf(monday.minusSeconds(30)));
+        assertEquals(monday.minusSeconds(86_400), schedule.timeOf(monday.minusSeconds(31)));
+    }
+
+    @Test
     void whitespaceIsNormalizedAndCaseIsKept() {
         Schedule schedule = Schedule.parse(" 0\t3  *\u00a0FEB Sun\r\n", ZoneOffset.UTC);
         assertEquals("0 3 * FEB Sun", schedule.expression());
