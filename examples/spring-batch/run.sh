@@ -1,0 +1,143 @@
+#!/bin/bash
+# Builds and lints this example, and tests it with PostgreSQL and three Lockkeeper servers.
+#
+#   examples/spring-batch/run.sh SERVER_BIN
+set -euo pipefail
+if [ $# != 1 ] || [ ! -x "$1" ]; then echo "usage: $0 SERVER_BIN" >&2; exit 64; fi
+here=$(cd "$(dirname "$0")" && pwd)
+# shellcheck source=scripts/checks.sh
+. "$here/../../scripts/checks.sh"
+supervise 3 900 "$@"
+server=$(realpath "$1")
+unset "${!LOCKKEEPER_@}"
+
+work=$(mktemp -d)
+declare -A sites
+
+# Runs a PostgreSQL server program. Debian keeps these off PATH, and they refuse to run as root.
+postgres_tool() (
+  cd "$work/postgres"
+  for directory in /usr/lib/postgresql/*/bin; do PATH=$directory:$PATH; done
+  [ "$EUID" != 0 ] || set -- setpriv --reuid=postgres --regid=postgres --clear-groups -- "$@"
+  "$@" > /dev/null
+)
+
+clean_up() {
+  local status=$?
+  set +e
+  [ "$status" = 0 ] || tail -n 60 "$work"/*.log
+  {
+    jobs -p | xargs -r kill -KILL
+    wait
+    postgres_tool pg_ctl -D data -m immediate stop
+  } 2> /dev/null
+  rm -rf "$work"
+}
+trap clean_up EXIT
+
+fail() { echo "FAILED: $*"; exit 1; }
+sql() { psql -X -qAt -v ON_ERROR_STOP=1 -h 127.0.0.1 -p "${ports[0]}" -U postgres "$@"; }
+lockkeeper() { "$server" --url "$url" "$@"; }
+
+# wait_until DESCRIPTION COMMAND...
+wait_until() {
+  local deadline=$((SECONDS + 120))
+  until "${@:2}" > /dev/null 2>&1; do
+    [ "$SECONDS" -lt "$deadline" ] || fail "timed out waiting until $1"
+    sleep 0.1
+  done
+}
+
+start_postgres() {
+  mkdir "$work/postgres"
+  [ "$EUID" != 0 ] || { chmod a+x "$work"; chown postgres "$work/postgres"; }
+  postgres_tool initdb -U postgres -A trust --no-sync -D data
+  postgres_tool pg_ctl -D data -l log -w start \
+    -o "-p ${ports[0]} -c listen_addresses=127.0.0.1 -c unix_socket_directories= -c fsync=off"
+  "$server" fence postgres | sql
+  sql -f "$here/schema.sql" -f "$here/test-data.sql"
+}
+
+start_cluster() {
+  local id members="1=127.0.0.1:${ports[4]},2=127.0.0.1:${ports[5]},3=127.0.0.1:${ports[6]}"
+  url="lockkeeper://127.0.0.1:${ports[1]},127.0.0.1:${ports[2]},127.0.0.1:${ports[3]}"
+  for id in 1 2 3; do
+    "$server" server --id "$id" --cluster "$members" --data-dir "$work/server-$id" \
+      --listen "127.0.0.1:${ports[id]}" --listen-peer "127.0.0.1:${ports[id + 3]}" \
+      > "$work/server-$id.log" 2>&1 &
+  done
+  # Schedules need feature level 1, which a new cluster reaches shortly after its first election.
+  wait_until "the cluster is ready" lockkeeper once ready --schedule @yearly --again -- true
+}
+
+# start_site NAME [OPTION...]
+start_site() {
+  java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -jar "$here/target/trucks.jar" \
+    --lockkeeper.url="$url" --trucks.site="$1" --trucks.zone=UTC --trucks.schedule="$schedule" \
+    --spring.datasource.url="jdbc:postgresql://127.0.0.1:${ports[0]}/postgres?user=postgres" \
+    "${@:2}" > "$work/$1.log" 2>&1 &
+  sites[$1]=$!
+}
+
+expect_success() { wait "${sites[$1]}" || fail "site $1 exited with status $?"; }
+expect_log() { grep -qF "$2" "$work/$1.log" || fail "site $1 did not log: $2"; }
+
+expect_rows() {
+  local actual
+  actual=$(sql -c "$1" | paste -sd ' ')
+  [ "$actual" = "$2" ] || fail "$1: expected $2, got $actual"
+}
+
+expect_each_truck_once() {
+  expect_rows 'SELECT state, count(*), count(DISTINCT truck) FROM assignments
+               GROUP BY state ORDER BY state' 'OH|50|50 TX|50|50'
+}
+
+is_at_gate() { sql -c "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'" | grep 1; }
+
+# freeze_east GATE: freezes east in its third chunk until west has finished the job.
+freeze_east() {
+  lockkeeper once forget --yes assign-trucks > /dev/null
+  sql -c 'TRUNCATE assignments' -c "INSERT INTO closed_gates VALUES ('$1')"
+  start_site east --lockkeeper.ttl=5s --trucks.fenced-idle-timeout=8s
+  wait_until "east is $1" is_at_gate
+  kill -STOP "${sites[east]}"
+  sql -c 'DELETE FROM closed_gates'
+  start_site west
+  expect_success west
+  expect_log west 'Resuming after interrupted attempts'
+  kill -CONT "${sites[east]}"
+  if wait "${sites[east]}"; then fail "east reported success after it lost the lock"; fi
+  expect_each_truck_once
+  expect_rows 'SELECT site, count(*) FROM assignments GROUP BY site ORDER BY site' 'east|20 west|80'
+}
+
+passed() { echo "PASSED 1 FAILED 0: $1"; }
+
+mvn -B -q -f "$here/reactor.xml" -Dmaven.test.skip -Dtarget.directory="$here/target/client" package
+echo # Maven's output can end with an escape sequence instead of a newline.
+
+read -ra ports < <(python3 -c '
+import socket
+listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(7)]
+print(*(listener.getsockname()[1] for listener in listeners))')
+# The nearest scheduled times are about 12 hours away, so all calls belong to the same one.
+schedule="0 $(((10#$(date -u +%H) + 12) % 24)) * * *"
+start_cluster
+start_postgres
+
+start_site east
+start_site west
+expect_success east
+expect_success west
+expect_each_truck_once
+[ "$(cat "$work"/{east,west}.log | grep -c 'has already assigned 100 trucks')" = 1 ] ||
+  fail "expected one site to replay the result of the other"
+passed "two sites that start together assign each truck once"
+
+freeze_east 'before the fence'
+expect_log east 'of assignments is out of date'
+passed "the fence rejects a site that resumes after its lease expired"
+
+freeze_east 'after the fence'
+passed "a site that freezes in a fenced transaction does not block the other site"

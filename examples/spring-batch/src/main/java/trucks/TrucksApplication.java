@@ -1,0 +1,24 @@
+package trucks;
+
+import java.time.Duration;
+import lockkeeper.Lockkeeper;
+import org.springframework.beans.factory.annotation.Value;
+import org.springframework.boot.SpringApplication;
+import org.springframework.boot.autoconfigure.SpringBootApplication;
+import org.springframework.context.annotation.Bean;
+
+/** Assigns the day's trucks and exits. The scheduler of every site starts it at 03:00. */
+@SpringBootApplication
+public class TrucksApplication {
+    /** Exits with a non-zero code unless some site has completed the day's run. */
+    public static void main(String[] args) {
+        System.exit(SpringApplication.exit(SpringApplication.run(TrucksApplication.class, args)));
+    }
+
+    /** Spring closes the client on shutdown, which releases its locks. */
+    @Bean
+    Lockkeeper lockkeeper(@Value("${lockkeeper.url}") String url,
+            @Value("${lockkeeper.ttl}") Duration ttl) throws InterruptedException {
+        return Lockkeeper.builder().url(url).ttl(ttl).connect();
+    }
+}
