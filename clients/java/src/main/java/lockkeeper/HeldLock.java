@@ -27,8 +27,9 @@ public final class HeldLock extends Lease implements AutoCloseable {
      * lock stays held afterwards. Work that cannot be interrupted should call {@link Lease#check}.
      *
      * <p>This method clears its own interrupt before it throws. It preserves an interrupt from
-     * another source, unless that arrives between its own interrupt and the end of the work: a
-     * thread has only one interrupt flag.
+     * another source, with one exception, because a thread has only one interrupt flag: an
+     * interrupt that the work has already consumed, or that arrives after the loss, merges with
+     * this method's interrupt.
      *
      * @throws LockLostException if the lock was lost before the work started
      * @throws WorkInterruptedException if the lock was lost during the work

@@ -1,0 +1,100 @@
+package lockkeeper;
+
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.ServerSocket;
+import java.net.Socket;
+import java.time.Duration;
+import java.util.List;
+import java.util.Queue;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.atomic.AtomicInteger;
+
+/** A TCP proxy in front of a test server, which can delay either direction and cut connections. */
+final class FaultProxy implements AutoCloseable {
+    private final ServerSocket listener = new ServerSocket(0, 50, InetAddress.getLoopbackAddress());
+    private final Queue<Socket> sockets = new ConcurrentLinkedQueue<>();
+    private final AtomicInteger heldReplies = new AtomicInteger();
+    private final int serverPort;
+    private volatile CompletableFuture<Void> requests = CompletableFuture.completedFuture(null);
+    private volatile CompletableFuture<Void> replies = CompletableFuture.completedFuture(null);
+
+    FaultProxy(TestServer server) throws IOException {
+        serverPort = server.port();
+        Background.thread("proxy", this::accept).start();
+    }
+
+    String address() {
+        return "127.0.0.1:" + listener.getLocalPort();
+    }
+
+    Lockkeeper.Builder client(Duration ttl) {
+        return Lockkeeper.builder().url("lockkeeper://" + address()).ttl(ttl);
+    }
+
+    /** Returns how many reads from the server were delayed. */
+    int heldReplies() {
+        return heldReplies.get();
+    }
+
+    void holdReplies() {
+        replies = new CompletableFuture<>();
+    }
+
+    void blackHole() {
+        requests = new CompletableFuture<>();
+        holdReplies();
+    }
+
+    void heal() {
+        requests.complete(null);
+        replies.complete(null);
+    }
+
+    /** Closes all connections, which discards the delayed bytes, and then heals. */
+    void cut() throws IOException {
+        for (Socket socket : List.copyOf(sockets)) {
+            socket.close();
+        }
+        heal();
+    }
+
+    @Override
+    public void close() throws IOException {
+        listener.close();
+        cut();
+    }
+
+    private void accept() {
+        try {
+            while (true) {
+                Socket client = listener.accept();
+                sockets.add(client);
+                Socket server = new Socket(InetAddress.getLoopbackAddress(), serverPort);
+                sockets.add(server);
+                Background.thread("proxy", () -> pump(client, server, false)).start();
+                Background.thread("proxy", () -> pump(server, client, true)).start();
+            }
+        } catch (IOException closed) {
+            // The test has closed the proxy.
+        }
+    }
+
+    private void pump(Socket from, Socket to, boolean isReply) {
+        byte[] buffer = new byte[16 << 10];
+        try (from; to) {
+            to.setTcpNoDelay(true);
+            for (int count = 0; count >= 0; count = from.getInputStream().read(buffer)) {
+                CompletableFuture<Void> gate = isReply ? replies : requests;
+                if (isReply && count > 0 && !gate.isDone()) {
+                    heldReplies.incrementAndGet();
+                }
+                gate.join();
+                to.getOutputStream().write(buffer, 0, count);
+            }
+        } catch (IOException closed) {
+            // Closing both sockets passes the failure on.
+        }
+    }
+}

@@ -1,0 +1,209 @@
+package lockkeeper;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertNull;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import com.fasterxml.jackson.core.type.TypeReference;
+import java.io.IOException;
+import java.time.Duration;
+import java.time.Instant;
+import java.time.ZoneId;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.atomic.AtomicLong;
+import org.junit.jupiter.api.Test;
+
+class OnceTest extends ServerFixture {
+    record Receipt(String id, long cents) { }
+
+    private static <T> T unexpected(Lease lease) {
+        throw new AssertionError("the work of " + lease.name() + " must not run");
+    }
+
+    private long interrupt() throws InterruptedException {
+        try (Begun<String> begun = other.once(name).begin(String.class)) {
+            return ((Begun.Now<String>) begun).attempt().token();
+        }
+    }
+
+    @Test
+    void concurrentCallersShareOneRun() throws Exception {
+        AtomicInteger runs = new AtomicInteger();
+        List<Task<Receipt>> callers = new ArrayList<>();
+        for (int index = 0; index < 20; index++) {
+            OnceRequest request = (index % 2 == 0 ? client : other).once(name).input(List.of(1));
+            callers.add(new Task<>(() -> request.run(Receipt.class,
+                lease -> new Receipt("r" + runs.incrementAndGet(), 995))));
+        }
+        for (Task<Receipt> caller : callers) {
+            assertEquals(new Receipt("r1", 995), caller.get());
+        }
+        assertEquals("LK-OTHER-INPUT", assertThrows(RefusedException.class,
+            () -> client.once(name).input(null).run(Receipt.class, OnceTest::unexpected)).code());
+    }
+
+    @Test
+    void genericNullAndMismatchedResultsAreHandled() throws Exception {
+        TypeReference<List<Receipt>> type = new TypeReference<>() { };
+        List<Receipt> receipts = client.once(name).run(type, it -> List.of(new Receipt("a", 1)));
+        assertEquals(receipts, other.once(name).run(type, OnceTest::unexpected));
+        assertThrows(NoResultException.class, () -> other.once(name).begin(Long.class));
+        assertNull(client.once(name + "/void").run(Void.class, lease -> null));
+        assertNull(other.once(name + "/void").run(Void.class, OnceTest::unexpected));
+    }
+
+    @Test
+    void workThatThrowsLeavesTheKeyInterrupted() throws Exception {
+        AtomicLong token = new AtomicLong();
+        var thrown = assertThrows(IOException.class, () -> client.once(name).run(Void.class, it -> {
+            token.set(it.token());
+            throw new IOException("hunter2");
+        }));
+        assertEquals(0, thrown.getSuppressed().length);
+        assertEquals(List.of(token.get()), assertThrows(OnceInterruptedException.class,
+            () -> other.once(name).run(String.class, OnceTest::unexpected)).attempts());
+        String record = server.cli("once", "show", name);
+        assertTrue(record.contains("IOException") && !record.contains("hunter2"), record);
+        assertEquals("b", other.once(name).repeatInterrupted().run(String.class, lease -> "b"));
+    }
+
+    @Test
+    void anOversizedResultLeavesTheKeyInterrupted() {
+        assertThrows(NoResultException.class,
+            () -> client.once(name).run(String.class, lease -> "x".repeat(32 << 10)));
+        assertThrows(OnceInterruptedException.class,
+            () -> other.once(name).run(String.class, OnceTest::unexpected));
+    }
+
+    @Test
+    void aResolverSuppliesTheResultOfAnInterruptedRun() throws Exception {
+        long token = interrupt();
+        assertThrows(IOException.class, () -> client.once(name).run(String.class,
+            OnceTest::unexpected, run -> {
+                throw new IOException();
+            }));
+        assertEquals("[" + token + "]", client.once(name).run(String.class, OnceTest::unexpected,
+            run -> Optional.of(run.attempts().toString())));
+        assertEquals("[" + token + "]", other.once(name).run(String.class, OnceTest::unexpected));
+    }
+
+    @Test
+    void aResolverWithoutAResultRunsTheWork() throws Exception {
+        interrupt();
+        assertEquals("b", client.once(name).run(String.class, it -> "b", run -> Optional.empty()));
+    }
+
+    @Test
+    void undoneRunsLeaveTheKeyNew() throws Exception {
+        interrupt();
+        ((Begun.Interrupted<String>) client.once(name).begin(String.class)).run().undone();
+        Attempt<String> attempt = ((Begun.Now<String>) other.once(name).begin(String.class))
+            .attempt();
+        assertEquals(List.of(), attempt.earlierAttempts());
+        assertThrows(LockBusyException.class,
+            () -> client.once(name).timeout(Duration.ZERO).begin(String.class));
+        attempt.undone();
+        assertThrows(IllegalStateException.class, () -> attempt.done("late"));
+        assertEquals("b", client.once(name).run(String.class, lease -> "b"));
+    }
+
+    @Test
+    void aResultIsStoredEvenIfTheThreadIsInterrupted() throws Exception {
+        client.once(name).run(String.class, lease -> {
+            Thread.currentThread().interrupt();
+            return "a";
+        });
+        assertTrue(Thread.interrupted());
+        assertEquals("a", other.once(name).run(String.class, OnceTest::unexpected));
+    }
+
+    @Test
+    void aForcedRunDoesNotChangeTheKey() throws Exception {
+        assertEquals("x", client.once(name).force().run(String.class, lease -> "x"));
+        assertEquals("a", client.once(name).run(String.class, lease -> "a"));
+        assertEquals("y", client.once(name).force().run(String.class, lease -> "y"));
+        assertEquals("a", client.once(name).run(String.class, OnceTest::unexpected));
+    }
+
+    @Test
+    void anIntervalJobRunsAgainWhenItIsDue() throws Exception {
+        OnceRequest job = client.once(name).every(Duration.ofSeconds(1)).keep(PATIENT);
+        AtomicInteger runs = new AtomicInteger();
+        long start = System.nanoTime();
+        TestServer.await(() -> job.run(Integer.class, lease -> runs.incrementAndGet()) == 2);
+        assertTrue(System.nanoTime() - start >= TimeUnit.MILLISECONDS.toNanos(890));
+    }
+
+    @Test
+    void schedulesAreComparedByTheirTimes() throws Exception {
+        OnceRequest job = client.once(name).startedAt(Instant.now());
+        Schedule yearly = Schedule.parse("0 0 1 1 *", ZoneId.of("UTC"));
+        Attempt<String> attempt =
+            ((Begun.Now<String>) job.schedule(yearly).begin(String.class)).attempt();
+        assertTrue(attempt.scheduledAt().orElseThrow().toString().endsWith("-01-01T00:00:00Z"));
+        attempt.done("a");
+        assertEquals("a", job.schedule(Schedule.parse("0 0 1 jan *", ZoneId.of("Etc/GMT")))
+            .run(String.class, OnceTest::unexpected));
+        OnceRequest changed = job.schedule(Schedule.parse("7 * * * *", ZoneId.of("UTC")));
+        assertEquals("LK-OTHER-SCHEDULE",
+            assertThrows(RefusedException.class, () -> changed.begin(String.class)).code());
+        String result = changed.changeSchedule().run(String.class, lease -> "b");
+        assertEquals(result, changed.run(String.class, OnceTest::unexpected));
+    }
+
+    @Test
+    void aLostReplyToTheResultIsAnUnknownOutcome() throws Exception {
+        try (var proxy = new FaultProxy(server); var cut = proxy.client(SHORT_TTL).connect()) {
+            assertThrows(UnknownOutcomeException.class, () -> cut.once(name).run(String.class,
+                lease -> {
+                    proxy.holdReplies();
+                    return "a";
+                }));
+            assertEquals("a", other.once(name).run(String.class, OnceTest::unexpected));
+        }
+    }
+
+    @Test
+    void aStartThatTheCallerNeverSawIsRolledBack() throws Exception {
+        try (var proxy = new FaultProxy(server); var cut = proxy.client(PATIENT).connect()) {
+            Hold hold = cut.lock(name).acquire().hold;
+            OnceJob job = new OnceJob(new byte[0], 0, 0, false, null, null,
+                OnceJob.ScheduleCheck.SAME, 0);
+            proxy.holdReplies();
+            assertThrows(UnavailableException.class, () -> job.begin(hold, OnceJob.Again.ASK, 1));
+            hold.session.release(hold, null);
+            assertEquals("a", other.once(name).run(String.class, lease -> "a"));
+            proxy.heal();
+        }
+    }
+
+    @Test
+    void aStartThatWasLostWithItsSessionIsSettledByTheSameCall() throws Exception {
+        try (var proxy = new FaultProxy(server)) {
+            AtomicBoolean hasHeld = new AtomicBoolean();
+            // OnceJob reads the wall clock just before it sends BeginOnce.
+            TimeSource holdsReplyToBegin = new TimeSource() {
+                @Override
+                public long wallMillis() {
+                    if (StackWalker.getInstance().walk(frames -> frames.anyMatch(frame ->
+                            frame.getClassName().equals(OnceJob.class.getName())))
+                            && !hasHeld.getAndSet(true)) {
+                        proxy.holdReplies();
+                    }
+                    return System.currentTimeMillis();
+                }
+            };
+            try (var cut = proxy.client(SHORT_TTL).timeSource(holdsReplyToBegin).connect()) {
+                cut.lock(name + "/witness").acquire().lost().thenRun(proxy::heal);
+                assertEquals("a", cut.once(name).run(String.class, lease -> "a"));
+                assertTrue(proxy.heldReplies() > 0);
+            }
+        }
+    }
+}
