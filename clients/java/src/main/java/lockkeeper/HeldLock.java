@@ -28,8 +28,8 @@ public final class HeldLock extends Lease implements AutoCloseable {
      *
      * <p>This method clears its own interrupt before it throws. It preserves an interrupt from
      * another source, with one exception, because a thread has only one interrupt flag: an
-     * interrupt that the work has already consumed, or that arrives after the loss, merges with
-     * this method's interrupt.
+     * interrupt that arrives after the loss, or whose flag is clear at the time of the loss, can
+     * merge with this method's interrupt.
      *
      * @throws LockLostException if the lock was lost before the work started
      * @throws WorkInterruptedException if the lock was lost during the work

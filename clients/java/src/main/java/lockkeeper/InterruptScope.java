@@ -17,8 +17,15 @@ final class InterruptScope implements Hold.Watcher {
         private final Thread thread = Thread.currentThread();
         private final ReentrantLock lock = new ReentrantLock();
         private int depth;
-        private int firedScopes;
-        private boolean hasOutsideInterrupt;
+        private volatile int firedScopes;
+        private volatile boolean hasOutsideInterrupt;
+
+        /** A scope counts as fired before it interrupts, so the order of the reads matters. */
+        void noteOutsideInterrupt() {
+            if (thread.isInterrupted() && firedScopes == 0) {
+                hasOutsideInterrupt = true;
+            }
+        }
     }
 
     private final Worker worker;
@@ -52,6 +59,17 @@ final class InterruptScope implements Hold.Watcher {
         }
         scope.throwIfLost(hold, result, null);
         return result;
+    }
+
+    /**
+     * Records a pending interrupt of the current thread. Call this before taking a lock: waiting
+     * for it clears the interrupt flag temporarily, which hides the interrupt from other threads.
+     */
+    static void notePendingInterrupt() {
+        Worker worker = Thread.currentThread().isInterrupted() ? WORKERS.get() : null;
+        if (worker != null) {
+            worker.noteOutsideInterrupt();
+        }
     }
 
     @Override
@@ -104,9 +122,8 @@ final class InterruptScope implements Hold.Watcher {
                 return;
             }
             hasFired = true;
-            if (worker.firedScopes++ == 0) {
-                worker.hasOutsideInterrupt = worker.thread.isInterrupted();
-            }
+            worker.noteOutsideInterrupt();
+            worker.firedScopes++;
             worker.thread.interrupt();
         } finally {
             worker.lock.unlock();
@@ -114,6 +131,7 @@ final class InterruptScope implements Hold.Watcher {
     }
 
     private void end() {
+        worker.noteOutsideInterrupt();
         worker.lock.lock();
         try {
             hasEnded = true;

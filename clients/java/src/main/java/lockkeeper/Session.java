@@ -63,6 +63,7 @@ final class Session {
 
     /** Runs {@code action} with the lock, after checking the deadline. */
     <T> T locked(Supplier<T> action) {
+        InterruptScope.notePendingInterrupt();
         lock.lock();
         try {
             observe();

@@ -48,15 +48,17 @@ class RunTest extends ServerFixture {
 
     @Test
     void anOutsideInterruptSurvivesALoss() throws Exception {
-        HeldLock lock = client.lock(name).acquire();
-        assertThrows(WorkInterruptedException.class, () -> lock.run(lease -> {
-            Thread.currentThread().interrupt();
-            forceInBackground(lease);
-            while (lease.isHeld()) {
-                Thread.yield();
-            }
-        }));
-        assertTrue(Thread.interrupted());
+        for (int round = 0; round < 500; round++) {
+            HeldLock lock = client.lock(name).acquire();
+            assertThrows(WorkInterruptedException.class, () -> lock.run(lease -> {
+                Thread.currentThread().interrupt();
+                Background.execute(lock::releaseAsync);
+                while (lease.isHeld()) {
+                    Thread.onSpinWait();
+                }
+            }));
+            assertTrue(Thread.interrupted(), "round " + round);
+        }
     }
 
     @Test
