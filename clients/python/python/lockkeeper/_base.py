@@ -119,7 +119,8 @@ class Owner:
     _hold: _native.Hold
 
     def __del__(self, is_finalizing: Any = sys.is_finalizing) -> None:
-        if self._hold.open and not is_finalizing():
+        # Ctrl-C can interrupt the constructor before it sets the attribute.
+        if hasattr(self, "_hold") and self._hold.open and not is_finalizing():
             self._hold.abandon()
             message = f"{self._hold.name} was released by the garbage collector; use a with block"
             warnings.warn(message, RuntimeWarning, stacklevel=2)

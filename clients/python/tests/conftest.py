@@ -1,0 +1,60 @@
+import itertools
+from concurrent.futures import ThreadPoolExecutor
+
+import lockkeeper
+import pytest
+from support import Proxy, Script, Server
+
+_names = itertools.count()
+
+
+@pytest.fixture(scope="session")
+def server(tmp_path_factory):
+    front_ends = ["--zookeeper", "127.0.0.1:0", "--consul", "127.0.0.1:0"]
+    server = Server(tmp_path_factory.mktemp("server"), *front_ends)
+    yield server
+    server.stop()
+
+
+@pytest.fixture
+def name():
+    return f"test/{next(_names)}"
+
+
+@pytest.fixture
+def client(server):
+    with lockkeeper.connect(server.url) as client:
+        yield client
+
+
+@pytest.fixture
+def other(server):
+    with lockkeeper.connect(server.url) as client:
+        yield client
+
+
+@pytest.fixture
+def proxy(server):
+    proxy = Proxy(server.port)
+    yield proxy
+    proxy.close()
+
+
+@pytest.fixture
+def pool():
+    pool = ThreadPoolExecutor(16)
+    yield pool
+    pool.shutdown(wait=False)
+
+
+@pytest.fixture
+def script(server, name):
+    scripts = []
+
+    def start(source, url=server.url):
+        scripts.append(Script(source, url, name))
+        return scripts[-1]
+
+    yield start
+    for script in scripts:
+        script.close()

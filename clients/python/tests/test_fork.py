@@ -1,0 +1,141 @@
+import pytest
+from support import LIMIT, SHORT_TTL, is_free
+
+CHILDREN = {
+    "leaves the block": """
+        try:
+            request.__exit__(None, None, None)
+        except lockkeeper.LockLost as error:
+            assert error.reason == "forked"
+        else:
+            sys.exit("no LockLost")
+    """,
+    "collects garbage": """
+        del client, request, lock, attempt
+        gc.collect()
+    """,
+    "closes the client": """
+        client.close()
+    """,
+    "uses inherited objects": """
+        assert (lock.held, lock.remaining, lock.state, attempt.held) == (False, 0, "lost", False)
+        assert lock.wait_lost() and list(lock.events()) == ["lost"]
+        assert client.session_id is None and client.stats().held == 0
+        for call in (lock.release, lock.confirm, lock.reenter, lock.check, attempt.done):
+            try:
+                call()
+            except lockkeeper.LockLost:
+                continue
+            sys.exit(f"{call} succeeded")
+    """,
+    "opens its own session": """
+        assert request.try_acquire() is None
+        with client.lock(NAME + "/child") as own:
+            assert own.session_id != lock.session_id
+    """,
+}
+
+
+@pytest.mark.parametrize("action", CHILDREN)
+def test_child_does_not_affect_the_parents_locks(script, action):
+    script(f"""
+        client = lockkeeper.connect(URL)
+        request = client.lock(NAME)
+        lock = request.__enter__()
+        attempt = client.once(NAME + "/job").begin()
+        if os.fork() == 0:
+            exec("if True:" + {CHILDREN[action]!r})
+            sys.exit()
+        assert os.wait()[1] == 0
+        lock.confirm()
+        attempt.done()
+        request.__exit__(None, None, None)
+        assert client.stats().connections == 1
+    """).finish()
+
+
+def test_child_does_not_keep_the_lock_of_a_killed_parent(script, client, name):
+    parent = script(f"""
+        client = lockkeeper.connect(URL, ttl={SHORT_TTL})
+        lock = client.lock(NAME).acquire()
+        if os.fork() == 0:
+            own = client.lock(NAME + "/child").acquire()
+            say("ready")
+        sys.stdin.read()
+    """)
+    assert parent.line() == "ready"
+    parent.process.kill()
+    with client.lock(name, timeout=LIMIT):
+        assert not is_free(client, f"{name}/child")
+
+
+def test_multiprocessing_workers_share_an_inherited_client(script):
+    output = script("""
+        import multiprocessing
+        client = lockkeeper.connect(URL)
+
+        def work(_):
+            return client.once(NAME, input=0).run(lambda attempt: os.getpid())
+
+        def fail(_):
+            client.once(NAME, input=1).run(print)
+
+        with multiprocessing.get_context("fork").Pool(4) as pool:
+            say(len(set(pool.map(work, range(20), 1))))
+            try:
+                pool.apply(fail, [0])
+            except lockkeeper.InputMismatch as error:
+                say(error.code)
+    """).finish()
+    assert output.split() == ["1", "LK-OTHER-INPUT"]
+
+
+def test_forks_under_load(script, server):
+    source = """
+        client, async_client = lockkeeper.connect(URL), lockkeeper.aio.Client(URL)
+        stop = lockkeeper.Cancellation()
+
+        def cycle(name):
+            with client.lock(name, timeout=60):
+                pass
+
+        async def async_cycle(name):
+            async with async_client.lock(name, timeout=60):
+                pass
+
+        def repeat(action):
+            while not stop.cancelled:
+                action()
+
+        actions = [
+            lambda: cycle(NAME + "/busy"),
+            lambda: cycle(NAME + "/busy"),
+            lambda: asyncio.run(async_cycle(NAME + "/busy")),
+            lambda: lockkeeper.connect(URL).close(),
+        ]
+        threads = [threading.Thread(target=repeat, args=[action]) for action in actions]
+        with client.lock(NAME) as lock:
+            for thread in threads:
+                thread.start()
+            try:
+                for index in range(int(os.environ.get("FORKS", 100))):
+                    if os.fork() == 0:
+                        signal.alarm(60)
+                        try:
+                            cycle(NAME + "/child")
+                            asyncio.run(async_cycle(NAME + "/child"))
+                            assert not lock.held
+                            client.close()
+                            os._exit(0)
+                        finally:
+                            __import__("traceback").print_exc()
+                            os._exit(1)
+                    assert os.wait()[1] == 0, index
+            finally:
+                stop.cancel()
+                for thread in threads:
+                    thread.join()
+        say(client.stats().connections)
+    """
+    # A host name adds the resolver's threads to the load.
+    assert script(source, f"lockkeeper://localhost:{server.port}").finish() == "1"

@@ -1,0 +1,131 @@
+"""The GIL, signals and interpreter exit."""
+
+import signal
+import subprocess
+
+import pytest
+from support import SHORT_TTL, is_free, until
+
+
+def test_heartbeats_continue_while_the_gil_is_held(script):
+    script(f"""
+        import ctypes
+        with lockkeeper.connect(URL, ttl={SHORT_TTL}) as client, client.lock(NAME) as lock:
+            lock.add_listener(lambda event: None)
+            # PyDLL does not release the GIL during the call.
+            ctypes.PyDLL(None).usleep({int(2.2e6 * SHORT_TTL)})
+            lock.confirm()
+    """).finish()
+
+
+WAITS = {
+    "blocking": "lockkeeper.connect(URL).lock(NAME, on_wait=say).acquire()",
+    "asyncio": "asyncio.run(lockkeeper.aio.Client(URL).lock(NAME, on_wait=say).acquire())",
+}
+
+
+@pytest.mark.parametrize("api", WAITS)
+def test_ctrl_c_interrupts_a_wait(script, client, name, api):
+    with client.lock(name):
+        waiter = script(WAITS[api])
+        assert "position=1" in waiter.line()
+        # Python itself misses a signal that arrives just before a blocking system call.
+        until(lambda: waiter.process.send_signal(signal.SIGINT) or has_exited(waiter))
+        waiter.finish(-signal.SIGINT)
+    until(lambda: is_free(client, name))
+
+
+def has_exited(script):
+    try:
+        return script.process.wait(2) is not None
+    except subprocess.TimeoutExpired:
+        return False
+
+
+def test_ctrl_c_at_any_line_of_acquire_releases_the_lock(script):
+    interruptions = script("""
+        client, errors = lockkeeper.connect(URL), []
+
+        def acquire_until(step):
+            def trace(frame, event, arg):
+                nonlocal step
+                # A value that is being returned is left to the garbage collector.
+                if event == "line" and (step := step - 1) == 0:
+                    raise KeyboardInterrupt
+                return trace
+
+            request = client.lock(NAME, timeout=20)
+            sys.settrace(trace)
+            try:
+                return request.acquire()
+            except KeyboardInterrupt as error:
+                errors.append(error)  # The traceback keeps every frame alive.
+            finally:
+                sys.settrace(None)
+
+        for step in range(1, 80):
+            if lock := acquire_until(step):
+                lock.release()
+            client.lock(NAME, timeout=20).acquire().release()
+        say(len(errors))
+    """).finish()
+    assert 20 < int(interruptions) < 79
+
+
+@pytest.mark.parametrize(
+    ("ending", "status"),
+    [("", 0), ("sys.exit(3)", 3), ("raise KeyError", 1), ("raise KeyboardInterrupt", -2)],
+)
+def test_exit_releases_held_locks(script, client, name, ending, status):
+    script(f"""
+        client = lockkeeper.connect(URL, ttl=300)
+        lock = client.lock(NAME).acquire()
+        {ending}
+    """).finish(status)
+    until(lambda: is_free(client, name))
+
+
+def test_locks_are_still_held_in_atexit_functions(script):
+    output = script("""
+        import atexit
+        atexit.register(lambda: say(lock.confirm(), lock.held))
+        lock = lockkeeper.connect(URL).lock(NAME).acquire()
+    """).finish()
+    assert output == "None True"
+
+
+def test_exit_with_busy_daemon_threads_and_pending_tasks(script, client, name):
+    source = """
+        client, async_client = lockkeeper.connect(URL, ttl=300), lockkeeper.aio.Client(URL, ttl=300)
+        name = f"{NAME}/{os.getpid()}"
+        lock = client.lock(name).acquire()
+        lock.add_listener(say)
+
+        def churn(index):
+            while True:
+                with client.lock(f"{name}/{index % 2}"):
+                    client.once(f"{name}/once", input=[index % 1]).run(lambda _: [1])
+
+        waits = [client.lock(name).acquire, lambda: asyncio.run(async_client.lock(name).acquire())]
+        for target in waits + [lambda index=index: churn(index) for index in range(4)]:
+            threading.Thread(target=target, daemon=True).start()
+        while client.stats().granted < 30 or not async_client.stats().waiting:
+            time.sleep(0.001)
+    """
+    for process in [script(source) for _ in range(6)]:
+        assert process.finish() == ""
+        until(lambda process=process: is_free(client, f"{name}/{process.process.pid}"))
+
+
+def test_exit_does_not_wait_for_an_unresponsive_server(script, proxy):
+    holder = script(
+        """
+        lock = lockkeeper.connect(URL, ttl=300, connect_timeout=300).lock(NAME).acquire()
+        say("held")
+        sys.stdin.read()
+        """,
+        proxy.url,
+    )
+    assert holder.line() == "held"
+    proxy.black_hole()
+    holder.finish()
