@@ -243,6 +243,9 @@ async fn end(attempt: Attempt, end: end_once::End) -> Result<(), Error> {
             Error::Lost(reason) => Error::Unknown {
                 message: format!("the lock was lost before a server responded: {reason}"),
             },
+            Error::Closed => Error::Unknown {
+                message: "the client was closed before a server responded".to_owned(),
+            },
             error => error,
         })
     });

@@ -134,6 +134,11 @@ impl Link {
         self.put_back.push_back(request);
     }
 
+    /// Returns whether [`Self::heartbeat`] has skipped a request.
+    pub(crate) fn has_read_ahead(&self) -> bool {
+        !self.put_back.is_empty()
+    }
+
     /// Waits for the next heartbeat and returns its ID without confirming it.
     pub(crate) async fn heartbeat(&mut self) -> u64 {
         let read = async {

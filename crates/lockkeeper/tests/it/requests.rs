@@ -301,3 +301,92 @@ async fn futures_poll<F: Future>(future: std::pin::Pin<&mut F>) -> Option<F::Out
     })
     .await
 }
+
+fn rejection(code: native::refused::Code) -> response::Body {
+    let (code, message) = (code.into(), "rejected".to_owned());
+    response::Body::Refused(native::Refused { code, message, ..Default::default() })
+}
+
+#[tokio::test]
+async fn acquire_is_cancelled_if_only_its_retransmission_is_rejected() {
+    let peer = Peer::listen().await;
+    let client = Peer::client(&[&peer], Peer::builder(&[&peer])).await;
+    let pending = acquire(&client, "a");
+    let (number, _) = peer.accept_session().await.acquire().await;
+
+    let mut link = peer.accept_session().await;
+    assert_eq!(link.acquire().await.0, number);
+    link.send(number, rejection(native::refused::Code::Silent)).await;
+    let error = soon("the rejection", pending).await.unwrap().unwrap_err();
+    assert_eq!(error.code(), "LK-SILENT");
+    assert_eq!(link.cancel().await.1, number);
+}
+
+#[tokio::test]
+async fn release_has_an_unknown_outcome_if_only_its_retransmission_is_rejected() {
+    let peer = Peer::listen().await;
+    let (_client, guard, mut link) = holder(&[&peer], Peer::builder(&[&peer])).await;
+    let release = tokio::spawn(guard.release());
+    link.release().await;
+    drop(link);
+
+    let mut link = peer.accept_session().await;
+    let (number, _) = link.release().await;
+    link.send(number, rejection(native::refused::Code::BadRequest)).await;
+    assert!(soon("the rejection", release).await.unwrap().unwrap_err().outcome_is_unknown());
+}
+
+#[tokio::test]
+async fn lock_revoked_before_its_grant_arrives_is_reported_as_revoked() {
+    let peer = Peer::listen().await;
+    let client = Peer::client(&[&peer], Peer::builder(&[&peer])).await;
+    let pending = acquire(&client, "a");
+    let (number, _) = peer.accept_session().await.acquire().await;
+
+    let mut link = peer.accept().await;
+    let hold = native::HeldItem { acquire: number, lock: "a".into(), token: 10, is_revoked: true };
+    link.confirm_session(native::SessionState { holds: vec![hold], ..Default::default() }).await;
+    link.acquire().await;
+    link.send_granted(number, 10).await;
+    let guard = granted(pending).await;
+    let _confirming = link.keep_alive_while(true);
+    soon("the revocation", guard.revoked()).await;
+    assert!(guard.state().is_held());
+}
+
+#[tokio::test]
+async fn heartbeat_follows_the_release_of_a_revoked_lock() {
+    let peer = Peer::listen().await;
+    let builder = Peer::builder(&[&peer]).ttl(std::time::Duration::from_secs(3_600));
+    let (client, guard, mut link) = holder(&[&peer], builder).await;
+    link.send(0, response::Body::RevokedEvent(native::RevokedEvent { acquire: 1 })).await;
+    soon("the revocation", guard.revoked()).await;
+    let release = tokio::spawn(guard.release());
+    let (number, _) = link.release().await;
+    link.send_released(number, 10).await;
+    soon("the release", release).await.unwrap().unwrap();
+    // The heartbeat precedes this request, although no regular heartbeat is due.
+    let _pending = acquire(&client, "b");
+    link.heartbeat().await;
+    assert!(!link.has_read_ahead(), "the request came before the heartbeat");
+}
+
+#[tokio::test]
+async fn result_in_flight_when_the_client_closes_has_an_unknown_outcome() {
+    let peer = Peer::listen().await;
+    let client = Peer::client(&[&peer], Peer::builder(&[&peer])).await;
+    let begun = tokio::spawn(client.once("job").begin::<u8>());
+    let mut link = peer.accept_session().await;
+    let (number, _) = link.acquire().await;
+    link.send_granted(number, 10).await;
+    let (number, state) = (link.next().await.id, native::begun::State::Now.into());
+    link.send(number, response::Body::Begun(native::Begun { state, ..Default::default() })).await;
+    let Ok(lockkeeper::Begun::Now(attempt)) = soon("the attempt", begun).await.unwrap() else {
+        panic!("expected a new attempt");
+    };
+    let done = tokio::spawn(attempt.done(&7));
+    assert!(matches!(link.next().await.body, Some(request::Body::EndOnce(_))));
+    tokio::spawn(async move { client.close().await });
+    let error = soon("the outcome", done).await.unwrap().unwrap_err();
+    assert!(error.outcome_is_unknown(), "{error}");
+}

@@ -64,6 +64,10 @@ pub(crate) struct Driver {
     /// during a revocation, so a missing confirmation before this time does not indicate a bad
     /// connection.
     last_revocation_seen: Boottime,
+    /// When the latest revocation arrived. The confirmation of a later heartbeat clears it.
+    revoked_at: Option<Boottime>,
+    /// Whether a response that is being processed may have ended a revocation.
+    is_revocation_over: bool,
     /// When to retransmit the requests that the server could not process.
     resend_at: Option<Boottime>,
     postponements: u32,
@@ -137,6 +141,8 @@ impl Driver {
             unconfirmed: VecDeque::new(),
             last_heartbeat: Boottime::default(),
             last_revocation_seen: Boottime::default(),
+            revoked_at: None,
+            is_revocation_over: false,
             resend_at: None,
             postponements: 0,
             wake_at: now,
@@ -394,6 +400,9 @@ impl Driver {
             }
         } else {
             state.requests.reconcile(session, &mut self.deliveries);
+            if session.holds.iter().any(|hold| hold.is_revoked) {
+                self.revoked_at = Some(now.boottime);
+            }
             state.bind();
         }
         self.shared.revocations.notify_waiters();

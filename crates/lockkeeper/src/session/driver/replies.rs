@@ -42,7 +42,7 @@ impl Driver {
             }
         };
         match end {
-            None => {}
+            None => self.renew_after_revocation(state, now),
             Some(Break::Link(why)) => self.disconnect(why, state, now),
             Some(Break::Over(error)) => state.finish(error, &mut self.deliveries),
         }
@@ -60,6 +60,9 @@ impl Driver {
             return self.take_event(body, state, now);
         }
         if id < UNNUMBERED {
+            if self.revoked_at.is_some() && matches!(body, response::Body::Released(_)) {
+                self.is_revocation_over |= !state.requests.any_revoked();
+            }
             return match state.requests.handle_response(id, body, &mut self.deliveries) {
                 Verdict::Settled => {
                     self.postponements = 0;
@@ -92,11 +95,13 @@ impl Driver {
             }
             response::Body::RevokedEvent(event) => {
                 state.requests.revoked_event(event.acquire);
+                self.revoked_at = Some(now.boottime);
                 self.shared.revocations.notify_waiters();
             }
             response::Body::LostEvent(event) => {
                 let reason = views::loss_reason(&event.reason, since_renewal(state, now));
                 state.requests.lost_event(event.acquire, reason, &mut self.deliveries);
+                self.is_revocation_over |= self.revoked_at.is_some();
                 self.shared.revocations.notify_waiters();
             }
             response::Body::SessionEndedEvent(event) => {
@@ -112,6 +117,16 @@ impl Driver {
         Ok(())
     }
 
+    /// Servers never confirm the heartbeats of a revoked session. Waiting for the next regular one
+    /// could let the lease expire, together with the session's other locks.
+    fn renew_after_revocation(&mut self, state: &mut State, now: Moment) {
+        let is_over = mem::take(&mut self.is_revocation_over);
+        if is_over && state.is_bound && matches!(state.phase, Phase::Open) {
+            self.last_revocation_seen = now.boottime;
+            self.send_heartbeat(state, now);
+        }
+    }
+
     fn confirmed(&mut self, id: u64, state: &mut State, now: Moment) {
         // A confirmation also covers all earlier heartbeats.
         while let Some(&(heartbeat, sent)) = self.unconfirmed.front()
@@ -120,6 +135,7 @@ impl Driver {
             self.unconfirmed.pop_front();
             #[cfg(feature = "mutations")]
             let sent = if mutated(Mutation::CountFromReceipt) { now.boottime } else { sent };
+            self.revoked_at.take_if(|revoked_at| *revoked_at < sent);
             state.heartbeat_rtt = now.boottime.since(sent);
             (self.failures, self.last_server_report) = (0, None);
             if self.postponements == 0 {

@@ -423,6 +423,9 @@ impl Requests {
             }
             response::Body::Done(_) => Ok(Outcome::Done),
             response::Body::Begun(begun) => Ok(Outcome::Begun(mem::take(begun))),
+            response::Body::Refused(rejection) if open.copies > 1 && !is_final(rejection) => {
+                Err(self.reject_copy(number, &mut open, mem::take(rejection)))
+            }
             response::Body::Refused(rejection) => {
                 Err(views::refused(mem::take(rejection), open.take_lock()))
             }
@@ -431,6 +434,24 @@ impl Requests {
             }),
         };
         out.extend(open.reply.map(|to| Delivery { to, response }));
+    }
+
+    /// Handles a rejection that applies to only one copy of a request, and returns the caller's
+    /// error. An earlier copy may have been executed.
+    fn reject_copy(&mut self, number: u64, open: &mut Open, rejection: native::Refused) -> Error {
+        match open.request.body {
+            Some(request::Body::Acquire(_) | request::Body::Reenter(_)) if !open.is_abandoned => {
+                let cancel = request::Body::Cancel(native::Cancel { acquire: number });
+                self.post(cancel, None, open.since);
+            }
+            Some(request::Body::Release(_) | request::Body::EndOnce(_)) => {
+                let message = format!("a retry was rejected: {}", rejection.message);
+                return Error::Unknown { message };
+            }
+            // The caller of a rejected `BeginOnce` rolls the attempt back.
+            _ => {}
+        }
+        views::refused(rejection, open.take_lock())
     }
 
     /// Handles the event that grants the lock to a queued request.
@@ -446,6 +467,9 @@ impl Requests {
     /// Handles the revocation of a held lock, or of the whole session if `acquire` is 0.
     pub(crate) fn revoked_event(&mut self, acquire: u64) {
         self.is_session_revoked |= acquire == 0;
+        if let Some(open) = self.window.get_mut(acquire) {
+            open.is_revoked = true;
+        }
         for handle in self.all_handles(acquire) {
             if let Some(hold) = self.holds.get_mut(&handle)
                 && !mem::replace(&mut hold.is_revoked, true)
@@ -604,6 +628,9 @@ impl Requests {
         }
         let lock = open.take_lock();
         self.hold(number, token, lock, open.reply, out);
+        if open.is_revoked {
+            self.revoked_event(number);
+        }
     }
 
     fn hold(
@@ -645,6 +672,11 @@ impl Requests {
             wait.notify();
         }
     }
+}
+
+/// Whether a rejection comes from the state machine, and so applies to every copy of its request.
+fn is_final(rejection: &native::Refused) -> bool {
+    matches!(rejection.code, 1..=13 | 15..=19 | 25..=27)
 }
 
 impl Wait {

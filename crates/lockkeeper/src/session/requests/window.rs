@@ -37,9 +37,16 @@ impl Window {
     ) -> u64 {
         let id = self.end();
         request.id = id;
-        let (unavailable, is_abandoned) = (None, false);
-        let open = Open { request, reply, position_updates, since, unavailable, is_abandoned };
-        self.slots.push_back(Some(open));
+        self.slots.push_back(Some(Open {
+            request,
+            reply,
+            position_updates,
+            since,
+            unavailable: None,
+            copies: 0,
+            is_abandoned: false,
+            is_revoked: false,
+        }));
         id
     }
 
@@ -94,6 +101,7 @@ impl Window {
         let floor = self.floor;
         if let Some(open) = self.get_mut(number) {
             open.request.floor = floor;
+            open.copies = open.copies.saturating_add(1);
             write_frame(&open.request, out);
         }
     }
@@ -109,9 +117,13 @@ pub(super) struct Open {
     pub(super) since: Boottime,
     /// The most recent temporary error that a server returned for this request.
     pub(super) unavailable: Option<Error>,
+    /// How many times the request has been sent.
+    pub(super) copies: u8,
     /// Whether the caller has abandoned the request. If so, a cancellation is sent after the
     /// request.
     pub(super) is_abandoned: bool,
+    /// Whether an operator has revoked the lock that an earlier copy of the request acquired.
+    pub(super) is_revoked: bool,
 }
 
 impl Open {
