@@ -78,6 +78,7 @@ abstract class Snippets {
     abstract void save(Order order, long token);
     abstract void alertOperator(Exception error);
     abstract Receipt charge(Order order, long token);
+    abstract void fence(Order order, long token);
     abstract Optional<Receipt> findPayment(Order order, List<Long> tokens);
     abstract int assignTrucks(Instant scheduledAt, long token);
 EOF

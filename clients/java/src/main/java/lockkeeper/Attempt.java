@@ -1,8 +1,6 @@
 package lockkeeper;
 
-import java.time.Instant;
 import java.util.List;
-import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
 
@@ -15,27 +13,15 @@ import java.util.concurrent.atomic.AtomicBoolean;
  *
  * @param <T> the job's result
  */
-public final class Attempt<T> extends Lease implements AutoCloseable {
+public final class Attempt<T> extends AttemptLease implements AutoCloseable {
     private final OnceJob job;
     private final Json json;
-    private final List<Long> earlierAttempts;
     private final AtomicBoolean hasEnded = new AtomicBoolean();
 
     Attempt(Hold hold, OnceJob job, Json json, List<Long> earlierAttempts) {
-        super(hold);
+        super(hold, job.times(), earlierAttempts);
         this.job = job;
         this.json = json;
-        this.earlierAttempts = earlierAttempts;
-    }
-
-    /** Returns the scheduled time that the call belongs to, if it has a schedule. */
-    public Optional<Instant> scheduledAt() {
-        return Optional.ofNullable(job.times()).map(times -> Instant.ofEpochMilli(times.atMs()));
-    }
-
-    /** Returns the fencing tokens of earlier attempts with unknown outcomes, oldest first. */
-    public List<Long> earlierAttempts() {
-        return earlierAttempts;
     }
 
     /** Runs {@code work} as in {@link HeldLock#call}. Record the outcome afterwards. */
@@ -80,13 +66,13 @@ public final class Attempt<T> extends Lease implements AutoCloseable {
     }
 
     /** Runs the work and records its outcome. */
-    <E extends Exception> T complete(LockedCallable<T, E> work) throws E, InterruptedException {
+    <E extends Exception> T complete(OnceWork<T, E> work) throws E, InterruptedException {
         AtomicBoolean hasStarted = new AtomicBoolean();
         T result;
         try {
             result = this.<T, E>call(lease -> {
                 hasStarted.set(true);
-                return work.call(lease);
+                return work.call(new AttemptLease(hold, job.times(), earlierAttempts()));
             });
         } catch (Exception | Error error) {
             recordFailure(error, hasStarted.get());

@@ -26,7 +26,7 @@ final class Json {
             JsonNode tree = mapper().valueToTree(input);
             return CanonicalJson.digest(tree);
         } catch (IllegalArgumentException error) {
-            throw new ConfigException("cannot serialize the input as JSON: " + error.getMessage());
+            throw new ConfigException("invalid input: " + error.getMessage());
         }
     }
 

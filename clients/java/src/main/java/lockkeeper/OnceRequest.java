@@ -149,26 +149,26 @@ public final class OnceRequest {
      * @throws UnknownOutcomeException if the work completed, but its result may not be stored
      * @throws NoResultException if the job completed, but its result cannot be stored or read
      */
-    public <T, E extends Exception> T run(Class<T> type, LockedCallable<T, E> work)
+    public <T, E extends Exception> T run(Class<T> type, OnceWork<T, E> work)
             throws E, InterruptedException {
         return finish(begin(type), work, null);
     }
 
-    /** Like {@link #run(Class, LockedCallable)}, for a generic result type. */
-    public <T, E extends Exception> T run(TypeReference<T> type, LockedCallable<T, E> work)
+    /** Like {@link #run(Class, OnceWork)}, for a generic result type. */
+    public <T, E extends Exception> T run(TypeReference<T> type, OnceWork<T, E> work)
             throws E, InterruptedException {
         return finish(begin(type), work, null);
     }
 
-    /** Like {@link #run(Class, LockedCallable)}, but resolves an interrupted run. */
-    public <T, E extends Exception> T run(Class<T> type, LockedCallable<T, E> work,
+    /** Like {@link #run(Class, OnceWork)}, but resolves an interrupted run. */
+    public <T, E extends Exception> T run(Class<T> type, OnceWork<T, E> work,
             Resolver<T, E> resolver) throws E, InterruptedException {
         Objects.requireNonNull(resolver, "resolver");
         return finish(begin(type), work, resolver);
     }
 
-    /** Like {@link #run(Class, LockedCallable, Resolver)}, for a generic result type. */
-    public <T, E extends Exception> T run(TypeReference<T> type, LockedCallable<T, E> work,
+    /** Like {@link #run(Class, OnceWork, Resolver)}, for a generic result type. */
+    public <T, E extends Exception> T run(TypeReference<T> type, OnceWork<T, E> work,
             Resolver<T, E> resolver) throws E, InterruptedException {
         Objects.requireNonNull(resolver, "resolver");
         return finish(begin(type), work, resolver);
@@ -231,7 +231,8 @@ public final class OnceRequest {
             case Response.Begun.NOW -> new Begun.Now<>(new Attempt<>(hold, job, json, attempts));
             case Response.Begun.INTERRUPTED -> new Begun.Interrupted<>(new InterruptedRun<>(hold,
                 job, json,
-                new Interruption(hold.name, attempts, Instant.ofEpochMilli(begun.sinceMs()))));
+                new Interruption(hold.name, hold.token, attempts,
+                    Instant.ofEpochMilli(begun.sinceMs()))));
             default -> throw Failure.of(begun).exception();
         };
     }
@@ -261,7 +262,7 @@ public final class OnceRequest {
             options.schedule, times, options.check, clock.now());
     }
 
-    private static <T, E extends Exception> T finish(Begun<T> begun, LockedCallable<T, E> work,
+    private static <T, E extends Exception> T finish(Begun<T> begun, OnceWork<T, E> work,
             Resolver<T, E> resolver) throws E, InterruptedException {
         try (begun) {
             if (begun instanceof Begun.Done<T> done) {

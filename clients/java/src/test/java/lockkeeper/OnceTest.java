@@ -95,8 +95,25 @@ class OnceTest extends ServerFixture {
 
     @Test
     void aResolverWithoutAResultRunsTheWork() throws Exception {
-        interrupt();
-        assertEquals("b", client.once(name).run(String.class, it -> "b", run -> Optional.empty()));
+        long interrupted = interrupt();
+        long[] fence = new long[1];
+        long token = client.once(name).run(Long.class, Lease::token, run -> {
+            fence[0] = run.token();
+            return Optional.empty();
+        });
+        assertTrue(interrupted < fence[0]);
+        assertEquals(fence[0], token);
+    }
+
+    @Test
+    void theWorkSeesItsScheduledTimeAndTheEarlierAttempts() throws Exception {
+        long token = interrupt();
+        assertEquals("[" + token + "]", client.once(name).repeatInterrupted()
+            .run(String.class, lease -> lease.earlierAttempts().toString()));
+        Schedule yearly = Schedule.parse("0 0 1 1 *", ZoneId.of("UTC"));
+        assertTrue(client.once(name + "/yearly").schedule(yearly)
+            .run(String.class, lease -> lease.scheduledAt().orElseThrow().toString())
+            .endsWith("-01-01T00:00:00Z"));
     }
 
     @Test
