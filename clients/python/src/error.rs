@@ -1,23 +1,11 @@
 //! Describes the library's errors as plain data, from which Python builds its typed exceptions.
 
 use lockkeeper::views::Hold;
-use lockkeeper::{Error, LossReason, Refused, RefusedCode};
+use lockkeeper::{Error, LossReason};
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
 
 pyo3::create_exception!(lockkeeper._native, Failure, PyException, "A failed call.");
-
-/// The limits that mean that the cluster is full, rather than that the request is too large.
-const CAPACITY_LIMITS: [&str; 8] = [
-    "waiters_per_lock",
-    "holds_per_lock",
-    "sessions",
-    "open_requests",
-    "once_bytes",
-    "session_quota",
-    "byte_quota",
-    "backend_storage",
-];
 
 /// The argument of a [`Failure`].
 #[derive(Clone, IntoPyObject)]
@@ -105,7 +93,7 @@ impl Details {
 
 impl From<Error> for Details {
     fn from(error: Error) -> Self {
-        let mut details = Self::new(code(&error), error.to_string());
+        let mut details = Self::new(error.code(), error.to_string());
         details.retryable = error.is_retryable();
         details.outcome_unknown = error.outcome_is_unknown();
         let describe = |hold: Box<Hold>| Box::new(Holder::from(&*hold));
@@ -137,51 +125,5 @@ const fn reason_name(reason: LossReason) -> &'static str {
         LossReason::Rebooted => "rebooted",
         LossReason::Released => "closed",
         _ => "session-ended",
-    }
-}
-
-/// Returns the code that the `lockkeeper` command prints for the error. `LK-CLOSED` and
-/// `LK-NO-RESULT` occur only in libraries.
-fn code(error: &Error) -> &'static str {
-    match error {
-        Error::TimedOut { .. } => "LK-TIMEOUT",
-        Error::Busy { .. } => "LK-BUSY",
-        Error::Lost(LossReason::Revoked) => "LK-REVOKED",
-        Error::Lost(_) | Error::Interrupted { .. } => "LK-LOST",
-        Error::NoQuorum { .. } => "LK-NO-QUORUM",
-        Error::Unreachable { .. } => "LK-UNREACHABLE",
-        Error::Unavailable { .. } => "LK-UNAVAILABLE",
-        Error::Unknown { .. } => "LK-UNKNOWN-OUTCOME",
-        Error::NoResult { .. } => "LK-NO-RESULT",
-        Error::Protocol { .. } => "LK-PROTOCOL",
-        Error::Config(_) => "LK-CONFIG",
-        Error::Closed => "LK-CLOSED",
-        Error::Refused(refused) => refusal_code(refused),
-        _ => "LK-INTERNAL",
-    }
-}
-
-fn refusal_code(refused: &Refused) -> &'static str {
-    use RefusedCode as Code;
-    match refused.code {
-        Code::InvalidName | Code::BadPermits | Code::BadRequest => "LK-BAD-REQUEST",
-        Code::UnknownSession | Code::NotFound | Code::NotBegun => "LK-NOT-FOUND",
-        Code::WrongSecret | Code::NotAllowed => "LK-DENIED",
-        Code::LimitReached => match &refused.limit {
-            Some((name, _)) if CAPACITY_LIMITS.contains(&name.as_str()) => "LK-FULL",
-            _ => "LK-LIMIT",
-        },
-        Code::ModeConflict => "LK-MODE-CONFLICT",
-        Code::Unsupported => "LK-UNSUPPORTED",
-        Code::NotHeld => "LK-LOST",
-        Code::StaleToken | Code::Changed => "LK-STALE-TOKEN",
-        Code::Revoked => "LK-REVOKED",
-        Code::Membership => "LK-MEMBERSHIP",
-        Code::Silent => "LK-SILENT",
-        Code::OtherInput => "LK-OTHER-INPUT",
-        Code::ClocksDiffer => "LK-CLOCKS-DIFFER",
-        Code::OtherSchedule => "LK-OTHER-SCHEDULE",
-        Code::Superseded => "LK-SUPERSEDED",
-        _ => "LK-INTERNAL",
     }
 }

@@ -129,7 +129,7 @@ impl Hold {
         })
     }
 
-    /// Releases a hold that never reached the caller. No work ran under it, so an attempt is undone.
+    /// Releases a hold that never reached the caller. An attempt did no work, so it is undone.
     pub(crate) fn roll_back(&self) {
         if let (Ok(Slot::Attempt(attempt)), Ok(live)) = (self.take(), self.live()) {
             let connection = Arc::clone(&live.connection);
