@@ -39,7 +39,7 @@ def test_resolver_finds_the_interrupted_payment(client):
         payments[(attempt.token,)] = "receipt"
         raise ConnectionError
 
-    variables = {"client": client, "charge": charge, "find_payment": payments.get}
+    variables = {"client": client, "charge": charge, "fence": int, "find_payment": payments.get}
     with pytest.raises(ConnectionError):
         run(RESOLVER, **variables)
     assert run(RESOLVER, **variables)["receipt"] == "receipt"

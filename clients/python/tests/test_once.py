@@ -73,6 +73,7 @@ def test_resolver_without_a_decision_changes_nothing(client, name):
         client.once(name).run(never, resolve=lambda _: None)
     with client.once(name).begin() as interrupted:
         assert interrupted.attempts == (token,)
+        assert interrupted.token > token
         interrupted.undone()
     assert client.once(name).run(lambda _: 1) == 1
 

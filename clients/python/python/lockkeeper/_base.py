@@ -189,6 +189,15 @@ class BaseInterrupted(Owner):
         return self._hold.name
 
     @property
+    def token(self) -> int:
+        """This caller's own fencing token, which is newer than all of `attempts`.
+
+        Pass it to the protected resource before a lookup, so that no earlier attempt can still
+        write afterwards.
+        """
+        return self._hold.token
+
+    @property
     def attempts(self) -> tuple[int, ...]:
         """The fencing tokens of the attempts with unknown outcomes, oldest first.
 
