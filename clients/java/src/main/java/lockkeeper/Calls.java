@@ -96,6 +96,11 @@ final class Calls {
         return !postponed.isEmpty();
     }
 
+    /** Whether every numbered request has a response. */
+    boolean isIdle() {
+        return backlog.isEmpty() && window.isEmpty();
+    }
+
     boolean hasCallers() {
         return backlog.stream().anyMatch(call -> call.receiver != null);
     }

@@ -36,6 +36,8 @@ final class Hold implements Response {
     final Grant grant;
     final List<Watcher> watchers = new ArrayList<>(0);
     LossReason loss;
+    /** Whether a BeginOnce may have started an attempt that the application has not received. */
+    boolean hasUnclaimedAttempt;
 
     Hold(Session session, Call call, long token, Grant grant) {
         this.session = session;

@@ -102,6 +102,10 @@ final class Holds {
         return isSessionRevoked || !revoked.isEmpty();
     }
 
+    List<Hold> withUnclaimedAttempts() {
+        return handles().stream().filter(hold -> hold.hasUnclaimedAttempt).toList();
+    }
+
     void publishAll() {
         handles().forEach(this::publish);
     }

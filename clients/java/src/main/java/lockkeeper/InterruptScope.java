@@ -44,14 +44,18 @@ final class InterruptScope implements Hold.Watcher {
             LockedCallable<T, E> work) throws E, InterruptedException {
         awaitConfirmedLease(hold);
         InterruptScope scope = new InterruptScope(stopsOnRevocation);
+        LossReason loss = hold.session.startWork(hold, scope);
+        if (loss != null) {
+            scope.end();
+            throw new LockLostException(loss);
+        }
         T result;
         try {
             try {
-                hold.session.watch(hold, scope);
                 result = work.call(new Lease(hold));
             } finally {
                 scope.end();
-                hold.session.unwatch(hold, scope);
+                hold.session.endWork(hold, scope);
             }
         } catch (Exception error) {
             scope.throwIfLost(hold, null, error);

@@ -76,6 +76,7 @@ public final class InterruptedRun<T> extends Lease implements AutoCloseable {
             if (begun.state() != Response.Begun.NOW) {
                 throw Failure.of(begun).exception();
             }
+            hold.session.claim(hold);
             attempt = new Attempt<>(hold, job, json, begun.attempts());
             return attempt;
         } finally {

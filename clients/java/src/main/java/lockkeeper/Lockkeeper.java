@@ -63,8 +63,11 @@ public final class Lockkeeper implements AutoCloseable {
     }
 
     /**
-     * Ends the session, which releases all locks and fails all waiting calls. Waits for the
-     * cluster's confirmation for at most the TTL or the connect timeout, whichever is shorter.
+     * Fails all waiting calls, interrupts the work that runs under this client's locks, and ends
+     * the session once that work has stopped. Ending the session releases all locks.
+     *
+     * <p>Waits for at most the TTL or the connect timeout, whichever is shorter. If work is still
+     * running then, the locks expire within one more TTL.
      */
     @Override
     public void close() {

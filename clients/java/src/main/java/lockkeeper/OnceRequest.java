@@ -151,27 +151,27 @@ public final class OnceRequest {
      */
     public <T, E extends Exception> T run(Class<T> type, OnceWork<T, E> work)
             throws E, InterruptedException {
-        return finish(begin(type), work, null);
+        return finish(start(type), work, null);
     }
 
     /** Like {@link #run(Class, OnceWork)}, for a generic result type. */
     public <T, E extends Exception> T run(TypeReference<T> type, OnceWork<T, E> work)
             throws E, InterruptedException {
-        return finish(begin(type), work, null);
+        return finish(start(type.getType()), work, null);
     }
 
     /** Like {@link #run(Class, OnceWork)}, but resolves an interrupted run. */
     public <T, E extends Exception> T run(Class<T> type, OnceWork<T, E> work,
             Resolver<T, E> resolver) throws E, InterruptedException {
         Objects.requireNonNull(resolver, "resolver");
-        return finish(begin(type), work, resolver);
+        return finish(start(type), work, resolver);
     }
 
     /** Like {@link #run(Class, OnceWork, Resolver)}, for a generic result type. */
     public <T, E extends Exception> T run(TypeReference<T> type, OnceWork<T, E> work,
             Resolver<T, E> resolver) throws E, InterruptedException {
         Objects.requireNonNull(resolver, "resolver");
-        return finish(begin(type), work, resolver);
+        return finish(start(type.getType()), work, resolver);
     }
 
     /**
@@ -182,15 +182,24 @@ public final class OnceRequest {
      * @throws NoResultException if the job completed, but its result has expired or is no {@code T}
      */
     public <T> Begun<T> begin(Class<T> type) throws InterruptedException {
-        return start(Objects.requireNonNull(type, "type"));
+        return claim(start(type));
     }
 
     /** Like {@link #begin(Class)}, for a generic result type. */
     public <T> Begun<T> begin(TypeReference<T> type) throws InterruptedException {
-        return start(type.getType());
+        return claim(start(type.getType()));
+    }
+
+    /** Hands a new attempt to the application. Closing the client no longer rolls it back. */
+    private static <T> Begun<T> claim(Begun<T> begun) {
+        if (begun instanceof Begun.Now<T> now) {
+            now.attempt().hold.session.claim(now.attempt().hold);
+        }
+        return begun;
     }
 
     private <T> Begun<T> start(Type type) throws InterruptedException {
+        Objects.requireNonNull(type, "type");
         OnceJob job = job();
         long start = System.nanoTime();
         // The attempts that this call may have started but never returned to the caller.

@@ -2,8 +2,10 @@ package lockkeeper;
 
 import java.security.SecureRandom;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.HexFormat;
 import java.util.List;
+import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.Condition;
@@ -37,6 +39,8 @@ final class Session {
     private final Condition timer = lock.newCondition();
     private final Driver driver;
     private final long createdAt;
+    /** The threads that run work under a lock, and the depth of their nested scopes. */
+    private final Map<Thread, Integer> workers = new HashMap<>();
     private List<Runnable> deliveries = new ArrayList<>();
     private Phase phase = Phase.OPENING;
     private Deadline deadline;
@@ -45,7 +49,7 @@ final class Session {
     private volatile Failure refusal;
     private long now;
     private long wakeAt;
-    private long closeBy;
+    private long closeBy = Long.MAX_VALUE;
 
     /** {@code first} is an established connection to use, or null. */
     Session(Settings settings, Connection first) {
@@ -68,6 +72,7 @@ final class Session {
         try {
             observe();
             T result = action.get();
+            endIfDrained();
             driver.flush();
             return result;
         } finally {
@@ -153,6 +158,38 @@ final class Session {
         update(() -> hold.watchers.remove(watcher));
     }
 
+    /** Records that the application has received an attempt, or throws if the lock is lost. */
+    void claim(Hold hold) {
+        LossReason loss = locked(() -> {
+            hold.hasUnclaimedAttempt = false;
+            return hold.loss;
+        });
+        if (loss != null) {
+            throw new LockLostException(loss);
+        }
+    }
+
+    /** Registers the current thread's work, unless the lock is lost. Returns the loss, or null. */
+    LossReason startWork(Hold hold, Hold.Watcher watcher) {
+        return locked(() -> {
+            if (hold.loss == null) {
+                hold.hasUnclaimedAttempt = false;
+                workers.merge(Thread.currentThread(), 1, Integer::sum);
+                watcher.changed(snapshot(hold));
+                hold.watchers.add(watcher);
+            }
+            return hold.loss;
+        });
+    }
+
+    void endWork(Hold hold, Hold.Watcher watcher) {
+        update(() -> {
+            hold.watchers.remove(watcher);
+            workers.computeIfPresent(Thread.currentThread(),
+                (thread, depth) -> depth == 1 ? null : depth - 1);
+        });
+    }
+
     /** Returns the request's queue position if a server is available, otherwise a failure. */
     Response whyUnanswered(Call call) {
         return locked(() -> {
@@ -167,14 +204,20 @@ final class Session {
         });
     }
 
-    /** Ends all holds and requests locally, and starts ending the session on the servers. */
+    /**
+     * Ends all holds and requests locally, which interrupts their work. The session ends on the
+     * servers once that work has stopped. After the timeout, it is left to expire.
+     */
     void close(long timeout) {
         update(() -> {
+            // Work that closes its own client cannot wait for itself.
+            workers.remove(Thread.currentThread());
             if (refusal == null) {
+                List<Hold> unclaimed = holds.withUnclaimedAttempts();
                 endLocally(Failure.CLOSED);
-                phase = Phase.CLOSING;
+                unclaimed.forEach(hold -> calls.add(
+                    new Call(Call.Kind.ONCE, Requests.endOnceUndone(hold.number), null)));
                 closeBy = now + timeout;
-                driver.close(now);
                 timer.signal();
             }
         });
@@ -246,6 +289,15 @@ final class Session {
         refusal = why;
         holds.loseAll(why.loss() != null ? why.loss() : LossReason.RELEASED);
         calls.end(why);
+    }
+
+    /** Sends EndSession for a closed client, after its work and its rollbacks have ended. */
+    private void endIfDrained() {
+        if (refusal != null && (phase == Phase.OPENING || phase == Phase.OPEN)
+                && workers.isEmpty() && calls.isIdle()) {
+            phase = Phase.CLOSING;
+            driver.close(now);
+        }
     }
 
     private void add(Call call) {
@@ -327,7 +379,7 @@ final class Session {
     }
 
     private long runTimers() {
-        if (phase == Phase.CLOSING && now >= closeBy) {
+        if (now >= closeBy) {
             finish(Failure.CLOSED);
         }
         if (phase == Phase.OVER) {
@@ -343,10 +395,7 @@ final class Session {
                 && !calls.hasCallers()) {
             finish(disconnection);
         }
-        return switch (phase) {
-            case OPEN -> Math.min(next, deadline.nextChange(now));
-            case CLOSING -> Math.min(next, closeBy);
-            default -> next;
-        };
+        return Math.min(next,
+            phase == Phase.OPEN ? Math.min(closeBy, deadline.nextChange(now)) : closeBy);
     }
 }
