@@ -1,12 +1,14 @@
 package lockkeeper;
 
 import java.io.IOException;
+import java.io.InterruptedIOException;
 import java.net.UnknownHostException;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.Comparator;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
@@ -33,6 +35,7 @@ final class ClusterCheck {
      */
     static boolean check(Servers servers, Connection first) throws InterruptedException {
         Response.Cluster own = first.cluster();
+        servers.useCluster(own);
         if (servers.count() < 2 || own == null || own.voters() != 1) {
             return true;
         }
@@ -57,7 +60,41 @@ final class ClusterCheck {
         Background.log(System.Logger.Level.WARNING,
             "the servers in the URL belong to different clusters; using only " + kept);
         servers.restrictTo(kept);
+        servers.useCluster(largest.equals(own.id()) ? own : null);
         return largest.equals(own.id());
+    }
+
+    /**
+     * Verifies the server of a later connection. A server of an unfamiliar cluster is accepted if
+     * that cluster has more than half of the servers. It is also accepted if no other cluster
+     * responds, unless a single voter would replace a cluster of several.
+     */
+    static void recheck(Servers servers, Target target, Connection connection) throws IOException {
+        Response.Cluster known = servers.cluster();
+        Response.Cluster own = connection.cluster();
+        String id = own == null ? null : own.id();
+        boolean isSingle = own != null && own.voters() == 1;
+        if (servers.count() > 1 && (known == null ? isSingle : !known.id().equals(id))) {
+            List<Member> members;
+            try {
+                members = survey(target, new Member(connection.server(), id));
+            } catch (InterruptedException interrupt) {
+                throw new InterruptedIOException("the cluster check was interrupted");
+            }
+            List<String> ids = members.stream().map(Member::cluster).filter(Objects::nonNull)
+                .toList();
+            int votes = Collections.frequency(ids, id);
+            boolean isSuspect = votes < ids.size()
+                || known != null && known.voters() > 1 && (own == null || isSingle);
+            if (isSuspect && 2 * votes <= members.size()) {
+                throw new IOException(own == null ? "the server has not joined the cluster"
+                    : "the server belongs to a different cluster (" + id + "), which could grant "
+                        + "the same locks; check `lockkeeper cluster status`");
+            }
+        }
+        if (own != null) {
+            servers.useCluster(own);
+        }
     }
 
     private static List<Member> survey(Target target, Member first) throws InterruptedException {
@@ -98,7 +135,7 @@ final class ClusterCheck {
         }
         try {
             Connection connection = new Connection(server);
-            connection.open(target, true, PROBE_TIMEOUT);
+            connection.open(target, PROBE_TIMEOUT);
             connection.close();
             Response.Cluster cluster = connection.cluster();
             return cluster == null ? null : new Member(server, cluster.id());

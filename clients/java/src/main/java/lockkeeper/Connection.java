@@ -47,7 +47,7 @@ final class Connection {
     }
 
     /** Connects and authenticates within the timeout, or closes the connection. */
-    void open(Target target, boolean queriesCluster, long timeout) throws IOException {
+    void open(Target target, long timeout) throws IOException {
         AtomicBoolean isSettled = new AtomicBoolean();
         Future<?> timer = Background.schedule(timeout, () -> {
             if (!isSettled.getAndSet(true)) {
@@ -56,7 +56,7 @@ final class Connection {
         });
         try {
             connect(target);
-            handshake(server.endpoint().isUnix() ? null : target.token(), queriesCluster);
+            handshake(server.endpoint().isUnix() ? null : target.token());
         } catch (IOException | RuntimeException error) {
             if (!isSettled.getAndSet(true)) {
                 close();
@@ -82,7 +82,7 @@ final class Connection {
         return output;
     }
 
-    /** Returns the cluster status, or null if it was not requested or the server has none. */
+    /** Returns the cluster status, or null if the server has none. */
     Response.Cluster cluster() {
         return cluster;
     }
@@ -114,14 +114,12 @@ final class Connection {
         output = socket.getOutputStream();
     }
 
-    private void handshake(AccessToken token, boolean queriesCluster) throws IOException {
+    private void handshake(AccessToken token) throws IOException {
         var request = new ProtoWriter().raw(FrameReader.HANDSHAKE, FrameReader.HANDSHAKE.length);
         if (token != null) {
             request.frame(AUTHENTICATE_ID, 0, Requests.authenticate(token.reveal()));
         }
-        if (queriesCluster) {
-            request.frame(CLUSTER_STATUS_ID, 0, Requests.CLUSTER_STATUS);
-        }
+        request.frame(CLUSTER_STATUS_ID, 0, Requests.CLUSTER_STATUS);
         request.drainTo(output);
         reader.readHandshake();
         if (token != null) {
@@ -131,8 +129,7 @@ final class Connection {
                 throw response instanceof Response.Refused ? new Denied(why) : new IOException(why);
             }
         }
-        if (queriesCluster && await(CLUSTER_STATUS_ID) instanceof Response.Cluster status
-                && !status.id().isEmpty()) {
+        if (await(CLUSTER_STATUS_ID) instanceof Response.Cluster status && !status.id().isEmpty()) {
             cluster = status;
         }
     }

@@ -30,7 +30,8 @@ final class Dial {
 
     private final Settings settings;
     private final Servers servers;
-    private final boolean queriesCluster;
+    /** Whether this is the client's first connection, whose cluster the caller checks. */
+    private final boolean isFirst;
     private final ReentrantLock lock = new ReentrantLock();
     private final Condition changed = lock.newCondition();
     private final Deque<Server> waiting = new ArrayDeque<>();
@@ -42,9 +43,9 @@ final class Dial {
     private boolean isOver;
     private Connection winner;
 
-    Dial(Settings settings, boolean queriesCluster) {
+    Dial(Settings settings, boolean isFirst) {
         this.settings = settings;
-        this.queriesCluster = queriesCluster;
+        this.isFirst = isFirst;
         servers = settings.servers();
     }
 
@@ -137,7 +138,10 @@ final class Dial {
                 connection.close();
                 return;
             }
-            connection.open(target, queriesCluster, settings.dialTimeout());
+            connection.open(target, settings.dialTimeout());
+            if (!isFirst) {
+                ClusterCheck.recheck(servers, target, connection);
+            }
             update(() -> winner = winner == null ? connection : winner);
         } catch (IOException | RuntimeException error) {
             Miss miss = new Miss(server, error);

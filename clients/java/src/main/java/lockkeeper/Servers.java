@@ -20,6 +20,7 @@ final class Servers {
     private final AtomicInteger count = new AtomicInteger();
     private volatile Target target;
     private volatile List<Endpoint> restriction;
+    private volatile Response.Cluster cluster;
 
     Servers(Supplier<Target> source) {
         this.source = source;
@@ -46,6 +47,15 @@ final class Servers {
     void restrictTo(List<Endpoint> endpoints) {
         restriction = endpoints;
         count.set(endpoints.size());
+    }
+
+    /** Returns the cluster that the client uses, or null if it is unknown. */
+    Response.Cluster cluster() {
+        return cluster;
+    }
+
+    void useCluster(Response.Cluster status) {
+        cluster = status;
     }
 
     /** Returns the number of servers, according to the host names resolved so far. */

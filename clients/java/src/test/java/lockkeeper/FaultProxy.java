@@ -16,7 +16,7 @@ final class FaultProxy implements AutoCloseable {
     private final ServerSocket listener = new ServerSocket(0, 50, InetAddress.getLoopbackAddress());
     private final Queue<Socket> sockets = new ConcurrentLinkedQueue<>();
     private final AtomicInteger heldReplies = new AtomicInteger();
-    private final int serverPort;
+    private volatile int serverPort;
     private volatile CompletableFuture<Void> requests = CompletableFuture.completedFuture(null);
     private volatile CompletableFuture<Void> replies = CompletableFuture.completedFuture(null);
 
@@ -45,6 +45,12 @@ final class FaultProxy implements AutoCloseable {
     void blackHole() {
         requests = new CompletableFuture<>();
         holdReplies();
+    }
+
+    /** Closes all connections, and forwards new ones to {@code server}. */
+    void redirect(TestServer server) throws IOException {
+        serverPort = server.port();
+        cut();
     }
 
     void heal() {

@@ -258,6 +258,37 @@ class FaultTest extends ServerFixture {
     }
 
     @Test
+    void aFailoverSkipsAServerOfAnotherCluster() throws Exception {
+        try (var stray = new TestServer(); var alias = new FaultProxy(server)) {
+            stray.kill();
+            FaultProxy first = new FaultProxy(server);
+            other.lock(name).acquire();
+            try (var moving = Lockkeeper.builder().ttl(PATIENT).url("lockkeeper://"
+                    + first.address() + "," + stray.address() + "," + alias.address()).connect()) {
+                HeldLock lock = moving.lock(name + "/own").acquire();
+                stray.restart();
+                first.close();
+                lock.confirm();
+                assertTrue(moving.lock(name).tryAcquire().isEmpty());
+            }
+        }
+    }
+
+    @Test
+    void aClientFollowsAClusterThatWasRebuiltAtTheSameAddresses() throws Exception {
+        try (var rebuilt = new TestServer(); var first = new FaultProxy(server);
+             var second = new FaultProxy(server);
+             var moving = Lockkeeper.builder().ttl(PATIENT)
+                 .url("lockkeeper://" + first.address() + "," + second.address()).connect()) {
+            HeldLock lock = moving.lock(name).acquire();
+            first.redirect(rebuilt);
+            second.redirect(rebuilt);
+            assertEquals(LossReason.SESSION_ENDED, lock.lost().get());
+            assertTrue(moving.lock(name).acquire().isHeld());
+        }
+    }
+
+    @Test
     void anotherProtocolIsAPermanentError() throws Exception {
         try (var listener = new ServerSocket(0, 1, InetAddress.getLoopbackAddress())) {
             Task<Lockkeeper> attempt = new Task<>(
