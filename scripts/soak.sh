@@ -15,13 +15,15 @@ cd "$(dirname "$0")/.."
 : "${SOAK_SCENARIO_SEEDS:=20}"
 : "${SOAK_CHAOS_SECONDS:=90}"
 : "${SOAK_PAYMENTS:=300}"
+: "${SOAK_CLIENT_CHAOS_SECONDS:=60}"
+: "${SOAK_CLIENT_PAYMENTS:=280}"
 : "${SOAK_DIFF_ETCD_SEEDS:=20}"
 : "${SOAK_DIFF_CONSUL_SEEDS:=10}"
 : "${SOAK_DIFF_ZOOKEEPER_CASES:=200}"
 # The first seed. Each stage continues where the previous one ended.
 : "${SOAK_FROM:=$(($(od -An -N4 -tu4 /dev/urandom) * 1000 + 1))}"
 
-all_stages='sim sim-zookeeper sim-etcd sim-consul core scenarios chaos payments stress backends diff-etcd diff-consul diff-zookeeper upgrades'
+all_stages='sim sim-zookeeper sim-etcd sim-consul core scenarios chaos payments client-chaos client-payments stress backends diff-etcd diff-consul diff-zookeeper upgrades'
 read -ra stages <<< "${SOAK_STAGES:-$all_stages}"
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 cargo_test=(cargo test --workspace --locked)
@@ -52,6 +54,9 @@ build() {
   fi
   if is_selected 'chaos|payments|diff|upgrades'; then
     "${cargo_test[@]}" --test it --test nemesis --no-run || return
+  fi
+  if is_selected client; then
+    clients/python/build.sh && clients/java/build.sh || return
   fi
   if is_selected stress; then
     cargo build --locked --release --package lockkeeper-cli || return
@@ -105,7 +110,8 @@ simulate() {
 
 # shellcheck disable=SC2016 # The dollar signs belong to awk.
 run_stage() {
-  local n
+  local n chaos_seconds='/^injected [1-9][0-9]* faults in / { n = $5 }'
+  local paid_orders='/^[0-9]+ payments of [0-9]+ orders/ { n = $4 }'
   case $stage in
     sim) simulate "$SOAK_SIM_SEEDS" --threads "$(nproc)" ;;
     sim-zookeeper) simulate "$SOAK_SIM_ZOOKEEPER_SEEDS" --threads "$(nproc)" --through-zookeeper ;;
@@ -119,13 +125,23 @@ run_stage() {
       ;;
     chaos)
       n=$SOAK_CHAOS_SECONDS
-      check "$n" seconds 1 $((600 + n)) '/^injected [1-9][0-9]* faults in / { n = $5 }' \
+      check "$n" seconds 1 $((600 + n)) "$chaos_seconds" \
         env NEMESIS_SEED="$seed" NEMESIS_SECONDS="$n" "${cargo_test[@]}" --test nemesis -- nemesis --exact
       ;;
     payments)
       n=$SOAK_PAYMENTS
-      check "$n" orders 1 $((600 + n)) '/^[0-9]+ payments of [0-9]+ orders/ { n = $4 }' \
+      check "$n" orders 1 $((600 + n)) "$paid_orders" \
         env NEMESIS_SEED="$seed" PAYMENTS="$n" "${cargo_test[@]}" --test nemesis -- payments_are_made_once --exact
+      ;;
+    client-chaos)
+      n=$SOAK_CLIENT_CHAOS_SECONDS
+      check "$n" seconds 1 $((600 + n)) "$chaos_seconds" \
+        env NEMESIS_SEED="$seed" NEMESIS_SECONDS="$n" clients/conformance/run.sh workload
+      ;;
+    client-payments)
+      n=$SOAK_CLIENT_PAYMENTS
+      check "$n" orders 1 $((600 + n)) "$paid_orders" \
+        env NEMESIS_SEED="$seed" PAYMENTS="$n" clients/conformance/run.sh payments
       ;;
     stress)
       check 5 protocols 1 600 '/^[a-z_]+: all checks passed$/ { n++ }' \

@@ -204,15 +204,18 @@ async fn pause_worker(harness: &Harness, rng: &mut TestRng) {
     if let Some(worker) = harness.workers.lock().get_mut(&endpoint) {
         worker.pause();
     }
+    harness.signal_agent(endpoint, Signal::STOP);
     // Leases last 1.5 to 3 s, so the pause may or may not exceed them.
     sleep(rng.millis(200, 7_000)).await;
     if let Some(worker) = harness.workers.lock().get_mut(&endpoint) {
         worker.resume();
     }
+    harness.signal_agent(endpoint, Signal::CONT);
 }
 
 async fn kill_worker(harness: &Harness, rng: &mut TestRng) {
     let endpoint = *rng.pick(&harness.worker_endpoints());
+    harness.signal_agent(endpoint, Signal::KILL);
     let worker = harness.workers.lock().remove(&endpoint);
     if let Some(worker) = worker {
         worker.kill();

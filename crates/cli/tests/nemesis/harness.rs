@@ -4,16 +4,18 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use lockkeeper_sim::{Leadership, Nanos, Observation};
 use parking_lot::Mutex;
+use rustix::process::Signal;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
 use crate::clock;
+use crate::conformance::agent::Agent;
 use crate::history::Recorder;
 use crate::proxy::{Endpoint, Net, WORKERS};
 use crate::register;
@@ -34,6 +36,8 @@ pub(crate) struct Harness {
     /// The workers, indexed by endpoint. When a worker is killed, its replacement uses the same
     /// endpoint.
     pub(crate) workers: Mutex<BTreeMap<Endpoint, WorkerProcess>>,
+    /// The agents of the conformance suite. Faults treat them like workers.
+    pub(crate) agents: Mutex<BTreeMap<Endpoint, Weak<Agent>>>,
     urls: Mutex<BTreeMap<Endpoint, String>>,
     next_worker: AtomicU32,
     next_server: AtomicU32,
@@ -84,6 +88,7 @@ impl Harness {
             net,
             servers: Mutex::new(servers),
             workers: Mutex::default(),
+            agents: Mutex::default(),
             urls: Mutex::default(),
             next_worker: AtomicU32::new(1),
             next_server: AtomicU32::new(4),
@@ -101,14 +106,20 @@ impl Harness {
         harness
     }
 
-    /// Starts a worker process on an endpoint that has no running worker.
-    pub(crate) async fn start_worker(&self, endpoint: Endpoint, rng: &mut TestRng) {
+    /// Returns the URL of an endpoint's proxies, which the first call starts.
+    pub(crate) async fn url_of(&self, endpoint: Endpoint) -> String {
         let known = self.urls.lock().get(&endpoint).cloned();
         let url = match known {
             Some(url) => url,
             None => url_for(&self.net, endpoint).await,
         };
         self.urls.lock().insert(endpoint, url.clone());
+        url
+    }
+
+    /// Starts a worker process on an endpoint that has no running worker.
+    pub(crate) async fn start_worker(&self, endpoint: Endpoint, rng: &mut TestRng) {
+        let url = self.url_of(endpoint).await;
         let number = self.next_worker.fetch_add(1, Ordering::Relaxed);
         let register = self.directory.join("register");
         // An election across data centres takes longer than the short leases.
@@ -164,7 +175,14 @@ impl Harness {
     }
 
     pub(crate) fn worker_endpoints(&self) -> Vec<Endpoint> {
-        self.workers.lock().keys().copied().collect()
+        self.workers.lock().keys().chain(self.agents.lock().keys()).copied().collect()
+    }
+
+    /// Sends a signal to the agent at `endpoint`, if there is one.
+    pub(crate) fn signal_agent(&self, endpoint: Endpoint, signal: Signal) {
+        if let Some(agent) = self.agents.lock().get(&endpoint).and_then(Weak::upgrade) {
+            agent.signal(signal);
+        }
     }
 
     /// Waits for a leader, and records a violation if none is elected in time.

@@ -3,10 +3,11 @@
 //! checkers of `lockkeeper-sim` verify the clients' observations.
 //!
 //! ```text
-//! cargo test -p lockkeeper-cli --test nemesis            # all tests, with short durations
+//! cargo test -p lockkeeper-cli --test nemesis -- NAME    # one test, with a short duration
 //! NEMESIS_SECONDS=1800 cargo test … -- nemesis           # a long run (make chaos MINUTES=30)
 //! NEMESIS_SEED=… cargo test … -- nemesis                 # repeat a fault schedule
 //! PAYMENTS=1000 cargo test … -- payments                 # full size (make payments engines)
+//! make conformance                                       # the Rust, Python and Java clients
 //! cargo test … -- --judge DIRECTORY/history              # check a saved history
 //! ```
 //!
@@ -17,11 +18,13 @@
 mod cases;
 mod checker_test;
 mod clock;
+mod conformance;
 mod faults;
 mod harness;
 mod history;
 mod partitions;
 mod payment_stores;
+mod payment_table;
 mod payments;
 mod proxy;
 mod register;
@@ -80,11 +83,38 @@ const RUNS: [(&str, Run); 22] = [
     ("op_1_server_without_quorum_is_live_but_not_ready", run!(cases::op_1)),
 ];
 
+/// Lists tests of the conformance suite, each named by the path of its function.
+macro_rules! conformance {
+    ($($module:ident::$test:ident,)*) => {
+        &[$((concat!("conformance::", stringify!($module), "::", stringify!($test)), run!(conformance::$module::$test)),)*]
+    };
+}
+
+const CONFORMANCE: &[(&str, Run)] = conformance![
+    locks::modes_and_errors,
+    locks::languages_share_one_fifo_queue,
+    locks::cancellation_racing_a_grant_leaks_no_lock,
+    locks::revocation,
+    locks::leader_election,
+    outages::holds_and_queue_positions_survive_killed_leaders,
+    outages::requests_with_lost_replies_execute_once,
+    outages::black_holed_client_loses_its_lock_first,
+    outages::client_fails_over_from_a_black_holed_server,
+    outages::client_paused_past_its_lease_knows_that_it_lost,
+    once::inputs_and_results_match_across_languages,
+    once::records_of_the_released_client_match,
+    once::interrupted_runs_are_resolved_in_another_language,
+    once::scheduled_job_runs_once_across_languages,
+    workload::random_faults,
+    payments::payments,
+];
+
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match &arguments[..] {
         [flag] if flag == "--worker" => worker::run(),
         [flag] if flag == "--payer" => payments::pay(),
+        [flag] if flag == "--agent" => conformance::rust_agent::run(),
         [flag, path] if flag == "--judge" => report::check_file(Path::new(path)),
         _ => return run_all(&arguments),
     }
@@ -105,7 +135,7 @@ fn run_all(arguments: &[String]) -> ExitCode {
         names.is_empty()
             || names.iter().any(|name| run == *name || !is_exact && run.contains(name.as_str()))
     };
-    let selected = RUNS.iter().filter(|(name, _)| is_selected(name));
+    let selected = RUNS.iter().chain(CONFORMANCE).filter(|(name, _)| is_selected(name));
     if has("--list") {
         selected.for_each(|(name, _)| println!("{name}: test"));
         return ExitCode::SUCCESS;

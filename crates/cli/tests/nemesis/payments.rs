@@ -1,9 +1,8 @@
 //! Tests that each order is paid exactly once, although it is delivered three times to workers that
 //! are killed, paused and partitioned.
 //!
-//! Each payer process follows `docs/concepts/once.md` and handles several orders concurrently. The
-//! payments table has no unique key, so duplicate payments are visible. A payer reports its
-//! attempts and any interruptions on standard output, one per line.
+//! Each payer process follows `docs/concepts/once.md` and handles several orders concurrently. A
+//! payer reports its attempts and any interruptions on standard output, one per line.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
@@ -12,8 +11,7 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockkeeper::views::OnceState;
-use lockkeeper::{Begun, Client, Error, Lease};
+use lockkeeper::{Begun, Client, Error};
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::mpsc;
@@ -21,6 +19,7 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::NoTls;
 
 use crate::payment_stores::Store;
+use crate::payment_table::{self, Attempts, charge, find};
 use crate::postgres::Postgres;
 use crate::proxy::{Endpoint, WORKERS};
 use crate::rng::TestRng;
@@ -47,10 +46,7 @@ struct Progress {
     settled: usize,
     /// The orders that a payer has started but not settled.
     paying: BTreeSet<(Endpoint, u64)>,
-    /// For each order, the fencing tokens of the started attempts.
-    begun: BTreeMap<u64, BTreeSet<u64>>,
-    /// For each order, the fencing tokens of the attempts that were reported as interrupted.
-    shown: BTreeMap<u64, BTreeSet<u64>>,
+    attempts: Attempts,
 }
 
 struct Payer {
@@ -85,10 +81,7 @@ async fn payments_in(store: Store, mut rng: TestRng, time_limit: Duration) {
         std::env::var("PAYMENTS").map_or(100, |text| text.parse().expect("not a number"));
     println!("{orders} orders");
     let postgres = Postgres::start();
-    postgres.install();
-    let database = postgres.connect().await;
-    let table = "CREATE TABLE payments (order_id bigint NOT NULL, token bigint NOT NULL)";
-    database.batch_execute(table).await.expect("failed to create the table");
+    let database = payment_table::create(&postgres).await;
 
     let progress = Arc::new(Mutex::new(Progress::default()));
     let mut payers = Vec::new();
@@ -129,7 +122,7 @@ async fn payments_in(store: Store, mut rng: TestRng, time_limit: Duration) {
     }
     payers.into_iter().for_each(|(payer, _)| payer.finish());
     let progress = std::mem::take(&mut *progress.lock());
-    check(&progress, orders, &database, &store).await;
+    payment_table::check(&progress.attempts, orders, &database, &store.operator().await).await;
     store.stop();
 }
 
@@ -183,30 +176,6 @@ async fn inject_fault(
         _ => store.disrupt(duration).await,
     }
     Vec::new()
-}
-
-async fn check(progress: &Progress, orders: u64, database: &tokio_postgres::Client, store: &Store) {
-    let count = "SELECT count(*), count(DISTINCT order_id) FROM payments";
-    let row = database.query_one(count, &[]).await.expect("failed to count payments");
-    let (paid, distinct): (i64, i64) = (row.get(0), row.get(1));
-    let client = store.operator().await;
-    let mut interruptions = 0;
-    for order in 1..=orders {
-        let name = format!("charge/{order}");
-        let record =
-            client.admin().get_once(&name).await.expect("query failed").expect("no record");
-        assert_eq!(record.state, OnceState::Done, "{record:?}");
-        let shown = progress.shown.get(&order).cloned().unwrap_or_default();
-        interruptions += shown.len();
-        for token in &progress.begun[&order] {
-            let is_known = shown.contains(token) || record.attempts == [*token];
-            assert!(is_known, "order {order}: attempt {token} was never reported: {record:?}");
-        }
-    }
-    println!("{paid} payments of {distinct} orders; {interruptions} interruptions were reported");
-    let all = i64::try_from(orders).expect("too many orders");
-    assert_eq!((paid, distinct), (all, all));
-    assert!(interruptions > 0, "no attempt was interrupted, so recovery was not tested");
 }
 
 impl Payer {
@@ -275,9 +244,9 @@ impl Progress {
         match kind {
             "begun" => {
                 self.paying.insert((endpoint, order));
-                self.begun.entry(order).or_default().insert(token);
+                self.attempts.begun.entry(order).or_default().insert(token);
             }
-            "shown" => drop(self.shown.entry(order).or_default().insert(token)),
+            "shown" => drop(self.attempts.shown.entry(order).or_default().insert(token)),
             _ => {
                 self.paying.remove(&(endpoint, order));
                 let open = self.open.entry(endpoint).or_default();
@@ -354,7 +323,7 @@ async fn pay_once(
     database: &mut tokio_postgres::Client,
     order: u64,
 ) -> Result<i64, Error> {
-    let request = client.once(format!("charge/{order}")).input(&order);
+    let request = client.once(payment_table::key(order)).input(&order);
     let attempt = match request.begin().await? {
         Begun::Done(receipt) => return Ok(receipt),
         Begun::Now(attempt) => attempt,
@@ -371,41 +340,8 @@ async fn pay_once(
         }
     };
     emit("begun", order, attempt.token());
-    let paid = attempt.run(|lease| charge(database, order, lease)).await?;
+    let paid = attempt.run(|lease| charge(database, order, lease.token())).await?;
     let receipt = paid.map_err(|error| Error::Unknown { message: error.to_string() })?;
     attempt.done(&receipt).await?;
     Ok(receipt)
 }
-
-/// Inserts a payment in a slow, fenced transaction. Dropping the future before the commit rolls the
-/// transaction back.
-async fn charge(
-    database: &mut tokio_postgres::Client,
-    order: u64,
-    lease: Lease,
-) -> Result<i64, tokio_postgres::Error> {
-    let (order, token) = (order as i64, lease.token() as i64);
-    let paying = database.transaction().await?;
-    paying.execute(FENCE, &[&order.to_string(), &token]).await?;
-    sleep(Duration::from_millis(20)).await;
-    paying.execute("INSERT INTO payments VALUES ($1, $2)", &[&order, &token]).await?;
-    paying.commit().await?;
-    // Leave a window in which the payment is committed but its result is not yet stored.
-    sleep(Duration::from_millis(20)).await;
-    Ok(token)
-}
-
-/// Uses the fence to block writes from all earlier attempts. Then returns the order's payment if
-/// there is one.
-async fn find(
-    database: &tokio_postgres::Client,
-    order: u64,
-    token: u64,
-) -> Result<Option<i64>, tokio_postgres::Error> {
-    let (order, token) = (order as i64, token as i64);
-    database.execute(FENCE, &[&order.to_string(), &token]).await?;
-    let find = "SELECT token FROM payments WHERE order_id = $1";
-    Ok(database.query_opt(find, &[&order]).await?.map(|row| row.get(0)))
-}
-
-const FENCE: &str = "SELECT lockkeeper_fence('order/' || $1, $2)";

@@ -9,7 +9,6 @@ use lockkeeper_sim::checker::check_all;
 use lockkeeper_sim::history::TreeObservation;
 use lockkeeper_sim::{Attempt, History, Nanos, Observation, recipe};
 
-use crate::checker_test;
 use crate::clock::span;
 use crate::harness::Harness;
 use crate::history::{parse_line, to_line};
@@ -18,25 +17,20 @@ use crate::history::{parse_line, to_line};
 /// longest worker lease, with a margin for busy machines.
 pub(crate) const BOUND: Nanos = 12_000_000_000;
 
-/// Checks the run's history. `stalls` is how long the host was stalled after the last fault. If
-/// there is a violation, saves the history to a file and panics with a message that gives its
-/// location.
-pub(crate) fn check(harness: &Harness, znodes: usize, seed: u64, stalls: Duration) {
+/// Checks and returns the run's history. `stalls` is how long the host was stalled after the last
+/// fault. If there is a violation, saves the history to a file and panics with a message that gives
+/// its location.
+pub(crate) fn check(harness: &Harness, seed: u64, stalls: Duration) -> History {
     let mut history = harness.recorder.history(harness.begun);
     history.leaders.clone_from(&harness.leaders.lock());
     history.bound = Some(BOUND + Nanos::try_from(stalls.as_nanos()).unwrap_or(0));
     let found = check_all(&history);
     let stats = Stats::of(&history);
     print_summary(&history, &stats, harness);
-    println!("{znodes:6} znodes, identical on all servers");
     let mut violations = harness.violations.lock().clone();
     violations.extend(found.iter().map(ToString::to_string));
-    if stats.zookeeper_acquisitions == 0 {
-        violations.push("no ZooKeeper client ever held a lock".to_owned());
-    }
     if violations.is_empty() {
-        checker_test::run(&history);
-        return;
+        return history;
     }
     let lines = history.observed.iter().map(|entry| to_line(entry.at, &entry.observed) + "\n");
     let kept = harness.directory.join("history");

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use crate::checker_test;
 use crate::faults::Fault;
 use crate::harness::Harness;
 use crate::proxy::{Endpoint, WORKERS, ZOOKEEPER_WORKERS};
@@ -18,13 +19,13 @@ use crate::sites::Sites;
 use crate::zookeeper;
 
 /// Reads an integer from the environment variable `name`, if it is set.
-fn env_number(name: &str) -> Option<u64> {
+pub(crate) fn env_number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a whole number")))
 }
 
 /// Returns and prints `NEMESIS_SEED`, or a new seed if the variable is not set.
-fn seed() -> u64 {
+pub(crate) fn seed() -> u64 {
     let fresh = || crate::clock::now() ^ (u64::from(std::process::id()) << 40);
     let seed = env_number("NEMESIS_SEED").unwrap_or_else(fresh);
     println!("NEMESIS_SEED={seed}");
@@ -62,7 +63,7 @@ pub(crate) async fn datacentres() {
 }
 
 /// Injects random faults for the given number of seconds. `NEMESIS_SECONDS` overrides the duration.
-async fn inject_faults(harness: &Arc<Harness>, seconds: u64, rng: &mut TestRng) {
+pub(crate) async fn inject_faults(harness: &Arc<Harness>, seconds: u64, rng: &mut TestRng) {
     let length = Duration::from_secs(env_number("NEMESIS_SECONDS").unwrap_or(seconds));
     // Let the workers start first, because faults without load reveal little.
     sleep(Duration::from_secs(1)).await;
@@ -123,13 +124,17 @@ pub(crate) async fn finish(harness: &Harness, seed: u64) {
     let stalls = run_fault_free_phase(harness).await;
     harness.finish();
     let znodes = zookeeper::compare_trees(harness).await;
-    report::check(harness, znodes, seed, stalls);
+    println!("{znodes:6} znodes, identical on all servers");
+    let history = report::check(harness, seed, stalls);
+    let recipe_holds = report::Stats::of(&history).zookeeper_acquisitions;
+    assert!(recipe_holds > 0, "no ZooKeeper client ever held a lock with NEMESIS_SEED={seed}");
+    checker_test::run(&history);
 }
 
 /// Waits for [`FAULT_FREE_PHASE`], plus any time during which the host's CPU or disk was stalled.
 /// Returns the stall time. It is added to the liveness timeout, because the servers cannot make
 /// progress during a stall.
-async fn run_fault_free_phase(harness: &Harness) -> Duration {
+pub(crate) async fn run_fault_free_phase(harness: &Harness) -> Duration {
     const STALL: Duration = Duration::from_millis(500);
     const STALLS_MAX: Duration = Duration::from_secs(60);
 

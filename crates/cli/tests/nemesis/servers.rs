@@ -23,7 +23,7 @@ use crate::proxy::{Endpoint, Net, WORKERS, ZOOKEEPER_WORKERS};
 use crate::sites;
 use crate::workers::signal;
 
-const LOCKKEEPER: &str = env!("CARGO_BIN_EXE_lockkeeper");
+pub(crate) const LOCKKEEPER: &str = env!("CARGO_BIN_EXE_lockkeeper");
 
 /// The path of Debian's libfaketime, which offsets a process's wall clock.
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";

@@ -270,7 +270,7 @@ impl Session {
     /// Acquires and releases locks until the session ends. Returns any guard that is still held.
     async fn work(&self, mut rng: TestRng) -> Option<(Attempt, Guard)> {
         while !self.is_over() {
-            let (lock, mode) = self.choose(&mut rng);
+            let (lock, mode) = choose_lock(&mut rng);
             let attempt = self.worker.attempt();
             if let Some(guard) = self.acquire(attempt, lock, mode, &mut rng).await
                 && let Some(left) = self.hold(attempt, guard, lock, mode, &mut rng).await
@@ -280,17 +280,6 @@ impl Session {
             sleep(rng.millis(0, 60)).await;
         }
         None
-    }
-
-    fn choose(&self, rng: &mut TestRng) -> (&'static str, Mode) {
-        match rng.below(10) {
-            0..=4 => (*rng.pick(&EXCLUSIVE), Mode::Exclusive),
-            5..=6 => (*rng.pick(&EXCLUSIVE), Mode::Shared),
-            _ => {
-                let take = if rng.percent(75) { 1 } else { 2 };
-                (*rng.pick(&SEMAPHORES), Mode::Permits { take, of: PERMITS })
-            }
-        }
     }
 
     async fn acquire(
@@ -380,12 +369,7 @@ impl Session {
         mode: Mode,
         rng: &mut TestRng,
     ) -> Option<Guard> {
-        let length = match rng.below(100) {
-            0..=69 => rng.millis(0, 15),
-            70..=94 => rng.millis(15, 250),
-            _ => rng.millis(500, 2_500),
-        };
-        let until = tokio::time::Instant::now() + length;
+        let until = tokio::time::Instant::now() + hold_time(rng);
         let listens = rng.percent(80);
         loop {
             if guard.check().is_err() {
@@ -459,6 +443,27 @@ impl Session {
             let lock = lock.to_owned();
             emit(clock::now(), &Observation::LockRead { lock, requested_at, holders, waiters });
         }
+    }
+}
+
+/// Picks the lock and the mode of a request.
+pub(crate) fn choose_lock(rng: &mut TestRng) -> (&'static str, Mode) {
+    match rng.below(10) {
+        0..=4 => (*rng.pick(&EXCLUSIVE), Mode::Exclusive),
+        5..=6 => (*rng.pick(&EXCLUSIVE), Mode::Shared),
+        _ => {
+            let take = if rng.percent(75) { 1 } else { 2 };
+            (*rng.pick(&SEMAPHORES), Mode::Permits { take, of: PERMITS })
+        }
+    }
+}
+
+/// Picks the length of a critical section.
+pub(crate) fn hold_time(rng: &mut TestRng) -> Duration {
+    match rng.below(100) {
+        0..=69 => rng.millis(0, 15),
+        70..=94 => rng.millis(15, 250),
+        _ => rng.millis(500, 2_500),
     }
 }
 

@@ -1,0 +1,154 @@
+//! Conformance tests of run-once jobs across languages and releases.
+
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use futures_util::future::join_all;
+use jiff::{SignedDuration, Timestamp};
+use serde_json::{Value, json};
+
+use super::agent::Call;
+use super::{LONG_TTL, Subject, finish, start};
+use crate::servers::{LOCKKEEPER, listener, peer_listener, run};
+
+/// Returns the values of the encoding's test vectors.
+fn vectors() -> Vec<Value> {
+    let lines = include_str!("../../../../lockkeeper/testdata/once-inputs.jsonl").lines();
+    let parse = |text: &str| serde_json::from_str::<Value>(text).expect("invalid vector");
+    lines.map(|line| parse(parse(line)["json"].as_str().expect("invalid vector"))).collect()
+}
+
+async fn connect_all(subjects: &[Subject]) -> Vec<Call> {
+    join_all(subjects.iter().map(|subject| subject.connect(LONG_TTL))).await
+}
+
+/// Runs a job that must not have run before, and stores `result`.
+async fn store(client: &Call, job: Value, result: &Value) {
+    let mut once = client.then("once", job);
+    once.expect("work").await;
+    once.then("answer", json!({ "value": result }));
+    once.expect("result").await;
+}
+
+/// Requests a completed job, and checks its result. Comparing the text distinguishes 0.0 and -0.0.
+async fn replay(client: &Call, job: Value, result: &Value) {
+    let mut once = client.then("once", job);
+    assert_eq!(once.expect("result").await.value.to_string(), result.to_string(), "{once:?}");
+}
+
+/// Replays the record of one vector, and checks that a different input is rejected.
+async fn check_record(client: &Call, key: &str, value: &Value) {
+    replay(client, json!({ "key": key, "input": value }), value).await;
+    let other = json!({ "key": key, "input": [value] });
+    client.then("once", other).expect_error("LK-OTHER-INPUT").await;
+}
+
+pub(crate) async fn inputs_and_results_match_across_languages() {
+    let subjects = start("encoding").await;
+    let (clients, vectors) = (connect_all(&subjects).await, vectors());
+    for (subject, writer) in subjects.iter().zip(&clients) {
+        join_all(vectors.iter().enumerate().map(async |(index, value)| {
+            let key = format!("{}/{index}", subject.lock);
+            store(writer, json!({ "key": key, "input": value }), value).await;
+            for reader in &clients {
+                check_record(reader, &key, value).await;
+            }
+        }))
+        .await;
+    }
+    finish(&subjects).await;
+}
+
+/// A server that is killed on drop.
+struct Server(Child);
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        drop((self.0.kill(), self.0.wait()));
+    }
+}
+
+/// `compat/released/add-once.sh` created the data directory with the released client and server.
+pub(crate) async fn records_of_the_released_client_match() {
+    const ID: u32 = 9;
+    let subjects = start("released").await;
+    let directory = subjects[0].harness.directory.to_str().expect("the path is not UTF-8");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let archive = root.join("compat/released/51a58a4/once.tar.gz").display().to_string();
+    run("tar", &["-C", directory, "-xzf", &archive]).expect("failed to unpack the records");
+    let server = Command::new(LOCKKEEPER)
+        .args(["server", "--id", "1", "--data-dir", &format!("{directory}/once")])
+        .args(["--listen", &listener(ID).to_string()])
+        .args(["--listen-peer", &peer_listener(ID).to_string()])
+        .stderr(Stdio::null())
+        .spawn();
+    let server = Server(server.expect("failed to start the server"));
+    let url = format!("lockkeeper://{}", listener(ID));
+    join_all(subjects.iter().map(async |subject| {
+        let mut client = subject.agent.connect_to(&url, LONG_TTL);
+        client.expect("ok").await;
+        for (index, value) in vectors().iter().enumerate() {
+            check_record(&client, &format!("vector/{index}"), value).await;
+        }
+        let order =
+            json!({ "id": 7, "rate": f64::from(0.1_f32), "note": null, "tags": ["a", "b"] });
+        check_record(&client, "struct", &order).await;
+        client.then("close", json!({})).expect("ok").await;
+    }))
+    .await;
+    drop(server);
+    finish(&subjects).await;
+}
+
+pub(crate) async fn interrupted_runs_are_resolved_in_another_language() {
+    let subjects = start("interrupted").await;
+    let clients = connect_all(&subjects).await;
+    for (index, first) in clients.iter().enumerate() {
+        let second = &clients[(index + 1) % clients.len()];
+        for (way, had_effect) in [("fail", true), ("fail", false), ("cancel", false)] {
+            let key = format!("job/{index}/{way}/{had_effect}");
+            let mut failed = first.then("once", json!({ "key": key }));
+            let token = failed.expect("work").await.token;
+            if way == "fail" {
+                failed.then("answer", json!({ "fail": true }));
+                failed.expect_error("FAILED").await;
+            } else {
+                failed.cancel();
+                failed.expect("cancelled").await;
+            }
+            second.then("once", json!({ "key": key })).expect_error("LK-ONCE-INTERRUPTED").await;
+
+            let mut once = second.then("once", json!({ "key": key, "resolve": true }));
+            let resolve = once.expect("resolve").await;
+            assert!(resolve.attempts == [token] && resolve.token > token, "{once:?}: {resolve:?}");
+            if !had_effect {
+                once.then("answer", json!({}));
+                once.expect("work").await;
+            }
+            once.then("answer", json!({ "value": "receipt" }));
+            assert_eq!(once.expect("result").await.value, "receipt");
+            replay(first, json!({ "key": key }), &json!("receipt")).await;
+        }
+    }
+    finish(&subjects).await;
+}
+
+pub(crate) async fn scheduled_job_runs_once_across_languages() {
+    let subjects = start("schedule").await;
+    let clients = connect_all(&subjects).await;
+    // The job is due every day, three hours before the current time.
+    let due = Timestamp::now() - SignedDuration::from_hours(3);
+    let due = due.in_tz("Asia/Kathmandu").expect("the time zone database is missing");
+    let (minute, hour) = (due.minute(), due.hour());
+    for (index, first) in clients.iter().enumerate() {
+        let job = |schedule: String| json!({ "key": format!("nightly/{index}"), "schedule": schedule, "zone": "Asia/Kathmandu" });
+        store(first, job(format!("{minute} {hour} * * *")), &json!(index)).await;
+        for client in &clients {
+            replay(client, job(format!("{minute} {hour} * * *")), &json!(index)).await;
+            replay(client, job(format!("{minute} {hour} * * sun-sat")), &json!(index)).await;
+            let other = job(format!("{minute} {} * * *", (hour + 23) % 24));
+            client.then("once", other).expect_error("LK-OTHER-SCHEDULE").await;
+        }
+    }
+    finish(&subjects).await;
+}
