@@ -8,23 +8,23 @@ export PATH := $(TOOLS)/bin:$(PATH)
 # Suppress cargo's progress output in CI.
 QUIET := $(if $(CI),--quiet)
 
-.PHONY: test tools format script-lints script-tests lints documentation licences build tests computations zookeeper-short etcd-examples console
+.PHONY: test tools format script-lints script-tests lints documentation licences build tests computations zookeeper-short etcd-examples console clients
 
 ## Runs all required checks. Takes up to 15 minutes on 2 cores from a fresh clone. CPU-bound tests
 ## run at low priority, in parallel with the tests that wait for servers.
 test: tools
 	@$(MAKE) --no-print-directory format script-lints lints documentation licences build
-	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target CLIENTS_AFTER=tests computations tests zookeeper-short etcd-examples console script-tests
+	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target CLIENTS_AFTER=tests computations tests zookeeper-short etcd-examples console clients script-tests
 
 ## Installs cargo-nextest, cargo-deny, ShellCheck, PostgreSQL, etcd, ZooKeeper, iproute2,
-## libfaketime and Chromium if they are missing.
+## libfaketime, Chromium and Maven if they are missing.
 tools:
 	@.ci/tools $(TOOLS)
 	@.ci/shellcheck $(TOOLS)
 	@.ci/postgres
 	@.ci/etcd $(TOOLS)
 	@.ci/zookeeper
-	@$(MAKE) --no-print-directory packages PACKAGES="ip:iproute2 faketime:faketime chromium:chromium"
+	@$(MAKE) --no-print-directory packages PACKAGES="ip:iproute2 faketime:faketime chromium:chromium mvn:maven"
 
 format:
 	@printf '\n=== format\n'
@@ -33,7 +33,8 @@ format:
 # Add new scripts outside scripts/ to this list.
 LINTED_SCRIPTS := $(shell find scripts -name '*.sh') .ci/shellcheck examples/actix/run.sh \
 	compat/released/build.sh compat/released/add-records.sh compat/kubernetes/run.sh compat/cron/run.sh \
-	compat/engines/clients.sh bench/console.sh \
+	compat/engines/clients.sh bench/console.sh compat/released/add-once.sh \
+	bench/clients/run.sh examples/spring-batch/run.sh $(wildcard clients/*/*.sh) \
 	$(wildcard compat/console/*.sh compat/monitoring/*.sh) \
 	$(wildcard compat/etcd/*.sh compat/etcd/*/run.sh compat/consul/*.sh compat/consul/*/run.sh)
 script-lints:
@@ -61,6 +62,7 @@ documentation:
 licences:
 	@printf '\n=== licences, bans, sources\n'
 	@cargo deny --locked check licenses bans sources
+	@cargo deny --locked --manifest-path clients/python/Cargo.toml --log-level error check licenses bans sources
 
 # Always select the whole workspace. Selecting one package can change the features of its
 # dependencies, which forces a rebuild.
@@ -114,10 +116,22 @@ console: | $(CLIENTS_AFTER)
 	@printf "\n=== console\n"
 	@compat/console/run.sh $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper)
 
+## Lints and tests the Python and Java clients, their guides and their examples, and runs the
+## conformance tests that have no random faults.
+clients: program := $(abspath $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper))
+clients: | $(CLIENTS_AFTER)
+	@printf "\n=== Python and Java clients\n"
+	@clients/python/check.sh $(program)
+	@clients/java/check.sh $(program)
+	@clients/java/quickstart.sh $(program)
+	@examples/spring-batch/run.sh $(program)
+	@clients/conformance/lint.sh
+	@clients/conformance/run.sh locks outages once
+
 # --- Long-running tests ---------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl consul
-LONG := soak proof hunt core-hunt chaos crash-loop payments stress engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load
+LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install stress engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load
 .PHONY: all packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%) pgo
 
 ## Runs every suite, continuing after failures. Requires root and takes a night.
@@ -175,6 +189,12 @@ crash-loop: packages
 payments:
 	PAYMENTS=1000 $(NEMESIS) payments_are_made_once --exact
 
+## Runs the whole conformance suite on the Rust, Python and Java clients, including random faults and
+## 1,000 payments. Run after changing a client.
+## Usage: make conformance [NEMESIS_SEED=…] [NEMESIS_SECONDS=300]
+conformance: tools packages
+	PAYMENTS=1000 clients/conformance/run.sh
+
 # The following targets test LOCKKEEPER_BIN if it is set, and otherwise build a release binary.
 SERVER_BIN := $(abspath $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/release/lockkeeper))
 .PHONY: server-bin
@@ -187,6 +207,10 @@ server-bin:
 ## Usage: make stress [PROTOCOL=native|zookeeper|etcd_grpc|etcd_json|consul] [STRESS_SEED=…]
 stress: server-bin
 	LOCKKEEPER_BIN=$(SERVER_BIN) $(CARGO_TEST) --test stress -- --nocapture --test-threads=1 $(PROTOCOL)
+
+## Installs the Python client from a git URL of the last commit, and runs its quick start.
+python-git-install: server-bin
+	clients/python/git-install.sh $(SERVER_BIN)
 
 ## Runs the documented crontab line under Debian's cron on two hosts against 3 TLS servers, with a
 ## partition. Requires root. Run after changing schedules or the client configuration.
@@ -320,10 +344,10 @@ growth:
 		PROGRAMS="$$released $(TARGET_DIR)/release/lockkeeper" bench/growth.sh
 
 ZOOKEEPER_LOAD := zookeeper-load zookeeper-handover zookeeper-full zookeeper-stalls
-.PHONY: $(ZOOKEEPER_LOAD) etcd-load consul-load console-load
+.PHONY: $(ZOOKEEPER_LOAD) etcd-load consul-load console-load clients-load
 
 ## Runs all of the following benchmarks, for docs/reference/performance.md.
-load: $(ZOOKEEPER_LOAD) etcd-load consul-load console-load
+load: $(ZOOKEEPER_LOAD) etcd-load consul-load console-load clients-load
 
 ## Benchmarks etcd 3.6 and Lockkeeper with etcd's Go client, each on 3 durable servers.
 ## Usage: make etcd-load [LOAD="-run mutex -runs 3"]
@@ -337,6 +361,11 @@ etcd-load:
 consul-load: server-bin
 	compat/engines/build.sh $(ENGINES) consul
 	cd bench/consul && go run . $(LOAD) $(ENGINES)/bin/consul $(SERVER_BIN)
+
+## Benchmarks the Python and Java clients against kazoo and Curator on Apache ZooKeeper.
+## Usage: make clients-load [RUNS=5] [DURATION=3]
+clients-load: server-bin
+	bench/clients/run.sh $(SERVER_BIN)
 
 ## Measures the throughput that the lock history and ten viewers of the console cost.
 ## Usage: make console-load [RUNS=5] [HELD=100000] [LOAD="--workers 1024"]
