@@ -33,6 +33,10 @@ final class Connection {
         }
     }
 
+    private interface Step {
+        void run() throws IOException;
+    }
+
     private final Server server;
     /** The socket below TLS. Closing an SSLSocket instead could block behind a stalled write. */
     private final Closeable transport;
@@ -46,8 +50,17 @@ final class Connection {
             : new Socket(Proxy.NO_PROXY);
     }
 
-    /** Connects and authenticates within the timeout, or closes the connection. */
+    /**
+     * Connects and authenticates, or closes the connection. The timeout applies to each round trip,
+     * so that a link that is fast enough for heartbeats is also fast enough to connect.
+     */
     void open(Target target, long timeout) throws IOException {
+        within(timeout, this::connect);
+        within(timeout, () -> openStreams(target));
+        within(timeout, () -> handshake(server.endpoint().isUnix() ? null : target.token()));
+    }
+
+    private void within(long timeout, Step step) throws IOException {
         AtomicBoolean isSettled = new AtomicBoolean();
         Future<?> timer = Background.schedule(timeout, () -> {
             if (!isSettled.getAndSet(true)) {
@@ -55,8 +68,7 @@ final class Connection {
             }
         });
         try {
-            connect(target);
-            handshake(server.endpoint().isUnix() ? null : target.token());
+            step.run();
         } catch (IOException | RuntimeException error) {
             if (!isSettled.getAndSet(true)) {
                 close();
@@ -96,19 +108,25 @@ final class Connection {
         }
     }
 
-    private void connect(Target target) throws IOException {
+    private void connect() throws IOException {
         Endpoint endpoint = server.endpoint();
         if (transport instanceof SocketChannel channel) {
             channel.connect(UnixDomainSocketAddress.of(endpoint.host()));
+        } else if (transport instanceof Socket socket) {
+            socket.setTcpNoDelay(true);
+            socket.connect(new InetSocketAddress(server.address(), endpoint.port()));
+        }
+    }
+
+    private void openStreams(Target target) throws IOException {
+        if (transport instanceof SocketChannel channel) {
             reader = new FrameReader(new ChannelInput(channel));
             output = Channels.newOutputStream(channel);
             return;
         }
         Socket socket = (Socket) transport;
-        socket.setTcpNoDelay(true);
-        socket.connect(new InetSocketAddress(server.address(), endpoint.port()));
         if (target.token() != null || target.tls() != null) {
-            socket = Tls.connect(socket, endpoint, target);
+            socket = Tls.connect(socket, server.endpoint(), target);
         }
         reader = new FrameReader(socket.getInputStream());
         output = socket.getOutputStream();

@@ -9,7 +9,7 @@ import java.util.concurrent.TimeUnit;
  */
 record Settings(Servers servers, long ttl, long connectTimeout, boolean limitsAcquire, Owner owner,
         BootClock clock) {
-    /** Returns the timeout for connecting to one address, including the handshakes. */
+    /** Returns the timeout for each step of connecting to one address. */
     long dialTimeout() {
         long second = TimeUnit.SECONDS.toNanos(1);
         return Math.max(second, Math.min(12 * second, ttl / 4));

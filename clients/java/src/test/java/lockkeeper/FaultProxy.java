@@ -5,10 +5,14 @@ import java.net.InetAddress;
 import java.net.ServerSocket;
 import java.net.Socket;
 import java.time.Duration;
+import java.util.Arrays;
 import java.util.List;
 import java.util.Queue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.Executors;
+import java.util.concurrent.ScheduledExecutorService;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 
 /** A TCP proxy in front of a test server, which can delay either direction and cut connections. */
@@ -16,7 +20,11 @@ final class FaultProxy implements AutoCloseable {
     private final ServerSocket listener = new ServerSocket(0, 50, InetAddress.getLoopbackAddress());
     private final Queue<Socket> sockets = new ConcurrentLinkedQueue<>();
     private final AtomicInteger heldReplies = new AtomicInteger();
+    private final ScheduledExecutorService delayed =
+        Executors.newSingleThreadScheduledExecutor(task -> Background.thread("proxy", task));
     private volatile int serverPort;
+    private volatile long latencyMs;
+    private volatile long bytesPerSecond = Long.MAX_VALUE;
     private volatile CompletableFuture<Void> requests = CompletableFuture.completedFuture(null);
     private volatile CompletableFuture<Void> replies = CompletableFuture.completedFuture(null);
 
@@ -36,6 +44,12 @@ final class FaultProxy implements AutoCloseable {
     /** Returns how many reads from the server were delayed. */
     int heldReplies() {
         return heldReplies.get();
+    }
+
+    /** Simulates the latency and the bandwidth, in bytes per second, of the replies. */
+    void slowReplies(Duration latency, long bandwidth) {
+        latencyMs = latency.toMillis();
+        bytesPerSecond = bandwidth;
     }
 
     void holdReplies() {
@@ -69,6 +83,7 @@ final class FaultProxy implements AutoCloseable {
     @Override
     public void close() throws IOException {
         listener.close();
+        delayed.shutdown();
         cut();
     }
 
@@ -97,9 +112,20 @@ final class FaultProxy implements AutoCloseable {
                     heldReplies.incrementAndGet();
                 }
                 gate.join();
-                to.getOutputStream().write(buffer, 0, count);
+                if (isReply && count > 0) {
+                    Thread.sleep(1000L * count / bytesPerSecond);
+                }
+                if (isReply && latencyMs > 0) {
+                    byte[] bytes = Arrays.copyOf(buffer, count);
+                    delayed.schedule(() -> {
+                        to.getOutputStream().write(bytes);
+                        return null;
+                    }, latencyMs, TimeUnit.MILLISECONDS);
+                } else {
+                    to.getOutputStream().write(buffer, 0, count);
+                }
             }
-        } catch (IOException closed) {
+        } catch (IOException | InterruptedException closed) {
             // Closing both sockets passes the failure on.
         }
     }

@@ -7,6 +7,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.Random;
@@ -35,6 +36,17 @@ class TlsTest {
             }
             server.cli("access", "token", "ci", "--only");
             expectDenied(() -> Lockkeeper.connect(url));
+        }
+    }
+
+    @Test
+    void theHandshakesOfASlowLinkMayTogetherExceedTheDialTimeout() throws Exception {
+        try (var server = clusterCaServer("cluster.pem"); var proxy = new FaultProxy(server)) {
+            String token = token(tokenUrl(server, "ci", "admin"));
+            // The dial timeout is 5 s. TLS and authentication each need a round trip.
+            proxy.slowReplies(Duration.ofMillis(2_600), Long.MAX_VALUE);
+            proxy.client(Duration.ofSeconds(20)).accessToken(token)
+                .connectTimeout(TestServer.PATIENT).connect().close();
         }
     }
 
