@@ -18,6 +18,8 @@ final class Calls {
     private static final int WINDOW_MAX = 4_096;
     /** The maximum number of queries in flight. Servers accept 64. */
     private static final int QUERIES_MAX = 32;
+    /** The expected size of all responses in flight, which a heartbeat may have to wait for. */
+    private static final int QUERY_BYTES_MAX = 128 << 10;
     /** The maximum backlog for new acquires and queries. Cleanup requests are always accepted. */
     private static final int BACKLOG_MAX = 1 << 17;
 
@@ -32,6 +34,8 @@ final class Calls {
     private final Map<Long, Call> queries = new LinkedHashMap<>();
     private final Set<Call> postponed = new LinkedHashSet<>();
     private long nextNumber = 1;
+    /** The expected size of a query's response: a decaying maximum of the recent results. */
+    private int responseBytes = Json.RESULT_BYTES_MAX;
     /** The IDs of heartbeats, queries and handshakes have the highest bit set. */
     private long lastUnnumbered = Long.MIN_VALUE;
 
@@ -72,7 +76,8 @@ final class Calls {
             window.put(call.id, call);
             write(call, out);
         }
-        while (!queryBacklog.isEmpty() && queries.size() < QUERIES_MAX) {
+        while (!queryBacklog.isEmpty() && queries.size() < QUERIES_MAX
+                && queries.size() * responseBytes < QUERY_BYTES_MAX) {
             Call call = removeFirst(queryBacklog);
             call.id = unnumberedId();
             queries.put(call.id, call);
@@ -106,8 +111,12 @@ final class Calls {
     }
 
     /** Records that the server cannot process a request now. Returns whether it is pending. */
-    boolean postpone(long number, Failure why) {
-        Call call = window.get(number);
+    boolean postpone(long id, Failure why) {
+        Call call = id > 0 ? window.get(id) : queries.get(id);
+        if (call != null && call.kind == Call.Kind.QUERY && call.receiver == null) {
+            queries.remove(id);
+            return false;
+        }
         if (call != null) {
             call.postponement = why;
             postponed.add(call);
@@ -117,7 +126,11 @@ final class Calls {
 
     void answerQuery(long id, Response response) {
         Call call = queries.remove(id);
+        int size = response instanceof Response.Once once && once.result() != null
+            ? once.result().length : 0;
+        responseBytes = Math.max(size, responseBytes - responseBytes / 8);
         if (call != null) {
+            postponed.remove(call);
             deliver(call, response);
         }
     }

@@ -171,6 +171,8 @@ final class Driver {
             confirmed(id);
         } else if (id == handshakeId) {
             receiveHandshake(body);
+        } else if (isTemporary(body)) {
+            postpone(id, body);
         } else {
             calls.answerQuery(id, body);
         }
@@ -289,7 +291,14 @@ final class Driver {
         } else if (!isTemporary(body)) {
             postponements = 0;
             calls.answer(number, body);
-        } else if (calls.postpone(number, Failure.of(body))) {
+        } else {
+            postpone(number, body);
+        }
+    }
+
+    /** Sends a request again later, or to another server. */
+    private void postpone(long id, Response body) {
+        if (calls.postpone(id, Failure.of(body))) {
             if (body instanceof Response.Unavailable why && why.lacksQuorum()
                     && settings.servers().count() > 1) {
                 disconnect(Failure.of(body), true);

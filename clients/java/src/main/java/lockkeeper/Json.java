@@ -8,7 +8,7 @@ import java.lang.reflect.Type;
 
 /** Encodes the inputs and results of run-once jobs. Jackson is loaded only when they are used. */
 final class Json {
-    private static final int RESULT_BYTES_MAX = 32 << 10;
+    static final int RESULT_BYTES_MAX = 32 << 10;
 
     /** The mapper that the user supplied, or null. */
     private final ObjectMapper custom;

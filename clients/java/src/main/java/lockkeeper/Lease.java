@@ -80,7 +80,8 @@ public class Lease {
      * Verifies with a majority of the servers that the lock is still held.
      *
      * @throws LockLostException if the lock is no longer held
-     * @throws UnavailableException if the cluster cannot verify it at present
+     * @throws UnavailableException if no server can verify it within the TTL or the connect
+     *     timeout, whichever is longer
      */
     public final void confirm() throws InterruptedException {
         check();

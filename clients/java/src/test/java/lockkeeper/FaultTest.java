@@ -167,6 +167,50 @@ class FaultTest extends ServerFixture {
     }
 
     @Test
+    void queriesAreRetriedWhileAServerStops() throws Exception {
+        HeldLock lock = client.lock(name).acquire();
+        CompletableFuture<Void> stop = new CompletableFuture<>();
+        List<Task<Void>> callers = new ArrayList<>();
+        for (int index = 0; index < 16; index++) {
+            callers.add(new Task<>(() -> {
+                while (!stop.isDone()) {
+                    lock.confirm();
+                }
+                return null;
+            }));
+        }
+        for (int round = 0; round < 3; round++) {
+            lock.confirm();
+            server.restartGracefully();
+        }
+        stop.complete(null);
+        for (Task<Void> caller : callers) {
+            caller.get();
+        }
+    }
+
+    @Test
+    void aBurstOfLargeReplaysOnASlowLinkKeepsTheSession() throws Exception {
+        String result = "x".repeat(30_000);
+        for (int index = 0; index < 40; index++) {
+            other.once(name + "/" + index).run(String.class, lease -> result);
+        }
+        try (var proxy = new FaultProxy(server); var slow = proxy.client(SHORT_TTL).connect()) {
+            HeldLock witness = slow.lock(name).acquire();
+            proxy.slowReplies(Duration.ZERO, 250_000);
+            List<Task<String>> callers = new ArrayList<>();
+            for (int index = 0; index < 40; index++) {
+                OnceRequest request = slow.once(name + "/" + index);
+                callers.add(new Task<>(() -> request.run(String.class, lease -> "again")));
+            }
+            for (Task<String> caller : callers) {
+                assertEquals(result, caller.get());
+            }
+            assertTrue(witness.isHeld());
+        }
+    }
+
+    @Test
     void aSystemSuspendPastTheTtlLosesTheLockAtOnce() throws Exception {
         for (boolean hasUptime : new boolean[] {true, false}) {
             SkewedTime time = new SkewedTime(hasUptime);
