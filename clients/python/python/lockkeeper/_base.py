@@ -7,7 +7,7 @@ import sys
 import warnings
 from collections.abc import Mapping
 from datetime import datetime, timezone
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from . import _native
 from ._errors import ConfigError, LockkeeperError, LockLost, RunInterrupted, from_failure
@@ -15,8 +15,6 @@ from ._json import decode_result
 from ._log import logger, start_forwarding
 from ._options import seconds, text
 from ._types import AGAIN, Done, Duration, State, Stats
-
-T = TypeVar("T")
 
 # The delay before leader election retries after a temporary error, in seconds.
 RETRY_DELAY = 1.0
@@ -224,23 +222,6 @@ class BaseInterrupted(Owner):
             attempts=self.attempts,
             since=self.since,
         )
-
-
-class Blocks(Generic[T]):
-    """The locks of the `with` blocks that use one request, by thread or task."""
-
-    def __init__(self) -> None:
-        self._entries: list[tuple[object, T]] = []
-
-    def push(self, user: object, lock: T) -> None:
-        self._entries.append((user, lock))
-
-    def pop(self, user: object) -> T:
-        entries = self._entries.copy()
-        # A framework may leave a block in another thread or task than it entered it in.
-        entry = next((it for it in reversed(entries) if it[0] == user), entries[0])
-        self._entries.remove(entry)
-        return entry[1]
 
 
 def done_of(key: str, record: tuple[bytes | None, int | None, str, int | None]) -> Done:

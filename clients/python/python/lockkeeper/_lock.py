@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Iterator
-from typing import Any, Callable, TypeVar
+from typing import TYPE_CHECKING, Any, Callable, TypeVar
 
 from . import _native
-from ._base import RETRY_DELAY, BaseClient, BaseLease, BaseLock, Blocks, is_temporary
+from ._base import RETRY_DELAY, BaseClient, BaseLease, BaseLock, is_temporary
+from ._blocks import Block, BlockExit, Blocks
 from ._errors import Cancelled, LockBusy, LockkeeperError, LockLost
 from ._log import logger
 from ._options import check_callback
@@ -176,16 +178,30 @@ class LockRequest:
         return None
 
     def __enter__(self) -> Lock:
+        block = self._blocks.claim(self, sys._getframe().f_back)
         lock = self.acquire()
         try:
-            self._blocks.push(threading.get_ident(), lock.__enter__())
+            self._blocks.push(block, threading.get_ident(), lock.__enter__())
             return lock
         except BaseException:
             lock._hold.abandon()
             raise
 
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._blocks.pop(threading.get_ident()).__exit__(kind, error, traceback)
+    def _exit(
+        self,
+        kind: object,
+        error: BaseException | None,
+        traceback: object,
+        block: Block[Lock] | None = None,
+    ) -> None:
+        self._blocks.pop(block, threading.get_ident()).__exit__(kind, error, traceback)
+        if block is not None:
+            block.finalizer = None
+
+    if TYPE_CHECKING:
+        __exit__ = _exit
+    else:
+        __exit__ = BlockExit(_exit, release_on_drop=True)
 
     def __repr__(self) -> str:
         return f"<LockRequest {self._options['name']!r}>"

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator, Awaitable
-from typing import Any, Callable, TypeVar
+from typing import TYPE_CHECKING, Any, Callable, TypeVar
 
 from .. import _native
-from .._base import RETRY_DELAY, BaseClient, BaseLease, BaseLock, Blocks, is_temporary
+from .._base import RETRY_DELAY, BaseClient, BaseLease, BaseLock, is_temporary
+from .._blocks import Block, BlockExit, Blocks
 from .._errors import LockBusy, LockkeeperError, LockLost
 from .._log import logger
 from .._options import check_callback
@@ -165,12 +167,25 @@ class LockRequest:
                 logger.warning("%s; queueing again", error)
 
     async def __aenter__(self) -> Lock:
+        block = self._blocks.claim(self, sys._getframe().f_back)
         lock = await (await self.acquire()).__aenter__()
-        self._blocks.push(id(asyncio.current_task()), lock)
+        self._blocks.push(block, id(asyncio.current_task()), lock)
         return lock
 
-    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        await self._blocks.pop(_current_task_id()).__aexit__(kind, error, traceback)
+    async def _exit(
+        self,
+        kind: object,
+        error: BaseException | None,
+        traceback: object,
+        block: Block[Lock] | None = None,
+    ) -> None:
+        await self._blocks.pop(block, _current_task_id()).__aexit__(kind, error, traceback)
+
+    if TYPE_CHECKING:
+        __aexit__ = _exit
+    else:
+        # `async with` drops the method before it awaits the result.
+        __aexit__ = BlockExit(_exit, release_on_drop=False)
 
     def __repr__(self) -> str:
         return f"<LockRequest {self._options['name']!r}>"
