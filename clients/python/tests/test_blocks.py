@@ -81,3 +81,20 @@ def test_exception_at_the_start_of_an_exit_releases_the_lock(client, other, name
     # The lock and the traceback are still referenced.
     assert not lock.held
     assert interruption.traceback
+
+
+def test_nested_block_on_the_same_lock_is_rejected(client, other, name):
+    with client.lock(name) as lock:
+        with pytest.raises(RuntimeError, match="reenter"), lock:
+            pass
+        assert not is_free(other, name)
+
+
+def test_nested_block_on_the_same_attempt_is_rejected(client, name):
+    def work(attempt):
+        with pytest.raises(RuntimeError, match="already used"), attempt:
+            pass
+        return "stored"
+
+    assert client.once(name).run(work) == "stored"
+    assert client.once(name).begin().result == "stored"

@@ -115,6 +115,13 @@ class Owner:
     """Releases a hold when it is garbage-collected."""
 
     _hold: _native.Hold
+    _entered = False
+
+    def _mark_entered(self, advice: str) -> None:
+        """Rejects a nested block, whose exit would release the lock of the outer block."""
+        if self._entered and self._hold.open:
+            raise RuntimeError(f"{self._hold.name} is already used in a block; {advice}")
+        self._entered = True
 
     def __del__(self, is_finalizing: Any = sys.is_finalizing) -> None:
         # Ctrl-C can interrupt the constructor before it sets the attribute.

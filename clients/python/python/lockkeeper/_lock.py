@@ -81,6 +81,7 @@ class Lock(Lease, BaseLock):
         return _lock_from(self._hold.reenter())
 
     def __enter__(self) -> Lock:
+        self._mark_entered("use reenter()")
         self._check_entry()
         return self
 

@@ -46,6 +46,7 @@ class Attempt(Lease, BaseAttempt):
         wait(self._start_failure(message))
 
     def __enter__(self) -> Attempt:
+        self._mark_entered("remove the inner with statement")
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
