@@ -12,7 +12,7 @@ from ._base import RETRY_DELAY, BaseClient, BaseLease, BaseLock, is_temporary
 from ._blocks import Block, BlockExit, Blocks
 from ._errors import Cancelled, LockBusy, LockkeeperError, LockLost
 from ._log import logger
-from ._options import check_callback
+from ._options import check_callback, check_finished
 from ._types import Duration, Event, QueuePosition
 from ._wait import Cancellation, wait
 
@@ -60,7 +60,7 @@ def _events(hold: _native.Hold) -> Iterator[Event]:
 def _notify(hold: _native.Hold, callback: Callable[[Event], object]) -> None:
     for event in _events(hold):
         try:
-            callback(event)
+            check_finished("callback", callback(event))
         except Exception:
             logger.exception("a listener of %s failed", hold.name)
 
@@ -136,6 +136,8 @@ class LockRequest:
         on_wait: Callable[[QueuePosition], object] | None,
         cancel: Cancellation | None,
     ) -> None:
+        if on_wait is not None:
+            check_callback("on_wait", on_wait, allow_async=False)
         self._client = client
         self._options = options
         self._on_wait = on_wait
@@ -168,7 +170,7 @@ class LockRequest:
             leader = Leader(lock._hold, stop)
             try:
                 with lock:
-                    result = work(leader)
+                    result = check_finished("work", work(leader))
                     if leader.active:
                         return result
             except LockLost as error:

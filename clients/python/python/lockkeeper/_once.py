@@ -11,7 +11,7 @@ from ._base import BaseAttempt, BaseClient, BaseInterrupted, check_resolution, d
 from ._errors import LockkeeperError
 from ._json import encode_result
 from ._lock import Lease
-from ._options import check_callback
+from ._options import check_callback, check_finished
 from ._types import Done, QueuePosition, Resolution
 from ._wait import Cancellation, wait
 
@@ -93,6 +93,8 @@ class OnceRequest:
         on_wait: Callable[[QueuePosition], object] | None,
         cancel: Cancellation | None,
     ) -> None:
+        if on_wait is not None:
+            check_callback("on_wait", on_wait, allow_async=False)
         self._client = client
         self._options = options
         self._on_wait = on_wait
@@ -119,7 +121,7 @@ class OnceRequest:
             return begun.result
         with begun as attempt:
             attempt.check()
-            result = work(attempt)
+            result = check_finished("work", work(attempt))
             # The work may have recorded the outcome itself.
             return result if attempt.state == "released" else attempt.done(result)
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import inspect
 from datetime import timedelta
-from typing import Any, Callable, Final
+from typing import Any, Callable, Final, TypeVar
 
 from ._errors import InvalidArgument
 from ._json import plain_input
 from ._types import Duration
+
+T = TypeVar("T")
 
 
 class _NoInput:
@@ -94,11 +96,25 @@ def check_callback(name: str, function: Callable[..., object], *, allow_async: b
     """Rejects a function that cannot be called. Calling it would leave a key interrupted."""
     if not callable(function):
         raise TypeError(f"{name} must be a function, not {type(function).__name__}")
-    if not allow_async and inspect.iscoroutinefunction(function):
-        raise TypeError(f"{name} is a coroutine function; use lockkeeper.aio")
+    for code in (function, type(function).__call__):
+        if inspect.isgeneratorfunction(code) or inspect.isasyncgenfunction(code):
+            raise TypeError(f"{name} is a generator function, so a call would not run its body")
+        if not allow_async and inspect.iscoroutinefunction(code):
+            raise TypeError(f"{name} is a coroutine function; use lockkeeper.aio")
     try:
         inspect.signature(function, follow_wrapped=False).bind(None)
     except TypeError as error:
         raise TypeError(f"{name} must accept one argument: {error}") from None
     except ValueError:
         pass  # Some built-in functions have no signature.
+
+
+def check_finished(name: str, result: T) -> T:
+    """Rejects the result of a callback that has deferred its work, as a lambda or decorator can."""
+    if inspect.isawaitable(result):
+        if inspect.iscoroutine(result):
+            result.close()
+        raise TypeError(f"{name} returned an awaitable; await it, and use lockkeeper.aio")
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError(f"{name} returned a generator, which would run without the lock")
+    return result

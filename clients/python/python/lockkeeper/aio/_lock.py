@@ -12,7 +12,7 @@ from .._base import RETRY_DELAY, BaseClient, BaseLease, BaseLock, is_temporary
 from .._blocks import Block, BlockExit, Blocks
 from .._errors import LockBusy, LockkeeperError, LockLost
 from .._log import logger
-from .._options import check_callback
+from .._options import check_callback, check_finished
 from .._types import Event, QueuePosition
 from ._wait import CancelOnLoss, Opening, resolved, wait
 
@@ -129,6 +129,8 @@ class LockRequest:
         options: dict[str, Any],
         on_wait: Callable[[QueuePosition], object] | None,
     ) -> None:
+        if on_wait is not None:
+            check_callback("on_wait", on_wait, allow_async=True)
         self._client = client
         self._options = options
         self._on_wait = on_wait
@@ -157,7 +159,7 @@ class LockRequest:
             lock._cancel_on_revocation = True
             try:
                 async with lock:
-                    result = await work(Lease(lock._hold))
+                    result = check_finished("work", await work(Lease(lock._hold)))
                     if not lock.revoked:
                         return result
             except LockLost as error:

@@ -11,7 +11,7 @@ from .. import _native
 from .._base import BaseAttempt, BaseClient, BaseInterrupted, check_resolution, done_of
 from .._errors import LockkeeperError
 from .._json import encode_result
-from .._options import check_callback
+from .._options import check_callback, check_finished
 from .._types import Done, QueuePosition, Resolution
 from ._lock import Lease
 from ._wait import CancelOnLoss, resolved, wait
@@ -100,6 +100,8 @@ class OnceRequest:
         options: dict[str, Any],
         on_wait: Callable[[QueuePosition], object] | None,
     ) -> None:
+        if on_wait is not None:
+            check_callback("on_wait", on_wait, allow_async=True)
         self._client = client
         self._options = options
         self._on_wait = on_wait
@@ -123,7 +125,7 @@ class OnceRequest:
             return begun.result
         async with begun as attempt:
             attempt.check()
-            result = await resolved(work(attempt))
+            result = check_finished("work", await resolved(work(attempt)))
             # The work may have recorded the outcome itself.
             return result if attempt.state == "released" else await attempt.done(result)
 
