@@ -1,4 +1,6 @@
+import asyncio
 import json
+import pickle
 import subprocess
 import time
 from datetime import datetime, timedelta, timezone
@@ -103,8 +105,9 @@ def test_attempt_without_an_outcome_leaves_the_key_interrupted(client, name):
 
 @pytest.mark.parametrize("result", [object(), float("nan"), "x" * 40_000], ids=type)
 def test_unstorable_result_leaves_the_key_interrupted(client, name, result):
-    with pytest.raises(lockkeeper.NoResult):
+    with pytest.raises(lockkeeper.NoResult) as error:
         client.once(name).run(lambda _: result)
+    assert error.value.result is result or error.value.result == result
     with pytest.raises(lockkeeper.RunInterrupted):
         client.once(name).run(never)
 
@@ -182,3 +185,24 @@ def test_schedule_runs_once_per_time_and_can_be_changed(client, name):
         client.once(name, **yearly).run(never)
     with pytest.raises(lockkeeper.ConfigError, match="invalid schedule"):
         client.once(name, schedule="61 * * * *").run(never)
+
+
+def test_error_with_an_unpicklable_result_can_be_pickled(client, name):
+    with pytest.raises(lockkeeper.NoResult) as error:
+        client.once(name).run(lambda _: lambda: None)
+    copy = pickle.loads(pickle.dumps(error.value))
+    assert (str(copy), copy.result) == (str(error.value), None)
+
+
+def test_first_caller_receives_the_result_that_the_work_stored(server, client, name):
+    def work(attempt):
+        attempt.done((1, 2))
+
+    async def async_work(attempt):
+        await attempt.done((1, 2))
+
+    async def main():
+        async with lockkeeper.aio.connect(server.url) as client:
+            return await client.once(f"{name}/aio").run(async_work)
+
+    assert client.once(name).run(work) == asyncio.run(main()) == [1, 2]

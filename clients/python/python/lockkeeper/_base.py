@@ -157,6 +157,9 @@ class BaseLock(BaseLease, Owner):
 
 
 class BaseAttempt(BaseLease, Owner):
+    # Contains the decoded result after `done` has stored it.
+    _stored: tuple[Any, ...] = ()
+
     @property
     def interrupted(self) -> tuple[int, ...]:
         """The fencing tokens of earlier attempts with unknown outcomes, oldest first."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from datetime import datetime
 from typing import Any, Literal
 
@@ -31,6 +32,15 @@ class LockkeeperError(Exception):
 
     def __str__(self) -> str:
         return f"{super().__str__()} [{self.code}]"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        details = self.__dict__.copy()
+        try:
+            pickle.dumps(self.result)
+        except Exception:
+            # A result without a JSON form can be any object.
+            del details["result"]
+        return type(self), self.args, details
 
 
 class NotAcquired(LockkeeperError):

@@ -28,7 +28,8 @@ def encode_result(key: str, value: object) -> str:
         plain = _plain(value, "result", 0, limit_integers=False)
         return json.dumps(plain, ensure_ascii=False, separators=(",", ":"))
     except ValueError as error:
-        raise NoResult(f"job {key} completed, but its result cannot be stored: {error}") from None
+        message = f"job {key} completed, but its result cannot be stored: {error}"
+        raise NoResult(message, result=value) from None
 
 
 def decode_result(key: str, stored: bytes | None) -> Any:

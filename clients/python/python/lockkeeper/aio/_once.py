@@ -39,7 +39,8 @@ class Attempt(Lease, BaseAttempt):
 
     async def done(self, result: object = None) -> Any:
         """Stores the result as JSON of at most 32 KiB. Returns it as later callers will see it."""
-        return await _store(self._hold, result)
+        self._stored = (await _store(self._hold, result),)
+        return self._stored[0]
 
     async def undone(self) -> None:
         """Records that the attempt had no effect, so that the next caller runs the job."""
@@ -126,8 +127,10 @@ class OnceRequest:
         async with begun as attempt:
             attempt.check()
             result = check_finished("work", await resolved(work(attempt)))
-            # The work may have recorded the outcome itself.
-            return result if attempt.state == "released" else await attempt.done(result)
+            if attempt.state != "released":
+                return await attempt.done(result)
+            # The work has recorded the outcome itself.
+            return attempt._stored[0] if attempt._stored else result
 
     async def begin(self) -> Done | Attempt | Interrupted:
         """Acquires the key's lock and returns the state of the key."""
