@@ -233,3 +233,24 @@ def test_tasks_of_a_closed_loop_release_their_locks_when_collected(client, other
     until(lambda: client.stats().held == 2)
     gc.collect()
     until(lambda: is_free(other, name) and is_free(other, f"{name}/held"))
+
+
+@in_event_loop
+async def test_cancellation_during_cleanup_after_a_loss_stops_the_leader(server, client, name):
+    cleaning = asyncio.Event()
+
+    async def lead(lease):
+        if cleaning.is_set():
+            return "rejoined"
+        server.force_release(lease)
+        try:
+            await forever()
+        finally:
+            cleaning.set()
+            await forever()
+
+    election = asyncio.create_task(client.lock(name).keep_running(lead))
+    await cleaning.wait()
+    election.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await election

@@ -14,7 +14,7 @@ from .._errors import LockBusy, LockkeeperError, LockLost
 from .._log import logger
 from .._options import check_callback, check_finished
 from .._types import Event, QueuePosition
-from ._wait import CancelOnLoss, Opening, resolved, wait
+from ._wait import CancelOnLoss, Opening, preserving_cancellation, resolved, wait
 
 T = TypeVar("T")
 
@@ -155,18 +155,8 @@ class LockRequest:
         """
         check_callback("work", work, allow_async=True)
         while True:
-            lock = await self._campaign()
-            lock._cancel_on_revocation = True
-            try:
-                async with lock:
-                    result = check_finished("work", await work(Lease(lock._hold)))
-                    if not lock.revoked:
-                        return result
-            except LockLost as error:
-                # The work may have lost a different lock.
-                if lock._hold.state != "lost" and not isinstance(error, _Revoked):
-                    raise
-                logger.warning("%s; queueing again", error)
+            if finished := await preserving_cancellation(self._lead(work)):
+                return finished[0]
 
     async def __aenter__(self) -> Lock:
         block = self._blocks.claim(self, sys._getframe().f_back)
@@ -195,6 +185,22 @@ class LockRequest:
     def _acquire(self, options: dict[str, Any]) -> Awaitable[Lock]:
         call = self._client._start().acquire(options, self._on_wait is not None)
         return _lock_from(call, self._on_wait)
+
+    async def _lead(self, work: Callable[[Lease], Awaitable[T]]) -> tuple[T] | None:
+        """Runs the work once. Returns None if the lock was lost or revoked."""
+        lock = await self._campaign()
+        lock._cancel_on_revocation = True
+        try:
+            async with lock:
+                result = check_finished("work", await work(Lease(lock._hold)))
+                if not lock.revoked:
+                    return (result,)
+        except LockLost as error:
+            # The work may have lost a different lock.
+            if lock._hold.state != "lost" and not isinstance(error, _Revoked):
+                raise
+            logger.warning("%s; queueing again", error)
+        return None
 
     async def _campaign(self) -> Lock:
         """Waits for the lock, and retries after temporary errors."""

@@ -120,6 +120,18 @@ class CancelOnLoss:
         return isinstance(error, asyncio.CancelledError)
 
 
+async def preserving_cancellation(work: Awaitable[T]) -> T:
+    """Awaits work that uses `CancelOnLoss`, and keeps the caller's own cancellation distinct.
+
+    Before Python 3.11, a task does not count its cancellations, so the work needs its own task.
+    """
+    if sys.version_info >= (3, 11):
+        return await work
+    # A cancelled `gather` waits for its task, and then raises even if the task has returned.
+    (result,) = await asyncio.gather(work)
+    return result
+
+
 class Opening(Generic[Resource]):
     """A result that can be used with either `await` or `async with`."""
 
