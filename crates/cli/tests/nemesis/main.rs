@@ -86,7 +86,10 @@ const RUNS: [(&str, Run); 22] = [
 /// Lists tests of the conformance suite, each named by the path of its function.
 macro_rules! conformance {
     ($($module:ident::$test:ident,)*) => {
-        &[$((concat!("conformance::", stringify!($module), "::", stringify!($test)), run!(conformance::$module::$test)),)*]
+        &[$((
+            concat!("conformance::", stringify!($module), "::", stringify!($test)),
+            run!(conformance::$module::$test),
+        ),)*]
     };
 }
 

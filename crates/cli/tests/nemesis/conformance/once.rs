@@ -134,14 +134,16 @@ pub(crate) async fn interrupted_runs_are_resolved_in_another_language() {
 }
 
 pub(crate) async fn scheduled_job_runs_once_across_languages() {
+    const ZONE: &str = "Asia/Kathmandu";
     let subjects = start("schedule").await;
     let clients = connect_all(&subjects).await;
     // The job is due every day, three hours before the current time.
     let due = Timestamp::now() - SignedDuration::from_hours(3);
-    let due = due.in_tz("Asia/Kathmandu").expect("the time zone database is missing");
+    let due = due.in_tz(ZONE).expect("the time zone database is missing");
     let (minute, hour) = (due.minute(), due.hour());
     for (index, first) in clients.iter().enumerate() {
-        let job = |schedule: String| json!({ "key": format!("nightly/{index}"), "schedule": schedule, "zone": "Asia/Kathmandu" });
+        let key = format!("nightly/{index}");
+        let job = |schedule: String| json!({ "key": key, "schedule": schedule, "zone": ZONE });
         store(first, job(format!("{minute} {hour} * * *")), &json!(index)).await;
         for client in &clients {
             replay(client, job(format!("{minute} {hour} * * *")), &json!(index)).await;

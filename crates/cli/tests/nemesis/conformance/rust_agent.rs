@@ -42,9 +42,11 @@ pub(crate) fn run() {
             tokio::spawn(async move {
                 tokio::select! {
                     biased;
-                    done = agent.execute(id, &command) => if let Err(Failure(code, message)) = done {
-                        emit(id, "error", json!({ "code": code, "message": message }));
-                    },
+                    done = agent.execute(id, &command) => {
+                        if let Err(Failure(code, message)) = done {
+                            emit(id, "error", json!({ "code": code, "message": message }));
+                        }
+                    }
                     () = cancellation.notified() => emit(id, "cancelled", json!({})),
                 }
                 agent.cancellations.lock().remove(&id);
