@@ -3,6 +3,7 @@ package lockkeeper;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Function;
 
 /**
  * A run that this client must perform. It holds the key's lock until {@link #done}, {@link #undone}
@@ -15,13 +16,13 @@ import java.util.concurrent.atomic.AtomicBoolean;
  */
 public final class Attempt<T> extends AttemptLease implements AutoCloseable {
     private final OnceJob job;
-    private final Json json;
+    private final Function<T, byte[]> encoder;
     private final AtomicBoolean hasEnded = new AtomicBoolean();
 
-    Attempt(Hold hold, OnceJob job, Json json, List<Long> earlierAttempts) {
+    Attempt(Hold hold, OnceJob job, Function<T, byte[]> encoder, List<Long> earlierAttempts) {
         super(hold, job.times(), earlierAttempts);
         this.job = job;
-        this.json = json;
+        this.encoder = encoder;
     }
 
     /** Runs {@code work} as in {@link HeldLock#call}. Record the outcome afterwards. */
@@ -41,7 +42,7 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
      */
     public void done(T result) {
         try {
-            end(Requests.endOnceDone(hold.number, json.encode(name(), result)));
+            end(Requests.endOnceDone(hold.number, encoder.apply(result)));
         } finally {
             close();
         }

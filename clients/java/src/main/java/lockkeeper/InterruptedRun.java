@@ -3,6 +3,7 @@ package lockkeeper;
 import java.time.Instant;
 import java.util.List;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Function;
 
 /**
  * A run whose outcome is unknown. It holds the key's lock until the caller resolves the run with
@@ -13,15 +14,16 @@ import java.util.concurrent.atomic.AtomicBoolean;
  */
 public final class InterruptedRun<T> extends Lease implements AutoCloseable {
     private final OnceJob job;
-    private final Json json;
+    private final Function<T, byte[]> encoder;
     private final Interruption interruption;
     private final AtomicBoolean isResolved = new AtomicBoolean();
     private volatile Attempt<T> attempt;
 
-    InterruptedRun(Hold hold, OnceJob job, Json json, Interruption interruption) {
+    InterruptedRun(Hold hold, OnceJob job, Function<T, byte[]> encoder,
+            Interruption interruption) {
         super(hold);
         this.job = job;
-        this.json = json;
+        this.encoder = encoder;
         this.interruption = interruption;
     }
 
@@ -42,7 +44,7 @@ public final class InterruptedRun<T> extends Lease implements AutoCloseable {
 
     /** Records that the run did complete, and stores its result. See {@link Attempt#done}. */
     public void done(T result) throws InterruptedException {
-        byte[] body = Requests.endOnceDone(hold.number, json.encode(name(), result));
+        byte[] body = Requests.endOnceDone(hold.number, encoder.apply(result));
         // With REPEAT, the earlier attempts stay unresolved until the result is stored.
         begin(OnceJob.Again.REPEAT).end(body);
     }
@@ -77,7 +79,7 @@ public final class InterruptedRun<T> extends Lease implements AutoCloseable {
                 throw Failure.of(begun).exception();
             }
             hold.session.claim(hold);
-            attempt = new Attempt<>(hold, job, json, begun.attempts());
+            attempt = new Attempt<>(hold, job, encoder, begun.attempts());
             return attempt;
         } finally {
             if (attempt == null) {

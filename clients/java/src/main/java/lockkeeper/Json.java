@@ -1,8 +1,15 @@
 package lockkeeper;
 
+import com.fasterxml.jackson.core.JsonParser;
+import com.fasterxml.jackson.databind.DeserializationContext;
 import com.fasterxml.jackson.databind.DeserializationFeature;
+import com.fasterxml.jackson.databind.JavaType;
+import com.fasterxml.jackson.databind.JsonDeserializer;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
+import com.fasterxml.jackson.databind.ObjectReader;
+import com.fasterxml.jackson.databind.ObjectWriter;
+import com.fasterxml.jackson.databind.deser.DeserializationProblemHandler;
 import java.io.IOException;
 import java.lang.reflect.Type;
 
@@ -18,7 +25,35 @@ final class Json {
     }
 
     private static final class Default {
-        private static final ObjectMapper MAPPER = new ObjectMapper();
+        private static final ObjectMapper MAPPER =
+            new ObjectMapper().enable(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES);
+    }
+
+    /** Skips the properties that Jackson writes for a record's other getters, such as isEmpty. */
+    private static final class DerivedProperties extends DeserializationProblemHandler {
+        private final ObjectMapper mapper;
+
+        DerivedProperties(ObjectMapper mapper) {
+            this.mapper = mapper;
+        }
+
+        /** In the outer class, this code would make the verifier load Jackson. */
+        static ObjectReader reader(ObjectMapper mapper) {
+            return mapper.reader().withHandler(new DerivedProperties(mapper));
+        }
+
+        @Override
+        public boolean handleUnknownProperty(DeserializationContext context, JsonParser parser,
+                JsonDeserializer<?> deserializer, Object target, String name) throws IOException {
+            Class<?> type = target instanceof Class<?> given ? given : target.getClass();
+            boolean isDerived = type.isRecord() && mapper.getSerializationConfig()
+                .introspect(mapper.constructType(type)).findProperties().stream()
+                .anyMatch(property -> property.getName().equals(name));
+            if (isDerived) {
+                parser.skipChildren();
+            }
+            return isDerived;
+        }
     }
 
     byte[] digest(Object input) {
@@ -30,11 +65,11 @@ final class Json {
         }
     }
 
-    byte[] encode(String key, Object result) {
+    byte[] encode(String key, Object result, Type type) {
         byte[] bytes;
         try {
-            bytes = mapper().writeValueAsBytes(result);
-        } catch (IOException error) {
+            bytes = writer(result, type).writeValueAsBytes(result);
+        } catch (IOException | IllegalArgumentException error) {
             throw new NoResultException(key, "it cannot be serialized as JSON", error);
         }
         if (bytes.length > RESULT_BYTES_MAX) {
@@ -49,11 +84,22 @@ final class Json {
             throw new NoResultException(key, "the result has expired", null);
         }
         try {
-            return mapper().readerFor(mapper().constructType(type))
+            return DerivedProperties.reader(mapper()).forType(mapper().constructType(type))
+                .without(DeserializationFeature.ACCEPT_FLOAT_AS_INT)
                 .with(DeserializationFeature.FAIL_ON_TRAILING_TOKENS).readValue(result);
         } catch (IOException error) {
             throw new NoResultException(key, "it is not JSON of " + type.getTypeName(), error);
         }
+    }
+
+    /** Polymorphic elements get their type IDs only if the writer knows the type arguments. */
+    private ObjectWriter writer(Object result, Type type) {
+        JavaType declared = mapper().constructType(type);
+        if (result == null || !declared.hasGenericTypes()) {
+            return mapper().writer();
+        }
+        return mapper().writer().forType(declared.isContainerType() ? declared
+            : mapper().getTypeFactory().constructSpecializedType(declared, result.getClass()));
     }
 
     private ObjectMapper mapper() {

@@ -11,6 +11,7 @@ import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.TimeUnit;
 import java.util.function.Consumer;
+import java.util.function.Function;
 
 /**
  * An immutable, reusable description of a run-once job. A call acquires the lock that has the key's
@@ -234,12 +235,14 @@ public final class OnceRequest {
             begun = job.begin(hold, OnceJob.Again.SETTLED, timeLeft(start));
         }
         List<Long> attempts = begun.attempts().stream().filter(it -> !own.contains(it)).toList();
+        Function<T, byte[]> encoder = result -> json.encode(hold.name, result, type);
         return switch (begun.state()) {
             case Response.Begun.DONE ->
                 new Begun.Done<>(json.<T>decode(hold.name, OnceJob.read(hold).result(), type));
-            case Response.Begun.NOW -> new Begun.Now<>(new Attempt<>(hold, job, json, attempts));
+            case Response.Begun.NOW ->
+                new Begun.Now<>(new Attempt<>(hold, job, encoder, attempts));
             case Response.Begun.INTERRUPTED -> new Begun.Interrupted<>(new InterruptedRun<>(hold,
-                job, json,
+                job, encoder,
                 new Interruption(hold.name, hold.token, attempts,
                     Instant.ofEpochMilli(begun.sinceMs()))));
             default -> throw Failure.of(begun).exception();

@@ -5,6 +5,8 @@ import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import com.fasterxml.jackson.annotation.JsonSubTypes;
+import com.fasterxml.jackson.annotation.JsonTypeInfo;
 import com.fasterxml.jackson.core.type.TypeReference;
 import java.io.IOException;
 import java.time.Duration;
@@ -12,6 +14,7 @@ import java.time.Instant;
 import java.time.ZoneId;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
@@ -21,6 +24,18 @@ import org.junit.jupiter.api.Test;
 
 class OnceTest extends ServerFixture {
     record Receipt(String id, long cents) { }
+
+    @JsonTypeInfo(use = JsonTypeInfo.Id.NAME)
+    @JsonSubTypes(@JsonSubTypes.Type(Paid.class))
+    interface Payment { }
+
+    record Paid(long cents) implements Payment {
+        public boolean isFree() {
+            return cents == 0;
+        }
+    }
+
+    record Page<T>(T first) { }
 
     private static <T> T unexpected(Lease lease) {
         throw new AssertionError("the work of " + lease.name() + " must not run");
@@ -56,6 +71,33 @@ class OnceTest extends ServerFixture {
         assertThrows(NoResultException.class, () -> other.once(name).begin(Long.class));
         assertNull(client.once(name + "/void").run(Void.class, lease -> null));
         assertNull(other.once(name + "/void").run(Void.class, OnceTest::unexpected));
+    }
+
+    @Test
+    void polymorphicElementsAndRecordsWithGettersAreReplayed() throws Exception {
+        assertReplayed("paid", new Paid(5), new TypeReference<Paid>() { });
+        assertReplayed("list", List.of(new Paid(5)), new TypeReference<List<Payment>>() { });
+        assertReplayed("map", Map.of("a", List.of(new Paid(5))),
+            new TypeReference<Map<String, List<Payment>>>() { });
+        assertReplayed("page", new Page<>(new Paid(5)), new TypeReference<Page<Payment>>() { });
+        assertReplayed("any", List.of("a", Map.of("b", 1)), new TypeReference<List<Object>>() { });
+    }
+
+    @Test
+    void aResultOfAnotherTypeIsNeitherTruncatedNorFilledWithZeros() throws Exception {
+        List<Map<String, Object>> stored = List.of(Map.of("id", "a", "cents", 19.99),
+            Map.of("id", "a"), Map.of("id", "a", "cents", 1, "currency", "EUR"));
+        for (int index = 0; index < stored.size(); index++) {
+            Object result = stored.get(index);
+            OnceRequest request = client.once(name + "/" + index);
+            request.run(Object.class, lease -> result);
+            assertThrows(NoResultException.class, () -> request.begin(Receipt.class), "" + result);
+        }
+    }
+
+    private <T> void assertReplayed(String key, T result, TypeReference<T> type) throws Exception {
+        client.once(name + "/" + key).run(type, lease -> result);
+        assertEquals(result, other.once(name + "/" + key).run(type, OnceTest::unexpected));
     }
 
     @Test
