@@ -8,7 +8,7 @@ use std::future::{Future, pending};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, mpsc};
 use std::time::Duration;
-use std::{io, mem, thread};
+use std::{io, mem, ptr, thread};
 
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
@@ -73,7 +73,7 @@ impl Background {
         let background =
             Self { runtime: runtime.handle().clone(), exit: watch::Sender::new(false) };
         let run = move || runtime.block_on(pending::<()>());
-        thread::Builder::new().name("lockkeeper".to_owned()).spawn(run)?;
+        without_signals(|| thread::Builder::new().name("lockkeeper".to_owned()).spawn(run))?;
         Ok(current.insert(background).clone())
     }
 
@@ -106,6 +106,28 @@ impl Background {
         let _ = is_paused.recv_timeout(FORK_DELAY_MAX);
         resume
     }
+}
+
+/// Calls `spawn` with asynchronous signals blocked, so that the new thread inherits that mask.
+///
+/// Python runs signal handlers in the main thread. A signal that another thread receives does not
+/// interrupt the main thread's wait, so its handler would be delayed indefinitely.
+#[expect(unsafe_code, reason = "the standard library has no API for signal masks")]
+fn without_signals<T>(spawn: impl FnOnce() -> T) -> T {
+    // SAFETY: an all-zero `sigset_t` is valid, and all pointers refer to local variables.
+    let previous = unsafe {
+        let (mut blocked, mut previous) = (mem::zeroed(), mem::zeroed());
+        libc::sigfillset(&raw mut blocked);
+        for fault in [libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGSEGV] {
+            libc::sigdelset(&raw mut blocked, fault);
+        }
+        libc::pthread_sigmask(libc::SIG_BLOCK, &raw const blocked, &raw mut previous);
+        previous
+    };
+    let spawned = spawn();
+    // SAFETY: `previous` is a valid mask, and the last argument may be null.
+    unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &raw const previous, ptr::null_mut()) };
+    spawned
 }
 
 /// The state of a `fork` in progress.

@@ -2,9 +2,10 @@
 
 import signal
 import subprocess
+from pathlib import Path
 
 import pytest
-from support import SHORT_TTL, is_free, until
+from support import LIMIT, SHORT_TTL, is_free, until
 
 
 def test_heartbeats_continue_while_the_gil_is_held(script):
@@ -129,3 +130,30 @@ def test_exit_does_not_wait_for_an_unresponsive_server(script, proxy):
     assert holder.line() == "held"
     proxy.black_hole()
     holder.finish()
+
+
+@pytest.mark.skipif(not Path("/proc/self/task").exists(), reason="needs the Linux /proc")
+def test_signal_sent_to_a_stopped_process_interrupts_its_wait(script, client, name):
+    source = """
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+        client = lockkeeper.connect(URL)
+        with client.lock(NAME + "/held", shared=True) as lock:
+            lock.add_listener(say)
+            client.lock(NAME, on_wait=say).acquire()
+    """
+    with client.lock(name):
+        for _ in range(6):
+            waiter = script(source)
+            waiter.line()
+            until(lambda waiter=waiter: thread_states(waiter) == {"S"})
+            waiter.process.send_signal(signal.SIGSTOP)
+            until(lambda waiter=waiter: thread_states(waiter) == {"T"})
+            # The first thread that resumes receives the signal, unless it blocks the signal.
+            waiter.process.send_signal(signal.SIGTERM)
+            waiter.process.send_signal(signal.SIGCONT)
+            assert waiter.process.wait(LIMIT) == 0
+
+
+def thread_states(script):
+    threads = Path(f"/proc/{script.process.pid}/task").glob("*/stat")
+    return {stat.read_text().rpartition(") ")[2][0] for stat in threads}

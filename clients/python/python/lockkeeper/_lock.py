@@ -14,7 +14,7 @@ from ._errors import Cancelled, LockBusy, LockkeeperError, LockLost
 from ._log import logger
 from ._options import check_callback, check_finished
 from ._types import Duration, Event, QueuePosition
-from ._wait import Cancellation, wait
+from ._wait import Cancellation, background_wait, wait
 
 T = TypeVar("T")
 
@@ -36,16 +36,16 @@ class Lease(BaseLease):
 
     def events(self) -> Iterator[Event]:
         """Yields the lock's events until it is lost or released."""
-        return _events(self._hold)
+        return _events(self._hold, wait)
 
     def add_listener(self, callback: Callable[[Event], object]) -> None:
         """Calls `callback` with each event, on a new daemon thread. Exceptions are logged."""
         check_callback("callback", callback, allow_async=False)
-        name, args = "lockkeeper-listener", (self._hold, callback)
+        name, args = "lockkeeper-listener", (self._hold, callback, background_wait())
         threading.Thread(target=_notify, args=args, name=name, daemon=True).start()
 
 
-def _events(hold: _native.Hold) -> Iterator[Event]:
+def _events(hold: _native.Hold, wait: Callable[[_native.Call], Any]) -> Iterator[Event]:
     suspended = revoked = False
     while (event := wait(hold.next_event(suspended, not revoked))) != "released":
         yield Event(event)
@@ -57,8 +57,10 @@ def _events(hold: _native.Hold) -> Iterator[Event]:
             suspended = not suspended
 
 
-def _notify(hold: _native.Hold, callback: Callable[[Event], object]) -> None:
-    for event in _events(hold):
+def _notify(
+    hold: _native.Hold, callback: Callable[[Event], object], wait: Callable[[_native.Call], Any]
+) -> None:
+    for event in _events(hold, wait):
         try:
             check_finished("callback", callback(event))
         except Exception:

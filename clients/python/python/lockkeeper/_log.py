@@ -6,10 +6,11 @@ import atexit
 import contextlib
 import logging
 import threading
+from typing import Any, Callable
 
 from ._errors import Cancelled
-from ._native import Failure, Log
-from ._wait import wait
+from ._native import Call, Failure, Log
+from ._wait import background_wait
 
 logger = logging.getLogger("lockkeeper")
 
@@ -25,14 +26,15 @@ def start_forwarding() -> None:
     log = Log.open()
     if log is None:
         return
-    thread = threading.Thread(target=_forward, args=(log,), name="lockkeeper-log", daemon=True)
+    args = (log, background_wait())
+    thread = threading.Thread(target=_forward, args=args, name="lockkeeper-log", daemon=True)
     # Threads cannot be started during interpreter shutdown.
     with contextlib.suppress(RuntimeError):
         thread.start()
         _thread = thread
 
 
-def _forward(log: Log) -> None:
+def _forward(log: Log, wait: Callable[[Call], Any]) -> None:
     # A green thread survives a fork, and then gets one of these errors.
     with contextlib.suppress(Cancelled, Failure):
         while (record := wait(log.next_record())) is not None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import select
+import signal
+import threading
 import time
 from typing import Any, Callable
 
@@ -15,6 +17,8 @@ from ._types import Duration, Holder, QueuePosition
 _IDLE_MAX = 64
 # `select.poll` accepts a timeout of at most 24 days.
 _SLEEP_MAX = 86_400.0
+_FAULTS = {signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV}
+_ASYNCHRONOUS_SIGNALS = signal.valid_signals() - _FAULTS
 
 
 class _Sleeper:
@@ -135,3 +139,24 @@ def wait(
         raise
     finally:
         _restore(sleeper, cancel)
+
+
+def background_wait() -> Callable[[Call], Any]:
+    """Returns a variant of `wait` for a thread that the caller is about to start.
+
+    It blocks signals, because a signal that this thread received would not interrupt the main
+    thread, which runs the handlers. Callbacks and their subprocesses keep the original mask.
+    """
+    creator = threading.get_native_id()
+
+    def wait_without_signals(call: Call) -> Any:
+        # A green thread shares the signal mask of its creator.
+        if threading.get_native_id() == creator:
+            return wait(call)
+        previous = signal.pthread_sigmask(signal.SIG_BLOCK, _ASYNCHRONOUS_SIGNALS)
+        try:
+            return wait(call)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+
+    return wait_without_signals
