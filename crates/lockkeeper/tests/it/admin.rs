@@ -133,3 +133,34 @@ async fn extensible_admin_view_types_return_the_same_data_as_the_older_types() {
     assert_eq!((cluster.leader, cluster.servers.len()), (Some(1), 1));
     assert_eq!((cluster.silence.as_ref(), cluster.waits_for.as_ref()), (None, None));
 }
+
+#[tokio::test]
+async fn http_query_falls_back_to_an_upgraded_server() {
+    let peers = [Peer::listen().await, Peer::listen().await];
+    let both = [&peers[0], &peers[1]];
+    let client = Peer::client(&both, Peer::builder(&both)).await;
+    // The server that the client asks first is the old one.
+    let old = std::cell::Cell::new(None);
+    let serve = async |index: usize| {
+        loop {
+            let mut link = peers[index].accept().await;
+            let Some(request) = link.try_next().await else { continue };
+            old.set(old.get().or(Some(index)));
+            let response = if old.get() == Some(index) {
+                let (code, message) = (refused::Code::BadRequest, native::UNKNOWN_REQUEST.into());
+                let code = code.into();
+                response::Body::Refused(native::Refused { code, message, ..Default::default() })
+            } else {
+                response::Body::Http(native::HttpResponse { status: 200, ..Default::default() })
+            };
+            link.send(request.id, response).await;
+        }
+    };
+    let admin = client.admin();
+    tokio::select! {
+        response = soon("the response", admin.http_get("/api/v1/explain")) => {
+            assert_eq!(response.unwrap().status, 200);
+        }
+        ((), ()) = async { tokio::join!(serve(0), serve(1)) } => {}
+    }
+}

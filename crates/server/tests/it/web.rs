@@ -167,3 +167,25 @@ fn pages_show_hostile_names_as_text() {
         assert!(html.contains(encoded) && !html.contains("<script>"), "{page}: {html}");
     }
 }
+
+#[test]
+fn explanation_of_many_long_names_is_cut_to_its_size_limit() {
+    // The limit on the number of problems admits this many.
+    const LOCKS: usize = 50;
+    let server = Running::start();
+    let mut clients = Vec::new();
+    for number in 0..LOCKS {
+        // JSON doubles the length of this name.
+        let name = format!("{number}{}", "\"".repeat(1_000));
+        let (holder, token, waiter) = contend(&server, &name);
+        let unlock = json!({ "name": name, "if_token": token });
+        assert_eq!(call(&server, "POST", "unlock", &unlock).0, 200);
+        clients.push((holder, waiter));
+    }
+    let explanation = get(&server, "explain");
+    assert_eq!(explanation["problem_count"], LOCKS);
+    let problems = explanation["problems"].as_array().unwrap();
+    assert!((2..LOCKS).contains(&problems.len()));
+    // The first problem is listed whatever its size.
+    assert!(problems[1..].iter().map(|it| it.to_string().len()).sum::<usize>() <= 256 << 10);
+}
