@@ -67,6 +67,11 @@ final class FaultProxy implements AutoCloseable {
         cut();
     }
 
+    /** Sends bytes to the client of the first connection, ahead of the delayed replies. */
+    void injectReply(byte[] bytes) throws IOException {
+        sockets.element().getOutputStream().write(bytes);
+    }
+
     void heal() {
         requests.complete(null);
         replies.complete(null);

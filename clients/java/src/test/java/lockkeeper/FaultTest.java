@@ -167,39 +167,40 @@ class FaultTest extends ServerFixture {
     }
 
     @Test
-    void queriesAreRetriedWhileAServerStops() throws Exception {
-        HeldLock lock = client.lock(name).acquire();
-        CompletableFuture<Void> stop = new CompletableFuture<>();
-        List<Task<Void>> callers = new ArrayList<>();
-        for (int index = 0; index < 16; index++) {
-            callers.add(new Task<>(() -> {
-                while (!stop.isDone()) {
-                    lock.confirm();
-                }
-                return null;
-            }));
-        }
-        for (int round = 0; round < 3; round++) {
+    void aQueryIsSentAgainAfterATemporaryError() throws Exception {
+        try (var proxy = new FaultProxy(server); var cut = proxy.client(PATIENT).connect()) {
+            HeldLock lock = cut.lock(name).acquire();
             lock.confirm();
-            server.restartGracefully();
-        }
-        stop.complete(null);
-        for (Task<Void> caller : callers) {
-            caller.get();
+            proxy.holdReplies();
+            Task<Void> query = new Task<>(() -> {
+                lock.confirm();
+                return null;
+            });
+            TestServer.await(() -> proxy.heldReplies() > 0);
+            // A stopping server sends Unavailable. The query has one of the IDs after OpenSession.
+            byte[] body = new ProtoWriter().message(15, new ProtoWriter()).toBytes();
+            ProtoWriter replies = new ProtoWriter();
+            for (int offset = 2; offset < 10; offset++) {
+                replies.frame(Long.MIN_VALUE + offset, 0, body);
+            }
+            proxy.injectReply(replies.toBytes());
+            proxy.heal();
+            query.get();
         }
     }
 
     @Test
     void aBurstOfLargeReplaysOnASlowLinkKeepsTheSession() throws Exception {
         String result = "x".repeat(30_000);
-        for (int index = 0; index < 40; index++) {
+        for (int index = 0; index < 100; index++) {
             other.once(name + "/" + index).run(String.class, lease -> result);
         }
-        try (var proxy = new FaultProxy(server); var slow = proxy.client(SHORT_TTL).connect()) {
+        try (var proxy = new FaultProxy(server);
+             var slow = proxy.client(Duration.ofSeconds(2)).connect()) {
             HeldLock witness = slow.lock(name).acquire();
-            proxy.slowReplies(Duration.ZERO, 250_000);
+            proxy.slowReplies(Duration.ZERO, 500_000);
             List<Task<String>> callers = new ArrayList<>();
-            for (int index = 0; index < 40; index++) {
+            for (int index = 0; index < 100; index++) {
                 OnceRequest request = slow.once(name + "/" + index);
                 callers.add(new Task<>(() -> request.run(String.class, lease -> "again")));
             }
@@ -311,6 +312,9 @@ class FaultTest extends ServerFixture {
                     + first.address() + "," + stray.address() + "," + alias.address()).connect()) {
                 HeldLock lock = moving.lock(name + "/own").acquire();
                 stray.restart();
+                try (var waiting = stray.connect()) {
+                    waiting.lock(name).acquire();
+                }
                 first.close();
                 lock.confirm();
                 assertTrue(moving.lock(name).tryAcquire().isEmpty());

@@ -113,13 +113,6 @@ final class TestServer implements AutoCloseable {
         process.destroyForcibly().onExit().join();
     }
 
-    /** Stops the server as a service manager does, and starts it again. */
-    void restartGracefully() throws Exception {
-        process.destroy();
-        process.waitFor();
-        await(this::launch);
-    }
-
     void restart() throws Exception {
         kill();
         await(this::launch);
