@@ -4,7 +4,7 @@ use std::future::Future;
 use std::mem;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use lockkeeper::QueueView;
 use lockkeeper::views::Once;
@@ -58,6 +58,25 @@ impl Call {
         Self { position, ..self }
     }
 
+    /// Sends the call's request immediately, in case an exception keeps Python from polling it.
+    pub(crate) fn started(self) -> Self {
+        self.advance(Waker::noop());
+        self
+    }
+
+    /// Polls the operation, and returns whether it has finished.
+    fn advance(&self, waker: &Waker) -> bool {
+        let Some(stage) = self.stage.get() else { return true };
+        let mut stage = lock(stage);
+        if let Stage::Running(future) = &mut *stage {
+            match future.as_mut().poll(&mut Context::from_waker(waker)) {
+                Poll::Ready(outcome) => *stage = Stage::Finished(outcome),
+                Poll::Pending => return false,
+            }
+        }
+        true
+    }
+
     fn take(&self) -> Stage {
         self.stage.get().map_or(Stage::Ended, |stage| mem::replace(&mut *lock(stage), Stage::Ended))
     }
@@ -77,15 +96,7 @@ impl Call {
     /// Advances the call, and returns whether it has finished. If it has not, `wakeup` later
     /// reports `key`.
     fn poll(&self, wakeup: &Wakeup, key: u64) -> bool {
-        let (Some(stage), Some(waker)) = (self.stage.get(), wakeup.waker(key)) else { return true };
-        let mut stage = lock(stage);
-        if let Stage::Running(future) = &mut *stage {
-            match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-                Poll::Ready(outcome) => *stage = Stage::Finished(outcome),
-                Poll::Pending => return false,
-            }
-        }
-        true
+        wakeup.waker(key).is_none_or(|waker| self.advance(&waker))
     }
 
     /// Returns the result of a finished call, or raises `Failure`.

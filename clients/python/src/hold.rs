@@ -119,14 +119,15 @@ impl Hold {
         F: Future<Output = Option<Result<Output, Error>>> + Send,
     {
         let (hold, slot) = (self.clone(), self.take());
-        Call::new(async move {
+        let call = Call::new(async move {
             let live = hold.live()?;
             let outcome = finish(slot?, Arc::clone(&live.connection)).await;
             if let Some(Err(lost @ Error::Lost(_))) = &outcome {
                 *lock(&live.slot) = Slot::Ended(hold.describe(lost.clone()));
             }
             outcome.ok_or_else(wrong_kind)?.map_err(|error| hold.describe(error))
-        })
+        });
+        call.started()
     }
 
     /// Releases a hold that never reached the caller. An attempt did no work, so it is undone.

@@ -66,7 +66,7 @@ def test_exit_stack_and_with_statement_share_a_request(client, name):
     assert not second.held
 
 
-@pytest.mark.parametrize("calls", [1, 2, 3, 4, 5])
+@pytest.mark.parametrize("calls", range(1, 9))
 def test_exception_at_the_start_of_an_exit_releases_the_lock(client, other, name, calls):
     def interrupt(frame, event, arg):
         nonlocal calls

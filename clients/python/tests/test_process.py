@@ -157,3 +157,24 @@ def test_signal_sent_to_a_stopped_process_interrupts_its_wait(script, client, na
 def thread_states(script):
     threads = Path(f"/proc/{script.process.pid}/task").glob("*/stat")
     return {stat.read_text().rpartition(") ")[2][0] for stat in threads}
+
+
+def test_result_is_stored_when_no_descriptor_is_free(script, client, name):
+    output = script("""
+        import resource
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+
+        def work(attempt):
+            # Other threads can be using all the descriptors that the client has opened.
+            lockkeeper._wait._idle.clear()
+            resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+            return "receipt"
+
+        try:
+            lockkeeper.connect(URL).once(NAME).run(work)
+        except OSError:
+            say("failed")
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    """).finish()
+    assert output == "failed"
+    assert client.once(name).begin().result == "receipt"
