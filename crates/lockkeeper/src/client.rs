@@ -355,8 +355,8 @@ impl Client {
         }
         let (session, shared) = Session::new(self.settings())?;
         let background = &self.inner.settings.background;
-        let driver = background
-            .enter(|| Driver::new(Arc::clone(&shared), self.inner.control_pool.hand_over()))?;
+        let first = self.inner.control_pool.hand_over(self.settings());
+        let driver = background.enter(|| Driver::new(Arc::clone(&shared), first))?;
         background.spawn_session(&shared, driver.run());
         let session = Arc::new(session);
         *current = Current::Session(Arc::clone(&session));

@@ -139,6 +139,30 @@ fn client_rejects_a_url_that_spans_several_clusters() {
 }
 
 #[test]
+fn running_client_does_not_use_a_server_that_returns_as_its_own_cluster() {
+    let mut group = ServerGroup::new();
+    let list = group.list();
+    (1..=3).for_each(|machine| group.start(machine, &["--cluster", &list]));
+    (1..=3).for_each(|machine| _ = group.wait_for_leader(machine));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let connect = || runtime.block_on(lockkeeper::Client::connect(&group.url())).unwrap();
+    let (holder, rival) = (connect(), connect());
+
+    group.kill(1);
+    let guard = runtime.block_on(holder.lock("nightly").acquire()).unwrap();
+    fs::remove_dir_all(group.data_dir(1)).unwrap();
+    // On its old peer address, the other members would stop it from bootstrapping.
+    let address = group.peer(4);
+    group.start_as(1, 1, &address, &[]);
+    group.wait_for_leader(1);
+
+    // The rival's URL starts with server 1, which is also the server that it used last.
+    let tried = runtime.block_on(rival.lock("nightly").try_acquire());
+    assert!(matches!(tried, Err(lockkeeper::Error::Busy { .. })), "{tried:?}");
+    guard.check().unwrap();
+}
+
+#[test]
 fn invalid_cluster_flags_are_rejected() {
     let home = Home::new();
     for (flags, message) in [

@@ -3,11 +3,15 @@
 //! A server that was started without its peer list can form a single-node cluster, separate from
 //! the other servers in the URL. Both clusters would then grant the same lock. A client that
 //! reaches a single-node cluster therefore queries the other servers first.
+//!
+//! A server can also lose its data later, so the check is repeated whenever a session is opened.
+//! Resuming a session needs no check, because only its own cluster knows the session.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockkeeper_wire::native;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -15,7 +19,9 @@ use tokio::time::Instant;
 use crate::error::Error;
 use crate::settings::Settings;
 use crate::transport::control::{ControlConnection, Kind};
-use crate::transport::servers::{Server, connect_and_handshake, look_up};
+use crate::transport::servers::{
+    self, ConnectErrors, Reached, Server, connect_and_handshake, look_up,
+};
 use crate::transport::socket::Handshake;
 use crate::transport::url::Endpoint;
 
@@ -24,7 +30,8 @@ use crate::transport::url::Endpoint;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The cluster ID and voter count that a server reports.
-struct Membership {
+#[derive(Clone)]
+pub(crate) struct Membership {
     cluster: String,
     voters: usize,
 }
@@ -43,24 +50,12 @@ pub(crate) async fn check(
     if settings.servers.count() < 2 {
         return Ok((settings, Some(first)));
     }
+    first.is_checked = true;
     // A server that cannot report its status cannot grant locks at present either.
-    let Some(Membership { cluster, voters: 1 }) = call(&mut first).await else {
-        return Ok((settings, Some(first)));
-    };
-    let own = first.server().clone();
-    let mut clusters: BTreeMap<String, Vec<Server>> = BTreeMap::new();
-    clusters.entry(cluster.clone()).or_default().push(own.clone());
-    let mut probes = JoinSet::new();
-    let all = all(&settings).await;
-    let count = all.len();
-    for server in all.into_iter().filter(|server| *server != own) {
-        probes.spawn(probe(Arc::clone(&settings), server));
-    }
-    while let Some(found) = probes.join_next().await {
-        if let Ok(Some((cluster, server))) = found {
-            clusters.entry(cluster).or_default().push(server);
-        }
-    }
+    let Some(own) = call(&mut first).await else { return Ok((settings, Some(first))) };
+    *settings.servers.cluster.lock() = Some(own.clone());
+    let Membership { cluster, voters: 1 } = own else { return Ok((settings, Some(first))) };
+    let (clusters, count) = survey(&settings, first.server(), &cluster).await;
     if clusters.len() == 1 {
         return Ok((settings, Some(first)));
     }
@@ -73,7 +68,63 @@ pub(crate) async fn check(
         return Err(mixed_clusters_error(&clusters));
     }
     let first = (*most == cluster).then_some(first);
+    *settings.servers.cluster.lock() =
+        Some(Membership { cluster: most.clone(), voters: kept.len() });
     Ok((Arc::new(settings.with_endpoints(kept)), first))
+}
+
+/// Connects to a server on which a new session may be opened. `limit` is the timeout for the
+/// server's cluster status.
+pub(crate) async fn reach(
+    settings: &Arc<Settings>,
+    until: Instant,
+    limit: Duration,
+) -> Result<Reached, ConnectErrors> {
+    let reached = servers::reach(settings, Handshake::WithClusterQuery, until).await?;
+    if !reached.has_cluster_query {
+        return Ok(reached);
+    }
+    let server = reached.server.clone();
+    let reject = |message: &str| ConnectErrors::reject(&settings.servers, &server, message);
+    let mut connection = ControlConnection::from(reached);
+    let own = connection.cluster_within(limit).await.as_ref().and_then(Membership::of);
+    let reached = connection.hand_over().ok_or_else(|| reject("the server did not respond"))?;
+    let Some(own) = own else { return Ok(reached) };
+    if own.is_unfamiliar_single_node(settings) {
+        let (clusters, count) = survey(settings, &server, &own.cluster).await;
+        let had_peers = settings.servers.cluster.lock().as_ref().is_some_and(|it| it.voters > 1);
+        if (had_peers || clusters.len() > 1) && 2 * clusters[&own.cluster].len() <= count {
+            return Err(reject(&format!(
+                "the server belongs to a different cluster ({}), which could grant the same \
+                 locks; check `lockkeeper cluster status`",
+                own.cluster
+            )));
+        }
+    }
+    *settings.servers.cluster.lock() = Some(own);
+    Ok(reached)
+}
+
+/// Queries all servers except `own`, which belongs to `cluster`. Returns the servers that responded
+/// by cluster ID, and the total number of servers.
+async fn survey(
+    settings: &Arc<Settings>,
+    own: &Server,
+    cluster: &str,
+) -> (BTreeMap<String, Vec<Server>>, usize) {
+    let mut clusters = BTreeMap::from([(cluster.to_owned(), vec![own.clone()])]);
+    let mut probes = JoinSet::new();
+    let all = all(settings).await;
+    let count = all.len();
+    for server in all.into_iter().filter(|server| server != own) {
+        probes.spawn(probe(Arc::clone(settings), server));
+    }
+    while let Some(found) = probes.join_next().await {
+        if let Ok(Some((cluster, server))) = found {
+            clusters.entry(cluster).or_default().push(server);
+        }
+    }
+    (clusters, count)
 }
 
 /// Resolves all endpoints to servers. A name that fails to resolve counts as one server.
@@ -104,10 +155,20 @@ async fn probe(settings: Arc<Settings>, server: Server) -> Option<(String, Serve
 }
 
 async fn call(connection: &mut ControlConnection) -> Option<Membership> {
-    let cluster = connection.cluster().await?;
-    let voters = cluster.members.iter().filter(|member| member.is_voter).count();
-    Some(Membership { cluster: cluster.cluster_id, voters })
-        .filter(|response| !response.cluster.is_empty())
+    Membership::of(&connection.cluster().await?)
+}
+
+impl Membership {
+    pub(crate) fn of(status: &native::Cluster) -> Option<Self> {
+        let voters = status.members.iter().filter(|member| member.is_voter).count();
+        (!status.cluster_id.is_empty()).then(|| Self { cluster: status.cluster_id.clone(), voters })
+    }
+
+    /// Whether this is a single-node cluster other than the one that the client last used.
+    pub(crate) fn is_unfamiliar_single_node(&self, settings: &Settings) -> bool {
+        let known = settings.servers.cluster.lock();
+        self.voters == 1 && known.as_ref().is_none_or(|known| known.cluster != self.cluster)
+    }
 }
 
 fn mixed_clusters_error(clusters: &BTreeMap<String, Vec<Server>>) -> Error {

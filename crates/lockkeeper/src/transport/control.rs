@@ -64,12 +64,15 @@ pub(crate) struct ControlConnection {
     last_id: u64,
     /// When the last response arrived, or `None` while a request is in flight.
     last_response: Option<Instant>,
+    /// Whether the server has passed the [cluster check](super::cluster_check).
+    pub(super) is_checked: bool,
 }
 
 impl From<Reached> for ControlConnection {
     fn from(Reached { socket, input, server, has_cluster_query, handshake_time }: Reached) -> Self {
         let last_response = (!has_cluster_query).then(Instant::now);
-        Self { socket, input, server, handshake_time, last_id: CLUSTER_QUERY_ID, last_response }
+        let (last_id, is_checked) = (CLUSTER_QUERY_ID, false);
+        Self { socket, input, server, handshake_time, last_id, last_response, is_checked }
     }
 }
 
@@ -81,8 +84,9 @@ impl ControlPool {
 
     /// Removes the idle connection from the pool, and returns it if a session can reuse it. Most
     /// clients make no administrative requests, so they need only one connection.
-    pub(crate) fn hand_over(&self) -> Option<Reached> {
-        self.idle.lock().take()?.hand_over()
+    pub(crate) fn hand_over(&self, settings: &Settings) -> Option<Reached> {
+        let idle = self.idle.lock().take();
+        idle.filter(|idle| idle.is_checked || settings.servers.count() < 2)?.hand_over()
     }
 
     /// Sends a request, retrying on other endpoints with backoff for up to `connect_timeout`, plus
@@ -217,10 +221,14 @@ impl ControlConnection {
     /// Returns the cluster status, using a newly opened connection. Sends a status query unless one
     /// was already sent with the handshake.
     pub(crate) async fn cluster(&mut self) -> Option<native::Cluster> {
+        self.cluster_within(Kind::DIAGNOSTIC_TIMEOUT).await
+    }
+
+    pub(super) async fn cluster_within(&mut self, limit: Duration) -> Option<native::Cluster> {
         if self.last_response.is_some() {
             self.send(request::Body::ClusterStatus(native::ClusterStatus::default())).await.ok()?;
         }
-        match timeout_at(Instant::now() + Kind::DIAGNOSTIC_TIMEOUT, self.receive()).await {
+        match timeout_at(Instant::now() + limit, self.receive()).await {
             Ok(Ok(response::Body::Cluster(cluster))) => Some(cluster),
             _ => None,
         }

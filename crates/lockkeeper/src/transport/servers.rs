@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::error::{Error, Refused, RefusedCode};
 use crate::settings::Settings;
+use crate::transport::cluster_check::Membership;
 use crate::transport::socket::{Handshake, Input, Socket};
 use crate::transport::tls;
 use crate::transport::url::Endpoint;
@@ -79,6 +80,8 @@ pub(crate) struct Servers {
     last: Mutex<Option<Server>>,
     /// The number of servers, based on the host names that have been resolved so far.
     count: AtomicUsize,
+    /// The cluster that the client last used.
+    pub(super) cluster: Mutex<Option<Membership>>,
 }
 
 impl Servers {
@@ -370,6 +373,13 @@ pub(crate) enum Kind {
 }
 
 impl ConnectErrors {
+    /// Records that a server cannot be used, although it completed the handshake.
+    pub(super) fn reject(servers: &Servers, server: &Server, message: &str) -> Self {
+        servers.failed(server);
+        let (server, message) = (server.clone(), message.to_owned());
+        Self(vec![Reason { server, kind: Kind::Unreachable, message }])
+    }
+
     /// Returns an error if retrying cannot help, for example because of a wrong protocol, host name
     /// or access token.
     pub(crate) fn permanent_error(&self) -> Option<Error> {

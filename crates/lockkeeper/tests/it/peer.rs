@@ -158,7 +158,11 @@ impl Link {
 
     /// Responds to the request that opens or resumes the session, and returns that request.
     pub(crate) async fn confirm_session(&mut self, mut state: native::SessionState) -> Request {
-        let handshake = self.next().await;
+        let mut handshake = self.next().await;
+        if matches!(handshake.body, Some(request::Body::ClusterStatus(_))) {
+            self.send(handshake.id, response::Body::Cluster(native::Cluster::default())).await;
+            handshake = self.next().await;
+        }
         state.session = match &handshake.body {
             Some(request::Body::OpenSession(open)) => open.session,
             Some(request::Body::ResumeSession(resume)) => resume.session,

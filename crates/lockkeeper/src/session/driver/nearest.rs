@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::settings::Settings;
+use crate::transport::cluster_check::Membership;
 use crate::transport::control::ControlConnection;
 use crate::transport::servers::{Reached, Server, connect_and_handshake};
 use crate::transport::socket::Handshake;
@@ -66,6 +67,10 @@ async fn probe(settings: &Settings, server: &Server) -> Option<Reached> {
             .await
             .ok()?;
     let mut connection = ControlConnection::from(reached);
-    connection.cluster().await.filter(|cluster| cluster.is_ready)?;
+    let status = connection.cluster().await.filter(|cluster| cluster.is_ready)?;
+    // The server may have come back without its data.
+    if Membership::of(&status).is_some_and(|it| it.is_unfamiliar_single_node(settings)) {
+        return None;
+    }
     connection.hand_over()
 }

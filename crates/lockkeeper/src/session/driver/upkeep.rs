@@ -12,6 +12,7 @@ use crate::clock::{Boottime, Moment};
 use crate::error::Error;
 use crate::session::requests::Timeouts;
 use crate::session::{Phase, State};
+use crate::transport::cluster_check;
 use crate::transport::servers::reach;
 use crate::transport::socket::{Handshake, write_frame};
 
@@ -73,10 +74,14 @@ impl Driver {
         {
             let settings = Arc::clone(&self.shared.settings);
             let first = self.first.take();
+            let is_opening = matches!(state.phase, Phase::Opening);
+            let limit = self.handshake_limit(state);
             let dial = async move {
+                let until = Instant::now() + REACH_MAX;
                 match first {
                     Some(reached) => Ok(reached),
-                    None => reach(&settings, Handshake::Plain, Instant::now() + REACH_MAX).await,
+                    None if is_opening => cluster_check::reach(&settings, until, limit).await,
+                    None => reach(&settings, Handshake::Plain, until).await,
                 }
             };
             self.link = Link::Dialing(Box::pin(dial));
