@@ -12,6 +12,8 @@ use crate::transport::url::parse_tcp;
 /// The maximum number of servers in a URL.
 const SERVERS_MAX: usize = 64;
 
+const NO_CREDENTIALS: &str = "specify credentials as URL options: ?user=NAME&password_file=PATH";
+
 /// A parsed backend URL, without its scheme.
 pub(super) struct Address {
     /// Each server as `host:port`, with IPv6 addresses in brackets.
@@ -41,6 +43,10 @@ impl Address {
             Some(at) => (&location[..at], location[at..].trim_end_matches('/')),
             None => (location, ""),
         };
+        let servers = hosts.split(',').map(|host| server(host, port));
+        // Do not quote an address that is the start of a password.
+        let hide = |why| if rest.contains('@') { NO_CREDENTIALS.to_owned() } else { why };
+        let servers = servers.collect::<Result<Vec<_>, _>>().map_err(hide)?;
         let mut options = BTreeMap::new();
         for part in query.split('&').filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
@@ -53,8 +59,6 @@ impl Address {
             }
             options.insert(name.to_owned(), value.to_owned());
         }
-        let servers =
-            hosts.split(',').map(|host| server(host, port)).collect::<Result<Vec<_>, _>>()?;
         if servers.len() > SERVERS_MAX {
             return Err(format!("the URL lists more than {SERVERS_MAX} servers"));
         }
@@ -87,7 +91,7 @@ impl Address {
 
 fn server(host: &str, port: u16) -> Result<String, String> {
     if host.contains('@') {
-        return Err("specify credentials as URL options: ?user=NAME&password_file=PATH".to_owned());
+        return Err(NO_CREDENTIALS.to_owned());
     }
     // Look for the port only after the brackets of an IPv6 address.
     let end = host.rfind(']').map_or(0, |at| at + 1);

@@ -68,11 +68,12 @@ impl fmt::Debug for Url {
     }
 }
 
-/// Redacts the access token from a URL so that it can be displayed or logged. This also works for
-/// malformed URLs.
+/// Redacts access tokens and passwords from a URL so that it can be displayed or logged. This also
+/// works for malformed URLs.
 #[must_use]
 pub fn printable_url(url: &str) -> Cow<'_, str> {
-    const TOKEN: &str = "lk1_";
+    // No URL supports these options, but users try them.
+    const SECRET_PREFIXES: [&str; 5] = ["lk1_", "?password=", "&password=", "?token=", "&token="];
 
     if url.contains(['\n', '\r']) {
         // Multi-line text is probably a file's contents, which may be secret.
@@ -80,12 +81,19 @@ pub fn printable_url(url: &str) -> Cow<'_, str> {
     }
     let start = url.find("://").map_or(0, |scheme| scheme + 3);
     let hosts = url[start..].find(['/', '?']).map_or(url.len(), |end| start + end);
-    if let Some(at) = url[start..hosts].rfind('@') {
-        return Cow::Owned(format!("{}…{}", &url[..start], &url[start + at..]));
-    }
-    match url.find(TOKEN) {
-        Some(token) => Cow::Owned(format!("{}{TOKEN}…", &url[..token])),
+    // A password that contains `/` or `?` makes the text before that character an invalid address.
+    let is_cut = start > 0
+        && url[start..hosts].contains(':')
+        && url[start..hosts].split(',').any(|host| parse_tcp(host).is_err());
+    let credentials = if is_cut { &url[start..] } else { &url[start..hosts] };
+    let url = match credentials.rfind('@') {
+        Some(at) => Cow::Owned(format!("{}…{}", &url[..start], &url[start + at..])),
         None => Cow::Borrowed(url),
+    };
+    let secrets = SECRET_PREFIXES.iter().filter_map(|it| Some(url.find(it)? + it.len()));
+    match secrets.min() {
+        Some(secret) => Cow::Owned(format!("{}…", &url[..secret])),
+        None => url,
     }
 }
 
@@ -232,7 +240,11 @@ fn parse_query(query: &str) -> Result<Option<Credentials>, String> {
     for part in query.split('&').filter(|part| !part.is_empty()) {
         match part.split_once('=') {
             Some(("tls", path)) => found = Some(tls::files(path)?),
-            _ => return Err(format!("unknown URL option {part:?}; the only option is tls=PATH")),
+            other => {
+                // Do not quote the value, which may be a misplaced secret.
+                let name = other.map_or(part, |(name, _)| name);
+                return Err(format!("unknown URL option {name:?}; the only option is tls=PATH"));
+            }
         }
     }
     Ok(found)
@@ -343,6 +355,24 @@ mod tests {
     }
 
     #[test]
+    fn errors_do_not_quote_misplaced_passwords() {
+        for url in [
+            "redis://a?password=HIDDEN",
+            "lockkeeper://a?tls=ca.pem&token=HIDDEN",
+            "lockkeeper://user:HID/DEN@a",
+            "etcd://user:HID/DEN@a",
+            "etcd://user:HID?DEN@a",
+            "etcd://user:x@a?password=HIDDEN",
+        ] {
+            let message = crate::Client::builder().url(url).connect_lazy().unwrap_err().to_string();
+            assert!(!message.contains("HID") && !message.contains("DEN"), "{message}");
+        }
+        for url in ["etcd://a:1/x@y", "unix:///run/a@b", "lockkeeper://a?tls=/etc/a@b"] {
+            assert_eq!(printable_url(url), url);
+        }
+    }
+
+    #[test]
     fn invalid_url_error_reports_the_problem_and_the_supported_forms() {
         for (url, what) in [
             ("", "the URL is empty"),
@@ -362,7 +392,7 @@ mod tests {
             ("a\nPRIVATE", "URL \"…\""),
             ("lockkeeper://user@a", "token must start with \"lk1_\""),
             ("lockkeeper://a?tls=", "needs the path"),
-            ("lockkeeper://a?ttl=1", "unknown URL option \"ttl=1\"; the only option is tls=PATH"),
+            ("lockkeeper://a?ttl=1", "unknown URL option \"ttl\"; the only option is tls=PATH"),
             ("file:/no/such/file", "/no/such/file: No such file"),
         ] {
             let message = wrong(url);
