@@ -10,6 +10,8 @@ program=$(command -v "${1:-}") || { echo "usage: $0 PROGRAM" >&2; exit 2; }
 export SERVER=zookeeper
 # shellcheck source=/dev/null
 . "$here/../../compat/zookeeper/lib.sh"
+# A stopped server's exit status must not end the cleanup.
+trap 'stop_servers || true' EXIT
 
 "$ROOT/clients/python/build.sh" --release
 "$ROOT/clients/java/build.sh"
