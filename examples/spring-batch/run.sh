@@ -3,11 +3,11 @@
 #
 #   examples/spring-batch/run.sh SERVER_BIN
 set -euo pipefail
-if [ $# != 1 ] || [ ! -x "$1" ]; then echo "usage: $0 SERVER_BIN" >&2; exit 64; fi
 here=$(cd "$(dirname "$0")" && pwd)
 # shellcheck source=scripts/checks.sh
 . "$here/../../scripts/checks.sh"
 supervise 3 900 "$@"
+if [ $# != 1 ] || [ ! -x "$1" ]; then echo "usage: $0 SERVER_BIN" >&2; exit 64; fi
 server=$(realpath "$1")
 unset "${!LOCKKEEPER_@}"
 
