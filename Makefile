@@ -10,7 +10,7 @@ QUIET := $(if $(CI),--quiet)
 
 .PHONY: test tools format script-lints script-tests lints documentation licences build tests computations zookeeper-short etcd-examples console clients
 
-## Runs all required checks. Takes up to 15 minutes on 2 cores from a fresh clone. CPU-bound tests
+## Runs all required checks. Takes about 25 minutes on 2 cores after the build. CPU-bound tests
 ## run at low priority, in parallel with the tests that wait for servers.
 test: tools
 	@$(MAKE) --no-print-directory format script-lints lints documentation licences build
@@ -139,7 +139,7 @@ all:
 	@$(MAKE) --keep-going test $(LONG)
 
 ## Runs new seeds in every simulator mode, short chaos, payment, load, backend and differential
-## tests, and rolling upgrades from every release. Takes about 27 minutes on 2 cores after the build.
+## tests, and rolling upgrades from every release. Takes about 30 minutes on 2 cores after the build.
 ## scripts/soak.sh lists the variables.
 ## Usage: make soak [SOAK_STAGES="sim upgrades"] [SOAK_SIM_SEEDS=2000] [SOAK_FROM=…]
 soak: tools packages
