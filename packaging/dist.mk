@@ -1,0 +1,3 @@
+# Release artifacts and their tests. The root Makefile includes this file.
+
+.PHONY: dist dist-test
