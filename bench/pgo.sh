@@ -1,23 +1,24 @@
 #!/bin/bash
-# The program optimised by what it does under load (profile-guided optimisation): a release build that
-# counts, three servers under the lock recipe of ZooKeeper's clients and one under our own clients, and
-# a release build that lays the code out by those counts. Ten minutes on two cores; the result is
-# target/pgo/lockkeeper (LOCKKEEPER_BIN=… for what measures).
+# Builds target/pgo/lockkeeper with profile-guided optimization. Builds an instrumented binary, runs
+# ZooKeeper and native lock workloads on it, and rebuilds with the recorded profile.
+#
+# To package the result: make dist LOCKKEEPER_BIN=target/pgo/lockkeeper
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
-# Absolute: what counts runs elsewhere.
+# The path must be absolute, because the instrumented binary runs in other directories.
 target_dir=$(realpath -m "${CARGO_TARGET_DIR:-$root/target}")
 work=$target_dir/pgo
 host=$(rustc --version --verbose | sed -n 's/^host: //p')
-# The compiler's own: another version may not read what its programs write.
+# The profile format depends on the LLVM version, so use the compiler's own llvm-profdata.
 profdata=$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata
-[ -x "$profdata" ] || { echo "llvm-profdata is missing: rustup component add llvm-tools" >&2; exit 2; }
+if [ ! -x "$profdata" ]; then
+  echo "llvm-profdata is missing: rustup component add llvm-tools" >&2
+  exit 2
+fi
 
-# With a target named, the flags are for the program, and not for what its build runs.
+# build FLAG OUTPUT: builds the same portable binary as `make dist`, with a further compiler flag.
 build() {
-  RUSTFLAGS="${RUSTFLAGS:-} $1" cargo build --release --locked --package lockkeeper-cli --target "$host" \
-    --target-dir "$work/build" --manifest-path "$root/Cargo.toml"
-  cp "$work/build/$host/release/lockkeeper" "$2"
+  RUSTFLAGS="${RUSTFLAGS:-} $1" "$root/packaging/binary.sh" "$2"
 }
 
 rm -rf "$work/counts"
@@ -34,16 +35,17 @@ finish() {
   rm -rf "$scratch"
 }
 trap finish EXIT
-LOCKKEEPER_LISTEN_UNIX=$scratch/socket "$work/lockkeeper-counting" server --data-dir "$scratch/data" --listen 127.0.0.1:0 \
-  >"$scratch/log" 2>&1 &
+LOCKKEEPER_LISTEN_UNIX=$scratch/socket "$work/lockkeeper-counting" server \
+  --data-dir "$scratch/data" --listen 127.0.0.1:0 >"$scratch/log" 2>&1 &
 server=$!
 url=unix:$scratch/socket
-"$work/lockkeeper-counting" lock --quiet --url "$url" --wait 30s is-it-up -- true || { cat "$scratch/log" >&2; exit 1; }
+"$work/lockkeeper-counting" lock --quiet --url "$url" --wait 30s is-it-up -- true ||
+  { cat "$scratch/log" >&2; exit 1; }
 for load in "uncontended --workers 64" "uncontended --workers 1024" "contended --workers 64"; do
-  # shellcheck disable=SC2086 # They are several words.
+  # shellcheck disable=SC2086 # $load contains several arguments.
   "$work/lockkeeper-counting" bench $load --duration 5s --url "$url"
 done
-# What a process has counted is written as it ends.
+# A process writes its profile when it exits.
 kill "$server"
 wait "$server" || true
 server=
