@@ -8,7 +8,7 @@ ARG BASE_IMAGE=debian:bookworm-slim
 FROM ${RUST_IMAGE} AS build
 WORKDIR /source
 COPY . .
-ARG LOCKKEEPER_COMMIT
+ARG LOCKKEEPER_COMMIT=unknown
 RUN cargo build --locked --profile dist --package lockkeeper-cli \
     && packaging/stage.sh target/dist/lockkeeper /stage
 
@@ -20,8 +20,8 @@ FROM ${BASE_IMAGE}
 LABEL org.opencontainers.image.title="Lockkeeper" \
       org.opencontainers.image.description="Distributed lock service"
 RUN groupadd --gid 65532 lockkeeper \
-    && useradd --no-log-init --uid 65532 --gid 65532 --home-dir /nonexistent \
-        --shell /usr/sbin/nologin lockkeeper \
+    && useradd --no-log-init --key UID_MAX=65532 --uid 65532 --gid 65532 \
+        --home-dir /nonexistent --shell /usr/sbin/nologin lockkeeper \
     && install -d -o 65532 -g 65532 -m 750 /var/lib/lockkeeper
 COPY --from=stage /bin/lockkeeper /usr/bin/lockkeeper
 COPY --from=stage /share/doc/lockkeeper /usr/share/doc/lockkeeper

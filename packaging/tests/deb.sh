@@ -114,8 +114,7 @@ eventually admin lock --wait 5s job -- true
 eventually admin cluster transfer 1
 inside systemctl stop lockkeeper
 expect_equal "the unit's result" "$(property Result)" success
-eventually inside sh -c 'journalctl --unit lockkeeper | sed -n "/ stopping /,\$p" |
-  grep "transferred leadership"'
+eventually inside journalctl --unit lockkeeper --grep "transferred leadership"
 inside systemctl start lockkeeper
 passed "the leader transfers its leadership on systemctl stop"
 

@@ -107,9 +107,11 @@ def test_compose() -> None:
     wait_until_healthy(*servers)
 
     admin = ["lockkeeper", "--url", f"unix:{DATA}/admin.sock"]
-    url = execute(servers[0], *admin, "access", "token", "me", "admin").stdout.strip()
+    output = execute(servers[0], *admin, "access", "token", "me", "admin").stdout.strip()
+    url = output.removeprefix("LOCKKEEPER_URL=")
     client = ["lockkeeper", "--url", url]
-    contender = [*client, "try", "job", "--", "true"]
+    # With the holder's environment, the contender would re-enter the lock.
+    contender = ["env", "-i", *client, "try", "job", "--", "true"]
     assert execute(servers[1], *client, "lock", "job", "--", *contender).returncode == 75
     passed("the Compose services form a TLS cluster that excludes a second holder")
 

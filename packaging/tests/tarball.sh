@@ -13,7 +13,7 @@ mkdir -p "$root"/{usr/local,proc,dev,tmp}
 tar -xzf "${1:?usage: tarball.sh TARBALL}" --strip-components=1 -C "$root/usr/local"
 binary=$root/usr/local/bin/lockkeeper
 
-test -s "$root/usr/local/share/man/man1/lockkeeper.1"
+test -s "$root/usr/local/share/man/man1/lockkeeper.1" || die "the man page is missing"
 expect_licences "$root/usr/local/share/doc/lockkeeper/THIRD-PARTY-LICENSES"
 expect_equal "the number of symbol tables" "$(readelf -S "$binary" | grep -c '\.symtab')" 0
 passed "the tarball contains a stripped binary, man pages and licences"
