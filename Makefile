@@ -1,5 +1,5 @@
-# Every change must pass `make test`. Longer suites have their own targets; run them after changing
-# the code that they cover. `make all` runs every suite. See docs/internals/testing.md.
+# Every change must pass `make test` and `make test-compat`. Longer suites have their own targets;
+# run them after changing the code that they cover. See docs/internals/testing.md.
 
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
 TOOLS := $(TARGET_DIR)/tools
@@ -8,30 +8,57 @@ export PATH := $(TOOLS)/bin:$(PATH)
 # Suppress cargo's progress output in CI.
 QUIET := $(if $(CI),--quiet)
 
-.PHONY: test tools format script-lints script-tests lints documentation licences build tests computations zookeeper-short etcd-examples console clients
+.PHONY: test test-compat test-ci root nextest tools format script-lints script-tests lints \
+	documentation features licences build tests compat-tests computations zookeeper-short \
+	etcd-examples console clients
 
-## Runs all required checks. Takes about 25 minutes on 2 cores after the build. CPU-bound tests
-## run at low priority, in parallel with the tests that wait for servers.
-test: tools
-	@$(MAKE) --no-print-directory format script-lints lints documentation licences build
-	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target CLIENTS_AFTER=tests computations tests zookeeper-short etcd-examples console clients script-tests
+CHECKS := format lints documentation
+COMPAT_CHECKS := script-lints licences
+COMPAT_SUITES := compat-tests zookeeper-short etcd-examples console clients script-tests
+IN_PARALLEL := --no-print-directory --jobs=2 --output-sync=target
+
+## Runs the checks that need only Rust, a C compiler and make. CPU-bound tests run at low priority,
+## in parallel with the tests that wait for servers.
+test: nextest
+	@$(MAKE) --no-print-directory $(CHECKS) build
+	@$(MAKE) $(IN_PARALLEL) computations tests features
+
+## Runs the checks that need root, other toolchains or third-party servers.
+test-compat: root tools
+	@$(MAKE) --no-print-directory $(COMPAT_CHECKS) build
+	@$(MAKE) $(IN_PARALLEL) CLIENTS_AFTER=compat-tests $(COMPAT_SUITES)
+
+## Runs both `test` and `test-compat`, overlapping the CPU-bound tests with the suites of both.
+test-ci: root tools
+	@$(MAKE) --no-print-directory $(CHECKS) $(COMPAT_CHECKS) build
+	@$(MAKE) $(IN_PARALLEL) COMPAT_AFTER=tests CLIENTS_AFTER=compat-tests \
+		computations tests $(COMPAT_SUITES) features
+
+root:
+	@[ "$$(id -u)" = 0 ] || { echo "The compatibility tests require root." >&2; exit 1; }
+
+## Installs cargo-nextest into the target directory if it is missing.
+nextest:
+	@.ci/tools $(TOOLS) cargo-nextest
 
 ## Installs cargo-nextest, cargo-deny, ShellCheck, PostgreSQL, etcd, ZooKeeper, iproute2,
-## libfaketime, Chromium and Maven if they are missing.
-tools:
-	@.ci/tools $(TOOLS)
+## libfaketime, OpenSSL, Chromium and Maven if they are missing.
+tools: nextest
+	@.ci/tools $(TOOLS) cargo-deny
 	@.ci/shellcheck $(TOOLS)
 	@.ci/postgres
 	@.ci/etcd $(TOOLS)
 	@.ci/zookeeper
-	@$(MAKE) --no-print-directory packages PACKAGES="ip:iproute2 faketime:faketime chromium:chromium mvn:maven"
+	@$(MAKE) --no-print-directory packages PACKAGES="ip:iproute2 faketime:faketime openssl:openssl chromium:chromium mvn:maven"
 
 format:
 	@printf '\n=== format\n'
 	@cargo fmt --all --check
 
-# Add new scripts outside scripts/ to this list.
-LINTED_SCRIPTS := $(shell find scripts -name '*.sh') .ci/shellcheck examples/actix/run.sh \
+# Add new scripts outside scripts/ and packaging/ to this list.
+LINTED_SCRIPTS := $(shell find scripts packaging -name '*.sh' -o -name '*preinst' \
+		-o -name '*postinst' -o -name '*prerm' -o -name '*postrm') \
+	.ci/run .ci/shellcheck .ci/tools examples/actix/run.sh \
 	compat/released/build.sh compat/released/add-records.sh compat/kubernetes/run.sh compat/cron/run.sh \
 	compat/engines/clients.sh bench/console.sh compat/released/add-once.sh \
 	bench/clients/run.sh examples/spring-batch/run.sh $(wildcard clients/*/*.sh) \
@@ -57,6 +84,12 @@ documentation:
 	@printf '\n=== documentation\n'
 	@RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked $(QUIET) --document-private-items
 
+## Checks that the libraries build without warnings with no feature, and with each feature alone.
+features:
+	@printf '\n=== features\n'
+	@CARGO_TARGET_DIR=$(TARGET_DIR)/features nice -n 19 \
+		scripts/features.sh crates/tls/Cargo.toml crates/lockkeeper/Cargo.toml
+
 ## Checks dependency licences, bans and sources. Security advisories need network access, so check
 ## them separately with `cargo deny check advisories`.
 licences:
@@ -78,19 +111,20 @@ build:
 NEXTEST := cargo nextest run --workspace --locked $(if $(CI),--cargo-quiet)
 COMPUTING := package(lockkeeper-core) + package(lockkeeper-sim)
 
-# These tests fail without root. For other users they are reported as skipped, except in CI.
-ROOT_TESTS := lock_command_works_as_pid_1_in_a_container \
-	command_running_as_root_is_not_reported_as_stopped a_real_file_system_runs_full \
-	readme_commands_run tutorial_runs url_comes_from_flag_variable_user_file \
-	job_without_a_token_fails_on_a_remote_tls_server
-SKIPPED_TESTS := $(if $(or $(CI),$(filter 0,$(shell id -u))),,$(ROOT_TESTS))
+# Prints the filter for the tests of `test-compat`. `tests` runs exactly the other tests.
+COMPAT_FILTER := cargo nextest list --workspace --locked --cargo-quiet --message-format oneline \
+	-E 'not ($(COMPUTING))' | scripts/test-filter.sh .config/compat-tests.txt
 
-## Runs the doctests and all workspace tests except the CPU-bound ones.
+## Runs the doctests and all workspace tests except the CPU-bound and the compatibility tests.
 tests:
 	@printf '\n=== tests\n'
 	@$(CARGO_TEST) --doc > $(TARGET_DIR)/doc-tests.txt 2>&1 || { cat $(TARGET_DIR)/doc-tests.txt; exit 1; }
-	@$(NEXTEST) -E 'not ($(COMPUTING) $(patsubst %,+ test(%),$(SKIPPED_TESTS)))'
-	@for test in $(SKIPPED_TESTS); do echo "SKIPPED (requires root): $$test"; done
+	@compat=$$($(COMPAT_FILTER)) && $(NEXTEST) -E "not ($(COMPUTING) + $$compat)"
+
+## Runs the workspace tests that are listed in .config/compat-tests.txt.
+compat-tests: root | $(COMPAT_AFTER)
+	@printf '\n=== compatibility tests\n'
+	@compat=$$($(COMPAT_FILTER)) && $(NEXTEST) -E "$$compat"
 
 ## Runs the CPU-bound tests: the state machine tests, the cluster simulation with its regression
 ## seeds, and the state machine mutation tests.
@@ -131,12 +165,12 @@ clients: | $(CLIENTS_AFTER)
 # --- Long-running tests ---------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl consul
-LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install stress engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load
-.PHONY: all packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%) pgo
+LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install stress engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load dist-test
+.PHONY: all packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%)
 
 ## Runs every suite, continuing after failures. Requires root and takes a night.
 all:
-	@$(MAKE) --keep-going test $(LONG)
+	@$(MAKE) --keep-going test-ci $(LONG)
 
 ## Runs new seeds in every simulator mode, short chaos, payment, load, backend and differential
 ## tests, and rolling upgrades from every release. Takes about 30 minutes on 2 cores after the build.
@@ -393,7 +427,10 @@ zookeeper-stalls:
 
 # --- Packaging ------------------------------------------------------------------------------------
 
+include packaging/dist.mk
+
 ## Builds target/pgo/lockkeeper with profile-guided optimization, which increases lock throughput by
 ## about 20%. Takes 10 minutes and requires the rustup component llvm-tools.
+.PHONY: pgo
 pgo:
 	bench/pgo.sh

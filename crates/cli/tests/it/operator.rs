@@ -43,9 +43,6 @@ fn who_shows_the_holder_and_the_waiters() {
 
 #[test]
 fn times_are_shown_in_the_time_zone_set_by_the_tz_variable() {
-    if !std::path::Path::new("/usr/share/zoneinfo/Asia/Tokyo").exists() {
-        return;
-    }
     let home = Home::new();
     let mut holder = home.start(&[], UNTIL_GO);
     home.wait_for_holder();

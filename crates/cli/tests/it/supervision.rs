@@ -159,8 +159,8 @@ fn command_in_a_separate_process_group_receives_signals() {
     }
 }
 
-/// Asserts that the test runs as root. Tests that call this function are listed in the Makefile's
-/// `ROOT_TESTS`, so that `make test` reports them as skipped.
+/// Asserts that the test runs as root. Tests that call this function must be listed in
+/// `.config/compat-tests.txt`, so that `make test-compat` runs them instead of `make test`.
 #[track_caller]
 pub(crate) fn require_root() {
     assert!(rustix::process::getuid().is_root(), "this test must run as root");

@@ -1,6 +1,6 @@
 //! Tests against current releases of etcd, ZooKeeper and Consul, with authentication, TLS and
-//! network partitions. `make engines` builds the servers and runs these tests. `make test` runs
-//! shorter variants.
+//! network partitions. `make engines` builds the servers and runs these tests. `make test-compat`
+//! runs shorter variants.
 
 mod certificates;
 #[path = "../common/conformance.rs"]
