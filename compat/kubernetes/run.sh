@@ -29,6 +29,4 @@ kube-apiserver --version
 
 isolate=(unshare --net)
 [ "$(id -u)" = 0 ] || isolate+=(--map-root-user)
-# kube-apiserver refuses to advertise a loopback address, so add a documentation address.
-exec "${isolate[@]}" sh -c 'ip link set lo up && ip address add 192.0.2.1/32 dev lo && exec "$@"' \
-  sh python3 -B -u "$here/checks.py" "$program"
+exec "${isolate[@]}" "$here/namespace.sh" python3 -B -u "$here/checks.py" "$program"
