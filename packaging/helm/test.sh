@@ -21,5 +21,6 @@ for tool in kube-apiserver kube-controller-manager kube-scheduler; do
 done
 use_tool kubectl kubernetes-client "${KUBERNETES_VERSION:-1.34}"
 
-PYTHONPATH=$repository/compat/kubernetes exec unshare --net --pid --fork --mount-proc --kill-child \
-  "$repository/compat/kubernetes/namespace.sh" python3 -B -u "$here/tests/main.py" "$(realpath "$1")"
+export PYTHONPATH=$repository/compat/kubernetes
+exec unshare --net --pid --fork --mount-proc --kill-child "$PYTHONPATH/namespace.sh" \
+  python3 -B -u "$here/tests/main.py" "$(realpath "$1")"

@@ -37,6 +37,7 @@ INVALID = {
     "image.repository=lockkeeper:1": "repository",
     "tls.secretName=": "set tls.secretName",
     "tls.secretName=,insecure=true,tls.peerName=peer": "requires tls.secretName",
+    "tls.peerName=peer,config.tls_names={a}": "remove config.tls_names",
     "replicas=2": "replicas",
     "replicaCount=3": "replicaCount",
     "persistence.size=8GB": "size",

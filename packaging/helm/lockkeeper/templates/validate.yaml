@@ -8,6 +8,9 @@
 {{- if and .Values.tls.peerName (not .Values.tls.secretName) }}
 {{- fail "tls.peerName requires tls.secretName" }}
 {{- end }}
+{{- if and .Values.tls.peerName (hasKey (.Values.config | default dict) "tls_names") }}
+{{- fail "remove config.tls_names: with an external CA, add the names to the certificate" }}
+{{- end }}
 {{- $name := include "lockkeeper.name" . }}
 {{- if not (regexMatch "^[a-z]([-a-z0-9]*[a-z0-9])?$" $name) }}
 {{- $rule := "a name of lowercase letters, digits and hyphens that starts with a letter" }}
