@@ -13,6 +13,7 @@ import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import java.util.function.Function;
+import java.util.stream.Stream;
 
 /**
  * Verifies that the servers in a URL belong to one cluster. A server that was started without its
@@ -39,7 +40,8 @@ final class ClusterCheck {
         if (servers.count() < 2 || own == null || own.voters() != 1) {
             return true;
         }
-        List<Member> members = survey(servers.target(), new Member(first.server(), own.id()));
+        List<Member> members =
+            survey(servers.target(), Discovered.NONE, new Member(first.server(), own.id()));
         Map<String, List<Server>> clusters = new TreeMap<>();
         members.stream().filter(member -> member.cluster != null).forEach(member ->
             clusters.computeIfAbsent(member.cluster, id -> new ArrayList<>()).add(member.server));
@@ -75,9 +77,11 @@ final class ClusterCheck {
         String id = own == null ? null : own.id();
         boolean isSingle = own != null && own.voters() == 1;
         if (servers.count() > 1 && (known == null ? isSingle : !known.id().equals(id))) {
+            // If the URL now reaches another cluster of several voters, the client follows the URL.
+            Discovered discovered = isSingle ? servers.discovered() : Discovered.NONE;
             List<Member> members;
             try {
-                members = survey(target, new Member(connection.server(), id));
+                members = survey(target, discovered, new Member(connection.server(), id));
             } catch (InterruptedException interrupt) {
                 throw new InterruptedIOException("the cluster check was interrupted");
             }
@@ -97,13 +101,25 @@ final class ClusterCheck {
         }
     }
 
-    private static List<Member> survey(Target target, Member first) throws InterruptedException {
-        List<Endpoint> endpoints = target.endpoints().stream().distinct().toList();
-        List<Server> all = inParallel(endpoints, ClusterCheck::resolve,
+    /**
+     * Queries all servers except {@code first}. A discovered server counts only if it responds for
+     * the cluster that listed it, because that cluster may have been replaced on purpose.
+     */
+    private static List<Member> survey(Target target, Discovered discovered, Member first)
+            throws InterruptedException {
+        List<Endpoint> endpoints = Stream.concat(target.endpoints().stream(),
+            discovered.endpoints().stream()).distinct().toList();
+        List<Server> resolved = inParallel(endpoints, ClusterCheck::resolve,
             endpoint -> List.of(new Server(endpoint, null)), DNS_TIMEOUT)
-            .stream().flatMap(List::stream).filter(server -> !server.equals(first.server)).toList();
-        List<Member> members = inParallel(all, server -> probe(target, server),
+            .stream().flatMap(List::stream).toList();
+        List<Server> inUrl = resolved.stream()
+            .filter(server -> target.endpoints().contains(server.endpoint())).toList();
+        List<Server> others = resolved.stream().filter(server -> !server.equals(first.server)
+            && (inUrl.contains(server) || inUrl.stream().noneMatch(server::hasAddressOf))).toList();
+        List<Member> members = inParallel(others, server -> probe(target, server),
             server -> new Member(server, null), 2 * PROBE_TIMEOUT);
+        members.removeIf(member ->
+            !inUrl.contains(member.server) && !discovered.cluster().equals(member.cluster));
         members.add(first);
         return members;
     }

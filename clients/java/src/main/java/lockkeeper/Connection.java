@@ -40,6 +40,7 @@ final class Connection {
     private final Server server;
     /** The socket below TLS. Closing an SSLSocket instead could block behind a stalled write. */
     private final Closeable transport;
+    private Target origin;
     private FrameReader reader;
     private OutputStream output;
     private Response.Cluster cluster;
@@ -55,6 +56,7 @@ final class Connection {
      * so that a link that is fast enough for heartbeats is also fast enough to connect.
      */
     void open(Target target, long timeout) throws IOException {
+        origin = target;
         within(timeout, this::connect);
         within(timeout, () -> openStreams(target));
         within(timeout, () -> handshake(server.endpoint().isUnix() ? null : target.token()));
@@ -84,6 +86,11 @@ final class Connection {
 
     Server server() {
         return server;
+    }
+
+    /** Returns the URL that was current when the connection was opened. */
+    Target origin() {
+        return origin;
     }
 
     FrameReader reader() {

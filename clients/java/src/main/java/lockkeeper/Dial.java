@@ -14,11 +14,13 @@ import java.util.concurrent.locks.Condition;
 import java.util.concurrent.locks.ReentrantLock;
 import java.util.regex.Pattern;
 import java.util.stream.Collectors;
+import java.util.stream.Stream;
 import javax.net.ssl.SSLException;
 
 /**
- * One round of connection attempts. Servers are tried in URL order, with those that failed recently
- * last. A slow attempt continues while the next one starts, and the first handshake wins.
+ * One round of connection attempts. The URL's servers are tried in order, then the discovered
+ * servers, and those that failed recently come last. A slow attempt continues while the next one
+ * starts, and the first handshake wins.
  */
 final class Dial {
     private static final long HEAD_START = TimeUnit.MILLISECONDS.toNanos(200);
@@ -38,6 +40,7 @@ final class Dial {
     private final Map<Server, Long> running = new HashMap<>();
     private final List<Connection> opening = new ArrayList<>();
     private final List<Miss> misses = new ArrayList<>();
+    private Discovered discovered = Discovered.NONE;
     private long lastStart;
     private boolean startsNext = true;
     private boolean isOver;
@@ -70,11 +73,13 @@ final class Dial {
     /** Returns the first connection that completes its handshake, or null. */
     Connection run(long timeout) throws InterruptedException {
         Target target = servers.reload();
+        discovered = servers.discovered();
         long start = System.nanoTime();
         lock.lock();
         try {
-            waiting.addAll(servers.byPreference(target.endpoints().stream().distinct()
-                .map(endpoint -> new Server(endpoint, null)).toList()));
+            waiting.addAll(servers.byPreference(
+                Stream.concat(target.endpoints().stream(), discovered.endpoints().stream())
+                    .distinct().map(endpoint -> new Server(endpoint, null)).toList()));
             while (winner == null && !(waiting.isEmpty() && running.isEmpty())) {
                 long left = timeout - (System.nanoTime() - start);
                 if (left <= 0) {
@@ -95,7 +100,10 @@ final class Dial {
         return Failure.unreachable(reasons());
     }
 
-    /** Returns the error of a round without a winner if a retry cannot help, otherwise null. */
+    /**
+     * Returns the error of a round without a winner if a retry cannot help, otherwise null. This
+     * applies only to the first connection, so a discovered server's error is never permanent.
+     */
     private LockkeeperException permanentError() {
         if (misses.stream().anyMatch(miss -> miss.error instanceof Connection.Denied)) {
             return new RefusedException(
@@ -139,7 +147,9 @@ final class Dial {
                 return;
             }
             connection.open(target, settings.dialTimeout());
-            if (!isFirst) {
+            if (discovered.contains(server)) {
+                discovered.verify(connection);
+            } else if (!isFirst) {
                 ClusterCheck.recheck(servers, target, connection);
             }
             update(() -> winner = winner == null ? connection : winner);
@@ -157,7 +167,9 @@ final class Dial {
     /** Returns the preferred address of a host, and queues its other addresses. */
     private Server resolve(Server host) throws UnknownHostException {
         List<Server> addresses = servers.byPreference(Server.resolve(host.endpoint()));
-        servers.resolved(addresses.size());
+        if (!discovered.contains(host)) {
+            servers.resolved(addresses.size());
+        }
         update(() -> {
             running.put(addresses.get(0), running.remove(host));
             for (int index = addresses.size() - 1; index > 0; index--) {

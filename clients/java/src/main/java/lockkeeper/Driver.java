@@ -167,7 +167,10 @@ final class Driver {
             receiveEvent(body);
         } else if (id > 0) {
             receiveNumbered(id, body);
-        } else if (body instanceof Response.HeartbeatConfirmed) {
+        } else if (body instanceof Response.HeartbeatConfirmed confirmation) {
+            if (confirmation.servers() != null) {
+                settings.servers().learn(link.origin(), confirmation.servers());
+            }
             confirmed(id);
         } else if (id == handshakeId) {
             receiveHandshake(body);

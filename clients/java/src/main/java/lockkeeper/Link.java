@@ -33,6 +33,10 @@ final class Link {
         return connection.server();
     }
 
+    Target origin() {
+        return connection.origin();
+    }
+
     /** Returns the buffer of the next write. Requires the session's lock. */
     ProtoWriter out() {
         return pending;

@@ -256,7 +256,7 @@ public final class Lockkeeper implements AutoCloseable {
                 Target target = Target.parse(text);
                 return new Target(target.endpoints(),
                     tokens != null ? tokens.get() : target.token(),
-                    files != null ? files : target.tls());
+                    files != null ? files : target.tls(), target.discovers());
             };
         }
     }

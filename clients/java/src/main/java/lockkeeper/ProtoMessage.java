@@ -88,11 +88,17 @@ final class ProtoMessage {
     }
 
     String string(int number) throws Malformed {
-        try {
-            return StandardCharsets.UTF_8.newDecoder().decode(data(last(number))).toString();
-        } catch (CharacterCodingException error) {
-            throw new Malformed("field " + number + " is not valid UTF-8");
+        return text(last(number));
+    }
+
+    List<String> strings(int number) throws Malformed {
+        List<String> strings = new ArrayList<>();
+        for (Field field : fields) {
+            if (field.number == number) {
+                strings.add(text(field));
+            }
         }
+        return List.copyOf(strings);
     }
 
     ProtoMessage message(int number) throws Malformed {
@@ -131,6 +137,14 @@ final class ProtoMessage {
             }
         }
         return null;
+    }
+
+    private static String text(Field field) throws Malformed {
+        try {
+            return StandardCharsets.UTF_8.newDecoder().decode(data(field)).toString();
+        } catch (CharacterCodingException error) {
+            throw new Malformed("field " + field.number + " is not valid UTF-8");
+        }
     }
 
     private static ByteBuffer data(Field field) throws Malformed {

@@ -50,7 +50,11 @@ interface Response {
     record SessionState(long ttlMs, Map<Long, HeldItem> holds, Map<Long, Integer> positions,
             boolean isRevoked, boolean hasMore) implements Response { }
 
-    record HeartbeatConfirmed() implements Response { }
+    /** The client addresses of a cluster's members. Each is {@code host:port}. */
+    record ServerList(String cluster, List<String> addresses) { }
+
+    /** {@code servers} is null unless the list is new to this connection. */
+    record HeartbeatConfirmed(ServerList servers) implements Response { }
 
     record Begun(int state, List<Long> attempts, long sinceMs) implements Response {
         static final int DONE = 1;

@@ -29,7 +29,7 @@ final class Responses {
                 body.integer(1), body.string(2), body.string(4), holder(body, 7));
             case 15 -> new Response.Unavailable(body.string(2), body.integer(3), body.integer(4));
             case 16 -> sessionState(body);
-            case 17 -> new Response.HeartbeatConfirmed();
+            case 17 -> new Response.HeartbeatConfirmed(serverList(body, 1));
             case 18 -> new Response.Begun(body.integer(1), body.numbers(2), body.number(3));
             case 24 -> cluster(body);
             case 26 -> new Response.Once(body.number(3),
@@ -64,6 +64,15 @@ final class Responses {
             voters += member.flag(3) ? 1 : 0;
         }
         return new Response.Cluster(body.string(1), voters);
+    }
+
+    private static Response.ServerList serverList(ProtoMessage parent, int field)
+            throws ProtoMessage.Malformed {
+        if (!parent.has(field)) {
+            return null;
+        }
+        ProtoMessage list = parent.message(field);
+        return new Response.ServerList(list.string(1), list.strings(2));
     }
 
     private static Holder holder(ProtoMessage parent, int field) throws ProtoMessage.Malformed {

@@ -25,6 +25,12 @@ record Server(Endpoint endpoint, InetAddress address) {
         return servers;
     }
 
+    /** Whether both servers are resolved, and have the same IP address and port. */
+    boolean hasAddressOf(Server other) {
+        return address != null && address.equals(other.address)
+            && endpoint.port() == other.endpoint.port();
+    }
+
     @Override
     public String toString() {
         boolean isLiteral = address == null || address.getHostAddress().equals(endpoint.host());

@@ -21,6 +21,7 @@ final class Servers {
     private volatile Target target;
     private volatile List<Endpoint> restriction;
     private volatile Response.Cluster cluster;
+    private volatile Discovered discovered = Discovered.NONE;
 
     Servers(Supplier<Target> source) {
         this.source = source;
@@ -31,7 +32,7 @@ final class Servers {
     /** Reads the URL file and the token file again, if any. Invalid contents are ignored. */
     Target reload() {
         try {
-            target = source.get();
+            replaceTarget(source.get());
         } catch (ConfigException error) {
             Background.log(System.Logger.Level.WARNING,
                 "using the previous URL and access token: " + error.getMessage());
@@ -40,8 +41,23 @@ final class Servers {
     }
 
     Target target() {
-        Target all = target;
-        return restriction == null ? all : new Target(restriction, all.token(), all.tls());
+        return restricted(target);
+    }
+
+    /** Replaces the discovered servers with a list from a connection to {@code origin}. */
+    void learn(Target origin, Response.ServerList list) {
+        lock.lock();
+        try {
+            if (origin.discovers() && isCurrent(origin)) {
+                discovered = Discovered.of(list, target().endpoints());
+            }
+        } finally {
+            lock.unlock();
+        }
+    }
+
+    Discovered discovered() {
+        return discovered;
     }
 
     void restrictTo(List<Endpoint> endpoints) {
@@ -54,13 +70,22 @@ final class Servers {
         return cluster;
     }
 
+    /** Records the cluster that the client uses, and discards the list of any other cluster. */
     void useCluster(Response.Cluster status) {
-        cluster = status;
+        lock.lock();
+        try {
+            cluster = status;
+            if (status != null && !status.id().equals(discovered.cluster())) {
+                discovered = Discovered.NONE;
+            }
+        } finally {
+            lock.unlock();
+        }
     }
 
-    /** Returns the number of servers, according to the host names resolved so far. */
+    /** Returns the number of servers that have been resolved or discovered so far. */
     int count() {
-        return count.get();
+        return count.get() + discovered.endpoints().size();
     }
 
     void resolved(int addresses) {
@@ -109,5 +134,29 @@ final class Servers {
         } finally {
             lock.unlock();
         }
+    }
+
+    /** A changed URL file may name another cluster, so a change discards the discovered servers. */
+    private void replaceTarget(Target next) {
+        lock.lock();
+        try {
+            if (!isCurrent(next)) {
+                discovered = Discovered.NONE;
+            }
+            target = next;
+        } finally {
+            lock.unlock();
+        }
+    }
+
+    /** Whether {@code other} has the servers and the discovery setting of the current URL. */
+    private boolean isCurrent(Target other) {
+        return other.discovers() == target.discovers()
+            && restricted(other).endpoints().equals(target().endpoints());
+    }
+
+    private Target restricted(Target all) {
+        return restriction == null ? all
+            : new Target(restriction, all.token(), all.tls(), all.discovers());
     }
 }

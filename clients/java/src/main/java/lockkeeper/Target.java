@@ -12,10 +12,12 @@ import java.util.stream.Stream;
  *
  * @param token the access token, or null
  * @param tls the PEM file or directory, or null
+ * @param discovers whether the client may use servers that the cluster lists and the URL does not
  */
-record Target(List<Endpoint> endpoints, AccessToken token, Path tls) {
+record Target(List<Endpoint> endpoints, AccessToken token, Path tls, boolean discovers) {
+    static final int ENDPOINTS_MAX = 64;
+
     private static final String SCHEME = "lockkeeper://";
-    private static final int ENDPOINTS_MAX = 64;
     private static final Pattern ASSIGNMENT =
         Pattern.compile("^(?:export\\s+)?(?:LOCKKEEPER_URL=)?[\"']*|[\"']+$");
 
@@ -36,7 +38,7 @@ record Target(List<Endpoint> endpoints, AccessToken token, Path tls) {
             if (!path(path).isAbsolute()) {
                 throw invalid("the path of the socket must be absolute");
             }
-            return new Target(List.of(new Endpoint(path, 0)), null, null);
+            return new Target(List.of(new Endpoint(path, 0)), null, null, false);
         }
         if (url.startsWith(SCHEME)) {
             return parseServers(url.substring(SCHEME.length()));
@@ -63,19 +65,24 @@ record Target(List<Endpoint> endpoints, AccessToken token, Path tls) {
         if (endpoints.size() > ENDPOINTS_MAX) {
             throw invalid("the URL lists more than " + ENDPOINTS_MAX + " servers");
         }
-        return new Target(endpoints, token, parts.length == 2 ? parseQuery(parts[1]) : null);
+        return withOptions(endpoints, token, parts.length == 2 ? parts[1] : "");
     }
 
-    private static Path parseQuery(String query) {
+    private static Target withOptions(List<Endpoint> endpoints, AccessToken token, String query) {
         Path tls = null;
+        boolean discovers = true;
         for (String option : query.split("&")) {
             if (option.startsWith("tls=")) {
                 tls = path(option.substring("tls=".length()));
+            } else if (option.equals("discover=true") || option.equals("discover=false")) {
+                discovers = option.equals("discover=true");
+            } else if (option.startsWith("discover=")) {
+                throw invalid("discover= must be true or false");
             } else if (!option.isEmpty()) {
-                throw invalid("the only option is tls=PATH");
+                throw invalid("the only options are tls=PATH and discover=false");
             }
         }
-        return tls;
+        return new Target(endpoints, token, tls, discovers);
     }
 
     private static Target read(Path file) {

@@ -50,6 +50,15 @@ class TargetTest {
     }
 
     @Test
+    void discoveryIsEnabledForServerListsUnlessTheUrlDisablesIt() {
+        assertTrue(Target.parse("lockkeeper://a").discovers());
+        assertTrue(Target.parse("lockkeeper://a?discover=true").discovers());
+        assertFalse(Target.parse("unix:/run/x").discovers());
+        assertEquals(new Target(List.of(new Endpoint("a", 1)), null, Path.of("ca.pem"), false),
+            Target.parse("lockkeeper://a:1?discover=false&tls=ca.pem"));
+    }
+
+    @Test
     void invalidUrlsNameTheCauseAndHideSecrets() {
         Map<String, String> causes = Map.ofEntries(Map.entry("", "empty"),
             Map.entry("a:1", "no scheme"), Map.entry("etcd://u:hunter2@a", "\"etcd\""),
@@ -61,6 +70,7 @@ class TargetTest {
             Map.entry("lockkeeper://" + TOKEN.substring(0, 48) + "AAAA@a", "checksum"),
             Map.entry("lockkeeper://" + token(2) + "@a", "newer version"),
             Map.entry("lockkeeper://" + TOKEN + "@a?tls=x", "not both"),
+            Map.entry("lockkeeper://a?discover=hunter2", "true or false"),
             Map.entry("file:" + TOKEN, "cannot read"));
         causes.forEach((url, cause) -> {
             String text = assertThrows(ConfigException.class, () -> Target.parse(url)).toString();

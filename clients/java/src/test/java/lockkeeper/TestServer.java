@@ -42,6 +42,19 @@ final class TestServer implements AutoCloseable {
         throw new IllegalStateException(Files.readString(directory.resolve("server.log")));
     }
 
+    /** Starts a server on given ports, for options that must name those ports. */
+    TestServer(int port, int peerPort, String... options) throws Exception {
+        directory = Files.createTempDirectory("lkj");
+        this.options = List.of(options);
+        this.port = port;
+        this.peerPort = peerPort;
+        if (!launch()) {
+            String log = Files.readString(directory.resolve("server.log"));
+            close();
+            throw new IllegalStateException(log);
+        }
+    }
+
     static String binary() {
         String path = System.getProperty("lockkeeper.bin", System.getenv("LOCKKEEPER_BIN"));
         return Objects.requireNonNull(path, "set LOCKKEEPER_BIN to the lockkeeper executable");

@@ -53,13 +53,23 @@ class WireTest {
     void responsesMatchTheGoldenFrames() throws IOException {
         expect("session_state", 1,
             new Response.SessionState(10_000, Map.of(), Map.of(), false, false));
-        expect("heartbeat_confirmed", 2, new Response.HeartbeatConfirmed());
+        expect("heartbeat_confirmed", 2, new Response.HeartbeatConfirmed(null));
         expect("granted", 3, new Response.Granted(42));
         expect("queued", 3, new Response.Queued(2,
             new Holder(7, 40, "", new Owner("", 0, "", "", "", Map.of()))));
         expect("granted_event", 0, new Response.GrantedEvent(3, 43));
         expect("released", 4, new Response.Released(42, 0));
         expect("lost_event", 0, new Response.LostEvent(3, "expired"));
+    }
+
+    @Test
+    void aHeartbeatConfirmationMayCarryAServerList() throws IOException {
+        ProtoWriter list = new ProtoWriter().string(1, "c1").string(2, "a:1").string(2, "[::1]:2");
+        assertEquals(
+            new Response.HeartbeatConfirmed(
+                new Response.ServerList("c1", List.of("a:1", "[::1]:2"))),
+            decode(new ProtoWriter().message(17, new ProtoWriter().message(1, list)).toBytes())
+                .body());
     }
 
     @Test

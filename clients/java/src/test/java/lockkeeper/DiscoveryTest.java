@@ -1,0 +1,190 @@
+package lockkeeper;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.Deque;
+import java.util.List;
+import java.util.concurrent.atomic.AtomicReference;
+import java.util.stream.Collectors;
+import java.util.stream.IntStream;
+import java.util.stream.Stream;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
+
+/** The fixture's server plays the part of another cluster. */
+class DiscoveryTest extends ServerFixture {
+    private final Deque<AutoCloseable> resources = new ArrayDeque<>();
+
+    @AfterEach
+    void closeResources() throws Exception {
+        for (AutoCloseable resource : resources) {
+            resource.close();
+        }
+    }
+
+    @Test
+    void aLockSurvivesTheOnlyServerInTheUrlUnlessDiscoveryIsDisabled() throws Exception {
+        List<TestServer> cluster = startCluster(3);
+        String url = cluster.get(0).url();
+        Lockkeeper moving = connectAndDiscover(url, 2);
+        Lockkeeper fixed = closeLater(builder(url + "?discover=false")
+            .ttl(Duration.ofSeconds(10)).connectTimeout(Duration.ofSeconds(5)).connect());
+        HeldLock kept = moving.lock(name).acquire();
+        HeldLock lost = fixed.lock(name + "/fixed").acquire();
+        lost.confirm();
+        cluster.get(0).kill();
+        assertEquals(LossReason.EXPIRED, lost.lost().get());
+        kept.confirm();
+        assertEquals(kept.sessionId(), moving.lock(name + "/next").acquire().sessionId());
+        assertTrue(closeLater(cluster.get(1).connect()).lock(name).tryAcquire().isEmpty());
+    }
+
+    @Test
+    void anAdvertisedAddressOfAnotherClusterIsNotUsed() throws Exception {
+        client.lock(name + "/elected").acquire();
+        TestServer own = closeLater(new TestServer("--advertise", server.address()));
+        Lockkeeper misled = connectAndDiscover(own.url(), 1);
+        HeldLock lock = misled.lock(name).acquire();
+        own.kill();
+        TestServer.await(() -> outage(misled).contains("does not belong to this client's cluster"));
+        own.restart();
+        lock.confirm();
+    }
+
+    @Test
+    void aDiscoveredServerOfAnotherProtocolIsATemporaryError() throws Exception {
+        int peerPort = TestServer.freePort();
+        TestServer own = closeLater(new TestServer(TestServer.freePort(), peerPort,
+            "--advertise", "127.0.0.1:" + peerPort));
+        FaultProxy proxy = closeLater(new FaultProxy(own));
+        Lockkeeper misled = connectAndDiscover("lockkeeper://" + proxy.address(), 1);
+        TestServer.await(() -> discovered(misled).get(0).port() == peerPort);
+        proxy.close();
+        TestServer.await(() -> outage(misled).contains("127.0.0.1:" + peerPort));
+    }
+
+    @Test
+    void aChangedUrlFileDiscardsTheDiscoveredServers(@TempDir Path directory) throws Exception {
+        FaultProxy proxy = closeLater(new FaultProxy(startCluster(1).get(0)));
+        Path file = Files.writeString(directory.resolve("url"), "lockkeeper://" + proxy.address());
+        Lockkeeper moving = connectAndDiscover("file:" + file, 1);
+        HeldLock lock = moving.lock(name).acquire();
+        // The new URL fails at first, so a client that kept the list would use the old cluster.
+        TestServer next = closeLater(new TestServer());
+        next.kill();
+        Files.writeString(file, next.url());
+        proxy.close();
+        TestServer.await(() -> outage(moving).contains(next.address()));
+        next.restart();
+        assertEquals(LossReason.SESSION_ENDED, lock.lost().get());
+    }
+
+    @Test
+    void theClusterCheckCountsOnlyDiscoveredServersOfTheListingCluster() throws Exception {
+        TestServer own = closeLater(new TestServer());
+        TestServer unrelated = closeLater(new TestServer());
+        Response.Cluster known = open(own).cluster();
+        open(unrelated);
+        Connection stray = open(server);
+        Servers servers = new Servers(() -> Target.parse(server.url()));
+        servers.useCluster(known);
+        servers.learn(servers.target(),
+            new Response.ServerList(known.id(), List.of(own.address(), unrelated.address())));
+        assertTrue(assertThrows(IOException.class,
+            () -> ClusterCheck.recheck(servers, servers.target(), stray))
+            .getMessage().contains("different cluster"));
+        own.kill();
+        ClusterCheck.recheck(servers, servers.target(), stray);
+        assertEquals(stray.cluster(), servers.cluster());
+        assertEquals(Discovered.NONE, servers.discovered());
+    }
+
+    @Test
+    void aListFromAConnectionToAnEarlierUrlIsIgnored() {
+        AtomicReference<String> url = new AtomicReference<>("lockkeeper://a");
+        Servers servers = new Servers(() -> Target.parse(url.get()));
+        Target earlier = servers.target();
+        url.set("lockkeeper://b");
+        servers.reload();
+        servers.learn(earlier, new Response.ServerList("old", List.of("c:1")));
+        assertEquals(Discovered.NONE, servers.discovered());
+    }
+
+    @Test
+    void aListIsLimitedToValidAddressesOutsideTheUrl() {
+        List<String> addresses = Stream.concat(Stream.of("a:1", "", "b:0", "unix:/x", "c:1"),
+            IntStream.range(1, 100).mapToObj(port -> "c:" + port)).toList();
+        assertEquals(IntStream.rangeClosed(1, 64).mapToObj(it -> new Endpoint("c", it)).toList(),
+            Discovered.of(new Response.ServerList("c1", addresses), List.of(new Endpoint("a", 1)))
+                .endpoints());
+    }
+
+    private <T extends AutoCloseable> T closeLater(T resource) {
+        resources.push(resource);
+        return resource;
+    }
+
+    /** Starts servers that advertise their client addresses. */
+    private List<TestServer> startCluster(int size) throws Exception {
+        List<Integer> ports = new ArrayList<>();
+        while (ports.size() < 2 * size) {
+            int port = TestServer.freePort();
+            if (!ports.contains(port)) {
+                ports.add(port);
+            }
+        }
+        String members = IntStream.range(0, size)
+            .mapToObj(index -> (index + 1) + "=127.0.0.1:" + ports.get(size + index))
+            .collect(Collectors.joining(","));
+        List<TestServer> cluster = new ArrayList<>();
+        for (int index = 0; index < size; index++) {
+            cluster.add(closeLater(new TestServer(ports.get(index), ports.get(size + index),
+                "--id", Integer.toString(index + 1), "--cluster", members,
+                "--advertise", "127.0.0.1:" + ports.get(index))));
+        }
+        return cluster;
+    }
+
+    private static Lockkeeper.Builder builder(String url) {
+        return Lockkeeper.builder().url(url).ttl(PATIENT);
+    }
+
+    private static List<Endpoint> discovered(Lockkeeper connected) {
+        return connected.settings().servers().discovered().endpoints();
+    }
+
+    /** Opens a session, and waits until the client has discovered {@code count} servers. */
+    private Lockkeeper connectAndDiscover(String url, int count) throws Exception {
+        Lockkeeper connected = closeLater(builder(url).connect());
+        connected.lock(name + "/session").acquire();
+        TestServer.await(() -> discovered(connected).size() == count);
+        return connected;
+    }
+
+    /** Returns the error of a request that must find no usable server. */
+    private String outage(Lockkeeper disconnected) {
+        return assertThrows(UnavailableException.class,
+            () -> disconnected.lock(name + "/outage").acquire(Duration.ofSeconds(2))).getMessage();
+    }
+
+    /** Opens a connection to a server after it has formed its cluster. */
+    private Connection open(TestServer to) throws Exception {
+        try (var waiting = to.connect()) {
+            waiting.lock(name).acquire();
+        }
+        Target target = Target.parse(to.url());
+        Connection connection = new Connection(Server.resolve(target.endpoints().get(0)).get(0));
+        resources.push(connection::close);
+        connection.open(target, PATIENT.toNanos());
+        return connection;
+    }
+}
