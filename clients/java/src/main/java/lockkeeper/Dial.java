@@ -27,16 +27,30 @@ final class Dial {
     private static final long HEAD_START_BEFORE_FAILED = TimeUnit.MILLISECONDS.toNanos(600);
     private static final Pattern NO_SUCH_HOST = Pattern.compile("not known|No such|No address");
 
+    /** What the connection is for. */
+    enum Purpose {
+        /** The client's first connection, whose cluster the caller checks. */
+        FIRST,
+        /**
+         * A new session. The URL may lead to another cluster by now, so discovered servers are
+         * tried only after each of the URL's servers has failed or is not ready.
+         */
+        OPEN,
+        /** An existing session, which only its own cluster knows. */
+        RESUME
+    }
+
     /** The error of one attempt. */
     private record Miss(Server server, Exception error) { }
 
     private final Settings settings;
     private final Servers servers;
-    /** Whether this is the client's first connection, whose cluster the caller checks. */
-    private final boolean isFirst;
+    private final Purpose purpose;
     private final ReentrantLock lock = new ReentrantLock();
     private final Condition changed = lock.newCondition();
     private final Deque<Server> waiting = new ArrayDeque<>();
+    /** The discovered servers that must wait for the outcome of the URL's servers. */
+    private final List<Server> deferred = new ArrayList<>();
     private final Map<Server, Long> running = new HashMap<>();
     private final List<Connection> opening = new ArrayList<>();
     private final List<Miss> misses = new ArrayList<>();
@@ -45,10 +59,12 @@ final class Dial {
     private boolean startsNext = true;
     private boolean isOver;
     private Connection winner;
+    /** A server of the URL that is not ready. It wins if no other server does. */
+    private Connection fallback;
 
-    Dial(Settings settings, boolean isFirst) {
+    Dial(Settings settings, Purpose purpose) {
         this.settings = settings;
-        this.isFirst = isFirst;
+        this.purpose = purpose;
         servers = settings.servers();
     }
 
@@ -56,7 +72,7 @@ final class Dial {
     static Connection first(Settings settings) throws InterruptedException {
         long end = System.nanoTime() + settings.connectTimeout();
         for (int round = 1;; round++) {
-            Dial dial = new Dial(settings, true);
+            Dial dial = new Dial(settings, Purpose.FIRST);
             Connection connection = dial.run(Math.max(HEAD_START, end - System.nanoTime()));
             if (connection != null) {
                 return connection;
@@ -74,19 +90,22 @@ final class Dial {
     Connection run(long timeout) throws InterruptedException {
         Target target = servers.reload();
         discovered = servers.discovered();
-        long start = System.nanoTime();
         lock.lock();
         try {
             waiting.addAll(servers.byPreference(
                 Stream.concat(target.endpoints().stream(), discovered.endpoints().stream())
                     .distinct().map(endpoint -> new Server(endpoint, null)).toList()));
-            while (winner == null && !(waiting.isEmpty() && running.isEmpty())) {
-                long left = timeout - (System.nanoTime() - start);
-                if (left <= 0) {
-                    break;
-                }
-                changed.awaitNanos(Math.min(left, startIfDue(target)));
+            if (purpose == Purpose.OPEN) {
+                waiting.stream().filter(discovered::contains).forEach(deferred::add);
+                waiting.removeAll(deferred);
             }
+            race(target, timeout);
+            waiting.clear();
+            waiting.addAll(deferred);
+            if (!deferred.isEmpty()) {
+                race(target, timeout);
+            }
+            winner = winner == null ? fallback : winner;
             opening.remove(winner);
             return winner;
         } finally {
@@ -115,6 +134,18 @@ final class Dial {
         return misses.stream().allMatch(miss -> miss.error instanceof ProtoMessage.Malformed)
             ? new ProtocolException(reasons())
             : new ConfigException("no server can be reached: " + reasons());
+    }
+
+    /** Runs attempts until one wins, all have ended, or the timeout expires. */
+    private void race(Target target, long timeout) throws InterruptedException {
+        long start = System.nanoTime();
+        while (winner == null && !(waiting.isEmpty() && running.isEmpty())) {
+            long left = timeout - (System.nanoTime() - start);
+            if (left <= 0) {
+                return;
+            }
+            changed.awaitNanos(Math.min(left, startIfDue(target)));
+        }
     }
 
     /** Starts the next attempt if it is due, and returns the time until the next check. */
@@ -149,8 +180,16 @@ final class Dial {
             connection.open(target, settings.dialTimeout());
             if (discovered.contains(server)) {
                 discovered.verify(connection);
-            } else if (!isFirst) {
+            } else if (purpose != Purpose.FIRST) {
                 ClusterCheck.recheck(servers, target, connection);
+                if (purpose == Purpose.OPEN && discovered.canReplace(connection)) {
+                    update(() -> {
+                        running.remove(connection.server());
+                        fallback = connection;
+                        startsNext = true;
+                    });
+                    return;
+                }
             }
             update(() -> winner = winner == null ? connection : winner);
         } catch (IOException | RuntimeException error) {

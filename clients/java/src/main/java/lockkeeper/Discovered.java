@@ -31,6 +31,13 @@ record Discovered(String cluster, List<Endpoint> endpoints) {
         return endpoints.contains(server.endpoint());
     }
 
+    /** Whether a discovered server may serve a new session better than this server of the URL. */
+    boolean canReplace(Connection connection) {
+        Response.Cluster status = connection.cluster();
+        return !endpoints.isEmpty()
+            && (status == null || status.id().equals(cluster) && !status.isReady());
+    }
+
     /** Fails unless the connection's server belongs to the cluster that listed it. */
     void verify(Connection connection) throws IOException {
         if (connection.cluster() == null) {

@@ -190,8 +190,10 @@ final class Driver {
             attach(established);
             return;
         }
+        Dial.Purpose purpose =
+            session.phase() == Session.Phase.OPENING ? Dial.Purpose.OPEN : Dial.Purpose.RESUME;
         Background.execute(() -> {
-            Dial dial = new Dial(settings, false);
+            Dial dial = new Dial(settings, purpose);
             try {
                 Connection connection = dial.run(DIAL_MAX);
                 session.update(() -> dialed(connection, dial.failure()));

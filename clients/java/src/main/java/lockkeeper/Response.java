@@ -62,7 +62,7 @@ interface Response {
         static final int INTERRUPTED = 3;
     }
 
-    record Cluster(String id, int voters) implements Response { }
+    record Cluster(String id, int voters, boolean isReady) implements Response { }
 
     /** {@code result} is null if it has expired. {@code expression} is empty without a schedule. */
     record Once(long askedMs, byte[] result, String expression, String zone) implements Response { }

@@ -63,7 +63,7 @@ final class Responses {
         for (ProtoMessage member : body.messages(5)) {
             voters += member.flag(3) ? 1 : 0;
         }
-        return new Response.Cluster(body.string(1), voters);
+        return new Response.Cluster(body.string(1), voters, body.flag(18));
     }
 
     private static Response.ServerList serverList(ProtoMessage parent, int field)

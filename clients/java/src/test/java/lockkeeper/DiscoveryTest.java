@@ -109,6 +109,32 @@ class DiscoveryTest extends ServerFixture {
     }
 
     @Test
+    void aNewSessionUsesADiscoveredServerOnlyIfTheUrlFails() throws Exception {
+        Connection direct = open(server);
+        FaultProxy proxy = closeLater(new FaultProxy(server));
+        Settings settings = withList(proxy.address(), direct.cluster(), server.address());
+        settings.servers().failed(new Server(Endpoint.parse(proxy.address()), null));
+        assertEquals(server.address(), dial(settings, Dial.Purpose.RESUME));
+        assertEquals(proxy.address(), dial(settings, Dial.Purpose.OPEN));
+        proxy.close();
+        assertEquals(server.address(), dial(settings, Dial.Purpose.OPEN));
+    }
+
+    @Test
+    void aNewSessionTriesDiscoveredServersIfTheUrlServerIsNotReady() throws Exception {
+        List<TestServer> cluster = startCluster(2);
+        TestServer own = cluster.get(0);
+        Response.Cluster status = open(own).cluster();
+        FaultProxy alias = closeLater(new FaultProxy(own));
+        Settings settings = withList(own.address(), status, alias.address());
+        TestServer.await(() -> dial(settings, Dial.Purpose.OPEN).equals(own.address()));
+        cluster.get(1).kill();
+        TestServer.await(() -> dial(settings, Dial.Purpose.OPEN).equals(alias.address()));
+        alias.close();
+        assertEquals(own.address(), dial(settings, Dial.Purpose.OPEN));
+    }
+
+    @Test
     void aListFromAConnectionToAnEarlierUrlIsIgnored() {
         AtomicReference<String> url = new AtomicReference<>("lockkeeper://a");
         Servers servers = new Servers(() -> Target.parse(url.get()));
@@ -156,6 +182,22 @@ class DiscoveryTest extends ServerFixture {
 
     private static Lockkeeper.Builder builder(String url) {
         return Lockkeeper.builder().url(url).ttl(PATIENT);
+    }
+
+    /** Returns the settings of a client without a session that has discovered one server. */
+    private Settings withList(String address, Response.Cluster cluster, String listed)
+            throws InterruptedException {
+        Settings settings = closeLater(builder("lockkeeper://" + address).connect()).settings();
+        settings.servers().learn(settings.servers().target(),
+            new Response.ServerList(cluster.id(), List.of(listed)));
+        return settings;
+    }
+
+    /** Returns the address that wins one round of connection attempts. */
+    private static String dial(Settings settings, Dial.Purpose purpose) throws Exception {
+        Connection connection = new Dial(settings, purpose).run(PATIENT.toNanos());
+        connection.close();
+        return connection.server().endpoint().toString();
     }
 
     private static List<Endpoint> discovered(Lockkeeper connected) {
