@@ -20,4 +20,4 @@ pub use history::{Gap, History, HistoryEntry, Time};
 pub use state::*;
 
 /// The OpenAPI description of `/api/v1`. A test generates it from the types in this crate.
-pub const OPENAPI: &str = include_str!("../../../docs/reference/openapi.json");
+pub const OPENAPI: &str = include_str!("../openapi.json");

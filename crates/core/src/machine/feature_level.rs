@@ -49,6 +49,8 @@ impl FeatureLevel {
     pub const CONSUL: Self = Self(1);
     /// The level from which [`Command::Revoke`](crate::Command::Revoke) is available.
     pub const REVOCATION_REASONS: Self = Self(1);
+    /// The level from which servers without the etcd API publish their client addresses.
+    pub const DISCOVERY: Self = Self(1);
     /// The highest level that this program supports.
     pub const SUPPORTED: Self = Self(1);
 

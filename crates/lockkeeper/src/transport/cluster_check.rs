@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use crate::error::Error;
 use crate::settings::Settings;
 use crate::transport::control::{ControlConnection, Kind};
+use crate::transport::discovery;
 use crate::transport::servers::{
     self, ConnectErrors, Reached, Server, connect_and_handshake, look_up,
 };
@@ -68,9 +69,11 @@ pub(crate) async fn check(
         return Err(mixed_clusters_error(&clusters));
     }
     let first = (*most == cluster).then_some(first);
-    *settings.servers.cluster.lock() =
-        Some(Membership { cluster: most.clone(), voters: kept.len() });
-    Ok((Arc::new(settings.with_endpoints(kept)), first))
+    let membership = Membership { cluster: most.clone(), voters: kept.len() };
+    let settings = settings.with_endpoints(kept);
+    *settings.servers.cluster.lock() = Some(membership);
+    discovery::endpoints(&settings);
+    Ok((Arc::new(settings), first))
 }
 
 /// Connects to a server on which a new session may be opened. `limit` is the timeout for the
@@ -87,26 +90,31 @@ pub(crate) async fn reach(
     let server = reached.server.clone();
     let reject = |message: &str| ConnectErrors::reject(&settings.servers, &server, message);
     let mut connection = ControlConnection::from(reached);
-    let own = connection.cluster_within(limit).await.as_ref().and_then(Membership::of);
-    let reached = connection.hand_over().ok_or_else(|| reject("the server did not respond"))?;
-    let Some(own) = own else { return Ok(reached) };
-    if own.is_unfamiliar_single_node(settings) {
-        let (clusters, count) = survey(settings, &server, &own.cluster).await;
-        let had_peers = settings.servers.cluster.lock().as_ref().is_some_and(|it| it.voters > 1);
-        if (had_peers || clusters.len() > 1) && 2 * clusters[&own.cluster].len() <= count {
-            return Err(reject(&format!(
+    let status = connection.cluster_within(limit).await;
+    let is_ready = status.as_ref().is_some_and(|status| status.is_ready);
+    let own = status.as_ref().and_then(Membership::of);
+    let mut checked = connection.hand_over().ok_or_else(|| reject("the server did not respond"));
+    if let Some(own) = own.filter(|_| checked.is_ok()) {
+        if own.is_outvoted(settings, &server).await {
+            checked = Err(reject(&format!(
                 "the server belongs to a different cluster ({}), which could grant the same \
                  locks; check `lockkeeper cluster status`",
                 own.cluster
             )));
+        } else {
+            settings.servers.discovered.lock().take_if(|it| it.cluster != own.cluster);
+            *settings.servers.cluster.lock() = Some(own);
         }
     }
-    *settings.servers.cluster.lock() = Some(own);
-    Ok(reached)
+    if is_ready && checked.is_ok() {
+        return checked;
+    }
+    discovery::substitute(settings, until).await.map_or(checked, Ok)
 }
 
 /// Queries all servers except `own`, which belongs to `cluster`. Returns the servers that responded
-/// by cluster ID, and the total number of servers.
+/// by cluster ID, and the total number of servers. A discovered server counts only if it responds
+/// for the cluster that listed it, because that cluster may have been replaced on purpose.
 async fn survey(
     settings: &Arc<Settings>,
     own: &Server,
@@ -114,24 +122,34 @@ async fn survey(
 ) -> (BTreeMap<String, Vec<Server>>, usize) {
     let mut clusters = BTreeMap::from([(cluster.to_owned(), vec![own.clone()])]);
     let mut probes = JoinSet::new();
-    let all = all(settings).await;
-    let count = all.len();
+    let mut all = resolve(settings, &settings.target.endpoints).await;
+    let mut count = all.len();
+    let discovered = settings.servers.discovered.lock().clone();
+    if let Some(discovered) = &discovered {
+        let mut others = resolve(settings, &discovered.endpoints).await;
+        others.retain(|other| all.iter().all(|server| server.address != other.address));
+        all.append(&mut others);
+    }
     for server in all.into_iter().filter(|server| server != own) {
         probes.spawn(probe(Arc::clone(settings), server));
     }
     while let Some(found) = probes.join_next().await {
-        if let Ok(Some((cluster, server))) = found {
-            clusters.entry(cluster).or_default().push(server);
+        let Ok(Some((cluster, server))) = found else { continue };
+        match discovered.as_ref().filter(|it| it.endpoints.contains(&server.endpoint)) {
+            Some(discovered) if discovered.cluster != cluster => continue,
+            Some(_) => count += 1,
+            None => {}
         }
+        clusters.entry(cluster).or_default().push(server);
     }
     (clusters, count)
 }
 
-/// Resolves all endpoints to servers. A name that fails to resolve counts as one server.
-async fn all(settings: &Settings) -> Vec<Server> {
+/// Resolves endpoints to servers. A name that fails to resolve counts as one server.
+async fn resolve(settings: &Settings, endpoints: &[Endpoint]) -> Vec<Server> {
     let until = Instant::now() + Kind::DIAGNOSTIC_TIMEOUT;
     let mut servers = Vec::new();
-    for endpoint in &settings.target.endpoints {
+    for endpoint in endpoints {
         let found = look_up(settings, endpoint, until).await;
         for address in found.unwrap_or_else(|_| vec![endpoint.clone()]) {
             servers.push(Server { endpoint: endpoint.clone(), address });
@@ -162,6 +180,16 @@ impl Membership {
     pub(crate) fn of(status: &native::Cluster) -> Option<Self> {
         let voters = status.members.iter().filter(|member| member.is_voter).count();
         (!status.cluster_id.is_empty()).then(|| Self { cluster: status.cluster_id.clone(), voters })
+    }
+
+    /// Whether `server` forms a new single-node cluster that most other servers are not part of.
+    async fn is_outvoted(&self, settings: &Arc<Settings>, server: &Server) -> bool {
+        if !self.is_unfamiliar_single_node(settings) {
+            return false;
+        }
+        let (clusters, count) = survey(settings, server, &self.cluster).await;
+        let had_peers = settings.servers.cluster.lock().as_ref().is_some_and(|it| it.voters > 1);
+        (had_peers || clusters.len() > 1) && 2 * clusters[&self.cluster].len() <= count
     }
 
     /// Whether this is a single-node cluster other than the one that the client last used.

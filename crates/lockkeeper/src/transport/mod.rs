@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster_check;
 pub(crate) mod control;
+pub(crate) mod discovery;
 pub mod embedded;
 pub mod network;
 pub(crate) mod servers;

@@ -12,11 +12,14 @@
 //! Each address of a host name counts as a separate server, and each client starts at a random
 //! address. A name that resolves to a whole cluster therefore spreads the load, and a dead address
 //! costs a single 200 ms delay.
+//!
+//! [Discovered](discovery) servers are tried after those in the URL.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
@@ -28,6 +31,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::error::{Error, Refused, RefusedCode};
 use crate::settings::Settings;
 use crate::transport::cluster_check::Membership;
+use crate::transport::discovery::{self, Discovered};
 use crate::transport::socket::{Handshake, Input, Socket};
 use crate::transport::tls;
 use crate::transport::url::Endpoint;
@@ -82,12 +86,16 @@ pub(crate) struct Servers {
     count: AtomicUsize,
     /// The cluster that the client last used.
     pub(super) cluster: Mutex<Option<Membership>>,
+    pub(super) discovered: Mutex<Option<Arc<Discovered>>>,
+    /// The URL's servers at the latest connection attempt, or `None` if discovery is disabled.
+    pub(super) discovery_url: Mutex<Option<Vec<Endpoint>>>,
 }
 
 impl Servers {
     /// The number of servers, at least 1.
     pub(crate) fn count(&self) -> usize {
-        self.count.load(Ordering::Relaxed).max(1)
+        let discovered = self.discovered.lock().as_ref().map_or(0, |it| it.endpoints.len());
+        self.count.load(Ordering::Relaxed).max(1) + discovered
     }
 
     /// Records a server failure, so that other servers are tried first.
@@ -139,26 +147,65 @@ pub(crate) struct Reached {
 
 type Attempt<'a> = Pin<Box<dyn Future<Output = Result<Reached, ConnectErrors>> + Send + 'a>>;
 
-/// Connects to the first server that completes the handshake. All attempts end by `until`.
+/// Connects to the first server in the URL that completes the handshake, or else to a discovered
+/// server. The URL takes precedence because its host names may now lead to another cluster. All
+/// attempts end by `until`.
 pub(crate) async fn reach(
     settings: &Settings,
     handshake: Handshake,
     until: Instant,
 ) -> Result<Reached, ConnectErrors> {
-    let mut endpoints = settings.target.now().into_owned().endpoints;
+    let (url, discovered) = discovery::endpoints(settings);
+    let mut errors = match reach_among(settings, &url, None, handshake, until).await {
+        Ok(reached) => return Ok(reached),
+        Err(errors) => errors,
+    };
+    reach_among(settings, &[], discovered.as_deref(), handshake, until).await.map_err(|more| {
+        errors.0.extend(more.0);
+        errors
+    })
+}
+
+/// Connects to any server, in order to resume a session. Only the session's own cluster can resume
+/// it, so discovered servers need not wait for those in the URL to fail.
+pub(crate) async fn reach_to_resume(
+    settings: &Settings,
+    until: Instant,
+) -> Result<Reached, ConnectErrors> {
+    let (url, discovered) = discovery::endpoints(settings);
+    reach_among(settings, &url, discovered.as_deref(), Handshake::Plain, until).await
+}
+
+/// Races the endpoints of the URL and the discovered ones.
+pub(super) async fn reach_among(
+    settings: &Settings,
+    url: &[Endpoint],
+    discovered: Option<&Discovered>,
+    handshake: Handshake,
+    until: Instant,
+) -> Result<Reached, ConnectErrors> {
+    let others = discovered.map_or(&[][..], |it| &it.endpoints);
+    let mut endpoints = [url, others].concat();
     let healthy = settings.servers.sort(&mut endpoints);
+    endpoints[..healthy].sort_by_key(|endpoint| others.contains(endpoint));
     let far = Notify::new();
     let attempt = |endpoint| -> Attempt<'_> {
-        Box::pin(reach_endpoint(settings, endpoint, handshake, until, &far))
+        let cluster = discovered.filter(|_| others.contains(&endpoint)).map(|it| &*it.cluster);
+        let attempt = reach_endpoint(settings, endpoint, cluster, handshake, until, &far);
+        match cluster {
+            Some(_) => Box::pin(async { attempt.await.map_err(ConnectErrors::temporary) }),
+            None => Box::pin(attempt),
+        }
     };
     let attempts = endpoints.into_iter().map(attempt).collect();
     race(&settings.servers, attempts, healthy, &far).await
 }
 
-/// Connects to one of the addresses of an endpoint.
+/// Connects to one of the addresses of an endpoint. A discovered endpoint must belong to `cluster`.
 async fn reach_endpoint(
     settings: &Settings,
     endpoint: Endpoint,
+    cluster: Option<&str>,
     handshake: Handshake,
     until: Instant,
     far: &Notify,
@@ -169,8 +216,10 @@ async fn reach_endpoint(
         let found = look_up(settings, &endpoint, until).await;
         trial.end(found)?
     };
-    let count = addresses.len() + settings.target.endpoints.len() - 1;
-    settings.servers.count.fetch_max(count, Ordering::Relaxed);
+    if cluster.is_none() {
+        let count = addresses.len() + settings.target.endpoints.len() - 1;
+        settings.servers.count.fetch_max(count, Ordering::Relaxed);
+    }
     let mut healthy = addresses.len();
     if addresses.len() > 1 {
         // If the RNG fails, start at the first address. This only affects load balancing.
@@ -180,10 +229,13 @@ async fn reach_endpoint(
     }
     let attempt = |address| -> Attempt<'_> {
         let server = Server { endpoint: endpoint.clone(), address };
-        Box::pin(connect_and_handshake(settings, server, handshake, until, far))
+        match cluster {
+            Some(cluster) => Box::pin(discovery::connect(settings, server, cluster, until, far)),
+            None => Box::pin(connect_and_handshake(settings, server, handshake, until, far)),
+        }
     };
     let attempts = addresses.into_iter().map(attempt).collect();
-    race(&settings.servers, attempts, healthy, far).await
+    race(&settings.servers, attempts, healthy, far).await.map_err(ConnectErrors::of_one_name)
 }
 
 /// Waits for a connection to be established. Notifies `far` if this takes longer than [`NEAR`].
@@ -378,6 +430,26 @@ impl ConnectErrors {
         servers.failed(server);
         let (server, message) = (server.clone(), message.to_owned());
         Self(vec![Reason { server, kind: Kind::Unreachable, message }])
+    }
+
+    /// Marks the errors as temporary. A discovered server's errors say nothing about the URL.
+    fn temporary(mut self) -> Self {
+        self.0.iter_mut().for_each(|reason| reason.kind = Kind::Unreachable);
+        self
+    }
+
+    /// `localhost` can resolve to an IPv4 and an IPv6 address, of which a server uses only one. The
+    /// unused address must not make that server's permanent error look temporary.
+    fn of_one_name(mut self) -> Self {
+        let is_permanent = |reason: &Reason| reason.kind != Kind::Unreachable;
+        let is_localhost = |reason: &Reason| match &reason.server.endpoint {
+            Endpoint::Tcp(name, _) => name == "localhost",
+            Endpoint::Unix(_) => false,
+        };
+        if self.0.iter().all(is_localhost) && self.0.iter().any(is_permanent) {
+            self.0.retain(is_permanent);
+        }
+        self
     }
 
     /// Returns an error if retrying cannot help, for example because of a wrong protocol, host name

@@ -13,7 +13,7 @@ use crate::transport::tls::{self, Credentials};
 pub(crate) const DEFAULT_PORT: u16 = 2379;
 
 /// The maximum number of servers in a URL.
-const ENDPOINTS_MAX: usize = 64;
+pub(super) const ENDPOINTS_MAX: usize = 64;
 
 pub(crate) const FORMS: &str =
     if cfg!(any(feature = "etcd", feature = "zookeeper", feature = "consul")) {
@@ -34,6 +34,8 @@ pub(crate) struct Target {
     pub(crate) is_embedded: bool,
     /// The TLS credentials, or `None` for plaintext connections.
     pub(crate) credentials: Option<Credentials>,
+    /// Whether the client may use servers that the cluster lists and the URL does not.
+    pub(crate) discovers: bool,
     /// For a `file:` URL, the file that contains the actual URL.
     file: Option<PathBuf>,
     /// Whether `endpoints` has been restricted to a subset of the URL's endpoints. If so, the
@@ -154,7 +156,7 @@ impl Target {
                         including the part after the @";
             return Err(wrong(what.to_owned()));
         }
-        let files = query.map(parse_query).transpose().map_err(wrong)?.flatten();
+        let (files, discovers) = parse_query(query.unwrap_or_default()).map_err(wrong)?;
         if token.is_some() && files.is_some() {
             return Err(wrong("use either an access token or `tls=`, not both".to_owned()));
         }
@@ -164,13 +166,14 @@ impl Target {
         if endpoints.len() > ENDPOINTS_MAX {
             return Err(wrong(format!("the URL lists more than {ENDPOINTS_MAX} servers")));
         }
-        Ok(Self { credentials: token.or(files), ..Self::of(endpoints) })
+        Ok(Self { credentials: token.or(files), discovers, ..Self::of(endpoints) })
     }
 
     /// Creates a target without TLS.
     fn of(endpoints: Vec<Endpoint>) -> Self {
         let (credentials, file) = (None, None);
-        Self { endpoints, is_embedded: false, credentials, file, has_fewer_endpoints: false }
+        let (is_embedded, discovers) = (false, false);
+        Self { endpoints, is_embedded, credentials, discovers, file, has_fewer_endpoints: false }
     }
 
     /// Reads and parses the URL in a file.
@@ -234,20 +237,23 @@ fn url_in(text: &str) -> Option<&str> {
     Some(value.trim_matches(['"', '\'']))
 }
 
-/// Parses the query string of a URL.
-fn parse_query(query: &str) -> Result<Option<Credentials>, String> {
-    let mut found = None;
+/// Parses the query string of a URL. Returns its TLS files, and whether discovery is enabled.
+fn parse_query(query: &str) -> Result<(Option<Credentials>, bool), String> {
+    let (mut found, mut discovers) = (None, true);
     for part in query.split('&').filter(|part| !part.is_empty()) {
         match part.split_once('=') {
             Some(("tls", path)) => found = Some(tls::files(path)?),
+            Some(("discover", value)) => {
+                discovers = value.parse().map_err(|_| "`discover=` must be true or false")?;
+            }
             other => {
                 // Do not quote the value, which may be a misplaced secret.
                 let name = other.map_or(part, |(name, _)| name);
-                return Err(format!("unknown URL option {name:?}; the only option is tls=PATH"));
+                return Err(format!("unknown URL option {name:?}; use tls=PATH or discover=false"));
             }
         }
     }
-    Ok(found)
+    Ok((found, discovers))
 }
 
 #[cfg(any(feature = "etcd", feature = "zookeeper", feature = "consul"))]
@@ -392,7 +398,8 @@ mod tests {
             ("a\nPRIVATE", "URL \"…\""),
             ("lockkeeper://user@a", "token must start with \"lk1_\""),
             ("lockkeeper://a?tls=", "needs the path"),
-            ("lockkeeper://a?ttl=1", "unknown URL option \"ttl\"; the only option is tls=PATH"),
+            ("lockkeeper://a?ttl=1", "unknown URL option \"ttl\"; use tls=PATH or discover=false"),
+            ("lockkeeper://a?discover=no", "must be true or false"),
             ("file:/no/such/file", "/no/such/file: No such file"),
         ] {
             let message = wrong(url);

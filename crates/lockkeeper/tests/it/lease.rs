@@ -72,7 +72,7 @@ async fn lease_is_measured_from_when_the_heartbeat_was_sent() {
     let sent_before = SystemClock.boottime();
     // Delay the confirmation. The delay must not extend the lease.
     tokio::time::sleep(DELAY).await;
-    let confirmed = native::HeartbeatConfirmed {};
+    let confirmed = native::HeartbeatConfirmed::default();
     link.send(heartbeat, response::Body::HeartbeatConfirmed(confirmed)).await;
     let renewed = soon("a renewal", deadlines.wait_for(|next| *next > before)).await.unwrap();
     assert!(
@@ -228,7 +228,8 @@ async fn session_that_opens_late_waits_for_a_heartbeat_before_its_first_request(
     let heartbeat = link.heartbeat().await;
     // A lease that started with the request to open the session would now have expired.
     clock.advance(LONG_TTL / 9);
-    link.send(heartbeat, response::Body::HeartbeatConfirmed(native::HeartbeatConfirmed {})).await;
+    link.send(heartbeat, response::Body::HeartbeatConfirmed(native::HeartbeatConfirmed::default()))
+        .await;
     let (number, _) = link.acquire().await;
     link.send_granted(number, 10).await;
     assert_eq!(granted(pending).await.state(), State::Held);

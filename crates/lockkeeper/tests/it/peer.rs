@@ -108,7 +108,7 @@ impl Link {
             while let Some(request) = self.frames.next_message().unwrap() {
                 match request.body {
                     Some(request::Body::Heartbeat(_)) if self.confirms => {
-                        let confirmed = native::HeartbeatConfirmed {};
+                        let confirmed = native::HeartbeatConfirmed::default();
                         self.send(request.id, response::Body::HeartbeatConfirmed(confirmed)).await;
                     }
                     Some(request::Body::Heartbeat(_)) => {}
@@ -238,7 +238,8 @@ impl Link {
                 if *is_set.borrow()
                     && let Some(id) = unconfirmed.take()
                 {
-                    let body = response::Body::HeartbeatConfirmed(native::HeartbeatConfirmed {});
+                    let body =
+                        response::Body::HeartbeatConfirmed(native::HeartbeatConfirmed::default());
                     let _ = stream.write_all(&frame(id, body)).await;
                 }
                 tokio::select! {

@@ -108,7 +108,7 @@ async fn run_pauses_the_work_while_the_guard_is_suspended() {
     soon("a suspension", states.wait_for(|state| *state != lockkeeper::State::Held)).await.unwrap();
     assert!(receiver.try_recv().is_err(), "the work ran while the guard was suspended");
     let heartbeat = link.heartbeat().await;
-    let confirmed = native::HeartbeatConfirmed {};
+    let confirmed = native::HeartbeatConfirmed::default();
     link.send(heartbeat, response::Body::HeartbeatConfirmed(confirmed)).await;
     let _alive = link.keep_alive_while(true);
     soon("the work", running).await.unwrap().unwrap();

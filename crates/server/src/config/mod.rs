@@ -6,6 +6,7 @@
 
 pub(crate) mod layer;
 mod log_level;
+mod own_id;
 pub(crate) mod parse;
 mod paths;
 mod settings;
@@ -52,6 +53,8 @@ pub struct ServerConfig {
     /// The `host:port` to listen on for native protocol clients. If it is `None`, only clients on
     /// this machine are served.
     pub listen: Option<String>,
+    /// The `host:port` at which clients reach `listen`, if it differs from that address.
+    pub advertise: Option<String>,
     /// The path of an optional Unix socket for native protocol clients.
     pub listen_unix: Option<PathBuf>,
     /// Allows non-loopback listeners without client authentication. Plaintext connections are
@@ -114,6 +117,7 @@ impl ServerConfig {
         Self {
             node: NodeConfig { tick: zookeeper.tick_time, ..NodeConfig::new(id, data_dir) },
             listen: Some("127.0.0.1:0".to_owned()),
+            advertise: None,
             listen_unix: None,
             insecure: false,
             tls: None,
@@ -174,13 +178,9 @@ impl ServerConfig {
     }
 
     pub(crate) fn from_settings(settings: Settings) -> Result<Self, ConfigError> {
+        let id = own_id::of(&settings)?;
         let members = settings.cluster.unwrap_or_default();
         let joins = settings.join.unwrap_or(false);
-        let id = match settings.id {
-            Some(id) => id,
-            None if members.is_empty() && !joins => 1,
-            None => return Err(ConfigError::MissingId),
-        };
         let data_dir = settings.data_dir.unwrap_or_else(|| format!("lockkeeper-{id}.data").into());
         let defaults = NodeConfig::new(id, data_dir);
         let start = match (members.is_empty(), joins) {
@@ -218,6 +218,7 @@ impl ServerConfig {
         Ok(Self {
             node,
             listen: Some(settings.listen.unwrap_or_else(|| LISTEN.to_owned())),
+            advertise: settings.advertise,
             listen_unix: settings.listen_unix,
             insecure: settings.insecure.unwrap_or(false),
             tls: settings.tls,
@@ -270,8 +271,12 @@ impl ServerConfig {
         if let Some(address) = &self.node.listen_peer {
             self.check_peer_listener(address)?;
         }
-        if let Some(address) = &self.node.advertise_peer {
-            check_advertised(address)?;
+        if let Some(address) = self.node.advertise_peer.clone().filter(|it| !is_specific(it)) {
+            return Err(ConfigError::Advertised { address });
+        }
+        if let Some(value) = self.advertise.clone().filter(|it| !is_specific(it)) {
+            let reason = "expected the host:port at which clients reach this server".to_owned();
+            return Err(ConfigError::Place { key: "advertise", value, reason });
         }
         if let Start::Together(members) = &self.node.start {
             check_members(self.node.id, members)?;
@@ -333,11 +338,17 @@ impl ServerConfig {
     /// Returns the host that clients connect to: the host in `listen`, or the machine's host name.
     pub(crate) fn host(&self) -> Option<String> {
         let (host, _) = host_and_port(self.listen.as_ref()?)?;
-        let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-        match address.is_ok_and(|address| address.is_unspecified()) {
+        match is_wildcard(host) {
             true => Some(rustix::system::uname().nodename().to_string_lossy().into_owned()),
             false => Some(host.to_owned()),
         }
+    }
+
+    /// Whether the configuration names an address at which other machines reach this server.
+    pub(crate) fn has_client_address(&self) -> bool {
+        let listen = self.listen.as_deref().and_then(host_and_port);
+        self.advertise.is_some()
+            || listen.is_some_and(|(host, _)| !is_wildcard(host) && !is_loopback(host))
     }
 
     /// Returns the path of the admin socket, or `None` if access control is off.
@@ -360,15 +371,15 @@ impl ServerConfig {
         let peer_name = self.tls_peer_name.clone();
         let ZooKeeperSettings { listen, advertise, .. } = &self.zookeeper;
         let listeners =
-            [&self.listen, listen, advertise, &self.consul.listen].into_iter().flatten();
-        let own = listeners.filter_map(|address| host_and_port(address)).map(|(host, _)| host);
+            [&self.listen, &self.advertise, listen, advertise, &self.consul.listen].into_iter();
+        let own = listeners.flatten().filter_map(|it| host_and_port(it)).map(|(host, _)| host);
         let machine = rustix::system::uname();
         let machine = machine.nodename().to_string_lossy();
         let always = [&*machine, "localhost", "127.0.0.1", "::1"];
         let mut names: Vec<String> = Vec::new();
         for name in self.tls_names.iter().map(String::as_str).chain(own).chain(always) {
             let name = name.trim_start_matches('[').trim_end_matches(']');
-            let is_any = name.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified());
+            let is_any = is_wildcard(name);
             // The machine's host name may not be valid in a certificate.
             if !is_any && parse::host(name).is_ok() && !names.iter().any(|known| known == name) {
                 names.push(name.to_owned());
@@ -420,7 +431,7 @@ fn check_address<'a>(key: &'static str, address: &'a str) -> Result<&'a str, Con
 }
 
 /// Whether a host is a loopback address. Host names other than `localhost` are treated as remote.
-fn is_loopback(host: &str) -> bool {
+pub(crate) fn is_loopback(host: &str) -> bool {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     match host.parse::<IpAddr>() {
         Ok(address) => address.is_loopback(),
@@ -464,16 +475,14 @@ fn check_members(id: NodeId, members: &[Member]) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Checks that the advertised peer address identifies a single machine.
-fn check_advertised(address: &str) -> Result<(), ConfigError> {
-    let host = host_and_port(address).filter(|(_, port)| *port > 0).map(|(host, _)| host);
-    let ip = host.map(|host| host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>());
-    match ip {
-        Some(Ok(ip)) if ip.is_unspecified() => {}
-        Some(_) => return Ok(()),
-        None => {}
-    }
-    Err(ConfigError::Advertised { address: address.to_owned() })
+/// Whether an address identifies a single machine and port.
+fn is_specific(address: &str) -> bool {
+    host_and_port(address).is_some_and(|(host, port)| port > 0 && !is_wildcard(host))
+}
+
+fn is_wildcard(host: &str) -> bool {
+    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
+    address.is_ok_and(|address| address.is_unspecified())
 }
 
 /// Checks that a new cluster does not mix loopback and non-loopback member addresses.
@@ -607,6 +616,21 @@ pub enum ConfigError {
              LOCKKEEPER_ID; `lockkeeper cluster status` lists the IDs in use"
     )]
     MissingId,
+    /// The server has no ID, and cannot tell which entry of the member list is its own.
+    #[error(
+        "cannot find this server in `cluster`: {}. Correct the list, or set the ID with --id N, \
+             `id = N` or LOCKKEEPER_ID",
+        match candidates.is_empty() {
+            true => format!("no entry has the host name {host_name:?} or a local address"),
+            false => format!("the entries {candidates:?} all match"),
+        }
+    )]
+    OwnEntry {
+        /// The machine's host name.
+        host_name: String,
+        /// The IDs of the entries that match equally well.
+        candidates: Vec<NodeId>,
+    },
     /// The node ID is 0.
     #[error("the node ID must be 1 or more")]
     ZeroId,

@@ -22,12 +22,14 @@ layer! {
     /// One configuration layer: the file, the environment or the flags. A setting that is `None`
     /// falls back to the next layer, and finally to its default.
     pub struct Settings {
-        /// This node's ID, at least 1. Default: 1 for a standalone server.
+        /// This node's ID, at least 1. Default: its entry in `cluster`, or 1 if it is standalone.
         id: NodeId = number;
         /// The data directory. Default: `lockkeeper-ID.data` in the working directory.
         data_dir: PathBuf = path;
         /// The `host:port` to listen on for clients. Default: 127.0.0.1:2379.
         listen: String = address;
+        /// The `host:port` advertised to clients, if it differs from `listen`.
+        advertise: String = address;
         /// An additional Unix socket to listen on for clients. Default: none.
         listen_unix: PathBuf = path;
         /// The `host:port` to listen on for peers. Default: 127.0.0.1:2380.

@@ -4,10 +4,11 @@ use super::Settings;
 use super::settings::nearest_key;
 
 /// Environment variables used by other subcommands or by tests.
-const OTHERS: [&str; 19] = [
+const OTHERS: [&str; 20] = [
     "ACQUIRED_AT",
     "BIN",
     "CLIENT_CONFIG",
+    "COMMIT",
     "CONFIG",
     "CROWD",
     "EMBEDDED_IDLE",

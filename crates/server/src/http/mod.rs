@@ -316,9 +316,14 @@ fn ok(query: Option<&str>, checks: &[&str]) -> String {
 
 /// Handles `/readyz`: reports whether clients can be served, and the reason if not.
 async fn readyz(State(state): State<AppState>, RawQuery(query): RawQuery) -> (StatusCode, String) {
-    let status = state.node.status();
+    readiness(&state.node, query.as_deref())
+}
+
+/// Returns the status and body of a `/readyz` response.
+pub(crate) fn readiness(node: &NodeHandle, query: Option<&str>) -> (StatusCode, String) {
+    let status = node.status();
     if status.takes_locks() {
-        return (StatusCode::OK, ok(query.as_deref(), &["linearizable_read"]));
+        return (StatusCode::OK, ok(query, &["linearizable_read"]));
     }
     if let Some(reason) = status.refusal {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"));
@@ -327,7 +332,7 @@ async fn readyz(State(state): State<AppState>, RawQuery(query): RawQuery) -> (St
         let reason = Unavailable::Waiting { what };
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"));
     }
-    if *state.node.cut_off().borrow() {
+    if *node.cut_off().borrow() {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", Unavailable::CutOff));
     }
     let voters = status.members.iter().filter(|member| member.is_voter).count();

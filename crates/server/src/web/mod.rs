@@ -79,6 +79,10 @@ impl Web {
         if let Some(file) = file(&request.path) {
             return file;
         }
+        if request.path == "readyz" {
+            let (status, text) = crate::http::readiness(self.inspector.node(), None);
+            return Response::new(status, "text/plain; charset=utf-8", text.into_bytes());
+        }
         let inspector = Arc::clone(&self.inspector);
         let respond = async move {
             let responded = async {

@@ -97,7 +97,7 @@ fn timer_defaults_come_from_the_network_profile() {
 /// must mention.
 #[test]
 fn configuration_errors_report_their_location_and_a_remedy() {
-    let table: [(&str, &[&str]); 36] = [
+    let table: [(&str, &[&str]); 37] = [
         ("id\u{a0}= 1", &["lockkeeper.toml:1", "U+00A0"]),
         ("id = 1\nlisten_pear = \"x\"", &["lockkeeper.toml:2", "`listen_pear`", "`listen_peer`?"]),
         ("colour = 1", &["lockkeeper.toml:1", "`colour`", "valid settings are id, data_dir"]),
@@ -122,7 +122,8 @@ fn configuration_errors_report_their_location_and_a_remedy() {
         ("listen = \"0.0.0.0:2379\"", &["listen = \"0.0.0.0:2379\"", "`insecure = true`"]),
         ("listen = \"db.example:2379\"", &["listen = \"db.example:2379\"", "`insecure = true`"]),
         ("cluster = [\"10.0.0.1:2380\"]\nid = 1", &["cluster", "\"1=10.0.0.1:2380\""]),
-        ("cluster = [\"1=127.0.0.1:1\"]", &["a unique node ID", "`id = N`"]),
+        ("cluster = [\"1=127.0.0.1:1\", \"2=127.0.0.1:2\"]", &["[1, 2] all match", "`id = N`"]),
+        ("advertise = \"0.0.0.0:2379\"", &["advertise", "at which clients reach this server"]),
         ("id = 3\ncluster = [\"1=127.0.0.1:1\"]", &["ID 3", "lists only [1]"]),
         (
             "id = 1\njoin = true\ncluster = [\"1=127.0.0.1:1\"]",

@@ -58,7 +58,10 @@ fn a_session_with_many_long_lock_names_is_resumed_and_listed() {
         assert!(page.more && page.locks.len() > 400, "{} locks", page.locks.len());
     }
     client.request(20_000, RequestBody::Heartbeat(wire::Heartbeat {}));
-    assert_eq!(client.response(20_000), Body::HeartbeatConfirmed(wire::HeartbeatConfirmed {}));
+    assert_eq!(
+        client.response(20_000),
+        Body::HeartbeatConfirmed(wire::HeartbeatConfirmed::default())
+    );
 }
 
 #[test]

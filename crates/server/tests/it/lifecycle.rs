@@ -109,7 +109,7 @@ fn clients_keep_their_locks_when_the_leader_stops() {
     let state = client.session_state(100);
     assert_eq!((state.holds[0].lock.as_str(), state.holds[0].token), ("a", token));
     client.request(101, RequestBody::Heartbeat(wire::Heartbeat {}));
-    assert_eq!(client.response(101), Body::HeartbeatConfirmed(wire::HeartbeatConfirmed {}));
+    assert_eq!(client.response(101), Body::HeartbeatConfirmed(wire::HeartbeatConfirmed::default()));
 }
 
 /// Connects to the leader and acquires the lock `a`. Returns the leader's index, the client and the

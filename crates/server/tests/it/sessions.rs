@@ -89,7 +89,10 @@ fn heartbeat_confirmation_carries_the_request_id() {
     client.open(fresh_id());
     for id in [2, 3] {
         client.request(id, RequestBody::Heartbeat(wire::Heartbeat {}));
-        assert_eq!(client.response(id), Body::HeartbeatConfirmed(wire::HeartbeatConfirmed {}));
+        assert_eq!(
+            client.response(id),
+            Body::HeartbeatConfirmed(wire::HeartbeatConfirmed::default())
+        );
     }
 }
 

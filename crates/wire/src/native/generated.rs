@@ -300,7 +300,7 @@ pub struct Access {
     pub tested: ::core::option::Option<Rule>,
     #[prost(message, repeated, tag = "6")]
     pub held: ::prost::alloc::vec::Vec<Hold>,
-    /// The members' hosts with this server's client port, used to build URLs for new access tokens.
+    /// The members' client addresses, used to build URLs for new access tokens.
     #[prost(string, repeated, tag = "7")]
     pub servers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The fingerprint of the servers' CA. Empty without TLS.
@@ -430,8 +430,22 @@ pub struct WaitingItem {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Heartbeat {}
 /// The session's lease was renewed, starting from the time when the client *sent* the heartbeat.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HeartbeatConfirmed {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeartbeatConfirmed {
+    /// Set in the first confirmation on a connection, and after a change. Older servers never set it.
+    #[prost(message, optional, tag = "1")]
+    pub servers: ::core::option::Option<ServerList>,
+}
+/// The client addresses of all members. A client may use them in addition to the servers in its URL,
+/// but only after ClusterStatus has reported `cluster_id` on the same connection.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ServerList {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// Each is `host:port`.
+    #[prost(string, repeated, tag = "2")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// Ends a session and releases all of its locks. Ending a session other than this connection's
 /// requires its secret. The response is Done.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

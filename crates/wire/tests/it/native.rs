@@ -232,7 +232,7 @@ fn example_responses() -> Vec<(&'static str, Response)> {
         ("response session_state", response(1, response::Body::SessionState(session))),
         (
             "response heartbeat_confirmed",
-            response(2, response::Body::HeartbeatConfirmed(HeartbeatConfirmed {})),
+            response(2, response::Body::HeartbeatConfirmed(HeartbeatConfirmed::default())),
         ),
         ("response granted", response(3, response::Body::Granted(Granted { token: 42 }))),
         ("response queued", response(3, response::Body::Queued(queued()))),

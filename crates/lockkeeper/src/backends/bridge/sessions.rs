@@ -123,7 +123,8 @@ pub(super) async fn renew<E: Backend>(
         let error = match renewed.unwrap_or_else(|_| Err(timed_out())) {
             Ok(()) => {
                 *session.renewal_error.lock() = None;
-                let _ = out.send((id, Body::HeartbeatConfirmed(native::HeartbeatConfirmed {})));
+                let _ =
+                    out.send((id, Body::HeartbeatConfirmed(native::HeartbeatConfirmed::default())));
                 return;
             }
             Err(BackendError::SessionGone) => return shared.ended(&session),

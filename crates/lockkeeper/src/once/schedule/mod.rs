@@ -295,7 +295,9 @@ fn zone_named(name: &str) -> Result<TimeZone, Error> {
     // In a POSIX rule, `UTC+2` means two hours behind UTC, which is rarely what users intend.
     let posix = || TimeZone::posix(name).ok().filter(|_| name.contains(','));
     let zone = TimeZone::get(name).ok().filter(|zone| !zone.is_unknown());
-    zone.or_else(posix).ok_or_else(|| unknown_zone(name))
+    // Container images often have no time zone database.
+    let utc = || ["UTC", "Etc/UTC"].contains(&name).then_some(TimeZone::UTC);
+    zone.or_else(utc).or_else(posix).ok_or_else(|| unknown_zone(name))
 }
 
 fn unknown_zone(name: &str) -> Error {

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::settings::Settings;
 use crate::transport::cluster_check::Membership;
 use crate::transport::control::ControlConnection;
+use crate::transport::discovery;
 use crate::transport::servers::{Reached, Server, connect_and_handshake};
 use crate::transport::socket::Handshake;
 
@@ -62,12 +63,21 @@ async fn await_ready(settings: Arc<Settings>, server: Server, far: Duration) -> 
 
 async fn probe(settings: &Settings, server: &Server) -> Option<Reached> {
     let (until, far) = (Instant::now() + INTERVAL, Notify::new());
+    let (url, _) = discovery::endpoints(settings);
+    // A server that is not in the URL must still be listed, and belong to the listing cluster.
+    let listed_by = match url.contains(&server.endpoint) {
+        true => None,
+        false => Some(discovery::cluster_of(settings, server)?),
+    };
     let reached =
         connect_and_handshake(settings, server.clone(), Handshake::WithClusterQuery, until, &far)
             .await
             .ok()?;
     let mut connection = ControlConnection::from(reached);
     let status = connection.cluster().await.filter(|cluster| cluster.is_ready)?;
+    if listed_by.is_some_and(|cluster| cluster != status.cluster_id) {
+        return None;
+    }
     // The server may have come back without its data.
     if Membership::of(&status).is_some_and(|it| it.is_unfamiliar_single_node(settings)) {
         return None;

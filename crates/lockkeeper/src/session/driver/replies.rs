@@ -74,7 +74,12 @@ impl Driver {
             };
         }
         match body {
-            response::Body::HeartbeatConfirmed(_) => self.confirmed(id, state, now),
+            response::Body::HeartbeatConfirmed(confirmed) => {
+                if let (Some(list), Link::Up(up)) = (confirmed.servers.take(), &self.link) {
+                    crate::transport::discovery::learn(&self.shared.settings, &up.server, list);
+                }
+                self.confirmed(id, state, now);
+            }
             body if self.is_handshake(id) => {
                 return self.handle_handshake_response(body, state, now);
             }

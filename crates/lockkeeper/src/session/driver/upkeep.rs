@@ -13,8 +13,8 @@ use crate::error::Error;
 use crate::session::requests::Timeouts;
 use crate::session::{Phase, State};
 use crate::transport::cluster_check;
-use crate::transport::servers::reach;
-use crate::transport::socket::{Handshake, write_frame};
+use crate::transport::servers::reach_to_resume;
+use crate::transport::socket::write_frame;
 
 /// The number of heartbeats per TTL.
 const HEARTBEATS_PER_TTL: u32 = 3;
@@ -81,7 +81,7 @@ impl Driver {
                 match first {
                     Some(reached) => Ok(reached),
                     None if is_opening => cluster_check::reach(&settings, until, limit).await,
-                    None => reach(&settings, Handshake::Plain, until).await,
+                    None => reach_to_resume(&settings, until).await,
                 }
             };
             self.link = Link::Dialing(Box::pin(dial));

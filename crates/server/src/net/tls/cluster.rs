@@ -7,7 +7,7 @@
 //! and the metrics report the expiry.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -369,10 +369,12 @@ impl Setup {
 }
 
 /// Logs a warning if the cluster CA file is readable by users other than the one that runs the
-/// server.
+/// server. Group access is expected if another user owns the file, as with a Kubernetes secret.
 fn warn_if_readable_by_others(path: &Path) {
-    let is_open = fs::metadata(path)
-        .is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o077 != 0);
+    let is_open = fs::metadata(path).is_ok_and(|file| {
+        let is_own = file.uid() == rustix::process::geteuid().as_raw();
+        file.is_file() && file.mode() & if is_own { 0o077 } else { 0o007 } != 0
+    });
     if is_open {
         let path = path.display();
         tracing::warn!(

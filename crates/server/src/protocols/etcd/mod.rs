@@ -159,7 +159,7 @@ impl Etcd {
     #[must_use]
     pub fn start(self) -> Arc<Self> {
         let etcd = Arc::new(self);
-        if etcd.is_on {
+        if etcd.is_on || etcd.profile.is_some() {
             tokio::spawn(Arc::clone(&etcd).run_tasks());
         }
         etcd
@@ -174,7 +174,8 @@ impl Etcd {
             profile::publish(&self),
         );
         tokio::select! {
-            _ = tasks => {}
+            _ = tasks, if self.is_on => {}
+            () = profile::publish(&self), if !self.is_on => {}
             _ = stopping.wait_for(|is_stopping| *is_stopping) => {}
         }
     }

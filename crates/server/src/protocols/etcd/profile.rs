@@ -1,21 +1,25 @@
 //! Stores this server's name and client URLs in the replicated state, so that the member list
-//! includes them even while the server is down.
+//! includes them even while the server is down. Native clients discover servers from the same data.
 
-use lockkeeper_core::{Command, KeyServer};
+use lockkeeper_core::{Command, FeatureLevel, KeyServer};
 use tokio::time::sleep;
 
 use super::Etcd;
 use crate::ServerConfig;
 use crate::net::listeners::Addresses;
 
-/// Returns this server's name and client URLs, or `None` if clients cannot reach it.
+/// Returns this server's name and client URLs, or `None` if it has none to publish.
 pub(super) fn of(config: &ServerConfig, addresses: &Addresses) -> Option<KeyServer> {
     if let Some(as_etcd) = &config.as_etcd {
         return Some(as_etcd.profile.clone());
     }
+    if config.etcd.is_none() && !config.has_client_address() {
+        return None;
+    }
     let port = addresses.tcp("listen")?.port();
     let scheme = if config.tls.is_some() { "https" } else { "http" };
-    let client_urls = vec![format!("{scheme}://{}:{port}", config.host()?)];
+    let listen = format!("{}:{port}", config.host()?);
+    let client_urls = vec![format!("{scheme}://{}", config.advertise.as_ref().unwrap_or(&listen))];
     Some(KeyServer { name: format!("server-{}", config.node.id), client_urls })
 }
 
@@ -25,8 +29,10 @@ pub(super) async fn publish(etcd: &Etcd) {
     let (node, server) = (&etcd.node, etcd.id);
     let (mut key_state, mut readiness) = (node.key_news(), node.readiness());
     let command = Command::SetKeyServer { server, profile: etcd.profile.clone() };
+    // Without the etcd API, do not change what a cluster with released servers stores.
+    let level = if etcd.is_on { FeatureLevel::BASE } else { FeatureLevel::DISCOVERY };
     while etcd.profile.is_some()
-        && key_state.wait_for(|key_state| key_state.can_change).await.is_ok()
+        && key_state.wait_for(|it| it.can_change && it.feature_level >= level).await.is_ok()
         && readiness.wait_for(|now| now.is_ready).await.is_ok()
         && !node.is_removed()
     {

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use super::convert::{self, ListSpace};
 use super::error::{self, ErrorBody};
 use super::requests::Requests;
+use super::server_list::ServerList;
 use crate::auth::Need;
 use crate::lock_view::{consul, keys};
 use crate::net::limits::ACCESS_CHANGES_BYTES_MAX;
@@ -171,7 +172,7 @@ impl Requests {
 
     /// Returns the connection details to include in the URL of a new access token.
     fn invitation(&self) -> wire::Access {
-        let Invitation { host, port, tls } = &*self.invitation;
+        let Invitation { host, port, servers, tls } = &*self.invitation;
         let pin = tls.as_ref().and_then(|tls| tls.now().pin());
         let members = self.node.status().members;
         let hosts = members.iter().filter_map(|member| {
@@ -185,6 +186,10 @@ impl Requests {
         {
             hosts = [format!("{host}:{port}")].into();
         }
+        let listed = servers.current(&self.node).filter(|it| !it.addresses.is_empty());
+        if let Some(listed) = listed.filter(|_| servers.is_published) {
+            hosts = listed.addresses.iter().cloned().collect();
+        }
         wire::Access {
             servers: hosts.into_iter().collect(),
             pin: pin.map(|(Pin(pin), _)| pin.to_vec()).unwrap_or_default(),
@@ -197,11 +202,11 @@ impl Requests {
 /// The connection details that a new client needs in addition to its access token.
 #[derive(Debug, Default)]
 pub(crate) struct Invitation {
-    /// The host name that clients use to reach this server. The client-facing hosts of other
-    /// servers are unknown; only their peer addresses are available.
+    /// The host name that clients use to reach this server.
     pub(crate) host: Option<String>,
     /// The port for clients.
     pub(crate) port: Option<u16>,
+    pub(crate) servers: ServerList,
     /// The servers' certificates.
     pub(crate) tls: Option<Arc<ClusterTls>>,
 }

@@ -52,6 +52,7 @@ mod operators;
 mod outbox;
 pub(crate) mod queries;
 mod requests;
+mod server_list;
 mod watch_pacer;
 
 /// The native protocol's entry in [`PROTOCOLS`](crate::protocols::PROTOCOLS).
@@ -77,11 +78,12 @@ fn listeners(config: &ServerConfig) -> Vec<ListenerSpec> {
 fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
     let Context { config, node, clock, metrics, access_log, addresses, tls, .. } = context;
     let port = addresses.tcp("listen").map(|address| address.port());
+    let servers = server_list::ServerList::new(config, port);
     Arc::new(Native {
         enforcement: config.enforcement(),
         defers_to_etcd_auth: config.as_etcd.is_some(),
         key_bytes_max: config.etcd.as_ref().map(crate::EtcdSettings::quota),
-        invitation: Arc::new(Invitation { host: config.host(), port, tls: tls.cloned() }),
+        invitation: Arc::new(Invitation { host: config.host(), port, servers, tls: tls.cloned() }),
         access_log: Arc::clone(access_log),
         idle_timeout: config.idle_timeout,
         frame_timeout: config.frame_timeout,

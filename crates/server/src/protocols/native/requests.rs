@@ -330,6 +330,9 @@ impl Requests {
 
     fn heartbeat(&self, id: u64) -> Result<(), ErrorBody> {
         let session = self.outbox.heartbeat_session().ok_or_else(without_session)?;
+        if let Some(servers) = self.invitation.servers.current(&self.node) {
+            self.outbox.announce(servers);
+        }
         self.node.heartbeat(session, id, &self.sink);
         Ok(())
     }

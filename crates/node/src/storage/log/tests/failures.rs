@@ -1,6 +1,5 @@
 //! Tests of failed writes and syncs, hung syncs and full disks.
 
-use std::io::Write;
 use std::process::Command;
 
 use rustix::io::Errno;
@@ -161,12 +160,7 @@ impl Drop for SmallFileSystem {
 
 #[test]
 fn a_real_file_system_runs_full() {
-    let Some(small) = SmallFileSystem::mount() else {
-        let text = "skipped the full file system test because mounting is not permitted";
-        assert!(std::env::var_os("CI").is_none(), "{text}: CI runs as root");
-        writeln!(io::stderr(), "{text}").unwrap();
-        return;
-    };
+    let small = SmallFileSystem::mount().expect("mounting a file system requires root");
     let directory = small.0.path().join("log");
     let options = LogOptions { segment_bytes: 1 << 20, cache_bytes: 1 << 20 };
     let open = || Log::open(&directory, options, &Environment::system(), ());

@@ -59,6 +59,8 @@ struct State {
     target: VecDeque<(u64, Target)>,
     /// The session of this connection.
     session: Option<BoundSession>,
+    /// The latest server list, and whether the client has yet to receive it.
+    servers: Option<(Arc<wire::ServerList>, bool)>,
     watches: HashSet<WatchId>,
     /// Watches cancelled because the client read too slowly. The connection's task unregisters them
     /// from the node.
@@ -159,6 +161,14 @@ impl Outbox {
         }
         state.queries += 1;
         Ok(reserved.flatten())
+    }
+
+    /// Adds `servers` to the next heartbeat confirmation, unless the client already has that list.
+    pub(super) fn announce(&self, servers: Arc<wire::ServerList>) {
+        let mut state = self.state.lock();
+        if state.servers.as_ref().is_none_or(|(known, _)| !Arc::ptr_eq(known, &servers)) {
+            state.servers = Some((servers, true));
+        }
     }
 
     /// Unregisters a finished query.
@@ -340,7 +350,11 @@ impl Sink for Outbox {
     }
 
     fn confirmed(&self, id: u64) {
-        self.state.lock().send(id, Body::HeartbeatConfirmed(wire::HeartbeatConfirmed {}));
+        let mut state = self.state.lock();
+        let servers = state.servers.as_mut().and_then(|(servers, is_new)| {
+            std::mem::take(is_new).then(|| wire::ServerList::clone(servers))
+        });
+        state.send(id, Body::HeartbeatConfirmed(wire::HeartbeatConfirmed { servers }));
     }
 
     fn flush(&self) {
