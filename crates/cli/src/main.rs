@@ -20,9 +20,10 @@ mod output;
 mod process;
 mod procfs;
 
-use std::env;
 use std::io::{self, Write};
+use std::path::Path;
 use std::process::ExitCode;
+use std::{env, fs};
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, Parser};
@@ -31,7 +32,7 @@ use crate::args::{Cli, Command};
 use crate::commands::inspect::{explain, history, ls, session, watch, who};
 use crate::commands::server::{as_etcd, embedded};
 use crate::commands::{
-    access, bench, cert, cluster, demo, etcd, fence, import, lock, once, server, ui, unlock,
+    access, bench, cert, cluster, demo, etcd, fence, health, import, lock, once, server, ui, unlock,
 };
 use crate::connect::target;
 use crate::output::exit::{Failure, Reason};
@@ -116,6 +117,7 @@ fn run(cli: Cli, fds: Option<SupervisorFds>) -> Result<u8, Failure> {
             Command::Access(command) => access::run(&global, command).await,
             Command::Cluster(command) => cluster::run(&global, command).await,
             Command::Status => cluster::status(&global).await,
+            Command::Health => health::run(&global).await,
             Command::Fence { database } => fence::run(database),
             Command::Etcd(command) => etcd::run(&global, command).await,
             Command::ZooKeeper(command) => import::run(command).await,
@@ -125,6 +127,7 @@ fn run(cli: Cli, fds: Option<SupervisorFds>) -> Result<u8, Failure> {
             Command::Server(flags) => server::run(&global, flags).await,
             Command::Dev(flags) => server::run_dev(&global, flags).await,
             Command::Completion { shell } => completion(shell),
+            Command::Man { directory } => man_pages(&directory),
             Command::EmbeddedNode => embedded::run().await,
         }
     })
@@ -134,6 +137,13 @@ fn completion(shell: clap_complete::Shell) -> Result<u8, Failure> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "lockkeeper", &mut script);
     output::line(String::from_utf8_lossy(&script).trim_end()).map(|()| 0)
+}
+
+fn man_pages(directory: &Path) -> Result<u8, Failure> {
+    fs::create_dir_all(directory)
+        .and_then(|()| clap_mangen::generate_to(Cli::command(), directory))
+        .map_err(|error| Failure::new(Reason::Io, format!("{}: {error}", directory.display())))?;
+    Ok(0)
 }
 
 /// Prints either a command-line error with a hint, or the help text that the user requested.

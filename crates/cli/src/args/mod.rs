@@ -13,6 +13,8 @@ mod lock;
 mod server;
 mod values;
 
+use std::path::PathBuf;
+
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 pub(crate) use self::access::{AccessCommand, Permission, Quota, Quotas, Right, Token};
@@ -50,7 +52,8 @@ All codes are listed in docs/reference/exit-codes.md.";
 
 /// A distributed lock service: run a job on one machine at a time, or run it only once.
 #[derive(Debug, Parser)]
-#[command(name = "lockkeeper", version, max_term_width = 100, subcommand_required = true)]
+#[command(name = "lockkeeper", max_term_width = 100, subcommand_required = true)]
+#[command(version = env!("VERSION_WITH_COMMIT"))]
 #[command(
     after_help = "Example: lockkeeper lock nightly-batch -- ./assign-trucks.sh",
     after_long_help = EXIT_CODES
@@ -162,6 +165,8 @@ pub(crate) enum Command {
     Cluster(ClusterCommand),
     /// Show cluster health
     Status,
+    /// Check that a server is ready to grant locks, like /readyz
+    Health,
     /// Print SQL that makes a database reject stale fencing tokens
     ///
     /// Example: lockkeeper fence postgres | psql "$DATABASE_URL"
@@ -190,6 +195,12 @@ pub(crate) enum Command {
     Completion {
         /// Shell type
         shell: clap_complete::Shell,
+    },
+    /// Write the manual pages to a directory
+    Man {
+        /// Output directory, which is created if missing
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
     },
     /// Run the current user's embedded server
     #[command(name = "embedded-node", hide = true)]

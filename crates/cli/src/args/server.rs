@@ -22,13 +22,17 @@ pub(crate) struct Server {
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
 
-    /// ID of this server in the cluster
+    /// ID of this server in the cluster [default: that of this machine's entry in --cluster]
     #[arg(long, value_name = "N")]
     pub(crate) id: Option<u64>,
 
     /// Address to listen on for clients
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) listen: Option<String>,
+
+    /// Address that clients use to reach this server, if different from --listen
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) advertise: Option<String>,
 
     /// Address to listen on for peers
     #[arg(long, value_name = "HOST:PORT")]

@@ -97,7 +97,10 @@ pub(super) fn on_lost(text: &str) -> Result<OnLost, String> {
 pub(super) fn member(text: &str) -> Result<(u64, String), String> {
     let form = || format!("{text:?} is not of the form ID=HOST:PORT, as in 2=10.0.0.2:2380");
     let (id, address) = text.split_once('=').ok_or_else(form)?;
-    let id = id.parse().ok().filter(|id| *id > 0).ok_or_else(form)?;
+    let id = id.parse().map_err(|_| form())?;
+    if id == 0 {
+        return Err(format!("{text:?} has the ID 0, but server IDs start at 1"));
+    }
     let (host, port) = address.rsplit_once(':').ok_or_else(form)?;
     if host.is_empty() || port.parse::<u16>().is_err() {
         return Err(form());

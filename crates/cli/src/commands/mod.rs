@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 pub(crate) mod demo;
 pub(crate) mod etcd;
 pub(crate) mod fence;
+pub(crate) mod health;
 pub(crate) mod import;
 pub(crate) mod inspect;
 pub(crate) mod lock;

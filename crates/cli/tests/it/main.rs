@@ -11,6 +11,8 @@ mod bench;
 mod bootstrap;
 mod cluster;
 mod consul;
+mod deployment;
+mod discovery;
 mod embedded;
 mod etcd_import;
 mod explain;

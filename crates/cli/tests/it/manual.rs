@@ -50,7 +50,7 @@ fn tutorial_runs() {
 fn readme_commands_run() {
     let blocks = blocks("README.md", "sh");
     let [first, _install, _test, usage] = &blocks[..] else { panic!("untested: {blocks:?}") };
-    let first = first.replace("cargo run --release -p lockkeeper-cli --", "lockkeeper");
+    let first = first.replace("cargo run -p lockkeeper-cli --", "lockkeeper");
     let twice = run_isolated(&Home::new(), &first.repeat(2));
     let lines: Vec<_> = twice.stdout.lines().collect();
     assert!(lines[0].starts_with("17 trucks assigned, token "), "{twice:?}");
@@ -85,7 +85,7 @@ fn has_anchor(page: &Path, anchor: &str) -> bool {
 #[test]
 fn relative_links_resolve() {
     let mut pages = pages_in(&root().join("docs"));
-    let top = ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md"];
+    let top = ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"];
     pages.extend(top.map(|name| root().join(name)));
     let (mut count, mut broken) = (0, Vec::new());
     for page in pages {

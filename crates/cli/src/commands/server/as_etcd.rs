@@ -3,7 +3,6 @@
 
 use std::env;
 use std::ffi::OsString;
-use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 
 use lockkeeper_node::NodeHandle;
@@ -66,9 +65,5 @@ async fn announce(node: NodeHandle) {
         return;
     }
     tracing::info!("{READY}");
-    if let Some(path) = env::var_os("NOTIFY_SOCKET")
-        && let Err(error) = UnixDatagram::unbound().and_then(|it| it.send_to(b"READY=1", path))
-    {
-        tracing::warn!(%error, "cannot notify systemd that the server is ready");
-    }
+    server::systemd::notify("READY=1");
 }

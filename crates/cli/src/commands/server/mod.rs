@@ -3,6 +3,7 @@
 
 pub(crate) mod as_etcd;
 pub(crate) mod embedded;
+mod systemd;
 
 use std::ffi::OsString;
 use std::io;
@@ -36,8 +37,11 @@ pub(crate) async fn run(global: &Global, flags: args::Server) -> Result<u8, Fail
     for variable in misspelt {
         tracing::warn!("{variable}");
     }
-    serve(config, async |_| Ok(())).await?;
-    Ok(0)
+    let served = serve(config, async |server| {
+        tokio::spawn(systemd::report(server.node().clone()));
+        Ok(())
+    });
+    served.await.map(|()| 0)
 }
 
 fn misspelt((variable, value): (OsString, OsString)) -> Option<String> {
@@ -99,6 +103,7 @@ pub(crate) async fn serve(
     // A removed member must exit, because etcd clients keep using any server that accepts their
     // connections.
     let ends_when_removed = config.as_etcd.is_some();
+    let is_embedded = config.ends_when_idle_for.is_some();
     let server = Server::start(config, Environment::system()).await?;
     on_start(&server).await?;
     tokio::select! {
@@ -112,6 +117,10 @@ pub(crate) async fn serve(
             return Err(Failure::new(Reason::Fault, fault.to_string()));
         }
     }
+    // An embedded server may have inherited the socket of its client's unit.
+    if !is_embedded {
+        systemd::notify("STOPPING=1");
+    }
     server.stop().await;
     Ok(())
 }
@@ -123,6 +132,7 @@ fn settings(global: &Global, flags: args::Server) -> Settings {
         id: flags.id,
         data_dir: flags.data_dir,
         listen: flags.listen,
+        advertise: flags.advertise,
         listen_peer: flags.listen_peer,
         advertise_peer: flags.advertise_peer,
         cluster: Some(cluster).filter(|cluster| !cluster.is_empty()),

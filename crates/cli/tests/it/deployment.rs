@@ -1,0 +1,82 @@
+//! Tests the features that packages, images and charts rely on.
+
+use std::os::unix::net::UnixDatagram;
+use std::time::Duration;
+
+use rustix::process::Signal;
+
+use crate::home::{Home, Running, wait_for};
+use crate::server_group::ServerGroup;
+
+/// Starts a server of a two-server cluster without `--id`.
+fn start(home: &Home, group: &ServerGroup, id: u64, flags: &[&str]) -> Running {
+    let list = format!("{},{}", group.member(1), group.member(2));
+    let mut command = home.command(&["server", "--listen", "127.0.0.1:0", "--cluster", &list]);
+    command.args(["--listen-peer", &group.peer(id)]).args(flags);
+    command.env("LOCKKEEPER_DATA_DIR", group.data_dir(id));
+    command.env("LOCKKEEPER_LISTEN_UNIX", home.path(&format!("{id}.sock")));
+    home.spawn_command(command.env("NOTIFY_SOCKET", home.path(&format!("{id}.notify"))))
+}
+
+#[test]
+fn systemd_learns_of_startup_before_the_quorum_and_of_shutdown() {
+    let (home, group) = (Home::new(), ServerGroup::new());
+    let systemd = UnixDatagram::bind(home.path("1.notify")).unwrap();
+    systemd.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    let next = || {
+        let mut buffer = [0; 256];
+        let length = systemd.recv(&mut buffer).expect("a notification");
+        String::from_utf8_lossy(&buffer[..length]).into_owned()
+    };
+    let mut first = start(&home, &group, 1, &[]);
+    assert_eq!([next(), next()], ["READY=1", "STATUS=waiting for a quorum"]);
+    let _second = start(&home, &group, 2, &[]);
+    while next() != "STATUS=serving" {}
+    first.signal(Signal::TERM);
+    while next() != "STOPPING=1" {}
+    assert_eq!(first.wait(), Some(0));
+}
+
+#[test]
+fn health_reports_readiness_without_any_permission() {
+    let (home, group) = (Home::new(), ServerGroup::new());
+    let tls = home.path("cluster.pem").display().to_string();
+    home.run(&["cert", "new", &tls]).assert(0, &[]);
+    let url = format!("unix:{}", home.path("1.sock").display());
+    let health = || group.run_at(&url, &["health"]);
+    let _first = start(&home, &group, 1, &["--tls", &tls]);
+    wait_for("the server listens", || home.path("1.sock").exists().then_some(()));
+    health().assert(69, &["the server is not ready", "[LK-UNAVAILABLE]"]);
+    let _second = start(&home, &group, 2, &["--tls", &tls]);
+    wait_for("the server is ready", || (health().code == Some(0)).then_some(()));
+    assert_eq!(group.run_at(&url, &["status"]).code, Some(77));
+}
+
+#[test]
+fn server_that_cannot_find_its_id_writes_nothing() {
+    let (home, group) = (Home::new(), ServerGroup::new());
+    let all_local = format!("{},{}", group.member(1), group.member(2));
+    let data = home.path("data").display().to_string();
+    let run = |list| home.run(&["server", "--data-dir", &data, "--cluster", list]);
+    run(&all_local).assert(78, &["cannot find this server", "--id"]);
+    run("0=lk-0.lk:2380").assert(64, &["server IDs start at 1"]);
+    assert!(!home.path("data").exists());
+}
+
+#[test]
+fn version_names_the_commit() {
+    let printed = Home::new().run(&["--version"]).stdout;
+    let commit = printed.strip_prefix(concat!("lockkeeper ", env!("CARGO_PKG_VERSION"), " ("));
+    let commit = commit.and_then(|rest| rest.strip_suffix(")\n")).expect(&printed);
+    let is_hash = commit.len() == 12 && commit.chars().all(|c| c.is_ascii_hexdigit());
+    assert!(is_hash || commit == "unknown", "{printed}");
+}
+
+#[test]
+fn man_writes_a_page_for_each_visible_command() {
+    let home = Home::new();
+    home.run(&["man", &home.path("man").display().to_string()]).assert(0, &[]);
+    assert!(home.read("man/lockkeeper-server.1").contains("listen\\-peer"));
+    assert!(home.read("man/lockkeeper-cluster-add.1").contains("learner"));
+    assert!(!home.path("man/lockkeeper-embedded-node.1").exists());
+}

@@ -1,0 +1,134 @@
+//! Tests that clients use servers that are not in their URL.
+
+use std::time::Duration;
+
+use lockkeeper::{Client, Error};
+use tokio::runtime::Runtime;
+
+use crate::home::wait_for;
+use crate::server_group::ServerGroup;
+
+const TTL: Duration = Duration::from_secs(6);
+
+fn address(group: &ServerGroup, id: u64) -> String {
+    format!("{}:2479", group.host(id))
+}
+
+fn advertised_cluster(count: u64) -> ServerGroup {
+    let mut group = ServerGroup::new();
+    group.start(1, &["--advertise", &address(&group, 1)]);
+    group.wait_for_leader(1);
+    for id in 2..=count {
+        add(&mut group, id);
+    }
+    group
+}
+
+fn add(group: &mut ServerGroup, id: u64) {
+    group.start(id, &["--join", "--advertise", &address(group, id)]);
+    group.run(&["cluster", "add", &group.member(id)]).assert(0, &[]);
+}
+
+async fn connect(url: &str) -> Client {
+    Client::builder().url(url).ttl(TTL).connect_timeout(TTL).connect().await.unwrap()
+}
+
+/// Waits until a heartbeat that was sent after this call has been confirmed.
+fn wait_for_renewal(guard: &lockkeeper::Guard) {
+    for _ in 0..2 {
+        let mut left = guard.remaining();
+        wait_for("the lease is renewed", || {
+            let before = std::mem::replace(&mut left, guard.remaining());
+            (left > before).then_some(())
+        });
+    }
+}
+
+#[test]
+fn lock_survives_the_loss_of_the_only_server_in_the_url() {
+    let (mut group, runtime) = (advertised_cluster(1), Runtime::new().unwrap());
+    let url = group.url();
+    let client = runtime.block_on(connect(&url));
+    let fixed = runtime.block_on(connect(&format!("{url}?discover=false")));
+    let guard = runtime.block_on(client.lock("kept").acquire()).unwrap();
+    let lost = runtime.block_on(fixed.lock("lost").acquire()).unwrap();
+    add(&mut group, 2);
+    add(&mut group, 3);
+    wait_for_renewal(&guard);
+    group.kill(1);
+    group.run(&["lock", "lost", "--wait", "60s", "--", "true"]).assert(0, &[]);
+    lost.check().unwrap_err();
+    wait_for_renewal(&guard);
+    group.run(&["try", "kept", "--", "true"]).assert(75, &[]);
+    runtime.block_on(guard.release()).unwrap();
+    group.run(&["try", "kept", "--", "true"]).assert(0, &[]);
+}
+
+#[test]
+fn advertised_address_of_another_cluster_is_not_used() {
+    let (other, mut group) = (ServerGroup::of(1), ServerGroup::new());
+    group.start(1, &["--advertise", &address(&other, 1)]);
+    group.wait_for_leader(1);
+    let runtime = Runtime::new().unwrap();
+    let client = runtime.block_on(connect(&group.url()));
+    let guard = runtime.block_on(client.lock("first").acquire()).unwrap();
+    wait_for_renewal(&guard);
+    group.kill(1);
+    wait_for("the lease expires", || guard.check().err());
+    let error = runtime.block_on(client.lock("second").try_acquire()).unwrap_err();
+    assert!(error.to_string().contains("does not belong to this client's cluster"), "{error}");
+}
+
+/// A client knows only server 1, whose address is then reused by a new cluster of `voters` servers.
+/// Returns the client's attempt to acquire, in a new session, a lock that the old cluster holds.
+fn acquire_after_address_reuse(voters: u64) -> Result<(), Error> {
+    let (mut group, runtime) = (advertised_cluster(3), Runtime::new().unwrap());
+    let url = format!("lockkeeper://{}", address(&group, 1));
+    let client = runtime.block_on(connect(&url));
+    let guard = runtime.block_on(client.lock("first").acquire()).unwrap();
+    wait_for_renewal(&guard);
+    group.run(&["cluster", "remove", "1"]).assert(0, &[]);
+    group.kill(1);
+    let old_cluster = group.url();
+    let rival = runtime.block_on(connect(&format!("{old_cluster}?discover=false")));
+    let _held = runtime.block_on(rival.lock("second").acquire()).unwrap();
+    wait_for_renewal(&guard);
+    std::fs::remove_dir_all(group.data_dir(1)).unwrap();
+    let list = format!("{},2={}", group.member(1), group.peer(4));
+    if voters == 1 {
+        group.start(1, &["--cluster", &group.member(1)]);
+    } else {
+        group.start(1, &["--cluster", &list]);
+        group.start_as(4, 2, &group.peer(4), &["--cluster", &list]);
+    }
+    group.wait_for_leader(1);
+    let session = guard.session().id.to_string();
+    group.run_at(&old_cluster, &["session", "end", &session, "--yes", "--now"]).assert(0, &[]);
+    wait_for("the session ends", || client.session().is_none().then_some(()));
+    runtime.block_on(client.lock("second").try_acquire()).map(drop)
+}
+
+#[test]
+fn new_session_follows_the_url_to_another_cluster() {
+    acquire_after_address_reuse(2).unwrap();
+}
+
+#[test]
+fn new_session_rejects_a_single_server_that_the_discovered_servers_outvote() {
+    let result = acquire_after_address_reuse(1);
+    assert!(matches!(result, Err(Error::Busy { .. })), "{result:?}");
+}
+
+#[test]
+fn changed_url_file_discards_the_discovered_servers() {
+    let (mut old, new) = (advertised_cluster(3), ServerGroup::new());
+    let (file, runtime) = (tempfile::NamedTempFile::new().unwrap(), Runtime::new().unwrap());
+    std::fs::write(&file, format!("lockkeeper://{}", address(&old, 1))).unwrap();
+    let client = runtime.block_on(connect(&format!("file:{}", file.path().display())));
+    let guard = runtime.block_on(client.lock("first").acquire()).unwrap();
+    wait_for_renewal(&guard);
+    std::fs::write(&file, format!("lockkeeper://{}", address(&new, 1))).unwrap();
+    old.kill(1);
+    old.run(&["lock", "first", "--wait", "60s", "--", "true"]).assert(0, &[]);
+    guard.check().unwrap_err();
+}
