@@ -229,11 +229,12 @@ payments:
 conformance: tools packages
 	PAYMENTS=1000 clients/conformance/run.sh
 
-# The following targets test LOCKKEEPER_BIN if it is set, and otherwise build a release binary.
-SERVER_BIN := $(abspath $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/release/lockkeeper))
+# The following targets test LOCKKEEPER_BIN if it is set, and otherwise build one with PROFILE.
+PROFILE := release
+SERVER_BIN = $(abspath $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/$(PROFILE)/lockkeeper))
 .PHONY: server-bin
 server-bin:
-	$(if $(LOCKKEEPER_BIN),,cargo build --release --locked --package lockkeeper-cli)
+	$(if $(LOCKKEEPER_BIN),,cargo build --profile $(PROFILE) --locked --package lockkeeper-cli)
 
 ## Sends large, parallel, cancelled, unread and expensive requests to 3 servers with limited memory,
 ## while other clients hold locks with 2 s leases. Requires an idle machine. Run after changing a
@@ -363,32 +364,33 @@ zookeeper-kafka:
 ## lock by at most 5×. With SERVERS=1, the flood exceeds the server's capacity. Requires root to set
 ## scheduling priorities. Run after changing queues or sessions.
 ## Usage: make overload [SERVERS=1] [RUNS=2] [DATA=DIR] [LOAD=…]
-overload:
-	cargo build --release --locked --package lockkeeper-cli
-	SERVERS=$(or $(SERVERS),3) DATA=$(DATA) RUNS=$(or $(RUNS),2) $(if $(LOAD),LOAD="$(LOAD)") bench/overload.sh
+overload: server-bin
+	LOCKKEEPER_BIN=$(SERVER_BIN) SERVERS=$(or $(SERVERS),3) DATA=$(DATA) RUNS=$(or $(RUNS),2) $(if $(LOAD),LOAD="$(LOAD)") bench/overload.sh
 
 # --- Benchmarks without pass criteria -------------------------------------------------------------
 
 ## Measures how large operations delay an unrelated lock, and the leader's overhead while a follower
 ## is down. Compares the oldest release with the current build.
 .PHONY: growth
-growth:
-	cargo build --release --locked --package lockkeeper-cli
+growth: server-bin
 	released=$$(compat/released/build.sh --optimized d30e6e2) && \
-		PROGRAMS="$$released $(TARGET_DIR)/release/lockkeeper" bench/growth.sh
+		PROGRAMS="$$released $(SERVER_BIN)" bench/growth.sh
 
 ZOOKEEPER_LOAD := zookeeper-load zookeeper-handover zookeeper-full zookeeper-stalls
 .PHONY: $(ZOOKEEPER_LOAD) etcd-load consul-load console-load clients-load
+
+# Measure the build that the packages contain.
+growth $(ZOOKEEPER_LOAD) etcd-load consul-load console-load clients-load: PROFILE := dist
+$(ZOOKEEPER_LOAD): server-bin
 
 ## Runs all of the following benchmarks, for docs/reference/performance.md.
 load: $(ZOOKEEPER_LOAD) etcd-load consul-load console-load clients-load
 
 ## Benchmarks etcd 3.6 and Lockkeeper with etcd's Go client, each on 3 durable servers.
 ## Usage: make etcd-load [LOAD="-run mutex -runs 3"]
-etcd-load:
+etcd-load: server-bin
 	compat/engines/build.sh $(ENGINES) etcd
-	cargo build --release --locked --package lockkeeper-cli
-	cd bench/etcd && go run . $(LOAD) $(ENGINES)/bin/etcd $(TARGET_DIR)/release/lockkeeper
+	cd bench/etcd && go run . $(LOAD) $(ENGINES)/bin/etcd $(SERVER_BIN)
 
 ## Benchmarks Consul and Lockkeeper with Consul's Go client, each on 3 durable servers.
 ## Usage: make consul-load [LOAD="-runs 3 -duration 3s"]
@@ -410,20 +412,20 @@ console-load: server-bin
 ## each on 3 durable servers.
 ## Usage: make zookeeper-load SERVER=both LOAD="--workers 64,1024 --runs 3"
 zookeeper-load:
-	SERVER=$(or $(SERVER),both) compat/zookeeper/probe/load.sh
+	LOCKKEEPER_BIN=$(SERVER_BIN) SERVER=$(or $(SERVER),both) compat/zookeeper/probe/load.sh
 
 ## Measures ZooKeeper lock handover with 2 waiters and with 20,000 waiters.
 zookeeper-handover:
-	compat/zookeeper/probe/handover.sh
+	LOCKKEEPER_BIN=$(SERVER_BIN) compat/zookeeper/probe/handover.sh
 
 ## Measures memory use and lock latency with 1,000,000 znodes and 200,000 watches.
 zookeeper-full:
-	compat/zookeeper/probe/full.sh
+	LOCKKEEPER_BIN=$(SERVER_BIN) compat/zookeeper/probe/full.sh
 
 ## Measures how long other clients stall while one client sets, queries and abandons 200,000
 ## watches, and while a session with 100,000 ephemeral znodes ends.
 zookeeper-stalls:
-	compat/zookeeper/probe/stalls.sh
+	LOCKKEEPER_BIN=$(SERVER_BIN) compat/zookeeper/probe/stalls.sh
 
 # --- Packaging ------------------------------------------------------------------------------------
 
