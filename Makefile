@@ -68,7 +68,7 @@ script-lints:
 	@printf '\n=== script lints\n'
 	@shellcheck --external-sources $(LINTED_SCRIPTS)
 	@compat/engines/clients.sh $(TARGET_DIR)/zookeeper/lock-clients
-	@packaging/helm/lint.sh
+	@packaging/lint.sh
 
 ## Checks that the test runner scripts fail on a timeout, a non-zero exit status or missing tests.
 script-tests: | $(CLIENTS_AFTER)
