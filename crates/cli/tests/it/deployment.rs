@@ -64,6 +64,15 @@ fn server_that_cannot_find_its_id_writes_nothing() {
 }
 
 #[test]
+fn server_with_data_keeps_its_id_if_no_entry_matches() {
+    let (home, mut group) = (Home::new(), ServerGroup::of(1));
+    group.kill(1);
+    let list = format!("{},{}", group.member(1), group.member(2));
+    let data = group.data_dir(1).display().to_string();
+    home.run(&["server", "--check", "--data-dir", &data, "--cluster", &list]).assert(0, &[]);
+}
+
+#[test]
 fn version_names_the_commit() {
     let printed = Home::new().run(&["--version"]).stdout;
     let commit = printed.strip_prefix(concat!("lockkeeper ", env!("CARGO_PKG_VERSION"), " ("));

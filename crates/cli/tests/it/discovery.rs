@@ -120,6 +120,27 @@ fn new_session_rejects_a_single_server_that_the_discovered_servers_outvote() {
 }
 
 #[test]
+fn server_withdraws_an_address_that_it_no_longer_advertises() {
+    let (mut group, runtime) = (advertised_cluster(1), Runtime::new().unwrap());
+    let client = runtime.block_on(connect(&group.url()));
+    let guard = runtime.block_on(client.lock("kept").acquire()).unwrap();
+    for id in [2, 3] {
+        group.start(id, &["--join", "--advertise", &address(&group, id + 2)]);
+        group.run(&["cluster", "add", &group.member(id)]).assert(0, &[]);
+    }
+    wait_for_renewal(&guard);
+    for id in [2, 3] {
+        group.kill(id);
+        group.start(id, &["--join"]);
+        group.wait_for_readyz(id, "ok");
+    }
+    wait_for_renewal(&guard);
+    group.kill(1);
+    wait_for_renewal(&guard);
+    runtime.block_on(guard.release()).unwrap();
+}
+
+#[test]
 fn changed_url_file_discards_the_discovered_servers() {
     let (mut old, new) = (advertised_cluster(3), ServerGroup::new());
     let (file, runtime) = (tempfile::NamedTempFile::new().unwrap(), Runtime::new().unwrap());

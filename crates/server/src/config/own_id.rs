@@ -1,9 +1,10 @@
 //! Finds a server's own entry in the `cluster` list, so that all servers can share one
 //! configuration.
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
-use lockkeeper_node::{Member, NodeId};
+use lockkeeper_node::{Environment, Member, NodeId, member_in};
+use nix::ifaddrs::getifaddrs;
 
 use super::{ConfigError, Settings, host_and_port};
 
@@ -19,7 +20,12 @@ pub(super) fn of(settings: &Settings) -> Result<NodeId, ConfigError> {
             listen_peer: settings.listen_peer.as_deref(),
             advertise_peer: settings.advertise_peer.as_deref(),
         }
-        .find_id(members),
+        .find_id(members)
+        // A server with data must start even if DNS is down, or if its address has changed.
+        .or_else(|error| {
+            let stored = |directory| member_in(directory, &*Environment::system().disk);
+            settings.data_dir.as_deref().and_then(stored).ok_or(error)
+        }),
     }
 }
 
@@ -37,7 +43,8 @@ impl Machine<'_> {
         let rules: [&dyn Fn(&str) -> bool; 4] = [
             &|address| self.advertise_peer.is_some_and(|it| it.eq_ignore_ascii_case(address)),
             &|address| self.listen_peer.is_some_and(|it| it.eq_ignore_ascii_case(address)),
-            &|address| self.has_host_name(address),
+            // A lone member bootstraps without asking anyone, so a similar name is not enough.
+            &|address| members.len() > 1 && self.has_host_name(address),
             &is_local,
         ];
         let mut candidates = Vec::new();
@@ -73,12 +80,18 @@ impl Machine<'_> {
     }
 }
 
-/// Whether the host resolves to an address of this machine. Binding a UDP socket sends nothing.
+/// Whether the host resolves to an address of this machine. Being able to bind an address does not
+/// prove that, because of `ip_nonlocal_bind`.
 fn is_local(address: &str) -> bool {
-    let can_bind = |address: SocketAddr| {
-        !address.ip().is_unspecified() && UdpSocket::bind((address.ip(), 0)).is_ok()
-    };
-    address.to_socket_addrs().is_ok_and(|mut addresses| addresses.any(can_bind))
+    let own: Vec<IpAddr> = (getifaddrs().into_iter().flatten())
+        .filter_map(|interface| {
+            let address = interface.address?;
+            let v4 = address.as_sockaddr_in().map(|it| it.ip().into());
+            v4.or_else(|| address.as_sockaddr_in6().map(|it| it.ip().into()))
+        })
+        .collect();
+    let is_own = |address: SocketAddr| address.ip().is_loopback() || own.contains(&address.ip());
+    address.to_socket_addrs().is_ok_and(|mut addresses| addresses.any(is_own))
 }
 
 #[cfg(test)]
@@ -125,6 +138,8 @@ mod tests {
     fn id_is_never_guessed() {
         let error = find(&ANONYMOUS, "1=127.0.0.1:2380,2=127.0.0.2:2380").unwrap_err();
         assert!(error.contains("the entries [1, 2] all match"), "{error}");
+        let machine = Machine { host_name: "lk", ..ANONYMOUS };
+        find(&machine, "1=lk.invalid:2380").unwrap_err();
         let machine = Machine { host_name: "240", ..ANONYMOUS };
         let error = find(&machine, "1=240.0.0.1:2380,2=0.0.0.0:2380").unwrap_err();
         assert!(error.contains("no entry has the host name \"240\""), "{error}");

@@ -159,9 +159,7 @@ impl Etcd {
     #[must_use]
     pub fn start(self) -> Arc<Self> {
         let etcd = Arc::new(self);
-        if etcd.is_on || etcd.profile.is_some() {
-            tokio::spawn(Arc::clone(&etcd).run_tasks());
-        }
+        tokio::spawn(Arc::clone(&etcd).run_tasks());
         etcd
     }
 

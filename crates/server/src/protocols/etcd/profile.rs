@@ -2,6 +2,7 @@
 //! includes them even while the server is down. Native clients discover servers from the same data.
 
 use lockkeeper_core::{Command, FeatureLevel, KeyServer};
+use lockkeeper_node::KeyNews;
 use tokio::time::sleep;
 
 use super::Etcd;
@@ -24,21 +25,22 @@ pub(super) fn of(config: &ServerConfig, addresses: &Addresses) -> Option<KeyServ
 }
 
 /// Writes this server's profile (its name and client URLs) to the replicated state whenever it is
-/// missing there.
+/// missing there. A server without a profile deletes the one that it published earlier.
 pub(super) async fn publish(etcd: &Etcd) {
     let (node, server) = (&etcd.node, etcd.id);
     let (mut key_state, mut readiness) = (node.key_news(), node.readiness());
     let command = Command::SetKeyServer { server, profile: etcd.profile.clone() };
     // Without the etcd API, do not change what a cluster with released servers stores.
     let level = if etcd.is_on { FeatureLevel::BASE } else { FeatureLevel::DISCOVERY };
-    while etcd.profile.is_some()
-        && key_state.wait_for(|it| it.can_change && it.feature_level >= level).await.is_ok()
+    let is_wanted = etcd.profile.is_some();
+    let can_write = |it: &KeyNews| it.can_change && it.feature_level >= level;
+    while key_state.wait_for(|it| can_write(it) && (is_wanted || it.is_listed)).await.is_ok()
         && readiness.wait_for(|now| now.is_ready).await.is_ok()
         && !node.is_removed()
     {
         if !etcd.execute_as_root(&command).await {
             sleep(etcd.leader_loss_timeout).await;
-        } else if key_state.wait_for(|key_state| !key_state.is_listed).await.is_err() {
+        } else if key_state.wait_for(|it| it.is_listed != is_wanted).await.is_err() {
             return;
         }
     }

@@ -34,7 +34,8 @@ struct Cached {
 impl ServerList {
     pub(super) fn new(config: &ServerConfig, port: Option<u16>) -> Self {
         let allows_loopback = config.advertise.is_some();
-        let is_remote = allows_loopback || config.host().is_some_and(|host| !is_loopback(&host));
+        let listen = config.listen.as_deref().and_then(host_and_port);
+        let is_remote = allows_loopback || listen.is_some_and(|(host, _)| !is_loopback(host));
         let (port, is_published) = (port.filter(|_| is_remote), config.has_client_address());
         Self { port, is_published, allows_loopback, cached: Mutex::default() }
     }
