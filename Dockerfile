@@ -25,16 +25,15 @@ RUN groupadd --gid 65532 lockkeeper \
     && install -d -o 65532 -g 65532 -m 750 /var/lib/lockkeeper
 COPY --from=stage /bin/lockkeeper /usr/bin/lockkeeper
 COPY --from=stage /share/doc/lockkeeper /usr/share/doc/lockkeeper
+COPY packaging/image/lockkeeper.toml /etc/lockkeeper/lockkeeper.toml
 
-# With these addresses, the server refuses to start without LOCKKEEPER_TLS or LOCKKEEPER_INSECURE.
-ENV LOCKKEEPER_DATA_DIR=/var/lib/lockkeeper \
-    LOCKKEEPER_LISTEN=0.0.0.0:2379 \
-    LOCKKEEPER_LISTEN_PEER=0.0.0.0:2380 \
+# The defaults are in a file, because variables would override a mounted configuration file.
+ENV LOCKKEEPER_CONFIG=/etc/lockkeeper/lockkeeper.toml \
     LOCKKEEPER_LISTEN_UNIX=/var/lib/lockkeeper/client.sock
 USER 65532:65532
 VOLUME /var/lib/lockkeeper
 EXPOSE 2379 2380
-HEALTHCHECK --interval=10s --timeout=5s --start-period=30s \
+HEALTHCHECK --interval=10s --timeout=10s --start-period=30s \
     CMD ["/bin/sh", "-c", "lockkeeper health --url \"unix:$LOCKKEEPER_LISTEN_UNIX\" || exit 1"]
 ENTRYPOINT ["/usr/bin/lockkeeper"]
 CMD ["server"]

@@ -21,11 +21,10 @@ container=$("${buildah[@]}" from scratch)
 "${buildah[@]}" commit --quiet --rm "$container" localhost/base > /dev/null
 
 # buildah keeps the health check only in Docker's format.
-mkdir "$build/context"
 "${buildah[@]}" build --quiet --format docker --isolation chroot --pull-never \
   --build-arg BASE_IMAGE=localhost/base --build-context "stage=$stage" \
   --label "org.opencontainers.image.version=$version" --tag localhost/lockkeeper \
-  --file "$repository/Dockerfile" "$build/context" > /dev/null
+  --file "$repository/Dockerfile" "$repository" > /dev/null
 "${buildah[@]}" inspect --type image localhost/lockkeeper > "$build/inspect.json"
 "${buildah[@]}" push --quiet localhost/lockkeeper "oci:$build/layout:$version"
 

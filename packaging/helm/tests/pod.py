@@ -15,9 +15,7 @@ from hosts import Container, Host, Mount, User
 # The environment of the image; see the Dockerfile.
 IMAGE_ENVIRONMENT = {
     "PATH": "/usr/bin",
-    "LOCKKEEPER_DATA_DIR": "/var/lib/lockkeeper",
-    "LOCKKEEPER_LISTEN": "0.0.0.0:2379",
-    "LOCKKEEPER_LISTEN_PEER": "0.0.0.0:2380",
+    "LOCKKEEPER_CONFIG": "/etc/lockkeeper/lockkeeper.toml",
     "LOCKKEEPER_LISTEN_UNIX": "/var/lib/lockkeeper/client.sock",
 }
 ENTRYPOINT = ["/usr/bin/lockkeeper"]
