@@ -86,7 +86,7 @@ documentation:
 	@RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked $(QUIET) --document-private-items
 
 ## Checks that the libraries build without warnings with no feature, and with each feature alone.
-features:
+features: | $(CLIENTS_AFTER)
 	@printf '\n=== features\n'
 	@CARGO_TARGET_DIR=$(TARGET_DIR)/features nice -n 19 \
 		scripts/features.sh crates/tls/Cargo.toml crates/lockkeeper/Cargo.toml

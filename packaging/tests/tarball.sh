@@ -24,7 +24,8 @@ newest=$(readelf --version-info "$binary" | grep -o 'GLIBC_[0-9.]*' | sort -V | 
 passed "the binary requires no symbol newer than glibc 2.17"
 
 # The root contains only the old glibc. The embedded server, the supervisor and the guardian all
-# run in it, and end with the PID namespace.
+# run in it, and end with the PID namespace. This glibc has no getrandom(), so the program reads the
+# random devices.
 platform=linux-$(uname -m | sed s/x86_64/64/)
 sysroot=$(conda_prefix "sysroot_$platform" 2.17)/$(uname -m)-conda-linux-gnu/sysroot
 mkdir "$root/lib64"
@@ -34,8 +35,10 @@ test -e "$root/lib64/libc-2.17.so"
 # shellcheck disable=SC2016 # The inner shell expands these.
 output=$(unshare --net --pid --fork --kill-child --mount sh -ec '
   mount -t proc proc "$1/proc"
-  touch "$1/dev/null"
-  mount --bind /dev/null "$1/dev/null"
+  for device in null random urandom; do
+    touch "$1/dev/$device"
+    mount --bind "/dev/$device" "$1/dev/$device"
+  done
   env -i HOME=/tmp "$(command -v chroot)" "$1" "$2" --local lock job -- "$2" --local who job
 ' sh "$root" /usr/local/bin/lockkeeper)
 grep -qi token <<< "$output" || die "the lock has no holder: $output"
