@@ -22,6 +22,7 @@ final class FaultProxy implements AutoCloseable {
     private final AtomicInteger heldReplies = new AtomicInteger();
     private final ScheduledExecutorService delayed =
         Executors.newSingleThreadScheduledExecutor(task -> Background.thread("proxy", task));
+    private final Thread acceptor = Background.thread("proxy", this::accept);
     private volatile int serverPort;
     private volatile long latencyMs;
     private volatile long bytesPerSecond = Long.MAX_VALUE;
@@ -30,7 +31,7 @@ final class FaultProxy implements AutoCloseable {
 
     FaultProxy(TestServer server) throws IOException {
         serverPort = server.port();
-        Background.thread("proxy", this::accept).start();
+        acceptor.start();
     }
 
     String address() {
@@ -88,6 +89,12 @@ final class FaultProxy implements AutoCloseable {
     @Override
     public void close() throws IOException {
         listener.close();
+        // A blocked accept() can still return a connection, which must be cut as well.
+        try {
+            acceptor.join();
+        } catch (InterruptedException interrupt) {
+            Thread.currentThread().interrupt();
+        }
         delayed.shutdown();
         cut();
     }
