@@ -66,10 +66,26 @@ fn server_that_cannot_find_its_id_writes_nothing() {
 #[test]
 fn server_with_data_keeps_its_id_if_no_entry_matches() {
     let (home, mut group) = (Home::new(), ServerGroup::of(1));
+    // A server reports itself as the leader before it has completed the bootstrap.
+    group.assert_lock_works();
     group.kill(1);
     let list = format!("{},{}", group.member(1), group.member(2));
     let data = group.data_dir(1).display().to_string();
     home.run(&["server", "--check", "--data-dir", &data, "--cluster", &list]).assert(0, &[]);
+}
+
+#[test]
+fn server_that_never_joined_a_cluster_does_not_reuse_its_id() {
+    let (home, mut group) = (Home::new(), ServerGroup::new());
+    let list = format!("{},{}", group.member(1), group.member(2));
+    group.start(1, &["--cluster", &list]);
+    let data = group.data_dir(1);
+    wait_for("the server has stored its ID", || data.join("identity").exists().then_some(()));
+    group.kill(1);
+    // With ID 1, this machine would bootstrap a second cluster beside the listed server's.
+    let data = data.display().to_string();
+    home.run(&["server", "--check", "--data-dir", &data, "--cluster", "1=240.0.0.1:2380"])
+        .assert(78, &["cannot find this server"]);
 }
 
 #[test]
