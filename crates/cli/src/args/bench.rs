@@ -32,6 +32,10 @@ pub(crate) struct Bench {
     #[arg(long, default_value = "0ms", value_parser = duration)]
     pub(crate) hold_time: Duration,
 
+    /// Acquire requests per second in the `paced` workload
+    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) rate: u32,
+
     /// Number of locks in the `hold`, `crowd` and `failover` workloads, and number of waiters in
     /// the `overload` and `crowd` workloads
     #[arg(long, default_value_t = 100_000)]
@@ -61,6 +65,10 @@ pub(crate) enum Workload {
     Uncontended,
     /// Handover rate and FIFO order: all workers compete for one lock
     Contended,
+    /// Acquire latency at a fixed arrival rate
+    Paced,
+    /// Throughput of run-once jobs, each with a new key
+    Once,
     /// Server memory per held lock
     Hold,
     /// Server CPU use for sessions that only renew their leases

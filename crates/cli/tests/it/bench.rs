@@ -48,6 +48,8 @@ fn every_bench_workload_reports_its_metrics() {
     let rates = ["pairs_per_s", "p50_ms", "p99_ms", "p999_ms", "server_cpu_us_per_op"];
     bench(&servers, &["uncontended"], &rates);
     assert_eq!(bench(&servers, &["contended"], &rates)["fifo_inversions"], 0);
+    assert_eq!(bench(&servers, &["paced", "--rate", "100"], &["p99_ms"])["pairs"], 30);
+    bench(&servers, &["once"], &["jobs_per_s", "p99_ms"]);
     assert_eq!(bench(&servers, &["hold"], &[])["locks"], 200);
     assert_eq!(bench(&servers, &["idle"], &[])["lost"], 0);
     let times = ["calm_p50_ms", "ending_p99_ms", "waiters_ending_p99_ms", "flood_p99_ms"];

@@ -68,6 +68,7 @@ pub(crate) async fn run(bench: &Bench, url: &str, _: &Processes) -> Result<Repor
     for worker in workers {
         worker.await?;
     }
+    anyhow::ensure!(grants.lock().is_over, "no lock was granted after the leader was killed");
     let mut kept = 0_usize;
     for guard in &held {
         kept += usize::from(guard.confirm().await.is_ok());

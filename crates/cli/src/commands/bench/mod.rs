@@ -14,7 +14,9 @@ mod crowd;
 mod failover;
 mod hold;
 mod idle;
+mod once;
 mod overload;
+mod paced;
 mod processes;
 mod report;
 mod uncontended;
@@ -58,6 +60,8 @@ async fn measure(bench: &Bench, url: &str, as_json: bool) -> Result<()> {
     let mut report = match bench.workload {
         Workload::Uncontended => uncontended::run(bench, url, &processes).await?,
         Workload::Contended => contended::run(bench, url, &processes).await?,
+        Workload::Paced => paced::run(bench, url).await?,
+        Workload::Once => once::run(bench, url).await?,
         Workload::Hold => hold::run(bench, url, &processes).await?,
         Workload::Idle => idle::run(bench, url, &processes).await?,
         Workload::Failover => failover::run(bench, url, &processes).await?,

@@ -6,6 +6,7 @@ use anyhow::Result;
 use hdrhistogram::Histogram;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Value, json};
+use tokio::task::JoinSet;
 
 use crate::output;
 use crate::output::exit::Failure;
@@ -20,6 +21,15 @@ pub(crate) fn new_histogram() -> Histogram<u64> {
 pub(crate) fn record(histogram: &mut Histogram<u64>, latency: Duration) {
     let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
     histogram.saturating_record(nanos);
+}
+
+/// Combines the workers' latencies. The first error stops all workers.
+pub(crate) async fn merge(mut workers: JoinSet<Result<Histogram<u64>>>) -> Result<Histogram<u64>> {
+    let mut all = new_histogram();
+    while let Some(latencies) = workers.join_next().await {
+        all.add(latencies??)?;
+    }
+    Ok(all)
 }
 
 /// The results of one benchmark run, in display order.

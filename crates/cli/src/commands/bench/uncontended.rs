@@ -57,7 +57,7 @@ pub(crate) async fn run(bench: &Bench, url: &str, processes: &Processes) -> Resu
     Ok(report)
 }
 
-/// Repeatedly acquires and releases the lock `name` until the time `end`. Only cycles that start
+/// Repeatedly acquires and releases the lock `name` until the time `end`. Only cycles that finish
 /// after `begin` are recorded.
 async fn work(client: Client, name: String, begin: Instant, end: Instant) -> WorkerStats {
     let mut seen = WorkerStats::default();
@@ -70,7 +70,7 @@ async fn work(client: Client, name: String, begin: Instant, end: Instant) -> Wor
             Err(error) => Err(error),
         };
         let released = Instant::now();
-        let is_counted = sent >= begin && released <= end;
+        let is_counted = (begin..=end).contains(&released);
         match result {
             Ok(()) if is_counted => {
                 record(&mut seen.operations, granted - sent);
