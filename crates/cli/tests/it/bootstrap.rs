@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use lockkeeper_test_support::relay::spawn_counting_proxy;
 
-use crate::home::Home;
+use crate::home::{Home, wait_for};
 use crate::server_group::ServerGroup;
 
 impl ServerGroup {
@@ -22,7 +22,7 @@ impl ServerGroup {
         for id in [3, 1, 2] {
             group.start(id, &["--cluster", &list]);
         }
-        group.wait_for_leader(1);
+        (1..=3).for_each(|id| group.wait_for_readyz(id, "200 OK"));
         group
     }
 
@@ -107,6 +107,49 @@ fn first_server_restarted_without_data_or_member_list_creates_no_second_cluster(
     group.run(&["cluster", "add", &group.member(1)]).assert(0, &[]);
     group.wait_for_leader(1);
     assert_eq!(group.voters(1), [1, 2, 3]);
+}
+
+/// Empties server 1, and restarts it without a member list after its cluster has removed it.
+fn restart_emptied_and_removed_first_server() -> ServerGroup {
+    let mut group = ServerGroup::bootstrapped();
+    group.lose_disk(1);
+    group.start(1, &[]);
+    group.wait_for_readyz(1, "contacted by server");
+    group.kill(1);
+    group.assert_lock_works();
+    group.run(&["cluster", "remove", "1"]).assert(0, &[]);
+    // On another address, no late connection from the cluster can stop the bootstrap.
+    group.start_at(1, &group.peer(4), &[]);
+    group.wait_for_readyz(1, "contacted this server before its restart");
+    group
+}
+
+#[test]
+fn emptied_first_server_remembers_its_cluster_across_a_restart() {
+    let group = restart_emptied_and_removed_first_server();
+    group.assert_grants_no_lock(1);
+    group.run(&["cluster", "add", &format!("1={}", group.peer(4))]).assert(0, &[]);
+    wait_for("server 1 is a voter", || (group.voters(1) == [1, 2, 3]).then_some(()));
+    group.wait_for_log(1, "configured as a standalone server");
+}
+
+#[test]
+fn deleting_the_marker_file_allows_a_new_cluster() {
+    let mut group = restart_emptied_and_removed_first_server();
+    (2..=3).for_each(|id| group.kill(id));
+    fs::remove_file(group.data_dir(1).join("cluster-exists")).unwrap();
+    group.assert_lock_works();
+}
+
+#[test]
+fn server_that_bootstrapped_in_isolation_reports_its_former_cluster() {
+    let mut group = ServerGroup::bootstrapped();
+    group.lose_disk(1);
+    group.start_at(1, &group.peer(4), &[]);
+    group.wait_for_readyz(1, "200 OK");
+    group.kill(1);
+    group.start(1, &[]);
+    group.wait_for_log(1, "another cluster lists this server as a member");
 }
 
 #[test]

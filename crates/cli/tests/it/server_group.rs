@@ -176,6 +176,10 @@ impl ServerGroup {
         voters.filter_map(|member| member["node"].as_u64()).collect()
     }
 
+    pub(crate) fn wait_for_log(&self, id: u64, text: &str) {
+        wait_for(&format!("server {id} logs {text:?}"), || self.log(id).find(text));
+    }
+
     /// Waits until the `/readyz` response of a server contains `text`.
     pub(crate) fn wait_for_readyz(&self, id: u64, text: &str) {
         wait_for(&format!("/readyz of server {id} contains {text:?}"), || {

@@ -18,8 +18,8 @@
 //!   [`crate::raft::peer::handshake`].
 //! - A waiting server reports the reason through [`ClusterAdmin::waits_for`].
 //!
-//! Server 1 cannot detect an existing cluster if it has no member list and all other members are
-//! down. No server can detect a cluster whose disks are all lost.
+//! Server 1 cannot detect an existing cluster if it has no member list and no member contacts it;
+//! see [`standalone`]. No server can detect a cluster whose disks are all lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use futures_util::stream::FuturesUnordered;
 use lockkeeper_core::ClusterId;
 use tokio::time::sleep;
 
-use crate::members::{ClusterAdmin, first_start};
+use crate::members::{ClusterAdmin, first_start, standalone};
 use crate::raft::election_backoff;
 use crate::raft::member::MemberRecord;
 use crate::raft::peer::handshake::{self, ProbeResult};
@@ -83,6 +83,9 @@ impl KnownMembers {
 /// Lets a newly started server participate in its cluster once the startup checks pass. `is_fresh`
 /// means that the server has never stored an entry or a vote.
 pub(crate) async fn participate(admin: &Arc<ClusterAdmin>, known: KnownMembers, is_fresh: bool) {
+    if standalone::is_configured(&admin.context.config) {
+        admin.context.spawn(standalone::warn_when_grown(Arc::clone(admin)));
+    }
     if known.is_empty() {
         open(admin, &known, is_fresh).await;
         let beginning = Arc::clone(admin);

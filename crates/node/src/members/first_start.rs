@@ -8,7 +8,8 @@ use futures_util::stream::FuturesUnordered;
 use lockkeeper_core::ClusterId;
 
 use crate::members::bootstrap::{KnownMembers, Waiting};
-use crate::members::{ClusterAdmin, own_address};
+use crate::members::host_port::is_unspecified;
+use crate::members::{ClusterAdmin, own_address, standalone};
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
 use crate::raft::member::MemberRecord;
@@ -18,7 +19,7 @@ use crate::storage::cluster_id::{self, is_bootstrapped};
 use crate::{Member, NodeId, Start};
 
 /// The ID of the only server that may bootstrap a cluster.
-const BOOTSTRAP_SERVER: NodeId = 1;
+pub(super) const BOOTSTRAP_SERVER: NodeId = 1;
 
 /// How long an empty server 1 must be reachable before it bootstraps a cluster. Exceeds the maximum
 /// reconnect backoff, so that the leader of an existing cluster can contact it first.
@@ -28,11 +29,18 @@ const _: () = assert!(REACHABLE_MIN.as_millis() > dial::BACKOFF_MAX.as_millis())
 /// Waits until this empty server has bootstrapped or joined a cluster.
 pub(super) async fn join_or_bootstrap(admin: &ClusterAdmin) {
     let mut waiting = Waiting::new(admin);
+    let mut must_record = admin.context.config.id == BOOTSTRAP_SERVER;
     // `KnownMembers::of` returns `None` when the node stops.
     while KnownMembers::of(admin).await.is_some_and(|known| known.is_empty()) {
         let has_listened =
             admin.context.config.listen_peer.is_none() || waiting.time() >= REACHABLE_MIN;
-        match next_step(admin).await {
+        let step = next_step(admin).await;
+        if must_record && check_not_contacted(admin).is_err() {
+            // The next round retries a failed write.
+            must_record = standalone::record_contact(admin).await.is_err();
+        }
+        // A cluster may have contacted this server while the step waited for the disk or for peers.
+        match step.and_then(|members| check_not_contacted(admin).map(|()| members)) {
             Ok(members) if has_listened => initialize(admin, &members).await,
             Ok(_) => waiting.pause("about to bootstrap a new cluster".to_owned()).await,
             Err(why) => waiting.pause(why).await,
@@ -49,6 +57,10 @@ async fn next_step(admin: &ClusterAdmin) -> Result<Vec<Member>, String> {
     {
         return Err(format!("receiving data from the leader of cluster {cluster}"));
     }
+    if standalone::is_configured(&admin.context.config) {
+        check_not_contacted(admin)?;
+        standalone::check_never_contacted(admin).await?;
+    }
     match &admin.context.config.start {
         Start::Join => Err(format!("waiting to join an existing cluster: {}", how_to_join(admin))),
         // Do not suggest changing the ID to 1: next to a running cluster, that would bootstrap a
@@ -58,7 +70,6 @@ async fn next_step(admin: &ClusterAdmin) -> Result<Vec<Member>, String> {
             how_to_join(admin)
         )),
         Start::Single => {
-            check_not_contacted(admin)?;
             provisional_id(admin).await?;
             Ok(vec![Member { id, peer_address: own_address(admin) }])
         }
@@ -76,8 +87,11 @@ fn how_to_join(admin: &ClusterAdmin) -> String {
         return advice.clone();
     }
     let id = admin.context.config.id;
-    let add =
-        format!("run `lockkeeper cluster add {id}={}` on the existing cluster", own_address(admin));
+    let mut address = own_address(admin);
+    if let Some((_, port)) = address.rsplit_once(':').filter(|_| is_unspecified(&address)) {
+        address = format!("HOST:{port}");
+    }
+    let add = format!("run `lockkeeper cluster add {id}={address}` on the existing cluster");
     // The cluster contacts a new server only while adding it, so this may be a former member.
     match *admin.consensus.contacts.caller.lock() {
         None => add,

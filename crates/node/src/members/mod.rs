@@ -18,6 +18,7 @@ pub(crate) mod own_address;
 pub(crate) mod preferred_leader;
 pub(crate) mod quorum_check;
 pub(crate) mod restore_grace;
+mod standalone;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

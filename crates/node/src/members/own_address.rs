@@ -8,7 +8,7 @@
 //! legitimately differ from the listen address.
 //!
 //! A server cannot determine its own address if it listens on a wildcard address, or if it listens
-//! on loopback and its peers do not. Such a server needs `advertise_peer`.
+//! on loopback and its peers do not. Such a server needs `advertise_peer` or a member list entry.
 
 use std::io;
 use std::net::ToSocketAddrs;
@@ -20,7 +20,6 @@ use openraft::ChangeMembers;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::NodeId;
 use crate::members::ClusterAdmin;
 use crate::members::host_port::{is_loopback, is_unspecified, is_unusable};
 use crate::members::membership::commit;
@@ -31,6 +30,7 @@ use crate::raft::peer::handshake::{self, ProbeResult, Purpose};
 use crate::raft::peer::message::{
     ChangeError, FromLeader, LeaderRequest, LeaderResponse, ToLeader,
 };
+use crate::{NodeConfig, NodeId};
 
 /// The interval between reachability checks.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -343,7 +343,8 @@ pub(crate) fn own_address(admin: &ClusterAdmin) -> Result<String, String> {
     let listed = admin.consensus.address_of(config.id);
     let is_new = |address: &String| listed.as_ref().is_some_and(|listed| listed != address);
     // The configured member list may have been updated too, or may be outdated.
-    let own = configured_address(admin).filter(|new| is_new(new) && is_new(written));
+    let own = configured_address(admin)
+        .filter(|new| is_unspecified(written) || (is_new(new) && is_new(written)));
     let own = own.unwrap_or(written);
     let advice = "set `advertise_peer` (--advertise-peer HOST:PORT) to a reachable address";
     if is_unspecified(own) {
@@ -390,6 +391,19 @@ pub(crate) async fn check(admin: &ClusterAdmin, id: NodeId, address: &str) -> Re
         });
     }
     Ok(())
+}
+
+/// Warns if `listen_peer` names this host but was bound to a loopback address. Debian maps a
+/// machine's own name to 127.0.1.1.
+pub(crate) fn warn_if_name_is_loopback(config: &NodeConfig, bound: &str) {
+    if let Some(name) = config.listen_peer.as_ref().filter(|it| !is_loopback(it))
+        && is_loopback(bound)
+    {
+        tracing::warn!(
+            "the peer address {name} resolves to {bound}, which other machines cannot reach: set \
+             `listen_peer` to this machine's IP address or to a wildcard address"
+        );
+    }
 }
 
 /// Returns whether the address is a host name that resolves only to loopback addresses.

@@ -10,6 +10,7 @@ use crate::commands::batcher::Batcher;
 use crate::commands::{Proposer, busy_poll, group_commit, reads};
 use crate::context::Context;
 use crate::members::bootstrap::{self, KnownMembers};
+use crate::members::own_address::warn_if_name_is_loopback;
 use crate::members::{ClusterAdmin, expected, own_address, preferred_leader};
 use crate::node::{
     Node, leader, leader_tasks, lock_delays, once_retention, remaining_work, terms, watchdog,
@@ -67,6 +68,7 @@ async fn start_inner(
     node.consensus.replica.lock().listener = state_listener;
     node.consensus.replica.lock().reset_listener();
     if let Some(listener) = &listener {
+        warn_if_name_is_loopback(&node.admin.context.config, &listener.local_address());
         let _ = node.admin.peer_address.set(listener.local_address());
     }
     let snapshot = node.storage.snapshots.newest().map(|snapshot| snapshot.meta.index());

@@ -191,6 +191,10 @@ async fn advise(admin: Admin<'_>, ids: &[u64]) -> Result<(), Failure> {
     let list = voters.iter().map(|it| format!("{}={}", it.node, Printable(&it.peer_address)));
     let list = list.collect::<Vec<_>>().join(",");
     output::line("Add the client address of each new server to the URL of all clients.")?;
+    output::line(
+        "Use the following list instead of --join. Without it, server 1 could bootstrap a second \
+         cluster after losing its data.",
+    )?;
     output::line(format!("Update the configuration of all servers: --cluster {list}"))
 }
 

@@ -82,6 +82,11 @@ pub(crate) fn check_caller(
         // A member of an earlier release that has no cluster ID yet, but whose directory is known.
         None if consensus.storage.identity.is_known_dir(node, directory) => {}
         _ => {
+            if let Some(theirs) = cluster.filter(|theirs| is_bootstrapped(*theirs))
+                && !matches!(purpose, Purpose::Probe | Purpose::Return { .. })
+            {
+                consensus.contacts.log_rival(node, theirs);
+            }
             let mut why = mismatch(node, cluster, ours);
             if is_bootstrapped(ours) && voters(consensus).contains(&node) {
                 why.push_str(&format!("; there, node {node} {DIRECTORY_MISMATCH}"));

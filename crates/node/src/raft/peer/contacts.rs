@@ -1,6 +1,7 @@
 //! Tracks contact with servers that are not members yet or whose address has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Once;
 
 use lockkeeper_core::ClusterId;
 use parking_lot::Mutex;
@@ -20,6 +21,7 @@ pub(crate) struct Contacts {
     pub(crate) moved: Mutex<BTreeSet<NodeId>>,
     /// The directory IDs of servers that were contacted before they became members.
     candidates: Mutex<BTreeMap<NodeId, u128>>,
+    rival_logged: Once,
 }
 
 impl Contacts {
@@ -29,6 +31,7 @@ impl Contacts {
             caller: Mutex::default(),
             moved: Mutex::default(),
             candidates: Mutex::default(),
+            rival_logged: Once::new(),
         }
     }
 
@@ -60,6 +63,20 @@ impl Contacts {
     /// Returns whether a member had this directory ID before it joined.
     pub(crate) fn was_candidate(&self, node: NodeId, directory: u128) -> bool {
         self.candidates.lock().get(&node) == Some(&directory)
+    }
+
+    /// Logs the first contact from another cluster that treats this server as a member. The server
+    /// keeps running, because a misconfigured outside machine must not be able to stop a cluster.
+    pub(crate) fn log_rival(&self, peer: NodeId, cluster: ClusterId) {
+        self.rival_logged.call_once(|| {
+            tracing::error!(
+                peer,
+                %cluster,
+                "another cluster lists this server as a member, and both clusters may grant the \
+                 same locks. If this server has lost its data, stop it and add it to that cluster \
+                 again with --join and an empty data directory"
+            );
+        });
     }
 
     /// Records that a member of an existing cluster has contacted this empty server.

@@ -1,0 +1,67 @@
+//! Safeguards for a server 1 that is configured without peers although its cluster has grown.
+//!
+//! If such a server loses its data, it has no peer to query before it bootstraps. The only evidence
+//! of its cluster is an incoming connection, and those stop once the server has been removed. The
+//! server therefore records that evidence in its data directory.
+
+use std::io;
+use std::sync::Arc;
+
+use openraft::async_runtime::WatchReceiver;
+
+use crate::members::ClusterAdmin;
+use crate::members::first_start::BOOTSTRAP_SERVER;
+use crate::{NodeConfig, Start};
+
+/// An empty file. It is not a field of `identity`, because earlier releases reject unknown fields.
+const MARKER: &str = "cluster-exists";
+
+/// Returns whether this server would bootstrap an empty directory without querying any peer.
+pub(super) fn is_configured(config: &NodeConfig) -> bool {
+    config.id == BOOTSTRAP_SERVER
+        && config.start != Start::Join
+        && config.listed_members().len() < 2
+}
+
+/// Durably records that an existing cluster has contacted this empty server.
+pub(super) async fn record_contact(admin: &ClusterAdmin) -> io::Result<()> {
+    let disk = Arc::clone(&admin.context.environment.disk);
+    let directory = admin.context.config.data_dir.clone();
+    let write = move || {
+        disk.open(&directory.join(MARKER), true)?.sync_data()?;
+        disk.sync_dir(&directory)
+    };
+    admin.storage.run_locked(write).await
+}
+
+/// Checks that no existing cluster contacted this server before its last restart.
+pub(super) async fn check_never_contacted(admin: &ClusterAdmin) -> Result<(), String> {
+    let disk = Arc::clone(&admin.context.environment.disk);
+    let path = admin.context.config.data_dir.join(MARKER);
+    let shown = path.display().to_string();
+    match admin.storage.run_locked(move || disk.open(&path, false).map(drop)).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(format!("cannot read {shown}: {error}")),
+        Ok(()) => Err(format!(
+            "the data directory is empty, but an existing cluster contacted this server before its \
+             restart. If the disk is not mounted, mount it and restart. If the data is lost, \
+             remove this server from that cluster and add it again. To create a new cluster, stop \
+             the old cluster and delete {shown}"
+        )),
+    }
+}
+
+/// Logs a warning as soon as the cluster has another member.
+pub(super) async fn warn_when_grown(admin: Arc<ClusterAdmin>) {
+    let mut metrics = admin.consensus.raft().server_metrics();
+    while metrics.borrow_watched().membership_config.membership().nodes().count() < 2 {
+        if metrics.changed().await.is_err() {
+            return;
+        }
+    }
+    tracing::warn!(
+        "this server is configured as a standalone server, but its cluster has several members. If \
+         it loses its data, it could bootstrap a second cluster that grants the same locks: list \
+         all members in its configuration"
+    );
+}
