@@ -11,6 +11,7 @@ pub(crate) async fn run(global: &Global) -> Result<u8, Failure> {
     let response = client.admin().http_get("/readyz").await?;
     if response.status != 200 {
         let reason = String::from_utf8_lossy(&response.body);
+        let reason = reason.trim_start_matches("this server is not ready: ");
         let message = format!("the server is not ready: {}", reason.trim_end());
         return Err(Failure::new(Reason::Unavailable, message));
     }

@@ -89,6 +89,19 @@ fn server_that_never_joined_a_cluster_does_not_reuse_its_id() {
 }
 
 #[test]
+fn restore_does_not_advise_listening_on_a_host_name() {
+    let (home, mut group) = (Home::new(), ServerGroup::new());
+    let name = format!("localhost:{}", lockkeeper_test_support::ports::free_port());
+    group.start_at(1, &name, &[]);
+    group.assert_lock_works();
+    let [backup, data] = ["backup", "data"].map(|it| home.path(it).display().to_string());
+    group.run(&["cluster", "snapshot", &backup]).assert(0, &[]);
+    group.kill(1);
+    let restored = home.run(&["cluster", "restore", &backup, "--data-dir", &data]);
+    assert!(restored.stdout.contains(&format!("--advertise-peer {name}`")), "{restored:?}");
+}
+
+#[test]
 fn version_names_the_commit() {
     let printed = Home::new().run(&["--version"]).stdout;
     let commit = printed.strip_prefix(concat!("lockkeeper ", env!("CARGO_PKG_VERSION"), " ("));

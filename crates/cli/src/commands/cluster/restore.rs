@@ -72,8 +72,12 @@ async fn read(flags: &Restore, environment: &Environment) -> Result<Backup, Fail
 fn how_to_start(members: &[Member], id: u64, flags: &Restore) -> String {
     let Restore { data_dir, .. } = flags;
     let own = members.iter().find(|member| member.id == id && !member.peer_address.is_empty());
-    let listen = own
-        .map_or_else(String::new, |own| format!(" --listen-peer {}", ShellWord(&own.peer_address)));
+    let listen = own.map_or_else(String::new, |own| {
+        // On its own machine, a host name often resolves to a loopback address.
+        let is_ip = own.peer_address.parse::<std::net::SocketAddr>().is_ok();
+        let flag = if is_ip { "--listen-peer" } else { "--advertise-peer" };
+        format!(" {flag} {}", ShellWord(&own.peer_address))
+    });
     let data_dir = data_dir.to_string_lossy();
     let data_dir = ShellWord(&data_dir);
     format!(
