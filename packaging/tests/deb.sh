@@ -6,7 +6,7 @@
 set -euo pipefail
 # shellcheck source=packaging/tests/checks.sh
 . "$(dirname "$0")/checks.sh"
-supervise 11 1200 "$@"
+supervise 12 1200 "$@"
 deb=${1:?usage: deb.sh DEB STAGE}
 stage=${2:?usage: deb.sh DEB STAGE}
 require_root
@@ -60,6 +60,7 @@ boot() {
 
 property() { inside systemctl show --value --property "$1" lockkeeper; }
 has_failed() { [ "$(property ActiveState)" = failed ]; }
+has_restarted() { [ "$(property NRestarts) $(property ActiveState)" = "1 active" ]; }
 admin() { inside lockkeeper --url unix:/var/lib/lockkeeper/admin.sock "$@"; }
 holder_tokens() { admin who job --output json | grep -Eo '"token": *"?[0-9]+' | tr -dc '0-9\n'; }
 
@@ -117,6 +118,10 @@ expect_equal "the unit's result" "$(property Result)" success
 eventually inside journalctl --unit lockkeeper --grep "transferred leadership"
 inside systemctl start lockkeeper
 passed "the leader transfers its leadership on systemctl stop"
+
+inside systemctl kill --signal HUP lockkeeper
+eventually has_restarted
+passed "systemd restarts the server after SIGHUP"
 
 # Without server 3, the quorum depends on the server that the upgrade restarts.
 eventually admin lock --wait 5s job -- true

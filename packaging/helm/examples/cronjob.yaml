@@ -1,5 +1,6 @@
 # Runs a job once per night, even if Kubernetes starts it twice or several clusters have this
-# CronJob. Replace LOCKKEEPER_IMAGE, JOB_IMAGE and the command after "--".
+# CronJob. Replace LOCKKEEPER_IMAGE, JOB_IMAGE and the command after "--". The job's image must
+# contain glibc, which Alpine does not.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
