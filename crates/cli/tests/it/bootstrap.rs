@@ -22,7 +22,8 @@ impl ServerGroup {
         for id in [3, 1, 2] {
             group.start(id, &["--cluster", &list]);
         }
-        (1..=3).for_each(|id| group.wait_for_readyz(id, "200 OK"));
+        (1..=3).for_each(|id| _ = group.wait_for_leader(id));
+        group.assert_lock_works();
         group
     }
 
@@ -146,7 +147,7 @@ fn server_that_bootstrapped_in_isolation_reports_its_former_cluster() {
     let mut group = ServerGroup::bootstrapped();
     group.lose_disk(1);
     group.start_at(1, &group.peer(4), &[]);
-    group.wait_for_readyz(1, "200 OK");
+    group.wait_for_leader(1);
     group.kill(1);
     group.start(1, &[]);
     group.wait_for_log(1, "another cluster lists this server as a member");
@@ -197,7 +198,8 @@ fn running_client_does_not_use_a_server_that_returns_as_its_own_cluster() {
     // On its old peer address, the other members would stop it from bootstrapping.
     let address = group.peer(4);
     group.start_as(1, 1, &address, &[]);
-    group.wait_for_leader(1);
+    // The server may or may not have its new cluster ID by now.
+    group.wait_for_log(1, "voters=[1] ");
 
     // The rival's URL starts with server 1, which is also the server that it used last.
     let tried = runtime.block_on(rival.lock("nightly").try_acquire());

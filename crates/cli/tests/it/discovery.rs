@@ -101,6 +101,7 @@ fn acquire_after_address_reuse(voters: u64) -> Result<(), Error> {
         group.start(1, &["--cluster", &list]);
         group.start_as(4, 2, &group.peer(4), &["--cluster", &list]);
     }
+    group.wait_for_leader(1);
     // The client falls back to the discovered servers while this one is not ready.
     group.wait_for_readyz(1, "200 OK");
     let session = guard.session().id.to_string();

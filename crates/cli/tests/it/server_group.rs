@@ -164,8 +164,13 @@ impl ServerGroup {
         serde_json::from_str(&printed.stdout).ok()
     }
 
+    /// Also waits for the cluster ID, which a new cluster commits only after its first election.
     pub(crate) fn wait_for_leader(&self, at: u64) -> u64 {
-        wait_for("a leader", || self.status(at)?["leader"].as_u64().filter(|&leader| leader > 0))
+        wait_for("a leader", || {
+            let status = self.status(at)?;
+            status["cluster_id"].as_str().filter(|id| !id.is_empty())?;
+            status["leader"].as_u64().filter(|&leader| leader > 0)
+        })
     }
 
     /// Returns the IDs of the voters, as reported by the server with ID `at`.

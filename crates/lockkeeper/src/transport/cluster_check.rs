@@ -51,9 +51,13 @@ pub(crate) async fn check(
     if settings.servers.count() < 2 {
         return Ok((settings, Some(first)));
     }
-    first.is_checked = true;
+    let status = first.cluster().await;
+    // Diagnostic queries may use a server that has no cluster yet, but sessions may not.
+    first.is_checked = status.as_ref().and_then(not_joined).is_none();
     // A server that cannot report its status cannot grant locks at present either.
-    let Some(own) = call(&mut first).await else { return Ok((settings, Some(first))) };
+    let Some(own) = status.as_ref().and_then(Membership::of) else {
+        return Ok((settings, Some(first)));
+    };
     *settings.servers.cluster.lock() = Some(own.clone());
     let Membership { cluster, voters: 1 } = own else { return Ok((settings, Some(first))) };
     let (clusters, count) = survey(&settings, first.server(), &cluster).await;
@@ -94,7 +98,9 @@ pub(crate) async fn reach(
     let is_ready = status.as_ref().is_some_and(|status| status.is_ready);
     let own = status.as_ref().and_then(Membership::of);
     let mut checked = connection.hand_over().ok_or_else(|| reject("the server did not respond"));
-    if let Some(own) = own.filter(|_| checked.is_ok()) {
+    if let Some(why) = status.as_ref().and_then(not_joined) {
+        checked = Err(reject(&why));
+    } else if let Some(own) = own.filter(|_| checked.is_ok()) {
         if own.is_outvoted(settings, &server).await {
             checked = Err(reject(&format!(
                 "the server belongs to a different cluster ({}), which could grant the same \
@@ -110,6 +116,15 @@ pub(crate) async fn reach(
         return checked;
     }
     discovery::substitute(settings, until).await.map_or(checked, Ok)
+}
+
+/// Returns the reason to reject a server without a cluster ID. It cannot be checked, and it may
+/// bootstrap its own cluster before the next request arrives.
+fn not_joined(status: &native::Cluster) -> Option<String> {
+    status.cluster_id.is_empty().then(|| match status.waits_for.as_str() {
+        "" => "the server has not joined a cluster yet".to_owned(),
+        why => format!("the server has not joined a cluster yet ({why})"),
+    })
 }
 
 /// Queries all servers except `own`, which belongs to `cluster`. Returns the servers that responded
@@ -168,12 +183,8 @@ async fn probe(settings: Arc<Settings>, server: Server) -> Option<(String, Serve
         &Notify::new(),
     )
     .await;
-    let response = call(&mut reached.ok()?.into()).await?;
-    Some((response.cluster, server))
-}
-
-async fn call(connection: &mut ControlConnection) -> Option<Membership> {
-    Membership::of(&connection.cluster().await?)
+    let response = ControlConnection::from(reached.ok()?).cluster().await?;
+    Some((Membership::of(&response)?.cluster, server))
 }
 
 impl Membership {

@@ -19,6 +19,12 @@ use tokio::task::JoinHandle;
 /// A TTL that does not expire during a test.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(60);
 
+/// The status of a server that has joined its cluster.
+pub(crate) fn cluster_status(is_ready: bool) -> response::Body {
+    let cluster_id = "1".repeat(32);
+    response::Body::Cluster(native::Cluster { cluster_id, is_ready, ..Default::default() })
+}
+
 /// The scripted server's listener on loopback.
 pub(crate) struct Peer {
     listener: TcpListener,
@@ -160,7 +166,7 @@ impl Link {
     pub(crate) async fn confirm_session(&mut self, mut state: native::SessionState) -> Request {
         let mut handshake = self.next().await;
         if matches!(handshake.body, Some(request::Body::ClusterStatus(_))) {
-            self.send(handshake.id, response::Body::Cluster(native::Cluster::default())).await;
+            self.send(handshake.id, cluster_status(true)).await;
             handshake = self.next().await;
         }
         state.session = match &handshake.body {

@@ -12,7 +12,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
-use crate::peer::{Peer, acquire, granted, soon};
+use crate::peer::{Peer, acquire, cluster_status, granted, soon};
 use crate::real_servers::Node;
 
 #[tokio::test]
@@ -154,7 +154,7 @@ async fn first_connection_pipelines_a_status_query_and_is_reused_for_the_session
     let query = link.next().await;
     assert!(matches!(query.body, Some(request::Body::ClusterStatus(_))), "{query:?}");
     link.send_handshake().await;
-    link.send(query.id, response::Body::Cluster(native::Cluster::default())).await;
+    link.send(query.id, cluster_status(true)).await;
     link.confirm_session(native::SessionState::default()).await;
     let (acquire, _) = link.acquire().await;
     link.send(acquire, response::Body::Granted(native::Granted { token: 7 })).await;
@@ -169,8 +169,7 @@ async fn session_moves_back_to_the_nearest_server_once_that_server_is_ready() {
     let send_status = async |is_ready| {
         let mut link = near.accept().await;
         let id = link.next().await.id;
-        link.send(id, response::Body::Cluster(native::Cluster { is_ready, ..Default::default() }))
-            .await;
+        link.send(id, cluster_status(is_ready)).await;
         link
     };
     let mut first = send_status(true).await;
@@ -198,4 +197,21 @@ async fn session_moves_back_to_the_nearest_server_once_that_server_is_ready() {
     };
     back.confirm_session(native::SessionState::default()).await;
     assert_eq!(back.acquire().await.0, acquire);
+}
+
+#[tokio::test]
+async fn no_session_is_opened_on_a_server_without_a_cluster_id() {
+    let empty = Peer::listen().await;
+    let down = lockkeeper_test_support::ports::loopback_host(1);
+    let builder = Peer::builder(&[]).url(format!("lockkeeper://{},{down}:2479", empty.address));
+    let client = tokio::spawn(async { builder.connect().await?.lock("a").acquire().await });
+    // The client's first connection and the later ones are checked separately.
+    for _ in 0..3 {
+        let mut link = empty.accept().await;
+        while let Some(request) = soon("a request or EOF", link.try_next()).await {
+            assert!(matches!(request.body, Some(request::Body::ClusterStatus(_))), "{request:?}");
+            link.send(request.id, response::Body::Cluster(native::Cluster::default())).await;
+        }
+    }
+    client.abort();
 }

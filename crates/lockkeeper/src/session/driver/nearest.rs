@@ -79,7 +79,7 @@ async fn probe(settings: &Settings, server: &Server) -> Option<Reached> {
         return None;
     }
     // The server may have come back without its data.
-    if Membership::of(&status).is_some_and(|it| it.is_unfamiliar_single_node(settings)) {
+    if Membership::of(&status)?.is_unfamiliar_single_node(settings) {
         return None;
     }
     connection.hand_over()

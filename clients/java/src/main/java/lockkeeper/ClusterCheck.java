@@ -37,6 +37,9 @@ final class ClusterCheck {
     static boolean check(Servers servers, Connection first) throws InterruptedException {
         Response.Cluster own = first.cluster();
         servers.useCluster(own);
+        if (servers.count() > 1 && first.isUnjoined()) {
+            return false;
+        }
         if (servers.count() < 2 || own == null || own.voters() != 1) {
             return true;
         }
@@ -72,6 +75,9 @@ final class ClusterCheck {
      * responds, unless a single voter would replace a cluster of several.
      */
     static void recheck(Servers servers, Target target, Connection connection) throws IOException {
+        if (servers.count() > 1 && connection.isUnjoined()) {
+            throw new IOException("the server has not joined a cluster yet");
+        }
         Response.Cluster known = servers.cluster();
         Response.Cluster own = connection.cluster();
         String id = own == null ? null : own.id();

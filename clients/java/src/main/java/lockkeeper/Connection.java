@@ -103,7 +103,12 @@ final class Connection {
 
     /** Returns the cluster status, or null if the server has none. */
     Response.Cluster cluster() {
-        return cluster;
+        return isUnjoined() ? null : cluster;
+    }
+
+    /** Whether the server has no cluster ID yet, and may still bootstrap its own cluster. */
+    boolean isUnjoined() {
+        return cluster != null && cluster.id().isEmpty();
     }
 
     /** Closes the connection, and unblocks its threads. */
@@ -154,7 +159,7 @@ final class Connection {
                 throw response instanceof Response.Refused ? new Denied(why) : new IOException(why);
             }
         }
-        if (await(CLUSTER_STATUS_ID) instanceof Response.Cluster status && !status.id().isEmpty()) {
+        if (await(CLUSTER_STATUS_ID) instanceof Response.Cluster status) {
             cluster = status;
         }
     }

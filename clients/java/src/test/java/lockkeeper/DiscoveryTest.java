@@ -1,6 +1,7 @@
 package lockkeeper;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -106,6 +107,23 @@ class DiscoveryTest extends ServerFixture {
         ClusterCheck.recheck(servers, servers.target(), stray);
         assertEquals(stray.cluster(), servers.cluster());
         assertEquals(Discovered.NONE, servers.discovered());
+    }
+
+    @Test
+    void theClusterCheckRejectsAServerWithoutAClusterId() throws Exception {
+        TestServer empty = closeLater(new TestServer("--join", "--id", "1"));
+        Servers servers = new Servers(() -> Target.parse(empty.url() + "," + server.address()));
+        servers.resolved(1);
+        var connection = new Connection(Server.resolve(servers.target().endpoints().get(0)).get(0));
+        try {
+            connection.open(servers.target(), TestServer.PATIENT.toNanos());
+            assertFalse(ClusterCheck.check(servers, connection));
+            assertTrue(assertThrows(IOException.class,
+                () -> ClusterCheck.recheck(servers, servers.target(), connection))
+                .getMessage().contains("has not joined"));
+        } finally {
+            connection.close();
+        }
     }
 
     @Test
