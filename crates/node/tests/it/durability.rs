@@ -132,7 +132,7 @@ fn installing_a_snapshot_closes_the_client_connections_of_a_node() {
 #[test]
 fn streamed_backup_equals_the_backup_in_memory() {
     let cluster = Cluster::bootstrap(1);
-    let mut client = Client::open_with_ttl(cluster.node(1), 60_000);
+    let mut client = Client::open(cluster.node(1));
     for index in 0..1_500 {
         client.acquire_free(&format!("{index:0200}"));
     }

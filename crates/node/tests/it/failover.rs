@@ -211,10 +211,8 @@ fn node_in_a_minority_reports_that_there_is_no_quorum() {
         let command =
             Command::Request { session, number, floor: Number(1), request: request.clone() };
         match client.try_execute(&command) {
-            Err(Unavailable::NoQuorum { reached, of }) => {
-                assert_eq!((reached, of), (1, 3));
-                true
-            }
+            // A killed follower counts as reachable until the peer timeout has elapsed.
+            Err(Unavailable::NoQuorum { reached: 1, of: 3 }) => true,
             Err(_) => false,
             Ok(reply) => panic!("a minority replied {reply:?}"),
         }
