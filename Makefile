@@ -61,7 +61,7 @@ LINTED_SCRIPTS := $(shell find scripts packaging -name '*.sh' -o -name '*preinst
 	.ci/run .ci/shellcheck .ci/tools examples/actix/run.sh \
 	compat/released/build.sh compat/released/add-records.sh compat/kubernetes/run.sh compat/cron/run.sh \
 	compat/engines/clients.sh bench/console.sh compat/released/add-once.sh \
-	bench/clients/run.sh examples/spring-batch/run.sh $(wildcard clients/*/*.sh) \
+	bench/clients/run.sh examples/spring-batch/run.sh $(wildcard clients/*/*.sh bench/compare/*.sh) \
 	$(wildcard compat/console/*.sh compat/monitoring/*.sh) \
 	$(wildcard compat/etcd/*.sh compat/etcd/*/run.sh compat/consul/*.sh compat/consul/*/run.sh)
 script-lints:
@@ -69,6 +69,7 @@ script-lints:
 	@shellcheck --external-sources $(LINTED_SCRIPTS)
 	@compat/engines/clients.sh $(TARGET_DIR)/zookeeper/lock-clients
 	@packaging/lint.sh
+	@bench/compare/check.sh
 
 ## Checks that the test runner scripts fail on a timeout, a non-zero exit status or missing tests.
 script-tests: | $(CLIENTS_AFTER)
@@ -142,8 +143,6 @@ zookeeper-short: | $(CLIENTS_AFTER)
 ## Runs example programs that use etcd clients against Lockkeeper.
 etcd-examples: | $(CLIENTS_AFTER)
 	@printf "\n=== etcd clients\n"
-	@cd bench/etcd && go vet .
-	@cd bench/consul && go vet .
 	@examples/etcd/run.sh $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper)
 
 ## Tests the console in headless Chromium.
@@ -369,6 +368,15 @@ overload: server-bin
 	LOCKKEEPER_BIN=$(SERVER_BIN) SERVERS=$(or $(SERVERS),3) DATA=$(DATA) RUNS=$(or $(RUNS),2) $(if $(LOAD),LOAD="$(LOAD)") bench/overload.sh
 
 # --- Benchmarks without pass criteria -------------------------------------------------------------
+
+.PHONY: bench
+bench: PROFILE := dist
+
+## Compares Lockkeeper with etcd, ZooKeeper, Consul and Redis, and updates the tables and the chart
+## in docs/reference/performance.md unless --rows is given. Requires an idle machine.
+## Usage: make bench [LOAD="--runs 6 --seconds 5 --rows pairs-64-64 failover"] [DATA=DIR]
+bench: server-bin
+	bench/compare/run.sh $(SERVER_BIN) $(LOAD)
 
 ## Measures how large operations delay an unrelated lock, and the leader's overhead while a follower
 ## is down. Compares the oldest release with the current build.

@@ -25,6 +25,9 @@ require (
 	github.com/mitchellh/go-homedir v1.1.0 // indirect
 	golang.org/x/exp v0.0.0-20260218203240-3dfff04db8fa // indirect
 	golang.org/x/sys v0.48.0 // indirect
+	lockkeeper/bench/driver v0.0.0
 )
 
 replace lockkeeper/compat/consul => ../../compat/consul/go
+
+replace lockkeeper/bench/driver => ../driver

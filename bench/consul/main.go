@@ -14,6 +14,7 @@ import (
 	"slices"
 	"time"
 
+	"lockkeeper/bench/driver"
 	"lockkeeper/compat/consul/cluster"
 )
 
@@ -37,6 +38,10 @@ func main() {
 	}
 	// The load generator shares the machine with the servers.
 	debug.SetGCPercent(800)
+	if flag.Arg(0) == "external" {
+		external(driver.Parse(flag.Args()[1:]))
+		return
+	}
 
 	fmt.Printf("%-48s", "median (minimum-maximum)")
 	for _, program := range programs {

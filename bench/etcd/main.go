@@ -13,6 +13,8 @@ import (
 	"runtime/debug"
 	"slices"
 	"time"
+
+	"lockkeeper/bench/driver"
 )
 
 var (
@@ -33,6 +35,10 @@ func main() {
 	flag.Parse()
 	// The load shares the machine with the servers.
 	debug.SetGCPercent(800)
+	if flag.Arg(0) == "external" {
+		external(driver.Parse(flag.Args()[1:]))
+		return
+	}
 	programs := flag.Args()
 	fmt.Printf("%-64s", "")
 	for _, program := range programs {

@@ -39,7 +39,7 @@ pub fn run(flags: &Flags) -> Result<bool, String> {
         }
     };
     if !warm.is_zero() {
-        measure(&servers, connections, most.min(256), locks, warm)?;
+        measure(&servers.ports(), connections, most.min(256), locks, warm)?;
     }
     println!("workers  pairs/s     p50 ms   p99 ms  p999 ms  cores of servers  MiB  errors");
     for workers in workers {
@@ -47,7 +47,7 @@ pub fn run(flags: &Flags) -> Result<bool, String> {
             let cpu = servers.cpu();
             let begin = Instant::now();
             let (mut pairs, errors) =
-                measure(&servers, connections, workers as usize, locks, seconds)?;
+                measure(&servers.ports(), connections, workers as usize, locks, seconds)?;
             let cores = (servers.cpu() - cpu).as_secs_f64() / begin.elapsed().as_secs_f64();
             pairs.sort_unstable();
             let at = |part: f64| {
@@ -84,11 +84,11 @@ fn prepare(servers: &Servers, locks: usize) -> Result<(), String> {
     Ok(())
 }
 
-fn directory(lock: usize) -> String {
+pub fn directory(lock: usize) -> String {
     format!("/load/{lock}")
 }
 
-fn open_acl(out: &mut Out) {
+pub fn open_acl(out: &mut Out) {
     out.i32(1).i32(31).string("world").string("anyone");
 }
 
@@ -106,14 +106,18 @@ struct Run {
 pub const SETTLE: Duration = Duration::from_secs(2);
 
 /// The pairs' times in µs, and how many requests failed.
-fn measure(
-    servers: &Servers,
+pub fn measure(
+    ports: &[u16],
     connections: usize,
     workers: usize,
     locks: usize,
     duration: Duration,
 ) -> Result<(Vec<u32>, u32), String> {
-    let ports = servers.ports();
+    let mut open = Vec::new();
+    for connection in 0..connections.min(workers) {
+        let own = (connection..workers).step_by(connections).map(|w| w % locks).collect();
+        open.push(Connection::open(ports[connection % ports.len()], own)?);
+    }
     let begin = Instant::now();
     let mut run = Run {
         errors: 0,
@@ -121,11 +125,6 @@ fn measure(
         counted_from: begin + SETTLE,
         counted_to: begin + SETTLE + duration,
     };
-    let mut open = Vec::new();
-    for connection in 0..connections.min(workers) {
-        let own = (connection..workers).step_by(connections).map(|w| w % locks).collect();
-        open.push(Connection::open(ports[connection % ports.len()], own)?);
-    }
     drive(&mut open, &mut run).map_err(|error| error.to_string())?;
     let pairs = open.into_iter().flat_map(|connection| connection.pairs).collect();
     Ok((pairs, run.errors))

@@ -11,17 +11,15 @@ use std::time::{Duration, Instant};
 use zookeeper_client::{Acls, Client, CreateMode, Error};
 
 use crate::load::SETTLE;
-use crate::servers::Servers;
 
 /// The pairs' times in µs, and how many requests failed.
 pub fn measure(
-    servers: &Servers,
+    ports: &[u16],
     connections: usize,
     workers: usize,
     locks: usize,
     duration: Duration,
 ) -> Result<(Vec<u32>, u32), String> {
-    let ports = servers.ports();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     runtime.block_on(async {

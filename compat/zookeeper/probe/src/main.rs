@@ -10,6 +10,7 @@
 
 mod client;
 mod differential;
+mod external;
 mod full;
 mod handover;
 mod jute;
@@ -32,6 +33,7 @@ fn main() -> ExitCode {
     let result = match command.as_str() {
         "differential" => differential::run(&flags),
         "load" => load::run(&flags),
+        "external" => external::run(&flags),
         "full" => full::run(&flags),
         "handover" => handover::run(&flags),
         "stalls" => stalls::run(&flags),
@@ -53,6 +55,7 @@ fn usage(error: &str) -> ExitCode {
          probe differential [--cases N] [--seed N] [--steps N] [--seconds N]\n\
          \x20     [--without TEXT,TEXT]: leaves out the steps that are told with such a text\n\
          \x20     REFERENCE_CMD and ZK_SERVER_CMD name the two servers\n\
+         probe external --ports N,N [--workers 1] [--connections 1] [--contended 0|1] [--seconds 3] [--hold N]\n\
          probe load [--servers 3] [--connections 16] [--workers 64,1024] [--locks N]\n\
          \x20     [--client lean|library] [--warm SECONDS] [--seconds 10] [--runs 3]\n\
          probe handover [--servers 3] [--connections 16] [--waiters 2,20000] [--rounds 300]\n\

@@ -1,0 +1,30 @@
+#!/bin/bash
+# Installs the other services, builds the load generators and runs the comparison: `make bench`.
+#
+#   run.sh PROGRAM [OPTION...]     see main.py --help
+set -euo pipefail
+here=$(cd "$(dirname "$0")" && pwd)
+# shellcheck source=/dev/null
+. "$here/../../compat/zookeeper/lib.sh"
+work=$TARGET_DIR/bench
+mkdir -p "$work/bin" "$work/data"
+
+"$ROOT/compat/engines/build.sh" "$TARGET_DIR/engines"
+jars
+probe
+# Debian's redis-server package would also start a service.
+if ! redis=$(command -v redis-server); then
+  redis=$work/redis/bin/redis-server
+  [ -x "$redis" ] || micromamba create -q -y -p "$work/redis" -c conda-forge redis-server ||
+    die "install redis-server or micromamba"
+fi
+ln -sf "$redis" "$TARGET_DIR"/engines/bin/{etcd,consul} "$work/bin"
+ln -sf "$PROBE" "$work/bin/zookeeper-load"
+for name in etcd consul redis; do
+  go build -C "$ROOT/bench/$name" -o "$work/bin/$name-load"
+done
+python=$(venv bench -r "$here/requirements.txt")/bin/python
+
+# Use default settings, and keep the data out of /tmp, where fsync may do nothing.
+unset "${!LOCKKEEPER_@}" "${!ETCD_@}" "${!CONSUL_@}"
+TMPDIR=${DATA:-$work/data} exec "$python" -B "$here/main.py" "$work" "$@"

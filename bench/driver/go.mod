@@ -1,0 +1,3 @@
+module lockkeeper/bench/driver
+
+go 1.26.0
