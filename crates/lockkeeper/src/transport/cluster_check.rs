@@ -52,12 +52,11 @@ pub(crate) async fn check(
         return Ok((settings, Some(first)));
     }
     let status = first.cluster().await;
-    // Diagnostic queries may use a server that has no cluster yet, but sessions may not.
-    first.is_checked = status.as_ref().and_then(not_joined).is_none();
-    // A server that cannot report its status cannot grant locks at present either.
+    // Queries may use a server whose cluster is unknown. A session repeats the check in `reach`.
     let Some(own) = status.as_ref().and_then(Membership::of) else {
         return Ok((settings, Some(first)));
     };
+    first.is_checked = true;
     *settings.servers.cluster.lock() = Some(own.clone());
     let Membership { cluster, voters: 1 } = own else { return Ok((settings, Some(first))) };
     let (clusters, count) = survey(&settings, first.server(), &cluster).await;

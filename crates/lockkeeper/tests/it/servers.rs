@@ -215,3 +215,24 @@ async fn no_session_is_opened_on_a_server_without_a_cluster_id() {
     }
     client.abort();
 }
+
+#[tokio::test]
+async fn session_repeats_a_cluster_check_that_has_timed_out() {
+    let slow = Peer::listen().await;
+    let down = lockkeeper_test_support::ports::loopback_host(1);
+    let builder = Peer::builder(&[]).url(format!("lockkeeper://{},{down}:2479", slow.address));
+    let client = tokio::spawn(async {
+        let client = builder.connect().await?;
+        client.admin().waits_for().await?;
+        client.lock("a").acquire().await
+    });
+    let mut link = slow.accept().await;
+    // Ignore the check, but respond to the query that then reuses the connection.
+    link.next().await;
+    let query = link.next().await;
+    link.send(query.id, response::Body::Cluster(native::Cluster::default())).await;
+    assert_eq!(soon("EOF", link.try_next()).await, None);
+    let request = slow.accept().await.next().await;
+    assert!(matches!(request.body, Some(request::Body::ClusterStatus(_))), "{request:?}");
+    client.abort();
+}
