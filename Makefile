@@ -369,14 +369,20 @@ overload: server-bin
 
 # --- Benchmarks without pass criteria -------------------------------------------------------------
 
-.PHONY: bench
-bench: PROFILE := dist
+.PHONY: bench instructions
+bench instructions: PROFILE := dist
 
 ## Compares Lockkeeper with etcd, ZooKeeper, Consul and Redis, and updates the tables and the chart
 ## in docs/reference/performance.md unless --rows is given. Requires an idle machine.
 ## Usage: make bench [LOAD="--runs 6 --seconds 5 --rows pairs-64-64 failover"] [DATA=DIR]
 bench: server-bin
 	bench/compare/run.sh $(SERVER_BIN) $(LOAD)
+
+## Counts the instructions per acquire-release pair. Run after changing the request path.
+## Usage: make instructions [BASELINE=$(compat/released/build.sh --optimized d30e6e2)]
+instructions: server-bin
+	@$(MAKE) --no-print-directory packages PACKAGES="valgrind:valgrind strace:strace"
+	python3 -B bench/compare/instructions.py $(BASELINE) $(SERVER_BIN)
 
 ## Measures how large operations delay an unrelated lock, and the leader's overhead while a follower
 ## is down. Compares the oldest release with the current build.

@@ -9,6 +9,7 @@ import sys
 import tempfile
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -136,6 +137,10 @@ class Cluster(ABC):
 class Lockkeeper(Cluster):
     listeners: tuple[str, ...] = ("lockkeeper", "peer")
 
+    def __init__(self, program: str, size: int = 3, wrapper: Sequence[str] = ()) -> None:
+        super().__init__(program)
+        self.size, self.wrapper = size, wrapper
+
     def command(self, server: int) -> list[str]:
         settings = flags(
             id=server + 1,
@@ -144,7 +149,7 @@ class Lockkeeper(Cluster):
             listen_peer=self.address("peer", server),
             cluster=",".join(f"{it + 1}={self.address('peer', it)}" for it in range(self.size)),
         )
-        return [self.program, "server", *settings]
+        return [*self.wrapper, self.program, "server", *settings]
 
     def is_leader(self, server: int) -> bool:
         http(self.ports["lockkeeper"][server], "GET", "/readyz")
