@@ -25,6 +25,10 @@ const SPARES_MAX: usize = 2;
 /// concurrent log writes.
 const STEP_BYTES: usize = 1 << 20;
 
+/// The size of one write during preallocation. Linux may cache each write as one large folio, and
+/// every later sync of a record then scans that whole folio.
+const WRITE_BYTES: usize = 16 << 10;
+
 /// A log segment file.
 pub(super) struct Segment {
     pub header: SegmentHeader,
@@ -146,13 +150,15 @@ impl SegmentAllocator {
     }
 
     fn fill(&self, file: &dyn DiskFile) -> io::Result<()> {
-        let zeros = vec![0; STEP_BYTES.min(self.segment_bytes as usize)];
+        let zeros = vec![0; WRITE_BYTES.min(self.segment_bytes as usize)];
         let mut offset = 0;
         while offset < self.segment_bytes {
             let step = zeros.len().min((self.segment_bytes - offset) as usize);
             file.write_all_at(&zeros[..step], offset)?;
-            file.sync_data()?;
             offset += step as u64;
+            if offset.is_multiple_of(STEP_BYTES as u64) || offset == self.segment_bytes {
+                file.sync_data()?;
+            }
         }
         Ok(())
     }
