@@ -94,6 +94,9 @@ async fn read_from_follower(
                 node.storage.disk_space.set_follower(origin, free_bytes, &voters);
             }
             ToLeader::Ask { id, request } => {
+                if matches!(request, LeaderRequest::ReadIndex) {
+                    node.consensus.commit_awaited.send_replace(());
+                }
                 let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { continue };
                 let (handler, follower) = (Arc::clone(node), Arc::clone(follower));
                 node.context.spawn(async move {

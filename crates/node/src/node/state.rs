@@ -107,6 +107,10 @@ impl ApplyHooks for Node {
 
     fn on_events(&self, events: &[Event], state: &StateMachine, now: Monotonic) {
         self.tracker.expiry.on_events(events, state, now);
+        if events.iter().any(|event| matches!(event, Event::Granted { waited_ms: Some(_), .. })) {
+            // There are no receivers on a follower.
+            let _ = self.consensus.commit_awaited.send(());
+        }
         let is_end = |event: &&Event| {
             matches!(event, Event::SessionEnded { .. } | Event::SessionRevoked { .. })
         };

@@ -10,7 +10,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::context::Context;
 use crate::raft::leader_lease::LeaderLease;
@@ -42,6 +42,8 @@ pub(crate) struct Consensus {
     pub(crate) presence: Presence,
     pub(crate) spares: Spares,
     pub(crate) acknowledgements: Acknowledgements,
+    /// Signals that a follower's client may wait for a deferred commit notice.
+    pub(crate) commit_awaited: watch::Sender<()>,
     /// Notified when an unreachable peer sends a message again.
     pub(crate) peer_reachable_again: Notify,
     /// The round-trip time to each peer, measured by heartbeats on the leader and by handshakes
@@ -77,6 +79,7 @@ impl Consensus {
             presence: Presence::default(),
             spares: Spares::default(),
             acknowledgements: Acknowledgements::default(),
+            commit_awaited: watch::Sender::new(()),
             peer_reachable_again: Notify::new(),
             round_trips: Mutex::default(),
             logged_rejections: Mutex::default(),

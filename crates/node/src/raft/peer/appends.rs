@@ -19,7 +19,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::frame::{self, Connection, FrameReader, FrameWriter, invalid};
+use super::deferred::{Notices, Output};
+use super::frame::{Connection, FrameReader, FrameWriter, invalid};
 use super::network::{Peer, unreachable};
 use crate::NodeId;
 use crate::raft::Types;
@@ -73,7 +74,8 @@ where
     S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
 {
     let window = Arc::new(Window { slots: Semaphore::new(WINDOW), sent: Mutex::default() });
-    let writing = write_appends(Arc::clone(&peer.consensus), input, writer, Arc::clone(&window));
+    let writing =
+        write_appends(Arc::clone(&peer.consensus), peer.id, input, writer, Arc::clone(&window));
     let writing = Writing(tokio::spawn(writing));
     let reconnects = peer.consensus.presence.reconnects(peer.id);
     let session = Session { peer, reader, writing, window, reconnects };
@@ -190,6 +192,7 @@ fn is_outdated(consensus: &Consensus, request: &AppendEntriesRequest<Types>) -> 
 
 async fn write_appends<S>(
     consensus: Arc<Consensus>,
+    follower: NodeId,
     mut input: S,
     mut writer: FrameWriter,
     window: Arc<Window>,
@@ -197,22 +200,36 @@ async fn write_appends<S>(
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
 {
-    let mut out = Vec::new();
+    let (mut out, mut notices) = (Output::new(), Notices::new(follower));
+    let mut awaited = consensus.commit_awaited.subscribe();
     let mut is_first = true;
-    while let Some(request) = input.next().await {
+    loop {
+        let request = tokio::select! {
+            biased;
+            request = input.next() => match request {
+                None => break,
+                request => request,
+            },
+            _ = awaited.changed(), if out.is_deferred() => None,
+            () = out.due() => None,
+        };
+        let Some(request) = request else {
+            out.send(&mut writer).await.ok()?;
+            continue;
+        };
         if !std::mem::take(&mut is_first) && is_outdated(&consensus, &request) {
             break;
         }
         window.slots.acquire().await.ok()?.forget();
         window.sent.lock().push_back(consensus.acknowledgements.next_id(&request.vote));
-        out.clear();
-        frame::put(&mut out, |out| codec::encode_append(&request, out));
-        frame::send(&mut writer, &out).await.ok()?;
+        out.put(|out| codec::encode_append(&request, out));
+        // Without a free slot, the next request would block while this one is deferred.
+        let may_defer = notices.may_defer(&request) && window.slots.available_permits() > 0;
+        out.send_or_defer(&mut writer, may_defer).await.ok()?;
     }
     // The end of the session is acknowledged, too.
     window.slots.acquire().await.ok()?.forget();
-    out.clear();
-    frame::put(&mut out, |_| ());
-    frame::send(&mut writer, &out).await.ok()?;
+    out.put(|_| ());
+    out.send(&mut writer).await.ok()?;
     Some(writer)
 }

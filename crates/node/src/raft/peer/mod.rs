@@ -18,6 +18,7 @@
 mod admission;
 mod appends;
 pub(crate) mod contacts;
+mod deferred;
 pub(crate) mod dial;
 pub(crate) mod frame;
 pub(crate) mod handshake;

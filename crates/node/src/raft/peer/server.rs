@@ -18,6 +18,7 @@ use tokio::sync::{Mutex, Semaphore, oneshot};
 use tokio::time::sleep;
 
 use super::appends::WINDOW;
+use super::deferred::Output;
 use super::frame::{self, Connection, FrameReader, invalid};
 use super::handshake::{self, Caller, Purpose};
 use super::message::{Call, CallResponse};
@@ -191,22 +192,28 @@ async fn acknowledge(
     replies: impl Stream<Item = io::Result<StreamAppendResult<Types>>>,
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<bool> {
-    let mut out = Vec::new();
+    let mut out = Output::new();
     let mut ready = pin!(replies.ready_chunks(WINDOW));
-    while let Some(replies) = ready.next().await {
-        out.clear();
-        let mut is_open = true;
+    let mut matched = None;
+    loop {
+        let replies = tokio::select! {
+            biased;
+            replies = ready.next() => replies,
+            () = out.due() => Some(Vec::new()),
+        };
+        let Some(replies) = replies else { return out.send(writer).await.map(|()| true) };
+        let before = matched;
         for reply in replies {
             let reply = reply?;
-            is_open = reply.is_ok();
-            frame::put_message(&mut out, &Appended::from(reply));
+            matched = reply.as_ref().ok().copied();
+            out.put(|out| codec::encode_to(&Appended::from(reply), out));
         }
-        frame::send(writer, &out).await?;
-        if !is_open {
-            return Ok(false);
+        if matched.is_none() {
+            return out.send(writer).await.map(|()| false);
         }
+        // A response that acknowledges no further entry cannot advance the commit index.
+        out.send_or_defer(writer, matched == before).await?;
     }
-    Ok(true)
 }
 
 struct Requests {
@@ -428,5 +435,20 @@ mod tests {
         assert!(!pending.iter_mut().any(is_out));
         pending.push(handshakes.add());
         assert!(is_out(&mut pending[0]) && !pending[1..].iter_mut().any(is_out));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_acknowledgement_is_sent_with_the_next_one_or_after_a_delay() {
+        let matching = |index| Ok(Some(log_id(1, index)));
+        let after = |(ms, index)| async move {
+            sleep(Duration::from_millis(ms)).await;
+            Ok(matching(index))
+        };
+        let replies = stream::iter([(1, 1), (1, 1), (1, 2), (1, 2), (50, 3), (1, 3)]).then(after);
+        let mut writes = Writes::default();
+        assert!(acknowledge(replies, &mut writes).await.unwrap());
+        let write = |all: &[u64]| Vec::from_iter(all.iter().map(|it| matching(*it).into()));
+        let expected: [Vec<Appended>; 5] = [&[1][..], &[1, 2], &[2], &[3], &[3]].map(write);
+        assert_eq!(read(writes), expected);
     }
 }
