@@ -1,10 +1,10 @@
 //! The command queue between the front ends and the log. Each node groups its clients' commands
 //! into batches and keeps each batch until it is applied locally.
 //!
-//! There is no batch timer. Whenever fewer than four of this node's batches are in flight, the
-//! queued commands form the next batch. A single command is therefore sent immediately, and batches
-//! grow with the load. While a low-rate connection competes with busy ones, fewer commands are kept
-//! in flight ([`super::fair_queue`]).
+//! There is no batch timer. Whenever the limit on in-flight batches allows it, the queued commands
+//! form the next batch. A single command is therefore sent immediately, and batches grow with the
+//! load. While a low-rate connection competes with busy ones, fewer commands are kept in flight
+//! ([`super::fair_queue`]).
 //!
 //! If the queued commands do not fit into one batch, connections (sinks) are served round-robin, so
 //! a flooding connection mostly delays itself. Expensive commands have additional limits:
@@ -40,17 +40,11 @@ use crate::{Monotonic, NodeId, Sink, Unavailable};
 /// Commands that free resources may exceed the queue limit by 1/`RESERVE_SHARE` of that limit.
 const RESERVE_SHARE: usize = 8;
 
-/// The node is considered under load once its queued and in-flight commands total this many bytes
-/// (about 8 commands).
-const LOAD_BYTES: usize = 512;
-
 /// The command queue of one node.
 pub(crate) struct Batcher {
     queue: Mutex<Queue>,
     /// Notified when a batch may be ready to propose.
     pub(crate) ready: Notify,
-    /// Notified when a batch is sent or applied while the node is under load.
-    pub(crate) load: Notify,
     bytes_max: usize,
 }
 
@@ -77,6 +71,8 @@ struct InFlight {
     proposed_at: Monotonic,
     /// Whether the batch ends a session that holds thousands of items.
     is_large: bool,
+    /// See [`Batch::weight`].
+    weight: usize,
 }
 
 impl Batcher {
@@ -89,7 +85,7 @@ impl Batcher {
             in_flight: VecDeque::new(),
             bytes: 0,
         };
-        Self { queue: Mutex::new(queue), ready: Notify::new(), load: Notify::new(), bytes_max }
+        Self { queue: Mutex::new(queue), ready: Notify::new(), bytes_max }
     }
 
     /// Queues a command. `frees` marks a command that frees resources, which may exceed the queue
@@ -116,7 +112,7 @@ impl Batcher {
         let pushed = queue.queued.push(command, id, sink, now);
         queue.bytes += pushed.map_err(|bytes| Unavailable::Overloaded { queued_bytes: bytes })?;
         // Only the first command needs to wake the sender; later commands join its batch.
-        if is_first && queue.queued.may_send(queue.in_flight.len(), now) {
+        if is_first && queue.may_send(now) {
             self.ready.notify_one();
         }
         Ok(())
@@ -136,20 +132,28 @@ impl Batcher {
             batch.proposed_at = now;
             return Some(batch.bytes.clone());
         }
-        if !queue.queued.may_send(queue.in_flight.len(), now) {
+        if !queue.may_send(now) {
             return None;
         }
         let may_be_large = !queue.in_flight.iter().any(|batch| batch.is_large);
         let new = queue.queued.next_batch(items, may_be_large, now)?;
+        let weight = new.weight();
         let Batch { commands, waiters, since, is_large, .. } = new;
         queue.number += 1;
         let Queue { origin, incarnation, number, .. } = *queue;
         let bytes = entry::seal(commands, BatchId { origin, incarnation, number });
         let (term, proposed_at) = (Some(term), now);
-        let batch =
-            InFlight { number, term, bytes: bytes.clone(), waiters, since, proposed_at, is_large };
+        let batch = InFlight {
+            number,
+            term,
+            bytes: bytes.clone(),
+            waiters,
+            since,
+            proposed_at,
+            is_large,
+            weight,
+        };
         queue.in_flight.push_back(batch);
-        self.signal_load(queue);
         Some(bytes)
     }
 
@@ -182,7 +186,6 @@ impl Batcher {
         if (id.origin, id.incarnation) != (queue.origin, queue.incarnation) {
             return None;
         }
-        self.signal_load(queue);
         let batch = queue.finish(id.number, &self.ready)?;
         queue.queued.set_commit_latency(now.since(batch.proposed_at));
         Some((batch.waiters, batch.since))
@@ -234,12 +237,6 @@ impl Batcher {
         in_flight.into_iter().map(|batch| batch.waiters).collect()
     }
 
-    fn signal_load(&self, queue: &Queue) {
-        if queue.bytes >= LOAD_BYTES {
-            self.load.notify_one();
-        }
-    }
-
     /// Returns the total size of queued and in-flight commands, in bytes.
     pub(crate) fn queued_bytes(&self) -> usize {
         self.queue.lock().bytes
@@ -253,6 +250,10 @@ impl InFlight {
 }
 
 impl Queue {
+    fn may_send(&self, now: Monotonic) -> bool {
+        self.queued.may_send(self.in_flight.iter().map(|batch| batch.weight).sum(), now)
+    }
+
     fn finish(&mut self, number: u64, ready: &Notify) -> Option<InFlight> {
         let position = self.in_flight.iter().position(|batch| batch.number == number)?;
         let batch = self.in_flight.remove(position)?;

@@ -9,19 +9,23 @@
 //! The limit grows with the commit latency. On slow disks or between data centres, applying more
 //! commands adds little to that latency, and a fixed limit would cap the node's throughput.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use lockkeeper_core::{Command, SessionId};
 
+use super::light_connections::LightConnections;
 use crate::raft::entry::{self, BATCH_BYTES, COMMAND_BYTES_MAX, ENTRY_BYTES_MAX};
 use crate::sink::Waiters;
 use crate::{Monotonic, Sink};
 
-/// The maximum number of in-flight batches per node. Four batches are enough to keep the log,
-/// network and state machine busy.
-const BATCHES_IN_FLIGHT_MAX: usize = 4;
+/// The limit on the total weight of a node's in-flight batches. Four full batches keep the log,
+/// network and state machine busy. Small batches weigh less, because clients with a connection each
+/// produce many of them, and the leader's group commit waits for most of these clients.
+const WEIGHT_IN_FLIGHT_MAX: usize = 16;
+const FULL_WEIGHT: usize = 4;
+const SMALL_BYTES_MAX: usize = 4 << 10;
 
 /// The limits on commands per batch and commands in flight while a light connection is active. A
 /// busy node applies this many commands in a fraction of a millisecond.
@@ -35,9 +39,6 @@ const LATENCY_PER_LIMIT: Duration = Duration::from_millis(20);
 
 /// A connection is light if it has at most 1/16 of the average number of pending commands.
 const LIGHT_SHARE: usize = 16;
-
-/// How long the reduced limits apply after a light connection's last command.
-const LIGHT_MEMORY: Duration = Duration::from_secs(10);
 
 /// The number of bytes that a sink may add to a batch in one round-robin turn. The last command of
 /// a turn may exceed the limit. A batch has space for many turns, and most sinks have fewer bytes
@@ -72,7 +73,7 @@ pub(super) struct FairQueue {
     free: Vec<usize>,
     /// Maps the address of each sink with queued or in-flight commands to its slot. Never iterated,
     /// so the order of addresses has no effect.
-    slot_of_sink: HashMap<usize, usize>,
+    slot_of_sink: BTreeMap<usize, usize>,
     /// Slots that have just become non-empty and have not been served yet.
     newly_active: VecDeque<usize>,
     /// Slots waiting for their round-robin turn.
@@ -84,8 +85,7 @@ pub(super) struct FairQueue {
     /// The total numbers of queued and in-flight commands.
     waiting: usize,
     in_flight: usize,
-    /// When the reduced limits for light connections expire.
-    light_until: Option<Monotonic>,
+    light: LightConnections,
     /// Time from proposing the most recently applied batch to applying it.
     commit_latency: Duration,
 }
@@ -117,6 +117,7 @@ pub(super) struct Batch {
     pub waiters: Waiters,
     /// The number of subtrees that must be counted for the quotas that this batch creates.
     counts: usize,
+    ends_session: bool,
     pub since: Monotonic,
     /// The maximum number of commands in this batch.
     commands_max: usize,
@@ -125,6 +126,12 @@ pub(super) struct Batch {
 }
 
 impl Batch {
+    /// Returns the batch's share of the in-flight limit.
+    pub(super) fn weight(&self) -> usize {
+        let is_expensive = self.ends_session || self.counts > 0;
+        if is_expensive || self.commands.len() > SMALL_BYTES_MAX { FULL_WEIGHT } else { 1 }
+    }
+
     fn is_full(&self) -> bool {
         self.is_filled_to(1)
     }
@@ -175,11 +182,11 @@ impl FairQueue {
         self.waiting == 0
     }
 
-    /// Returns whether another batch may be sent. `batches` is the number already in flight.
-    pub(super) fn may_send(&self, batches: usize, now: Monotonic) -> bool {
+    /// Returns whether another batch may be sent. `weight` is that of the batches in flight.
+    pub(super) fn may_send(&self, weight: usize, now: Monotonic) -> bool {
         let has_capacity =
-            self.in_flight < self.scaled(IN_FLIGHT_WITH_LIGHT) || !self.has_light(now);
-        batches < BATCHES_IN_FLIGHT_MAX && has_capacity
+            self.in_flight < self.scaled(IN_FLIGHT_WITH_LIGHT) || !self.light.any(now);
+        weight < WEIGHT_IN_FLIGHT_MAX && has_capacity
     }
 
     pub(super) fn set_commit_latency(&mut self, latency: Duration) {
@@ -192,15 +199,20 @@ impl FairQueue {
         limit.saturating_mul(usize::try_from(factor).unwrap_or(usize::MAX).max(1))
     }
 
-    fn has_light(&self, now: Monotonic) -> bool {
-        self.light_until.is_some_and(|until| now < until)
-    }
-
-    /// Returns whether a slot's sink has far fewer pending commands than the average sink.
-    fn is_light(&self, slot: usize) -> bool {
-        let SinkQueue { queue, in_flight, .. } = &self.queues[slot];
+    /// Returns whether a slot's sink is light: it has far fewer pending commands than the average
+    /// sink, and did not have many recently.
+    fn classify(&mut self, slot: usize, now: Monotonic) -> bool {
+        let SinkQueue { sink: Some(sink), queue, in_flight, .. } = &self.queues[slot] else {
+            return false;
+        };
         let pending = queue.len() + in_flight;
-        pending * self.slot_of_sink.len() * LIGHT_SHARE <= self.waiting + self.in_flight
+        if pending * self.slot_of_sink.len() * LIGHT_SHARE <= self.waiting + self.in_flight {
+            return self.light.record_few(sink, now);
+        }
+        if pending >= LIGHT_SHARE {
+            self.light.record_many(sink, now);
+        }
+        false
     }
 
     /// Records that in-flight commands were applied or failed.
@@ -325,14 +337,13 @@ impl FairQueue {
         while !batch.is_full()
             && let Some(slot) = self.next_slot(batch)
         {
-            let is_light = self.is_light(slot);
+            let is_light = self.classify(slot, now);
             if self.queues[slot].can_continue(batch) {
                 self.take_turn(slot, batch);
             } else {
                 unfit.push(slot);
             }
             if is_light {
-                self.light_until = Some(now.plus(LIGHT_MEMORY));
                 batch.commands_max = self.scaled(BATCH_COMMANDS_WITH_LIGHT);
             }
         }
@@ -397,8 +408,9 @@ impl FairQueue {
             commands: entry::begin(),
             waiters: Waiters::default(),
             counts: 0,
+            ends_session: false,
             since: self.queues[first].queue.front()?.since,
-            commands_max: if self.has_light(now) { with_light } else { usize::MAX },
+            commands_max: if self.light.any(now) { with_light } else { usize::MAX },
             is_large: false,
         })
     }
@@ -432,6 +444,7 @@ impl FairQueue {
         self.in_flight += 1;
         batch.waiters.push(sink, command.id);
         batch.counts += command.counts;
+        batch.ends_session |= command.ends.is_some();
         batch.since = batch.since.min(command.since);
         true
     }

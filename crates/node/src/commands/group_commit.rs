@@ -5,15 +5,15 @@
 //! soon afterwards. Under load, the leader therefore collects batches from all nodes until they
 //! cover most active clients, so that one large commit replaces many small ones.
 //!
-//! The number of active clients is estimated as the recent maximum of pending commands. The wait
-//! uses no timer. Instead, the node's thread polls for requests (`busy_poll.rs`) up to
-//! [`POLLS_MAX`] times, which takes about 0.5 ms. If too few requests arrive, the next few commits
-//! are not delayed. Commits are never delayed while fewer than [`ACTIVE_MIN`] commands are active.
+//! The number of active clients is estimated as the recent maximum of pending commands. If too few
+//! requests arrive within [`WAIT_MAX`], the next few commits are not delayed. Commits are never
+//! delayed while fewer than [`ACTIVE_MIN`] commands are active.
 //!
 //! Batches are proposed in arrival order.
 
 use std::mem;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use lockkeeper_core::{Command, Stamp};
@@ -21,6 +21,7 @@ use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::raft::ClientWriteResult;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use crate::commands::Proposer;
 #[cfg(feature = "mutations")]
@@ -31,10 +32,10 @@ use crate::raft::{Batch, Callback, Types, committed_leader, entry};
 const ACTIVE_MIN: usize = 16;
 
 /// A commit with this many commands is not delayed further, because its fixed cost is negligible.
-const COMMANDS_TARGET: usize = 256;
+const COMMANDS_TARGET: usize = 512;
 
-/// The maximum number of polls while waiting for more requests.
-const POLLS_MAX: u32 = 500;
+/// The longest wait for more requests. The timer's resolution adds up to 1 ms.
+const WAIT_MAX: Duration = Duration::from_millis(2);
 
 /// The maximum number of consecutive commits that are not delayed after a wait in which too few
 /// requests arrived.
@@ -46,6 +47,8 @@ pub(crate) struct GroupCommit {
     state: Mutex<State>,
     /// Notified when a proposal was added.
     arrived: Notify,
+    /// Notified when enough commands are pending.
+    due: Notify,
 }
 
 #[derive(Default)]
@@ -116,7 +119,21 @@ impl GroupCommit {
         state.active = state.active.max(state.waiting_count + state.in_flight_count);
         if state.waiting.len() == 1 {
             self.arrived.notify_one();
+        } else if state.is_due() {
+            self.due.notify_waiters();
         }
+    }
+
+    /// Waits for more commands after the first proposal. Returns whether enough arrived in time.
+    async fn collect(&self) -> bool {
+        let due = self.due.notified();
+        if self.is_due() || timeout(WAIT_MAX, due).await.is_ok() {
+            return true;
+        }
+        // The missing clients have probably left, so the others must not wait for them again.
+        let mut state = self.state.lock();
+        state.active = state.active.min(2 * (state.waiting_count + state.in_flight_count));
+        false
     }
 
     fn is_due(&self) -> bool {
@@ -124,14 +141,17 @@ impl GroupCommit {
     }
 }
 
-/// The number of commands in a batch, counted up to [`COMMANDS_TARGET`].
+/// The number of commands in a batch, counted up to [`COMMANDS_TARGET`]. A command that ends a
+/// session does not count, because no further request follows it.
 fn count(batch: &[u8]) -> usize {
     let mut rest = entry::decode(batch).map_or(&[][..], |view| view.commands);
     let commands = std::iter::from_fn(|| {
-        rest = Command::decode(rest)?.rest;
-        Some(())
+        let decoded = Command::decode(rest)?;
+        rest = decoded.rest;
+        let inner = decoded.command.inner();
+        Some(matches!(inner.unwrap_or(decoded.command), Command::EndSession { .. }))
     });
-    commands.take(COMMANDS_TARGET).count()
+    commands.take(COMMANDS_TARGET).filter(|is_end| !is_end).count()
 }
 
 /// Proposes the batches until the node stops.
@@ -144,8 +164,9 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
         group_commit.arrived.notified().await;
         if skipping > 0 {
             skipping -= 1;
-        } else if !group_commit.is_due() {
-            if proposer.busy_poll(POLLS_MAX, || group_commit.is_due()).await {
+        } else if !group_commit.is_due() && !proposer.consensus.is_single_voter() {
+            // A single voter's commit is so short that waiting would only add latency.
+            if group_commit.collect().await {
                 skip = 1;
             } else {
                 skipping = skip;
@@ -262,5 +283,39 @@ mod tests {
         drop(Closing(&group_commit));
         group_commit.push(1, batch(1), refused(Arc::clone(&held)));
         assert_eq!(Arc::strong_count(&held), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn single_client_waits_only_once_after_a_burst() {
+        let group_commit = Arc::new(GroupCommit::default());
+        for (commands, is_in_time) in [(500, true), (1, false), (1, true)] {
+            group_commit.push(1, batch(commands), |_| {});
+            assert_eq!(group_commit.collect().await, is_in_time);
+            let count = take_all(&group_commit);
+            drop(InFlight { group_commit: Arc::clone(&group_commit), count });
+        }
+    }
+
+    #[test]
+    fn ending_sessions_do_not_count_as_active_clients() {
+        use lockkeeper_core::{EndReason, SessionId};
+        let mut batch = entry::begin();
+        Command::EndSession { session: SessionId(1), reason: EndReason::Closed }.encode(&mut batch);
+        Command::EndSilence.encode(&mut batch);
+        assert_eq!(count(&entry::seal(batch, entry::BatchId::INTERNAL)), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_ends_when_enough_commands_arrive_or_at_the_time_limit() {
+        let group_commit = GroupCommit::default();
+        let push = |commands| group_commit.push(1, batch(commands), |_| {});
+        push(40);
+        take_all(&group_commit);
+        push(1);
+        let start = tokio::time::Instant::now();
+        assert!(!tokio::join!(group_commit.collect(), async { push(1) }).0);
+        assert_eq!(start.elapsed(), WAIT_MAX);
+        assert!(tokio::join!(group_commit.collect(), async { push(200) }).0);
+        assert_eq!(start.elapsed(), WAIT_MAX);
     }
 }

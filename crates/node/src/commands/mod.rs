@@ -5,9 +5,9 @@
 //! [`group_commit`] proposes the batches of all nodes.
 
 pub(crate) mod batcher;
-pub(crate) mod busy_poll;
 pub(crate) mod fair_queue;
 pub(crate) mod group_commit;
+mod light_connections;
 pub(crate) mod link;
 pub(crate) mod proposed_batches;
 pub(crate) mod reads;
@@ -22,7 +22,6 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
 use self::batcher::Batcher;
-use self::busy_poll::BusyPoll;
 use self::group_commit::GroupCommit;
 use self::link::{Link, LocalLeader, Route};
 use self::proposed_batches::ProposedBatches;
@@ -40,7 +39,6 @@ pub(crate) struct Proposer {
     pub(crate) consensus: Arc<Consensus>,
     pub(crate) batcher: Batcher,
     pub(crate) group_commit: Arc<GroupCommit>,
-    pub(crate) busy_poll: BusyPoll,
     /// The current route to the leader for commands, heartbeat reports and requests.
     pub(crate) route: watch::Sender<Route>,
     pub(crate) link: Link,
@@ -57,7 +55,6 @@ impl Proposer {
             consensus,
             batcher,
             group_commit: Arc::default(),
-            busy_poll: BusyPoll::default(),
             route: watch::Sender::new(Route::Unknown),
             link: Link::default(),
             local_leader: OnceLock::new(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use openraft::{Config, SnapshotPolicy};
 
 use crate::commands::batcher::Batcher;
-use crate::commands::{Proposer, busy_poll, group_commit, reads};
+use crate::commands::{Proposer, group_commit, reads};
 use crate::context::Context;
 use crate::members::bootstrap::{self, KnownMembers};
 use crate::members::own_address::warn_if_name_is_loopback;
@@ -270,7 +270,6 @@ fn run_tasks(node: &Arc<Node>, listener: Option<Box<dyn TransportListener>>) {
     node.context.spawn(own_address::keep_listed(Arc::clone(&node.admin)));
     node.context.spawn(terms::run(Arc::clone(node)));
     node.context.spawn(group_commit::run(Arc::clone(&node.proposer)));
-    node.context.spawn(busy_poll::run(Arc::clone(&node.proposer)));
     node.context.spawn(heartbeats::run(Arc::clone(&node.tracker)));
     node.context.spawn(crate::sessions::renewals::run(Arc::clone(&node.tracker)));
     node.context.spawn(reads::run(Arc::clone(&node.proposer)));

@@ -397,3 +397,44 @@ fn batch_size_limit_that_protects_low_rate_connections_scales_with_commit_latenc
     assert_eq!(round(5), [640, 640], "the previous commit took 200 ms");
     assert_eq!(round(5), [64, 64]);
 }
+
+#[test]
+fn more_batches_may_be_in_flight_if_they_are_small_and_cheap() {
+    for (command, expected) in [(release(1), 16), (ending(1), 4), (quotas(1), 4)] {
+        let batcher = Batcher::new(1, 1, 1 << 20);
+        let sent = sinks::<32>().map(|sink| {
+            batcher.push(&command, 1, &sink, Monotonic(0), true).unwrap();
+            send(&batcher, Monotonic(0)).len()
+        });
+        assert_eq!(sent.iter().sum::<usize>(), expected, "{command:?}");
+    }
+}
+
+/// Queues commands, completes a round of batches, and returns whether the next round is throttled.
+fn is_throttled_after(batcher: &Batcher, sink: &Arc<dyn Sink>, commands: u64, ms: u64) -> bool {
+    let now = Monotonic(ms * 1_000_000);
+    let others = sinks::<4>();
+    let round = |commands| {
+        (0..commands).for_each(|id| batcher.push(&release(id), id, sink, now, true).unwrap());
+        for other in others.iter().cycle().take(400) {
+            batcher.push(&release(1), 1, other, now, true).unwrap();
+        }
+        let sent = send(batcher, now).concat().len();
+        finish(batcher);
+        batcher.take_queued();
+        sent
+    };
+    round(commands);
+    round(0) < 400
+}
+
+#[test]
+fn heavy_connection_that_briefly_has_few_commands_does_not_throttle_the_node() {
+    let (batcher, [sink, other]) = (Batcher::new(1, 1, 1 << 20), sinks());
+    assert!(is_throttled_after(&batcher, &sink, 1, 0), "a new connection may be light");
+    assert!(!is_throttled_after(&batcher, &sink, 100, 1), "it has turned out to be heavy");
+    assert!(!is_throttled_after(&batcher, &sink, 1, 2));
+    assert!(is_throttled_after(&batcher, &sink, 1, 2_000), "it has become light");
+    assert!(is_throttled_after(&batcher, &other, 1, 2_001));
+    assert!(is_throttled_after(&batcher, &sink, 100, 2_002), "the other one is still light");
+}
