@@ -57,6 +57,22 @@ struct Watches {
     needs_flush: bool,
 }
 
+impl Watches {
+    /// Delivers one event to all watches, and returns their number.
+    fn deliver(
+        &mut self,
+        prefix: &Prefix,
+        to_flush: &mut Vec<Prefix>,
+        deliver: &impl Fn(WatchId, &dyn Sink),
+    ) -> usize {
+        self.all.values().for_each(|watch| deliver(watch.id, &*watch.sink));
+        if !std::mem::replace(&mut self.needs_flush, true) {
+            to_flush.push(Arc::clone(prefix));
+        }
+        self.all.len()
+    }
+}
+
 struct Watch {
     id: WatchId,
     sink: Arc<dyn Sink>,
@@ -216,18 +232,20 @@ impl Subscribers {
 
     /// Delivers one event to each watch whose prefix matches `name`, within the rate limit.
     pub(crate) fn for_each_watch(&mut self, name: &str, deliver: impl Fn(WatchId, &dyn Sink)) {
+        // Usually, the only watch is the server's own. A single watch is never dropped.
+        if self.watches_of.len() == 1
+            && let Some((prefix, watches)) = self.watches.iter_mut().next()
+            && prefix.is_empty()
+        {
+            self.event_count += watches.deliver(prefix, &mut self.to_flush, &deliver);
+            return;
+        }
         let mut matching = std::mem::take(&mut self.matching);
         let candidates = Candidates::new(&self.watches, name);
         matching.extend(candidates.filter(|prefix| name.starts_with(&***prefix)).cloned());
         for prefix in matching.drain(..) {
             let Some(watches) = self.watches.get_mut(&prefix) else { continue };
-            for watch in watches.all.values() {
-                deliver(watch.id, &*watch.sink);
-            }
-            self.event_count += watches.all.len();
-            if !std::mem::replace(&mut watches.needs_flush, true) {
-                self.to_flush.push(Arc::clone(&prefix));
-            }
+            self.event_count += watches.deliver(&prefix, &mut self.to_flush, &deliver);
             if self.event_count > EVENTS_PER_SECOND_MAX {
                 self.drop_newest(&prefix);
             }

@@ -4,7 +4,7 @@
 //! their own label. Events are counted on the node's thread while a mutex is held. Only scrapes
 //! compete for that mutex, and they hold it briefly.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,7 +43,8 @@ pub(crate) struct LockMetrics {
 
 #[derive(Default)]
 struct Table {
-    classes: HashMap<Box<str>, Class>,
+    /// So few that a linear search is faster than hashing the name.
+    classes: Vec<Class>,
     /// A counter that is incremented whenever the queues are recounted. It allows counts from an
     /// earlier state to be recognized and ignored.
     epoch: u64,
@@ -292,7 +293,7 @@ impl LockMetrics {
     /// [`LockMetrics::add_queues`].
     pub(crate) fn reset_queues(&self) -> u64 {
         let table = &mut *self.table.lock();
-        table.classes.values_mut().for_each(|class| class.queues = Queues::default());
+        table.classes.iter_mut().for_each(|class| class.queues = Queues::default());
         table.epoch += 1;
         table.epoch
     }
@@ -329,7 +330,7 @@ impl LockMetrics {
         let table = self.table.lock();
         let mut queues: Vec<ClassQueues> = table
             .classes
-            .values()
+            .iter()
             .map(|class| ClassQueues {
                 class: class.name.clone(),
                 length: u64::try_from(class.queues.length).unwrap_or(0),
@@ -344,17 +345,21 @@ impl LockMetrics {
 
     fn class<'a>(&self, table: &'a mut Table, lock: &str) -> &'a mut Class {
         let Table { classes, .. } = table;
-        let name = lock.split_once('/').map_or(lock, |(class, _)| class);
-        let has_own_class = classes.contains_key(name) || classes.len() < CLASSES_MAX;
-        let name = if has_own_class { name } else { OTHER };
-        if !classes.contains_key(name) {
-            classes.insert(name.into(), Class::new(name));
+        let name = lock.bytes().position(|byte| byte == b'/').map_or(lock, |end| &lock[..end]);
+        let find = |name: &str| classes.iter().position(|class| class.name == name);
+        let (name, index) = match find(name) {
+            None if classes.len() >= CLASSES_MAX => (OTHER, find(OTHER)),
+            index => (name, index),
+        };
+        let index = index.unwrap_or(classes.len());
+        if index == classes.len() {
+            classes.push(Class::new(name));
             // Prometheus sees no increase in the first value of a series.
             for reason in ["expired", "revoked", "forced"] {
                 drop(self.lost.get_or_create(&LossLabels { class: name.to_owned(), reason }));
             }
         }
-        classes.get_mut(name).expect("the class was just inserted")
+        &mut classes[index]
     }
 
     fn observe_acquire(&self, class: &mut Class, outcome: Outcome, waited_ms: u64) {

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use lockkeeper_node::Unavailable;
 use lockkeeper_wire::native::{Frames, VERSION, take_greeting};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -107,7 +108,8 @@ async fn read(
     native: &Native,
 ) -> Option<String> {
     let mut frames = Frames::of_requests(input);
-    let mut leaving = pin!(wait_for_eviction(requests, native));
+    // In a set, the future is polled only when it is woken, and not for every request.
+    let mut leaving = FuturesUnordered::from_iter([wait_for_eviction(requests, native)]);
     let mut idle = pin!(sleep(native.idle_timeout));
     let mut was_idle = true;
     let mut late = pin!(sleep(native.frame_timeout));
@@ -153,7 +155,7 @@ async fn read(
                     return None;
                 }
             }
-            goodbye = &mut leaving => return Some(goodbye),
+            goodbye = leaving.next() => return goodbye,
             () = &mut late, if is_inside => {
                 let limit = native.frame_timeout;
                 return Some(format!("the request was not received completely within {limit:?}"));
