@@ -53,6 +53,8 @@ struct Queue {
     incarnation: u64,
     /// The sequence number of the latest batch.
     number: u64,
+    /// The latest term of which this node has applied an entry.
+    applied_term: u64,
     queued: FairQueue,
     /// Batches that were proposed, or must be proposed again, and are not yet applied. Oldest
     /// first.
@@ -81,6 +83,7 @@ impl Batcher {
             origin,
             incarnation,
             number: 0,
+            applied_term: 0,
             queued: FairQueue::default(),
             in_flight: VecDeque::new(),
             bytes: 0,
@@ -127,6 +130,12 @@ impl Batcher {
         now: Monotonic,
     ) -> Option<Bytes> {
         let queue = &mut *self.queue.lock();
+        // A batch of an earlier term may have to be proposed again, so no later one may overtake
+        // it. A batch that was sent in a term known to have ended would never be proposed again.
+        let is_undecided = |batch: &InFlight| batch.term.is_some_and(|sent| sent < term);
+        if queue.in_flight.iter().any(is_undecided) || term < queue.applied_term {
+            return None;
+        }
         if let Some(batch) = queue.in_flight.iter_mut().find(|batch| batch.term.is_none()) {
             batch.term = Some(term);
             batch.proposed_at = now;
@@ -167,7 +176,8 @@ impl Batcher {
     /// Called after the first entry of `term` is applied. Unapplied batches from earlier terms can
     /// no longer be committed, so they are marked for resending.
     pub(crate) fn allow_repropose(&self, term: u64) {
-        let Queue { in_flight, bytes, .. } = &mut *self.queue.lock();
+        let Queue { in_flight, bytes, applied_term, .. } = &mut *self.queue.lock();
+        *applied_term = term;
         let is_dead = |batch: &InFlight| batch.term.is_some_and(|sent| sent < term);
         in_flight.retain(|batch| {
             // A batch whose requests have already timed out must not be executed later.

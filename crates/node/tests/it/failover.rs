@@ -68,6 +68,34 @@ fn work(node: &NodeHandle, worker: usize, is_over: &AtomicBool, rounds: &AtomicU
 }
 
 #[test]
+fn request_sent_to_a_lost_leader_is_not_overtaken_by_the_next_request() {
+    let cluster = Cluster::bootstrap(3);
+    let (leader, survivors) = (cluster.leader(), cluster.followers());
+    let clients: Vec<_> = survivors.iter().map(|&id| Client::open(cluster.node(id))).collect();
+    let send = |client: &Client, number| {
+        let (session, lock) = (client.session, format!("{}/{number}", client.session));
+        let (floor, request) = (Number(1), acquire(&lock));
+        let command = Command::Request { session, number: Number(number), floor, request };
+        client.node().propose(&command, u64::MAX - number, &client.sink());
+    };
+    // Leave time between the election and the new leader's first commit.
+    survivors.iter().for_each(|&id| cluster.network.slow_down(id, Duration::from_millis(10)));
+    cluster.network.lose(leader);
+    clients.iter().for_each(|client| send(client, 1));
+    for client in &clients {
+        eventually("an election begins", || client.node().status().leader != Some(leader));
+        send(client, 2);
+    }
+    for client in &clients {
+        let tokens = [1, 2].map(|number| match client.reply(u64::MAX - number) {
+            Ok(Reply::Granted { token }) => token,
+            other => panic!("request {number}: {other:?}"),
+        });
+        assert!(tokens.is_sorted(), "{tokens:?}");
+    }
+}
+
+#[test]
 fn quickly_restarted_leader_does_not_resume_its_old_term() {
     let mut cluster = Cluster::bootstrap(3);
     let mut client = Client::open(cluster.node(1));

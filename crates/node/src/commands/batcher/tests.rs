@@ -438,3 +438,20 @@ fn heavy_connection_that_briefly_has_few_commands_does_not_throttle_the_node() {
     assert!(is_throttled_after(&batcher, &other, 1, 2_001));
     assert!(is_throttled_after(&batcher, &sink, 100, 2_002), "the other one is still light");
 }
+
+#[test]
+fn batches_keep_their_order_across_a_leader_change() {
+    let (batcher, [sink]) = (Batcher::new(1, 1, 1 << 20), sinks());
+    let push = |id| batcher.push(&release(id), id, &sink, Monotonic(0), true).unwrap();
+    let send = |term| {
+        let batches = std::iter::from_fn(|| batcher.take(term, |_| 1, Monotonic(0)));
+        batches.map(|bytes| entry::decode(&bytes).unwrap().id.number).collect::<Vec<_>>()
+    };
+    push(1);
+    assert_eq!(send(1), [1]);
+    push(2);
+    assert!(send(2).is_empty(), "the first batch may still be committed");
+    batcher.allow_repropose(2);
+    assert!(send(1).is_empty(), "the connection to the old leader may still be open");
+    assert_eq!(send(2), [1, 2]);
+}
