@@ -94,9 +94,6 @@ async fn read_from_follower(
                 node.storage.disk_space.set_follower(origin, free_bytes, &voters);
             }
             ToLeader::Ask { id, request } => {
-                if matches!(request, LeaderRequest::ReadIndex) {
-                    node.consensus.commit_awaited.send_replace(());
-                }
                 let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { continue };
                 let (handler, follower) = (Arc::clone(node), Arc::clone(follower));
                 node.context.spawn(async move {
@@ -105,6 +102,9 @@ async fn read_from_follower(
                             Some(rejection) => rejection,
                             None => handle_request(&handler, request).await,
                         };
+                    if matches!(response, LeaderResponse::ReadIndex(Some(_))) {
+                        handler.consensus.commit_awaited.send_replace(());
+                    }
                     follower.send(&FromLeader::Answer { id, answer: response });
                     drop(permit);
                 });

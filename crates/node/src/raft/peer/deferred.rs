@@ -1,5 +1,5 @@
-//! Defers replication messages that no client waits for, so that they share a write with the next
-//! message.
+//! Defers replication messages that no request waits for, so that they share a write with the next
+//! message. Lock watches on followers receive their events correspondingly later.
 //!
 //! After each commit, openraft sends every follower a *commit notice*: an append without entries.
 //! Waking the follower for the notice, and the leader for its acknowledgement, costs about as much
@@ -21,7 +21,7 @@ use super::frame;
 use crate::NodeId;
 use crate::raft::{Batch, EntryOf, LogId, Types, entry};
 
-/// The maximum time for which a message is deferred.
+/// The maximum time for which a message is deferred. The timer's resolution adds up to 1 ms.
 pub(super) const DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// Larger entries are not inspected, because a notice adds little to their cost.
