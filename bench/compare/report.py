@@ -57,7 +57,8 @@ def markdown(results: Results) -> str:
     for row in (row for row in ROWS if row.key in results.samples):
         samples = results.samples[row.key]
         cells = [spread(samples.get(system)) for system in SYSTEMS]
-        native.append([row.title, *cells, f"**{spread(lead(row, samples, NATIVE, PEERS))}**"])
+        best = f"**{spread(lead(row, samples, NATIVE, PEERS))}**" if row.has_lead else MISSING
+        native.append([row.title, *cells, best])
         cells = []
         for peer, ours in COMPATIBLE.items():
             ratios = lead(row, samples, ours, [peer]) if ours in samples else None

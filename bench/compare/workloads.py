@@ -84,7 +84,7 @@ def failover(target: Target) -> float:
     process.wait()
     cluster.start(leader)
     cluster.wait_for_leader()
-    return float(report["longest_gap_ms"])
+    return float(report["longest_cycle_ms"])
 
 
 def memory(target: Target) -> float:
@@ -107,6 +107,7 @@ class Row:
     systems: tuple[str, ...]
     is_lower_better: bool = False
     needs_new_cluster: bool = False
+    has_lead: bool = True
 
 
 THROUGHPUT = [
@@ -128,9 +129,9 @@ ROWS = [
         partial(pairs, 64, 64, contended=True),
         (NATIVE, "etcd", COMPATIBLE["etcd"], "ZooKeeper", COMPATIBLE["ZooKeeper"]),
     ),
-    Row("p99", f"Acquire p99 at {RATE}/s (ms)", latency, (NATIVE, *PEERS), is_lower_better=True),
-    Row("once", "`once` jobs/s, 64 / 64", once, (NATIVE, "etcd", "ZooKeeper")),
-    Row("failover", "Failover (ms)", failover, (NATIVE, *PEERS), is_lower_better=True),
+    Row("p99", f"Acquire p99 at {RATE}/s (ms) †", latency, (NATIVE, *PEERS), is_lower_better=True),
+    Row("once", "`once` jobs/s, 64 / 64 †", once, (NATIVE, "etcd", "ZooKeeper")),
+    Row("failover", "Leader crash (ms) †", failover, (NATIVE, *PEERS), is_lower_better=True),
     Row(
         "memory",
         "Memory per lock (bytes)",
@@ -138,5 +139,7 @@ ROWS = [
         (NATIVE, *PEERS, REFERENCE),
         is_lower_better=True,
         needs_new_cluster=True,
+        # Garbage and JIT compilation inflate the results of the other services.
+        has_lead=False,
     ),
 ]

@@ -63,4 +63,5 @@ fn every_bench_workload_reports_its_metrics() {
         "{report}"
     );
     assert!(report["longest_gap_ms"].as_f64().is_some_and(|gap| gap > 0.0), "{report}");
+    assert!(report["longest_cycle_ms"].as_f64().is_some_and(|time| time > 0.0), "{report}");
 }

@@ -99,9 +99,9 @@ async fn work(
             let (measurements, queued) = (measurements.clone(), queued.clone());
             move |_: &lockkeeper::QueueView| {
                 let now = Instant::now();
-                if queued.lock().replace(now).is_none() {
-                    measurements.lock().queued.insert((now, worker));
-                }
+                // The callback runs again after a reconnect.
+                let since = *queued.lock().get_or_insert(now);
+                measurements.lock().queued.insert((since, worker));
             }
         };
         let result = client.lock(NAME).on_wait(on_wait).acquire().await;
@@ -117,7 +117,11 @@ async fn work(
                     measurements.lock().failed(&error);
                 }
             }
-            Err(error) => measurements.lock().failed(&error),
+            Err(error) => {
+                let mut measurements = measurements.lock();
+                measurements.queued.retain(|&(_, other)| other != worker);
+                measurements.failed(&error);
+            }
         }
     }
 }

@@ -21,6 +21,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 struct Grants {
     last: Instant,
     longest_gap: Duration,
+    /// The longest time that one worker needed for a cycle, including retries.
+    longest_cycle: Duration,
     /// The time at which the leader was killed, or `None` before that.
     killed: Option<Instant>,
     /// Whether the cluster has granted a request that was sent after the leader was killed.
@@ -45,6 +47,7 @@ pub(crate) async fn run(bench: &Bench, url: &str, _: &Processes) -> Result<Repor
     let grants = Grants {
         last: Instant::now(),
         longest_gap: Duration::ZERO,
+        longest_cycle: Duration::ZERO,
         killed: None,
         is_over: false,
         count: 0,
@@ -63,6 +66,7 @@ pub(crate) async fn run(bench: &Bench, url: &str, _: &Processes) -> Result<Repor
     let baseline = {
         let mut grants = grants.lock();
         grants.killed = Some(Instant::now());
+        grants.longest_cycle = Duration::ZERO;
         std::mem::take(&mut grants.longest_gap)
     };
     for worker in workers {
@@ -79,6 +83,7 @@ pub(crate) async fn run(bench: &Bench, url: &str, _: &Processes) -> Result<Repor
         let grants = grants.lock();
         report.fraction("longest_gap_ms", grants.longest_gap.as_secs_f64() * 1e3);
         report.fraction("longest_gap_before_ms", baseline.as_secs_f64() * 1e3);
+        report.fraction("longest_cycle_ms", grants.longest_cycle.as_secs_f64() * 1e3);
         report.figure("grants", grants.count);
         report.figure("errors", grants.errors);
     }
@@ -94,9 +99,12 @@ pub(crate) async fn run(bench: &Bench, url: &str, _: &Processes) -> Result<Repor
 async fn work(client: Client, name: String, end: Instant, grants: Arc<Mutex<Grants>>) {
     // Continue until the outage is over, even if the configured duration has elapsed.
     let at_the_latest = end + TIMEOUT;
+    let mut cycle_start = Instant::now();
     while Instant::now() < end || !grants.lock().is_over && Instant::now() < at_the_latest {
         let sent = Instant::now();
-        match client.lock(&name).acquire().await {
+        let result = client.lock(&name).acquire().await;
+        let is_granted = result.is_ok();
+        match result {
             Ok(guard) => {
                 grants.lock().granted(sent);
                 if guard.release().await.is_err() {
@@ -107,6 +115,11 @@ async fn work(client: Client, name: String, end: Instant, grants: Arc<Mutex<Gran
                 grants.lock().errors += 1;
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
+        }
+        let longest = &mut grants.lock().longest_cycle;
+        *longest = cycle_start.elapsed().max(*longest);
+        if is_granted {
+            cycle_start = Instant::now();
         }
     }
 }
