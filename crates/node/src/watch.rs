@@ -230,12 +230,17 @@ impl Subscribers {
         self.for_each_watch(name, |id, sink| sink.watched(id, event, state, now, &shared));
     }
 
+    /// Returns whether there is any watch besides the server's own, which has the empty prefix.
+    pub(crate) fn has_client_watches(&self) -> bool {
+        self.watches_of.len() > 1
+            || self.watches.first_key_value().is_some_and(|(prefix, _)| !prefix.is_empty())
+    }
+
     /// Delivers one event to each watch whose prefix matches `name`, within the rate limit.
     pub(crate) fn for_each_watch(&mut self, name: &str, deliver: impl Fn(WatchId, &dyn Sink)) {
-        // Usually, the only watch is the server's own. A single watch is never dropped.
-        if self.watches_of.len() == 1
+        // A single watch needs no search, and is never dropped.
+        if !self.has_client_watches()
             && let Some((prefix, watches)) = self.watches.iter_mut().next()
-            && prefix.is_empty()
         {
             self.event_count += watches.deliver(prefix, &mut self.to_flush, &deliver);
             return;

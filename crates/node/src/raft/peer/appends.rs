@@ -223,8 +223,12 @@ where
         window.slots.acquire().await.ok()?.forget();
         window.sent.lock().push_back(consensus.acknowledgements.next_id(&request.vote));
         out.put(|out| codec::encode_append(&request, out));
-        // Without a free slot, the next request would block while this one is deferred.
-        let may_defer = notices.may_defer(&request) && window.slots.available_permits() > 0;
+        let may_defer = notices.may_defer(&request)
+            // Without a free slot, the next request would block while this one is deferred.
+            && window.slots.available_permits() > 0
+            // Watches can make an entry slow to apply. All nodes must then apply it in parallel, or
+            // the followers would miss the busy leader's heartbeats.
+            && !consensus.replica.lock().subscribers.has_client_watches();
         out.send_or_defer(&mut writer, may_defer).await.ok()?;
     }
     // The end of the session is acknowledged, too.
