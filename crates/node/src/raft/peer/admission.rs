@@ -50,9 +50,15 @@ pub(crate) fn cluster_in(rejection: &str) -> Option<ClusterId> {
 /// when an existing cluster contacts it.
 pub(crate) fn identity_for(consensus: &Consensus, theirs: Option<ClusterId>) -> PeerIdentity {
     let own = own_identity(consensus);
-    let is_taken_in =
-        theirs.is_some_and(is_bootstrapped) && !own.cluster.is_some_and(is_bootstrapped);
-    PeerIdentity { cluster: own.cluster.filter(|_| !is_taken_in), ..own }
+    let has_log = is_member(consensus, own.node);
+    PeerIdentity { cluster: own.cluster.filter(|it| is_presented(*it, has_log, theirs)), ..own }
+}
+
+/// A server that stopped during the bootstrap has a log, but may lack the final cluster ID. If it
+/// omitted the provisional one, a new leader would conclude that it has lost its data.
+fn is_presented(own: ClusterId, has_log: bool, theirs: Option<ClusterId>) -> bool {
+    let Some(theirs) = theirs.filter(|theirs| is_bootstrapped(*theirs)) else { return true };
+    is_bootstrapped(own) || (has_log && is_same_cluster(own, theirs))
 }
 
 /// Checks whether this server accepts a caller.
@@ -200,6 +206,15 @@ fn voters(consensus: &Consensus) -> BTreeSet<NodeId> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn provisional_id_is_presented_to_an_existing_cluster_only_by_its_members() {
+        let (own, same, other) = (ClusterId(7), ClusterId(1 << 96 | 7), ClusterId(1 << 96 | 8));
+        assert!(is_presented(own, true, Some(same)));
+        assert!(!is_presented(own, false, Some(same)));
+        assert!(!is_presented(own, true, Some(other)));
+        assert!(is_presented(own, false, None) && is_presented(same, false, Some(other)));
+    }
 
     #[test]
     fn cluster_id_is_parsed_from_a_handshake_rejection() {
