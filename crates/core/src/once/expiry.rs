@@ -17,6 +17,12 @@ impl StateMachine {
         self.once.records.len() > 0
     }
 
+    /// Returns whether the latest check for expired records stopped before the last record.
+    #[must_use]
+    pub fn is_sweeping_once_records(&self) -> bool {
+        self.once.head.swept.is_some() && self.has_once_records()
+    }
+
     /// Advances the retention clock by `passed_ms`, and checks one batch of records for expiry. The
     /// next call continues with the following batch.
     pub(crate) fn pass_time(&mut self, passed_ms: u64) {

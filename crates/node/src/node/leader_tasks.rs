@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use crate::commands::RETRY;
 use crate::members::{ensemble, feature_level, own_address, restore_grace};
-use crate::node::{Node, tokens};
+use crate::node::{Node, once_retention, tokens};
 use crate::storage::cluster_id;
 
 /// Starts the tasks that the leader runs once per term. These include assigning the cluster ID and,
@@ -27,6 +27,7 @@ pub(super) async fn run(node: Arc<Node>) {
         node.context.spawn(tokens::raise(Arc::clone(&node), term));
         node.context.spawn(feature_level::raise(Arc::clone(&node.admin), term));
         node.context.spawn(restore_grace::keep(Arc::clone(&node.admin), term));
+        node.context.spawn(once_retention::run(Arc::clone(&node), term));
         own_address::announce(&node.admin).await;
         node.context.spawn(ensemble::finish(Arc::clone(&node.admin), term));
     }

@@ -1,4 +1,7 @@
 //! Advances the replicated clock that determines when the records of run-once jobs expire.
+//!
+//! Each leader counts only the time of its own term. Time that is not counted, such as downtime or
+//! the end of a term, only makes records expire later.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,32 +11,39 @@ use tokio::time::sleep;
 
 use crate::node::Node;
 
-/// The interval between log entries that record the elapsed time.
-const TICK: Duration = Duration::from_secs(60);
+/// The interval before a term's first tick. It doubles with each tick, so that records expire even
+/// if no term lasts for [`TICK_MAX`].
+const TICK_MIN: Duration = Duration::from_secs(2);
 
-/// Periodically writes the elapsed time to the Raft log while this node is the leader. Time during
-/// which the cluster is down or has no leader is not counted. The only effect is that records are
-/// retained for longer.
-pub(crate) async fn run(node: Arc<Node>) {
-    let mut counted_until = None;
+/// The interval between ticks under a stable leader.
+const TICK_MAX: Duration = Duration::from_secs(60);
+
+/// The pause between the log entries of one sweep, in which client requests are served.
+const SWEEP_PAUSE: Duration = Duration::from_millis(50);
+
+/// Periodically writes the elapsed time to the Raft log, for as long as this node is the leader of
+/// `term`. Each entry examines a limited number of records, so a tick continues with further
+/// entries until all records have been examined.
+pub(crate) async fn run(node: Arc<Node>, term: u64) {
+    let mut counted_until = node.context.now();
+    let mut tick = TICK_MIN;
     loop {
-        sleep(TICK).await;
-        let term = node
-            .tracker
-            .expiry
-            .term()
-            .filter(|_| node.consensus.replica.lock().state.has_once_records());
+        if node.consensus.replica.lock().state.is_sweeping_once_records() {
+            sleep(SWEEP_PAUSE).await;
+        } else {
+            sleep(tick).await;
+            tick = (tick * 2).min(TICK_MAX);
+        }
+        if node.tracker.expiry.term() != Some(term) {
+            return;
+        }
+        // Every entry has the current time, because it starts the retention of new records.
         let now = node.context.now();
-        counted_until = match (term, counted_until) {
-            (None, _) => None,
-            // The count restarts in each term.
-            (Some(term), Some((counted, since))) if counted == term => {
-                let passed_ms = u64::try_from(now.since(since).as_millis()).unwrap_or(0);
-                let is_counted =
-                    node.proposer.propose_and_wait(term, &Command::PassTime { passed_ms }).await;
-                Some((term, if is_counted { now } else { since }))
-            }
-            (Some(term), _) => Some((term, now)),
-        };
+        let passed = now.since(std::mem::replace(&mut counted_until, now));
+        if node.consensus.replica.lock().state.has_once_records() {
+            let passed_ms = u64::try_from(passed.as_millis()).unwrap_or(0);
+            // Never propose the same time again: a failed proposal may still be committed.
+            node.proposer.propose_and_wait(term, &Command::PassTime { passed_ms }).await;
+        }
     }
 }

@@ -13,6 +13,7 @@ mod feature_level;
 mod layering;
 mod links;
 mod members;
+mod once_retention;
 mod preferred_leader;
 mod remaining_grants;
 mod restart_membership;
