@@ -34,7 +34,7 @@ use crate::commands::server::{as_etcd, embedded};
 use crate::commands::{
     access, bench, cert, cluster, demo, etcd, fence, health, import, lock, once, server, ui, unlock,
 };
-use crate::connect::target;
+use crate::connect::target::{self, Target};
 use crate::output::exit::{Failure, Reason};
 use crate::output::{hints, logs};
 use crate::process::guardian::SupervisorFds;
@@ -90,7 +90,9 @@ fn run(cli: Cli, fds: Option<SupervisorFds>) -> Result<u8, Failure> {
     let Cli { global, command } = cli;
     // Servers take their log settings from their own configuration.
     let is_server = matches!(command, Command::Server(_) | Command::Dev(_) | Command::EmbeddedNode);
-    let _logs = if is_server { None } else { logs::start_for_client(&global)? };
+    // A command that needs a URL reports a missing or invalid one itself.
+    let url = || Target::of(&global).map(|target| target.url()).unwrap_or_default();
+    let _logs = if is_server { None } else { logs::start_for_client(&global, &url())? };
     block_on(async {
         let hold = async |request| {
             let fds =

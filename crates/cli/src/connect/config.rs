@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::{env, str};
 
 use toml::de::{DeTable, DeValue};
@@ -29,6 +30,12 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 ///
 /// Fails if a file exists but is unreadable or invalid. Ignoring it could select other servers.
 pub(crate) fn url() -> Result<Option<String>, Failure> {
+    // The file may be a pipe, which can be read only once.
+    static URL: OnceLock<Result<Option<String>, Failure>> = OnceLock::new();
+    URL.get_or_init(read_url).clone()
+}
+
+fn read_url() -> Result<Option<String>, Failure> {
     if let Some(path) = env::var_os(FILE_VARIABLE).filter(|path| !path.is_empty()) {
         return url_in(path.as_ref());
     }

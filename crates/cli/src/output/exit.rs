@@ -155,7 +155,7 @@ impl Reason {
 }
 
 /// An error for the user, with a description, an optional hint and an exit code.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) reason: Reason,
     /// The description of the failure, without a final full stop.

@@ -3,7 +3,6 @@
 //! A dedicated thread writes the log, so that a full pipe or a stalled disk cannot block a node.
 //! Lines are dropped when that thread's queue is full.
 
-use std::env;
 use std::fmt::Display;
 use std::io::{self, IsTerminal};
 
@@ -22,11 +21,10 @@ const BACKEND_WARNINGS: &str = "error,lockkeeper::backends=warn";
 
 /// Starts logging for a client command. If no filter is set, only the warnings of an external
 /// backend are logged, such as the reason why it rejects renewals.
-pub(crate) fn start_for_client(global: &Global) -> Result<Option<Logs>, Failure> {
+pub(crate) fn start_for_client(global: &Global, url: &str) -> Result<Option<Logs>, Failure> {
     let as_json = global.log_format == Some(LogFormat::Json);
     // Treat an empty variable, which is common in systemd unit files, as unset.
     let filter = global.log.clone().filter(|filter| !filter.is_empty());
-    let url = global.url.clone().or_else(|| env::var("LOCKKEEPER_URL").ok()).unwrap_or_default();
     let is_external = ["etcd:", "zookeeper:", "consul:"].iter().any(|it| url.starts_with(it));
     let default = (is_external && !global.quiet).then(|| BACKEND_WARNINGS.to_owned());
     filter.or(default).as_ref().map(|filter| start(filter, as_json)).transpose()

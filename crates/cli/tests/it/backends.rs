@@ -119,3 +119,16 @@ fn consul_connection_starts_with_a_tls_handshake_when_the_environment_requests_t
         assert_eq!(header, [0x16, 0x03], "no TLS handshake: {url} {address} {ssl}");
     }
 }
+
+#[test]
+fn backend_warnings_are_printed_when_the_url_is_in_a_configuration_file() {
+    let (home, directory) = (Home::new(), tempfile::tempdir().unwrap());
+    // This agent never responds.
+    let agent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let file = directory.path().join("client.toml");
+    fs::write(&file, format!("url = \"consul://{}\"", agent.local_addr().unwrap())).unwrap();
+    let mut lock = home.command(&["lock", "x", "--wait", "1s", "--", "true"]);
+    lock.env("LOCKKEEPER_CLIENT_CONFIG", file).env_remove("LOCKKEEPER_URL");
+    lock.envs([("CONSUL_HTTP_SSL", "true"), ("CONSUL_HTTP_SSL_VERIFY", "false")]);
+    Finished::run(&mut lock).assert(69, &["certificate is not verified"]);
+}
