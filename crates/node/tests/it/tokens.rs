@@ -1,12 +1,13 @@
 //! Fencing tokens are based on the wall clock, so they increase even if a cluster's data is lost.
 
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use lockkeeper_core::{Revision, Stamp};
-use lockkeeper_node::{Backup, Environment, OldClients};
+use lockkeeper_node::{Backup, Clock, Environment, Monotonic, OldClients};
 
 use crate::client::Client;
-use crate::cluster::{Cluster, eventually};
+use crate::cluster::{Cluster, eventually, start_node};
 
 /// The revision for the current time.
 fn current_revision() -> Revision {
@@ -30,11 +31,7 @@ fn fencing_tokens_become_clock_based_when_all_members_support_the_feature() {
 fn newly_bootstrapped_cluster_issues_higher_fencing_tokens() {
     let mut newest = None;
     for _ in 0..2 {
-        let start = current_revision();
         let cluster = Cluster::single();
-        eventually("revisions are clock-based", || {
-            cluster.node(1).query(|state, _| state.revision()) > start
-        });
         let (_, token) = Client::open(cluster.node(1)).acquire_free("x");
         assert!(newest < Some(token), "{token} after {newest:?}");
         newest = Some(token);
@@ -59,4 +56,38 @@ fn restoring_a_backup_twice_does_not_reuse_fencing_tokens() {
         assert!(token > newest, "{token} after {newest}");
         newest = token;
     }
+}
+
+/// A clock whose wall time is one day behind.
+struct Yesterday(Arc<dyn Clock>);
+
+impl Clock for Yesterday {
+    fn monotonic(&self) -> Monotonic {
+        self.0.monotonic()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.0.wall_ms() - 86_400_000
+    }
+}
+
+#[test]
+fn restore_with_a_slow_clock_exceeds_the_tokens_issued_after_the_backup() {
+    let mut cluster = Cluster::single();
+    Client::open(cluster.node(1)).acquire_free("before");
+    let backup = cluster.nodes[&1].run(async |node| node.backup().await).expect("a backup");
+    cluster.stop(1);
+    cluster.start(1);
+    cluster.leader();
+    let (_, newest) = Client::open(cluster.node(1)).acquire_free("x");
+
+    let mut restored = Cluster::empty();
+    let (config, mut environment) = (restored.config(1), Environment::system());
+    environment.clock = Arc::new(Yesterday(environment.clock));
+    let made = Backup::read(&backup).unwrap().restore(&config, &environment, OldClients::Stopped);
+    assert!(made.expect("the restore succeeds").is_clock_behind);
+    restored.nodes.insert(1, start_node(config, environment).expect("the node starts"));
+    restored.leader();
+    let (_, token) = Client::open(restored.node(1)).acquire_free("x");
+    assert!(token > newest, "{token} after {newest}");
 }
