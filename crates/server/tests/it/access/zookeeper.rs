@@ -7,6 +7,7 @@ use lockkeeper_wire::jute::{
 use lockkeeper_wire::native as wire;
 
 use super::{NAME, Scopes, SecuredServer, compare, table};
+use crate::zookeeper::acls::{acl_of, create_with_acl, entry};
 use crate::zookeeper::client::{OPEN, Zk, new_node, results, set_data};
 
 const SCOPES: Scopes = Scopes { itself: "/a/b", parent: "/a", child: "/a/b/c", sibling: "/a/b2" };
@@ -141,4 +142,22 @@ fn watch_stops_delivering_events_when_its_access_rule_is_removed() {
     secured.change(vec![wire::access_change::Change::Allow(rule)]);
     writer.create("/a/x", 0);
     assert!(watcher.events().is_empty(), "the client must not be notified without read access");
+}
+
+#[test]
+fn auth_acl_expands_to_the_access_token_unless_a_user_has_authenticated() {
+    let mut secured = SecuredServer::start();
+    let (id, name, right) = ("anyone".to_owned(), "/a".to_owned(), wire::Right::Write.into());
+    secured.change(vec![wire::access_change::Change::Allow(wire::Rule { id, right, name })]);
+    let (mut zk, creator) = (logged_in(&secured), [entry(31, "auth", "")]);
+    assert_eq!(create_with_acl(&mut zk, "/a", &creator), ErrorCode::OK);
+    assert_eq!(acl_of(&mut zk, "/a"), [format!("31 token:{NAME}")]);
+    logged_in(&secured).set("/a", "1");
+    assert_eq!(Zk::new(&secured.server).fails(&set_data("/a", None, -1)), ErrorCode::NO_AUTH);
+    // Clients copy the ACLs that they have read.
+    assert_eq!(create_with_acl(&mut zk, "/a/copy", &[entry(31, "token", NAME)]), ErrorCode::OK);
+
+    assert_eq!(zk.auth("digest", "user:pass"), ErrorCode::OK);
+    assert_eq!(create_with_acl(&mut zk, "/a/private", &creator), ErrorCode::OK);
+    assert_eq!(logged_in(&secured).fails(&set_data("/a/private", None, -1)), ErrorCode::NO_AUTH);
 }

@@ -9,17 +9,17 @@ use super::{start, start_with};
 
 const JO: &str = "user:smGaoVKd/cQkjm7b88GyorAUz20=";
 
-fn entry<'a>(perms: i32, scheme: &'a str, id: &'a str) -> Acl<'a> {
+pub(crate) fn entry<'a>(perms: i32, scheme: &'a str, id: &'a str) -> Acl<'a> {
     Acl { perms, id: Id { scheme: Some(scheme), id: Some(id) } }
 }
 
-fn create_with_acl(zk: &mut Zk, path: &str, acl: &[Acl<'_>]) -> ErrorCode {
+pub(crate) fn create_with_acl(zk: &mut Zk, path: &str, acl: &[Acl<'_>]) -> ErrorCode {
     let mut new = new_node(CreateOp::Create, path, 0);
     new.acl = Acls::of(acl.iter().copied());
     zk.call(&Request::Create(new)).0
 }
 
-fn acl_of(zk: &mut Zk, path: &str) -> Vec<String> {
+pub(crate) fn acl_of(zk: &mut Zk, path: &str) -> Vec<String> {
     let body = zk.done(&Request::GetAcl(Some(path)));
     let list: Acls<'_> = Input::new(&body).read().unwrap();
     let text =

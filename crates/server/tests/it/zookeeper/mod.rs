@@ -1,6 +1,6 @@
 //! Tests of the ZooKeeper protocol, using raw frames.
 
-mod acls;
+pub(crate) mod acls;
 mod bad_requests;
 mod cases;
 pub(crate) mod client;

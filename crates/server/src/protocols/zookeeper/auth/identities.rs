@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use lockkeeper_core::{AclRef, IdRef};
+use lockkeeper_core::{AclRef, IdRef, TOKEN_SCHEME};
 use lockkeeper_wire::jute;
 use sha1::{Digest, Sha1};
 
@@ -13,7 +13,7 @@ use crate::auth::identity::Identity;
 use crate::net::limits::{AUTH_ACL_BYTES_MAX, CREDENTIALS_BYTES_MAX};
 
 impl Identity {
-    /// Whether the `auth` ACL scheme expands to this identity.
+    /// Whether this identity comes from one of ZooKeeper's own authentication schemes.
     fn is_authenticated(&self) -> bool {
         matches!(self.scheme.as_str(), "digest" | "sasl" | "x509")
     }
@@ -101,7 +101,12 @@ impl<'a> FixUp<'a> {
 
     fn expand(&mut self, perms: i32, fixed: &mut Vec<AclRef<'a>>) -> Option<()> {
         let before = fixed.len();
-        for id in self.own.iter().filter(|id| id.is_authenticated()) {
+        // Several users may share an access token, so it must not widen a user's private ACL.
+        let has_user = self.own.iter().any(Identity::is_authenticated);
+        let is_creator = |id: &&Identity| {
+            if has_user { id.is_authenticated() } else { id.scheme == TOKEN_SCHEME }
+        };
+        for id in self.own.iter().filter(is_creator) {
             let bytes = size_of::<AclRef<'_>>() + id.scheme.len() + id.id.len();
             self.bytes_left = self.bytes_left.checked_sub(bytes)?;
             fixed.push(AclRef { perms, id: id.as_ref() });
@@ -121,7 +126,7 @@ fn is_valid(scheme: &str, id: &str) -> bool {
         }
         "ip" => is_network(id),
         "x509" => id.contains('='),
-        "sasl" => !id.is_empty(),
+        "sasl" | TOKEN_SCHEME => !id.is_empty(),
         _ => false,
     }
 }
