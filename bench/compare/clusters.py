@@ -78,7 +78,7 @@ class Cluster(ABC):
         """Raises an error unless the server is ready."""
 
     def version(self) -> str:
-        return find(r"(\d+\.\d+\.\d+( \(\w+\))?)", output(self.program, "--version"))
+        return find(r"(\d+\.\d+\.\d+)", output(self.program, "--version"))
 
     def __enter__(self) -> Self:
         count = self.size * len(self.listeners)
