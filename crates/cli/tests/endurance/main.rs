@@ -1,0 +1,91 @@
+//! Checks that the servers' memory, disk use and file descriptors level off under steady traffic.
+//!
+//! Three servers run with TLS, access rules and the lock history. Clients use all four protocols,
+//! and the leader is killed once a minute. A restart would hide a leak, so server 3 is never
+//! killed. It alternates between leading and following.
+//!
+//! | Variable | Meaning | Default |
+//! |---|---|---|
+//! | `LOCKKEEPER_BIN` | The server binary. The request rates assume a release build. | Required |
+//! | `ENDURANCE_MINUTES` | The duration, at least 15 | 60 |
+
+#![expect(clippy::print_stdout, reason = "test progress and reports")]
+
+mod cluster;
+mod traffic;
+mod usage;
+
+use std::env;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+use crate::cluster::Cluster;
+use crate::traffic::Traffic;
+use crate::usage::Usage;
+
+/// The index of the server that is never killed.
+const SURVIVOR: usize = 2;
+
+/// Each minute has three phases of this length: server 3 leads, another server leads, and the
+/// cluster recovers from that server's crash.
+const PHASE: Duration = Duration::from_secs(20);
+
+/// How long a killed server stays down.
+const DOWNTIME: Duration = Duration::from_secs(8);
+
+#[test]
+fn resource_usage_levels_off() {
+    let binary =
+        env::var_os("LOCKKEEPER_BIN").expect("set LOCKKEEPER_BIN, or run `make endurance`");
+    let minutes = env::var("ENDURANCE_MINUTES")
+        .map_or(60, |text| text.parse().expect("ENDURANCE_MINUTES must be an integer"));
+    // Run-once records expire minutes late, and must level off in the first third.
+    assert!(minutes >= 15, "ENDURANCE_MINUTES must be at least 15");
+
+    let mut cluster = Cluster::start(binary.into(), minutes).unwrap();
+    if let Err(error) = run(&mut cluster, minutes) {
+        panic!("{error:#}\nlogs and data are kept in {}", cluster.keep_files().display());
+    }
+    println!("all checks passed after {minutes} minutes and {minutes} leader kills");
+}
+
+fn run(cluster: &mut Cluster, minutes: usize) -> Result<()> {
+    let mut traffic = Traffic::start(cluster)?;
+    let mut peaks = Vec::new();
+    for minute in 0..minutes {
+        let victim = minute % 2;
+        let mut peak = [Usage::default(); 3];
+        cluster.transfer_leadership(SURVIVOR)?;
+        observe(cluster, &mut peak, PHASE)?;
+        cluster.transfer_leadership(victim)?;
+        observe(cluster, &mut peak, PHASE)?;
+        cluster.kill_leader(victim)?;
+        observe(cluster, &mut peak, DOWNTIME)?;
+        cluster.start_server(victim)?;
+        observe(cluster, &mut peak, PHASE - DOWNTIME)?;
+        cluster.run_operator_queries()?;
+        let progress = traffic.check_progress()?;
+        println!("minute {}: {} | {} | {} | {progress}", minute + 1, peak[0], peak[1], peak[2]);
+        peaks.push(peak);
+    }
+    traffic.stop()?;
+    cluster.wait_for_no_sessions()?;
+    println!("{}", usage::check_levels(&peaks)?);
+    Ok(())
+}
+
+/// Samples the running servers once a second for `duration`, and updates their peak usage.
+fn observe(cluster: &mut Cluster, peak: &mut [Usage; 3], duration: Duration) -> Result<()> {
+    let started = Instant::now();
+    while started.elapsed() < duration {
+        for (index, peak) in peak.iter_mut().enumerate() {
+            if let Some(pid) = cluster.pid(index)? {
+                *peak = peak.max(Usage::measure(pid, &cluster.data_dir(index))?);
+            }
+        }
+        sleep(Duration::from_secs(1));
+    }
+    Ok(())
+}
