@@ -76,11 +76,12 @@ script-tests: | $(CLIENTS_AFTER)
 	@printf '\n=== script tests\n'
 	@scripts/tests/runners.sh
 	@scripts/tests/soak.sh
+	@scripts/tests/qualify.sh
 
 lints:
 	@printf '\n=== lints\n'
 	@cargo clippy --workspace --all-targets --locked $(QUIET) -- -D warnings
-	@cargo clippy --workspace --test stress --locked $(QUIET) -- -D warnings
+	@cargo clippy --workspace --test stress --test endurance --locked $(QUIET) -- -D warnings
 
 documentation:
 	@printf '\n=== documentation\n'
@@ -165,12 +166,18 @@ clients: | $(CLIENTS_AFTER)
 # --- Long-running tests ---------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl consul
-LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install stress engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load dist-test
-.PHONY: all packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%)
+LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install stress endurance engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load dist-test
+.PHONY: all all-status packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%)
 
-## Runs every suite, continuing after failures. Requires root and takes a night.
+## Runs every suite that has not passed on this commit yet, continuing after failures. Requires root
+## and takes a night. scripts/qualify.sh lists the steps.
+## Usage: make all [STEPS="chaos fuzz-wire"]
 all:
-	@$(MAKE) --keep-going test-ci $(LONG)
+	@scripts/qualify.sh $(STEPS)
+
+## Prints the result of each step of `make all` on this commit.
+all-status:
+	@scripts/qualify.sh --status $(STEPS)
 
 ## Runs new seeds in every simulator mode, short chaos, payment, load, backend and differential
 ## tests, and rolling upgrades from every release. Takes about 30 minutes on 2 cores after the build.
@@ -242,6 +249,12 @@ server-bin:
 ## Usage: make stress [PROTOCOL=native|zookeeper|etcd_grpc|etcd_json|consul] [STRESS_SEED=…]
 stress: server-bin
 	LOCKKEEPER_BIN=$(SERVER_BIN) $(CARGO_TEST) --test stress -- --nocapture --test-threads=1 $(PROTOCOL)
+
+## Sends traffic in all four protocols to 3 servers with TLS, kills the leader once a minute, and
+## checks that memory, disk use and file descriptors level off. Run before a release.
+## Usage: make endurance [MINUTES=60]
+endurance: server-bin
+	LOCKKEEPER_BIN=$(SERVER_BIN) ENDURANCE_MINUTES=$(or $(MINUTES),60) $(CARGO_TEST) --test endurance -- --nocapture
 
 ## Installs the Python client from a git URL of the last commit, and runs its quick start.
 python-git-install: server-bin
@@ -369,14 +382,19 @@ overload: server-bin
 
 # --- Benchmarks without pass criteria -------------------------------------------------------------
 
-.PHONY: bench instructions
-bench instructions: PROFILE := dist
+.PHONY: bench costs instructions
+bench costs instructions: PROFILE := dist
 
 ## Compares Lockkeeper with etcd, ZooKeeper, Consul and Redis, and updates the tables and the chart
 ## in docs/reference/performance.md unless --rows is given. Requires an idle machine.
 ## Usage: make bench [LOAD="--runs 6 --seconds 5 --rows pairs-64-64 failover"] [DATA=DIR]
 bench: server-bin
 	bench/compare/run.sh $(SERVER_BIN) $(LOAD)
+
+## Shows the CPU shares, wake-ups and TCP segments of each native workload, and the pause after a
+## silent leader failure. Requires an idle machine.
+costs: server-bin
+	TMPDIR=$(or $(DATA),$(TARGET_DIR)) python3 -B bench/compare/costs.py $(SERVER_BIN)
 
 ## Counts the instructions per acquire-release pair. Run after changing the request path.
 ## Usage: make instructions [BASELINE=$(compat/released/build.sh --optimized d30e6e2)]
