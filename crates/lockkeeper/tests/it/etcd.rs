@@ -1,11 +1,13 @@
 //! Locks on a real etcd server, sharing a queue with `etcdctl lock`.
 
 use std::fs;
-use std::net::TcpListener;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use lockkeeper::{Client, ClientBuilder, Error, LossReason, Mode, RefusedCode};
 use lockkeeper_test_support::etcd::Etcd;
+use lockkeeper_test_support::wait::{Poller, TIMEOUT};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -228,4 +230,35 @@ async fn holder_keeps_its_key_after_losing_read_permission() {
     assert!(error.to_string().contains("permission denied"), "{error}");
     soon("the release", guard.release()).await.unwrap();
     drop(soon("the next holder", root.lock("deploy").acquire()).await.unwrap());
+}
+
+/// Returns the number of calls of a gRPC method that etcd has started, and that are still open.
+fn calls(etcd: &Etcd, method: &str) -> (u64, u64) {
+    let (mut socket, mut text) =
+        (TcpStream::connect(("127.0.0.1", etcd.port())).unwrap(), String::new());
+    socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+    socket.read_to_string(&mut text).unwrap();
+    let label = format!("grpc_method=\"{method}\"");
+    let [started, handled] =
+        ["grpc_server_started_total", "grpc_server_handled_total"].map(|name| {
+            let lines = text.lines().filter(|line| line.starts_with(name) && line.contains(&label));
+            lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum::<u64>()
+        });
+    (started, started.saturating_sub(handled))
+}
+
+#[tokio::test]
+async fn finished_renewals_and_watches_leave_no_open_call() {
+    let etcd = Etcd::start();
+    let poller = Poller { timeout: TIMEOUT, interval: Duration::from_millis(100) };
+    let connect = || builder(&etcd).ttl(Duration::from_secs(10)).connect();
+    let (holder, waiter) = (connect().await.unwrap(), connect().await.unwrap());
+    let guard = soon("a free lock", holder.lock("x").acquire()).await.unwrap();
+    let waiting = tokio::spawn(waiter.lock("x").acquire());
+    poller.until_async("the waiter watches", async || calls(&etcd, "Watch").1 > 0).await;
+    drop(guard);
+    let _guard = soon("the handover", waiting).await.unwrap().unwrap();
+    for method in ["Watch", "LeaseKeepAlive"] {
+        poller.until_async(method, async || matches!(calls(&etcd, method), (1.., 0))).await;
+    }
 }

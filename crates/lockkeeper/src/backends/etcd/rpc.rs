@@ -6,7 +6,9 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use prost::Message;
+use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::AsciiMetadataValue;
@@ -33,6 +35,20 @@ pub(super) struct Connection {
     pub(super) has_responded: Arc<AtomicBool>,
     /// The authentication token to send with each request.
     token: Option<AsciiMetadataValue>,
+}
+
+/// The responses of a streaming call. Dropping this value cancels the call.
+pub(super) struct Responses<Q, A> {
+    stream: Streaming<A>,
+    /// hyper keeps a call and its connection open for as long as the request stream has not ended,
+    /// even if the response stream is dropped.
+    _requests: mpsc::Sender<Q>,
+}
+
+impl<Q, A> Responses<Q, A> {
+    pub(super) async fn message(&mut self) -> Result<Option<A>, Status> {
+        self.stream.message().await
+    }
 }
 
 impl Connection {
@@ -89,22 +105,24 @@ impl Connection {
         Ok(response.await?.into_inner())
     }
 
-    /// Sends one request and returns the response stream. The request stream stays open.
+    /// Sends one request and returns the response stream. The request stream stays open until
+    /// the responses are dropped.
     pub(super) async fn stream<Q, A>(
         &mut self,
         path: &'static str,
         request: Q,
-    ) -> Result<Streaming<A>, Status>
+    ) -> Result<Responses<Q, A>, Status>
     where
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        let requests = tokio_stream::once(request).chain(tokio_stream::pending());
+        let (sender, receiver) = mpsc::channel(1);
+        let requests = tokio_stream::once(request).chain(ReceiverStream::new(receiver));
         let request = self.request(requests);
         self.ready().await?;
         let codec = ProstCodec::default();
         let responses = self.grpc.streaming(request, PathAndQuery::from_static(path), codec);
-        Ok(responses.await?.into_inner())
+        Ok(Responses { stream: responses.await?.into_inner(), _requests: sender })
     }
 
     fn ready(&mut self) -> impl Future<Output = Result<(), Status>> {

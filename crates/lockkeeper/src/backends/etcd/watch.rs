@@ -8,11 +8,11 @@ use lockkeeper_wire::etcd::watch_create_request::FilterType;
 use lockkeeper_wire::etcd::watch_request::RequestUnion;
 use lockkeeper_wire::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
 use tokio::time::{Instant, sleep};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::client::Client;
 use super::requests::end_of;
-use super::rpc::Connection;
+use super::rpc::{Connection, Responses};
 use crate::backends::BackendError;
 use crate::backends::failover::{Call, Lane};
 
@@ -76,7 +76,7 @@ async fn watch(
     let created = client.call(Call::Read, |mut connection: Connection| {
         let request = request.clone();
         async move {
-            let mut stream: Streaming<WatchResponse> =
+            let mut stream: Responses<_, WatchResponse> =
                 connection.stream("/etcdserverpb.Watch/Watch", request).await?;
             match stream.message().await? {
                 Some(first) if first.canceled => Err(Status::unknown(first.cancel_reason)),
