@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -29,7 +30,9 @@ impl Secure {
 
     fn start(&mut self, id: u64) {
         let members = [1, 2, 3].map(|id| self.group.member(id)).join(",");
-        self.group.start(id, &["--cluster", &members, "--tls", &self.file]);
+        let zookeeper = format!("{}:2481", self.group.host(id));
+        let flags = ["--cluster", &members, "--tls", &self.file, "--zookeeper", &zookeeper];
+        self.group.start(id, &flags);
     }
 
     /// Runs a command through the admin socket of server `id`.
@@ -239,4 +242,29 @@ fn metrics_token_cannot_read_stored_output() {
     assert!(scrape(&monitor).contains("lockkeeper_once_keys 1"));
     assert!(scrape(&secure.url_of(&["ci", "write", "job"])).contains("may not"));
     secure.group.run_at(&monitor, &["once", "show", "job"]).assert(77, &[]);
+}
+
+#[test]
+fn zookeeper_url_keeps_its_lock_when_the_access_token_is_rotated() {
+    let secure = Secure::bootstrap();
+    let file = secure.home.path("token");
+    let issue = |arguments: &[&str]| {
+        let url = secure.url_of(arguments);
+        let token = url.trim_start_matches("lockkeeper://").split_once('@').unwrap().0;
+        fs::write(&file, token).unwrap();
+    };
+    issue(&["ci", "write", "/deploy"]);
+    // The server that issued the token knows it already.
+    let host = secure.group.host(2);
+    let url = format!("zookeeper://{host}:2481?user=ci&password_file={}", file.display());
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let builder = lockkeeper::Client::builder().url(url).ttl(Duration::from_secs(30));
+    let client = runtime.block_on(builder.connect()).unwrap();
+    let guard = runtime.block_on(client.lock("deploy/prod").acquire()).unwrap();
+    issue(&["ci"]);
+    // This invalidates the first token, and closes its connections.
+    secure.url_of(&["ci", "--end-older"]);
+    runtime.block_on(guard.confirm()).unwrap();
+    drop(runtime.block_on(client.lock("deploy/test").acquire()).unwrap());
+    guard.check().unwrap();
 }

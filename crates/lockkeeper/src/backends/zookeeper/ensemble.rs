@@ -27,6 +27,8 @@ use crate::network::Connection;
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The number of passwords that a connection presents.
 const PASSWORDS_MAX: usize = 4;
+/// The start of a password that is a Lockkeeper access token.
+const ACCESS_TOKEN_PREFIX: &str = "lk1_";
 
 /// The addresses and connection settings of a ZooKeeper ensemble.
 pub(super) struct Ensemble {
@@ -144,7 +146,8 @@ impl Ensemble {
     fn logins(&self) -> (Option<String>, Vec<String>) {
         let Some(User { name, password }) = &self.user else { return (None, Vec::new()) };
         let (current, mut passwords) = (password.reload(), self.passwords.lock());
-        passwords.retain(|other| *other != current);
+        // A Lockkeeper server rejects a replaced access token, and needs none for old directories.
+        passwords.retain(|other| *other != current && !other.starts_with(ACCESS_TOKEN_PREFIX));
         passwords.push(current.clone());
         let excess = passwords.len().saturating_sub(PASSWORDS_MAX);
         passwords.drain(..excess);

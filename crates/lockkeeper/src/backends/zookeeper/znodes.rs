@@ -151,7 +151,8 @@ impl ZooKeeper {
                     "{path}: the znode's ACL denies access to this user; check user and \
                      password_file. To share a lock between accounts, give them the admin \
                      permission on its parent, create its directory in advance, or use the URL \
-                     option acl=open"
+                     option acl=open. On Lockkeeper servers, also check that an access rule \
+                     covers this path, with its leading slash"
                 ));
             }
             ErrorCode::NO_CHILDREN_FOR_EPHEMERALS => {
