@@ -70,7 +70,7 @@ def test_embedded_server_works_once_the_command_has_started_it(monkeypatch, name
                 assert is_free(client, name)
         finally:
             running = next(Path(home).rglob("running"))
-            os.kill(int(running.read_text().split()[0]), signal.SIGKILL)
+            os.kill(int(running.read_text().split(":")[0]), signal.SIGKILL)
 
 
 @pytest.fixture(scope="module")

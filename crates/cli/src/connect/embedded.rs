@@ -14,17 +14,16 @@ use std::future::Future;
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::process::{Command, Stdio};
 
+use anyhow::{Context, bail};
 use lockkeeper::embedded::{directory, socket_path};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-
-use crate::output::exit::Failure;
 
 /// The hidden subcommand that runs the embedded server.
 const SUBCOMMAND: &str = "embedded-node";
@@ -48,22 +47,42 @@ impl lockkeeper::Starter for Starter {
 }
 
 /// Starts the embedded server unless it is already listening.
-pub(crate) fn start() -> anyhow::Result<()> {
-    use anyhow::{Context, bail};
+fn start() -> anyhow::Result<()> {
+    start_locked(&lock_startup()?)
+}
 
+/// Like [`start`], but first stops a server of another version.
+pub(crate) fn start_own_version() -> anyhow::Result<()> {
+    // Hold the lock throughout, or a client of the stopped server would start its version again.
+    let startup = lock_startup()?;
+    stop_other_version(&startup.directory)?;
+    start_locked(&startup)
+}
+
+/// The exclusive permission to start the embedded server.
+struct Startup {
+    directory: PathBuf,
+    _lock: File,
+}
+
+fn lock_startup() -> anyhow::Result<Startup> {
     let directory = directory()?;
     DirBuilder::new().recursive(true).mode(0o700).create(&directory).with_context(|| {
         format!("cannot create the embedded server's directory {}", directory.display())
     })?;
     let starting = lock_file(&directory, "starting")?;
     flock(&starting, FlockOperation::LockExclusive)?;
+    Ok(Startup { directory, _lock: starting })
+}
+
+fn start_locked(Startup { directory, .. }: &Startup) -> anyhow::Result<()> {
     if UnixStream::connect(socket_path()?).is_ok() {
         return Ok(());
     }
-    let log = log_file(&directory)?;
+    let log = log_file(directory)?;
     let mut node = Command::new("/proc/self/exe")
         .arg(SUBCOMMAND)
-        .current_dir(&directory)
+        .current_dir(directory)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(log)
@@ -87,26 +106,26 @@ pub(crate) fn start() -> anyhow::Result<()> {
 
 /// Stops the embedded server if it runs a different version than this client. The client can then
 /// start a server of its own version.
-pub(crate) fn stop_other_version() -> Result<(), Failure> {
-    let running = directory()?.join("running");
+fn stop_other_version(directory: &Path) -> io::Result<()> {
+    let running = directory.join("running");
     let Ok(text) = fs::read_to_string(&running) else { return Ok(()) };
-    let mut words = text.split_whitespace();
-    let (Some(pid), Some(version)) = (words.next(), words.next()) else { return Ok(()) };
+    // Earlier releases use a space as the separator.
+    let Some((pid, version)) = text.trim().split_once([':', ' ']) else { return Ok(()) };
     if version == env!("CARGO_PKG_VERSION") {
         return Ok(());
     }
     let Some(pid) = pid.parse().ok().and_then(Pid::from_raw) else { return Ok(()) };
     let node = match pidfd_open(pid, PidfdFlags::empty()) {
         Err(Errno::SRCH) => return Ok(()),
-        node => node.map_err(io::Error::from)?,
+        node => node?,
     };
     // Only a running server holds this lock. If the lock is free, the process ID is stale.
     if flock(File::open(&running)?, FlockOperation::NonBlockingLockShared).is_ok() {
         return Ok(());
     }
-    pidfd_send_signal(&node, Signal::TERM).map_err(io::Error::from)?;
+    pidfd_send_signal(&node, Signal::TERM)?;
     // Wait for the process rather than the lock, which a newly started server may hold by then.
-    poll(&mut [PollFd::new(&node, PollFlags::IN)], None).map_err(io::Error::from)?;
+    poll(&mut [PollFd::new(&node, PollFlags::IN)], None)?;
     Ok(())
 }
 

@@ -123,10 +123,9 @@ impl Target {
     pub(crate) fn client(&self) -> Result<ClientBuilder, Failure> {
         if self.url == EMBEDDED {
             state_home::unify()?;
-            embedded::stop_other_version()?;
             // Start the server now, so that a startup failure is reported immediately. The client
             // restarts the server if it exits later.
-            embedded::start()
+            embedded::start_own_version()
                 .map_err(|error| Failure::new(Reason::Unavailable, format!("{error:#}")))?;
         }
         Ok(Client::builder().url(&self.url).starter(Arc::new(Starter)))

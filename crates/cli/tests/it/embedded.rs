@@ -88,10 +88,33 @@ fn embedded_node_of_another_version_is_replaced_without_losing_locks() {
     let token = home.wait_for_holder();
     let node = home.node().expect("a node");
     let running = home.node_directory().expect("a directory").join("running");
+    let text = fs::read_to_string(&running).unwrap();
+    assert!(!text.contains(char::is_whitespace), "released clients would stop this server: {text}");
     fs::write(running, format!("{node} 0.0.0-older")).unwrap();
     assert_eq!(home.wait_for_holder(), token);
     wait_until_dead(node);
     home.wait_for_another_node(node);
     home.touch("go");
     assert_eq!(holder.wait(), Some(0));
+}
+
+/// A client of the stopped server would otherwise start its own version again.
+#[test]
+fn embedded_node_of_another_version_is_stopped_only_under_the_startup_lock() {
+    let home = Home::new();
+    home.lock(&[], &["true"]).assert(0, &[]);
+    let (node, directory) = (home.node().expect("a node"), home.node_directory().unwrap());
+    fs::write(directory.join("running"), format!("{node} 0.0.0-older")).unwrap();
+    let starting = fs::File::open(directory.join("starting")).unwrap();
+    starting.lock().unwrap();
+    let mut command = home.start(&[], "true");
+    let inode = format!(":{} ", starting.metadata().unwrap().ino());
+    wait_for("the command waits for the startup lock", || {
+        let locks = fs::read_to_string("/proc/locks").unwrap();
+        locks.lines().any(|line| line.contains("->") && line.contains(&inode)).then_some(())
+    });
+    assert!(directory.join("socket").exists(), "the server was stopped too early");
+    drop(starting);
+    assert_eq!(command.wait(), Some(0));
+    wait_until_dead(node);
 }

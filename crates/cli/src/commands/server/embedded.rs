@@ -31,7 +31,9 @@ pub(crate) async fn run() -> Result<u8, Failure> {
     flock(&running, FlockOperation::LockExclusive).map_err(io::Error::from)?;
     running.set_len(0)?;
     running.rewind()?;
-    write!(running, "{} {}", std::process::id(), env!("CARGO_PKG_VERSION"))?;
+    // Earlier releases stop the server if a space precedes another version. They would then fail to
+    // open the upgraded data.
+    write!(running, "{}:{}", std::process::id(), env!("CARGO_PKG_VERSION"))?;
 
     let idle = idle()?;
     let config = ServerConfig::embedded(directory.join("data"), socket_path()?, idle);
