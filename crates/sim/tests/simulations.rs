@@ -116,12 +116,6 @@ fn retry_of_a_periodic_run_does_not_delay_the_next_run() {
 }
 
 #[test]
-fn former_leader_accepts_work_after_a_follower_has_freed_disk_space() {
-    let outcome = passes(2_972_768_355_092, &Options::default());
-    assert!(outcome.stats.faults.contains_key("full-disk"), "{}", outcome.stats);
-}
-
-#[test]
 fn directed_scenarios_pass() {
     for seed in 1..=5 {
         passes(seed, &Options { scenarios: true, ..Options::default() });

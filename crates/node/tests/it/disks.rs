@@ -442,6 +442,28 @@ fn leader_rejects_acquires_only_when_full_follower_disks_prevent_a_quorum() {
     });
 }
 
+#[test]
+fn former_leader_accepts_acquires_after_its_followers_have_freed_disk_space() {
+    let cluster = Cluster::bootstrap(3);
+    let (leader, followers) = (cluster.leader(), cluster.followers());
+    let mut client = Client::open(cluster.node(leader));
+    followers.iter().for_each(|&id| cluster.network.disk_faults(id).set_full(true));
+    eventually("the leader rejects acquires", || rejected_by_full_disk(&mut client, "a").is_some());
+
+    // The followers send their next reports only to the new leader.
+    let next = followers[0];
+    eventually("the leadership is transferred", || {
+        cluster.nodes[&leader]
+            .run(async move |node| node.transfer_leadership(Some(next)).await)
+            .is_ok()
+    });
+    cluster.leader();
+    followers.iter().for_each(|&id| cluster.network.disk_faults(id).set_full(false));
+    eventually("the former leader accepts acquires", || {
+        rejected_by_full_disk(&mut client, "b").is_none()
+    });
+}
+
 /// Requests a lock. If a full disk causes a rejection, returns the ID of that disk's node.
 fn rejected_by_full_disk(client: &mut Client, lock: &str) -> Option<NodeId> {
     let number = Number(client.next_number());
