@@ -16,6 +16,9 @@ use tempfile::TempDir;
 /// only the locks under `SCHEME-team`.
 pub(crate) const PROTOCOLS: [&str; 4] = ["lockkeeper", "etcd", "zookeeper", "consul"];
 
+/// The permanent lease with which the etcd backend measures the age of run-once records.
+const RETENTION_TIMER: &str = "00006c6b6f6e6365";
+
 /// The servers, which are killed on drop.
 pub(crate) struct Cluster {
     binary: PathBuf,
@@ -127,8 +130,10 @@ impl Cluster {
     /// Waits until the sessions of the closed and the crashed clients have ended.
     pub(crate) fn wait_for_no_sessions(&self) -> Result<()> {
         retry(|| {
-            let status: Value = serde_json::from_str(&self.admin("cluster status -o json")?)?;
-            ensure!(status["sessions"] == 0, "sessions remain without clients: {status}");
+            let list: Value = serde_json::from_str(&self.admin("session ls -o json")?)?;
+            let sessions = list["sessions"].as_array().context("no list of sessions")?;
+            let remaining = sessions.iter().find(|it| it["session"] != RETENTION_TIMER);
+            ensure!(remaining.is_none(), "a session remains without a client: {remaining:?}");
             Ok(())
         })
     }

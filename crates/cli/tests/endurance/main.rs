@@ -71,9 +71,8 @@ fn run(cluster: &mut Cluster, minutes: usize) -> Result<()> {
         peaks.push(peak);
     }
     traffic.stop()?;
-    cluster.wait_for_no_sessions()?;
     println!("{}", usage::check_levels(&peaks)?);
-    Ok(())
+    cluster.wait_for_no_sessions()
 }
 
 /// Samples the running servers once a second for `duration`, and updates their peak usage.

@@ -237,7 +237,7 @@ async fn hold(client: &Client, name: &str, duration: Duration) -> Result<()> {
 /// Runs a job under a new key, and checks that a second call replays its result.
 async fn run_once(client: &Client, key: &str) -> Result<()> {
     let result = key.repeat(100);
-    let begin = || client.once(key).keep(Duration::from_secs(60)).begin::<String>();
+    let begin = || client.once(key).keep(Duration::from_secs(30)).begin::<String>();
     match begin().await? {
         Begun::Now(attempt) => attempt.done(&result).await?,
         // The client's first attempt to record the start may have been cut off.
