@@ -14,14 +14,19 @@ use crate::server_group::ServerGroup;
 struct Tenant {
     group: ServerGroup,
     url: String,
-    _home: Home,
+    home: Home,
 }
 
 impl Tenant {
     fn start() -> Self {
+        Self::with_key_space("20KiB")
+    }
+
+    fn with_key_space(size: &str) -> Self {
         let (home, mut group) = (Home::new(), ServerGroup::new());
         Finished::run(&mut home.command(&["cert", "new", "cluster.pem"])).assert(0, &[]);
-        fs::write(home.path("config.toml"), "etcd = true\netcd_quota_bytes = \"20KiB\"\n").unwrap();
+        let settings = format!("etcd = true\netcd_quota_bytes = {size:?}\n");
+        fs::write(home.path("config.toml"), settings).unwrap();
         let [tls, config] =
             ["cluster.pem", "config.toml"].map(|it| home.path(it).display().to_string());
         group.start(1, &["--tls", &tls, "--config", &config]);
@@ -30,7 +35,7 @@ impl Tenant {
             let created = group.run_at(&group.administrator(1), &token);
             created.stdout.trim().strip_prefix("LOCKKEEPER_URL=").map(str::to_owned)
         });
-        Self { group, url, _home: home }
+        Self { group, url, home }
     }
 
     fn run(&self, command: &str) -> Finished {
@@ -47,11 +52,22 @@ impl Tenant {
         }
     }
 
+    fn token(&self) -> &str {
+        self.url.split(['/', '@']).find(|part| part.starts_with("lk1_")).unwrap()
+    }
+
+    /// Runs a command as `ci` with the etcd backend.
+    fn run_through_etcd(&self, command: &str) -> Finished {
+        let (host, file) = (self.group.host(1), self.home.path("token"));
+        fs::write(&file, self.token()).unwrap();
+        let url = format!("etcd://{host}:2479?user=ci&password_file={}", file.display());
+        self.group.run_at(&url, &command.split(' ').collect::<Vec<_>>())
+    }
+
     /// Sends a request to the etcd JSON gateway as `ci`, and returns the response.
     fn etcd(&self, path: &str, body: &Value) -> String {
-        let token = self.url.split(['/', '@']).find(|part| part.starts_with("lk1_")).unwrap();
         let url = format!("http://{}:2479/v3/{path}", self.group.host(1));
-        let header = format!("Authorization: {token}");
+        let header = format!("Authorization: {}", self.token());
         let arguments = ["-sS", "--noproxy", "*", "-H", &header, "-d", &body.to_string(), &url];
         Finished::run(Command::new("curl").args(arguments).stdin(Stdio::null())).stdout
     }
@@ -118,6 +134,39 @@ fn quota_limits_sessions_until_the_sessions_of_the_identity_are_ended() {
     lock().assert(0, &[]);
     tenant.expect("access quota ci --sessions none", &["ci has no session quota"]);
     assert!(!tenant.run("access ls").stdout.contains("quota"));
+}
+
+#[test]
+fn etcd_backend_keeps_its_records_at_the_session_quota_and_after_its_sessions_are_ended() {
+    let tenant = Tenant::with_key_space("64MiB");
+    wait_for("feature level 1", || {
+        (tenant.run("access quota ci --sessions 2").code == Some(0)).then_some(())
+    });
+    tenant.run("access allow ci write lockkeeper-once").assert(0, &[]);
+    let once = |key: &str, output: &str| {
+        let finished = tenant.run_through_etcd(&format!("once {key} -- echo {output}"));
+        finished.assert(0, &[]);
+        finished.stdout
+    };
+    // The first record's lease and the running command's session fill the quota.
+    for key in ["a/1", "a/2", "a/short --keep 1s"] {
+        assert_eq!(once(key, "first"), "first\n");
+    }
+    tenant.expect("session end --identity ci --yes --now", &["1 session ended"]);
+    tenant.run("access quota ci --sessions none").assert(0, &[]);
+
+    let mut runs = 0;
+    wait_for("a sweep of the expired record, which has no lease", || {
+        // Only the start of a run triggers a sweep.
+        runs += 1;
+        once(&format!("a/t{runs} --keep 1s"), "new");
+        for key in ["a/1", "a/2"] {
+            assert_eq!(once(key, "second"), "first\n");
+        }
+        let listed = tenant.run_through_etcd("once ls --all a/");
+        assert!(listed.stdout.contains("a/1") && listed.stdout.contains("a/2"), "{listed:?}");
+        (!listed.stdout.contains("a/short")).then_some(())
+    });
 }
 
 #[test]

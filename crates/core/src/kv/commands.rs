@@ -255,7 +255,7 @@ impl Keys {
             return keys;
         }
         let leases: Vec<SessionId> = keys.leases().collect();
-        leases.into_iter().for_each(|lease| keys.end_lease(lease));
+        leases.into_iter().for_each(|lease| keys.end_lease(lease, true));
         keys.revision += RESTORE_LEAP;
         keys.compacted = keys.revision;
         keys.unswept = KeyPlace::default();

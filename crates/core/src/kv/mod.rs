@@ -18,6 +18,7 @@ mod compaction;
 mod import;
 mod invariants;
 mod lease_access;
+mod lease_end;
 mod record;
 mod select;
 #[cfg(test)]
@@ -300,6 +301,12 @@ struct NewVersion<'a> {
     value: Arc<[u8]>,
     lease: SessionId,
     is_deleted: bool,
+}
+
+impl<'a> NewVersion<'a> {
+    fn deleted(key: &'a [u8]) -> Self {
+        Self { key, value: Arc::default(), lease: SessionId(0), is_deleted: true }
+    }
 }
 
 fn size(version: &KeyVersion) -> u64 {

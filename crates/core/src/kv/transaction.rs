@@ -134,20 +134,6 @@ impl Keys {
             Some(_) => keys.all(|key| has(Some(key), condition)),
         }
     }
-
-    /// Deletes all keys attached to a lease in a single revision.
-    pub(crate) fn end_lease(&mut self, lease: SessionId) {
-        let keys: Vec<Arc<[u8]>> = self.of_lease(lease).cloned().collect();
-        if keys.is_empty() {
-            return;
-        }
-        self.revision += 1;
-        let mut position = KeyPlace::first_of(self.revision);
-        for key in keys {
-            self.write(position, NewVersion::deleted(&key));
-            position = position.next();
-        }
-    }
 }
 
 /// The execution plan of a transaction.
@@ -194,12 +180,6 @@ impl<'a> KeyTxn<'a> {
 
     pub(super) fn branch(&self, has_held: bool) -> &[KeyOp<'a>] {
         if has_held { &self.then } else { &self.otherwise }
-    }
-}
-
-impl<'a> NewVersion<'a> {
-    fn deleted(key: &'a [u8]) -> Self {
-        Self { key, value: Arc::default(), lease: SessionId(0), is_deleted: true }
     }
 }
 

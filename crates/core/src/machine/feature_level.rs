@@ -51,6 +51,9 @@ impl FeatureLevel {
     pub const REVOCATION_REASONS: Self = Self(1);
     /// The level from which servers without the etcd API publish their client addresses.
     pub const DISCOVERY: Self = Self(1);
+    /// The level from which the run-once records of `etcd://` clients remain when an operator ends
+    /// their leases.
+    pub const KEPT_RECORDS: Self = Self(1);
     /// The highest level that this program supports.
     pub const SUPPORTED: Self = Self(1);
 

@@ -75,13 +75,14 @@ impl StateMachine {
     }
 
     /// Returns the longest session TTL in milliseconds, or 0 if there are no sessions. During the
-    /// restore grace period, the backup's sessions are included. Takes time linear in the number of
-    /// sessions.
+    /// restore grace period, the backup's sessions are included. Leases that only expire run-once
+    /// records are excluded. Takes time linear in the number of sessions.
     #[must_use]
     pub fn lease_ms_max(&self) -> u32 {
         let before = self.restore_grace.map_or(0, |grace| grace.lease_ms_max);
         let before = before.max(self.consul.protection_ms_max());
-        self.sessions.iter().map(|(_, session)| session.ttl_ms).max().unwrap_or(0).max(before)
+        let sessions = self.sessions.iter().filter(|(id, _)| !self.keys.is_retention_lease(**id));
+        sessions.map(|(_, session)| session.ttl_ms).max().unwrap_or(0).max(before)
     }
 
     /// Returns the clusters that this cluster was restored from, oldest first.

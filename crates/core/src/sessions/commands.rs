@@ -92,7 +92,9 @@ impl StateMachine {
             }
         }
         self.tree_writer(context).end_session(id);
-        self.keys.end_lease(id);
+        let keeps_records = matches!(reason, EndReason::Forced | EndReason::Revoked)
+            && self.feature_level >= FeatureLevel::KEPT_RECORDS;
+        self.keys.end_lease(id, keeps_records);
         if client.consul.is_some() {
             self.consul.end_session(id, reason, self.revision);
         }

@@ -1,15 +1,15 @@
-//! Run-once records in etcd. Each completed record has its own lease, which expires the record.
+//! Run-once records in etcd. A completed record normally has its own lease, which expires it.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use lockkeeper_wire::etcd::compare::CompareResult;
-use lockkeeper_wire::etcd::{self, KeyValue, RangeRequest, request_op};
+use lockkeeper_wire::etcd::{KeyValue, RangeRequest};
 use parking_lot::Mutex;
 
 use super::client::Client;
-use super::requests::{created, end_of, put, successor, unchanged};
-use super::status::TOO_LARGE;
+use super::requests::{created, delete, end_of, put, successor, unchanged};
+use super::status::{NO_MORE_LEASES, TOO_LARGE};
 use crate::backends::{BackendError, EntrySpec, RecordPage, Stored};
 
 /// The key prefix for run-once records. Lock names cannot use this prefix.
@@ -77,15 +77,13 @@ impl Writer {
         let lease = if keep_ms.is_some() { super::lease(random()?) } else { 0 };
         let leases = [stored.lease, lease].into_iter().filter(|lease| *lease != 0);
         self.doubtful.lock().entry(owner).or_default().extend(leases.map(|it| (it, key.clone())));
-        if let Some(keep_ms) = keep_ms {
-            client.grant(lease, i64::try_from(keep_ms.div_ceil(1_000)).unwrap_or(i64::MAX)).await?;
-        }
+        let granted = match keep_ms {
+            Some(keep_ms) => grant(client, lease, keep_ms).await?,
+            None => 0,
+        };
         let op = match stored.value {
-            Some(value) => put(key.clone(), value, lease),
-            None => request_op::Request::RequestDeleteRange(etcd::DeleteRangeRequest {
-                key: key.clone(),
-                ..Default::default()
-            }),
+            Some(value) => put(key.clone(), value, granted),
+            None => delete(key.clone()),
         };
         let is_unchanged = unchanged(key, stored.version.cast_signed());
         match client.txn(vec![created(entry, CompareResult::Greater, 0), is_unchanged], op).await {
@@ -108,6 +106,15 @@ impl Writer {
     pub(super) fn take(&self, session: u64, number: Option<u64>) -> Vec<Doubtful> {
         let requests = (session, number.unwrap_or(0))..=(session, number.unwrap_or(u64::MAX));
         self.doubtful.lock().extract_if(requests, |_, _| true).flat_map(|(_, it)| it).collect()
+    }
+}
+
+/// Grants a record's lease and returns its ID. Returns 0 if a Lockkeeper server's session limit is
+/// reached, so that the outcome of a job can still be stored. Only a sweep deletes such a record.
+async fn grant(client: &Client, id: i64, keep_ms: u64) -> Result<i64, BackendError> {
+    match client.grant(id, i64::try_from(keep_ms.div_ceil(1_000)).unwrap_or(i64::MAX)).await {
+        Err(BackendError::Refused(why)) if why.contains(NO_MORE_LEASES) => Ok(0),
+        result => result.map(|_| id),
     }
 }
 

@@ -59,6 +59,10 @@ pub(super) fn put(key: Bytes, value: Vec<u8>, lease: i64) -> request_op::Request
     request_op::Request::RequestPut(put)
 }
 
+pub(super) fn delete(key: Bytes) -> request_op::Request {
+    request_op::Request::RequestDeleteRange(etcd::DeleteRangeRequest { key, ..Default::default() })
+}
+
 impl Client {
     pub(super) async fn range(&self, request: RangeRequest) -> Result<RangeResponse, BackendError> {
         self.unary(Call::Read, RANGE, request).await

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::client::Client;
 use super::records;
-use super::requests::{put, unchanged};
+use super::requests::{delete, put, unchanged};
 use crate::backends::once::Record;
 use crate::backends::{BackendError, Stored};
 
@@ -78,7 +78,7 @@ pub(super) async fn sweep(client: &Client, now_ms: u64) -> Result<(), BackendErr
         stored.as_ref().map(|kv| serde_json::from_slice(&kv.value).unwrap_or_default());
     let range = ("", old.as_ref().map_or("", |clock| &clock.cursor));
     let page = records::page(client, range, RECORDS_PER_SWEEP.into()).await?;
-    let retentions = || page.records.iter().filter_map(|(_, it)| Some((it, retention(it)?)));
+    let retentions = || page.records.iter().filter_map(|it| Some((it, retention(&it.1)?)));
     let overdue: Vec<_> = retentions().filter(|(_, (_, expiry_ms))| *expiry_ms < now_ms).collect();
     if old.is_none() && overdue.is_empty() && !page.has_more {
         return Ok(());
@@ -100,17 +100,26 @@ pub(super) async fn sweep(client: &Client, now_ms: u64) -> Result<(), BackendErr
             return Ok(());
         }
     }
-    // Each write has a new lease, so this cannot delete a newer version of a record.
     let expired =
-        overdue.iter().filter(|(it, (keep_ms, _))| clock.age(it.version) > keep_ms / 1_000);
-    let revocations: Vec<_> = expired.map(|(it, _)| client.revoke(it.lease)).collect();
-    join_all(revocations).await.into_iter().collect()
+        overdue.iter().filter(|((_, it), (keep_ms, _))| clock.age(it.version) > keep_ms / 1_000);
+    let removals: Vec<_> = expired.map(|((name, it), _)| remove(client, name, it)).collect();
+    join_all(removals).await.into_iter().collect()
+}
+
+/// Deletes a record unless it has been written again.
+async fn remove(client: &Client, name: &str, stored: &Stored) -> Result<(), BackendError> {
+    if stored.lease != 0 {
+        // Each write has a new lease, so this cannot delete a newer version.
+        return client.revoke(stored.lease).await;
+    }
+    let key = records::key(name);
+    let is_unchanged = unchanged(key.clone(), stored.version.cast_signed());
+    client.txn(vec![is_unchanged], delete(key)).await.map(drop)
 }
 
 /// Returns the retention and the wall-clock expiry of a completed record.
 fn retention(stored: &Stored) -> Option<(u64, u64)> {
-    let value = stored.value.as_ref().filter(|_| stored.lease != 0)?;
-    let record: Record = serde_json::from_slice(value).ok()?;
+    let record: Record = serde_json::from_slice(stored.value.as_ref()?).ok()?;
     record.kept_ms().zip(record.expiry_ms())
 }
 

@@ -9,6 +9,9 @@ use crate::backends::BackendError;
 /// A fragment of the error for a response that exceeds the client's size limit.
 pub(super) const TOO_LARGE: &str = "message length too large";
 
+/// A fragment of the errors of a Lockkeeper server whose session limit or quota is reached.
+pub(super) const NO_MORE_LEASES: &str = "leases and sessions";
+
 /// Temporary failures that etcd or tonic reports with a code that is otherwise permanent.
 const TRANSIENT: [&str; 11] = [
     "too many requests",
