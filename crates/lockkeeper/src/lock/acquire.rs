@@ -123,7 +123,7 @@ pub(crate) enum FinalQuery {
     /// No query was needed, or there was too little time to draw a conclusion.
     #[default]
     Skipped,
-    /// A server responded to the query.
+    /// A server responded to the query, or to another lock query of the session.
     Responded,
     /// No response arrived within this duration.
     TimedOut(Duration),
@@ -202,8 +202,12 @@ impl Pending {
             return Some(outcome);
         }
         let (session, number) = (Arc::clone(&self.session), self.number);
+        // A busy caller may get here too late to give the server a fair chance.
+        let remaining = until.saturating_duration_since(background.now());
+        let is_enough = is_enough && remaining >= left / 4;
         let mut final_query =
-            if is_enough { FinalQuery::TimedOut(left) } else { FinalQuery::Skipped };
+            if is_enough { FinalQuery::TimedOut(remaining) } else { FinalQuery::Skipped };
+        let lock_responses = session.lock_responses();
         let both = async {
             tokio::select! {
                 biased;
@@ -213,7 +217,13 @@ impl Pending {
             self.granted().await
         };
         let outcome = background.timeout_at(until, both).await.ok();
-        self.final_query = final_query;
+        self.final_query = match final_query {
+            // The query only waited behind those of the session's other requests.
+            FinalQuery::TimedOut(_) if session.lock_responses() > lock_responses => {
+                FinalQuery::Responded
+            }
+            other => other,
+        };
         outcome
     }
 

@@ -140,6 +140,8 @@ pub(crate) struct State {
     pub(crate) connection_error: Error,
     /// The round-trip time of the latest confirmed heartbeat.
     pub(crate) heartbeat_rtt: Duration,
+    /// The number of lock queries that have succeeded.
+    lock_responses: u64,
     /// Whether the server has the same boot ID as the client, and therefore the same clock.
     pub(crate) is_same_boot: bool,
     /// Whether the session closes as soon as it is idle.
@@ -187,6 +189,7 @@ impl Session {
                 is_bound: false,
                 connection_error: settings.unreachable("no server has responded yet".to_owned()),
                 heartbeat_rtt: Duration::ZERO,
+                lock_responses: 0,
                 is_same_boot: false,
                 is_draining: false,
                 published: lease::State::Held,
@@ -427,6 +430,11 @@ impl Shared {
         }))
     }
 
+    /// Returns the number of lock queries that have succeeded.
+    pub(crate) fn lock_responses(&self) -> u64 {
+        self.state.lock().lock_responses
+    }
+
     pub(crate) fn held_and_waiting(&self) -> (usize, usize) {
         self.lock_state().0.requests.held_and_waiting()
     }
@@ -593,6 +601,7 @@ impl State {
 
     /// Delivers the response to a pending query.
     pub(crate) fn complete_query(&mut self, id: u64, body: response::Body) {
+        self.lock_responses += u64::from(matches!(body, response::Body::Lock(_)));
         if let Some(index) = self.queries.iter().position(|query| query.request.id == id) {
             // The caller may have stopped waiting.
             drop(self.queries.swap_remove(index).reply.send(body));

@@ -244,6 +244,23 @@ async fn timeout_during_an_outage_does_not_report_a_stale_holder() {
 }
 
 #[tokio::test]
+async fn timeout_is_not_an_outage_while_the_server_responds_to_other_waiters() {
+    let peer = Peer::listen().await;
+    let (client, _guard, mut link) = holder(&[&peer], Peer::builder(&[&peer])).await;
+    let waiters = [(); 2].map(|()| tokio::spawn(client.lock("b").wait_at_most(SHORT).acquire()));
+    for place in 1..=2 {
+        let (number, _) = link.acquire().await;
+        link.send_queued(number, place).await;
+    }
+    let (answered, _unanswered) = (link.next().await, link.next().await);
+    link.send(answered.id, response::Body::Lock(native::Lock::default())).await;
+    for waiter in waiters {
+        let error = soon("the timeout", waiter).await.unwrap().unwrap_err();
+        assert!(matches!(error, Error::TimedOut { place: Some(_), .. }), "{error:?}");
+    }
+}
+
+#[tokio::test]
 async fn acquire_succeeds_if_the_grant_races_with_the_timeout() {
     let peer = Peer::listen().await;
     let (client, _guard, mut link) = holder(&[&peer], Peer::builder(&[&peer])).await;
