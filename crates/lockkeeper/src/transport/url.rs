@@ -187,6 +187,9 @@ impl Target {
                     .to_owned(),
             );
         }
+        if ["etcd://", "zookeeper://", "consul://"].iter().any(|scheme| url.starts_with(scheme)) {
+            return Err("a URL file cannot contain a backend URL; use that URL directly".to_owned());
+        }
         // The file may contain secrets, so the error must not quote it.
         if !url.contains(':') {
             return Err(format!(
@@ -358,6 +361,14 @@ mod tests {
         ] {
             assert_eq!(url_in(text), Some(url), "{text:?}");
         }
+    }
+
+    #[test]
+    fn url_file_with_a_backend_url_is_rejected_with_the_reason() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "etcd://a:2379\n").unwrap();
+        let error = Target::read(file.path()).unwrap_err();
+        assert!(error.contains("cannot contain a backend URL"), "{error}");
     }
 
     #[test]

@@ -109,6 +109,6 @@ pub(super) fn unsupported<E: Backend>(body: &RequestBody) -> Body {
         _ => "this request",
     };
     let backend = E::CAPABILITIES.engine;
-    let advice = "use a Lockkeeper server instead";
+    let advice = "use a Lockkeeper server with a lockkeeper:// URL instead";
     rejection(Code::Unsupported, format!("the {backend} backend does not support {what}; {advice}"))
 }

@@ -233,6 +233,23 @@ impl Schedule {
     }
 }
 
+/// Describes the first field that is invalid on its own, because the parser's errors name no field.
+fn invalid_field(parser: &CronParser, expression: &str) -> Option<String> {
+    let kinds = [
+        ("minute", "0-59"),
+        ("hour", "0-23"),
+        ("day of month", "1-31"),
+        ("month", "1-12"),
+        ("day of week", "0-7"),
+    ];
+    expression.split(' ').zip(kinds).enumerate().find_map(|(index, (field, (name, range)))| {
+        let mut alone = ["*"; 5];
+        alone[index] = field;
+        let error = parser.parse(&alone.join(" ")).err()?;
+        Some(format!("the {name} field ({range}) is {field:?}: {error}"))
+    })
+}
+
 impl Fields {
     fn parse(expression: &str) -> Result<Self, String> {
         let count = expression.split(' ').count();
@@ -242,7 +259,8 @@ impl Fields {
                 .to_owned());
         }
         let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
-        let pattern = match parser.build().parse(expression) {
+        let parser = parser.build();
+        let pattern = match parser.parse(expression) {
             Ok(cron) => cron.pattern,
             Err(_) if count == 1 => {
                 return Err(
@@ -251,7 +269,9 @@ impl Fields {
                         .to_owned(),
                 );
             }
-            Err(error) => return Err(error.to_string()),
+            Err(error) => {
+                return Err(invalid_field(&parser, expression).unwrap_or_else(|| error.to_string()));
+            }
         };
         // The parser has replaced all names with numbers.
         let text = pattern.as_str();
