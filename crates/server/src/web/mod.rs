@@ -87,6 +87,7 @@ impl Web {
         let respond = async move {
             let responded = async {
                 let scope = inspector.scope(caller).await?;
+                request.check_encoding()?;
                 match request.path.strip_prefix(api::PREFIX) {
                     Some(route) => api::respond(&scope, route, &request).await,
                     None => console::respond(scope, &request).await,
@@ -134,6 +135,12 @@ impl Request {
             Some(Method::GET | Method::HEAD) => Ok(false),
             _ => Err(wrong_method()),
         }
+    }
+
+    /// Rejects a query that is not UTF-8. Lossy decoding would make it refer to another name.
+    fn check_encoding(&self) -> Result<()> {
+        let decoded = percent_encoding::percent_decode_str(&self.query).decode_utf8();
+        decoded.map(drop).map_err(|_| Error::bad_request("the query is not percent-encoded UTF-8"))
     }
 
     /// Reports an error as JSON or as a page, depending on the path.

@@ -108,6 +108,7 @@ fn invalid_and_cross_site_requests_change_nothing() {
         (413, post, "", &" ".repeat(17 << 10)),
         (404, "POST /api/v1/end-session", "", r#"{"id":"0"}"#),
         (400, "GET /api/v1/locks?limit=0", "", ""),
+        (400, "GET /api/v1/lock?name=%ff", "", ""),
         (400, "GET /api/v1/history?at=03:00", "", ""),
         (400, "GET /api/v1/explain?lock=a", "", ""),
         (404, "GET /api/v1/nothing", "", ""),
