@@ -105,11 +105,11 @@ fn zookeeper_locks_are_listed_and_can_be_freed_only_by_ending_the_session() {
     for part in [
         "/jobs/night\\u{202e}ly is a lock used by ZooKeeper clients\n",
         "is held by 127.0.0.1\n",
-        "  in line since ",
-        &format!("  token          {}\n", hold["token"]),
-        "  mode           exclusive\n",
-        &format!("  session        {holder}\n"),
-        "  znode          _c_f00d-lock-0000000000\n",
+        "  queued since ",
+        &format!("  token         {}\n", hold["token"]),
+        "  mode          exclusive\n",
+        &format!("  session       {holder}\n"),
+        "  znode         _c_f00d-lock-0000000000\n",
         "1 waiter\n",
         &format!("{waits}  _c_beef-lock-0000000001\n"),
     ] {

@@ -136,7 +136,7 @@ fn details(hold: &HolderInfo) -> Result<(), Failure> {
     let mut add = |what: &str, value: String| rows.add(vec![what.to_owned(), value]);
     // For a ZooKeeper lock, the servers record when the client joined the queue, not when it
     // acquired the lock.
-    let since = if hold.znode.is_some() { "in line since" } else { "since" };
+    let since = if hold.znode.is_some() { "queued since" } else { "since" };
     // The grant time is unknown for locks that other programs hold on an etcd backend.
     if hold.since_stamp_ms > 0 {
         add(since, format!("{} ({})", local_time(hold.since_stamp_ms), clock(hold.held)));
