@@ -1,4 +1,5 @@
 import asyncio
+import contextlib
 import functools
 import gc
 import random
@@ -168,6 +169,41 @@ async def test_leader_rejoins_after_loss_and_revocation(server, client, name, po
 
     assert await client.lock(name).keep_running(lead) == "finished"
     assert len([command.result(LIMIT) for command in commands]) == 2
+
+
+@in_event_loop
+async def test_leader_rejoins_after_an_error_only_if_it_lost_the_lock(server, client, name):
+    errors = [KeyError("a bug"), OSError("stale fencing token")]
+
+    async def lead(lease):
+        if len(errors) == 2:
+            server.force_release(lease)
+            until(lambda: not lease.held)
+        raise errors.pop()
+
+    with pytest.raises(KeyError):
+        await client.lock(name).keep_running(lead)
+
+
+@in_event_loop
+async def test_inner_block_does_not_absorb_the_loss_of_an_outer_lock(server, client, name):
+    continued = False
+
+    async def work():
+        nonlocal continued
+        async with client.lock(name) as outer:
+            with contextlib.suppress(lockkeeper.LockLost):
+                async with client.lock(f"{name}-inner") as inner:
+                    await asyncio.sleep(0)
+                    server.cli("session", "end", inner.session_id, "--now", "--yes")
+                    # The event loop is blocked, so both cancellations arrive together.
+                    until(lambda: not inner.held and not outer.held)
+                    await forever()
+            continued = True
+
+    with pytest.raises(lockkeeper.LockLost):
+        await work()
+    assert not continued
 
 
 @in_event_loop

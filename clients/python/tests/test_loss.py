@@ -128,6 +128,20 @@ def test_leader_rejoins_after_loss_and_revocation_until_stopped(server, client, 
     assert is_free(other, name)
 
 
+def test_leader_rejoins_after_an_error_only_if_it_lost_the_lock(server, client, name, caplog):
+    errors = [KeyError("a bug"), OSError("stale fencing token")]
+
+    def lead(leader):
+        if len(errors) == 2:
+            server.force_release(leader)
+            assert leader.wait_lost(LIMIT)
+        raise errors.pop()
+
+    with pytest.raises(KeyError):
+        client.lock(name).keep_running(lead)
+    assert "stale fencing token" in caplog.text
+
+
 def test_leader_returns_its_result_and_raises_permanent_errors(client, name):
     assert client.lock(name).keep_running(lambda leader: leader.sleep(0.01)) is True
     with pytest.raises(lockkeeper.InvalidArgument):

@@ -103,6 +103,19 @@ def test_attempt_without_an_outcome_leaves_the_key_interrupted(client, name):
         client.once(name).run(never)
 
 
+@pytest.mark.parametrize("rejected", [object(), "é" * 16_384], ids=type)
+def test_work_can_store_another_result_after_a_rejected_one(client, name, rejected):
+    largest = "é" * 16_383
+
+    def work(attempt):
+        with pytest.raises(lockkeeper.NoResult):
+            attempt.done(rejected)
+        return largest
+
+    assert client.once(name).run(work) == largest
+    assert client.once(name).run(never) == largest
+
+
 @pytest.mark.parametrize("result", [object(), float("nan"), "x" * 40_000], ids=type)
 def test_unstorable_result_leaves_the_key_interrupted(client, name, result):
     with pytest.raises(lockkeeper.NoResult) as error:

@@ -246,6 +246,14 @@ def check_resolution(resolution: object) -> None:
         raise TypeError(f"resolve must return lockkeeper.Done(result) or AGAIN, not {kind}")
 
 
+def log_rejoin(name: str, error: Exception) -> None:
+    """Logs the error that ended the work of a leader that has lost its lock."""
+    if isinstance(error, LockLost):
+        logger.warning("%s; queueing again", error)
+    else:
+        logger.warning("%s was lost and its work failed; queueing again", name, exc_info=error)
+
+
 def is_temporary(error: LockkeeperError) -> bool:
     """Whether leader election retries after the error. A revoked session is replaced."""
     return error.retryable or error.code == "LK-REVOKED"

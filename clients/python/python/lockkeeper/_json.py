@@ -13,6 +13,8 @@ from ._errors import InvalidArgument, NoResult
 
 # The Rust client decodes at most 127 levels.
 _DEPTH_MAX = 100
+# The native check of this limit ends the attempt, so a smaller result could no longer be stored.
+_RESULT_BYTES_MAX = 32 << 10
 
 
 def plain_input(value: object) -> object:
@@ -26,7 +28,10 @@ def plain_input(value: object) -> object:
 def encode_result(key: str, value: object) -> str:
     try:
         plain = _plain(value, "result", 0, limit_integers=False)
-        return json.dumps(plain, ensure_ascii=False, separators=(",", ":"))
+        encoded = json.dumps(plain, ensure_ascii=False, separators=(",", ":"))
+        if (size := len(encoded.encode())) > _RESULT_BYTES_MAX:
+            raise ValueError(f"it has {size} bytes as JSON, and the limit is {_RESULT_BYTES_MAX}")
+        return encoded
     except ValueError as error:
         message = f"job {key} completed, but its result cannot be stored: {error}"
         raise NoResult(message, result=value) from None

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Callable, TypeVar
 
 from . import _native
-from ._base import RETRY_DELAY, BaseClient, BaseLease, BaseLock, is_temporary
+from ._base import RETRY_DELAY, BaseClient, BaseLease, BaseLock, is_temporary, log_rejoin
 from ._blocks import Block, BlockExit, Blocks
-from ._errors import Cancelled, LockBusy, LockkeeperError, LockLost
+from ._errors import Cancelled, LockBusy, LockkeeperError
 from ._log import logger
 from ._options import check_callback, check_finished
 from ._types import Duration, Event, QueuePosition
@@ -175,11 +175,11 @@ class LockRequest:
                     result = check_finished("work", work(leader))
                     if leader.active:
                         return result
-            except LockLost as error:
-                # The work may have lost a different lock.
+            except Exception as error:
+                # After a loss, any error is expected, such as a write that a fence has rejected.
                 if lock._hold.state != "lost":
                     raise
-                logger.warning("%s; queueing again", error)
+                log_rejoin(lock.name, error)
         return None
 
     def __enter__(self) -> Lock:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable
 from typing import TYPE_CHECKING, Any, Callable, TypeVar
 
 from .. import _native
-from .._base import RETRY_DELAY, BaseClient, BaseLease, BaseLock, is_temporary
+from .._base import RETRY_DELAY, BaseClient, BaseLease, BaseLock, is_temporary, log_rejoin
 from .._blocks import Block, BlockExit, Blocks
 from .._errors import LockBusy, LockkeeperError, LockLost
 from .._log import logger
@@ -195,11 +195,11 @@ class LockRequest:
                 result = check_finished("work", await work(Lease(lock._hold)))
                 if not lock.revoked:
                     return (result,)
-        except LockLost as error:
-            # The work may have lost a different lock.
+        except Exception as error:
+            # After a loss, any error is expected, such as a write that a fence has rejected.
             if lock._hold.state != "lost" and not isinstance(error, _Revoked):
                 raise
-            logger.warning("%s; queueing again", error)
+            log_rejoin(lock.name, error)
         return None
 
     async def _campaign(self) -> Lock:

@@ -87,6 +87,30 @@ async def resolved(value: Awaitable[T] | T) -> T:
     return value
 
 
+# Before Python 3.11, a task does not count its cancellations. This counts those of `CancelOnLoss`,
+# so that an inner block does not absorb the cancellation of an outer one.
+_cancellations: weakref.WeakKeyDictionary[asyncio.Task[Any], int] = weakref.WeakKeyDictionary()
+
+
+def _cancelling(task: asyncio.Task[Any]) -> int:
+    if sys.version_info >= (3, 11):
+        return task.cancelling()
+    return _cancellations.get(task, 0)
+
+
+def _cancel(task: asyncio.Task[Any]) -> bool:
+    if sys.version_info < (3, 11):
+        _cancellations[task] = _cancelling(task) + 1
+    return task.cancel()
+
+
+def _uncancel(task: asyncio.Task[Any]) -> int:
+    if sys.version_info >= (3, 11):
+        return task.uncancel()
+    _cancellations[task] -= 1
+    return _cancellations[task]
+
+
 class CancelOnLoss:
     """Cancels the current task when a lock is lost, or optionally when it is revoked."""
 
@@ -95,7 +119,7 @@ class CancelOnLoss:
         if task is None:
             raise RuntimeError("a lock must be used inside a task")
         self._task = task
-        self._earlier_cancellations = task.cancelling() if sys.version_info >= (3, 11) else 0
+        self._earlier_cancellations = _cancelling(task)
         self._has_cancelled = False
         self._call = hold.next_event(None, revocation)
         self._dispatcher, self._key = _dispatcher_of(loop), next(_keys)
@@ -106,7 +130,7 @@ class CancelOnLoss:
         if not self._call.poll(self._dispatcher.wakeup, self._key):
             self._dispatcher.callbacks[self._key] = self._poll
         elif result_of(self._call) != "released":
-            self._has_cancelled = self._task.cancel()
+            self._has_cancelled = _cancel(self._task)
 
     def stop(self, error: BaseException | None) -> bool:
         """Stops watching. Returns whether `error` is a cancellation that only this object made."""
@@ -115,7 +139,7 @@ class CancelOnLoss:
         self._call.abort()
         if not self._has_cancelled:
             return False
-        if sys.version_info >= (3, 11) and self._task.uncancel() > self._earlier_cancellations:
+        if _uncancel(self._task) > self._earlier_cancellations:
             return False
         return isinstance(error, asyncio.CancelledError)
 
