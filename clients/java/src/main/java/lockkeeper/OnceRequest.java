@@ -152,12 +152,14 @@ public final class OnceRequest {
      */
     public <T, E extends Exception> T run(Class<T> type, OnceWork<T, E> work)
             throws E, InterruptedException {
+        Objects.requireNonNull(work, "work");
         return finish(start(type), work, null);
     }
 
     /** Like {@link #run(Class, OnceWork)}, for a generic result type. */
     public <T, E extends Exception> T run(TypeReference<T> type, OnceWork<T, E> work)
             throws E, InterruptedException {
+        Objects.requireNonNull(work, "work");
         return finish(start(type.getType()), work, null);
     }
 
@@ -165,6 +167,7 @@ public final class OnceRequest {
     public <T, E extends Exception> T run(Class<T> type, OnceWork<T, E> work,
             Resolver<T, E> resolver) throws E, InterruptedException {
         Objects.requireNonNull(resolver, "resolver");
+        Objects.requireNonNull(work, "work");
         return finish(start(type), work, resolver);
     }
 
@@ -172,6 +175,7 @@ public final class OnceRequest {
     public <T, E extends Exception> T run(TypeReference<T> type, OnceWork<T, E> work,
             Resolver<T, E> resolver) throws E, InterruptedException {
         Objects.requireNonNull(resolver, "resolver");
+        Objects.requireNonNull(work, "work");
         return finish(start(type.getType()), work, resolver);
     }
 
@@ -298,6 +302,9 @@ public final class OnceRequest {
     }
 
     private static long millis(Duration duration) {
+        if (duration.isNegative()) {
+            throw new ConfigException("a retention or an interval cannot be negative: " + duration);
+        }
         return Math.max(1, TimeUnit.MILLISECONDS.convert(duration));
     }
 }

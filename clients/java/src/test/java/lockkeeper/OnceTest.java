@@ -191,6 +191,15 @@ class OnceTest extends ServerFixture {
     }
 
     @Test
+    void invalidArgumentsDoNotChangeTheKey() throws Exception {
+        OnceRequest job = client.once(name);
+        assertThrows(ConfigException.class, () -> job.keep(Duration.ofDays(-30)));
+        assertThrows(ConfigException.class, () -> job.every(Duration.ofDays(-1)));
+        assertThrows(NullPointerException.class, () -> job.run(String.class, null));
+        assertEquals("a", job.run(String.class, lease -> "a"));
+    }
+
+    @Test
     void anIntervalJobRunsAgainWhenItIsDue() throws Exception {
         OnceRequest job = client.once(name).every(Duration.ofSeconds(1)).keep(PATIENT);
         AtomicInteger runs = new AtomicInteger();
