@@ -1,7 +1,7 @@
 //! Tests for access rules, including a comparison with a reference implementation.
 
 use super::*;
-use crate::{Refusal, Stamp};
+use crate::{ACCESS_RULES_MAX, ACCESS_TOKENS_MAX, Limit, Refusal, Stamp};
 
 const CI: IdRef<'_> = IdRef { scheme: TOKEN_SCHEME, id: "ci" };
 const BATCH: IdRef<'_> = IdRef { scheme: "uri", id: "spiffe://acme/batch" };
@@ -136,6 +136,37 @@ fn client_keeps_its_two_newest_access_tokens() {
     assert_eq!(known(&access), []);
     let none = change(&mut access, AccessOp::RemoveTokens { name: "ci" });
     assert_eq!(none, Err(Refusal::NoSuchRule));
+}
+
+#[test]
+fn rule_can_be_replaced_but_not_added_at_the_rule_limit() {
+    let mut access = Access::default();
+    let names: Vec<_> = (0..ACCESS_RULES_MAX).map(|number| number.to_string()).collect();
+    let rule = |name| AccessOp::Allow { id: CI, right: Right::Read, name };
+    let rules: Vec<_> = names.iter().map(|name| rule(name)).collect();
+    access.change(Stamp(1), &[ADMIN], &rules, None).unwrap();
+    assert_eq!(change(&mut access, rule("new")), Err(Refusal::limit(Limit::AccessRules)));
+    allow(&mut access, CI, Right::Write, "0");
+    change(&mut access, AccessOp::Withdraw { id: CI, name: "0" }).unwrap();
+    assert_eq!(change(&mut access, rule("new")), Ok(()));
+}
+
+#[test]
+fn token_can_be_rotated_but_no_client_added_at_the_client_limit() {
+    let mut access = Access::default();
+    let names: Vec<_> = (0..ACCESS_TOKENS_MAX).map(|number| number.to_string()).collect();
+    let token = |name, number: usize| {
+        let mut sum = [0; 32];
+        sum[..8].copy_from_slice(&(number as u64).to_be_bytes());
+        AccessOp::AddToken { name, sum, is_only: false }
+    };
+    let tokens: Vec<_> = names.iter().zip(0..).map(|(name, number)| token(name, number)).collect();
+    access.change(Stamp(1), &[ADMIN], &tokens, None).unwrap();
+    let new = ACCESS_TOKENS_MAX;
+    assert_eq!(change(&mut access, token("new", new)), Err(Refusal::limit(Limit::AccessTokens)));
+    assert_eq!(change(&mut access, token("0", new + 1)), Ok(()));
+    change(&mut access, AccessOp::RemoveTokens { name: "0" }).unwrap();
+    assert_eq!(change(&mut access, token("new", new)), Ok(()));
 }
 
 #[test]

@@ -11,6 +11,8 @@
 //! - **Fencing tokens are unique.** The revision advances once per command and once more for each
 //!   additional grant. It also jumps forward to follow the wall clock ([`Revision::of_clock`]).
 
+#[cfg(test)]
+mod capacity_tests;
 mod departed;
 mod dispatch;
 mod feature_level;
