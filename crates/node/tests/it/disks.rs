@@ -15,6 +15,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::client::{Client, acquire};
 use crate::cluster::{Cluster, eventually};
+use crate::members::joining;
 
 /// Fault controls for a node's disk, which a test can change while the node runs.
 #[derive(Default)]
@@ -276,6 +277,25 @@ fn followers_with_stuck_disks_still_respond_to_heartbeats() {
 
     all_faults.iter().for_each(|faults| faults.set(Kind::None));
     acquiring.join().expect("the lock is granted once the disks are back");
+}
+
+#[test]
+fn adding_a_server_with_a_stuck_disk_fails_and_leaves_the_membership_unchanged() {
+    let cluster = Cluster::bootstrap(3);
+    let leader = cluster.leader();
+    let (_node, member) = joining(&cluster, 4);
+    let faults = cluster.network.disk_faults(4);
+    faults.set(Kind::Stuck);
+    let via = cluster.node(leader).clone();
+    let added = cluster.nodes[&leader].runtime().block_on(async { via.add_member(member).await });
+    faults.set(Kind::None);
+    let error = added.unwrap_err().to_string();
+    assert!(error.contains("server 4 has stalled") && error.contains("for 30 s"), "{error}");
+    eventually("only the original members remain", || {
+        let members = cluster.node(leader).status().members;
+        members.iter().map(|it| (it.member.id, it.is_voter)).eq([1, 2, 3].map(|id| (id, true)))
+    });
+    Client::open(cluster.node(leader)).acquire_free("afterwards");
 }
 
 #[test]
