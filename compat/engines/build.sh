@@ -1,7 +1,7 @@
 #!/bin/bash
 # Builds today's etcd and a Consul from their Go modules, once:
 #
-#   build.sh DIRECTORY      leaves etcd, etcdctl and consul in DIRECTORY/bin
+#   build.sh DIRECTORY      leaves etcd, etcdctl, etcdutl and consul in DIRECTORY/bin
 #   build.sh DIRECTORY etcd the same without consul
 #
 # Five to fifteen minutes on two cores, then at once. Needs Go 1.26.
@@ -14,14 +14,15 @@ command -v go > /dev/null || { echo "go is missing (https://go.dev/dl)" >&2; exi
 mkdir -p "$into/bin"
 export GOFLAGS=-mod=mod
 
-if [ ! -x "$into/bin/etcd-$etcd" ]; then
+if [ ! -x "$into/bin/etcd-$etcd" ] || [ ! -x "$into/bin/etcdutl" ]; then
   echo "building etcd $etcd"
   # Its module has replacements, which `go install` refuses.
   source=$into/etcd-$etcd
   rm -rf "$source"; mkdir -p "$source"; cd "$source"
   go mod init lockkeeper/etcd 2> /dev/null
-  go get -tool "go.etcd.io/etcd/server/v3@v$etcd" "go.etcd.io/etcd/etcdctl/v3@v$etcd" > /dev/null 2>&1
+  go get -tool go.etcd.io/etcd/{server,etcdctl,etcdutl}/v3@v$etcd > /dev/null 2>&1
   go build -trimpath -o "$into/bin/etcdctl" go.etcd.io/etcd/etcdctl/v3
+  go build -trimpath -o "$into/bin/etcdutl" go.etcd.io/etcd/etcdutl/v3
   go build -trimpath -o "$into/bin/etcd-$etcd" go.etcd.io/etcd/server/v3
   ln -sf "etcd-$etcd" "$into/bin/etcd"
 fi

@@ -14,5 +14,6 @@ mod etcd_cluster;
 mod kazoo;
 #[path = "../common/partition.rs"]
 mod partition;
+mod restore;
 mod scale;
 mod zookeeper;
