@@ -273,6 +273,8 @@ public final class OnceRequest {
                 throw new ConfigException("cannot evaluate the schedule: " + error.getMessage());
             }
             everyMs = times.nextMs() - times.atMs();
+        } else if (options.check == OnceJob.ScheduleCheck.REPLACE) {
+            throw new ConfigException("changeSchedule() requires a schedule");
         }
         return new OnceJob(options.input, everyMs, options.keepMs, options.isExtra,
             options.schedule, times, options.check, clock.now());

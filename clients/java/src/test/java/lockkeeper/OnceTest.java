@@ -223,6 +223,8 @@ class OnceTest extends ServerFixture {
             assertThrows(RefusedException.class, () -> changed.begin(String.class)).code());
         String result = changed.changeSchedule().run(String.class, lease -> "b");
         assertEquals(result, changed.run(String.class, OnceTest::unexpected));
+        assertThrows(ConfigException.class,
+            () -> job.changeSchedule().run(String.class, OnceTest::unexpected));
     }
 
     @Test
