@@ -325,7 +325,11 @@ impl Client {
         let mut is_reported = false;
         while !self.inner.checked.initialized() {
             let now = background.now();
-            let end = until.unwrap_or(now + REACH_ROUND).min(now + REACH_ROUND);
+            // The first round is short, so that an outage is reported early. Later rounds must
+            // outlast a handshake on a slow link.
+            let handshake = if is_reported { self.settings().dial_limit() } else { Duration::ZERO };
+            let round_end = now + REACH_ROUND + handshake;
+            let end = until.map_or(round_end, |until| until.min(round_end));
             // End the attempt slightly early, so that its errors are available at the deadline.
             let why = match self.reach(end - (end - now) / 20, end).await {
                 Ok(()) => break,

@@ -119,13 +119,19 @@ impl Home {
 
     /// Starts `command` in the background and captures its stdout and stderr in one file.
     pub(crate) fn spawn_command(&self, command: &mut Command) -> Running {
+        self.spawn_with_stderr(command, None)
+    }
+
+    /// Like [`Self::spawn_command`], but redirects stderr if `stderr` is set.
+    pub(crate) fn spawn_with_stderr(
+        &self,
+        command: &mut Command,
+        stderr: Option<Stdio>,
+    ) -> Running {
         let printed = tempfile::NamedTempFile::new_in(self.directory.path()).expect("a file");
         let (printed, path) = printed.keep().expect("a file");
-        let child = command
-            .stdout(printed.try_clone().expect("a file"))
-            .stderr(printed)
-            .spawn()
-            .expect("the program starts");
+        let stderr = stderr.unwrap_or_else(|| printed.try_clone().expect("a file").into());
+        let child = command.stdout(printed).stderr(stderr).spawn().expect("the program starts");
         Running { child, printed: path }
     }
 

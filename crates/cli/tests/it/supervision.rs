@@ -49,6 +49,19 @@ fn suspended_job_keeps_its_lock() {
 }
 
 #[test]
+fn signal_option_replaces_sigterm() {
+    let home = Home::new();
+    let script = "trap 'echo TERM >> signals' TERM; trap 'echo USR1 >> signals; exit' USR1; \
+                  echo $$ > pid; while :; do sleep 1000 & wait $!; done";
+    let mut holder = home.start(&["--signal", "USR1"], script);
+    home.wait_for_number("pid");
+    let token = home.wait_for_holder().to_string();
+    home.run(&["unlock", "x", "--if-token", &token, "--yes"]).assert(0, &[]);
+    holder.assert(76, &["Stopped the command (USR1"]);
+    assert_eq!(home.read("signals"), "USR1\n");
+}
+
+#[test]
 fn command_that_ignores_sigterm_is_killed_with_its_children() {
     let home = Home::new();
     // Long enough for the shell to write its process ID.

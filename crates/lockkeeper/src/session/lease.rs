@@ -204,6 +204,16 @@ mod tests {
     }
 
     #[test]
+    fn lease_expires_before_the_session_if_the_local_clock_is_two_percent_slow() {
+        for ttl_ms in [200, 1_000, 20_000, 86_400_000] {
+            let mut lease = Lease::new(Duration::from_millis(ttl_ms), at(0).boottime, at(0));
+            // The local time at which the leader's clock reaches the TTL.
+            let state = state_at(&mut lease, at(ttl_ms * 98 / 100));
+            assert!(matches!(state, State::Lost(_)), "TTL {ttl_ms} ms: {state:?}");
+        }
+    }
+
+    #[test]
     fn lease_starts_at_the_send_time_of_the_confirmed_heartbeat() {
         let mut lease = lease();
         lease.confirm(at(300).boottime);

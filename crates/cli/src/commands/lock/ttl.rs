@@ -35,21 +35,18 @@ pub(super) fn min_ttl(holding: &HoldOptions) -> Duration {
     }
 }
 
-/// Measures the latency of a query that requires a quorum.
+/// Measures the latency of a query that requires a quorum. If connecting is slow, the result is
+/// raised so that the handshake timeout, a quarter of the TTL, covers the connection setup.
 pub(super) async fn latency(builder: &ClientBuilder, lock: &str) -> Duration {
     let builder = builder.clone().connect_timeout(LATENCY_MAX);
     let Ok(client) = builder.connect_lazy() else { return Duration::ZERO };
-    let mut latency = Duration::ZERO;
-    // Use the second measurement, because the first includes the connection setup.
-    for _ in 0..2 {
+    let query = async || {
         let sent = Instant::now();
-        let response = client.admin().lock(lock, 0).await;
-        latency = sent.elapsed().min(LATENCY_MAX);
-        if response.is_err() {
-            break;
-        }
-    }
-    latency
+        let is_ok = client.admin().lock(lock, 0).await.is_ok();
+        (sent.elapsed().min(LATENCY_MAX), is_ok)
+    };
+    let (with_setup, is_ok) = query().await;
+    if is_ok { query().await.0.max(with_setup * 4 / 5) } else { with_setup }
 }
 
 /// Returns a TTL that leaves enough time to confirm a heartbeat. Starting from the minimum, the TTL
