@@ -68,7 +68,7 @@ final class Json {
     byte[] encode(String key, Object result, Type type) {
         byte[] bytes;
         try {
-            bytes = writer(result, type).writeValueAsBytes(result);
+            bytes = FiniteNumbers.write(writer(result, type), result);
         } catch (IOException | IllegalArgumentException error) {
             throw new NoResultException(key, "it cannot be serialized as JSON", error);
         }
