@@ -10,7 +10,7 @@ scratch=$(mktemp -d "$work/test.XXXXXX")
 trap 'rm -rf "$scratch"' EXIT
 root=$scratch/root
 mkdir -p "$root"/{usr/local,proc,dev,tmp}
-tar -xzf "${1:?usage: tarball.sh TARBALL}" --strip-components=1 -C "$root/usr/local"
+tar -xzf "${1:?usage: tarball.sh TARBALL}" --strip-components=1 --keep-directory-symlink -C "$root/usr/local"
 binary=$root/usr/local/bin/lockkeeper
 
 test -s "$root/usr/local/share/man/man1/lockkeeper.1" || die "the man page is missing"
