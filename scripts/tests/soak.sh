@@ -18,7 +18,9 @@ stand_in "$CARGO_TARGET_DIR/hunt/lockkeeper-sim" << 'END'
 echo "5 seeds, 1.0/s, ${BROKEN:-0} broken; 10 grants"
 eval "${THEN:-}"
 END
-for program in etcd-3.6.17 consul-1.14.11; do
+# A missing stand-in for a server must not start a real build.
+stand_in "$work/bin/go" <<< 'echo "unexpected call: go $*"; exit 1'
+for program in etcd-3.6.17 etcdutl consul-1.14.11; do
   stand_in "$CARGO_TARGET_DIR/engines/bin/$program" < /dev/null
 done
 for release in compat/released/*/; do
