@@ -69,7 +69,7 @@ fn choose<'a>(flags: &Unlock, lock: Option<&'a LockInfo>) -> Result<&'a Hold, Fa
         let what = format!("--if-token is required to revoke {name}: {by}");
         let advice = format!(
             "Specify the fencing token, so that a newer hold is not revoked by mistake: `{}`.",
-            line(&["unlock", &flags.name, "--if-token", &oldest.token.to_string()])
+            line_with_token(flags, oldest.token)
         );
         return Err(Failure::new(Reason::Usage, what).advise(advice));
     };
@@ -77,6 +77,17 @@ fn choose<'a>(flags: &Unlock, lock: Option<&'a LockInfo>) -> Result<&'a Hold, Fa
         let what = format!("{name} has no current hold with token {token}: {by}");
         Failure::new(Reason::StaleToken, what).advise("Nothing was changed.")
     })
+}
+
+/// Returns this command's line with `--if-token` added.
+fn line_with_token(flags: &Unlock, token: u64) -> String {
+    let (token, reason) = (token.to_string(), format!("--reason={}", flags.reason));
+    let Confirmation { yes, dry_run, now } = flags.consent;
+    let has_reason = !flags.reason.is_empty();
+    let options = [(yes, "--yes"), (dry_run, "--dry-run"), (now, "--now"), (has_reason, &reason)];
+    let mut words = vec!["unlock", &flags.name, "--if-token", &token];
+    words.extend(options.into_iter().filter_map(|(is_set, option)| is_set.then_some(option)));
+    line(&words)
 }
 
 fn preview(lock: Option<&LockInfo>, hold: &Hold, consent: Confirmation) -> Result<(), Failure> {
