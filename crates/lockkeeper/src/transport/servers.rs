@@ -307,7 +307,7 @@ pub(crate) async fn connect_and_handshake(
             Ok(Err(why)) => Err(why),
             Err(_) => Err((
                 Kind::Unreachable,
-                format!("the handshake timed out after {} ms", limit.as_millis()),
+                format!("the handshake timed out after {} ms", trial.begun.elapsed().as_millis()),
             )),
         }
     };

@@ -101,6 +101,20 @@ async fn connect_error_lists_the_failure_of_each_server() {
     assert!(text.contains("handshake timed out after") && text.contains("refused"), "{text}");
 }
 
+#[tokio::test]
+async fn handshake_timeout_reports_the_time_waited() {
+    let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("lockkeeper://{}", unresponsive.local_addr().unwrap());
+    // This TTL allows a much longer handshake than the connect timeout does.
+    let client = lockkeeper::Client::builder().url(url).ttl(Duration::from_secs(60));
+    let started = std::time::Instant::now();
+    let connect = client.connect_timeout(Duration::from_secs(2)).connect();
+    let text = soon("the error", connect).await.unwrap_err().to_string();
+    let (_, rest) = text.split_once("handshake timed out after ").expect(&text);
+    let reported_ms: u128 = rest.split(' ').next().unwrap().parse().unwrap();
+    assert!(reported_ms <= started.elapsed().as_millis(), "{text}");
+}
+
 /// The system network, except that connections to one port have the latency of a distant data
 /// centre.
 #[derive(Debug)]
