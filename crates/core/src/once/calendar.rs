@@ -135,6 +135,13 @@ impl Calendar {
         self.expression.len() + self.zone.len() + CALENDAR_BYTES
     }
 
+    /// Returns whether a run's request time is a time of this schedule or of one that it replaced.
+    /// A run that was given its schedule later keeps the millisecond of its call, whereas crontab
+    /// times are whole minutes.
+    pub(super) fn is_scheduled_time(&self, requested_at: Stamp) -> bool {
+        requested_at == self.times.at || requested_at.0.is_multiple_of(60_000)
+    }
+
     /// Returns the request time and interval under which the run is stored. Clients that only know
     /// intervals use them to decide when their next run is due.
     pub(super) fn as_interval(&self, now: Stamp) -> Schedule {

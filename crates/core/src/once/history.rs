@@ -58,7 +58,8 @@ pub(crate) struct OnceDetails {
 
 impl PastRun {
     fn new(run: &Run, token: Token, outcome: RunOutcome) -> Self {
-        let scheduled = run.calendar.is_some().then_some(run.asked);
+        let is_scheduled = run.calendar.as_ref().is_some_and(|it| it.is_scheduled_time(run.asked));
+        let scheduled = is_scheduled.then_some(run.asked);
         let (begun, host) = (run.begun, run.host.clone());
         Self { token, scheduled, begun, host, outcome, is_extra: false }
     }

@@ -28,6 +28,11 @@ impl Calendar {
         self.next_ms.saturating_sub(self.at_ms)
     }
 
+    /// Returns `false` for the request time of a run that was given its schedule later.
+    pub(super) fn is_scheduled_time(&self, requested_ms: u64) -> bool {
+        requested_ms == self.at_ms || requested_ms.is_multiple_of(60_000)
+    }
+
     pub(super) fn is_overdue(&self, now_ms: u64) -> bool {
         now_ms > self.next_ms.saturating_add(LATE_MS_MAX.min(self.gap_ms() / 10))
     }

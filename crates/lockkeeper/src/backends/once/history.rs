@@ -26,7 +26,9 @@ pub(super) struct PastRun {
 
 impl PastRun {
     fn new(run: &Run, token: u64) -> Self {
-        let scheduled_ms = run.calendar.is_some().then_some(run.asked_ms);
+        let is_scheduled =
+            run.calendar.as_ref().is_some_and(|it| it.is_scheduled_time(run.asked_ms));
+        let scheduled_ms = is_scheduled.then_some(run.asked_ms);
         let (begun_ms, host) = (run.begun_ms, run.host.clone());
         Self { token, scheduled_ms, begun_ms, host, ..Self::default() }
     }

@@ -119,6 +119,19 @@ fn change_does_not_move_a_past_run_to_another_time() {
 }
 
 #[test]
+fn run_from_before_the_schedule_has_no_scheduled_time() {
+    for every_ms in [0, DAY_MS] {
+        let (nightly, mut stores) = (utc("0 3 * * *"), Stores::new());
+        let unscheduled = Call { every_ms, started_ms: time(0, 9) + 1_234, ..Call::default() };
+        assert_eq!([stores.call(unscheduled), stores.call(call(&nightly, 0, 10))], [Ran, Replayed]);
+        assert_eq!(stores.call(call(&nightly, 1, 3)), Ran);
+        let history = stores.state.once_history("job");
+        let scheduled: Vec<_> = history.iter().map(|run| run.scheduled).collect();
+        assert_eq!(scheduled, [None, Some(Stamp(time(1, 3)))]);
+    }
+}
+
+#[test]
 fn weekday_job_is_not_overdue_at_the_weekend() {
     let (weekdays, mut stores) = (utc("0 3 * * 1-5"), Stores::new());
     assert_eq!(stores.call(call(&weekdays, 4, 3)), Ran);

@@ -173,6 +173,9 @@ impl Stores {
         let at = |view: &native::Once| view.schedule.as_ref().map(|it| it.at_stamp_ms);
         assert_eq!(server, backend.as_ref().map(|it| (it.asked_stamp_ms, it.every_ms, at(it))));
         let history = backend.map(|view| view.history).unwrap_or_default();
+        let scheduled = self.state.once_history(KEY).into_iter().map(|run| run.scheduled);
+        let scheduled: Vec<_> = scheduled.map(|time| time.unwrap_or_default().0).collect();
+        assert_eq!(scheduled, history.iter().map(|it| it.scheduled_stamp_ms).collect::<Vec<_>>());
         let history: Vec<_> = history.iter().map(|it| (it.token, it.extra, it.failed)).collect();
         let past = |run: core::PastRun| {
             (run.token.0, run.is_extra, (run.outcome == core::RunOutcome::Failed(1)).then_some(1))
