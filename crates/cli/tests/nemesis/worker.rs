@@ -186,10 +186,12 @@ impl Worker {
             .connect_timeout(Duration::from_secs(3));
         let client = client.connect().await?;
         let id = self.client_id();
+        // After a pause, the grant may be observed later than the end of its session's lease.
+        let requested_at = clock::now();
         let keeper = client.lock(format!("keep/{}", id.0)).acquire().await?;
         let session = keeper.session().id;
         let session = SessionId(session.0);
-        emit(clock::now(), &Observation::Opened { client: id, session: Some(session) });
+        emit(requested_at, &Observation::Opened { client: id, session: Some(session) });
         let (leave, leaving) = watch::channel(false);
         let state = Session {
             worker: self,

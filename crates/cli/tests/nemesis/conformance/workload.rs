@@ -98,6 +98,8 @@ impl Workload {
         client.next().await.filter(|event| event.event == "ok")?;
         let id = ClientId(self.next_id());
         let keeper = json!({ "lock": format!("keep/{}", id.0), "mode": "x", "wait": false });
+        // After a pause, the grant may be observed later than the end of its session's lease.
+        let requested_at = clock::now();
         let mut keeper = client.then("acquire", keeper);
         let held = keeper.next().await?;
         let (is_over, acquisitions) = (Cell::new(false), Cell::new(0));
@@ -105,7 +107,7 @@ impl Workload {
             Session { workload: self, client, id, session: held.session, is_over, acquisitions };
         if held.event == "held" {
             let opened = Observation::Opened { client: id, session: Some(SessionId(held.session)) };
-            self.record(held.at, opened);
+            self.record(requested_at, opened);
             let tasks = join_all([(); CONCURRENCY].map(|()| session.work(rng.fork())));
             // Close some sessions early on purpose.
             let length = if rng.percent(30) { rng.millis(500, 8_000) } else { Duration::MAX };
