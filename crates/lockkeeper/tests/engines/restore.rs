@@ -1,10 +1,11 @@
-//! Follows the manual's restore procedures for etcd and Consul, and checks the fencing tokens.
+//! Follows the manual's restore procedure for each backend, and checks the fencing tokens.
 
 use std::process::Command;
 use std::time::Duration;
 
 use lockkeeper::{Begun, Client};
 use lockkeeper_test_support::wait::soon;
+use lockkeeper_test_support::zookeeper::ZooKeeper;
 use serde_json::json;
 
 use crate::consul_server::Consul;
@@ -85,4 +86,25 @@ async fn consul_tokens_increase_after_a_restore_only_in_the_same_cluster() {
     run(&mut new.cli(&["snapshot", "restore", &backup]));
     let token = last_token(&new.url(), 1).await;
     assert!(token < last, "{token} after {last}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn zookeeper_tokens_continue_from_the_backup_after_a_restore() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name).display().to_string();
+    // The last `dataDir` line takes precedence.
+    let start = |name: &str| ZooKeeper::start(&format!("dataDir={}", path(name)), "");
+    let old = start("data");
+    assert!(run_job(&old.url(), "before").await);
+    let backed_up = last_token(&old.url(), 1).await;
+    run(Command::new("cp").args(["-r", &path("data"), &path("backup")]));
+    assert!(run_job(&old.url(), "after").await);
+    let last = last_token(&old.url(), 20).await;
+    drop(old);
+
+    let new = start("backup");
+    let token = last_token(&new.url(), 1).await;
+    assert!(backed_up < token && token < last, "{token} after {backed_up} and {last}");
+    assert!(!run_job(&new.url(), "before").await, "the backup contains this record");
+    assert!(run_job(&new.url(), "after").await, "the backup lacks this record");
 }
