@@ -210,7 +210,7 @@ CORE_SEEDS ?= 200000
 core-hunt:
 	$(SIM) core --seeds $(CORE_SEEDS)
 
-NEMESIS := cargo test --package lockkeeper-cli --test nemesis --
+NEMESIS := $(CARGO_TEST) --test nemesis --
 
 ## Injects random faults into 3 real servers under load. Run after changing node, a front end or the
 ## client.
