@@ -92,8 +92,9 @@ async fn consul_tokens_increase_after_a_restore_only_in_the_same_cluster() {
 async fn zookeeper_tokens_continue_from_the_backup_after_a_restore() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).display().to_string();
+    let ttl_nodes = "-Dzookeeper.extendedTypesEnabled=true";
     // The last `dataDir` line takes precedence.
-    let start = |name: &str| ZooKeeper::start(&format!("dataDir={}", path(name)), "");
+    let start = |name: &str| ZooKeeper::start(&format!("dataDir={}", path(name)), ttl_nodes);
     let old = start("data");
     assert!(run_job(&old.url(), "before").await);
     let backed_up = last_token(&old.url(), 1).await;
