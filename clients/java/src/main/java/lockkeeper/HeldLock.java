@@ -2,6 +2,7 @@ package lockkeeper;
 
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicReference;
 
 /**
  * A held lock. It belongs to no thread, so any thread may release it. It stays held until it is
@@ -9,6 +10,9 @@ import java.util.concurrent.TimeUnit;
  */
 public final class HeldLock extends Lease implements AutoCloseable {
     private static final long CLOSE_TIMEOUT = TimeUnit.SECONDS.toNanos(2);
+
+    /** The response to the first release, which later calls share. */
+    private final AtomicReference<CompletableFuture<Response>> release = new AtomicReference<>();
 
     HeldLock(Hold hold) {
         super(hold);
@@ -54,9 +58,9 @@ public final class HeldLock extends Lease implements AutoCloseable {
 
     /**
      * Releases the lock and waits for the cluster's confirmation. The release continues in the
-     * background after an interrupt or a timeout.
+     * background after an interrupt or a timeout. A later call reports the same release's outcome.
      *
-     * @throws LockLostException if the lock was no longer held
+     * @throws LockLostException if the lock was lost before the release
      * @throws UnknownOutcomeException if no server responded within the connect timeout
      */
     public void release() throws InterruptedException {
@@ -79,6 +83,9 @@ public final class HeldLock extends Lease implements AutoCloseable {
 
     private CompletableFuture<Response> startRelease() {
         CompletableFuture<Response> response = new CompletableFuture<>();
+        if (!release.compareAndSet(null, response)) {
+            return release.get();
+        }
         LossReason loss = hold.session.release(hold, response::complete);
         if (loss != null) {
             response.complete(Failure.lost(loss));

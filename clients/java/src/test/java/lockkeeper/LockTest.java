@@ -112,6 +112,7 @@ class LockTest extends ServerFixture {
         for (HeldLock handle : rest) {
             assertEquals(LossReason.FORCED, handle.lost().get());
             assertThrows(LockLostException.class, handle::release);
+            assertThrows(LockLostException.class, handle::release, "a repeated release");
         }
     }
 
@@ -185,6 +186,18 @@ class LockTest extends ServerFixture {
         }
         CompletableFuture.allOf(cycles.toArray(new CompletableFuture<?>[0])).get();
         assertTrue(other.lock(name + "/8999").tryAcquire().isPresent());
+    }
+
+    @Test
+    void aRepeatedReleaseSucceedsAndLeavesTheNextHolderAlone() throws Exception {
+        HeldLock first = client.lock(name).acquire();
+        first.release();
+        try (HeldLock next = client.lock(name).acquire()) {
+            first.release();
+            first.releaseAsync().get();
+            next.check();
+            assertTrue(other.lock(name).tryAcquire().isEmpty());
+        }
     }
 
     @Test
