@@ -245,8 +245,11 @@ fn invalid_field(parser: &CronParser, expression: &str) -> Option<String> {
     expression.split(' ').zip(kinds).enumerate().find_map(|(index, (field, (name, range)))| {
         let mut alone = ["*"; 5];
         alone[index] = field;
-        let error = parser.parse(&alone.join(" ")).err()?;
-        Some(format!("the {name} field ({range}) is {field:?}: {error}"))
+        parser.parse(&alone.join(" ")).err()?;
+        Some(format!(
+            "the {name} field ({range}) is {field:?}: use *, values in that range, ascending \
+             ranges such as 1-5, or steps such as */2 and 1-5/2"
+        ))
     })
 }
 

@@ -46,7 +46,10 @@ fn invalid_schedules_are_rejected_with_their_cause() {
         ("60 3 * * *", "the minute field (0-59) is \"60\""),
         ("0 3 * * 8", "the day of week field (0-7) is \"8\""),
         ("*/0 3 * * *", "the minute field"),
-        ("0 22-2 * * *", "the hour field"),
+        (
+            "0 22-2 * * *",
+            "the hour field (0-23) is \"22-2\": use *, values in that range, ascending",
+        ),
         ("0 3 L * *", "'L'"),
         ("0 3 ? * 1", "'?'"),
         ("0 3 * * 1#2", "'#'"),
