@@ -132,13 +132,22 @@ fn other_zone_is_rejected_unless_equivalent_or_changed() {
 fn calls_that_suggest_a_wrong_crontab_warn_even_when_quiet() {
     let mut site = Site::new("0 3 * * *");
     site.call("08 02:00", &[], "")
-        .assert(0, &["for the scheduled time 2036-01-07 03:00:00, not yet"]);
+        .assert(0, &["for the scheduled time 2036-01-07 03:00 CET, not yet"]);
     site.run("08 03:00", &["once", "job", "-q", "--", "true"]).assert(0, &["has no --schedule"]);
     site.succeed(&["08 03:00"]);
     site.schedule = "0 5 * * *";
-    let changed = ["is now '0 5 * * *'", "next run is at 2036-01-09 05:00:00"];
+    let changed = ["is now '0 5 * * *'", "next run is at 2036-01-09 05:00 CET"];
     site.call("08 12:00", &["--change-schedule"], "").assert(0, &changed);
     assert_eq!(site.runs(), "07T02:00, 08T02:00");
+}
+
+#[test]
+fn warnings_show_times_in_the_zone_of_the_schedule() {
+    let site = Site::new("0 3 * * *");
+    let tokyo = ["--tz", "Asia/Tokyo"];
+    let times = "time 2036-01-07 03:00 JST, not yet for 2036-01-08 03:00 JST";
+    site.call("07 18:00", &tokyo, "").assert(0, &[times]);
+    site.call("07 18:30", &tokyo, "").assert(0, &["after its scheduled time 2036-01-07 03:00 JST"]);
 }
 
 #[test]

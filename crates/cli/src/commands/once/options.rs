@@ -111,8 +111,8 @@ impl OnceOptions {
         Some(format!(
             "this run is for the scheduled time {}, not yet for {}; check that the scheduler uses \
              this schedule and the zone {}",
-            text::time(at),
-            text::time(next),
+            text::scheduled_time(at, schedule.zone()),
+            text::scheduled_time(next, schedule.zone()),
             Printable(schedule.zone())
         ))
     }

@@ -4,6 +4,7 @@ use std::io::{self, Write};
 use std::time::{Duration, SystemTime};
 
 use lockkeeper::views::{Once, Output};
+use lockkeeper_api::text::timestamp;
 use serde_json::json;
 
 use super::options::{LATE, OnceOptions};
@@ -29,7 +30,7 @@ pub(super) fn replay(
             "the schedule is now '{}' ({}); nothing ran, and the next run is at {}",
             Printable(&stored.expression),
             Printable(&stored.zone),
-            local_time(stored.next_stamp_ms)
+            text::scheduled_time(timestamp(stored.next_stamp_ms).into(), &stored.zone)
         )),
         (Some(stored), None) if plan.every.is_none() => progress.warn(&format!(
             "not run: the key has the schedule '{}', but this call has no --schedule",
@@ -77,7 +78,7 @@ fn late_warning(plan: &OnceOptions, at: SystemTime) -> String {
         "not run: this call started {} after its scheduled time {}, which has already run; use \
          --force for an extra run, or check that the scheduler uses this schedule and the zone {}",
         text::duration(Duration::from_secs(late.as_secs() / 60 * 60)),
-        text::time(at),
+        text::scheduled_time(at, zone),
         Printable(zone)
     )
 }
