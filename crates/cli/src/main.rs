@@ -152,7 +152,7 @@ fn man_pages(directory: &Path) -> Result<u8, Failure> {
 /// Returns the exit code.
 fn report_parse_error(mut error: clap::Error) -> ExitCode {
     let holds = ["lock", "try", "sem", "rw", "once"];
-    let command = env::args().find(|word| holds.contains(&word.as_str()));
+    let command = arguments().find(|word| holds.contains(&word.as_str()));
     if command.is_some() {
         // clap suggests passing the value after `--`, but here `--` introduces the command to run.
         error.remove(ContextKind::Suggested);
@@ -170,6 +170,10 @@ fn report_parse_error(mut error: clap::Error) -> ExitCode {
                 "`try` does not wait. To wait for the lock, use `lock --wait`. [{code}]"
             ));
         }
+        ErrorKind::UnknownArgument if has_unquoted_schedule() => eprint(&format!(
+            "Put the schedule in quotes: --schedule '0 3 * * *'. [{}]",
+            Reason::Usage.code()
+        )),
         // Users may omit `--`, because `flock` and `env` do not require it.
         ErrorKind::UnknownArgument if command.is_some() => eprint(&format!(
             "Put the command to run after two dashes: lockkeeper {} NAME -- CMD. [{}]",
@@ -179,6 +183,21 @@ fn report_parse_error(mut error: clap::Error) -> ExitCode {
         _ => eprint(&format!("[{}]", Reason::Usage.code())),
     }
     ExitCode::from(Reason::Usage.exit_code())
+}
+
+/// Returns whether the value of `--schedule` is a single field, because the shell has split it.
+fn has_unquoted_schedule() -> bool {
+    let words: Vec<_> = arguments().take_while(|word| word != "--").collect();
+    let value = words.windows(2).find_map(|pair| match &*pair[0] {
+        "--schedule" => Some(&*pair[1]),
+        word => word.strip_prefix("--schedule="),
+    });
+    value.is_some_and(|value| !value.starts_with('@') && !value.contains(char::is_whitespace))
+}
+
+/// Returns the command-line arguments. Unlike [`env::args`], it does not panic on invalid UTF-8.
+fn arguments() -> impl Iterator<Item = String> {
+    env::args_os().map(|word| word.to_string_lossy().into_owned())
 }
 
 /// Prints a line to stderr. Write errors are ignored because they cannot be reported.

@@ -1,6 +1,8 @@
 //! Tests the error messages for invalid command lines.
 
 use std::env;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use crate::home::{Finished, Home, LOCKKEEPER, wait_for};
@@ -17,6 +19,10 @@ fn invalid_command_line_reports_the_specific_error() {
         (&["lock", "x", "--ttl", "30"], &["a duration needs a unit: did you mean 30s?"]),
         (&["lock", "x", "--wait", "5"], &["did you mean 5s?"]),
         (&["lock", "x", "ls"], &["two dashes: lockkeeper lock NAME -- CMD"]),
+        (&["once", "x", "--schedule", "0", "3", "*", "*", "*", "--", "ls"], &["in quotes"]),
+        (&["once", "x", "--schedule=0", "3", "*", "*", "*", "--", "ls"], &["in quotes"]),
+        (&["once", "x", "--schedule", "0 3 * * *", "ls"], &["two dashes"]),
+        (&["once", "x", "--schedule", "@daily", "ls"], &["two dashes"]),
         (&["lock", "x", "-n", "-w", "1s"], &["cannot be used with"]),
         (&["try", "x", "--wait", "1s"], &["use `lock --wait`"]),
         (&["lock", "x", "--signal", "LOUD"], &["one of HUP, INT"]),
@@ -33,6 +39,15 @@ fn invalid_command_line_reports_the_specific_error() {
         assert!(finished.stderr.contains("[LK-USAGE]"), "{finished:?}");
     }
     run(&[]).assert(64, &["Usage: lockkeeper"]);
+}
+
+#[test]
+fn argument_that_is_not_utf_8_is_a_usage_error() {
+    let home = Home::new();
+    for command in ["who", "lock", "once"] {
+        let mut command = home.command(&[command]);
+        Finished::run(command.arg(OsStr::from_bytes(b"caf\xe9"))).assert(64, &["UTF-8"]);
+    }
 }
 
 #[test]
