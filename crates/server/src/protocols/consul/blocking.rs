@@ -146,6 +146,8 @@ impl Call<'_> {
     /// or the request's `wait` has passed. `need` is checked for as long as the query waits.
     pub(super) async fn read(&self, subject: &Subject, need: Need<'_>) -> Result<Read> {
         let (seen, until) = self.blocking_parameters()?;
+        // A repeated query has already finished its wait.
+        let seen = if self.is_repeated() { 0 } else { seen };
         let (node, is_stale) = (&self.consul.node, self.is_stale()?);
         #[cfg(feature = "mutations")]
         let is_stale = is_stale || mutated(Mutation::ReadKeysLocally);

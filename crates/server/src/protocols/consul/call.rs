@@ -4,23 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::response::Response;
 use bytes::Bytes;
-use futures_util::stream::iter;
-use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
+use hyper::header::AUTHORIZATION;
 use hyper::{HeaderMap, StatusCode};
 use lockkeeper_core::{Command, ConsulCommand, FeatureLevel, Limit, Refusal, Reply, StateMachine};
 use lockkeeper_node::{ClientConnection, Unavailable};
 use lockkeeper_tls::Token;
+use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
-use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::Consul;
 use super::error::{Error, Result};
-use super::{Consul, json};
+use super::response::Reservation;
 use crate::auth::{Caller, Need};
 use crate::http::messages::{Messages, ReadError, Whole};
-use crate::http::metered_body;
 use crate::net::call_memory::{CallMemory, Charge};
 use crate::net::limits::FRAME_TIMEOUT;
 
@@ -49,12 +47,14 @@ pub(super) struct Call<'a> {
     pub(super) consul: &'a Consul,
     pub(super) caller: Caller,
     query: String,
+    pub(super) reservation: Mutex<Reservation>,
 }
 
 impl<'a> Call<'a> {
     pub(super) fn new(peer: &'a Peer, query: Option<&str>) -> Self {
         let query = query.unwrap_or_default().to_owned();
-        Self { peer, consul: &peer.consul, caller: peer.caller.fork(), query }
+        let reservation = Mutex::default();
+        Self { peer, consul: &peer.consul, caller: peer.caller.fork(), query, reservation }
     }
 
     /// Returns the first value of a query parameter. It is empty if the parameter has no value.
@@ -69,7 +69,7 @@ impl<'a> Call<'a> {
     pub(super) fn without_blocking(&self) -> Self {
         let is_kept = |pair: &&str| pair.contains("stale") || pair.starts_with("consistent");
         let query = self.query.split('&').filter(is_kept).collect::<Vec<_>>().join("&");
-        Self { query, caller: self.caller.fork(), ..*self }
+        Self { query, caller: self.caller.fork(), reservation: Mutex::default(), ..*self }
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
@@ -241,37 +241,4 @@ impl<'a> Call<'a> {
         let permit = Arc::clone(&self.consul.converting).acquire_owned().await;
         Ok(self.consul.node.run_blocking(move || (work(), drop(permit)).0).await?)
     }
-
-    /// Builds a response of at most `bytes` bytes, once there is memory for it. `encode` is told
-    /// whether the client asked for indented JSON.
-    pub(super) async fn respond_with(
-        &self,
-        bytes: usize,
-        encode: impl FnOnce(bool) -> Vec<u8> + Send + 'static,
-    ) -> Result<Response> {
-        let (charge, is_pretty) = (self.peer.memory.reserve(bytes).await, self.has("pretty"));
-        let encoded = move || {
-            let mut body = encode(is_pretty);
-            body.shrink_to_fit();
-            charge.attach(body)
-        };
-        let body = self.convert(bytes <= SHORT_BYTES, encoded).await?;
-        let length = body.len();
-        let mut response = Response::new(match length <= SHORT_BYTES {
-            true => Body::from(body),
-            false => metered_body(iter([body]), self.peer.memory.clone()),
-        });
-        response.headers_mut().insert(CONTENT_LENGTH, length.into());
-        Ok(with_json_type(response))
-    }
-
-    /// Builds a JSON response that is too small to count toward the memory limit.
-    pub(super) fn respond(&self, value: &impl Serialize) -> Response {
-        with_json_type(Response::new(json::encode(value, self.has("pretty")).into()))
-    }
-}
-
-fn with_json_type(mut response: Response) -> Response {
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response
 }

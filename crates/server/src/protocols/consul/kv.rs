@@ -44,7 +44,7 @@ pub(super) async fn get(call: &Call<'_>, key: &str) -> Result<Response> {
         true => entry.value.to_vec(),
         false => json::encode(&[Entry::new(&key, &entry)], is_pretty),
     };
-    let mut response = call.respond_with(bytes, encode).await?;
+    let mut response = call.try_respond(bytes, encode).await?;
     if is_raw {
         // A browser must not interpret a client's value.
         let headers = [(CONTENT_TYPE, "text/plain"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
@@ -116,7 +116,7 @@ async fn list(call: &Call<'_>, prefix: Arc<str>) -> Result<Response> {
         _ => {
             // Folding and filtering scan many keys even for a short response.
             let bytes = if is_short { bytes } else { bytes.max(super::call::SHORT_BYTES + 1) };
-            call.respond_with(bytes, move |is_pretty| listing.encode(is_pretty)).await?
+            call.try_respond(bytes, move |is_pretty| listing.encode(is_pretty)).await?
         }
     };
     Ok(call.describe(&read, response))

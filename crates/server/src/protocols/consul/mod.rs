@@ -19,6 +19,7 @@ mod error;
 pub(crate) mod fuzzing;
 mod json;
 mod kv;
+mod response;
 mod routes;
 mod session;
 mod settings;

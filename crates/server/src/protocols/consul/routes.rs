@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
-use hyper::header::{ALLOW, HeaderValue};
+use hyper::header::{ALLOW, HeaderValue, LOCATION};
 use hyper::{HeaderMap, Method, Request, StatusCode};
 use percent_encoding::percent_decode_str;
 
@@ -83,7 +83,7 @@ pub(super) async fn respond(peer: &Peer, request: Request<Incoming>) -> Response
         Some((argument, methods, route))
     };
     let Some((argument, methods, route)) = ROUTES.iter().find_map(matches) else {
-        return unknown(path).into_response();
+        return redirect(path, head.uri.query()).unwrap_or_else(|| unknown(path).into_response());
     };
     if !methods.split(',').any(|method| method == head.method) {
         let mut response = match head.method {
@@ -102,7 +102,9 @@ pub(super) async fn respond(peer: &Peer, request: Request<Incoming>) -> Response
         check_scope(&call, &head.headers)?;
         call.identify(&head.headers).await?;
         match route {
-            Route::Kv if head.method == Method::GET => kv::get(&call, argument).await,
+            Route::Kv if head.method == Method::GET => {
+                call.repeat_for_memory(|| kv::get(&call, argument)).await
+            }
             Route::Kv if head.method == Method::PUT => kv::put(&call, argument, body).await,
             Route::Kv => kv::delete(&call, argument).await,
             Route::Txn => txn::put(&call, body).await,
@@ -110,8 +112,10 @@ pub(super) async fn respond(peer: &Peer, request: Request<Incoming>) -> Response
             Route::DestroySession => session::destroy(&call, argument).await,
             Route::RenewSession => session::renew(&call, argument).await,
             Route::Session => session::info(&call, argument).await,
-            Route::Sessions => session::list(&call, None).await,
-            Route::SessionsOfNode => session::list(&call, Some(argument)).await,
+            Route::Sessions => call.repeat_for_memory(|| session::list(&call, None)).await,
+            Route::SessionsOfNode => {
+                call.repeat_for_memory(|| session::list(&call, Some(argument))).await
+            }
             Route::Cluster(page) => cluster::get(&call, page, argument).await,
         }
     };
@@ -132,6 +136,15 @@ pub(super) fn decode_path(path: &str) -> Result<Cow<'_, str>> {
         Ok(path) => Ok(path),
         Err(_) => Err(Error::bad_request("the path is not valid UTF-8")),
     }
+}
+
+/// Redirects a path that lacks only its final slash, as Consul does. Clients would interpret status
+/// 404 for `kv?recurse` as an empty store.
+fn redirect(path: &str, query: Option<&str>) -> Option<Response> {
+    let (start, ..) = ROUTES.iter().find(|(start, ..)| start.strip_suffix('/') == Some(path))?;
+    let query = query.map(|query| format!("?{query}")).unwrap_or_default();
+    let location = HeaderValue::try_from(format!("/v1/{start}{query}")).ok()?;
+    Some((StatusCode::MOVED_PERMANENTLY, [(LOCATION, location)]).into_response())
 }
 
 fn unknown(path: &str) -> Error {

@@ -243,5 +243,5 @@ pub(super) async fn list(call: &Call<'_>, node: Option<&str>) -> Result<Response
     let encode = move |is_pretty| {
         json::encode(&List(|| sessions.iter().map(|session| Session::new(session))), is_pretty)
     };
-    Ok(call.describe(&read, call.respond_with(bytes, encode).await?))
+    Ok(call.describe(&read, call.try_respond(bytes, encode).await?))
 }

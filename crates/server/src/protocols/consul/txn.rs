@@ -1,13 +1,16 @@
 //! `/v1/txn`: transactions of key operations.
 
+use std::sync::Arc;
+
 use axum::body::Body;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 use lockkeeper_core::{
     CONSUL_KEY_BYTES_MAX, CONSUL_OPS_MAX, CONSUL_TREE_KEYS_MAX, CONSUL_VALUE_BYTES_MAX,
-    ConsulCommand, ConsulError, ConsulOp, ConsulResult, ConsulVerb, ITEMS_PER_SESSION_MAX, Reply,
+    ConsulCommand, ConsulEntry, ConsulError, ConsulOp, ConsulResult, ConsulVerb,
+    ITEMS_PER_SESSION_MAX, Reply,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -126,47 +129,77 @@ pub(super) async fn put(call: &Call<'_>, body: Body) -> Result<Response> {
     if !errors.is_empty() {
         return rolled_back(call, errors).await;
     }
-    let read = match ops.iter().all(|op| op.verb.is_read()) {
-        true => Some(call.without_blocking().read(&Subject::Sessions, Need::AnyRight).await?),
-        false => None,
+    if ops.iter().all(|op| op.verb.is_read()) {
+        return call.repeat_for_memory(|| read(call, &ops, &sent)).await;
+    }
+    admit(call, &ops).await?;
+    let entries = match execute(call, ops.clone()).await? {
+        Ok(entries) => entries,
+        Err(errors) => return rolled_back(call, describe_all(&ops, &sent, errors)).await,
     };
+    let (bytes, encode) = committed(entries);
+    let gets = [ConsulVerb::Get, ConsulVerb::GetOrEmpty, ConsulVerb::GetTree];
+    if !ops.iter().any(|op| gets.contains(&op.verb)) {
+        return call.respond_with(bytes, encode).await;
+    }
+    // The values must not be kept during a wait, and a write cannot be repeated.
+    let what = "the transaction was applied, but the server has no memory for its results";
+    call.try_respond(bytes, encode).await.map_err(|_| Error::internal(what))
+}
+
+async fn admit(call: &Call<'_>, ops: &[ConsulOp<'_>]) -> Result<()> {
     for (right, name) in ops.iter().map(ConsulOp::requirement) {
         call.admit(Need::On(right, name)).await?;
     }
-    let result = match &read {
-        Some(read) => read.store.read(&ops),
-        None => execute(call, ops.clone()).await?,
-    };
-    let response = match result {
+    Ok(())
+}
+
+/// Responds to a transaction that only reads.
+async fn read(call: &Call<'_>, ops: &[ConsulOp<'_>], sent: &[Operation]) -> Result<Response> {
+    let read = call.without_blocking().read(&Subject::Sessions, Need::AnyRight).await?;
+    admit(call, ops).await?;
+    let response = match read.store.read(ops) {
         Ok(entries) => {
-            let bytes = entries.iter().map(|(key, entry)| Entry::size_bytes(key, entry));
-            let bytes = bytes.sum::<usize>() + 64;
-            let encode = move |is_pretty| {
-                let results =
-                    || entries.iter().map(|(key, it)| KvResult { kv: Entry::new(key, it) });
-                json::encode(&Committed { results: List(results), errors: () }, is_pretty)
-            };
-            call.respond_with(bytes, encode).await?
+            let (bytes, encode) = committed(entries);
+            call.try_respond(bytes, encode).await?
         }
         Err(errors) => {
-            let what = |(at, error): (usize, _)| (at, describe(&ops[at], &sent[at].session, error));
-            rolled_back(call, errors.into_iter().map(what).collect()).await?
+            let (bytes, encode) = failed(describe_all(ops, sent, errors));
+            (StatusCode::CONFLICT, call.try_respond(bytes, encode).await?).into_response()
         }
     };
-    Ok(match &read {
-        Some(read) => call.describe(read, response),
-        None => response,
+    Ok(call.describe(&read, response))
+}
+
+/// Returns the maximum size of the response to a committed transaction, and its encoder.
+fn committed(entries: Vec<(Arc<str>, ConsulEntry)>) -> (usize, impl FnOnce(bool) -> Vec<u8>) {
+    let bytes = entries.iter().map(|(key, entry)| Entry::size_bytes(key, entry)).sum::<usize>();
+    (bytes + 64, move |is_pretty| {
+        let results = || entries.iter().map(|(key, it)| KvResult { kv: Entry::new(key, it) });
+        json::encode(&Committed { results: List(results), errors: () }, is_pretty)
     })
 }
 
-async fn rolled_back(call: &Call<'_>, errors: Vec<(usize, String)>) -> Result<Response> {
+/// Like [`committed`], for a transaction whose operations at the given positions failed.
+fn failed(errors: Vec<(usize, String)>) -> (usize, impl FnOnce(bool) -> Vec<u8>) {
     let bytes = errors.iter().map(|(_, what)| 2 * what.len() + 100).sum();
     let errors: Vec<_> =
         errors.into_iter().map(|(at, what)| json!({ "OpIndex": at, "What": what })).collect();
     let body = json!({ "Results": null, "Errors": errors });
-    let mut response = call.respond_with(bytes, move |pretty| json::encode(&body, pretty)).await?;
-    *response.status_mut() = StatusCode::CONFLICT;
-    Ok(response)
+    (bytes, move |is_pretty| json::encode(&body, is_pretty))
+}
+
+async fn rolled_back(call: &Call<'_>, errors: Vec<(usize, String)>) -> Result<Response> {
+    let (bytes, encode) = failed(errors);
+    Ok((StatusCode::CONFLICT, call.respond_with(bytes, encode).await?).into_response())
+}
+
+fn describe_all(
+    ops: &[ConsulOp<'_>],
+    sent: &[Operation],
+    errors: Vec<(usize, ConsulError)>,
+) -> Vec<(usize, String)> {
+    errors.into_iter().map(|(at, it)| (at, describe(&ops[at], &sent[at].session, it))).collect()
 }
 
 /// Returns Consul's message for a failed operation. Clients match on these texts.

@@ -60,6 +60,13 @@ fn rejected_request_has_the_expected_status_and_changes_nothing() {
 }
 
 #[test]
+fn path_without_its_final_slash_is_redirected() {
+    let (_server, mut client) = start();
+    let response = client.get("kv?recurse");
+    assert_eq!((response.status, &*response.headers["location"]), (301, "/v1/kv/?recurse"));
+}
+
+#[test]
 fn namespace_and_partition_headers_are_rejected() {
     let (_server, mut client) = start();
     for header in ["Namespace", "Partition"] {

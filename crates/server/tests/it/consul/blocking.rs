@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::{connect, start};
+use super::{connect, connect_when_ready, enable, start};
+use crate::harness::{Running, eventually};
 
 #[test]
 fn every_kind_of_change_wakes_the_queries_that_cover_it() {
@@ -58,4 +59,28 @@ fn stopping_server_ends_its_queries_with_a_status_that_clients_retry() {
     assert!(other.put("kv/b", ""));
     drop(server);
     assert_eq!(client.receive().status, 500);
+}
+
+/// A query that kept its result during the wait would keep an old version of the store in memory.
+#[test]
+fn query_that_waits_for_memory_reads_again() {
+    let server = Running::start_with(|config| {
+        enable(config);
+        config.client_bytes_max = 16 << 20;
+    });
+    let mut client = connect_when_ready(&server);
+    assert!((0..20).all(|n| client.put(&format!("kv/a/{n}"), &"x".repeat(500_000))));
+    let mut round = 0;
+    // A round fails if the stalled client is evicted before the write.
+    eventually("a waiting query returns a later write", || {
+        let (mut stalled, mut waiter) = (connect(&server), connect(&server));
+        stalled.send("GET", "kv/a/?recurse", "");
+        eventually("the response has begun", || stalled.has_response());
+        waiter.send("GET", "kv/a/?recurse&index=1", "");
+        client.get("kv/other");
+        round += 1;
+        assert!(client.put(&format!("kv/a/round-{round}"), ""));
+        drop(stalled);
+        waiter.receive().text.contains(&format!("a/round-{round}"))
+    });
 }
