@@ -29,6 +29,7 @@ pub(crate) fn workload() -> Workload {
         phase!(many_sessions),
         phase!(many_blocking_queries),
         phase!(expensive_reads),
+        phase!(rejected_deletions),
     ];
     Workload { name: "consul", fill: phase!(fill), phases, verify: phase!(verify) }
 }
@@ -177,6 +178,20 @@ async fn expensive_reads(load: &Load) -> Result<()> {
             client.call("PUT", "txn", large.to_string()).await
         };
         allow_disconnect(reads.await)
+    });
+    try_join_all(clients).await.map(drop)
+}
+
+/// Each transaction deletes over 5,000 keys before it is rolled back.
+async fn rejected_deletions(load: &Load) -> Result<()> {
+    let op = |verb, key: String| json!({ "KV": { "Verb": verb, "Key": key } });
+    let deletions = (2..7).map(|digit| op("delete-tree", format!("stored/{digit}")));
+    let ops: Value = deletions.chain([op("get", "missing".to_owned())]).collect();
+    let clients = (0..load.between(400, 500)).map(async |_| {
+        let mut client = Client::connect(&load.target.consul).await?;
+        let error = client.call("PUT", "txn", ops.to_string()).await.err();
+        let error = error.context("the transaction was not rejected")?;
+        if error.to_string().contains("409 Conflict") { Ok(()) } else { Err(error) }
     });
     try_join_all(clients).await.map(drop)
 }

@@ -482,6 +482,14 @@ impl<'a> Command<'a> {
         }
     }
 
+    /// Returns whether this command reads or deletes Consul keys by prefix. It can then visit
+    /// thousands of keys, even if it is rejected.
+    #[must_use]
+    pub fn scans_consul_prefix(&self) -> bool {
+        matches!(self, Self::Consul(crate::ConsulCommand::Transaction(ops))
+            if ops.iter().any(|op| op.verb.is_tree()))
+    }
+
     /// Returns the revocation that this command performs, if any, and the operator's reason.
     #[must_use]
     pub fn revocation(&self) -> Option<(Revocation<'a>, &'a str)> {

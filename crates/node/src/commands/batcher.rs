@@ -13,6 +13,7 @@
 //! - A command that ends a session with thousands of items gets a dedicated batch. Only one such
 //!   batch is in flight at a time, and it alternates with ordinary batches.
 //! - A batch creates only a few quotas, because each new quota requires counting a subtree.
+//! - A batch contains at most one Consul transaction that reads or deletes keys by prefix.
 //!
 //! # Guarantees
 //!

@@ -55,7 +55,7 @@ pub(super) const SESSION_END_ITEMS_MAX: usize = 1_000;
 /// The maximum number of subtrees whose znodes one batch may count in order to create quotas. If a
 /// single command exceeds the limit, no other command in its batch may count a subtree. Counting
 /// 200,000 znodes takes 7 ms, so hundreds of these commands in one batch would block the node's
-/// thread for seconds.
+/// thread for seconds. A Consul transaction with a prefix operation uses the whole limit.
 pub(super) const COUNTS_MAX: usize = 4;
 
 /// The maximum buffer capacity that a free slot retains for reuse.
@@ -107,7 +107,7 @@ struct Queued {
     id: u64,
     bytes: usize,
     ends: Option<SessionId>,
-    /// The number of subtrees that must be counted for the quotas that this command creates.
+    /// This command's share of [`COUNTS_MAX`].
     counts: usize,
     since: Monotonic,
 }
@@ -115,7 +115,7 @@ struct Queued {
 pub(super) struct Batch {
     pub commands: Vec<u8>,
     pub waiters: Waiters,
-    /// The number of subtrees that must be counted for the quotas that this batch creates.
+    /// The part of [`COUNTS_MAX`] that this batch uses.
     counts: usize,
     ends_session: bool,
     pub since: Monotonic,
@@ -264,7 +264,8 @@ impl FairQueue {
             Command::EndSession { session, .. } => Some(*session),
             _ => None,
         };
-        let counts = command.counts_subtrees();
+        let counts =
+            if command.scans_consul_prefix() { COUNTS_MAX } else { command.counts_subtrees() };
         sink_queue.queue.push_back(Queued { id, bytes, ends, counts, since });
         self.waiting += 1;
         match ends {

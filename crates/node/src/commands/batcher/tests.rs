@@ -2,8 +2,8 @@ use super::super::fair_queue::{COUNTS_MAX, SESSION_END_ITEMS_MAX, SESSION_ENDS_M
 use super::*;
 use crate::WatchId;
 use lockkeeper_core::{
-    EndReason, Event, NodeKind, Number, OwnerRef, Reply, Request, Secret, SessionId, Stamp,
-    StateMachine, TreeOp,
+    ConsulCommand, ConsulOp, ConsulVerb, EndReason, Event, NodeKind, Number, OwnerRef, Reply,
+    Request, Secret, SessionId, Stamp, StateMachine, TreeOp,
 };
 
 struct NullSink;
@@ -297,6 +297,18 @@ fn quota_commands_are_spread_over_batches() {
     assert_eq!(take(&batcher, 1), [8]);
     assert_eq!(take(&batcher, 1), [100, 101]);
     assert_eq!(batcher.queued_bytes(), 0);
+}
+
+#[test]
+fn consul_prefix_operations_are_spread_over_batches() {
+    let batcher = Batcher::new(1, 1, 1 << 20);
+    let verbs = [ConsulVerb::DeleteTree, ConsulVerb::GetTree, ConsulVerb::DeleteTree];
+    for (id, verb) in (0..).zip(verbs.into_iter().chain([ConsulVerb::Delete; 2])) {
+        let ops = [ConsulVerb::Set, verb].map(|verb| ConsulOp { verb, ..ConsulOp::default() });
+        let command = Command::Consul(ConsulCommand::Transaction(ops.into()));
+        batcher.push(&command, id, &sinks::<1>()[0], Monotonic(0), false).unwrap();
+    }
+    assert_eq!([(); 3].map(|()| take(&batcher, 1)), [vec![0, 3, 4], vec![1], vec![2]]);
 }
 
 #[test]
