@@ -4,6 +4,7 @@
 //! responses that its client has not read.
 //!
 //! - Calls together use at most 7/8 of the limit, which leaves capacity for the other protocols.
+//!   Only the minimum that each connection may always use can exceed this.
 //! - A connection may use no more than what remains, so the largest connection is rejected first.
 //! - [Urgent](Urgency) calls have a further share of their own, so that a client can keep and
 //!   release its locks when other calls have used up the memory.
@@ -267,6 +268,7 @@ impl CallAccount {
                     self.update(ledger, |usage| change(&mut usage.urgent));
                 }
                 self.update(ledger, |usage| change(&mut usage.ordinary));
+                self.memory().set_call_bytes(ledger.total.ordinary);
             }
             Kind::Large => self.update(ledger, |usage| change(&mut usage.large)),
             Kind::Oversized => return change(&mut ledger.oversized),
@@ -615,6 +617,17 @@ mod tests {
         assert_eq!(open(Urgency::Urgent).len(), URGENT_BYTES_MAX / CALL_BYTES);
         memory.take(64 * MIB);
         assert_eq!(open(Urgency::Urgent).len(), URGENT_FREE_BYTES / CALL_BYTES);
+    }
+
+    #[test]
+    fn minimum_shares_of_many_connections_leave_capacity_for_other_protocols() {
+        let memory = Arc::new(ClientMemory::new(MIB));
+        let calls: Vec<_> = (0..2 * MIB / CALL_BYTES).map(|_| call(&memory)).collect();
+        assert_eq!((memory.bytes(), memory.share()), (2 * MIB, MIB / 16));
+        let request = memory.reserve(MIB / 16, false).unwrap();
+        assert!(!memory.has_capacity());
+        drop((calls, request));
+        assert_eq!((memory.bytes(), memory.share()), (0, MIB));
     }
 
     #[test]

@@ -26,6 +26,9 @@ pub(crate) struct ClientMemory {
     long_bytes: AtomicUsize,
     /// The part of the memory in use that belongs to pending native queries, in bytes.
     query_bytes: AtomicUsize,
+    /// The part of the memory in use that calls hold beyond 15/16 of the limit, in bytes. Each
+    /// connection's guaranteed minimum can cause this. Other protocols do not wait for it.
+    excess_bytes: AtomicUsize,
     bytes_max: usize,
     /// Notified when memory becomes available for responses.
     freed: Notify,
@@ -71,6 +74,7 @@ impl ClientMemory {
             bytes: AtomicUsize::new(0),
             long_bytes: AtomicUsize::new(0),
             query_bytes: AtomicUsize::new(0),
+            excess_bytes: AtomicUsize::new(0),
             bytes_max,
             freed: Notify::new(),
             freed_for_requests: Notify::new(),
@@ -84,8 +88,18 @@ impl ClientMemory {
 
     /// Returns the current per-connection memory limit, in bytes.
     pub(crate) fn share(&self) -> usize {
-        let left = self.bytes_max.saturating_sub(self.bytes.load(Ordering::Relaxed));
-        left.clamp(CONNECTION_BYTES_FREE, OUTPUT_BYTES_MAX)
+        self.left().clamp(CONNECTION_BYTES_FREE, OUTPUT_BYTES_MAX)
+    }
+
+    /// Returns the memory that is available to protocols that do not use calls.
+    fn left(&self) -> usize {
+        let excess = self.excess_bytes.load(Ordering::Relaxed);
+        self.bytes_max.saturating_add(excess).saturating_sub(self.bytes())
+    }
+
+    /// Records how much of the memory in use belongs to calls, apart from their large responses.
+    pub(super) fn set_call_bytes(&self, bytes: usize) {
+        self.excess_bytes.store(bytes.saturating_sub(self.bytes_max / 16 * 15), Ordering::Relaxed);
     }
 
     /// Records that a connection's memory usage changed from `before` bytes to `after` bytes.
@@ -116,7 +130,7 @@ impl ClientMemory {
 
     /// Whether memory usage is below the limit.
     pub(crate) fn has_capacity(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) < self.bytes_max
+        self.left() > 0
     }
 
     /// Reserves memory for a request, or returns `None` if not enough is available. Long requests
