@@ -266,7 +266,7 @@ impl ServerConfig {
             }
         }
         self.zookeeper.check()?;
-        self.consul.check()?;
+        self.consul.check(self.node.ttl_max)?;
         self.etcd.iter().try_for_each(EtcdSettings::check)?;
         if let Some(address) = &self.node.listen_peer {
             self.check_peer_listener(address)?;

@@ -31,14 +31,33 @@ impl ConsulSettings {
     }
 
     /// Checks that the settings are within their allowed ranges.
-    pub(crate) fn check(&self) -> Result<(), ConfigError> {
-        if (Duration::from_millis(100)..=Duration::from_hours(24)).contains(&self.session_ttl_min) {
+    pub(crate) fn check(&self, ttl_max: Duration) -> Result<(), ConfigError> {
+        let allowed = Duration::from_millis(100)..=Duration::from_hours(24);
+        let reason = if !allowed.contains(&self.session_ttl_min) {
+            "the value must be between 100ms and 24h"
+        } else if self.listen.is_some() && self.session_ttl_min > ttl_max {
+            "the value exceeds ttl_max, so every Consul session with a TTL would be rejected"
+        } else {
             return Ok(());
-        }
+        };
         Err(ConfigError::Place {
             key: "consul_session_ttl_min",
             value: humantime::format_duration(self.session_ttl_min).to_string(),
-            reason: "the value must be between 100ms and 24h".to_owned(),
+            reason: reason.to_owned(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn minimum_ttl_above_ttl_max_is_rejected_if_the_api_is_enabled() {
+        let mut settings = ConsulSettings::default();
+        settings.check(Duration::from_secs(5)).unwrap();
+        settings.listen = Some("127.0.0.1:8500".to_owned());
+        settings.check(Duration::from_secs(10)).unwrap();
+        assert!(settings.check(Duration::from_secs(5)).is_err());
     }
 }
