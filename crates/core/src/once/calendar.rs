@@ -94,6 +94,12 @@ impl ScheduledTimes {
         self.next.0.saturating_sub(self.at.0)
     }
 
+    /// Returns the shorter of the gaps around `at`, which limits the caller's clock error. A fast
+    /// clock would otherwise supersede many earlier times with the last time before a long gap.
+    pub(super) fn shorter_gap_ms(&self) -> u64 {
+        self.gap_ms().min(self.at.0.saturating_sub(self.previous.0))
+    }
+
     /// Returns whether both lists can come from one schedule. This detects hosts that agree on a
     /// zone's name but not on its offsets.
     fn follows(&self, stored: &Self) -> bool {

@@ -278,7 +278,8 @@ impl StateMachine {
             (run.asked, run.every_ms) = (schedule.asked, schedule.every_ms);
             run.calendar = Some(Arc::clone(calendar));
         }
-        schedule.check_clock(context.leader_time)?;
+        let every_ms = scheduled.map_or(schedule.every_ms, |(it, _)| it.times.shorter_gap_ms());
+        Schedule { every_ms, ..schedule }.check_clock(context.leader_time)?;
         let check = scheduled.map(|(_, check)| check).unwrap_or_default();
         self.begin_if_due(hold, run, (begin, check), payer)
     }

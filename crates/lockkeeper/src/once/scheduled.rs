@@ -21,7 +21,7 @@ impl OnceRequest {
     /// - [`RefusedCode::OtherSchedule`] if the key's schedule has different times;
     /// - [`RefusedCode::Superseded`] if a later scheduled time has already run;
     /// - [`RefusedCode::ClocksDiffer`] if the caller's clock differs from the leader's by more than
-    ///   10% of the distance to the next scheduled time;
+    ///   10% of the distance to the previous or the next scheduled time, whichever is nearer;
     /// - [`RefusedCode::Unsupported`] if any server runs a release without schedules.
     pub fn schedule(mut self, schedule: Schedule) -> Self {
         self.begin.schedule = Some(schedule);

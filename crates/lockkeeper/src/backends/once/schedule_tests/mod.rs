@@ -170,3 +170,13 @@ fn server_rejects_a_skewed_clock_and_doubts_times_before_a_restore() {
     assert_eq!(stores.call(call(&nightly, 2, 13)), Interrupted);
     assert_eq!(stores.call(call(&nightly, 3, 3)), Ran);
 }
+
+#[test]
+fn fast_clock_cannot_run_the_last_time_before_a_long_gap_early() {
+    let (office_hours, mut stores) = (utc("0 9-17 * * 1-5"), Stores::new());
+    stores.is_server_only = true;
+    assert_eq!(stores.call(call(&office_hours, 4, 14)), Ran);
+    let ahead = Call { skew_ms: -7_200_000, ..call(&office_hours, 4, 17) };
+    assert_eq!(stores.call(ahead), Rejected(Code::ClocksDiffer));
+    assert_eq!([15, 16, 17].map(|hour| stores.call(call(&office_hours, 4, hour))), [Ran; 3]);
+}
