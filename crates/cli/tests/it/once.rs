@@ -112,6 +112,18 @@ fn once_with_a_daily_interval_does_not_run_again_on_the_same_day() {
 }
 
 #[test]
+fn running_job_is_compared_with_earlier_runs_and_not_with_replays() {
+    let home = Home::new();
+    for _ in 0..4 {
+        check(&once(&home, &[], "sleep 1"), 0, &[]);
+    }
+    let _running = home.start_as("once", &["--force"], &format!("echo $$ > begun; {UNTIL_GO}"));
+    home.wait_for_number("begun");
+    let summary = home.run(&["explain", "x"]).stdout;
+    assert!(summary.contains(", usually ") && !summary.contains(" ms"), "{summary}");
+}
+
+#[test]
 fn full_output_is_printed_and_the_last_32_kib_are_stored() {
     let home = Home::new();
     let script = "head -c 100000 /dev/zero | tr '\\0' x; echo end";
@@ -133,6 +145,8 @@ fn signalled_once_command_is_recorded_as_interrupted_even_with_exit_code_zero() 
     first.assert(65, &["half", "received a stop signal", "[LK-ONCE-INTERRUPTED]"]);
     let expected = once(&home, &["--every", "1d"], "echo never");
     check(&expected, 65, &["stopped before it finished", "--again --local -- true`"]);
+    let explained = home.run(&["explain", "x"]);
+    assert!(explained.stdout.contains("the job was stopped"), "{explained:?}");
     // Follow the hint in the error message to mark the run as done.
     check(&once(&home, &["--every", "1d", "--again"], "true"), 0, &[]);
     check(&once(&home, &["--every", "1d"], "echo never"), 0, &["done at "]);

@@ -22,7 +22,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 pub(crate) use self::record::Record;
 use self::record::{Gap, GapCause, Line, Position, Revocations, Series};
 pub(crate) use self::recorder::Recorder;
-pub(crate) use self::search::Query;
+pub(crate) use self::search::{Found, Query};
 use self::store::Store;
 
 mod record;

@@ -17,6 +17,7 @@ pub(crate) use self::actions::revocation;
 use self::cache::Cache;
 pub(crate) use self::error::{Error, Result};
 use self::facts::Facts;
+use self::history_queues::HistoryQueues;
 pub(crate) use self::lists::Filter;
 pub(crate) use self::metrics::ProblemMetrics;
 use crate::auth::{Caller, Need, Principal};
@@ -32,6 +33,7 @@ mod error;
 mod explain;
 mod facts;
 mod graph;
+mod history_queues;
 mod lists;
 mod metrics;
 mod past;
@@ -50,7 +52,7 @@ pub(crate) struct Inspector {
     /// The capacity of the etcd key space, or `None` if the etcd API is disabled.
     key_bytes_max: Option<u64>,
     state_scans: ScanQueue,
-    history_scans: ScanQueue,
+    history_scans: HistoryQueues,
     facts: Cache<Facts>,
     incidents: Cache<Vec<Record>>,
 }
@@ -84,7 +86,7 @@ impl Inspector {
             long_holds_expected: config.long_holds_expected.clone(),
             key_bytes_max: config.etcd.as_ref().map(crate::EtcdSettings::quota),
             state_scans: ScanQueue::default(),
-            history_scans: ScanQueue::default(),
+            history_scans: HistoryQueues::default(),
             facts: Cache::default(),
             incidents: Cache::default(),
         }

@@ -3,13 +3,17 @@
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hyper::StatusCode;
 use lockkeeper::views::LockInfo;
 use lockkeeper_api::{History, HistoryEntry, Holder, Kind, Lock, Time};
+use lockkeeper_core::{RunOutcome, StateMachine};
 use lockkeeper_wire::native as wire;
+use tokio::time::timeout;
 
 use super::facts::Examined;
+use super::history_queues::Searcher;
 use super::{Error, Inspector, Result, Scope};
 use crate::history::{self, Query, Record};
 use crate::lock_view::same_name::candidates;
@@ -25,17 +29,21 @@ const USUAL_LOOKUPS_MAX: usize = 32;
 const INCIDENTS_MS: u64 = 86_400_000;
 const INCIDENTS_MAX: usize = 200;
 
+/// How long the overview waits for a search of one client's own incidents.
+const OWN_INCIDENTS_TIMEOUT: Duration = Duration::from_secs(3);
+
 impl Inspector {
     /// Runs a search of the history on another thread.
     async fn search<T: Send + 'static>(
         &self,
+        searcher: Searcher,
         work: impl FnOnce(&history::History) -> std::io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let history = self.history.clone().ok_or_else(|| {
             Error::new(StatusCode::NOT_FOUND, "LK-UNSUPPORTED", "this server keeps no lock history")
                 .advise("The embedded server has none. Other servers need history_bytes_max.")
         })?;
-        let turn = self.history_scans.turn().await;
+        let turn = self.history_scans.turn(searcher).await;
         let found = self.node.run_blocking(move || (work(&history), drop(turn)).0).await?;
         found.map_err(|error| Error::unavailable(format!("cannot read the lock history: {error}")))
     }
@@ -50,23 +58,53 @@ impl Inspector {
         locks.retain(|it| it.usual_ms.is_none() && held_ms(it) >= Some(held_ms_min));
         locks.sort_by_key(|it| Reverse(held_ms(it)));
         for examined in locks.into_iter().take(USUAL_LOOKUPS_MAX) {
+            if let Some(durations) =
+                self.node.query(|state, _| run_durations(state, &examined.lock))
+            {
+                examined.usual_ms = Some(median(durations));
+                continue;
+            }
             let bare = wire::Lock { kind: examined.lock.kind, ..wire::Lock::default() };
             let kind = Kind::from(LockInfo::from(bare).protocol);
             let query =
                 Query { names: vec![examined.lock.name.clone()], ..Query::latest(USUAL_HOLDS) };
             let is_usual =
                 move |it: &Record| it.kind == kind && it.held_ms.is_some() && !it.is_incident();
-            let Ok(found) = self.search(move |it| it.search(&query, is_usual)).await else {
-                return;
-            };
-            let mut durations: Vec<_> = found.records.iter().filter_map(|it| it.held_ms).collect();
-            durations.sort_unstable();
-            examined.usual_ms = Some(durations.get(durations.len() / 2).copied());
+            let search = move |it: &history::History| it.search(&query, is_usual);
+            if let Ok(found) = self.search(Searcher::Diagnosis, search).await {
+                let durations = found.records.iter().filter_map(|it| it.held_ms).collect();
+                examined.usual_ms = Some(median(durations));
+            }
         }
     }
 }
 
+/// Returns the durations of a run-once key's completed runs, if the lock's holder is running its
+/// job. The lock's holds are no measure, because most of them only replay a result.
+fn run_durations(state: &StateMachine, lock: &wire::Lock) -> Option<Vec<u64>> {
+    let runs = state.once_history(&lock.name);
+    let is_running = runs.iter().any(|run| run.outcome == RunOutcome::Running);
+    let durations = runs.iter().filter_map(|run| match run.outcome {
+        RunOutcome::Done(at) => Some(at.0.saturating_sub(run.begun.0)),
+        _ => None,
+    });
+    (is_running && lock.kind() == wire::lock::Kind::Native).then(|| durations.collect())
+}
+
+fn median(mut durations: Vec<u64>) -> Option<u64> {
+    durations.sort_unstable();
+    durations.get(durations.len() / 2).copied()
+}
+
 impl Scope {
+    /// Finds the records that the client may read.
+    async fn search(&self, query: Query) -> Result<history::Found> {
+        let searcher = if self.may_see_all() { Searcher::Unlimited } else { Searcher::Limited };
+        let this = self.clone();
+        let search = move |it: &history::History| it.search(&query, |it| this.may_see(&it.lock));
+        self.inspector.search(searcher, search).await
+    }
+
     /// Lists the holds and waits that overlap a period, for one name in all protocols or for all
     /// locks. The current holds are listed only for a name.
     pub(crate) async fn history(&self, name: Option<&str>, mut query: Query) -> Result<History> {
@@ -82,9 +120,7 @@ impl Scope {
             query.names.sort();
             query.names.dedup();
         }
-        let this = self.clone();
-        let search = move |it: &history::History| it.search(&query, |it| this.may_see(&it.lock));
-        let found = self.inspector.search(search).await?;
+        let found = self.search(query).await?;
         let next =
             found.records.last().filter(|_| found.has_more).map(|it| it.position.to_string());
         // A hold may have ended since the state was read.
@@ -98,11 +134,21 @@ impl Scope {
     pub(crate) async fn incidents(&self, count_max: usize) -> Result<Vec<HistoryEntry>> {
         let since = self.now_ms().saturating_sub(INCIDENTS_MS);
         let query = Query { since, only_incidents: true, ..Query::latest(INCIDENTS_MAX) };
+        let mut older = query.clone();
         let search = move |it: &history::History| Ok(it.search(&query, |_| true)?.records);
-        let all = self.inspector.incidents.get(self.age_max, |_| self.inspector.search(search));
+        let search = |_| self.inspector.search(Searcher::Diagnosis, search);
+        let all = self.inspector.incidents.get(self.age_max, search);
         let all: Arc<Vec<Record>> = all.await?;
         let shown = all.iter().filter(|record| self.may_see(&record.lock));
-        Ok(shown.take(count_max).cloned().map(Into::into).collect())
+        let mut shown: Vec<_> = shown.take(count_max).cloned().collect();
+        // The shared list can be full of locks that this client may not read.
+        if let Some(last) = all.get(INCIDENTS_MAX - 1).filter(|_| shown.len() < count_max) {
+            (older.after, older.count_max) = (Some(last.position), count_max - shown.len());
+            if let Ok(found) = timeout(OWN_INCIDENTS_TIMEOUT, self.search(older)).await {
+                shown.extend(found?.records);
+            }
+        }
+        Ok(shown.into_iter().map(Into::into).collect())
     }
 }
 

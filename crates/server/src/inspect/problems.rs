@@ -242,6 +242,11 @@ pub(super) fn of_job(job: &wire::Once) -> Problem {
     let due = time(due.unwrap_or_else(|| job.asked_stamp_ms.saturating_add(job.every_ms)));
     let retry = "Find out whether the run took effect. To repeat it, run the job with --again.";
     let (title, why, advice) = match (job.state(), job.failed) {
+        (State::Interrupted, Some(..0)) => (
+            "the job was stopped",
+            format!("{started}, and was stopped before it finished."),
+            retry,
+        ),
         (State::Interrupted, Some(code)) => {
             ("the job failed", format!("{started}, and failed with exit code {code}."), retry)
         }

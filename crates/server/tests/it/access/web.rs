@@ -85,6 +85,26 @@ fn no_view_shows_a_lock_that_the_client_may_not_read() {
 }
 
 #[test]
+fn overview_lists_a_lost_lock_after_many_that_the_client_may_not_read() {
+    let mut secured = SecuredServer::start();
+    let writer = secured.add_client("writer", Right::Write, "*");
+    let mut client = secured.connect_as(&writer);
+    client.open(fresh_id());
+    let header = format!("Authorization: Bearer {}\r\n", secured.token);
+    secured.allow_only(Some((Right::Operate, "*")));
+    let names = ["a/nightly".to_owned()].into_iter().chain((0..200).map(|n| format!("secret/{n}")));
+    let held: Vec<_> =
+        (2..).zip(names).map(|(id, name)| (client.acquire(id, &name), name)).collect();
+    for (token, name) in held {
+        let unlock = format!(r#"{{"name":"{name}","if_token":{token},"now":true}}"#);
+        assert_eq!(send(&secured.server, "POST /api/v1/unlock", &header, &unlock).0, 200);
+    }
+    secured.allow_only(Some((Right::Read, "a")));
+    let (_, page) = send(&secured.server, "GET /", &header, "");
+    assert!(page.contains("a/nightly") && !page.contains("secret"), "{page}");
+}
+
+#[test]
 fn sign_in_sets_a_cookie_that_authenticates_and_redirects_within_the_site() {
     let mut secured = SecuredServer::start();
     secured.allow_only(Some((Right::Read, "*")));
