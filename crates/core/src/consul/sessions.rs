@@ -29,7 +29,8 @@ impl ConsulSession {
 
     /// Returns the lock-delay that takes effect. Clients that cannot send 0 send 1 ms instead,
     /// which has passed in Consul by the time the next request arrives.
-    fn lock_delay_ms(&self) -> u32 {
+    #[must_use]
+    pub fn lock_delay_ms(&self) -> u32 {
         let ms = u64::try_from(self.lock_delay_ns).unwrap_or(0).div_ceil(1_000_000);
         let ms = u32::try_from(ms).map_or(LOCK_DELAY_MS_MAX, |ms| ms.min(LOCK_DELAY_MS_MAX));
         if ms <= 1 { 0 } else { ms }

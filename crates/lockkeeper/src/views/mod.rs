@@ -30,14 +30,20 @@ impl fmt::Display for SessionId {
 impl FromStr for SessionId {
     type Err = Error;
 
-    /// Parses a hexadecimal session ID. Accepts the `0x` prefix that ZooKeeper tools print.
+    /// Parses a hexadecimal session ID. Accepts the `0x` prefix that ZooKeeper tools print, and the
+    /// UUID of a Consul session, whose first 16 digits are its ID.
     fn from_str(text: &str) -> Result<Self, Error> {
+        if text.split('-').map(str::len).eq([8, 4, 4, 4, 12])
+            && text.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit())
+        {
+            return text[..18].replace('-', "").parse();
+        }
         let digits = text.strip_prefix("0x").unwrap_or(text);
         let is_id = !digits.is_empty() && digits.len() <= 16;
         let id = is_id.then(|| u64::from_str_radix(digits, 16).ok()).flatten();
         id.map(Self).ok_or_else(|| {
             Error::Config(format!(
-                "{text:?} is not a valid session ID (up to 16 hexadecimal digits)"
+                "{text:?} is not a valid session ID (up to 16 hexadecimal digits, or a UUID)"
             ))
         })
     }

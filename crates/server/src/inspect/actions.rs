@@ -168,12 +168,18 @@ fn preview_end(locks: Locks<'_>, id: SessionId, now: bool) -> Option<Preview> {
     let Session { owner, proven, ttl_ms, holds, session, .. } =
         (&SessionDetails::from(session)).into();
     let ttl = seconds(Duration::from_millis(ttl_ms));
+    let delay_ms = locks.state.consul().session_by_id(id).map_or(0, |it| it.lock_delay_ms());
     let effect = match (ttl_ms, now) {
         (0, _) => {
             "The session has no TTL, so it ends immediately. If its client is still running, \
                    only the lock-delay keeps two clients from working at the same time."
                 .to_owned()
         }
+        (_, true) if delay_ms > 0 => format!(
+            "The session ends immediately. If its client is still running, only the lock-delay of \
+             {} keeps two clients from working at the same time.",
+            seconds(Duration::from_millis(delay_ms.into()))
+        ),
         (_, true) => immediate(&ttl).replace("The lock is", "The session's locks are"),
         (_, false) => format!(
             "The session can no longer be renewed. It ends when its client closes it, or after \

@@ -48,8 +48,8 @@ pub(crate) fn routes(web: &Arc<Web>, config: &ServerConfig, log: &Arc<AccessLog>
         names: own.chain(config.http_names.clone()).chain(config.tls_names.clone()).collect(),
         defers_to_etcd_auth: config.as_etcd.is_some(),
     };
-    let pages =
-        console::PAGES.iter().chain(&["sign-in", "sign-out", "assets/{file}", "api/v1/{route}"]);
+    let others = ["sign-in", "sign-out", "assets/{file}", "api/v1/", "api/v1/{*route}"];
+    let pages = console::PAGES.iter().chain(&others);
     let router =
         pages.fold(Router::new(), |router, page| router.route(&format!("/{page}"), any(serve)));
     router.with_state(Arc::new(site))

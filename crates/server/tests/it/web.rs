@@ -123,6 +123,14 @@ fn invalid_and_cross_site_requests_change_nothing() {
 }
 
 #[test]
+fn unknown_api_path_gets_a_json_error() {
+    let server = Running::start();
+    for route in ["", "locks/", "lock/deploy/prod"] {
+        assert_eq!(call(&server, "GET", route, &Value::Null).0, 404, "{route}");
+    }
+}
+
+#[test]
 fn one_name_in_two_protocols_is_listed_twice_and_reported() {
     let server =
         Running::start_with(|config| config.consul.listen = Some("127.0.0.1:0".to_owned()));
@@ -150,6 +158,23 @@ fn one_name_in_two_protocols_is_listed_twice_and_reported() {
     for line in ["lockkeeper_name_collisions_total 2\n", "{cause=\"name_collision\"} 1\n"] {
         assert!(metrics.contains(line), "{line}");
     }
+}
+
+#[test]
+fn consul_session_is_ended_by_its_uuid_and_the_preview_names_its_lock_delay() {
+    let server =
+        Running::start_with(|config| config.consul.listen = Some("127.0.0.1:0".to_owned()));
+    let _clients = contend(&server, "a");
+    let mut consul = ConsulClient::connect(server.consul.unwrap());
+    let id = consul.create_session(r#"{"TTL":"1h","LockDelay":"42s"}"#);
+    let end = |id: &str, dry_run: bool| {
+        call(&server, "POST", "end-session", &json!({ "id": id, "now": true, "dry_run": dry_run }))
+    };
+    let (_, preview) = end(&id, true);
+    assert!(preview["effect"].as_str().unwrap().contains("lock-delay of 42"), "{preview}");
+    assert_eq!([&id[..35], &format!("{}x", &id[..35])].map(|id| end(id, false).0), [400; 2]);
+    assert_eq!(end(&id, false).0, 200);
+    assert_eq!(consul.get("session/list").json(), json!([]));
 }
 
 #[test]

@@ -158,7 +158,7 @@ async fn end(
     } else {
         format!(
             "The client will be notified to end its session. Its {held} will be released when it \
-             does, or after {ttl} at the latest."
+             does, or after {ttl} at the latest. A Consul client may not notice until then."
         )
     })?;
     if !confirm(consent, "End this session?")? {
