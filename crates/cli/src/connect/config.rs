@@ -4,7 +4,7 @@
 //! does not set it, and a job would then reach different servers than a terminal.
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{env, str};
@@ -49,10 +49,19 @@ fn read_url() -> Result<Option<String>, Failure> {
     if let Some(url) = user.map(|path| url_in(&path)).transpose()?.flatten() {
         return Ok(Some(url));
     }
-    if exists(SYSTEM_FILE.as_ref()) { url_in(SYSTEM_FILE.as_ref()) } else { Ok(None) }
+    match Path::new(SYSTEM_FILE).symlink_metadata().map_err(|error| error.kind()) {
+        Err(ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        // The file may exist, and users who can read it would then lock on other servers.
+        Err(ErrorKind::PermissionDenied) => {
+            let what = format!("{SYSTEM_FILE}: no permission to search its directory");
+            let advice = "Give the directory mode 0755, or use --url or --local.";
+            Err(Failure::new(Reason::Config, what).advise(advice))
+        }
+        _ => url_in(SYSTEM_FILE.as_ref()),
+    }
 }
 
-/// Returns whether a directory entry exists. A directory that cannot be searched, such as a home
+/// Returns whether a user's file exists. A directory that cannot be searched, such as a home
 /// directory after `sudo -u`, has no file.
 fn exists(path: &Path) -> bool {
     path.symlink_metadata().is_ok()

@@ -19,7 +19,7 @@ use std::pin::Pin;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
-use lockkeeper::embedded::{directory, socket_path};
+use lockkeeper::embedded::{ShortPath, directory, socket_path};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -76,7 +76,7 @@ fn lock_startup() -> anyhow::Result<Startup> {
 }
 
 fn start_locked(Startup { directory, .. }: &Startup) -> anyhow::Result<()> {
-    if UnixStream::connect(socket_path()?).is_ok() {
+    if UnixStream::connect(&ShortPath::new(&socket_path()?)?.path).is_ok() {
         return Ok(());
     }
     let log = log_file(directory)?;

@@ -302,8 +302,8 @@ impl From<Error> for Failure {
                     .advise("Nothing was acquired or changed. Check the other servers.")
             }
             Error::Unreachable { .. } => Self::new(reason, error.to_string()).advise(
-                "Nothing was acquired or changed. Check the URL (--url or LOCKKEEPER_URL) and that \
-                 a server is running at that address.",
+                "Nothing was acquired or changed. Check the URL (--url, LOCKKEEPER_URL or \
+                 client.toml) and that a server is running at that address.",
             ),
             Error::Unknown { .. } => Self::new(reason, error.to_string())
                 .advise("Check whether the request took effect before you retry."),

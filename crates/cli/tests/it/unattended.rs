@@ -49,6 +49,23 @@ fn embedded_server_is_the_same_with_and_without_xdg_state_home() {
 }
 
 #[test]
+fn embedded_server_works_in_a_long_home_directory() {
+    let home = Home::new();
+    let long = home.path(&"long".repeat(30));
+    fs::create_dir(&long).unwrap();
+    let run = |arguments: &[&str]| {
+        let mut command = home.command(arguments);
+        command.env("HOME", &long).env_remove("XDG_STATE_HOME");
+        Finished::run(command.env("LOCKKEEPER_EMBEDDED_IDLE", "1s"))
+    };
+    let nested = run(&["lock", "x", "--local", "--", LOCKKEEPER, "who", "x", "--local"]);
+    assert!(nested.stdout.contains("x is held by"), "{nested:?}");
+    let directory = fs::read_dir(long.join(".local/state/lockkeeper")).unwrap().next().unwrap();
+    let running = fs::read_to_string(directory.unwrap().path().join("running")).unwrap();
+    wait_until_dead(running.split(':').next().unwrap().parse().unwrap());
+}
+
+#[test]
 fn two_existing_embedded_servers_are_kept_and_reported() {
     let home = Home::new();
     use_as_released_client(&home);
@@ -97,6 +114,16 @@ fn url_comes_from_flag_variable_user_file_and_system_file_in_that_order() {
     let finished = isolated(&home, script);
     let expected = "from-system\nfrom-system\nfrom-user\nfrom-variable\nfrom-flag\n";
     assert_eq!(finished.stdout, expected, "{finished:?}");
+}
+
+#[test]
+fn url_in_a_system_directory_that_cannot_be_searched_is_an_error() {
+    // Without its capabilities, root is subject to the directory's mode.
+    let script = format!(
+        "mkdir -m 600 /etc/lockkeeper; echo 'url = \"a\"' > /etc/lockkeeper/client.toml
+         setpriv --bounding-set=-all --inh-caps=-all {LOCKKEEPER} try x -- true"
+    );
+    isolated(&Home::new(), &script).assert(78, &["no permission to search", "[LK-CONFIG]"]);
 }
 
 #[test]

@@ -4,13 +4,18 @@
 //! the node is not running, a program must provide a [`Starter`].
 
 use std::fmt;
-use std::fs;
+use std::fs::{self, File};
 use std::future::Future;
+use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 
 use crate::error::Error;
+
+/// The maximum length of the path in a Unix socket address on Linux, in bytes.
+const SOCKET_BYTES_MAX: usize = 107;
 
 /// Starts the embedded node when its socket has no listener.
 pub trait Starter: Send + Sync + fmt::Debug + 'static {
@@ -61,6 +66,36 @@ pub fn locations() -> Result<(Option<PathBuf>, Option<PathBuf>), Error> {
 /// The same errors as [`directory`].
 pub fn socket_path() -> Result<PathBuf, Error> {
     Ok(directory()?.join("socket"))
+}
+
+/// A name for a Unix socket that fits into a socket address. It is valid while this value exists.
+///
+/// A long home directory makes [`socket_path`] too long. On Linux, the socket is then named through
+/// a descriptor of its directory.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct ShortPath {
+    /// The path to bind or connect to.
+    pub path: PathBuf,
+    _directory: Option<File>,
+}
+
+impl ShortPath {
+    /// Shortens `socket` if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory of a long path cannot be opened.
+    pub fn new(socket: &Path) -> io::Result<Self> {
+        let is_long = cfg!(target_os = "linux") && socket.as_os_str().len() > SOCKET_BYTES_MAX;
+        let Some((parent, name)) = socket.parent().zip(socket.file_name()).filter(|_| is_long)
+        else {
+            return Ok(Self { path: socket.to_owned(), _directory: None });
+        };
+        let directory = File::open(parent)?;
+        let path = Path::new(&format!("/proc/self/fd/{}", directory.as_raw_fd())).join(name);
+        Ok(Self { path, _directory: Some(directory) })
+    }
 }
 
 /// Checks that the socket's directory is private to the current user, so that no other user can be

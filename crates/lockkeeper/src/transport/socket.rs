@@ -136,7 +136,8 @@ impl Socket {
                     if settings.target.is_embedded {
                         embedded::check_owner(path).map_err(|why| (Kind::Unreachable, why))?;
                     }
-                    let stream = UnixStream::connect(path).await.map_err(unreachable)?;
+                    let short = embedded::ShortPath::new(path).map_err(unreachable)?;
+                    let stream = UnixStream::connect(&short.path).await.map_err(unreachable)?;
                     let (reader, writer) = stream.into_split();
                     Ok(Self { reader: Box::new(reader), writer: Box::new(writer) })
                 }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::time::Duration;
 
-use lockkeeper::embedded::{directory, socket_path};
+use lockkeeper::embedded::{ShortPath, directory, socket_path};
 use lockkeeper_server::ServerConfig;
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::setsid;
@@ -35,8 +35,8 @@ pub(crate) async fn run() -> Result<u8, Failure> {
     // open the upgraded data.
     write!(running, "{}:{}", std::process::id(), env!("CARGO_PKG_VERSION"))?;
 
-    let idle = idle()?;
-    let config = ServerConfig::embedded(directory.join("data"), socket_path()?, idle);
+    let (idle, socket) = (idle()?, ShortPath::new(&socket_path()?)?);
+    let config = ServerConfig::embedded(directory.join("data"), socket.path.clone(), idle);
     let _logs = logs::start(&config.log_level, false)?;
     server::serve(config, async |server| {
         // Wait until the single node has elected itself. The read completes only then.
