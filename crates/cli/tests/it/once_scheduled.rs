@@ -160,6 +160,17 @@ fn suggested_repair_does_not_consume_a_later_time() {
 }
 
 #[test]
+fn schedule_can_be_changed_after_the_suggested_repair() {
+    let mut site = Site::new("0 3 * * *");
+    site.call("07 03:00", &[], "false").assert(1, &[]);
+    site.schedule = "0 5 * * *";
+    let advice = ["was interrupted", "`lockkeeper once job --again"];
+    site.call("07 04:00", &["--change-schedule"], "").assert(65, &advice);
+    site.run("07 04:00", &["once", "job", "--again", "--", "true"]).assert(0, &[]);
+    site.call("07 04:00", &["--change-schedule"], "").assert(0, &["is now '0 5 * * *'"]);
+}
+
+#[test]
 fn zone_from_the_environment_is_used_with_a_warning() {
     let home = Home::new();
     let mut command = home.command(&["once", "x", "-q", "--local", "--schedule", "@daily"]);

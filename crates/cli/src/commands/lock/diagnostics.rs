@@ -1,6 +1,6 @@
 //! Converts errors from acquiring a lock to user-facing messages and hints.
 
-use lockkeeper::{Client, Error};
+use lockkeeper::{Client, Error, RefusedCode};
 
 use super::request::LockRequest;
 use crate::output::exit::{Failure, Reason};
@@ -32,6 +32,11 @@ fn not_acquired(error: Error, request: &LockRequest) -> Failure {
         let lock = text::Printable(&request.name);
         let what = format!("not acquired: the queue position for {lock} was lost: {reason}");
         return Failure::new(Reason::QueueEntryLost, what);
+    }
+    if matches!(&error, Error::Refused(refused) if refused.code == RefusedCode::OtherSchedule)
+        && let Some(advice) = request.once.as_ref().and_then(|it| it.change_advice(&request.name))
+    {
+        return Failure::from(error).advise(advice);
     }
     // The cluster's error message already names the lock.
     let is_named = matches!(error, Error::Refused(_));

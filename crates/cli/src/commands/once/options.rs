@@ -144,6 +144,20 @@ impl OnceOptions {
         Self { schedule: None, ..self.clone() }.mark_due_run_done_command(name)
     }
 
+    /// Returns the advice for a rejected `--change-schedule`, if this call has that option. Only an
+    /// interrupted run prevents the change.
+    pub(crate) fn change_advice(&self, name: &str) -> Option<String> {
+        self.changes_schedule.then(|| {
+            format!(
+                "The command did not run. `{}` shows the run and the old schedule. If the run's \
+                 work was completed, record that with `{}`. Otherwise, retry with the old schedule \
+                 and --again.",
+                line(&["once", "show", name]),
+                self.mark_done_command(name)
+            )
+        })
+    }
+
     /// Returns the command line that records the run that is now due as completed.
     pub(super) fn mark_due_run_done_command(&self, name: &str) -> String {
         self.line(name, &["--again", "--", "true"])
