@@ -25,12 +25,10 @@ fn past_time_before(text: &str, now: &Zoned) -> Result<(u64, u64), String> {
         |time: civil::DateTime| time.to_zoned(now.time_zone().clone()).map(|it| it.timestamp());
     // People omit the leading zero of an hour.
     let padded = if text.find(':') == Some(1) { format!("0{text}") } else { text.to_owned() };
-    let latest = |time: civil::Time| match local(now.date().to_datetime(time))? {
-        today if today <= now.timestamp() => Ok(today),
-        _ => local(now.date().yesterday()?.to_datetime(time)),
-    };
-    let start = text.parse::<Timestamp>().or_else(|_| local(text.parse()?));
-    let start = start.or_else(|_| latest(padded.parse()?)).ok().filter(|_| text.contains(':'));
+    let start = text.parse::<Timestamp>().or_else(|_| local(text.parse()?)).ok();
+    // The parser of a time without a date would discard an offset.
+    let time = padded.parse().ok().filter(|_| !padded.contains(['+', '-', '[']));
+    let start = start.or_else(|| latest_occurrence(time?, now)).filter(|_| text.contains(':'));
     let start = start.ok_or("expected a time such as 03:00, 03:00:15 or \"2026-01-31 03:00\"")?;
     if start > now.timestamp() {
         return Err("the time is in the future".to_owned());
@@ -38,6 +36,16 @@ fn past_time_before(text: &str, now: &Zoned) -> Result<(u64, u64), String> {
     let has_seconds = text.split(['+', '-']).any(|part| part.matches(':').count() == 2);
     let Time(start) = start.into();
     Ok((start, start + if has_seconds { 999 } else { 59_999 }))
+}
+
+/// Returns the latest moment up to `now` at which local clocks showed `time`.
+fn latest_occurrence(time: civil::Time, now: &Zoned) -> Option<Timestamp> {
+    let on = |date: civil::Date| {
+        let moments = now.time_zone().to_ambiguous_timestamp(date.to_datetime(time));
+        [moments.later(), moments.compatible()]
+    };
+    let all = [now.date(), now.date().yesterday().ok()?].into_iter().flat_map(on);
+    all.flatten().find(|moment| *moment <= now.timestamp())
 }
 
 /// The value of `--ttl`.
@@ -120,6 +128,18 @@ mod tests {
         assert_eq!(duration("0"), Ok(Duration::ZERO));
         assert_eq!(duration("1h30m"), Ok(Duration::from_secs(5_400)));
         assert_eq!(duration("200ms"), Ok(Duration::from_millis(200)));
+    }
+
+    #[test]
+    fn repeated_hour_selects_its_latest_occurrence_and_an_offset_needs_a_date() {
+        let zone = jiff::tz::TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        let parsed = |text, now: &str| {
+            let now = now.parse::<Timestamp>().unwrap().to_zoned(zone.clone());
+            past_time_before(text, &now).map(|(from, _)| Time(from).to_string())
+        };
+        assert_eq!(parsed("02:30", "2027-10-31T01:00:00Z").unwrap(), "2027-10-31T00:30:00Z");
+        assert_eq!(parsed("02:30", "2027-10-31T02:00:00Z").unwrap(), "2027-10-31T01:30:00Z");
+        assert!(parsed("00:17+01:00", "2027-10-31T02:00:00Z").is_err());
     }
 
     #[test]
