@@ -83,7 +83,10 @@ fn suggested_commands_run_unmodified_in_a_shell() {
     let who = run(&printed(&busy));
     who.assert(0, &[]);
     assert!(who.stdout.contains("is held by"), "{who:?}");
-    let late = home.run(&["lock", name, "--wait", "100ms"]);
+    // A server that does not respond within the wait is reported as unreachable instead.
+    let late = wait_for("a timeout", || {
+        Some(home.run(&["lock", name, "--wait", "100ms"])).filter(|it| it.code == Some(75))
+    });
     assert_eq!(run(&printed(&late)).stdout.lines().next(), who.stdout.lines().next());
     run(&printed(&home.run(&["session", "show", "1"]))).assert(0, &[]);
 
