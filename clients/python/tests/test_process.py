@@ -1,4 +1,4 @@
-"""The GIL, signals and interpreter exit."""
+"""The GIL, signals, file descriptors and interpreter exit."""
 
 import signal
 import subprocess
@@ -16,6 +16,59 @@ def test_heartbeats_continue_while_the_gil_is_held(script):
             # PyDLL does not release the GIL during the call.
             ctypes.PyDLL(None).usleep({int(2.2e6 * SHORT_TTL)})
             lock.confirm()
+    """).finish()
+
+
+def test_waiting_threads_leave_descriptors_for_the_process(script):
+    outcomes = script("""
+        import collections, resource
+        resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))
+        client, cancel = lockkeeper.connect(URL), lockkeeper.Cancellation()
+        queued, outcomes = threading.Semaphore(0), []
+
+        def wait(cancel):
+            try:
+                with client.lock(NAME, cancel=cancel, on_wait=lambda _: queued.release()):
+                    outcomes.append("granted")
+            except lockkeeper.Cancelled:
+                outcomes.append("cancelled")
+
+        with client.lock(NAME) as lock:
+            threads = [threading.Thread(target=wait, args=(it,)) for it in [None, cancel] * 150]
+            for thread in threads:
+                thread.start()
+                queued.acquire()
+            with lockkeeper.connect(URL) as other:
+                assert other.lock(NAME).try_acquire() is None
+            assert not lock.wait_lost(0.01)
+            cancel.cancel()
+            for thread in threads[1::2]:
+                thread.join()
+        for thread in threads:
+            thread.join()
+        say(dict(collections.Counter(outcomes)))
+    """).finish()
+    assert outcomes == "{'cancelled': 150, 'granted': 150}"
+
+
+def test_threads_can_wait_after_the_process_has_run_out_of_descriptors(script):
+    script("""
+        import contextlib, resource
+        from concurrent.futures import ThreadPoolExecutor
+        resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))
+        client, queued = lockkeeper.connect(URL), threading.Semaphore(0)
+
+        def wait():
+            client.lock(NAME, on_wait=lambda _: queued.release()).acquire().release()
+
+        with ThreadPoolExecutor(8) as pool, client.lock(NAME):
+            with contextlib.suppress(OSError):
+                while True:
+                    os.dup(0)
+            waiters = [pool.submit(wait) for _ in range(8)]
+            assert all(queued.acquire(timeout=30) for _ in waiters)
+        for waiter in waiters:
+            waiter.result()
     """).finish()
 
 
