@@ -78,6 +78,10 @@ final class ClusterCheck {
         if (servers.count() > 1 && connection.isUnjoined()) {
             throw new IOException("the server has not joined a cluster yet");
         }
+        if (connection.isStatusDenied()) {
+            // This server grants the client no lock, so its cluster does not matter.
+            return;
+        }
         Response.Cluster known = servers.cluster();
         Response.Cluster own = connection.cluster();
         String id = own == null ? null : own.id();

@@ -44,6 +44,7 @@ final class Connection {
     private FrameReader reader;
     private OutputStream output;
     private Response.Cluster cluster;
+    private boolean isStatusDenied;
 
     Connection(Server server) throws IOException {
         this.server = server;
@@ -111,6 +112,11 @@ final class Connection {
         return cluster != null && cluster.id().isEmpty();
     }
 
+    /** Whether the client has no access rule. It can then only keep and release its locks. */
+    boolean isStatusDenied() {
+        return isStatusDenied;
+    }
+
     /** Closes the connection, and unblocks its threads. */
     void close() {
         try {
@@ -159,9 +165,11 @@ final class Connection {
                 throw response instanceof Response.Refused ? new Denied(why) : new IOException(why);
             }
         }
-        if (await(CLUSTER_STATUS_ID) instanceof Response.Cluster status) {
+        Response response = await(CLUSTER_STATUS_ID);
+        if (response instanceof Response.Cluster status) {
             cluster = status;
         }
+        isStatusDenied = response instanceof Response.Refused;
     }
 
     private Response await(long id) throws IOException {

@@ -116,7 +116,8 @@ final class Requests {
 
     static byte[] endOnceFailed(long acquire, String errors) {
         ProtoWriter output = new ProtoWriter().string(2, errors);
-        ProtoWriter failed = new ProtoWriter().number(1, -1).message(2, output);
+        // 1 is the exit code of a JVM after an uncaught exception.
+        ProtoWriter failed = new ProtoWriter().number(1, 1).message(2, output);
         return body(25, about(acquire).message(4, failed));
     }
 

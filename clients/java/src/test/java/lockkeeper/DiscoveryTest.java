@@ -10,11 +10,9 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.ArrayDeque;
-import java.util.ArrayList;
 import java.util.Deque;
 import java.util.List;
 import java.util.concurrent.atomic.AtomicReference;
-import java.util.stream.Collectors;
 import java.util.stream.IntStream;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterEach;
@@ -179,22 +177,8 @@ class DiscoveryTest extends ServerFixture {
 
     /** Starts servers that advertise their client addresses. */
     private List<TestServer> startCluster(int size) throws Exception {
-        List<Integer> ports = new ArrayList<>();
-        while (ports.size() < 2 * size) {
-            int port = TestServer.freePort();
-            if (!ports.contains(port)) {
-                ports.add(port);
-            }
-        }
-        String members = IntStream.range(0, size)
-            .mapToObj(index -> (index + 1) + "=127.0.0.1:" + ports.get(size + index))
-            .collect(Collectors.joining(","));
-        List<TestServer> cluster = new ArrayList<>();
-        for (int index = 0; index < size; index++) {
-            cluster.add(closeLater(new TestServer(ports.get(index), ports.get(size + index),
-                "--id", Integer.toString(index + 1), "--cluster", members,
-                "--advertise", "127.0.0.1:" + ports.get(index))));
-        }
+        List<TestServer> cluster = TestServer.cluster(size);
+        cluster.forEach(this::closeLater);
         return cluster;
     }
 

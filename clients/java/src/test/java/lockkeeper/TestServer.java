@@ -16,6 +16,8 @@ import java.util.Comparator;
 import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.Callable;
+import java.util.stream.Collectors;
+import java.util.stream.IntStream;
 import java.util.stream.Stream;
 
 /** A real server process on free loopback ports, with its data in a temporary directory. */
@@ -53,6 +55,28 @@ final class TestServer implements AutoCloseable {
             close();
             throw new IllegalStateException(log);
         }
+    }
+
+    /** Starts the servers of one cluster. The caller must close them. */
+    static List<TestServer> cluster(int size, String... options) throws Exception {
+        List<Integer> ports = new ArrayList<>();
+        while (ports.size() < 2 * size) {
+            int port = freePort();
+            if (!ports.contains(port)) {
+                ports.add(port);
+            }
+        }
+        String members = IntStream.range(0, size)
+            .mapToObj(index -> (index + 1) + "=127.0.0.1:" + ports.get(size + index))
+            .collect(Collectors.joining(","));
+        List<TestServer> cluster = new ArrayList<>();
+        for (int index = 0; index < size; index++) {
+            Stream<String> own = Stream.of("--id", Integer.toString(index + 1),
+                "--cluster", members, "--advertise", "127.0.0.1:" + ports.get(index));
+            cluster.add(new TestServer(ports.get(index), ports.get(size + index),
+                Stream.concat(own, Stream.of(options)).toArray(String[]::new)));
+        }
+        return cluster;
     }
 
     static String binary() {

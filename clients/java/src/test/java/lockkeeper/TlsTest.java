@@ -40,6 +40,23 @@ class TlsTest {
     }
 
     @Test
+    void aClientWithoutAccessRulesReconnectsAndReleasesItsLock() throws Exception {
+        lockkeeper("cert", "new", "cluster.pem");
+        var cluster = TestServer.cluster(2, "--tls", directory.resolve("cluster.pem").toString());
+        try (var first = cluster.get(0); var second = cluster.get(1)) {
+            String url = tokenUrl(first, "ci", "write", "deploy") + "," + second.address();
+            try (var client = Lockkeeper.builder().url(url).ttl(TestServer.PATIENT).connect()) {
+                HeldLock lock = client.lock("deploy").acquire();
+                first.cli("access", "withdraw", "ci", "deploy");
+                first.restart();
+                second.restart();
+                lock.release();
+                expectDenied(() -> client.lock("deploy").acquire());
+            }
+        }
+    }
+
+    @Test
     void theHandshakesOfASlowLinkMayTogetherExceedTheDialTimeout() throws Exception {
         try (var server = clusterCaServer("cluster.pem"); var proxy = new FaultProxy(server)) {
             String token = token(tokenUrl(server, "ci", "admin"));
