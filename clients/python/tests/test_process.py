@@ -219,15 +219,12 @@ def test_result_is_stored_when_no_descriptor_is_free(script, client, name):
 
         def work(attempt):
             # Other threads can be using all the descriptors that the client has opened.
-            lockkeeper._wait._idle.clear()
-            resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+            lockkeeper._sleep._pool._idle.clear()
+            resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
             return "receipt"
 
-        try:
-            lockkeeper.connect(URL).once(NAME).run(work)
-        except OSError:
-            say("failed")
+        say(lockkeeper.connect(URL).once(NAME).run(work))
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     """).finish()
-    assert output == "failed"
+    assert output == "receipt"
     assert client.once(name).begin().result == "receipt"
