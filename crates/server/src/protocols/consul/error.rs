@@ -34,11 +34,16 @@ impl Error {
 }
 
 impl From<Unavailable> for Error {
+    /// Temporary failures start with Consul's messages, by which clients tell them from rejections.
     fn from(why: Unavailable) -> Self {
         match why {
             Unavailable::NoQuorum { .. } | Unavailable::CutOff | Unavailable::Waiting { .. } => {
                 Self::internal("No cluster leader")
             }
+            Unavailable::Unknown => Self::internal(
+                "leadership lost while committing log: the request may have taken effect",
+            ),
+            Unavailable::Stopping => Self::internal(format!("raft is already shutdown: {why}")),
             why => Self::internal(why.to_string()),
         }
     }
@@ -54,5 +59,22 @@ impl IntoResponse for Error {
     fn into_response(self) -> Response {
         let plain = (CONTENT_TYPE.as_str(), "text/plain; charset=utf-8");
         (self.0, [plain, ("x-content-type-options", "nosniff")], self.1).into_response()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn temporary_failures_have_the_messages_of_consul() {
+        for (why, message) in [
+            (Unavailable::CutOff, "No cluster leader"),
+            (Unavailable::Unknown, "leadership lost while committing log"),
+            (Unavailable::Stopping, "raft is already shutdown"),
+        ] {
+            let Error(status, text) = why.into();
+            assert!(status == 500 && text.starts_with(message), "{status} {text}");
+        }
     }
 }
