@@ -2,8 +2,9 @@
 //! API, the console and the `problems` metric use only this module.
 //!
 //! Every result is limited to the names that the caller may read. Without a quorum, results come
-//! from the server's last known state and are marked as such. Searches run one at a time on another
-//! thread, against a short-lived copy of the state.
+//! from the server's last known state and are marked as such. Searches run on other threads. Those
+//! of the state run one at a time, against a short-lived copy. `history_queues` schedules those
+//! of the history.
 
 use std::sync::Arc;
 use std::time::Duration;
