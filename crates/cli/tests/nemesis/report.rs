@@ -80,7 +80,11 @@ fn print_summary(history: &History, stats: &Stats, harness: &Harness) {
     println!("{:6} fenced writes, {} of them rejected", stats.writes, stats.rejected_writes);
     println!("{:6} lock reads", stats.reads);
     println!("{:6} terms with a leader", terms(history));
-    println!("longest time without any acquisition: {:.1} s", stats.longest_gap.as_secs_f64());
+    println!(
+        "longest time without any acquisition: {:.1} s, until {:.3} in the fault log",
+        stats.longest_gap.as_secs_f64(),
+        span(0, stats.longest_gap_end).as_secs_f64()
+    );
 }
 
 fn terms(history: &History) -> usize {
@@ -105,6 +109,7 @@ pub(crate) struct Stats {
     pub(crate) rejected_writes: u64,
     pub(crate) reads: u64,
     pub(crate) longest_gap: Duration,
+    longest_gap_end: Nanos,
 }
 
 impl Stats {
@@ -122,7 +127,9 @@ impl Stats {
                 Observation::Held { attempt, .. } => {
                     stats.acquisitions += 1;
                     let gap = last_acquisition.map_or(Duration::ZERO, |last| span(last, entry.at));
-                    stats.longest_gap = stats.longest_gap.max(gap);
+                    if gap > stats.longest_gap {
+                        (stats.longest_gap, stats.longest_gap_end) = (gap, entry.at);
+                    }
                     last_acquisition = Some(entry.at);
                     let Some(&(lock, client)) = requested_at.get(attempt) else { continue };
                     stats.zookeeper_acquisitions += u64::from(is_recipe_lock(lock));
