@@ -111,6 +111,14 @@ fn leadership_stays_if_all_disks_are_equally_slow() {
 }
 
 #[test]
+fn leases_expire_on_time_with_small_log_segments_on_slow_disks() {
+    for seed in [1_391_553_845_466, 1_391_553_853_861] {
+        let outcome = passes(seed, &Options { with_etcd: true, ..Options::default() });
+        assert!(outcome.stats.faults.contains_key("slow-disks"), "{}", outcome.stats);
+    }
+}
+
+#[test]
 fn retry_of_a_periodic_run_does_not_delay_the_next_run() {
     passes(344_634_296_469, &Options { with_etcd: true, ..Options::default() });
 }

@@ -181,6 +181,11 @@ impl Shared {
         (!work.is_empty()).then_some(Taken { commit_marker, fault })
     }
 
+    /// Returns whether changes are waiting for the log thread.
+    pub(super) fn has_work(&self) -> bool {
+        !self.state.lock().work.is_empty()
+    }
+
     fn is_idle(&self) -> bool {
         let state = self.state.lock();
         state.work.is_empty() && !state.closing

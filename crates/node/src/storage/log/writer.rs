@@ -30,8 +30,6 @@ pub(super) struct Writer {
     environment: Environment,
     allocator: SegmentAllocatorHandle,
     segment: Arc<Segment>,
-    /// The size of the markers copied from earlier segments to the start of this segment.
-    repeated_bytes: u64,
     /// The offset of the next batch in the segment's file.
     offset: u64,
     /// The sequence number of the next batch.
@@ -62,7 +60,6 @@ impl Writer {
             environment,
             allocator,
             segment,
-            repeated_bytes: 0,
             offset,
             batch,
             buffer: Vec::new(),
@@ -87,12 +84,14 @@ impl Writer {
         self.allocator.close().await;
     }
 
-    /// Writes all changes, in as few batches as possible.
+    /// Writes all changes, in as few batches as possible. If more changes arrive during a sync or
+    /// a switch to the next segment, the next call completes and writes the last batch.
     async fn write_all(
         &mut self,
         work: &mut VecDeque<Work>,
         commit_marker: Option<(u64, Bytes)>,
     ) -> Result<(), Fault> {
+        let start = (self.segment.header.number, self.batch);
         while let Some(Work { number, change, done }) = work.pop_front() {
             let outcome = self.encode(change).await;
             self.waiting.push((number, done));
@@ -102,6 +101,10 @@ impl Writer {
         // log that has the marker without them has lost data.
         if let Some((index, body)) = commit_marker {
             self.put(Kind::Committed, index, &body).await?;
+        }
+        let has_waited = (self.segment.header.number, self.batch) != start;
+        if has_waited && self.shared.has_work() {
+            return Ok(());
         }
         self.flush().await
     }
@@ -140,12 +143,11 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns whether a record fits into the segment. A segment that holds only copied markers
-    /// accepts a record of any size, and grows if necessary.
+    /// Returns whether a record fits into the segment. A segment grows to fit its first batch, so
+    /// that the segment size limits neither a record nor the throughput.
     fn fits(&self, bytes: usize) -> bool {
         let end = self.offset + self.buffer.len() as u64;
-        end + bytes as u64 <= self.segment.header.bytes
-            || end == SEGMENT_HEADER_BYTES + self.repeated_bytes
+        end + bytes as u64 <= self.segment.header.bytes || self.offset == SEGMENT_HEADER_BYTES
     }
 
     fn add(&mut self, kind: Kind, index: u64, body: &Bytes) {
@@ -212,6 +214,7 @@ impl Writer {
         self.buffer.clear();
         self.offset += bytes;
         self.batch += 1;
+        // This must follow the sync, because recovery rejects a log with two empty segments.
         if self.offset > self.segment.header.bytes / 2 {
             self.allocator.prepare(self.segment.header.number + 1);
         }
@@ -245,7 +248,6 @@ impl Writer {
         if let Some((index, body)) = purged {
             self.add(Kind::Purge, index, &body);
         }
-        self.repeated_bytes = self.buffer.len() as u64;
         Ok(())
     }
 

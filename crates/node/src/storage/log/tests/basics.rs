@@ -3,6 +3,7 @@
 use std::sync::Barrier;
 use std::sync::atomic::AtomicU64;
 
+use super::super::testing::WriteOutcome;
 use super::*;
 
 #[test]
@@ -173,6 +174,48 @@ fn changes_queued_during_a_sync_share_the_next_sync() {
     let stats = log.stats();
     assert_eq!((stats.syncs, stats.sync_age), (before + 2, None));
     assert!(stats.sync_time > Duration::ZERO);
+    log.close_now();
+}
+
+#[test]
+fn rest_of_a_split_batch_shares_its_sync_with_later_changes() {
+    let disk = TestDisk::default();
+    let (log, _) = open(&disk);
+    append(&log, entries(0..1, 1_000, "a")).unwrap();
+    let before = log.stats().syncs;
+    let (sender, receiver) = mpsc::channel();
+    let submit = |range: Range<u64>| {
+        let (sender, disk, next) = (sender.clone(), disk.clone(), range.end);
+        log.append(entries(range, 1_000, "a"), move |outcome| {
+            outcome.unwrap();
+            sender.send((next, disk.operations())).unwrap();
+        });
+    };
+    disk.stall();
+    // A segment holds three of these entries.
+    submit(1..4);
+    disk.wait_for_stalled();
+    submit(4..5);
+    disk.release();
+    for (next, operations) in receiver.iter().take(2) {
+        let cut = disk.after_power_cut(operations, &mut || WriteOutcome::Lost);
+        assert!(contents(&cut).unwrap().next() >= next, "acknowledged before its sync");
+    }
+    assert_eq!(log.stats().syncs, before + 2);
+    log.close_now();
+}
+
+#[test]
+fn segment_size_does_not_limit_the_bytes_per_sync() {
+    let disk = TestDisk::default();
+    let (log, _) = open(&disk);
+    append(&log, entries(0..1, 1_000, "a")).unwrap();
+    let before = log.stats().syncs;
+    append(&log, entries(1..50, 1_000, "a")).unwrap();
+    // One sync fills the first segment, and one writes the rest.
+    assert_eq!(log.stats().syncs, before + 2);
+    let cut = disk.after_power_cut(disk.operations(), &mut || WriteOutcome::Lost);
+    assert_eq!(contents(&cut).unwrap().next(), 50);
     log.close_now();
 }
 
