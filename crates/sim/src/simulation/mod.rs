@@ -263,10 +263,7 @@ impl Simulation {
         let mut slow = Rng::new(seed ^ SLOW_DISKS);
         let has_slow_disks = slow.one_in(8);
         let has_large_sessions = Rng::new(seed ^ LARGE_SESSIONS).one_in(24);
-        let mut settings = server::Settings::choose(&mut rng);
-        if has_slow_disks && has_large_sessions {
-            settings.use_large_segments();
-        }
+        let settings = server::Settings::choose(&mut rng);
         let global_clock = GlobalClock::default();
         let mut machines = Vec::new();
         let mut add = |name: String, rng: &mut Rng| {

@@ -68,13 +68,6 @@ impl Settings {
             segment_bytes: *rng.pick(&[4 << 10, 8 << 10, 32 << 10]),
         }
     }
-
-    /// Makes log segments large enough for many batches, as in production. The log writes at most
-    /// one segment per sync, so with tiny segments a slow disk could store only a few KiB per
-    /// second.
-    pub(crate) fn use_large_segments(&mut self) {
-        self.segment_bytes = 256 << 10;
-    }
 }
 
 /// The state that a server process shares with the simulation.
