@@ -26,6 +26,7 @@ use crate::{
 
 mod backup;
 mod client_connection;
+mod commit_latency;
 mod follower;
 mod leader;
 mod leader_tasks;

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use crate::members::{leadership_transfer, membership};
 use crate::node::Node;
+use crate::node::commit_latency::CommitLatency;
 use crate::raft::{LogId, committed_leader};
 use crate::{Fault, Monotonic, Unavailable};
 
@@ -31,9 +32,9 @@ const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(2);
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 /// How long the other nodes must have stored more of the log than the leader before leadership is
-/// transferred. They must also have been ahead for 75% of the slow fsync, which shows that their
-/// disks are several times faster. If all disks are slow, any node may be ahead for a while, and a
-/// leader change would cost several fsyncs.
+/// transferred. They must also have been ahead for 75% of the slow fsync, and have committed their
+/// latest entry within that time. If all disks are slow, any node may be ahead by a whole fsync,
+/// and a leader change would cost several fsyncs.
 const AHEAD_MIN: Duration = Duration::from_millis(500);
 
 /// The node stops if an fsync takes this long, so that the cluster continues without it.
@@ -45,8 +46,13 @@ const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// Runs the checks until the node stops.
 pub(crate) async fn run(node: Arc<Node>) {
     let now = node.context.now();
-    let mut watchdog =
-        Watchdog { last: now, running_since: now, outpaced_since: None, warned_at: None };
+    let mut watchdog = Watchdog {
+        last: now,
+        running_since: now,
+        outpaced_since: None,
+        commit_latency: CommitLatency::default(),
+        warned_at: None,
+    };
     loop {
         sleep(CHECK_INTERVAL).await;
         watchdog.check(&node);
@@ -60,6 +66,7 @@ struct Watchdog {
     running_since: Monotonic,
     /// The time since which the other nodes have stored more of the log than this leader.
     outpaced_since: Option<Monotonic>,
+    commit_latency: CommitLatency,
     /// When the last warning about a slow disk was logged.
     warned_at: Option<Monotonic>,
 }
@@ -73,8 +80,16 @@ impl Watchdog {
         }
         self.last = now;
         self.outpaced_since = is_outpaced(node).then(|| self.outpaced_since.unwrap_or(now));
+        self.sample_commit_latency(node);
         self.check_disk(node);
         check_requests(node);
+    }
+
+    fn sample_commit_latency(&mut self, node: &Node) {
+        let metrics = node.consensus.raft().metrics();
+        let metrics = metrics.borrow_watched();
+        let committed = metrics.cluster_committed.map(|id| id.index);
+        self.commit_latency.sample(self.last, metrics.last_log_index, committed);
     }
 
     /// Detects slow and stuck fsyncs. Heartbeats do not wait for the disk, so a leader with a stuck
@@ -98,6 +113,7 @@ impl Watchdog {
         if age > STUCK_SYNC && !node.consensus.is_single_voter() {
             node.context.fail(Fault::StuckDisk { seconds: age.as_secs() });
         } else if ahead >= AHEAD_MIN.max(age * 3 / 4)
+            && self.commit_latency.is_within(age * 3 / 4)
             && node.consensus.leading().is_some()
             && !node.consensus.is_single_voter()
         {

@@ -197,6 +197,23 @@ fn a_leader_with_a_stuck_disk_transfers_leadership_and_stops() {
 }
 
 #[test]
+fn leader_with_the_only_slow_disk_transfers_leadership() {
+    let cluster = Cluster::bootstrap(3);
+    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let mut client = Client::open(cluster.node(follower));
+    let faults = cluster.network.disk_faults(leader);
+    // Below the latency at which the node stops, which would also change the leader.
+    faults.set(Kind::Slow(Duration::from_secs(2)));
+    let mut count = 0;
+    eventually("another node leads", || {
+        count += 1;
+        client.acquire_free(&format!("lock-{count}"));
+        cluster.node(follower).status().leader.is_some_and(|now| now != leader)
+    });
+    faults.set(Kind::None);
+}
+
+#[test]
 fn a_leader_is_elected_with_disks_slower_than_the_election_timeout() {
     let mut cluster = Cluster::bootstrap(3);
     let (leader, survivors) = (cluster.leader(), cluster.followers());
