@@ -473,6 +473,7 @@ pub(crate) async fn se_8() {
                     .await
                     .expect("the session should be alive");
             }
+            drop(ending);
             // Some sessions expire before they are closed.
             let rest = Duration::from_millis(TestRng::new(number).below(8_000));
             if own.idle(rest, false).await.is_ok() {
@@ -494,6 +495,9 @@ pub(crate) async fn se_8() {
         sleep(Duration::from_millis(100)).await;
     }
     may_end.send_replace(true);
+    // Every session must be alive before the first kill. Afterwards, the restarts can overlap and
+    // leave the cluster without a quorum for longer than a client retries.
+    timeout(TIMEOUT, may_end.closed()).await.expect("a client did not finish its setup");
     for id in INITIAL_SERVERS.into_iter().cycle().take(9) {
         // Sessions keep ending while the server is down and while it recovers.
         harness.servers.lock().kill(id);
