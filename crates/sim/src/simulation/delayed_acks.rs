@@ -59,6 +59,11 @@ impl DelayedAcks {
         peers.any(|&peer| net.deliver_held(peer, self.leader, since + IN_FLIGHT))
     }
 
+    /// Returns whether the partition is still to come.
+    pub(super) fn is_holding(&self) -> bool {
+        matches!(self.phase, Phase::Holding)
+    }
+
     /// Restores the links.
     pub(super) fn heal(&self, net: &Net) {
         for &peer in &self.peers {

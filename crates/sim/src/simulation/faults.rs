@@ -180,7 +180,12 @@ impl Simulation {
             Recovery::FreeSpace(node) => self.server(*node).disk.limit_free_space(None),
             Recovery::DelayedAcks(fault) => {
                 let mut fault = fault.clone();
+                let was_holding = fault.is_holding();
                 if let Some(next) = fault.step(&self.net, self.now, &mut self.faults.rng) {
+                    if was_holding && let Some(probes) = &mut self.read_probes {
+                        // A read should be waiting when the old acknowledgements arrive.
+                        probes.schedule_before(next);
+                    }
                     self.faults.until(next, Recovery::DelayedAcks(fault));
                 }
             }
@@ -427,7 +432,14 @@ impl Simulation {
         let peers = self.servers.iter().map(|server| server.machine).filter(|&it| it != leader);
         self.recorder.note(self.now, &format!("acknowledgements to machine {leader} are delayed"));
         let fault = DelayedAcks::hold(&self.net, leader, peers.collect());
-        let partition_at = self.now + self.faults.rng.between(5, 150) * MILLI;
+        let mut partition_at = self.now + self.faults.rng.between(5, 150) * MILLI;
+        if let Some(probes) = &mut self.read_probes {
+            // An old acknowledgement is easiest to mistake for a new one if it covers the leader's
+            // whole log. Wait until the leader has stopped accepting writes.
+            partition_at += self.faults.rng.between(100, 500) * MILLI;
+            // Pause the probes. The partition reschedules them.
+            probes.schedule_before(partition_at + SECOND);
+        }
         self.faults.until(partition_at, Recovery::DelayedAcks(fault));
     }
 

@@ -10,6 +10,7 @@ mod disk;
 mod faults;
 mod network;
 mod process;
+mod read_probes;
 pub mod scenarios;
 mod server;
 mod time;
@@ -27,6 +28,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use self::faults::Faults;
 use self::network::{MachineId, Net, Sockets};
 use self::process::{Machine, ProcessState};
+use self::read_probes::ReadProbes;
 use self::server::Server;
 pub(crate) use self::server::{CONSUL_PORT, ETCD_PORT};
 use self::time::GlobalClock;
@@ -67,6 +69,11 @@ const LARGE_SESSIONS: u64 = 0x40a7;
 /// do, the wall clocks are synchronized at the start, because these clocks determine when a run is
 /// due. The value was chosen in the same way as [`READER`].
 const ONCE: u64 = 0x2a00;
+
+/// A salt that is combined with the seed to decide whether the simulation has [`ReadProbes`]. Their
+/// extra Raft heartbeats could hide other bugs, so most simulations have none. The value was chosen
+/// in the same way as [`READER`].
+const READ_PROBES: u64 = 0x7a61;
 
 /// The maximum number of times per second that a server may try to connect to a peer that is down.
 /// Several tasks make such attempts, each with an increasing backoff.
@@ -216,6 +223,7 @@ struct Simulation {
     late: Option<Nanos>,
     has_slow_disks: bool,
     faults: Faults,
+    read_probes: Option<ReadProbes>,
     /// Violations that are detected outside the history checkers.
     violations: Vec<String>,
 }
@@ -302,6 +310,7 @@ impl Simulation {
         if late.is_some() {
             faults.count("late-servers");
         }
+        let mut probing = Rng::new(seed ^ READ_PROBES);
         Self {
             now: 0,
             global_clock,
@@ -318,6 +327,7 @@ impl Simulation {
             late,
             has_slow_disks,
             faults,
+            read_probes: probing.one_in(3).then(|| ReadProbes::new(probing)),
             violations: Vec::new(),
         }
     }
@@ -335,6 +345,9 @@ impl Simulation {
             }
             if !is_healed {
                 self.inject_faults();
+            }
+            if let Some(probes) = &mut self.read_probes {
+                probes.step(self.now, &self.servers, &self.machines);
             }
             self.net.advance(self.now);
             self.stall_servers();
@@ -547,6 +560,7 @@ impl Simulation {
         let others =
             contradictions.into_iter().map(|message| Violation { checker: "replicas", message });
         violations.extend(others);
+        violations.extend(self.read_probes.and_then(ReadProbes::finish));
         let direct = self.violations.drain(..);
         violations.extend(direct.map(|message| Violation { checker: "processes", message }));
         let stats = self.faults.stats(&history, self.now);
