@@ -3,9 +3,10 @@
 //! Timestamps use the *global clock*, which is the simulator's clock or, for real processes, the
 //! host's `CLOCK_MONOTONIC`. The processes under test never base a decision on it.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
-use lockkeeper_core::{Event, Mode, SessionId, Token};
+use lockkeeper_core::{EndReason, Event, Mode, SessionId, Token};
 
 use crate::key_history::KeyHistory;
 
@@ -30,6 +31,10 @@ pub struct History {
     /// Empty if the log is unavailable, as with real processes. A non-empty log is complete: it
     /// contains every grant.
     pub log: Vec<Transition>,
+    /// For each session, the latest time until which its client relied on it.
+    pub deadlines: BTreeMap<SessionId, Nanos>,
+    /// For each expired session, the time at which the first replica applied the expiry.
+    pub expiries: BTreeMap<SessionId, Nanos>,
     /// Client observations of run-once jobs, ordered by time.
     pub once: Vec<OnceEntry>,
     /// The history of etcd keys and leases.
@@ -386,6 +391,23 @@ pub enum GiveUp {
 }
 
 impl History {
+    /// Updates [`Self::expiries`] with the events of an entry that was first applied at `at`.
+    pub(crate) fn record_expiries(&mut self, at: Nanos, events: &[Event]) {
+        for event in events {
+            match event {
+                Event::SessionEnded { session, reason: EndReason::Expired } => {
+                    self.expiries.entry(*session).or_insert(at);
+                }
+                // A client retries an unacknowledged open request with the same ID. The first
+                // session may expire meanwhile, which is harmless if the client never used it.
+                Event::SessionOpened { session } if !self.deadlines.contains_key(session) => {
+                    self.expiries.remove(session);
+                }
+                _ => {}
+            }
+        }
+    }
+
     /// Appends an observation. Calls must be in chronological order.
     pub fn record(&mut self, at: Nanos, observed: Observation) {
         self.observed.push(Entry { at, observed });

@@ -7,7 +7,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::sync::Arc;
 
-use lockkeeper_core::{Event, StateMachine, Token};
+use lockkeeper_core::{Event, SessionId, StateMachine, Token};
 use lockkeeper_node::{Applied, Observer};
 use parking_lot::Mutex;
 
@@ -88,6 +88,13 @@ impl Recorder {
         let mut inner = self.inner.lock();
         inner.append_trace(at, &observed);
         inner.history.consul.observed.push(KeyEntry { requested_at, at, observed });
+    }
+
+    /// Records that a client relies on `session` until `deadline`.
+    pub fn record_deadline(&self, session: SessionId, deadline: Nanos) {
+        let mut inner = self.inner.lock();
+        let latest = inner.history.deadlines.entry(session).or_default();
+        *latest = deadline.max(*latest);
     }
 
     /// Records that a machine's wall clock jumped.
@@ -200,6 +207,7 @@ impl Observer for NodeObserver {
         match inner.log.get(&index) {
             None => {
                 inner.log.insert(index, events.to_vec());
+                inner.history.record_expiries(self.clock.now(), events);
                 inner.history.keys.applied(self.clock.now(), events, state);
                 inner.history.consul.applied_to_consul(self.clock.now(), events, state);
             }

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`well_formed`] | The history is well-formed. |
 //! | [`exclusion`] | Conflicting holds never overlap. |
+//! | [`deadlines`] | No session expires before its client's deadline. |
 //! | [`tokens`] | Fencing tokens increase, and stale writes are rejected. |
 //! | [`fifo`] | Locks are granted in request order. |
 //! | [`wakeups`] | The first waiter is granted the lock as soon as it is available. |
@@ -28,6 +29,7 @@ use std::fmt;
 
 use crate::History;
 
+pub mod deadlines;
 pub mod durability;
 pub mod ephemerals;
 pub mod exclusion;
@@ -84,9 +86,10 @@ pub fn check_log_only(history: &History) -> Vec<Violation> {
     checkers.iter().flat_map(|check| check(history)).collect()
 }
 
-const CHECKERS: [fn(&History) -> Vec<Violation>; 17] = [
+const CHECKERS: [fn(&History) -> Vec<Violation>; 18] = [
     well_formed::check,
     exclusion::check,
+    deadlines::check,
     tokens::check,
     fifo::check,
     wakeups::check,

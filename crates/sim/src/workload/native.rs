@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lockkeeper::{Client, Error, Guard, LockRequest, LossReason, Notice, Owner};
-use lockkeeper_core::{Mode, Token};
+use lockkeeper_core::{Mode, SessionId, Token};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -272,6 +272,7 @@ impl Session {
             Ok(guard) if guard.state().is_held() => {
                 let token = Token(guard.token());
                 self.record(Observation::Held { attempt, token });
+                self.record_deadline(&guard);
                 return Some(guard);
             }
             Ok(_) => {
@@ -330,6 +331,7 @@ impl Session {
         if let lockkeeper::State::Lost(reason) = guard.state() {
             return self.lost(attempt, &guard, reason);
         }
+        self.record_deadline(&guard);
         self.record(Observation::Releasing { attempt });
         let releasing = self.clock.now();
         match guard.release().await {
@@ -351,7 +353,13 @@ impl Session {
         self.record(Observation::Wrote { lock: lock.clone(), mode: *mode, token, accepted });
     }
 
+    fn record_deadline(&self, guard: &Guard) {
+        let deadline = self.clock.to_global(guard.deadline_boottime_ns());
+        self.recorder.record_deadline(SessionId(guard.session().id.0), deadline);
+    }
+
     fn lost(&self, attempt: Attempt, guard: &Guard, reason: LossReason) {
+        self.record_deadline(guard);
         let since = self.held_until(guard, reason);
         self.record(Observation::Lost { attempt, since });
         self.recorder.note(self.clock.now(), &format!("{attempt:?} was lost: {reason}"));

@@ -354,6 +354,7 @@ impl Client {
             let before = if is_ping { self.timeout / 3 } else { self.timeout * 2 / 3 };
             self.confirmed_at =
                 self.confirmed_at.max(sent.saturating_sub(before.as_nanos() as u64));
+            self.machine.record_deadline(SessionId(self.session as u64), self.global_deadline());
             return None;
         }
         if is_ping {

@@ -1,7 +1,7 @@
 //! The environment of a ZooKeeper client. It lets the same workload run in the simulator and in the
 //! real processes of the fault-injection tests.
 
-use lockkeeper_core::Token;
+use lockkeeper_core::{SessionId, Token};
 use lockkeeper_node::BoxFuture;
 
 use crate::{Attempt, ClientId, Nanos, Observation};
@@ -19,6 +19,10 @@ pub trait Machine: Send + Sync {
 
     /// Records an observation.
     fn record(&self, at: Nanos, observed: Observation);
+
+    /// Records that the client relies on its session until a time on the global clock. Only the
+    /// simulator can check this, because it knows when sessions expire.
+    fn record_deadline(&self, _session: SessionId, _deadline: Nanos) {}
 
     /// Allocates a unique client ID for a session that is about to be opened.
     fn client(&self) -> ClientId;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockkeeper::network::Network;
-use lockkeeper_core::{Mode, Token};
+use lockkeeper_core::{Mode, SessionId, Token};
 use lockkeeper_node::BoxFuture;
 use lockkeeper_wire::jute::{
     Acl, Acls, Create, CreateOp, Delete, ErrorCode, Id, Multi, Op, OpCode, Read, Reply,
@@ -99,6 +99,10 @@ impl Machine for Simulated {
 
     fn record(&self, at: Nanos, observed: Observation) {
         self.recorder.record(at, observed);
+    }
+
+    fn record_deadline(&self, session: SessionId, deadline: Nanos) {
+        self.recorder.record_deadline(session, deadline);
     }
 
     fn client(&self) -> ClientId {
