@@ -189,9 +189,9 @@ soak: tools packages
 SIM := cargo run --quiet --profile hunt --package lockkeeper-sim --features lockkeeper-sim/mutations --
 
 ## Checks that the simulator detects bugs injected into the node, front end and client. Run after
-## changing the simulator or its checkers.
+## changing the simulator or its checkers. Prints the first seed that detects each bug.
 proof:
-	cargo test --profile hunt --package lockkeeper-sim --features mutations --test mutations --test core_mutations
+	cargo test --profile hunt --package lockkeeper-sim --features mutations --test mutations --test core_mutations -- --show-output
 
 ## Simulates clusters with SEEDS seeds on 2 threads, then 10% as many with the ZooKeeper backend and
 ## 25% as many with etcd and with Consul clients. Prints a replay command for each violation. Run
