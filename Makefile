@@ -197,7 +197,7 @@ proof:
 ## 25% as many with etcd and with Consul clients. Prints a replay command for each violation. Run
 ## after changing core, node or the client.
 ## Usage: make hunt SEEDS=2000 [FROM=…]
-SEEDS ?= 2000
+hunt: SEEDS ?= 2000
 hunt:
 	$(SIM) --seeds $(SEEDS) $(if $(FROM),--from $(FROM)) --threads 2
 	$(SIM) --seeds $$(( $(SEEDS) / 10 )) $(if $(FROM),--from $(FROM)) --threads 2 --through-zookeeper
@@ -307,9 +307,10 @@ engines: tools
 
 ## Sends the same random requests to etcd and Lockkeeper and compares the responses. Run after
 ## changing the key-value store or the etcd API.
-## Usage: make etcd-beside SEEDS=1000
-etcd-beside: tools
-	SEEDS=$(or $(SEEDS),300) $(CARGO_TEST) -p lockkeeper-server --test it random_requests_get_the_same_responses_as_from_etcd
+## Usage: make etcd-beside SEEDS=1000 [FROM=…]
+etcd-beside: SEEDS ?= 300
+etcd-beside:
+	@$(MAKE) --no-print-directory soak SOAK_STAGES=diff-etcd SOAK_DIFF_ETCD_SEEDS=$(SEEDS) $(if $(FROM),SOAK_FROM=$(FROM))
 
 ## Runs 3 servers in network namespaces with 30 to 80 ms of latency between them. Requires root. Run
 ## after changing elections or timeouts.
@@ -350,7 +351,7 @@ fuzz: $(FUZZ_TARGETS:%=fuzz-%)
 FUZZ := RUSTC_BOOTSTRAP=1 CARGO_TARGET_DIR=$(TARGET_DIR)/fuzz cargo fuzz
 
 $(FUZZ_TARGETS:%=fuzz-%): fuzz-%:
-	cd fuzz && CARGO_TARGET_DIR=$(TARGET_DIR)/fuzz cargo run --quiet --release --example seeds -- $(FUZZ_WORK)
+	cd fuzz && CARGO_TARGET_DIR=$(TARGET_DIR)/fuzz cargo run --quiet --locked --example seeds -- $(FUZZ_WORK)
 	$(FUZZ) run -s none $* $(FUZZ_WORK)/$* fuzz/corpus/$* -- \
 		-max_total_time=$$(( $(or $(MINUTES),10) * 60 )) -max_len=4096 -timeout=10 -rss_limit_mb=2048
 
