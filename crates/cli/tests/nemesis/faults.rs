@@ -149,6 +149,7 @@ impl Fault {
             Self::SiteMute => site_mute(harness, rng).await,
             Self::SiteApart => site_apart(harness, rng).await,
         }
+        harness.log(&format!("ended: {}", self.name()));
     }
 }
 
