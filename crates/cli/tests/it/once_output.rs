@@ -29,6 +29,18 @@ fn scripts_can_tell_a_run_from_a_complete_or_truncated_replay() {
 }
 
 #[test]
+fn replay_reports_merged_and_missing_output() {
+    let home = Home::new();
+    for (key, options) in [("merged", "2>&1"), ("missing", "--no-store-output")] {
+        once(&home, key, options, "echo out; echo err >&2").assert(0, &[]);
+        let replayed = once(&home, key, "--progress json", "false");
+        replayed.assert(0, &[]);
+        let mut events = replayed.stderr.lines().filter_map(|it| it.parse::<Value>().ok());
+        assert_eq!(events.next_back().unwrap()["output"], key);
+    }
+}
+
+#[test]
 fn output_is_not_stored_on_request() {
     let home = Home::new();
     assert_eq!(once(&home, "x", "--no-store-output", "echo secret").stdout, "secret\n");

@@ -62,6 +62,19 @@ async fn heartbeat_extends_the_deadline_if_confirmed_and_suspends_the_guard_if_o
 }
 
 #[tokio::test]
+async fn heartbeat_interval_is_capped_for_a_long_ttl() {
+    let peer = Peer::listen().await;
+    let builder = Peer::builder(&[&peer]).ttl(Duration::from_secs(3_600));
+    let (_client, guard, link) = holder(&[&peer], builder).await;
+    let mut deadlines = guard.watch_deadline();
+    let first = *deadlines.borrow_and_update();
+    let _alive = link.keep_alive_while(true);
+    // A third of the TTL is much longer than the timeout of `soon`.
+    let renewed = deadlines.wait_for(|next| *next > first + Duration::from_secs(5));
+    soon("a renewal", renewed).await.unwrap();
+}
+
+#[tokio::test]
 async fn lease_is_measured_from_when_the_heartbeat_was_sent() {
     const DELAY: Duration = Duration::from_millis(300);
     let peer = Peer::listen().await;
