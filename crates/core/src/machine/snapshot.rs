@@ -177,9 +177,7 @@ impl StateMachine {
         let mut reader = Reader { version: *version, ..Reader::default() };
         let mut buffer = Vec::new();
         loop {
-            let length = read_length(input)?;
-            buffer.resize(length, 0);
-            input.read_exact(&mut buffer)?;
+            read_record(input, &mut buffer)?;
             // Release the memory of a large record before reading further records.
             buffer.shrink_to(WRITE_BYTES);
             let (record, rest) = postcard::take_from_bytes(&buffer)
@@ -713,6 +711,19 @@ fn read_length(input: &mut impl Read) -> io::Result<usize> {
         return Err(invalid("a snapshot record exceeds the maximum length"));
     }
     Ok(long)
+}
+
+/// Replaces the contents of `buffer` with the next record. The buffer grows in steps, so that a
+/// corrupted length allocates memory only in proportion to the input.
+fn read_record(input: &mut impl Read, buffer: &mut Vec<u8>) -> io::Result<()> {
+    let length = read_length(input)?;
+    buffer.clear();
+    while buffer.len() < length {
+        let start = buffer.len();
+        buffer.resize(length.min(start + WRITE_BYTES), 0);
+        input.read_exact(&mut buffer[start..])?;
+    }
+    Ok(())
 }
 
 fn ensure_new<V>(old: Option<&V>) -> Result<(), String> {
