@@ -70,13 +70,16 @@ impl Uploads {
     /// command.
     fn add(&mut self, part: &Part<'_>) -> Result<Option<Arc<Vec<u8>>>, Refusal> {
         let Part { session, connection, number, len, at, bytes } = *part;
+        if bytes.len() as u64 > len {
+            return Err(Refusal::TooOld);
+        }
         if at == 0 {
             self.remove(session);
             let len = usize::try_from(len).unwrap_or(usize::MAX);
             if len > LONG_COMMAND_BYTES_MAX || self.bytes + len > UPLOADED_BYTES_MAX {
                 return Err(Refusal::limit(Limit::UploadedBytes));
             }
-            let bytes = Arc::new(Vec::with_capacity(len));
+            let bytes = Arc::new(buffer_for(len, bytes.len()));
             self.insert(session, Upload { connection, number, len, bytes });
         }
         let upload = self.of_session.get_mut(&session).ok_or(Refusal::TooOld)?;
@@ -128,11 +131,20 @@ impl Upload {
             return bytes.extend_from_slice(more);
         }
         // `Vec::clone` would not reserve capacity for the remaining parts.
-        let mut bytes = Vec::with_capacity(self.len);
+        let mut bytes = buffer_for(self.len, self.bytes.len() + more.len());
         bytes.extend_from_slice(&self.bytes);
         bytes.extend_from_slice(more);
         self.bytes = Arc::new(bytes);
     }
+}
+
+/// Returns an empty buffer for a command of `len` bytes, of which `received` have arrived.
+///
+/// The capacity is proportional to the received bytes, so that a declared length alone allocates
+/// nothing. Servers send parts of 256 KiB, so their first part reserves the whole command.
+fn buffer_for(len: usize, received: usize) -> Vec<u8> {
+    const CAPACITY_PER_BYTE: usize = LONG_COMMAND_BYTES_MAX.div_ceil(256 << 10);
+    Vec::with_capacity(len.min(received.saturating_mul(CAPACITY_PER_BYTE)))
 }
 
 impl StateMachine {
@@ -248,6 +260,18 @@ mod tests {
         assert_eq!(apply(&mut state, &ending), Reply::Done);
         assert_eq!(state.uploads.iter().count(), 0);
         assert_eq!(apply(&mut state, &end), Reply::Refused(Refusal::UnknownSession));
+    }
+
+    #[test]
+    fn part_that_is_longer_than_its_command_changes_no_upload() {
+        let (mut state, command) = (busy_state(), create());
+        assert_eq!(apply(&mut state, &part(1, &command, 0, 50)), Reply::Done);
+        for len in [0, 1] {
+            let long = Part { session: A, connection: 0, number: 2, len, at: 0, bytes: b"xy" };
+            assert_eq!(apply(&mut state, &Command::Part(long)), Reply::Refused(Refusal::TooOld));
+        }
+        let reply = apply(&mut state, &part(1, &command, 50, command.len()));
+        assert!(matches!(reply, Reply::Tree(_)), "{reply:?}");
     }
 
     #[test]
