@@ -4,6 +4,7 @@
 
 pub mod harness;
 mod jute;
+mod scenarios;
 mod state;
 mod wire;
 

@@ -6,6 +6,7 @@ use lockkeeper_core::{
 };
 
 use crate::harness::Target;
+use crate::scenarios::{self, SCENARIOS};
 
 /// Room for three states with next to nothing in them, and for a buffered snapshot of each.
 const STATE_BYTES: usize = 768 << 10;
@@ -80,6 +81,11 @@ fn state(bytes: &[u8]) {
     survives(&state);
     perform(&mut restored, &mut Choices(choices));
     survives(&restored);
+    let scenario = SCENARIOS[choices.len() % SCENARIOS.len()]().follow_up;
+    for state in [&mut state, &mut restored] {
+        scenarios::replay(state, &scenario);
+        survives(state);
+    }
 }
 
 /// Every invariant holds, and the state is the same again after it was written and read.
@@ -329,7 +335,9 @@ fn command_seeds() -> Vec<Vec<u8>> {
         choices.figure();
         choices.command(kind, 9).encode(&mut encoded);
     }
-    vec![encoded]
+    let scenarios = SCENARIOS.map(|scenario| scenario());
+    let scenarios = scenarios.map(|scenario| [scenario.setup, scenario.follow_up].concat());
+    [vec![encoded], scenarios.into()].concat()
 }
 
 fn apply_seeds() -> Vec<Vec<u8>> {
@@ -344,7 +352,17 @@ fn state_seeds() -> Vec<Vec<u8>> {
     let alone = [&[0, 0][..], &image].concat();
     let count = u16::try_from(BUSY.len()).expect("it is short").to_le_bytes();
     let changed = [&count[..], &image, &BUSY].concat();
-    vec![alone, changed]
+    let mut seeds = vec![alone, changed];
+    for (index, scenario) in (0_u16..).zip(SCENARIOS) {
+        let mut state = StateMachine::default();
+        scenarios::replay(&mut state, &scenario().setup);
+        let mut seed = index.to_le_bytes().to_vec();
+        state.write_snapshot(&mut seed).expect("writing to memory cannot fail");
+        // The number of choices selects the scenario whose follow-up commands are applied.
+        seed.resize(seed.len() + usize::from(index), 0);
+        seeds.push(seed);
+    }
+    seeds
 }
 
 /// Two sessions, and something of everything: kind, stamp, then the command's own choices.

@@ -2,9 +2,13 @@
 
 use std::path::Path;
 
+use lockkeeper_core::{Reply, StateMachine};
+
 #[path = "../../../fuzz/src/harness.rs"]
 #[expect(unreachable_pub, reason = "`fuzz/` exports it")]
 mod harness;
+#[path = "../../../fuzz/src/scenarios.rs"]
+mod scenarios;
 #[path = "../../../fuzz/src/state.rs"]
 #[expect(unreachable_pub, reason = "`fuzz/` exports it")]
 mod state;
@@ -26,4 +30,20 @@ fn state_machine_handles_fuzzed_commands() {
 #[test]
 fn snapshot_reader_handles_fuzzed_input() {
     state::STATE.check_short(corpora(), 1_500);
+}
+
+/// A seed whose commands are rejected would leave its feature unfuzzed.
+#[test]
+fn every_command_of_the_seed_scenarios_succeeds() {
+    for (index, scenario) in scenarios::SCENARIOS.map(|scenario| scenario()).iter().enumerate() {
+        let mut state = StateMachine::default();
+        for commands in [&scenario.setup, &scenario.follow_up] {
+            let replies = scenarios::replay(&mut state, commands);
+            let is_rejected = |reply: &Reply| matches!(reply, Reply::Refused(_));
+            assert!(
+                !replies.is_empty() && !replies.iter().any(is_rejected),
+                "{index}: {replies:?}"
+            );
+        }
+    }
 }
