@@ -58,7 +58,8 @@ pub struct Link {
     pub kind: Kind,
     /// The holder that matters for the problem.
     pub holder: Holder,
-    /// The median duration of the lock's last 20 released holds. Null if it is unknown.
+    /// The median duration of the lock's last 20 released holds, or of the completed runs if the
+    /// holder is running a run-once job. Null if it is unknown.
     pub usual_ms: Option<u64>,
     /// The first 5 waiters.
     pub waiters: Vec<Waiter>,

@@ -53,7 +53,8 @@ impl TryFrom<String> for Time {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct History {
-    /// The current holds, and then the holds and waits that have ended, latest end first.
+    /// The current holds if the request names a lock, and then the holds and waits that have ended,
+    /// latest end first.
     pub entries: Vec<HistoryEntry>,
     /// The periods from which entries may be missing, oldest first.
     pub gaps: Vec<Gap>,
@@ -95,7 +96,7 @@ pub struct HistoryEntry {
     /// `rebooted`. Otherwise empty.
     pub reason: String,
     /// The operator's identity if the hold was revoked, and otherwise null. It is empty if access
-    /// control is off.
+    /// control is off or the hold has not ended yet.
     pub revoked_by: Option<String>,
     /// The reason that the operator gave, if any.
     pub revocation_reason: String,

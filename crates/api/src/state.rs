@@ -140,7 +140,8 @@ impl std::fmt::Display for Kind {
     }
 }
 
-/// The output of `who`, and one entry of `ls`. In `ls`, `holders` and `waiters` may be truncated.
+/// The output of `who`, and one entry of `ls`. In `ls` and in the HTTP API, `holders` and `waiters`
+/// may be truncated.
 #[derive(Clone, Debug, Default, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Lock {
@@ -403,7 +404,8 @@ pub struct Event {
     pub kind: Kind,
 }
 
-/// The output of `cluster status` and `status`.
+/// The output of `cluster status` and `status`. Without `read` on `*`, the counts, the term, the
+/// applied index and the revision are 0, and members have only `node` and `is_voter`.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Cluster {
