@@ -64,6 +64,9 @@ fn upgrade(release: Release) {
         } else if (program, index) == (new, 1) {
             cli(new, &url, "once x -- true").assert(64, &["upgrade", "[LK-UNSUPPORTED]"]);
         }
+        if (program, index) == (new, 1) {
+            assert_schedules_are_rejected(&servers, index);
+        }
         replicas::assert_identical(&servers);
     }
     assert_new_features_enabled(&servers);
@@ -112,11 +115,21 @@ fn assert_new_features_disabled(servers: &Servers, release: Release) {
     }
 }
 
+/// The upgraded server at `index` must reject schedules and extra runs while a member is older.
+fn assert_schedules_are_rejected(servers: &Servers, index: usize) {
+    let url = format!("lockkeeper://{}", servers.client_address(index));
+    for option in ["--schedule @daily", "--force"] {
+        let command = format!("once scheduled {option} -- false");
+        cli(LOCKKEEPER, &url, &command).assert(64, &["[LK-UNSUPPORTED]"]);
+    }
+}
+
 fn assert_new_features_enabled(servers: &Servers) {
     wait_for("clock-based revisions", || {
         (leader_status(servers, "revision") > CLOCK_REVISION_MIN).then_some(())
     });
     cli(LOCKKEEPER, &servers.url(), "once x -- true").assert(0, &[]);
+    cli(LOCKKEEPER, &servers.url(), "once scheduled --schedule @daily -- true").assert(0, &[]);
 }
 
 fn leader_status(servers: &Servers, field: &str) -> u64 {
