@@ -100,8 +100,8 @@ done
 
 quick_start() { LOCKKEEPER_URL=$url java -cp "target/classes:$(cat classpath)" QuickStart; }
 deployed=$'^deploying with token [0-9]+\n'
-receipt='Receipt\[order=order-42, cents=1999\]$'
-charged=$'charging order-42\n'
+receipt='Receipt\[order=order-57, cents=1999\]$'
+charged=$'charging order-57\n'
 first=$(quick_start)
 [[ $first =~ $deployed$charged$receipt ]] || fail "the first run printed: $first"
 second=$(quick_start)
