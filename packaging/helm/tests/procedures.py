@@ -224,6 +224,7 @@ class Procedures:
             # Only a client that outlasts its TTL has renewed its session through another server.
             time.sleep(DEFAULT_TTL_SECONDS + 2)
         self.kubelet.delayed.clear()
+        self.wait_until_ready()
 
     def uninstall(self, release: str) -> None:
         self.shell(f"helm uninstall {release}; kubectl delete pvc --all")
