@@ -59,8 +59,7 @@ impl Cluster {
         let [client, zookeeper, consul, peer] = &self.addresses[index];
         let members: Vec<_> =
             (1..).zip(&self.addresses).map(|(id, [.., peer])| format!("{id}={peer}")).collect();
-        // The default of both limits is 64 MiB. A shorter run would not reach it in time.
-        let limit_mib = 64 * minutes.min(60) / 60;
+        let limit_mib = limit_mib(minutes);
         // The manual recommends an `etcd_retention` of one hour, which must have passed as well.
         let retention_minutes = (minutes / 6).min(60);
         format!(
@@ -184,6 +183,12 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         (0..3).for_each(|index| self.kill(index));
     }
+}
+
+/// Returns `history_bytes_max` and `snapshot_log_bytes`, in MiB, for a run of `minutes`. The default
+/// of both is 64 MiB, which a run shorter than an hour would not reach in time.
+pub(crate) fn limit_mib(minutes: usize) -> u64 {
+    64 * minutes.min(60) as u64 / 60
 }
 
 /// Repeats `attempt` until it succeeds, for at most [`TIMEOUT`].

@@ -56,32 +56,34 @@ fn run(cluster: &mut Cluster, minutes: usize) -> Result<()> {
     let mut peaks = Vec::new();
     for minute in 0..minutes {
         let victim = minute % 2;
-        let mut peak = [Usage::default(); 3];
+        let mut samples: [Vec<Usage>; 3] = Default::default();
         cluster.transfer_leadership(SURVIVOR)?;
-        observe(cluster, &mut peak, PHASE)?;
+        observe(cluster, &mut samples, PHASE)?;
         cluster.transfer_leadership(victim)?;
-        observe(cluster, &mut peak, PHASE)?;
+        observe(cluster, &mut samples, PHASE)?;
         cluster.kill_leader(victim)?;
-        observe(cluster, &mut peak, DOWNTIME)?;
+        observe(cluster, &mut samples, DOWNTIME)?;
         cluster.start_server(victim)?;
-        observe(cluster, &mut peak, PHASE - DOWNTIME)?;
+        observe(cluster, &mut samples, PHASE - DOWNTIME)?;
         cluster.run_operator_queries()?;
+        let peak = samples.map(Usage::of_minute);
         let progress = traffic.check_progress()?;
         println!("minute {}: {} | {} | {} | {progress}", minute + 1, peak[0], peak[1], peak[2]);
         peaks.push(peak);
     }
     traffic.stop()?;
+    usage::check_logs(&peaks, cluster::limit_mib(minutes))?;
     println!("{}", usage::check_levels(&peaks)?);
     cluster.wait_for_no_sessions()
 }
 
-/// Samples the running servers once a second for `duration`, and updates their peak usage.
-fn observe(cluster: &mut Cluster, peak: &mut [Usage; 3], duration: Duration) -> Result<()> {
+/// Samples the running servers once a second for `duration`.
+fn observe(cluster: &mut Cluster, samples: &mut [Vec<Usage>; 3], duration: Duration) -> Result<()> {
     let started = Instant::now();
     while started.elapsed() < duration {
-        for (index, peak) in peak.iter_mut().enumerate() {
+        for (index, samples) in samples.iter_mut().enumerate() {
             if let Some(pid) = cluster.pid(index)? {
-                *peak = peak.max(Usage::measure(pid, &cluster.data_dir(index))?);
+                samples.push(Usage::measure(pid, &cluster.data_dir(index))?);
             }
         }
         sleep(Duration::from_secs(1));

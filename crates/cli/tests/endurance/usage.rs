@@ -8,14 +8,27 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 
 /// Each resource's name, and the growth that is allowed in addition to [`GROWTH_PERCENT_MAX`].
-const RESOURCES: [(&str, u64); 4] =
-    [("MiB of memory", 4), ("MiB on disk", 4), ("file descriptors", 8), ("threads", 2)];
+const RESOURCES: [(&str, u64); 4] = [
+    ("MiB of memory", 4),
+    ("MiB on disk outside the log", 4),
+    ("file descriptors", 8),
+    ("threads", 2),
+];
+
+/// The index of the disk space in [`RESOURCES`].
+const DISK: usize = 1;
 
 const GROWTH_PERCENT_MAX: u64 = 5;
 
-/// One value for each of [`RESOURCES`].
+const SEGMENT_MIB: u64 = 16;
+
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Usage([u64; 4]);
+pub(crate) struct Usage {
+    /// One value for each of [`RESOURCES`].
+    levels: [u64; 4],
+    /// The log's peak size varies by a whole segment between snapshots, so it has a fixed limit.
+    log_mib: u64,
+}
 
 impl Usage {
     pub(crate) fn measure(pid: u32, data_dir: &Path) -> Result<Self> {
@@ -26,20 +39,38 @@ impl Usage {
             Ok(value.context("a server has exited")?.parse()?)
         };
         let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
-        let disk = disk_bytes(data_dir) >> 20;
-        Ok(Self([field("VmRSS:")? >> 10, disk, descriptors, field("Threads:")?]))
+        let log = data_dir.join("log");
+        ensure!(log.is_dir(), "{} is missing", log.display());
+        let others = fs::read_dir(data_dir)?.flatten().map(|entry| entry.path());
+        let disk: u64 = others.filter(|path| *path != log).map(|path| disk_bytes(&path)).sum();
+        Ok(Self {
+            levels: [field("VmRSS:")? >> 10, disk >> 20, descriptors, field("Threads:")?],
+            log_mib: disk_bytes(&log) >> 20,
+        })
+    }
+
+    /// Returns the peaks of a minute's samples, but the median of the disk space outside the log.
+    /// A new snapshot briefly exists beside the old one, and only some samples catch that moment.
+    pub(crate) fn of_minute(mut samples: Vec<Self>) -> Self {
+        samples.sort_by_key(|sample| sample.levels[DISK]);
+        let mut usage = samples.iter().copied().fold(Self::default(), Self::max);
+        usage.levels[DISK] = samples[samples.len() / 2].levels[DISK];
+        usage
     }
 
     /// Returns the greater value of each resource.
-    pub(crate) fn max(self, other: Self) -> Self {
-        Self(std::array::from_fn(|index| self.0[index].max(other.0[index])))
+    fn max(self, other: Self) -> Self {
+        Self {
+            levels: std::array::from_fn(|index| self.levels[index].max(other.levels[index])),
+            log_mib: self.log_mib.max(other.log_mib),
+        }
     }
 }
 
 impl fmt::Display for Usage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [memory, disk, descriptors, threads] = self.0;
-        write!(f, "{memory} MiB, {disk} MiB disk, {descriptors} fds, {threads} threads")
+        let Self { levels: [memory, disk, descriptors, threads], log_mib } = self;
+        write!(f, "{memory} MiB, {log_mib} + {disk} MiB disk, {descriptors} fds, {threads} threads")
     }
 }
 
@@ -51,9 +82,26 @@ fn disk_bytes(path: &Path) -> u64 {
     }
 }
 
+/// Checks that no log ever exceeded the size that `snapshot_log_mib` implies.
+pub(crate) fn check_logs(minutes: &[[Usage; 3]], snapshot_log_mib: u64) -> Result<()> {
+    // Record headers and the entries that are kept after a snapshot add less than 25%. The oldest
+    // segment is partly purged, and one more is preallocated.
+    let limit = ((snapshot_log_mib * 5 / 4).div_ceil(SEGMENT_MIB) + 2) * SEGMENT_MIB;
+    for (minute, servers) in (1..).zip(minutes) {
+        for (id, Usage { log_mib, .. }) in (1..).zip(servers) {
+            ensure!(
+                *log_mib <= limit,
+                "minute {minute}: the log of server {id} has {log_mib} MiB, but at most {limit} \
+                 MiB are allowed"
+            );
+        }
+    }
+    Ok(())
+}
+
 /// Compares each server's peak usage in the last third of the run with that in the middle third.
-/// Peaks are compared because usage rises between snapshots. In the first third, the log, the
-/// history and the retained records grow to their limits. Returns the compared values.
+/// Peaks are compared because usage rises between snapshots. In the first third, the history and
+/// the retained records grow to their limits. Returns the compared values.
 pub(crate) fn check_levels(minutes: &[[Usage; 3]]) -> Result<String> {
     let (rest, last) = minutes.split_at(minutes.len() - minutes.len() / 3);
     let middle = &rest[rest.len() - last.len()..];
@@ -63,7 +111,7 @@ pub(crate) fn check_levels(minutes: &[[Usage; 3]]) -> Result<String> {
             minutes.iter().map(|usage| usage[server]).fold(Usage::default(), Usage::max)
         });
         for (index, (name, slack)) in RESOURCES.into_iter().enumerate() {
-            let (before, after) = (before.0[index], after.0[index]);
+            let (before, after) = (before.levels[index], after.levels[index]);
             let line = format!("server {}: from {before} to {after} {name}", server + 1);
             if after > before + before * GROWTH_PERCENT_MAX / 100 + slack {
                 growing.push(line.clone());
@@ -77,7 +125,7 @@ pub(crate) fn check_levels(minutes: &[[Usage; 3]]) -> Result<String> {
 
 /// Returns an hour of samples in which only server 3's memory changes.
 fn hour_with_memory(mib: impl Fn(u64) -> u64) -> Vec<[Usage; 3]> {
-    let usage = |memory| Usage([memory, 200, 50, 12]);
+    let usage = |memory| Usage { levels: [memory, 80, 50, 12], log_mib: 96 };
     (0..60).map(|minute| [usage(100), usage(100), usage(mib(minute))]).collect()
 }
 
@@ -90,4 +138,29 @@ fn warm_up_and_snapshot_cycles_are_not_growth() {
 fn steady_leak_is_reported() {
     let error = check_levels(&hour_with_memory(|minute| 100 + minute)).unwrap_err();
     assert!(error.to_string().ends_with("server 3: from 139 to 159 MiB of memory"), "{error}");
+}
+
+#[test]
+fn log_may_use_seven_segments_but_not_eight() {
+    let mut hour = hour_with_memory(|_| 100);
+    hour[58][2].log_mib = 112;
+    check_logs(&hour, 64).unwrap();
+    hour[4][0].log_mib = 128;
+    let error = check_logs(&hour, 64).unwrap_err();
+    assert!(error.to_string().starts_with("minute 5: the log of server 1 has 128 MiB"), "{error}");
+}
+
+#[test]
+fn leaked_snapshot_is_reported_but_its_replacement_is_not() {
+    let hour_with_two_snapshots = |seconds: std::ops::Range<u64>| -> Vec<[Usage; 3]> {
+        let sample = |second| Usage {
+            levels: [100, if seconds.contains(&second) { 96 } else { 80 }, 50, 12],
+            log_mib: 96,
+        };
+        let minute = |start| Usage::of_minute((start..start + 60).map(sample).collect());
+        (0..3_600).step_by(60).map(|start| [minute(start); 3]).collect()
+    };
+    check_levels(&hour_with_two_snapshots(3_000..3_002)).unwrap();
+    let error = check_levels(&hour_with_two_snapshots(3_000..3_600)).unwrap_err();
+    assert!(error.to_string().ends_with("from 80 to 96 MiB on disk outside the log"), "{error}");
 }
