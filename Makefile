@@ -329,8 +329,9 @@ packages:
 		apt-get update -qq && apt-get install -y -qq --no-install-recommends $$missing >/dev/null; \
 	else echo "missing:$$missing (Debian: apt-get install$$missing)"; exit 1; fi
 
-## Runs the many-client tests at 10× and 100× scale. Requires a hard limit of 12,048 open files. Run
-## after changing sessions or connections.
+## Runs the many-client tests at 10× and 100× scale. Requires a hard limit of 12,048 open files, and
+## an idle machine, because the clients run at the lowest priority. Run after changing sessions or
+## connections.
 crowds:
 	LOCKKEEPER_CROWD=10 cargo test --release --package lockkeeper-cli --test it mass_reconnect:: -- --test-threads=1
 	LOCKKEEPER_CROWD=100 cargo test --release --package lockkeeper-server --test it mass_session_expiry -- --test-threads=1
