@@ -185,8 +185,8 @@ impl Drop for Cluster {
     }
 }
 
-/// Returns `history_bytes_max` and `snapshot_log_bytes`, in MiB, for a run of `minutes`. The default
-/// of both is 64 MiB, which a run shorter than an hour would not reach in time.
+/// Returns `history_bytes_max` and `snapshot_log_bytes`, in MiB, for a run of `minutes`. The
+/// default of both is 64 MiB, which a run shorter than an hour would not reach in time.
 pub(crate) fn limit_mib(minutes: usize) -> u64 {
     64 * minutes.min(60) as u64 / 60
 }
