@@ -47,7 +47,7 @@ for suite in "${SUITES[@]}"; do
 done
 wait
 
-code=0 all_passed=0 all_failed=0 all_skipped=0
+code=0 all_passed=0 all_failed=0 all_skipped=0 failed_suites=
 echo "== $SERVER"
 for suite in "${SUITES[@]}"; do
   out=$COMPAT_WORK/all-$suite
@@ -59,10 +59,11 @@ for suite in "${SUITES[@]}"; do
   # A suite that ends badly, or without having counted anything, has failed whatever it counted.
   if [ "$result" != 0 ] || [ "$passed" = 0 ]; then
     code=1; [ "$failed" = 0 ] && failed=1
+    failed_suites+=" $suite"
     [ -n "$SHORT" ] && { echo "-- $suite said:"; tail -n 200 "$out.txt"; echo "--"; }
   fi
   printf '%-14s %s (%d s)\n' "$suite" "$line" "$seconds"
   all_passed=$((all_passed + passed)) all_failed=$((all_failed + failed)) all_skipped=$((all_skipped + skipped))
 done
-echo "$all_passed passed, $all_failed failed, $all_skipped skipped"
+echo "$all_passed passed, $all_failed failed, $all_skipped skipped${failed_suites:+; failed suites:$failed_suites}"
 exit $code

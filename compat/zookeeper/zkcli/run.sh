@@ -15,13 +15,24 @@ cli() { java -Xmx128m -XX:TieredStopAtLevel=1 -cp "$CLASSES" -Dorg.slf4j.simpleL
   org.apache.zookeeper.ZooKeeperMain -server "127.0.0.1:$PORT" "$@"; }
 OUT=$COMPAT_WORK/zkcli-$SERVER.txt
 COMMANDS=$(grep -v -e '^#' -e '^$' "$COMPAT/zkcli/session.txt")
-{ n=0; while IFS= read -r line; do n=$((n + 1)); printf '%s\nstat /===%s\n' "$line" "$n"; done <<<"$COMMANDS"; echo quit; } |
+# `quit` ends the JVM even if its event thread has not printed all events. The last one is "Closed".
+quit() {
+  for _ in $(seq 1200); do grep -q '^WatchedEvent state:Closed' "$OUT.raw" && break; sleep 0.1; done
+  echo quit
+}
+: > "$OUT.raw"
+{ n=0; while IFS= read -r line; do n=$((n + 1)); printf '%s\nstat /===%s\n' "$line" "$n"; done <<<"$COMMANDS"; quit; } |
   timeout --foreground 600 bash -c "$(declare -f cli); CLASSES='$CLASSES' PORT=$PORT; cli -waitforconnection" 2>&1 |
   tee "$OUT.raw" | python3 "$COMPAT/zkcli/transcript.py" "$COMPAT/zkcli/session.txt" > "$OUT"
 statuses=${PIPESTATUS[*]}
 [ "$statuses" = "0 0 0 0" ] || { echo "FAILED: exit statuses of the session pipeline: $statuses"; exit 1; }
 # One command each, as scripts use it: what is printed, and the exit code.
-once() { echo "\$ zkCli.sh $*"; cli "$@" 2>&1 | grep -v -e '^Connecting to' -e '^WATCHER' -e '^WatchedEvent' -e '^$' | sed 's/^/  /'; echo "  exit ${PIPESTATUS[0]}"; }
+once() {
+  echo "\$ zkCli.sh $*"
+  # An event can be printed in the middle of a line.
+  cli "$@" 2>&1 | sed -Ez 's/\n(WATCHER::|WatchedEvent [^\n]*)\n//g' | grep -v -e '^Connecting to' -e '^$' | sed 's/^/  /'
+  echo "  exit ${PIPESTATUS[0]}"
+}
 { once ls /; once create /once x; once get /once; once get /none; once delete /once; once nonsense; } >> "$OUT"
 if [ -n "${RECORD:-}" ]; then
   [ "$SERVER" = zookeeper ] || die "only a real ZooKeeper is recorded: SERVER=zookeeper"
@@ -32,7 +43,7 @@ if diff -u "$COMPAT/zkcli/golden.txt" "$OUT"; then echo "PASSED $total FAILED 0 
 # How many commands have another answer: the transcripts cut at the commands and compared one by one.
 python3 - "$COMPAT/zkcli/golden.txt" "$OUT" <<'P'
 import re, sys
-cut = [re.split(r"(?m)^(?=[>$] |events:)", open(name).read()) for name in sys.argv[1:]]
+cut = [re.split(r"(?m)^(?=[>$] |events:)", open(name).read())[1:] for name in sys.argv[1:]]
 failed = sum(a != b for a, b in zip(*cut)) + abs(len(cut[0]) - len(cut[1]))
 print("PASSED %d FAILED %d SKIPPED 0" % (len(cut[0]) - failed, failed))
 P

@@ -25,14 +25,16 @@ output = re.sub(r"127\.0\.0\.1:\d+", "127.0.0.1:PORT", output)
 # ZooKeeper CLI version: the client's own.
 output = re.sub(r"(ZooKeeper CLI version: ).*", r"\1X", output)
 
-parts, events = [[]], []
+# An event can be printed in the middle of a line.
+events = re.findall(r"\n(WatchedEvent .*)\n", output)
+output = re.sub(r"\n(WATCHER::|WatchedEvent .*)\n", "", output)
+
+parts = [[]]
 for line in output.splitlines():
     marker = re.search(r"Node does not exist: /===(\d+)", line)
     if marker:
         parts.append([])
-    elif line.startswith("WatchedEvent"):
-        events.append(line)
-    elif line.strip() and line != "WATCHER::" and not re.match(r"Connecting to|Welcome to|JLine support|\[zk: ", line):
+    elif line.strip() and not re.match(r"Connecting to|Welcome to|JLine support|\[zk: ", line):
         parts[-1].append(line.rstrip())
 for command, lines in zip(commands, parts):
     print("> " + command)
