@@ -83,7 +83,8 @@ pub struct Digest {
 /// An observation that a node was the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
-    /// The time of the observation.
+    /// The time of the observation. In a simulation, this is when the first replica applied an
+    /// entry of the term.
     pub at: Nanos,
     /// The leader's node ID.
     pub node: u64,

@@ -29,6 +29,8 @@ pub struct Recorder {
 struct Inner {
     history: History,
     log: BTreeMap<u64, Vec<Event>>,
+    /// For each term, the time at which the first replica applied one of its entries.
+    term_starts: BTreeMap<u64, Nanos>,
     /// Log entries for which replicas produced different events.
     contradictions: Vec<String>,
     trace: DefaultHasher,
@@ -207,6 +209,7 @@ impl Observer for NodeObserver {
         match inner.log.get(&index) {
             None => {
                 inner.log.insert(index, events.to_vec());
+                inner.term_starts.entry(term).or_insert(self.clock.now());
                 inner.history.record_expiries(self.clock.now(), events);
                 inner.history.keys.applied(self.clock.now(), events, state);
                 inner.history.consul.applied_to_consul(self.clock.now(), events, state);
@@ -227,6 +230,8 @@ impl Observer for NodeObserver {
         let node = self.node;
         let mut inner = self.recorder.inner.lock();
         inner.append_trace(at, &format_args!("node {node} leads in term {term}"));
+        // A follower with a faster disk applies the term's first entry before the leader does.
+        let at = inner.term_starts.get(&term).map_or(at, |start| at.min(*start));
         inner.history.leaders.push(Leadership { at, node, term });
     }
 }

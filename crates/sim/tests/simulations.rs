@@ -70,6 +70,14 @@ fn simulations_pass_with_the_zookeeper_backend() {
     });
 }
 
+/// The new leader's first commit includes lease expiries that earlier leaders proposed. A follower
+/// applies them 298 ms before the leader does.
+#[test]
+fn election_is_recorded_when_a_follower_applies_the_first_entry_of_its_term() {
+    let outcome = passes(1_959_588_349_481, &Options { with_etcd: true, ..Options::default() });
+    assert!(outcome.stats.faults.contains_key("slow-disks"), "{}", outcome.stats);
+}
+
 #[test]
 fn etcd_simulations_pass_and_are_deterministic() {
     let options = Options { with_etcd: true, ..Options::default() };
