@@ -209,7 +209,7 @@ impl Observer for NodeObserver {
         match inner.log.get(&index) {
             None => {
                 inner.log.insert(index, events.to_vec());
-                inner.term_starts.entry(term).or_insert(self.clock.now());
+                inner.term_starts.entry(term).or_insert_with(|| self.clock.now());
                 inner.history.record_expiries(self.clock.now(), events);
                 inner.history.keys.applied(self.clock.now(), events, state);
                 inner.history.consul.applied_to_consul(self.clock.now(), events, state);
