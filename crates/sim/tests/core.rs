@@ -21,6 +21,13 @@ fn seed_produces_the_same_trace_in_another_process() {
     }
 }
 
+/// A run completes with a retention of 12 hours. The next run has the default retention, but its
+/// attempts are discarded and undone.
+#[test]
+fn completed_run_keeps_its_retention_if_a_later_run_is_discarded() {
+    state_machine::run(616_664_285_701, &mut Trace::digest()).expect("the seed should pass");
+}
+
 #[test]
 fn core_subcommand_prints_statistics() {
     let result = run_core(&["--seeds", "20", "--from", "7"]);

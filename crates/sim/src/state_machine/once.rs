@@ -76,6 +76,8 @@ struct Key {
     keep_ms: u64,
     /// The value of `counted_ms` when the run completed.
     done_ms: Option<u64>,
+    /// The retention period of the completed run. A later run may have another one.
+    done_keep_ms: u64,
     /// The state to return to if the latest attempt is undone.
     before: Option<Box<Self>>,
 }
@@ -163,8 +165,8 @@ impl Model {
         let key = key.ok_or("the attempt ended without having started")?;
         match end {
             End::Done(_) => {
-                let done_ms = Some(self.counted_ms);
-                *key = Key { open: Vec::new(), before: None, done_ms, ..key.clone() };
+                let (done_ms, done_keep_ms) = (Some(self.counted_ms), key.keep_ms);
+                *key = Key { open: Vec::new(), before: None, done_ms, done_keep_ms, ..key.clone() };
             }
             End::Undone => *key = key.before.take().map_or_else(Key::default, |before| *before),
             End::Failed { .. } => key.is_failed = true,
@@ -178,7 +180,7 @@ impl Model {
         let now_ms = self.counted_ms;
         let is_gone = |name: &String, _: &mut Key| state.once(name).is_none();
         for (name, key) in self.keys.extract_if(.., is_gone) {
-            let keep_ms = if key.keep_ms == 0 { 15 * DAY_MS } else { key.keep_ms };
+            let keep_ms = if key.done_keep_ms == 0 { 15 * DAY_MS } else { key.done_keep_ms };
             let is_over = key.done_ms.is_none_or(|done_ms| now_ms - done_ms >= keep_ms);
             if !key.open.is_empty() || !is_over {
                 return Err(format!("the record of {name:?} expired too early"));
@@ -222,6 +224,7 @@ impl Key {
             },
             keep_ms: if is_new || begin.keep_ms > 0 { begin.keep_ms } else { self.keep_ms },
             done_ms: self.done_ms,
+            done_keep_ms: self.done_keep_ms,
             before: Some(Box::new(before)),
         })
     }
