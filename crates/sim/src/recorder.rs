@@ -230,7 +230,7 @@ impl Observer for NodeObserver {
         let node = self.node;
         let mut inner = self.recorder.inner.lock();
         inner.append_trace(at, &format_args!("node {node} leads in term {term}"));
-        // A follower with a faster disk applies the term's first entry before the leader does.
+        // A follower can apply the term's first entry before the leader does.
         let at = inner.term_starts.get(&term).map_or(at, |start| at.min(*start));
         inner.history.leaders.push(Leadership { at, node, term });
     }
