@@ -1,6 +1,7 @@
 #!/bin/sh
 # Builds, lints, type-checks and tests the Python client and its example, and runs the guide's quick
-# start from the wheel. Prints nothing on success. The tests need `etcd` on PATH.
+# start from the wheel. Prints nothing on success. The tests need `etcd` on PATH, and
+# other-versions.sh needs micromamba.
 #
 # Usage: check.sh SERVER_BIN
 set -eu
@@ -31,6 +32,7 @@ quietly ruff format --check .
 quietly ruff check .
 quietly mypy python
 quietly pytest -p no:cacheprovider tests
+quietly env CARGO_TARGET_DIR="$out/.." ./other-versions.sh
 
 cd "$example"
 quietly ruff format --check .

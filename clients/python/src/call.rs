@@ -12,6 +12,7 @@ use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
+use tokio::task::JoinHandle;
 
 use crate::error::{Details, Holder};
 use crate::hold::Hold;
@@ -62,6 +63,18 @@ impl Call {
     pub(crate) fn started(self) -> Self {
         self.advance(Waker::noop());
         self
+    }
+
+    /// Moves the operation to the background thread. Dropping the result does not cancel it.
+    pub(crate) fn spawn_on(&self, background: &Background) -> JoinHandle<Outcome> {
+        let stage = self.take();
+        background.spawn(async move {
+            match stage {
+                Stage::Running(future) => future.await,
+                Stage::Finished(outcome) => outcome,
+                Stage::Delivered(_) | Stage::Ended => Ok(Output::None),
+            }
+        })
     }
 
     /// Polls the operation, and returns whether it has finished.
@@ -129,11 +142,14 @@ impl Call {
         }
     }
 
-    /// Runs the call on the background thread, and discards its result.
-    fn detach(&self) -> PyResult<()> {
-        if let Stage::Running(future) = self.take() {
-            Background::get()?.spawn(future);
-        }
-        Ok(())
+    /// Runs the call on the background thread, and discards its result. Returns a call that waits
+    /// briefly for it, and never fails.
+    fn detach(&self) -> PyResult<Self> {
+        let background = Background::get()?;
+        let task = self.spawn_on(&background);
+        Ok(Self::new(async move {
+            background.briefly(task).await;
+            Ok(Output::None)
+        }))
     }
 }

@@ -1,40 +1,20 @@
 //! A client that has a separate connection and session in each process that uses it.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use lockkeeper::{Begun, ClientBuilder, Error, Owner, Stats};
 use pyo3::prelude::*;
-use tokio::sync::oneshot;
 
 use crate::call::{Call, Output, Position};
+use crate::connection::{Connection, flush_call};
 use crate::error::Details;
 use crate::hold::Hold;
 use crate::lock;
 use crate::process::{Background, Local};
 use crate::request::{LockOptions, OnceOptions, duration};
 
-/// The library's client in one process. Its session ends when the Python client and all its calls
-/// and locks are dropped, or when the interpreter exits.
-pub(crate) struct Connection {
-    client: lockkeeper::Client,
-    pub(crate) background: Background,
-    _in_use: oneshot::Sender<()>,
-}
-
-impl Connection {
-    fn new(client: lockkeeper::Client, background: Background) -> Arc<Self> {
-        let (_in_use, unused) = oneshot::channel();
-        let (closing, exited) = (client.clone(), background.exited());
-        background.spawn(async move {
-            tokio::select! {
-                _ = unused => {}
-                () = exited => {}
-            }
-            closing.close().await;
-        });
-        Arc::new(Self { client, background, _in_use })
-    }
-}
+const TTL_DEFAULT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 struct State {
@@ -62,6 +42,7 @@ struct Counters {
 #[pyclass(frozen, module = "lockkeeper._native")]
 pub(crate) struct Client {
     builder: ClientBuilder,
+    ttl: Duration,
     program: String,
     labels: Vec<(String, String)>,
     #[pyo3(get)]
@@ -108,14 +89,12 @@ impl Client {
         labels: Vec<(String, String)>,
     ) -> PyResult<Self> {
         let printable_url = lockkeeper::printable_url(&url).to_string();
-        let mut builder = lockkeeper::Client::builder().url(url);
-        if let Some(ttl) = ttl {
-            builder = builder.ttl(duration(ttl));
-        }
+        let ttl = ttl.map_or(TTL_DEFAULT, duration);
+        let mut builder = lockkeeper::Client::builder().url(url).ttl(ttl);
         if let Some(limit) = connect_timeout {
             builder = builder.connect_timeout(duration(limit));
         }
-        let client = Self { builder, program, labels, printable_url, state: Arc::default() };
+        let client = Self { builder, ttl, program, labels, printable_url, state: Arc::default() };
         client.connection()?;
         Ok(client)
     }
@@ -149,7 +128,10 @@ impl Client {
             let connection = connection?;
             let request = options.build(&connection.client, position.as_ref())?;
             Ok(match request.begin_record().await? {
-                Begun::Done(record) => Output::Done(Box::new(record)),
+                Begun::Done(record) => {
+                    connection.flush().await;
+                    Output::Done(Box::new(record))
+                }
                 Begun::Now(attempt) => Output::Hold(Hold::of_attempt(connection, attempt)),
                 Begun::Interrupted { attempt, since, .. } => {
                     Output::Hold(Hold::of_interrupted(connection, attempt, since))
@@ -159,8 +141,8 @@ impl Client {
         call.reporting(reported)
     }
 
-    /// Ends the session of this process, after waiting up to `drain` seconds for it to become idle.
-    /// Returns false if that wait timed out. Cancelling the call does not stop the closing.
+    /// Closes the session of this process. Returns false if it was still in use after `drain`
+    /// seconds, or one TTL by default. Cancelling the call does not stop the closing.
     fn close(&self, drain: Option<f64>) -> Call {
         let connection = {
             let mut state = lock(&self.state);
@@ -170,14 +152,25 @@ impl Client {
         let Some(connection) = connection else {
             return Call::new(async { Ok(Output::Flag(true)) });
         };
-        let closed = connection.background.clone().spawn(async move {
-            if let Some(limit) = drain {
-                return connection.client.close_when_idle(duration(limit)).await;
-            }
-            connection.client.close().await;
-            true
+        let (background, ttl) = (connection.background.clone(), self.ttl);
+        let close = Call::new(async move {
+            Ok(Output::Flag(match drain {
+                Some(limit) => connection.drain(duration(limit)).await,
+                None => connection.close(ttl).await,
+            }))
         });
-        Call::new(async { Ok(Output::Flag(closed.await.unwrap_or(false))) })
+        // The first poll cancels the queued requests, before Python releases the caller's locks.
+        let closed = close.started().spawn_on(&background);
+        Call::new(async { closed.await.unwrap_or(Ok(Output::Flag(false))) })
+    }
+
+    fn flush(&self) -> Call {
+        flush_call(lock(&self.state).current())
+    }
+
+    fn owns(&self, hold: &Hold) -> bool {
+        let connections = lock(&self.state).current().zip(hold.connection());
+        connections.is_some_and(|(own, other)| Arc::ptr_eq(&own, &other))
     }
 
     #[getter]

@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 use std::time::SystemTime;
 
-use lockkeeper::{Attempt, Error, Guard, Lease, SessionId, State, Undecided, views};
+use lockkeeper::{Attempt, Error, Guard, Lease, LossReason, SessionId, State, Undecided, views};
 use pyo3::prelude::*;
 use serde_json::value::RawValue;
 
 use crate::call::{Call, Output};
-use crate::client::Connection;
+use crate::connection::{Connection, Kept, flush_call};
 use crate::error::Details;
 use crate::lock;
 use crate::process::Local;
@@ -86,6 +86,14 @@ impl Hold {
         self.0.live.get().ok_or_else(forked)
     }
 
+    pub(crate) fn connection(&self) -> Option<Arc<Connection>> {
+        self.0.live.get().map(|live| Arc::clone(&live.connection))
+    }
+
+    fn address(&self) -> usize {
+        Arc::as_ptr(&self.0).addr()
+    }
+
     fn describe(&self, error: Error) -> Details {
         Details::while_holding(&self.0.name, error)
     }
@@ -106,22 +114,47 @@ impl Hold {
     /// Ends the hold, and returns the value that keeps the lock held. If the lock is already lost,
     /// that value is dropped instead.
     fn take(&self) -> Result<Slot, Details> {
-        let (live, status) = (self.live()?, self.status());
-        let released = || Details::lost(&self.0.name, "released", "it was released");
-        let end = status.clone().err().unwrap_or_else(released);
-        let slot = mem::replace(&mut *lock(&live.slot), Slot::Ended(end));
-        status.map(|_| slot)
+        match self.status() {
+            Ok(_) => self.take_as(self.released()),
+            Err(loss) => self.take_as(loss.clone()).and(Err(loss)),
+        }
+    }
+
+    /// Like `take`, for recording a completion. After `close` has reported a loss, the session
+    /// still holds the lock until its lease expires, so the library decides.
+    fn take_completed(&self) -> Result<Slot, Details> {
+        let is_closed = self.status().is_err_and(|loss| loss.reason == Some("closed"));
+        if is_closed && self.open() { self.take_as(self.released()) } else { self.take() }
+    }
+
+    fn take_as(&self, end: Details) -> Result<Slot, Details> {
+        let live = self.live()?;
+        lock(&live.connection.kept).remove(&self.address());
+        Ok(mem::replace(&mut *lock(&live.slot), Slot::Ended(end)))
+    }
+
+    fn released(&self) -> Details {
+        Details::lost(&self.0.name, "released", "it was released")
     }
 
     /// Ends the hold with `finish`, which returns `None` if it does not apply to this kind of hold.
-    fn end_with<F>(&self, finish: impl FnOnce(Slot, Arc<Connection>) -> F + Send + 'static) -> Call
+    fn end_with<F>(
+        &self,
+        slot: Result<Slot, Details>,
+        finish: impl FnOnce(Slot, Arc<Connection>) -> F + Send + 'static,
+    ) -> Call
     where
         F: Future<Output = Option<Result<Output, Error>>> + Send,
     {
-        let (hold, slot) = (self.clone(), self.take());
+        let hold = self.clone();
         let call = Call::new(async move {
             let live = hold.live()?;
+            let is_run = !matches!(slot, Ok(Slot::Guard(_)));
             let outcome = finish(slot?, Arc::clone(&live.connection)).await;
+            // The library releases a key's lock in the background, after it records the outcome.
+            if is_run && matches!(outcome, Some(Ok(Output::None))) {
+                live.connection.flush().await;
+            }
             if let Some(Err(lost @ Error::Lost(_))) = &outcome {
                 *lock(&live.slot) = Slot::Ended(hold.describe(lost.clone()));
             }
@@ -223,6 +256,27 @@ impl Hold {
         })
     }
 
+    /// Whether the client is closing, so that a leader should step down.
+    #[getter]
+    fn closing(&self) -> bool {
+        self.live().is_ok_and(|live| *live.connection.is_closing.borrow())
+    }
+
+    /// Waits until the lock is lost, released or revoked, or `closing` is set. Returns the state.
+    fn term_ended(&self) -> Call {
+        let hold = self.clone();
+        Call::new(async move {
+            if let Ok(live) = hold.status().and_then(|_| hold.live()) {
+                let mut is_closing = live.connection.is_closing.subscribe();
+                tokio::select! {
+                    _ = next_event(&live.lease, None, true) => {}
+                    _ = is_closing.wait_for(|is_closing| *is_closing) => {}
+                }
+            }
+            Ok(Output::Event(hold.state()))
+        })
+    }
+
     fn confirm(&self) -> Call {
         let hold = self.clone();
         Call::new(async move {
@@ -248,12 +302,32 @@ impl Hold {
     }
 
     /// Releases the lock in the background. An open attempt leaves its key interrupted.
-    fn abandon(&self) {
+    pub(crate) fn abandon(&self) {
         drop(self.take());
     }
 
+    /// Like `abandon`, but the holder sees a loss instead of its own release.
+    fn close(&self) {
+        if self.open() {
+            let closed = || self.describe(LossReason::Released.into());
+            drop(self.take_as(self.status().err().unwrap_or_else(closed)));
+        }
+    }
+
+    /// Keeps the lock held until the hold is ended, even if Python drops this object.
+    fn keep(&self, release_at_exit: bool) {
+        if let Some(connection) = self.connection().filter(|_| self.open()) {
+            let kept = Kept { hold: self.clone(), release_at_exit };
+            lock(&connection.kept).insert(self.address(), kept);
+        }
+    }
+
+    fn flush(&self) -> Call {
+        flush_call(self.connection())
+    }
+
     fn release(&self) -> Call {
-        self.end_with(async |slot, _| {
+        self.end_with(self.take(), async |slot, _| {
             let Slot::Guard(guard) = slot else { return None };
             Some(match Arc::into_inner(guard) {
                 Some(guard) => guard.release().await.map(|_| Output::None),
@@ -263,12 +337,16 @@ impl Hold {
         })
     }
 
-    fn done(&self, json: String) -> Call {
-        self.end_with(async move |slot, _| {
-            let result = RawValue::from_string(json).ok()?;
+    /// Records the completion of a run. Only an attempt can complete without a result.
+    fn done(&self, json: Option<String>) -> Call {
+        self.end_with(self.take_completed(), async move |slot, _| {
+            let result = json.map(RawValue::from_string).transpose().ok()?;
             let done = match slot {
-                Slot::Attempt(attempt) => attempt.done(&result).await,
-                Slot::Interrupted(undecided) => undecided.done(&result).await,
+                Slot::Attempt(attempt) => match result {
+                    Some(result) => attempt.done(&result).await,
+                    None => attempt.done_with(views::Output::not_stored()).await,
+                },
+                Slot::Interrupted(undecided) => undecided.done(&result?).await,
                 Slot::Guard(_) | Slot::Ended(_) => return None,
             };
             Some(done.map(|()| Output::None))
@@ -276,7 +354,7 @@ impl Hold {
     }
 
     fn undone(&self) -> Call {
-        self.end_with(async |slot, _| {
+        self.end_with(self.take(), async |slot, _| {
             let undone = match slot {
                 Slot::Attempt(attempt) => attempt.undone().await,
                 Slot::Interrupted(undecided) => undecided.undone().await,
@@ -287,7 +365,7 @@ impl Hold {
     }
 
     fn failed(&self, message: Vec<u8>) -> Call {
-        self.end_with(async move |slot, _| {
+        self.end_with(self.take(), async move |slot, _| {
             let Slot::Attempt(attempt) = slot else { return None };
             let output = views::Output { result: Vec::new(), errors: message };
             Some(attempt.failed(1, output).await.map(|()| Output::None))
@@ -295,7 +373,7 @@ impl Hold {
     }
 
     fn again(&self) -> Call {
-        self.end_with(async |slot, connection| {
+        self.end_with(self.take(), async |slot, connection| {
             let Slot::Interrupted(undecided) = slot else { return None };
             let attempt = undecided.again().await;
             Some(attempt.map(|attempt| Output::Hold(Self::of_attempt(connection, attempt))))

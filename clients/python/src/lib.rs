@@ -13,6 +13,7 @@
 
 mod call;
 mod client;
+mod connection;
 mod error;
 mod hold;
 mod input;

@@ -12,11 +12,14 @@ use std::{io, mem, ptr, thread};
 
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
+use tokio::time::Timeout;
 
 use crate::lock;
 
 /// How long an exiting process waits for the servers to confirm that its sessions have ended.
 const EXIT_DELAY_MAX: Duration = Duration::from_millis(500);
+/// How long a caller that is stopping waits for the servers to confirm a release.
+const STOP_DELAY_MAX: Duration = Duration::from_secs(1);
 /// How long `fork` waits for the background thread to finish its current task.
 const FORK_DELAY_MAX: Duration = Duration::from_secs(5);
 
@@ -93,6 +96,17 @@ impl Background {
             let _delays_exit = delays_exit;
             task.await
         })
+    }
+
+    /// Limits the duration of a future that any thread may poll.
+    pub(crate) fn timeout<F: Future>(&self, limit: Duration, future: F) -> Timeout<F> {
+        let _context = self.runtime.enter();
+        tokio::time::timeout(limit, future)
+    }
+
+    /// Waits for cleanup that continues in the background, for a caller that is stopping.
+    pub(crate) async fn briefly(&self, cleanup: impl Future) {
+        let _ = self.timeout(STOP_DELAY_MAX, cleanup).await;
     }
 
     /// Blocks the thread between two tasks, until the returned sender is dropped.
@@ -175,8 +189,8 @@ extern "C" fn in_child() {
     }
 }
 
-/// Ends all sessions. This runs after the interpreter is finalized, so no `atexit` function or
-/// daemon thread can still be running Python code under a lock.
+/// Closes all clients. This runs after the interpreter is finalized, so no `atexit` function can
+/// still be running under a lock.
 extern "C" fn end_sessions() {
     let Some(Background { runtime, exit }) = lock(&BACKGROUND).take() else { return };
     let (ended, has_ended) = mpsc::channel::<()>();

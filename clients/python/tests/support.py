@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import functools
 import os
 import re
 import select
@@ -148,6 +150,9 @@ class Script:
         assert line, self.process.stderr.read().decode()
         return line.decode().strip()
 
+    def send_line(self):
+        self.process.stdin.write(b"\n")
+
     def finish(self, status=0):
         """Closes stdin, and returns the remaining output. Errors are only expected on failure."""
         output, errors = self.process.communicate(timeout=3 * LIMIT)
@@ -171,3 +176,15 @@ def is_free(client, name):
 
 def never(_):
     raise AssertionError("the function must not be called")
+
+
+def in_event_loop(test):
+    @functools.wraps(test)
+    def run(**fixtures):
+        asyncio.run(test(**fixtures))
+
+    return run
+
+
+async def forever(_=None):
+    await asyncio.Event().wait()

@@ -1,6 +1,5 @@
 import asyncio
 import contextlib
-import functools
 import gc
 import random
 import sys
@@ -8,19 +7,7 @@ import sys
 import lockkeeper
 import pytest
 from lockkeeper import Event, aio
-from support import LIMIT, SHORT_TTL, is_free, never, until
-
-
-def in_event_loop(test):
-    @functools.wraps(test)
-    def run(**fixtures):
-        asyncio.run(test(**fixtures))
-
-    return run
-
-
-async def forever(_=None):
-    await asyncio.Event().wait()
+from support import LIMIT, SHORT_TTL, forever, in_event_loop, is_free, never, until
 
 
 @pytest.fixture

@@ -142,12 +142,6 @@ def test_lock_can_be_released_inside_its_block(client, other, name):
         pytest.fail("the block ran without the lock")
 
 
-def test_garbage_collection_releases_the_lock_with_a_warning(client, other, name):
-    with pytest.warns(RuntimeWarning, match="garbage collector"):
-        client.lock(name).acquire()
-    until(lambda: is_free(other, name))
-
-
 def test_lock_outlives_the_client_object(server, other, name):
     with lockkeeper.connect(server.url).lock(name).acquire() as lock:
         lock.confirm()

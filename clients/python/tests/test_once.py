@@ -116,15 +116,6 @@ def test_work_can_store_another_result_after_a_rejected_one(client, name, reject
     assert client.once(name).run(never) == largest
 
 
-@pytest.mark.parametrize("result", [object(), float("nan"), "x" * 40_000], ids=type)
-def test_unstorable_result_leaves_the_key_interrupted(client, name, result):
-    with pytest.raises(lockkeeper.NoResult) as error:
-        client.once(name).run(lambda _: result)
-    assert error.value.result is result or error.value.result == result
-    with pytest.raises(lockkeeper.RunInterrupted):
-        client.once(name).run(never)
-
-
 def test_result_that_is_not_json_raises_no_result(server, client, name):
     server.cli("once", name, "--", "echo", "NaN")
     with pytest.raises(lockkeeper.NoResult, match="not JSON"):

@@ -117,13 +117,13 @@ def test_ctrl_c_at_any_line_of_acquire_releases_the_lock(script):
             finally:
                 sys.settrace(None)
 
-        for step in range(1, 80):
+        for step in range(1, 160):
             if lock := acquire_until(step):
                 lock.release()
             client.lock(NAME, timeout=20).acquire().release()
         say(len(errors))
     """).finish()
-    assert 20 < int(interruptions) < 79
+    assert 20 < int(interruptions) < 159
 
 
 @pytest.mark.parametrize(

@@ -5,16 +5,26 @@ from __future__ import annotations
 import os
 import sys
 import warnings
+import weakref
 from collections.abc import Mapping
 from datetime import datetime, timezone
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from . import _native
-from ._errors import ConfigError, LockkeeperError, LockLost, RunInterrupted, from_failure
+from ._errors import (
+    ConfigError,
+    LockkeeperError,
+    LockLost,
+    RunInterrupted,
+    Unavailable,
+    UnknownOutcome,
+    from_failure,
+)
 from ._json import decode_result
 from ._log import logger, start_forwarding
-from ._options import seconds, text
+from ._options import check_completed, seconds, text
 from ._types import AGAIN, Done, Duration, State, Stats
+from ._users import Use, current_user, uses_of
 
 # The delay before leader election retries after a temporary error, in seconds.
 RETRY_DELAY = 1.0
@@ -60,6 +70,39 @@ class BaseClient:
         """Returns the native client for a request, which may be the first one after a fork."""
         start_forwarding()
         return self._native
+
+    def _check_session(self, previous: str | None, hold: _native.Hold, user: object) -> None:
+        """Raises `LockLost` if a request outlived the session that held the user's other locks.
+
+        Otherwise, `with a, b:` could start its body with only `b`.
+        """
+        if previous is not None and previous != hold.session_id:
+            for use in uses_of(self._native):
+                if use.user() is user and use.hold.session_id == previous:
+                    BaseLease(use.hold).check()
+
+    def _withdraw(self, call: _native.Call, error: BaseException) -> _native.Call | None:
+        """Cancels a failed request. Returns the call to wait for, if any.
+
+        If the process ended with its request still queued, the lock would be blocked for a TTL.
+        """
+        call.abort()
+        is_outage = isinstance(error, (Unavailable, UnknownOutcome))
+        return self._native.flush() if can_wait(error) and not is_outage else None
+
+    def _start_close(self, drain: Duration | None) -> _native.Call:
+        call = self._native.close(seconds("drain", drain))
+        if drain is None:
+            self._release_own()
+        return call
+
+    def _release_own(self) -> _native.Call:
+        """Releases the locks of the current thread or task. Returns the call to wait for."""
+        user = current_user()
+        for use in uses_of(self._native):
+            if use.user() is user:
+                use.end()
+        return self._native.flush()
 
 
 class BaseLease:
@@ -112,26 +155,41 @@ class BaseLease:
 
 
 class Owner:
-    """Releases a hold when it is garbage-collected."""
+    """The object through which the application ends a hold."""
 
-    _hold: _native.Hold
     _entered = False
+    # Whether work may continue without this object, as in `if request.acquire(): work()`.
+    _is_unscoped = False
+
+    def __init__(self, hold: _native.Hold) -> None:
+        self._hold = hold
+        self._use = Use(hold)
 
     def _mark_entered(self, advice: str) -> None:
         """Rejects a nested block, whose exit would release the lock of the outer block."""
         if self._entered and self._hold.open:
             raise RuntimeError(f"{self._hold.name} is already used in a block; {advice}")
         self._entered = True
+        self._use.assign(current_user())
 
     def __del__(self, is_finalizing: Any = sys.is_finalizing) -> None:
         # Ctrl-C can interrupt the constructor before it sets the attribute.
-        if hasattr(self, "_hold") and self._hold.open and not is_finalizing():
-            self._hold.abandon()
-            message = f"{self._hold.name} was released by the garbage collector; use a with block"
-            warnings.warn(message, RuntimeWarning, stacklevel=2)
+        if not hasattr(self, "_use") or is_finalizing():
+            return
+        if not self._hold.remaining or self._use.is_completed:
+            self._use.end()
+            return
+        if self._is_unscoped:
+            self._use.orphan()
+            outcome = "was discarded without a release, and stays held until the client closes"
+        else:
+            self._use.end()
+            outcome = "was released by the garbage collector"
+        message = f"{self._hold.name} {outcome}; use a with block"
+        warnings.warn(message, RuntimeWarning, stacklevel=2)
 
 
-class BaseLock(BaseLease, Owner):
+class BaseLock(Owner, BaseLease):
     def _check_entry(self) -> None:
         """Prevents a block from starting without the lock."""
         if not self.held:
@@ -140,13 +198,13 @@ class BaseLock(BaseLease, Owner):
 
     def _start_exit(self, error: BaseException | None) -> _native.Call | None:
         """Releases the lock at the end of a block. Returns the call to wait for, if any."""
-        # After a cancellation or Ctrl-C, the caller must not wait for the servers.
+        # After a cancellation or Ctrl-C, the caller waits only briefly for the servers.
         if self.held and (error is None or isinstance(error, Exception)):
             return self._hold.release()
         self._hold.abandon()
         if error is None and self._hold.state == "lost":
             self.check()
-        return None
+        return self._hold.flush() if can_wait(error) else None
 
     def _handle_exit_failure(self, failure: LockkeeperError, error: BaseException | None) -> None:
         """Raises the failure of a release if it shows that the block ran without the lock."""
@@ -156,7 +214,39 @@ class BaseLock(BaseLease, Owner):
         logger.warning("the release of %s was not confirmed: %s", self.name, failure)
 
 
-class BaseAttempt(BaseLease, Owner):
+L = TypeVar("L", bound=BaseLock)
+
+
+class Acquisitions(Generic[L]):
+    """The locks that `acquire` has returned for one request, with their threads or tasks."""
+
+    def __init__(self) -> None:
+        self._users: dict[L, weakref.ref[object]] = {}
+
+    def push(self, user: object, lock: L) -> None:
+        for earlier, reference in self._users.copy().items():
+            # A lost lock stays until its user has had the chance to see the loss in `release`.
+            if not earlier._hold.open or (not earlier.held and reference() in (user, None)):
+                self._users.pop(earlier, None)
+        lock._use.assign(user)
+        lock._is_unscoped = True
+        self._users[lock] = weakref.ref(user)
+
+    def pop(self, user: object, name: str) -> L:
+        for lock, reference in reversed(self._users.copy().items()):
+            if reference() is user and lock._hold.state != "released":
+                self._users.pop(lock, None)
+                return lock
+        raise RuntimeError(
+            f"cannot release {name}: this thread or task has not acquired it through this request; "
+            "call release() on the Lock that acquire() returned"
+        )
+
+
+class BaseAttempt(Owner, BaseLease):
+    _is_unscoped = True
+    # The argument of the last call to `done`.
+    _result: object = None
     # Contains the decoded result after `done` has stored it.
     _stored: tuple[Any, ...] = ()
 
@@ -170,28 +260,40 @@ class BaseAttempt(BaseLease, Owner):
         """The scheduled time that the run belongs to, or None without a schedule."""
         return _time(self._hold.timestamp)
 
+    def _mark_completed(self, result: object) -> None:
+        """Ensures that the run is recorded as completed, even if `result` cannot be stored."""
+        check_completed(result)
+        self._result, self._use.is_completed = result, True
+
+    def _must_complete(self, error: BaseException | None) -> bool:
+        """Whether the end of the block must record the completion and report a failure to do so."""
+        is_stopping = error is not None and not isinstance(error, Exception)
+        return self._use.is_completed and self._hold.open and not is_stopping
+
     def _start_failure(self, message: str) -> _native.Call:
         return self._hold.failed(message[:1_000].encode(errors="replace"))
 
     def _start_exit(self, error: BaseException | None) -> _native.Call | None:
         """Ends an attempt that has no outcome yet. Returns the call to wait for, if any."""
         if error is None:
+            was_open = self._hold.open
             self._hold.abandon()
             if self._hold.state == "lost":
                 self.check()
-            return None
-        # The exception's message may contain secrets, so only its type is stored.
-        call = self._start_failure(type(error).__name__)
-        if isinstance(error, Exception):
-            return call
-        call.detach()
-        return None
+            return self._hold.flush() if was_open else None
+        if not self._hold.open:
+            call = self._hold.flush()
+        elif self._use.is_completed:
+            call = self._hold.done(None)
+        else:
+            # The exception's message may contain secrets, so only its type is stored.
+            call = self._start_failure(type(error).__name__)
+        if not isinstance(error, Exception):
+            call = call.detach()
+        return call if can_wait(error) else None
 
 
 class BaseInterrupted(Owner):
-    def __init__(self, hold: _native.Hold) -> None:
-        self._hold = hold
-
     @property
     def key(self) -> str:
         return self._hold.name
@@ -232,6 +334,11 @@ class BaseInterrupted(Owner):
             attempts=self.attempts,
             since=self.since,
         )
+
+
+def can_wait(error: object) -> bool:
+    """Whether cleanup after the error may wait. The garbage collector raises `GeneratorExit`."""
+    return not isinstance(error, GeneratorExit)
 
 
 def done_of(key: str, record: tuple[bytes | None, int | None, str, int | None]) -> Done:

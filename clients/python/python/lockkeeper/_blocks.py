@@ -75,6 +75,7 @@ class Blocks(Generic[L]):
 
     def push(self, block: Block[L] | None, user: object, lock: L) -> None:
         if block is None:
+            lock._is_unscoped = True
             self._entries.append((user, lock))
         else:
             block.lock = lock

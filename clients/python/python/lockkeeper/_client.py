@@ -10,6 +10,7 @@ from ._lock import LockRequest
 from ._once import OnceRequest
 from ._options import NO_INPUT, lock_options, once_options, seconds
 from ._types import Duration, QueuePosition
+from ._users import in_signal_handler, uses_of
 from ._wait import Cancellation, wait
 
 
@@ -82,21 +83,31 @@ class Client(BaseClient):
         return OnceRequest(self, options, on_wait, cancel)
 
     def close(self, *, drain: Duration | None = None) -> bool:
-        """Ends the session, which releases its locks and cancels its waiting requests.
+        """Cancels waiting requests, releases the caller's own locks, and ends the session.
 
-        With `drain`, first waits that long for the locks to be released, and returns False if some
-        were still in use.
+        Other threads and tasks get one TTL to release their locks. After that, those locks are
+        reported as lost and left to expire, and the result is False. With `drain`, all holders and
+        waiting requests get that long instead.
+
+        In a signal handler that has interrupted a holder, the call returns False at once, and the
+        client closes in the background.
         """
-        return bool(wait(self._native.close(seconds("drain", drain))))
+        if any(use.is_on_main_thread for use in uses_of(self._native)) and in_signal_handler():
+            self._native.close(seconds("drain", drain))
+            return False
+        is_idle = bool(wait(self._start_close(drain)))
+        wait(self._release_own())
+        return is_idle
 
     def __enter__(self) -> Client:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        call = self._native.close(None)
-        # After Ctrl-C, the session ends in the background.
-        if not isinstance(error, KeyboardInterrupt):
-            wait(call)
+        if isinstance(error, KeyboardInterrupt):
+            # The client continues to close in the background.
+            wait(self._start_close(None).detach())
+        else:
+            self.close()
 
 
 def connect(

@@ -32,7 +32,8 @@ def encode_result(key: str, value: object) -> str:
         if (size := len(encoded.encode())) > _RESULT_BYTES_MAX:
             raise ValueError(f"it has {size} bytes as JSON, and the limit is {_RESULT_BYTES_MAX}")
         return encoded
-    except ValueError as error:
+    except Exception as error:
+        # A mapping or a dataclass can run application code, which can raise any exception.
         message = f"job {key} completed, but its result cannot be stored: {error}"
         raise NoResult(message, result=value) from None
 
@@ -40,6 +41,8 @@ def encode_result(key: str, value: object) -> str:
 def decode_result(key: str, stored: bytes | None) -> Any:
     if stored is None:
         raise NoResult(f"job {key} completed, but its result has expired")
+    if not stored:
+        raise NoResult(f"job {key} completed, but no result was stored")
     try:
         return json.loads(stored.decode(), parse_constant=_reject_constant)
     except (ValueError, RecursionError) as error:

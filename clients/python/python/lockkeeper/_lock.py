@@ -8,12 +8,21 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Callable, TypeVar
 
 from . import _native
-from ._base import RETRY_DELAY, BaseClient, BaseLease, BaseLock, is_temporary, log_rejoin
+from ._base import (
+    RETRY_DELAY,
+    Acquisitions,
+    BaseClient,
+    BaseLease,
+    BaseLock,
+    is_temporary,
+    log_rejoin,
+)
 from ._blocks import Block, BlockExit, Blocks
 from ._errors import Cancelled, LockBusy, LockkeeperError
 from ._log import logger
 from ._options import check_callback, check_finished
 from ._types import Duration, Event, QueuePosition
+from ._users import current_user
 from ._wait import Cancellation, background_wait, wait
 
 T = TypeVar("T")
@@ -80,7 +89,14 @@ class Lock(Lease, BaseLock):
 
     def reenter(self) -> Lock:
         """Returns another `Lock` with the same fencing token. Both must be released."""
-        return _lock_from(self._hold.reenter())
+        call = self._hold.reenter()
+        try:
+            lock = Lock(wait(call))
+            lock._is_unscoped = True
+            return lock
+        except BaseException:
+            call.abort()
+            raise
 
     def __enter__(self) -> Lock:
         self._mark_entered("use reenter()")
@@ -95,18 +111,6 @@ class Lock(Lease, BaseLock):
                 self._handle_exit_failure(failure, error)
 
 
-def _lock_from(
-    call: _native.Call,
-    cancel: Cancellation | None = None,
-    on_wait: Callable[[QueuePosition], object] | None = None,
-) -> Lock:
-    try:
-        return Lock(wait(call, cancel, on_wait))
-    except BaseException:
-        call.abort()
-        raise
-
-
 class Leader(Lease):
     """The argument of the work of `LockRequest.keep_running`."""
 
@@ -117,12 +121,13 @@ class Leader(Lease):
     @property
     def active(self) -> bool:
         """Whether the work should continue: the lock is held, not revoked, and not stopped."""
-        return self.held and not self.revoked and not self._stop.cancelled
+        is_stopped = self._stop.cancelled or self._hold.closing
+        return self.held and not self.revoked and not is_stopped
 
     def sleep(self, duration: Duration) -> bool:
         """Sleeps for `duration`, or until `active` becomes False. Returns `active`."""
         try:
-            wait(self._hold.next_event(None, True), self._stop, timeout=duration)
+            wait(self._hold.term_ended(), self._stop, timeout=duration)
         except Cancelled:
             return False
         return self.active
@@ -145,17 +150,25 @@ class LockRequest:
         self._on_wait = on_wait
         self._cancel = cancel
         self._blocks: Blocks[Lock] = Blocks()
+        self._acquisitions: Acquisitions[Lock] = Acquisitions()
 
     def acquire(self) -> Lock:
-        """Waits for the lock. Keep the result, because garbage collection releases the lock."""
-        return self._acquire(self._options, self._cancel)
+        """Waits for the lock. It stays held until `release` is called here or on the result."""
+        return self._acquire(self._options, self._cancel, is_unscoped=True)
 
     def try_acquire(self) -> Lock | None:
         """Acquires the lock without queueing. Returns None if the lock is busy."""
         try:
-            return self._acquire({**self._options, "timeout": 0}, self._cancel)
+            return self._acquire({**self._options, "timeout": 0}, self._cancel, is_unscoped=True)
         except LockBusy:
             return None
+
+    def release(self) -> None:
+        """Releases the current thread's latest `acquire` or `try_acquire`, like `Lock.release`.
+
+        Raises `RuntimeError` if there is none.
+        """
+        self._acquisitions.pop(current_user(), self._options["name"]).release()
 
     def keep_running(
         self, work: Callable[[Leader], T], *, stop: Cancellation | None = None
@@ -184,7 +197,7 @@ class LockRequest:
 
     def __enter__(self) -> Lock:
         block = self._blocks.claim(self, sys._getframe().f_back)
-        lock = self.acquire()
+        lock = self._acquire(self._options, self._cancel)
         try:
             self._blocks.push(block, threading.get_ident(), lock.__enter__())
             return lock
@@ -211,15 +224,33 @@ class LockRequest:
     def __repr__(self) -> str:
         return f"<LockRequest {self._options['name']!r}>"
 
-    def _acquire(self, options: dict[str, Any], cancel: Cancellation | None) -> Lock:
-        call = self._client._start().acquire(options, self._on_wait is not None)
-        return _lock_from(call, cancel, self._on_wait)
+    def _acquire(
+        self,
+        options: dict[str, Any],
+        cancel: Cancellation | None,
+        *,
+        is_unscoped: bool = False,
+        is_leader: bool = False,
+    ) -> Lock:
+        client, user = self._client._start(), current_user()
+        session = None if is_leader else client.session_id
+        call = client.acquire(options, self._on_wait is not None)
+        try:
+            lock = Lock(wait(call, cancel, self._on_wait))
+            self._client._check_session(session, lock._hold, user)
+            if is_unscoped:
+                self._acquisitions.push(user, lock)
+            return lock
+        except BaseException as error:
+            if (cleanup := self._client._withdraw(call, error)) is not None:
+                wait(cleanup)
+            raise
 
     def _campaign(self, stop: Cancellation) -> Lock | None:
         """Waits for the lock, and retries after temporary errors. Returns None when stopped."""
         while not stop.cancelled:
             try:
-                return self._acquire(self._options, stop)
+                return self._acquire(self._options, stop, is_leader=True)
             except Cancelled:
                 break
             except LockkeeperError as error:

@@ -7,24 +7,29 @@ import json
 from typing import Any, Callable
 
 from . import _native
-from ._base import BaseAttempt, BaseClient, BaseInterrupted, check_resolution, done_of
+from ._base import BaseAttempt, BaseClient, BaseInterrupted, can_wait, check_resolution, done_of
 from ._errors import LockkeeperError
 from ._json import encode_result
 from ._lock import Lease
 from ._options import check_callback, check_finished
 from ._types import Done, QueuePosition, Resolution
+from ._users import current_user
 from ._wait import Cancellation, wait
 
 
 def _store(hold: _native.Hold, result: object) -> Any:
     encoded = encode_result(hold.name, result)
     decoded = json.loads(encoded)
+    _complete(hold, encoded, decoded)
+    return decoded
+
+
+def _complete(hold: _native.Hold, encoded: str | None, result: object) -> None:
     try:
         wait(hold.done(encoded))
     except LockkeeperError as error:
-        error.result = decoded
+        error.result = result
         raise
-    return decoded
 
 
 class Attempt(Lease, BaseAttempt):
@@ -34,7 +39,12 @@ class Attempt(Lease, BaseAttempt):
     """
 
     def done(self, result: object = None) -> Any:
-        """Stores the result as JSON of at most 32 KiB. Returns it as later callers will see it."""
+        """Stores the result as JSON of at most 32 KiB. Returns it as later callers will see it.
+
+        After `NoResult`, it can be called with another result. Otherwise, the run is recorded as
+        completed without a result when the attempt ends.
+        """
+        self._mark_completed(result)
         self._stored = (_store(self._hold, result),)
         return self._stored[0]
 
@@ -51,7 +61,9 @@ class Attempt(Lease, BaseAttempt):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if (call := self._start_exit(error)) is not None:
+        if self._must_complete(error):
+            _complete(self._hold, None, self._result)
+        elif (call := self._start_exit(error)) is not None:
             # The key is interrupted even if the failure cannot be recorded.
             with contextlib.suppress(LockkeeperError):
                 wait(call)
@@ -78,10 +90,15 @@ class Interrupted(BaseInterrupted):
         wait(self._hold.undone())
 
     def __enter__(self) -> Interrupted:
+        self._use.assign(current_user())
         return self
 
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        # After `again`, nothing may delay the new attempt on its way to the caller.
+        was_open = self._hold.open
         self.release()
+        if was_open and can_wait(error):
+            wait(self._hold.flush())
 
 
 class OnceRequest:
@@ -120,6 +137,7 @@ class OnceRequest:
             begun = _resolve(begun, resolve)
         if isinstance(begun, Done):
             return begun.result
+        begun._is_unscoped = False
         with begun as attempt:
             attempt.check()
             result = check_finished("work", work(attempt))
@@ -130,14 +148,18 @@ class OnceRequest:
 
     def begin(self) -> Done | Attempt | Interrupted:
         """Acquires the key's lock and returns the state of the key."""
-        call = self._client._start().begin(self._options, self._on_wait is not None)
+        client = self._client._start()
+        session = client.session_id
+        call = client.begin(self._options, self._on_wait is not None)
         try:
             begun = wait(call, self._cancel, self._on_wait)
             if isinstance(begun, _native.Hold):
+                self._client._check_session(session, begun, current_user())
                 return Interrupted(begun) if begun.interrupted else Attempt(begun)
             return done_of(self._options["key"], begun)
-        except BaseException:
-            call.abort()
+        except BaseException as error:
+            if (cleanup := self._client._withdraw(call, error)) is not None:
+                wait(cleanup)
             raise
 
     def __repr__(self) -> str:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import inspect
+from asyncio import isfuture
+from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any, Callable, Final, TypeVar
 
@@ -118,3 +120,20 @@ def check_finished(name: str, result: T) -> T:
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise TypeError(f"{name} returned a generator, which would run without the lock")
     return result
+
+
+def check_completed(result: object) -> None:
+    """Rejects the result of a run-once job if it shows that some of the work has not run."""
+    check_finished("work", result)
+    if isinstance(result, (map, filter)):
+        raise TypeError("work returned a lazy iterator, which would run without the lock")
+    unvisited: list[Any] = [result]
+    seen = set()
+    while unvisited:
+        value = unvisited.pop()
+        is_pending = (isfuture(value) or isinstance(value, Future)) and not value.done()
+        if is_pending or inspect.iscoroutine(value):
+            raise TypeError("work returned a coroutine or a future; wait for its result first")
+        if type(value) in (list, tuple, set, dict) and id(value) not in seen:
+            seen.add(id(value))
+            unvisited.extend(value.values() if isinstance(value, dict) else value)

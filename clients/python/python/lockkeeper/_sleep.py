@@ -10,8 +10,10 @@ from __future__ import annotations
 import abc
 import contextlib
 import itertools
+import os
 import select
 import signal
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -52,19 +54,21 @@ class Sleeper(abc.ABC):
 
 
 class _OwnSleeper(Sleeper):
-    def __init__(self, idle: list[Sleeper]) -> None:
+    def __init__(self, idle: list[Sleeper] | None) -> None:
         self.wakeup, self.key, self._idle = Wakeup(), 0, idle
-        self._poll = select.poll()
-        self._poll.register(self.wakeup.fd, select.POLLIN)
 
     def notify(self) -> None:
         self.wakeup.notify()
 
     def restore(self) -> None:
-        self._idle.append(self)
+        if self._idle is not None:
+            self._idle.append(self)
 
     def _block(self, timeout: float) -> None:
-        self._poll.poll(timeout * 1000)
+        # gevent binds a poll object to the thread that creates it, so it cannot be reused.
+        poll = select.poll()
+        poll.register(self.wakeup.fd, select.POLLIN)
+        poll.poll(timeout * 1000)
         self.wakeup.drain()
 
 
@@ -109,6 +113,9 @@ class _Pool:
                 sleeper = _OwnSleeper(self._idle)
                 self._opened += 1
                 return sleeper
+        if _uses_gevent() and not on_main_thread():
+            # The dispatcher is a greenlet, which would stop whenever this thread is idle.
+            return _OwnSleeper(None)
         if not self._is_dispatching:
             # A race can start a second dispatcher, which is harmless.
             name, args = "lockkeeper-wakeup", (threading.get_native_id(),)
@@ -138,6 +145,17 @@ def borrow() -> Sleeper:
     if pool is None or pool.shared.inherited:
         pool = _pool = _Pool()
     return pool.borrow()
+
+
+def on_main_thread() -> bool:
+    """Whether the caller runs on the native main thread, as all of that thread's greenlets do."""
+    # Some Python versions do not update `native_id` after a fork. On Linux, it equals the PID.
+    return threading.get_native_id() in (threading.main_thread().native_id, os.getpid())
+
+
+def _uses_gevent() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
 @contextlib.contextmanager

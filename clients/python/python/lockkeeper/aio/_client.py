@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Mapping
 from typing import Callable
 
-from .._base import BaseClient
-from .._options import NO_INPUT, lock_options, once_options, seconds
+from .._base import BaseClient, can_wait
+from .._options import NO_INPUT, lock_options, once_options
 from .._types import Duration, QueuePosition
 from ._lock import LockRequest
 from ._once import OnceRequest
@@ -72,15 +72,19 @@ class Client(BaseClient):
 
     async def close(self, *, drain: Duration | None = None) -> bool:
         """Ends the session. See `lockkeeper.Client.close`."""
-        return bool(await wait(self._native.close(seconds("drain", drain))))
+        is_idle = bool(await wait(self._start_close(drain)))
+        await wait(self._release_own())
+        return is_idle
 
     async def __aenter__(self) -> Client:
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        call = self._native.close(None)
-        # After a cancellation, the session ends in the background.
-        if not isinstance(error, (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit)):
+        call = self._start_close(None)
+        if isinstance(error, (asyncio.CancelledError, KeyboardInterrupt)):
+            # The client continues to close in the background.
+            call = call.detach()
+        if can_wait(error):
             await wait(call)
 
 

@@ -4,17 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Coroutine
 from typing import TYPE_CHECKING, Any, Callable, TypeVar
 
 from .. import _native
-from .._base import RETRY_DELAY, BaseClient, BaseLease, BaseLock, is_temporary, log_rejoin
+from .._base import (
+    RETRY_DELAY,
+    Acquisitions,
+    BaseClient,
+    BaseLease,
+    BaseLock,
+    is_temporary,
+    log_rejoin,
+)
 from .._blocks import Block, BlockExit, Blocks
 from .._errors import LockBusy, LockkeeperError, LockLost
 from .._log import logger
 from .._options import check_callback, check_finished
 from .._types import Event, QueuePosition
-from ._wait import CancelOnLoss, Opening, preserving_cancellation, resolved, wait
+from .._users import current_user
+from ._cancel import CancelOnLoss
+from ._wait import Opening, resolved, returns_coroutine, wait
 
 T = TypeVar("T")
 
@@ -68,7 +78,7 @@ class Lock(Lease, BaseLock):
     """A held lock. If it is lost, its `async with` block is cancelled and raises `LockLost`."""
 
     _watcher: CancelOnLoss | None = None
-    _cancel_on_revocation = False
+    _is_leader = False
 
     async def release(self) -> None:
         """Releases the lock and waits for the confirmation. A second call does nothing.
@@ -80,19 +90,26 @@ class Lock(Lease, BaseLock):
 
     def reenter(self) -> Opening[Lock]:
         """Returns another `Lock` with the same fencing token. Both must be released."""
-        return Opening(lambda: _lock_from(self._hold.reenter()))
+        return Opening(self._reenter)
+
+    async def _reenter(self) -> Lock:
+        lock = Lock(await wait(self._hold.reenter()))
+        lock._is_unscoped = True
+        return lock
 
     async def __aenter__(self) -> Lock:
         if self._watcher is not None:
             raise RuntimeError(f"{self.name} is already used in a block; use reenter()")
         self._check_entry()
-        self._watcher = CancelOnLoss(self._hold, revocation=self._cancel_on_revocation)
+        self._use.assign(current_user())
+        self._watcher = CancelOnLoss(self._hold, is_leader=self._is_leader)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         watcher, self._watcher = self._watcher, None
         if watcher is not None and watcher.stop(error):
             self._hold.abandon()
+            await wait(self._hold.flush())
             raise self._interruption() from error
         if (call := self._start_exit(error)) is not None:
             try:
@@ -107,17 +124,13 @@ class Lock(Lease, BaseLock):
         except LockLost as loss:
             if loss.reason != "released":
                 return loss
-        return _Revoked(f"an operator revoked {self.name}", code="LK-REVOKED", reason="revoked")
+        if self._hold.closing:
+            return _SteppedDown("the client was closed", reason="closed")
+        return _SteppedDown(f"an operator revoked {self.name}", code="LK-REVOKED", reason="revoked")
 
 
-class _Revoked(LockLost):
-    """Ends the block of `keep_running` after a revocation."""
-
-
-async def _lock_from(
-    call: _native.Call, on_wait: Callable[[QueuePosition], object] | None = None
-) -> Lock:
-    return Lock(await wait(call, on_wait))
+class _SteppedDown(LockLost):
+    """Ends the block of `keep_running` after a revocation or `close`."""
 
 
 class LockRequest:
@@ -135,17 +148,28 @@ class LockRequest:
         self._options = options
         self._on_wait = on_wait
         self._blocks: Blocks[Lock] = Blocks()
+        self._acquisitions: Acquisitions[Lock] = Acquisitions()
 
-    async def acquire(self) -> Lock:
-        """Waits for the lock. Keep the result, because garbage collection releases the lock."""
-        return await self._acquire(self._options)
+    # These methods identify their task when they are called, because `wait_for` and `shield` can
+    # run the coroutine in another task.
 
-    async def try_acquire(self) -> Lock | None:
+    @returns_coroutine
+    def acquire(self) -> Coroutine[Any, Any, Lock]:
+        """Waits for the lock. It stays held until `release` is called here or on the result."""
+        return self._acquire_unscoped(self._options, current_user())
+
+    @returns_coroutine
+    def try_acquire(self) -> Coroutine[Any, Any, Lock | None]:
         """Acquires the lock without queueing. Returns None if the lock is busy."""
-        try:
-            return await self._acquire({**self._options, "timeout": 0})
-        except LockBusy:
-            return None
+        return self._try_acquire(current_user())
+
+    @returns_coroutine
+    def release(self) -> Coroutine[Any, Any, None]:
+        """Releases the current task's latest `acquire` or `try_acquire`, like `Lock.release`.
+
+        Raises `RuntimeError` if there is none.
+        """
+        return self._release(current_user())
 
     async def keep_running(self, work: Callable[[Lease], Awaitable[T]]) -> T:
         """Runs `work` whenever this process holds the lock. This implements leader election.
@@ -155,12 +179,15 @@ class LockRequest:
         """
         check_callback("work", work, allow_async=True)
         while True:
-            if finished := await preserving_cancellation(self._lead(work)):
+            # A separate task keeps the caller's cancellation distinct from that after a loss. A
+            # cancelled `gather` waits for the task, and then raises even if the task has returned.
+            (finished,) = await asyncio.gather(self._lead(work))
+            if finished:
                 return finished[0]
 
     async def __aenter__(self) -> Lock:
         block = self._blocks.claim(self, sys._getframe().f_back)
-        lock = await (await self.acquire()).__aenter__()
+        lock = await (await self._acquire(self._options, current_user())).__aenter__()
         self._blocks.push(block, id(asyncio.current_task()), lock)
         return lock
 
@@ -182,31 +209,55 @@ class LockRequest:
     def __repr__(self) -> str:
         return f"<LockRequest {self._options['name']!r}>"
 
-    def _acquire(self, options: dict[str, Any]) -> Awaitable[Lock]:
-        call = self._client._start().acquire(options, self._on_wait is not None)
-        return _lock_from(call, self._on_wait)
+    async def _acquire(self, options: dict[str, Any], user: object) -> Lock:
+        client = self._client._start()
+        session = client.session_id
+        call = client.acquire(options, self._on_wait is not None)
+        try:
+            lock = Lock(await wait(call, self._on_wait))
+            self._client._check_session(session, lock._hold, user)
+            return lock
+        except BaseException as error:
+            if (cleanup := self._client._withdraw(call, error)) is not None:
+                await wait(cleanup)
+            raise
+
+    async def _acquire_unscoped(self, options: dict[str, Any], user: object) -> Lock:
+        lock = await self._acquire(options, user)
+        self._acquisitions.push(user, lock)
+        return lock
+
+    async def _try_acquire(self, user: object) -> Lock | None:
+        try:
+            return await self._acquire_unscoped({**self._options, "timeout": 0}, user)
+        except LockBusy:
+            return None
+
+    async def _release(self, user: object) -> None:
+        await self._acquisitions.pop(user, self._options["name"]).release()
 
     async def _lead(self, work: Callable[[Lease], Awaitable[T]]) -> tuple[T] | None:
         """Runs the work once. Returns None if the lock was lost or revoked."""
         lock = await self._campaign()
-        lock._cancel_on_revocation = True
+        lock._is_leader = True
         try:
             async with lock:
                 result = check_finished("work", await work(Lease(lock._hold)))
-                if not lock.revoked:
+                if not lock.revoked and not lock._hold.closing:
                     return (result,)
         except Exception as error:
             # After a loss, any error is expected, such as a write that a fence has rejected.
-            if lock._hold.state != "lost" and not isinstance(error, _Revoked):
+            if lock._hold.state != "lost" and not isinstance(error, _SteppedDown):
                 raise
-            log_rejoin(lock.name, error)
+            if not (lock._hold.closing and isinstance(error, LockLost)):
+                log_rejoin(lock.name, error)
         return None
 
     async def _campaign(self) -> Lock:
         """Waits for the lock, and retries after temporary errors."""
         while True:
             try:
-                return await self.acquire()
+                return await self._acquire(self._options, current_user())
             except LockkeeperError as error:
                 if not is_temporary(error):
                     raise

@@ -8,24 +8,30 @@ from collections.abc import Awaitable
 from typing import Any, Callable, Union
 
 from .. import _native
-from .._base import BaseAttempt, BaseClient, BaseInterrupted, check_resolution, done_of
+from .._base import BaseAttempt, BaseClient, BaseInterrupted, can_wait, check_resolution, done_of
 from .._errors import LockkeeperError
 from .._json import encode_result
 from .._options import check_callback, check_finished
 from .._types import Done, QueuePosition, Resolution
+from .._users import current_user
+from ._cancel import CancelOnLoss
 from ._lock import Lease
-from ._wait import CancelOnLoss, resolved, wait
+from ._wait import resolved, wait
 
 
 async def _store(hold: _native.Hold, result: object) -> Any:
     encoded = encode_result(hold.name, result)
     decoded = json.loads(encoded)
+    await _complete(hold, encoded, decoded)
+    return decoded
+
+
+async def _complete(hold: _native.Hold, encoded: str | None, result: object) -> None:
     try:
         await wait(hold.done(encoded))
     except LockkeeperError as error:
-        error.result = decoded
+        error.result = result
         raise
-    return decoded
 
 
 class Attempt(Lease, BaseAttempt):
@@ -38,7 +44,12 @@ class Attempt(Lease, BaseAttempt):
     _watcher: CancelOnLoss | None = None
 
     async def done(self, result: object = None) -> Any:
-        """Stores the result as JSON of at most 32 KiB. Returns it as later callers will see it."""
+        """Stores the result as JSON of at most 32 KiB. Returns it as later callers will see it.
+
+        After `NoResult`, it can be called with another result. Otherwise, the run is recorded as
+        completed without a result when the attempt ends.
+        """
+        self._mark_completed(result)
         self._stored = (await _store(self._hold, result),)
         return self._stored[0]
 
@@ -53,15 +64,18 @@ class Attempt(Lease, BaseAttempt):
     async def __aenter__(self) -> Attempt:
         if self._watcher is not None:
             raise RuntimeError(f"the attempt at {self.name} is already used in a block")
+        self._use.assign(current_user())
         self._watcher = CancelOnLoss(self._hold)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         watcher, self._watcher = self._watcher, None
         if watcher is not None and watcher.stop(error):
-            self._hold.abandon()
+            self._use.end()
             self.check()
-        if (call := self._start_exit(error)) is not None:
+        if self._must_complete(error):
+            await _complete(self._hold, None, self._result)
+        elif (call := self._start_exit(error)) is not None:
             # The key is interrupted even if the failure cannot be recorded.
             with contextlib.suppress(LockkeeperError):
                 await wait(call)
@@ -83,10 +97,15 @@ class Interrupted(BaseInterrupted):
         await wait(self._hold.undone())
 
     async def __aenter__(self) -> Interrupted:
+        self._use.assign(current_user())
         return self
 
     async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
+        # After `again`, nothing may delay the new attempt on its way to the caller.
+        was_open = self._hold.open
         self.release()
+        if was_open and can_wait(error):
+            await wait(self._hold.flush())
 
 
 Resolver = Callable[[Interrupted], Union[Awaitable[Resolution], Resolution]]
@@ -124,6 +143,7 @@ class OnceRequest:
             begun = await _resolve(begun, resolve)
         if isinstance(begun, Done):
             return begun.result
+        begun._is_unscoped = False
         async with begun as attempt:
             attempt.check()
             result = check_finished("work", await resolved(work(attempt)))
@@ -134,11 +154,19 @@ class OnceRequest:
 
     async def begin(self) -> Done | Attempt | Interrupted:
         """Acquires the key's lock and returns the state of the key."""
-        call = self._client._start().begin(self._options, self._on_wait is not None)
-        begun = await wait(call, self._on_wait)
-        if isinstance(begun, _native.Hold):
-            return Interrupted(begun) if begun.interrupted else Attempt(begun)
-        return done_of(self._options["key"], begun)
+        client = self._client._start()
+        session = client.session_id
+        call = client.begin(self._options, self._on_wait is not None)
+        try:
+            begun = await wait(call, self._on_wait)
+            if isinstance(begun, _native.Hold):
+                self._client._check_session(session, begun, current_user())
+                return Interrupted(begun) if begun.interrupted else Attempt(begun)
+            return done_of(self._options["key"], begun)
+        except BaseException as error:
+            if (cleanup := self._client._withdraw(call, error)) is not None:
+                await wait(cleanup)
+            raise
 
     def __repr__(self) -> str:
         return f"<OnceRequest {self._options['key']!r}>"

@@ -13,14 +13,15 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Callable, Generic, TypeVar
 
-from .._native import Call, Hold, Wakeup
+from .._native import Call, Wakeup
 from .._types import QueuePosition
 from .._wait import position_of, result_of
 
 T = TypeVar("T")
+Function = TypeVar("Function", bound=Callable[..., Any])
 Resource = TypeVar("Resource", bound=AbstractAsyncContextManager[Any])
 
-_keys = itertools.count(1)
+keys = itertools.count(1)
 
 
 class _Dispatcher:
@@ -42,7 +43,7 @@ _dispatchers: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, weakref.ref[_
 _dispatchers = weakref.WeakKeyDictionary()
 
 
-def _dispatcher_of(loop: asyncio.AbstractEventLoop) -> _Dispatcher:
+def dispatcher_of(loop: asyncio.AbstractEventLoop) -> _Dispatcher:
     reference = _dispatchers.get(loop)
     dispatcher = None if reference is None else reference()
     if dispatcher is None or dispatcher.wakeup.inherited:
@@ -62,7 +63,7 @@ async def wait(call: Call, on_wait: Callable[[QueuePosition], object] | None = N
     The task polls the call itself, so a result is never in transit when the task is cancelled.
     """
     loop = asyncio.get_running_loop()
-    dispatcher, key = _dispatcher_of(loop), next(_keys)
+    dispatcher, key = dispatcher_of(loop), next(keys)
     try:
         while not call.poll(dispatcher.wakeup, key):
             if on_wait is not None and (position := position_of(call)) is not None:
@@ -87,73 +88,13 @@ async def resolved(value: Awaitable[T] | T) -> T:
     return value
 
 
-# Before Python 3.11, a task does not count its cancellations. This counts those of `CancelOnLoss`,
-# so that an inner block does not absorb the cancellation of an outer one.
-_cancellations: weakref.WeakKeyDictionary[asyncio.Task[Any], int] = weakref.WeakKeyDictionary()
-
-
-def _cancelling(task: asyncio.Task[Any]) -> int:
-    if sys.version_info >= (3, 11):
-        return task.cancelling()
-    return _cancellations.get(task, 0)
-
-
-def _cancel(task: asyncio.Task[Any]) -> bool:
-    if sys.version_info < (3, 11):
-        _cancellations[task] = _cancelling(task) + 1
-    return task.cancel()
-
-
-def _uncancel(task: asyncio.Task[Any]) -> int:
-    if sys.version_info >= (3, 11):
-        return task.uncancel()
-    _cancellations[task] -= 1
-    return _cancellations[task]
-
-
-class CancelOnLoss:
-    """Cancels the current task when a lock is lost, or optionally when it is revoked."""
-
-    def __init__(self, hold: Hold, *, revocation: bool = False) -> None:
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        if task is None:
-            raise RuntimeError("a lock must be used inside a task")
-        self._task = task
-        self._earlier_cancellations = _cancelling(task)
-        self._has_cancelled = False
-        self._call = hold.next_event(None, revocation)
-        self._dispatcher, self._key = _dispatcher_of(loop), next(_keys)
-        # The task is cancelled only while it is suspended, so the error arrives inside the block.
-        self._first_poll = loop.call_soon(self._poll)
-
-    def _poll(self) -> None:
-        if not self._call.poll(self._dispatcher.wakeup, self._key):
-            self._dispatcher.callbacks[self._key] = self._poll
-        elif result_of(self._call) != "released":
-            self._has_cancelled = _cancel(self._task)
-
-    def stop(self, error: BaseException | None) -> bool:
-        """Stops watching. Returns whether `error` is a cancellation that only this object made."""
-        self._first_poll.cancel()
-        self._dispatcher.callbacks.pop(self._key, None)
-        self._call.abort()
-        if not self._has_cancelled:
-            return False
-        if _uncancel(self._task) > self._earlier_cancellations:
-            return False
-        return isinstance(error, asyncio.CancelledError)
-
-
-async def preserving_cancellation(work: Awaitable[T]) -> T:
-    """Awaits work that uses `CancelOnLoss`, and keeps the caller's own cancellation distinct.
-
-    Before Python 3.11, a task does not count its cancellations, so the work needs its own task.
-    """
-    if sys.version_info >= (3, 11):
-        return await work
-    # A cancelled `gather` waits for its task, and then raises even if the task has returned.
-    (result,) = await asyncio.gather(work)
-    return result
+def returns_coroutine(function: Function) -> Function:
+    """Makes a plain function count as a coroutine function, for mocks and adapters."""
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    else:
+        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return function
 
 
 class Opening(Generic[Resource]):

@@ -1,0 +1,149 @@
+"""Stops the work of a task that has lost its lock.
+
+`Task.cancel` is only a request. Application code can absorb it, and so can `asyncio.wait_for`
+before Python 3.12. The cancellation is therefore repeated until the work has stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import weakref
+from collections.abc import Iterator
+from typing import Any
+
+from .._native import Hold
+from .._wait import result_of
+from ._wait import dispatcher_of, keys
+
+# The seconds for cleanup after the first cancellation. At the default TTL, the client reports a
+# loss about twice as long before the lock can pass on.
+_GRACE = 0.1
+_REPEAT_INTERVAL = 0.02
+# A leader that steps down can clean up until its lease has this many seconds left.
+_LEASE_RESERVE = 0.5
+_MESSAGE = "the work must stop, because its lock is ending"
+
+# The number of blocks in each task that are being cancelled, so that an inner block does not absorb
+# the cancellation of an outer one.
+_cancelled_blocks: weakref.WeakKeyDictionary[asyncio.Task[Any], int] = weakref.WeakKeyDictionary()
+
+
+class CancelOnLoss:
+    """Cancels the current task after a loss, and a leader also after a revocation or `close`."""
+
+    def __init__(self, hold: Hold, *, is_leader: bool = False) -> None:
+        self._loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        if task is None:
+            raise RuntimeError("a lock must be used inside a task")
+        self._hold, self._task, self._is_leader = hold, task, is_leader
+        self._outer_blocks = _cancelled_blocks.get(task, 0)
+        self._count_at_entry = self._count_at_loss = _cancelling(task)
+        self._cancellations = 0
+        self._is_stopped = False
+        self._children: set[asyncio.Future[Any]] = set()
+        self._call = hold.term_ended() if is_leader else hold.next_event(None, False)
+        self._dispatcher, self._key = dispatcher_of(self._loop), next(keys)
+        # The task is cancelled only while it is suspended, so the error arrives inside the block.
+        self._first_poll = self._loop.call_soon(self._poll)
+
+    def stop(self, error: BaseException | None) -> bool:
+        """Stops watching. Returns whether `error` is a cancellation that only this object made."""
+        self._is_stopped = True
+        self._first_poll.cancel()
+        self._dispatcher.callbacks.pop(self._key, None)
+        self._call.abort()
+        if not self._cancellations:
+            return False
+        _cancelled_blocks[self._task] -= 1
+        if sys.version_info >= (3, 11):
+            for _ in range(self._cancellations):
+                self._task.uncancel()
+        if not isinstance(error, asyncio.CancelledError):
+            return False
+        # A leader has its own task, and the task that awaits it sees any other cancellation.
+        return self._is_leader or not self._has_other_cause(error)
+
+    def _has_other_cause(self, error: BaseException) -> bool:
+        if _cancelled_blocks[self._task] > self._outer_blocks:
+            return True
+        # Before Python 3.13, a `TaskGroup` with a failed child can leave the count incremented.
+        if sys.version_info < (3, 13) and _is_only_from_loss(error):
+            return _cancelling(self._task) > self._count_at_loss
+        return _cancelling(self._task) > self._count_at_entry
+
+    def _poll(self) -> None:
+        if not self._call.poll(self._dispatcher.wakeup, self._key):
+            self._dispatcher.callbacks[self._key] = self._poll
+        elif result_of(self._call) != "released":
+            if not _is_cancellation_in_transit(self._task):
+                self._count_at_loss = _cancelling(self._task)
+            _cancelled_blocks[self._task] = _cancelled_blocks.get(self._task, 0) + 1
+            self._cancel()
+            self._loop.call_later(_GRACE, self._repeat)
+
+    def _cancel(self) -> None:
+        self._children.update(_awaited_by(self._task))
+        self._cancellations += 1
+        self._task.cancel(_MESSAGE)
+
+    def _repeat(self) -> None:
+        is_in_block = self._hold.open and not self._is_stopped and not self._task.done()
+        # A `TaskGroup` cancels its children only once, and `gather` does not wait for all of them.
+        self._children = {child for child in self._children if not child.done()}
+        if self._hold.remaining < _LEASE_RESERVE:
+            if is_in_block:
+                self._cancel()
+            for child in self._children.copy():
+                self._children.update(_awaited_by(child))
+                child.cancel(_MESSAGE)
+        if is_in_block or self._children:
+            self._loop.call_later(_REPEAT_INTERVAL, self._repeat)
+
+
+def _cancelling(task: asyncio.Task[Any]) -> int:
+    if sys.version_info >= (3, 11):
+        return task.cancelling()
+    return 0
+
+
+def _is_only_from_loss(error: BaseException | None) -> bool:
+    """Whether this module made every cancellation in the chain of exceptions."""
+    while error is not None:
+        if isinstance(error, asyncio.CancelledError) and error.args != (_MESSAGE,):
+            return False
+        error = error.__context__
+    return True
+
+
+# The functions below read private attributes, because asyncio has no public equivalent in all
+# supported versions. Without those attributes, only the task itself is cancelled repeatedly.
+
+
+def _is_cancellation_in_transit(task: asyncio.Task[Any]) -> bool:
+    """Whether an earlier cancellation is undelivered, or is waiting for child tasks to stop."""
+    children = (child for child in _awaited_by(task) if isinstance(child, asyncio.Task))
+    return getattr(task, "_must_cancel", False) or any(map(_cancelling, children))
+
+
+def _awaited_by(root: asyncio.Future[Any]) -> set[asyncio.Future[Any]]:
+    """Returns the futures to which a cancellation of `root` propagates. A shield hides its task."""
+    found, unvisited = {root}, [root]
+    while unvisited:
+        children = set(_children_of(unvisited.pop())) - found
+        found |= children
+        unvisited += children
+    return found - {root}
+
+
+def _children_of(future: asyncio.Future[Any]) -> Iterator[asyncio.Future[Any]]:
+    yield from getattr(future, "_children", ())
+    if (waiter := getattr(future, "_fut_waiter", None)) is not None:
+        yield waiter
+    coroutine: Any = future.get_coro() if isinstance(future, asyncio.Task) else None
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        if frame.f_globals.get("__name__") == "asyncio.taskgroups":
+            yield from getattr(frame.f_locals.get("self"), "_tasks", ())
+        elif frame.f_code is asyncio.wait_for.__code__:
+            yield from filter(asyncio.isfuture, [frame.f_locals.get("fut")])
+        coroutine = coroutine.cr_await
