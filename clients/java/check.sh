@@ -1,5 +1,6 @@
 #!/bin/sh
 # Lints, tests and builds the Java client. The tests start servers from SERVER_BIN.
+# They run on the default JVM and on Java 21, from JAVA21_HOME or else from conda-forge.
 set -eu
 
 if [ $# -ne 1 ] || [ ! -x "$1" ]; then
@@ -8,4 +9,21 @@ if [ $# -ne 1 ] || [ ! -x "$1" ]; then
 fi
 LOCKKEEPER_BIN=$(cd "$(dirname "$1")" && pwd)/$(basename "$1")
 export LOCKKEEPER_BIN
-exec "$(dirname "$0")/build.sh" verify
+here=$(cd "$(dirname "$0")" && pwd)
+
+if [ -z "${JAVA21_HOME:-}" ]; then
+    tools=${CARGO_TARGET_DIR:-$here/../../target}/tools
+    mkdir -p "$tools"
+    prefix=$(cd "$tools" && pwd)/jdk21
+    JAVA21_HOME=$prefix/lib/jvm
+    if ! "$JAVA21_HOME/bin/java" -version >/dev/null 2>&1; then
+        if ! command -v micromamba >/dev/null; then
+            echo "Java 21 is required: set JAVA21_HOME, or install micromamba" >&2
+            exit 1
+        fi
+        rm -rf "$prefix"
+        micromamba create --yes --quiet --prefix "$prefix" --override-channels \
+            --channel conda-forge openjdk=21
+    fi
+fi
+exec "$here/build.sh" "-Djava21=$JAVA21_HOME/bin/java" verify

@@ -55,12 +55,25 @@
           <compilerArgs>
             <arg>-Xlint:all</arg>
             <arg>-Werror</arg>
+            <!-- Linking a concatenation for the first time can fail for good on a full heap. -->
+            <arg>-XDstringConcat=inline</arg>
           </compilerArgs>
         </configuration>
       </plugin>
       <plugin>
         <artifactId>maven-surefire-plugin</artifactId>
         <version>3.5.2</version>
+        <configuration>
+          <!-- The tests mostly wait, and are too short to benefit from the optimizing compiler. -->
+          <forkCount>2</forkCount>
+          <argLine>-XX:TieredStopAtLevel=1 -XX:+UseSerialGC</argLine>
+        </configuration>
+        <executions>
+          <execution>
+            <id>default-test</id>
+            <configuration><excludedGroups>virtual-threads</excludedGroups></configuration>
+          </execution>
+        </executions>
       </plugin>
       <plugin>
         <artifactId>maven-jar-plugin</artifactId>
@@ -104,4 +117,29 @@
       </plugin>
     </plugins>
   </build>
+
+  <profiles>
+    <!-- With -Djava21=EXECUTABLE, the tests also run on that JVM, where they use virtual threads. -->
+    <profile>
+      <id>java21</id>
+      <activation><property><name>java21</name></property></activation>
+      <build>
+        <plugins>
+          <plugin>
+            <artifactId>maven-surefire-plugin</artifactId>
+            <executions>
+              <execution>
+                <id>java21</id>
+                <goals><goal>test</goal></goals>
+                <configuration>
+                  <jvm>${java21}</jvm>
+                  <reportNameSuffix>java21</reportNameSuffix>
+                </configuration>
+              </execution>
+            </executions>
+          </plugin>
+        </plugins>
+      </build>
+    </profile>
+  </profiles>
 </project>

@@ -9,7 +9,8 @@ import java.util.function.Supplier;
 
 /**
  * One call that acquires or re-enters a lock. If the session times out while the call waits, the
- * call queues again in a new session. A grant that arrives after a cancellation is released.
+ * call queues again in a new session. A blocking call fails instead if its thread lost another
+ * lock, because that thread expects to hold both. A grant that follows a cancellation is released.
  */
 final class Acquisition {
     private record Submitted(Session session, Call call) { }
@@ -21,6 +22,8 @@ final class Acquisition {
     private final Consumer<Response.Queued> onQueued;
     private final CompletableFuture<Response> result = new CompletableFuture<>();
     private volatile Submitted current;
+    /** The thread of a blocking call, or null. */
+    private volatile Thread caller;
 
     /** {@code parent} is the hold to re-enter, or null. {@code onWait} may be null. */
     Acquisition(Supplier<Session> sessions, String name, byte[] body, Hold parent,
@@ -39,35 +42,41 @@ final class Acquisition {
         if (Thread.interrupted()) {
             throw new InterruptedException();
         }
+        caller = Thread.currentThread();
         submit();
         try {
             if (Waits.get(result, timeout) == null) {
                 timeOut(timeout);
             }
-        } catch (InterruptedException interrupt) {
+        } catch (InterruptedException | Error error) {
             cancel();
-            throw interrupt;
+            throw error;
         }
         return unwrap(result.join());
     }
 
     /** Returns a future that completes in the background. Completing it cancels the request. */
     CompletableFuture<HeldLock> start(long timeout) {
-        CompletableFuture<HeldLock> future = new CompletableFuture<>();
+        CompletableFuture<HeldLock> future = new LockFuture(() -> stop(Failure.CLOSED));
+        Runnable completion = () -> complete(future, result.join());
+        Runnable handOver = () -> Background.execute(() -> Background.retryOnFullHeap(completion));
+        result.thenRun(() -> Background.retryOnFullHeap(handOver));
         submit();
         if (timeout < Waits.FOREVER) {
-            Future<?> timer = Background.schedule(timeout, () -> timeOut(timeout));
-            result.thenRun(() -> timer.cancel(false));
+            Background.execute(() -> {
+                Future<?> timer = Background.schedule(timeout, () -> timeOut(timeout));
+                result.thenRunAsync(() -> timer.cancel(false), Background::execute);
+            });
         }
-        result.thenAccept(response -> Background.execute(() -> complete(future, response)));
-        future.whenComplete((lock, error) -> stop(Failure.CLOSED));
         return future;
     }
 
     private void complete(CompletableFuture<HeldLock> future, Response response) {
         try {
             Hold hold = unwrap(response);
-            if (!future.complete(new HeldLock(hold))) {
+            future.complete(new HeldLock(hold));
+            HeldLock delivered = future.isCompletedExceptionally() ? null : future.getNow(null);
+            if (delivered == null || delivered.hold != hold) {
                 release(hold);
             }
         } catch (LockkeeperException error) {
@@ -87,6 +96,7 @@ final class Acquisition {
             this::receive);
         call.lock = name;
         call.hold = parent;
+        call.caller = caller;
         call.onQueued = onQueued;
         if (session.settings.limitsAcquire()) {
             call.expiresAt = session.settings.clock().now() + session.settings.connectTimeout();
@@ -101,9 +111,10 @@ final class Acquisition {
 
     private void receive(Response response) {
         if (parent == null && response instanceof Failure failure && failure.loss() != null
-                && failure.loss().isSessionTimeout() && !result.isDone()) {
+                && failure.loss().isSessionTimeout() && !result.isDone()
+                && current.session.holds.lostBy(caller) == 0) {
             submit();
-        } else if (!result.complete(response)) {
+        } else if (!result.complete(response) && result.join() != response) {
             release(response);
         }
     }

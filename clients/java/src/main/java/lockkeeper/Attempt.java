@@ -16,10 +16,11 @@ import java.util.function.Function;
  */
 public final class Attempt<T> extends AttemptLease implements AutoCloseable {
     private final OnceJob job;
-    private final Function<T, byte[]> encoder;
+    private final Function<T, Json.Encoded> encoder;
     private final AtomicBoolean hasEnded = new AtomicBoolean();
 
-    Attempt(Hold hold, OnceJob job, Function<T, byte[]> encoder, List<Long> earlierAttempts) {
+    Attempt(Hold hold, OnceJob job, Function<T, Json.Encoded> encoder,
+            List<Long> earlierAttempts) {
         super(hold, job.times(), earlierAttempts);
         this.job = job;
         this.encoder = encoder;
@@ -37,12 +38,17 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
      * @throws LockLostException if the lock was already lost, so that the key is interrupted
      * @throws UnknownOutcomeException if no server responded in time. The client keeps retrying
      *     until its lease expires.
-     * @throws NoResultException if the result is not JSON of at most 32 KiB. The key is then
-     *     interrupted, because the job did run.
+     * @throws NoResultException if the result is not JSON of at most 32 KiB. The job is then
+     *     recorded as completed, without a result.
+     * @throws ConfigException if the result is an unfinished future, a stream or a publisher. The
+     *     run is then recorded as failed.
      */
     public void done(T result) {
         try {
-            end(Requests.endOnceDone(hold.number, encoder.apply(result)));
+            store(encoder.apply(result));
+        } catch (ConfigException unfinished) {
+            recordFailure(unfinished, true);
+            throw unfinished;
         } finally {
             close();
         }
@@ -88,13 +94,23 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
         return result;
     }
 
-    void end(byte[] body) {
+    /** Records the completion, and only then reports a result that could not be encoded. */
+    void store(Json.Encoded result) {
+        end(Requests.endOnceDone(hold.number, result.bytes()));
+        if (result.error() != null) {
+            throw result.error();
+        }
+    }
+
+    private void end(byte[] body) {
         if (hasEnded.getAndSet(true)) {
             throw new IllegalStateException("the attempt has already ended");
         }
         check();
         CompletableFuture<Response> result = new CompletableFuture<>();
-        // The lock stays held until the response arrives, even if the caller stops waiting.
+        // The lock stays held until the response arrives, even if the caller stops waiting or
+        // closes the client.
+        hold.isShared = true;
         hold.session.submit(new Call(Call.Kind.ONCE, body, response -> {
             LossReason loss = Failure.isRefusal(response, Response.Refused.NOT_HELD)
                 ? hold.session.notHeld(hold) : null;
@@ -123,7 +139,7 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
         return isUnrecordedExtra ? new Response.Done() : response;
     }
 
-    private void recordFailure(Throwable error, boolean hasStarted) {
+    void recordFailure(Throwable error, boolean hasStarted) {
         try {
             // Only the class is stored, because a message may contain secrets.
             end(hasStarted ? Requests.endOnceFailed(hold.number, error.getClass().getName() + "\n")

@@ -1,28 +1,34 @@
 package lockkeeper;
 
+import java.lang.reflect.Method;
 import java.util.Queue;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.Executor;
-import java.util.concurrent.ExecutorService;
-import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.locks.LockSupport;
 
 /**
- * The daemon threads that all clients share. User code, including log handlers, runs only here and
- * on callers' threads, so it cannot delay a heartbeat or a deadline.
+ * The daemon threads that all clients share. User code, including log handlers, runs only in the
+ * callback pool and on callers' threads, so it cannot delay a heartbeat or a deadline.
  */
 final class Background {
     private static final System.Logger LOGGER = System.getLogger("lockkeeper");
-    private static final ExecutorService POOL =
-        Executors.newCachedThreadPool(task -> thread("worker", task));
+    private static final WorkerPool CALLBACKS = new WorkerPool(task -> thread("worker", task));
+    private static final WorkerPool INTERNAL =
+        new WorkerPool(task -> clientThread("internal", task));
     private static final ScheduledThreadPoolExecutor TIMER = timer();
-    private static final Queue<Runnable> TASKS = new ConcurrentLinkedQueue<>();
-    /** Whether a worker is about to take a task. */
-    private static final AtomicBoolean IS_CLAIMED = new AtomicBoolean();
+    /** {@code Thread.isVirtual}, or null on a JVM without virtual threads. */
+    private static final Method IS_VIRTUAL = findIsVirtual();
+
+    private static final class ClientThread extends Thread {
+        ClientThread(String role, Runnable task) {
+            super(null, task, "lockkeeper-" + role, 0, false);
+            setDaemon(true);
+        }
+    }
 
     private Background() { }
 
@@ -32,17 +38,43 @@ final class Background {
         return thread;
     }
 
-    /**
-     * Runs a task that may block. A blocked task never delays another task. Workers start one at a
-     * time, so a burst of short tasks needs few threads.
-     */
-    static void execute(Runnable task) {
-        TASKS.add(task);
-        startWorker();
+    /** Returns a thread that runs no user code, and may therefore wait for a session's lock. */
+    static Thread clientThread(String role, Runnable task) {
+        return new ClientThread(role, task);
     }
 
+    static boolean isClientThread() {
+        return Thread.currentThread() instanceof ClientThread;
+    }
+
+    static boolean isVirtualThread() {
+        try {
+            return IS_VIRTUAL != null && (Boolean) IS_VIRTUAL.invoke(Thread.currentThread());
+        } catch (ReflectiveOperationException unknown) {
+            return true;
+        }
+    }
+
+    /** Runs a task that may block or call user code. */
+    static void execute(Runnable task) {
+        CALLBACKS.execute(task);
+    }
+
+    /** Runs a task that may block, and must not queue behind callbacks. */
+    static void executeInternal(Runnable task) {
+        INTERNAL.execute(task);
+    }
+
+    /** Starts the tasks for which no thread could be created. Returns whether that succeeded. */
+    static boolean startWorkers() {
+        return INTERNAL.startWorker() & CALLBACKS.startWorker();
+    }
+
+    /** The timer has a lock, so only pool threads may schedule or cancel a task. */
     static Future<?> schedule(long delayNanos, Runnable task) {
-        return TIMER.schedule(() -> execute(task), delayNanos, TimeUnit.NANOSECONDS);
+        Runnable attempts = () -> retryOnFullHeap(task);
+        Runnable start = () -> executeInternal(attempts);
+        return TIMER.schedule(() -> retryOnFullHeap(start), delayNanos, TimeUnit.NANOSECONDS);
     }
 
     static void log(System.Logger.Level level, String message) {
@@ -53,52 +85,62 @@ final class Background {
     static Executor serial() {
         Queue<Runnable> tasks = new ConcurrentLinkedQueue<>();
         AtomicInteger count = new AtomicInteger();
+        Runnable start = () -> execute(() -> {
+            do {
+                runLogged(tasks.remove());
+            } while (count.decrementAndGet() > 0);
+        });
         return task -> {
             tasks.add(task);
             if (count.getAndIncrement() == 0) {
-                execute(() -> {
-                    do {
-                        runLogged(tasks.remove());
-                    } while (count.decrementAndGet() > 0);
-                });
+                retryOnFullHeap(start);
             }
         };
     }
 
-    private static void startWorker() {
-        if (TASKS.isEmpty() || !IS_CLAIMED.compareAndSet(false, true)) {
-            return;
-        }
-        try {
-            POOL.execute(Background::work);
-        } catch (OutOfMemoryError noThread) {
-            IS_CLAIMED.set(false);
-            throw noThread;
-        }
-    }
-
-    private static void work() {
-        do {
-            Runnable task = TASKS.poll();
-            IS_CLAIMED.set(false);
+    /** Runs a repeatable step whose omission would leave a caller waiting forever. */
+    static void retryOnFullHeap(Runnable step) {
+        while (true) {
             try {
-                startWorker();
-            } finally {
-                if (task != null) {
-                    runLogged(task);
-                }
+                step.run();
+                return;
+            } catch (OutOfMemoryError full) {
+                LockSupport.parkNanos(Waits.RETRY_DELAY);
             }
-        } while (!TASKS.isEmpty() && IS_CLAIMED.compareAndSet(false, true));
+        }
     }
 
-    private static void runLogged(Runnable task) {
+    static void runLogged(Runnable task) {
         try {
             task.run();
         } catch (RuntimeException | Error error) {
-            LOGGER.log(System.Logger.Level.WARNING, "a callback failed", error);
+            report(error);
         }
         // A callback's interrupt must not reach the next callback.
         Thread.interrupted();
+    }
+
+    /** Logs an error if possible. Neither blocks nor throws. */
+    static void report(Throwable error) {
+        try {
+            execute(() -> {
+                try {
+                    LOGGER.log(System.Logger.Level.WARNING, "a background task failed", error);
+                } catch (RuntimeException | Error unlogged) {
+                    // Reporting the logger's own failure would never end.
+                }
+            });
+        } catch (Error unlogged) {
+            // The heap is still full.
+        }
+    }
+
+    private static Method findIsVirtual() {
+        try {
+            return Thread.class.getMethod("isVirtual");
+        } catch (NoSuchMethodException absent) {
+            return null;
+        }
     }
 
     private static ScheduledThreadPoolExecutor timer() {

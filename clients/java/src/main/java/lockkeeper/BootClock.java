@@ -1,6 +1,6 @@
 package lockkeeper;
 
-import java.util.concurrent.locks.ReentrantLock;
+import java.util.concurrent.atomic.AtomicReference;
 
 /**
  * A monotonic clock that includes system suspends, like Linux's {@code CLOCK_BOOTTIME}.
@@ -17,63 +17,65 @@ final class BootClock {
     private static final long BACKWARD_JUMP_MIN = 20 * MILLISECOND;
     private static final long UPTIME_RESOLUTION = 10 * MILLISECOND;
 
-    private final ReentrantLock lock = new ReentrantLock();
+    /**
+     * The relation between the clocks since the last jump.
+     *
+     * @param wall an upper bound of the wall clock minus the monotonic clock
+     * @param uptime a lower bound of the uptime minus the monotonic clock, or null if unavailable
+     */
+    private record Offsets(long wall, Long uptime, long suspended, long jumped) { }
+
     private final TimeSource source;
     private final long origin;
-    /** An upper bound of the wall clock minus the monotonic clock, since the last jump. */
-    private long wallOffset;
-    /** A lower bound of the uptime minus the monotonic clock, or null without an uptime. */
-    private Long uptimeOffset;
-    private long suspended;
-    private volatile long jumped;
+    private final AtomicReference<Offsets> offsets;
 
     BootClock(TimeSource source) {
         this.source = source;
         origin = source.monotonicNanos();
-        wallOffset = source.wallMillis() * MILLISECOND - origin;
-        long uptime = source.uptimeNanos();
-        uptimeOffset = uptime < 0 ? null : uptime - source.monotonicNanos();
+        long wall = source.wallMillis() * MILLISECOND - origin;
+        offsets = new AtomicReference<>(new Offsets(wall, offsetOf(source.uptimeNanos()), 0, 0));
     }
 
-    /** Returns the nanoseconds since this clock was created. */
+    /** Returns the nanoseconds since this clock was created. Never waits for another thread. */
     long now() {
-        lock.lock();
-        try {
+        while (true) {
+            Offsets known = offsets.get();
             // Two monotonic readings enclose the wall clock, so that preemption is not a jump.
             long before = source.monotonicNanos();
             long wall = source.wallMillis() * MILLISECOND;
             long after = source.monotonicNanos();
-            long forward = wall - after - wallOffset;
-            long backward = wallOffset - (wall - before);
-            if (forward > JUMP_MIN || backward > BACKWARD_JUMP_MIN) {
-                long jump = Math.max(0, -backward);
-                suspended += suspendedDuring(jump);
-                jumped += jump;
-                wallOffset = wall - before;
+            long forward = wall - after - known.wall;
+            long backward = known.wall - (wall - before);
+            if (forward <= JUMP_MIN && backward <= BACKWARD_JUMP_MIN) {
+                return after - origin + known.suspended;
             }
-            return after - origin + suspended;
-        } finally {
-            lock.unlock();
+            Offsets next = afterJump(known, wall - before);
+            if (offsets.compareAndSet(known, next)) {
+                return after - origin + next.suspended;
+            }
         }
     }
 
     /** Returns the sum of all forward jumps of the wall clock that {@link #now} has seen. */
     long jumpedNanos() {
-        return jumped;
+        return offsets.get().jumped;
     }
 
     long wallMillis() {
         return source.wallMillis();
     }
 
-    private long suspendedDuring(long jump) {
+    private Offsets afterJump(Offsets known, long wall) {
+        long jump = Math.max(0, wall - known.wall);
         long before = source.monotonicNanos();
         long uptime = source.uptimeNanos();
-        Long previous = uptimeOffset;
-        uptimeOffset = uptime < 0 ? null : uptime - source.monotonicNanos();
-        if (previous == null || uptimeOffset == null) {
-            return jump;
-        }
-        return Math.max(0, uptime + UPTIME_RESOLUTION - before - previous);
+        Long offset = offsetOf(uptime);
+        long suspended = known.uptime == null || offset == null ? jump
+            : Math.max(0, uptime + UPTIME_RESOLUTION - before - known.uptime);
+        return new Offsets(wall, offset, known.suspended + suspended, known.jumped + jump);
+    }
+
+    private Long offsetOf(long uptime) {
+        return uptime < 0 ? null : uptime - source.monotonicNanos();
     }
 }

@@ -8,7 +8,10 @@ final class Call {
 
     final Kind kind;
     final byte[] body;
-    /** Receives the result without the session's lock. It must not block. Null once delivered. */
+    /**
+     * Receives the result without the session's lock. It must not block, and is called again after
+     * an {@code OutOfMemoryError}. Null once delivered.
+     */
     Consumer<Response> receiver;
     /** The name of the lock, for ACQUIRE and REENTER. */
     String lock;
@@ -16,6 +19,8 @@ final class Call {
     Consumer<Response.Queued> onQueued;
     /** The handle that a REENTER extends or a RELEASE ends. */
     Hold hold;
+    /** The thread that blocks in an ACQUIRE or a REENTER, or null. */
+    Thread caller;
     /** When the call fails if no server can process it. */
     long expiresAt = Long.MAX_VALUE;
 

@@ -1,5 +1,6 @@
 package lockkeeper;
 
+import java.util.Collection;
 import java.util.Iterator;
 import java.util.LinkedHashMap;
 import java.util.LinkedHashSet;
@@ -33,6 +34,8 @@ final class Calls {
     private final Map<Long, Call> waits = new LinkedHashMap<>();
     private final Map<Long, Call> queries = new LinkedHashMap<>();
     private final Set<Call> postponed = new LinkedHashSet<>();
+    /** The calls with a receiver, including any that an error removed from the queues above. */
+    private final Set<Call> awaited = new LinkedHashSet<>();
     private long nextNumber = 1;
     /** The expected size of a query's response: a decaying maximum of the recent results. */
     private int responseBytes = Json.RESULT_BYTES_MAX;
@@ -49,6 +52,9 @@ final class Calls {
     }
 
     void add(Call call) {
+        if (call.receiver != null) {
+            awaited.add(call);
+        }
         Set<Call> queue = call.kind == Call.Kind.QUERY ? queryBacklog : backlog;
         if (queue.size() >= BACKLOG_MAX && (call.seeksGrant() || queue == queryBacklog)) {
             deliver(call, Failure.unavailable("this client has too many pending requests"));
@@ -60,6 +66,7 @@ final class Calls {
     /** Cancels an acquire that has no result yet, whether it is unsent, in flight or queued. */
     void abandon(Call call) {
         call.receiver = null;
+        awaited.remove(call);
         if (call.isAbandoned || backlog.remove(call) || queryBacklog.remove(call)) {
             return;
         }
@@ -233,22 +240,30 @@ final class Calls {
         return next;
     }
 
-    /** Fails all requests because the session has ended. */
-    void end(Failure why) {
-        for (var calls : List.of(waits.values(), window.values(), backlog, queries.values(),
-                queryBacklog)) {
-            calls.forEach(call -> deliver(call, why));
-            calls.clear();
+    /** Fails and cancels the acquires that have no result yet. */
+    void cancelAcquires(Failure why) {
+        for (Call call : List.copyOf(awaited)) {
+            if (call.kind == Call.Kind.ACQUIRE) {
+                deliver(call, why);
+                abandon(call);
+            }
         }
-        postponed.clear();
+    }
+
+    /** Fails all requests because the session has ended. Can be repeated after an error. */
+    void end(Failure why) {
+        List.copyOf(awaited).forEach(call -> deliver(call, why));
+        List.of(waits.values(), window.values(), backlog, queries.values(), queryBacklog, postponed)
+            .forEach(Collection::clear);
     }
 
     void deliver(Call call, Response response) {
         Consumer<Response> receiver = call.receiver;
-        call.receiver = null;
         if (receiver != null) {
             deliveries.accept(() -> receiver.accept(response));
         }
+        call.receiver = null;
+        awaited.remove(call);
     }
 
     /** Handles a rejection of one copy. An earlier copy may have been executed. */

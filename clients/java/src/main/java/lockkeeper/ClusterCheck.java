@@ -137,8 +137,8 @@ final class ClusterCheck {
     private static <A, B> List<B> inParallel(List<A> inputs, Function<A, B> task,
             Function<A, B> fallback, long timeout) throws InterruptedException {
         long start = System.nanoTime();
-        List<CompletableFuture<B>> futures = inputs.stream().map(input ->
-            CompletableFuture.supplyAsync(() -> task.apply(input), Background::execute)).toList();
+        List<CompletableFuture<B>> futures = inputs.stream().map(input -> CompletableFuture
+            .supplyAsync(() -> task.apply(input), Background::executeInternal)).toList();
         List<B> results = new ArrayList<>();
         for (int index = 0; index < inputs.size(); index++) {
             B result = Waits.get(futures.get(index), timeout - (System.nanoTime() - start));

@@ -5,15 +5,16 @@ import java.util.concurrent.TimeUnit;
 /**
  * The local deadline of a session's lease. The lease starts when the latest confirmed heartbeat
  * was sent, and ends one safety margin before the TTL. All times are from a {@link BootClock}.
+ * Changes require the session's lock, but reads do not.
  */
 final class Deadline {
     private static final long NO_PAUSE = -1;
 
     private final long ttl;
-    private long renewed;
-    private long jumped;
+    private volatile long renewed;
+    private volatile long jumped;
     /** When a pause was detected. Only a heartbeat sent from then on ends the suspension. */
-    private long pausedAt = NO_PAUSE;
+    private volatile long pausedAt = NO_PAUSE;
 
     Deadline(long ttl, long renewed, long jumped) {
         this.ttl = ttl;
@@ -42,12 +43,17 @@ final class Deadline {
 
     /** Suspends the lease after a wall clock jump, because a hypervisor may have paused the VM. */
     boolean compareClocks(long now, long jumpedTotal) {
-        boolean hasJumped = jumpedTotal - jumped > margin();
-        jumped = jumpedTotal;
+        boolean hasJumped = hasJumped(jumpedTotal);
         if (hasJumped) {
             suspectPause(now);
         }
+        jumped = jumpedTotal;
         return hasJumped;
+    }
+
+    /** Whether the wall clock has jumped since the last {@link #compareClocks}. */
+    boolean hasJumped(long jumpedTotal) {
+        return jumpedTotal - jumped > margin();
     }
 
     boolean isPauseSuspected() {

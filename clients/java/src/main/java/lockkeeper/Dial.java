@@ -41,7 +41,7 @@ final class Dial {
     }
 
     /** The error of one attempt. */
-    private record Miss(Server server, Exception error) { }
+    private record Miss(Server server, Throwable error) { }
 
     private final Settings settings;
     private final Servers servers;
@@ -162,7 +162,7 @@ final class Dial {
         startsNext = false;
         lastStart = now;
         running.put(server, now);
-        Background.execute(() -> attempt(server, target));
+        Background.executeInternal(() -> attempt(server, target));
         return 0;
     }
 
@@ -192,7 +192,7 @@ final class Dial {
                 }
             }
             update(() -> winner = winner == null ? connection : winner);
-        } catch (IOException | RuntimeException error) {
+        } catch (IOException | RuntimeException | Error error) {
             Miss miss = new Miss(server, error);
             update(() -> {
                 running.remove(miss.server);
@@ -251,7 +251,7 @@ final class Dial {
             .collect(Collectors.joining("; "));
     }
 
-    private static String describe(Exception error) {
+    private static String describe(Throwable error) {
         if (error instanceof ProtoMessage.Malformed) {
             return " does not speak the Lockkeeper protocol: " + error.getMessage();
         }
@@ -265,7 +265,7 @@ final class Dial {
             + String.valueOf(error.getMessage()).replace(" [LK-CONFIG]", "");
     }
 
-    private static boolean isPermanent(Exception error) {
+    private static boolean isPermanent(Throwable error) {
         if (error instanceof UnknownHostException) {
             return NO_SUCH_HOST.matcher(String.valueOf(error.getMessage())).find();
         }
@@ -273,7 +273,7 @@ final class Dial {
             || error.getCause() instanceof CertificateException || isPlaintextAnswer(error);
     }
 
-    private static boolean isPlaintextAnswer(Exception error) {
+    private static boolean isPlaintextAnswer(Throwable error) {
         return error instanceof SSLException
             && String.valueOf(error.getMessage()).contains("nrecognized SSL message");
     }

@@ -31,6 +31,8 @@ final class Driver {
     /** Whether the session is open on the current connection, so that requests can be sent. */
     private boolean isBound;
     private long dialAt;
+    /** Set without the lock if a round of connection attempts could not report its outcome. */
+    private volatile boolean hasDialFailed;
     private long handshakeId;
     private long handshakeSent;
     /** The parts of the session state that have arrived so far, or null. */
@@ -81,13 +83,20 @@ final class Driver {
         }
     }
 
-    /** Performs the work that is due, and returns the time of the next work. */
+    /** Performs the work that is due, and returns the time of the next. Repeatable after errors. */
     long runTimers(long now) {
         noteRevocation(now);
-        if (now >= responseDeadline()) {
+        Failure broken = link == null ? null : link.failure();
+        if (broken != null) {
+            disconnect(broken, false);
+        } else if (now >= responseDeadline()) {
             boolean isOpening = session.phase() == Session.Phase.OPENING;
             disconnect(isOpening ? notOpened()
                 : Failure.unreachable(link.server() + " stopped responding"), isOpening);
+        }
+        if (hasDialFailed) {
+            hasDialFailed = false;
+            dialAt = link == null ? now : dialAt;
         }
         if (now >= dialAt) {
             dial();
@@ -99,8 +108,8 @@ final class Driver {
                 sendHeartbeat(now);
             }
             if (now >= resendAt) {
-                resendAt = NEVER;
                 calls.writePostponed(link.out());
+                resendAt = NEVER;
             }
             next = Math.min(resendAt, lastHeartbeat + responseTimeout());
         }
@@ -123,7 +132,7 @@ final class Driver {
             link.close();
         }
         if (first != null) {
-            Background.execute(first::close);
+            Background.executeInternal(first::close);
         }
         first = null;
         link = null;
@@ -145,6 +154,8 @@ final class Driver {
             settings.servers().failed(link.server());
         }
         dropLink();
+        // The client must reconnect even if the rest of this method fails.
+        dialAt = now;
         disconnectedAt = Math.min(disconnectedAt, now);
         if (isOutage(now) && !isOutageLogged) {
             isOutageLogged = true;
@@ -183,30 +194,30 @@ final class Driver {
     }
 
     private void dial() {
-        dialAt = NEVER;
-        Connection established = first;
-        first = null;
-        if (established != null) {
-            attach(established);
+        if (first != null) {
+            attach(first);
             return;
         }
         Dial.Purpose purpose =
             session.phase() == Session.Phase.OPENING ? Dial.Purpose.OPEN : Dial.Purpose.RESUME;
-        Background.execute(() -> {
-            Dial dial = new Dial(settings, purpose);
+        Background.executeInternal(() -> {
             try {
+                Dial dial = new Dial(settings, purpose);
                 Connection connection = dial.run(DIAL_MAX);
-                session.update(() -> dialed(connection, dial.failure()));
-            } catch (InterruptedException interrupt) {
-                session.update(() -> dialed(null, Failure.unreachable("interrupted")));
+                Failure why = dial.failure();
+                session.update(() -> dialed(connection, why));
+            } catch (InterruptedException | RuntimeException | Error cause) {
+                hasDialFailed = true;
+                Background.report(cause);
             }
         });
+        dialAt = NEVER;
     }
 
     private void dialed(Connection connection, Failure why) {
         if (session.phase() == Session.Phase.OVER) {
             if (connection != null) {
-                Background.execute(connection::close);
+                Background.executeInternal(connection::close);
             }
         } else if (connection != null) {
             attach(connection);
@@ -219,6 +230,8 @@ final class Driver {
 
     private void attach(Connection connection) {
         link = new Link(session, this, connection);
+        first = null;
+        dialAt = NEVER;
         if (session.phase() == Session.Phase.OPENING) {
             openedAt = Math.min(openedAt, session.now());
             if (failures >= keepErrorUntil) {

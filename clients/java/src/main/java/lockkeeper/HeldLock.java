@@ -5,8 +5,8 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicReference;
 
 /**
- * A held lock. It belongs to no thread, so any thread may release it. It stays held until it is
- * released, it is lost, or the client is closed.
+ * A held lock. Any thread may use or release it. It stays held until it is released or lost. See
+ * also {@link Lockkeeper#close}.
  */
 public final class HeldLock extends Lease implements AutoCloseable {
     private static final long CLOSE_TIMEOUT = TimeUnit.SECONDS.toNanos(2);

@@ -5,7 +5,7 @@ import java.util.HashSet;
 import java.util.List;
 import java.util.Set;
 
-/** One handle of a granted lock. The session's lock guards the mutable fields. */
+/** One handle of a granted lock. Changes to its state require the session's lock. */
 final class Hold implements Response {
     /** Observes a hold. It is called with the session's lock, and must not block. */
     interface Watcher {
@@ -21,7 +21,7 @@ final class Hold implements Response {
         /** The number of the Acquire. Events can use it even after its handle was released. */
         final long number;
         final Set<Hold> handles = new HashSet<>(2);
-        boolean isRevoked;
+        volatile boolean isRevoked;
         LossReason loss;
 
         Grant(long number) {
@@ -35,9 +35,11 @@ final class Hold implements Response {
     final long token;
     final Grant grant;
     final List<Watcher> watchers = new ArrayList<>(0);
-    LossReason loss;
-    /** Whether a BeginOnce may have started an attempt that the application has not received. */
-    boolean hasUnclaimedAttempt;
+    volatile LossReason loss;
+    /** The thread that received the handle, or null if that is unknown. */
+    volatile Thread owner;
+    /** Whether a thread other than the owner may depend on the lock. */
+    volatile boolean isShared;
 
     Hold(Session session, Call call, long token, Grant grant) {
         this.session = session;
@@ -45,5 +47,13 @@ final class Hold implements Response {
         this.grant = grant;
         name = call.lock;
         number = call.id;
+        owner = call.caller;
+    }
+
+    /** Records that the current thread works under the lock. */
+    void noteUse() {
+        if (!isShared && owner != Thread.currentThread()) {
+            isShared = true;
+        }
     }
 }

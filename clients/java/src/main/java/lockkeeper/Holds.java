@@ -1,10 +1,13 @@
 package lockkeeper;
 
+import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
+import java.util.stream.Stream;
 
 /** A session's granted locks. The session's lock guards this class. */
 final class Holds {
@@ -12,7 +15,9 @@ final class Holds {
     /** The grants by the number of each handle, until the server has confirmed its release. */
     private final Map<Long, Hold.Grant> grants = new HashMap<>();
     private final Set<Hold.Grant> revoked = new HashSet<>();
-    private boolean isSessionRevoked;
+    private volatile boolean isSessionRevoked;
+    /** How many handles each thread owned when the session ended, or null until then. */
+    private volatile Map<Thread, Integer> lostByOwner;
 
     Holds(Session session) {
         this.session = session;
@@ -37,10 +42,10 @@ final class Holds {
     void end(Hold hold, LossReason reason) {
         if (hold.loss == null) {
             hold.loss = reason;
-            hold.grant.handles.remove(hold);
-            publish(hold);
-            hold.watchers.clear();
         }
+        publish(hold);
+        hold.watchers.clear();
+        hold.grant.handles.remove(hold);
     }
 
     /** Handles the response to the release of a handle. */
@@ -57,20 +62,35 @@ final class Holds {
 
     /** Ends all handles of the grant that {@code number} belongs to. */
     void lose(long number, LossReason reason) {
-        Hold.Grant grant = grants.remove(number);
+        Hold.Grant grant = grants.get(number);
         if (grant == null) {
             return;
         }
         grant.loss = reason;
+        List<Hold> handles = List.copyOf(grant.handles);
+        // The grant is removed last, so that the call can be repeated after an error.
+        handles.forEach(hold -> end(hold, reason));
+        handles.forEach(hold -> grants.remove(hold.number));
+        grants.remove(number);
         grants.remove(grant.number);
         revoked.remove(grant);
-        for (Hold hold : List.copyOf(grant.handles)) {
-            grants.remove(hold.number);
-            end(hold, reason);
-        }
+    }
+
+    /** Returns how many locks a thread lost with the session. Does not require the lock. */
+    int lostBy(Thread owner) {
+        return lostByOwner == null ? 0 : lostByOwner.getOrDefault(owner, 0);
     }
 
     void loseAll(LossReason reason) {
+        if (lostByOwner == null) {
+            Map<Thread, Integer> counts = new HashMap<>();
+            for (Hold hold : handles()) {
+                if (hold.owner != null) {
+                    counts.merge(hold.owner, 1, Integer::sum);
+                }
+            }
+            lostByOwner = counts;
+        }
         List.copyOf(grants.keySet()).forEach(number -> lose(number, reason));
     }
 
@@ -102,16 +122,25 @@ final class Holds {
         return isSessionRevoked || !revoked.isEmpty();
     }
 
-    List<Hold> withUnclaimedAttempts() {
-        return handles().stream().filter(hold -> hold.hasUnclaimedAttempt).toList();
+    boolean hasHandles() {
+        return grants.values().stream().anyMatch(grant -> !grant.handles.isEmpty());
+    }
+
+    Stream<Thread> owners() {
+        return handles().stream().map(hold -> hold.owner).filter(Objects::nonNull);
     }
 
     void publishAll() {
         handles().forEach(this::publish);
     }
 
-    private List<Hold> handles() {
-        return grants.values().stream().distinct().flatMap(it -> it.handles.stream()).toList();
+    /** Uses no stream, whose classes would stay unusable if a full heap failed their first use. */
+    List<Hold> handles() {
+        List<Hold> handles = new ArrayList<>();
+        for (Hold.Grant grant : new HashSet<>(grants.values())) {
+            handles.addAll(grant.handles);
+        }
+        return handles;
     }
 
     private void publish(Hold hold) {

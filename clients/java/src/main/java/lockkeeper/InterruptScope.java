@@ -28,26 +28,35 @@ final class InterruptScope implements Hold.Watcher {
         }
     }
 
+    final Hold hold;
+    /** Whether the work also stops when the lock is revoked or the client starts to close. */
+    final boolean isLeader;
+    /** The links of {@link Scopes}. */
+    volatile InterruptScope next;
+    InterruptScope previous;
+
     private final Worker worker;
-    private final boolean stopsOnRevocation;
     private volatile boolean hasFired;
     private boolean hasEnded;
 
-    private InterruptScope(boolean stopsOnRevocation) {
-        this.stopsOnRevocation = stopsOnRevocation;
+    private InterruptScope(Hold hold, boolean isLeader) {
+        this.hold = hold;
+        this.isLeader = isLeader;
         worker = Objects.requireNonNullElseGet(WORKERS.get(), Worker::new);
         worker.depth++;
         WORKERS.set(worker);
     }
 
-    static <T, E extends Exception> T call(Hold hold, boolean stopsOnRevocation,
+    static <T, E extends Exception> T call(Hold hold, boolean isLeader,
             LockedCallable<T, E> work) throws E, InterruptedException {
         awaitConfirmedLease(hold);
-        InterruptScope scope = new InterruptScope(stopsOnRevocation);
-        LossReason loss = hold.session.startWork(hold, scope);
-        if (loss != null) {
+        InterruptScope scope = new InterruptScope(hold, isLeader);
+        hold.noteUse();
+        try {
+            hold.session.startWork(scope);
+        } catch (RuntimeException | Error error) {
             scope.end();
-            throw new LockLostException(loss);
+            throw error;
         }
         T result;
         try {
@@ -55,13 +64,13 @@ final class InterruptScope implements Hold.Watcher {
                 result = work.call(new Lease(hold));
             } finally {
                 scope.end();
-                hold.session.endWork(hold, scope);
+                hold.session.endWork(scope);
             }
         } catch (Exception error) {
-            scope.throwIfLost(hold, null, error);
+            scope.throwIfLost(null, error);
             throw error;
         }
-        scope.throwIfLost(hold, result, null);
+        scope.throwIfLost(result, null);
         return result;
     }
 
@@ -78,9 +87,26 @@ final class InterruptScope implements Hold.Watcher {
 
     @Override
     public void changed(Hold.Status status) {
-        if (status.loss() != null || stopsOnRevocation && status.isRevoked()) {
+        if (status.loss() != null || isLeader && status.isRevoked()) {
             // Thread.interrupt can block, because it closes the thread's interruptible channel.
-            Background.execute(this::fire);
+            Background.executeInternal(this::fire);
+        }
+    }
+
+    Thread thread() {
+        return worker.thread;
+    }
+
+    /** Interrupts the work. Returns false if that would require waiting for a lock. */
+    boolean tryFire() {
+        if (!worker.lock.tryLock()) {
+            return false;
+        }
+        try {
+            fire();
+            return true;
+        } finally {
+            worker.lock.unlock();
         }
     }
 
@@ -106,7 +132,7 @@ final class InterruptScope implements Hold.Watcher {
         }
     }
 
-    private void throwIfLost(Hold hold, Object result, Exception error) {
+    private void throwIfLost(Object result, Exception error) {
         LossReason loss = hold.session.status(hold).loss();
         if (loss == null && !hasFired) {
             return;

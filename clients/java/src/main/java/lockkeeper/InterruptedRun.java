@@ -14,12 +14,12 @@ import java.util.function.Function;
  */
 public final class InterruptedRun<T> extends Lease implements AutoCloseable {
     private final OnceJob job;
-    private final Function<T, byte[]> encoder;
+    private final Function<T, Json.Encoded> encoder;
     private final Interruption interruption;
     private final AtomicBoolean isResolved = new AtomicBoolean();
     private volatile Attempt<T> attempt;
 
-    InterruptedRun(Hold hold, OnceJob job, Function<T, byte[]> encoder,
+    InterruptedRun(Hold hold, OnceJob job, Function<T, Json.Encoded> encoder,
             Interruption interruption) {
         super(hold);
         this.job = job;
@@ -44,9 +44,9 @@ public final class InterruptedRun<T> extends Lease implements AutoCloseable {
 
     /** Records that the run did complete, and stores its result. See {@link Attempt#done}. */
     public void done(T result) throws InterruptedException {
-        byte[] body = Requests.endOnceDone(hold.number, encoder.apply(result));
+        Json.Encoded encoded = encoder.apply(result);
         // With REPEAT, the earlier attempts stay unresolved until the result is stored.
-        begin(OnceJob.Again.REPEAT).end(body);
+        begin(OnceJob.Again.REPEAT).store(encoded);
     }
 
     /** Records that the earlier attempts had no effect, so that the next caller runs the job. */
@@ -78,7 +78,7 @@ public final class InterruptedRun<T> extends Lease implements AutoCloseable {
             if (begun.state() != Response.Begun.NOW) {
                 throw Failure.of(begun).exception();
             }
-            hold.session.claim(hold);
+            check();
             attempt = new Attempt<>(hold, job, encoder, begun.attempts());
             return attempt;
         } finally {

@@ -12,6 +12,7 @@ import com.fasterxml.jackson.databind.ObjectWriter;
 import com.fasterxml.jackson.databind.deser.DeserializationProblemHandler;
 import java.io.IOException;
 import java.lang.reflect.Type;
+import java.util.Iterator;
 
 /** Encodes the inputs and results of run-once jobs. Jackson is loaded only when they are used. */
 final class Json {
@@ -65,23 +66,41 @@ final class Json {
         }
     }
 
-    byte[] encode(String key, Object result, Type type) {
+    /** If the result cannot be stored, {@code bytes} is empty and {@code error} is set. */
+    record Encoded(byte[] bytes, NoResultException error) { }
+
+    /** Throws {@link ConfigException} if the result shows that the work has not completed. */
+    Encoded encode(String key, Object result, Type type) {
+        DeferredWork.checkResult(key, result);
         byte[] bytes;
         try {
             bytes = FiniteNumbers.write(writer(result, type), result);
-        } catch (IOException | IllegalArgumentException error) {
-            throw new NoResultException(key, "it cannot be serialized as JSON", error);
+        } catch (Throwable error) {
+            if (result instanceof Iterator) {
+                // Jackson consumes an iterator, so a lazy one has done only part of its work.
+                ConfigException unfinished = DeferredWork.rejection(key, Iterator.class);
+                unfinished.initCause(error);
+                throw unfinished;
+            }
+            return unstorable(key, "it cannot be serialized as JSON", error);
         }
         if (bytes.length > RESULT_BYTES_MAX) {
-            throw new NoResultException(key, "the result has " + bytes.length
+            return unstorable(key, "the result has " + bytes.length
                 + " bytes, but the limit is " + RESULT_BYTES_MAX, null);
         }
-        return bytes;
+        return new Encoded(bytes, null);
+    }
+
+    private static Encoded unstorable(String key, String why, Throwable cause) {
+        return new Encoded(new byte[0], new NoResultException(key, why, cause));
     }
 
     <T> T decode(String key, byte[] result, Type type) {
         if (result == null) {
             throw new NoResultException(key, "the result has expired", null);
+        }
+        if (result.length == 0) {
+            throw new NoResultException(key, "no result was stored", null);
         }
         try {
             return DerivedProperties.reader(mapper()).forType(mapper().constructType(type))

@@ -31,6 +31,7 @@ public class Lease {
      * with each write, and make the resource reject a token below the highest that it has seen.
      */
     public final long token() {
+        hold.noteUse();
         return hold.token;
     }
 
@@ -46,7 +47,8 @@ public class Lease {
 
     /** Returns whether the state is {@code HELD} or {@code SUSPENDED}. */
     public final boolean isHeld() {
-        return status().loss() == null;
+        hold.noteUse();
+        return hold.session.loss(hold) == null;
     }
 
     /**
@@ -55,7 +57,8 @@ public class Lease {
      * @throws LockLostException if the lock was lost or released
      */
     public final void check() {
-        LossReason loss = status().loss();
+        hold.noteUse();
+        LossReason loss = hold.session.loss(hold);
         if (loss != null) {
             throw new LockLostException(loss);
         }
@@ -106,8 +109,9 @@ public class Lease {
         Executor serial = Background.serial();
         AtomicReference<LeaseState> last = new AtomicReference<>(LeaseState.HELD);
         hold.session.watch(hold, status -> {
-            if (last.getAndSet(status.state()) != status.state()) {
+            if (last.get() != status.state()) {
                 serial.execute(() -> listener.accept(status.state()));
+                last.set(status.state());
             }
         });
     }
@@ -128,8 +132,8 @@ public class Lease {
 
     @Override
     public final String toString() {
-        return getClass().getSimpleName() + "[" + name() + ", token " + token() + ", " + state()
-            + "]";
+        return getClass().getSimpleName() + "[" + name() + ", token " + hold.token + ", "
+            + state() + "]";
     }
 
     private Hold.Status status() {

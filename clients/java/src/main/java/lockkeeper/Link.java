@@ -16,6 +16,7 @@ final class Link {
     private final Condition writable;
     private ProtoWriter pending = new ProtoWriter();
     private boolean isClosed;
+    private volatile Throwable error;
 
     Link(Session session, Driver driver, Connection connection) {
         this.session = session;
@@ -25,8 +26,23 @@ final class Link {
     }
 
     void start() {
-        Background.thread("reader", () -> guard(this::read)).start();
-        Background.thread("writer", () -> guard(this::write)).start();
+        try {
+            start("reader", this::read);
+            start("writer", this::write);
+        } catch (Error noThread) {
+            fail(noThread);
+        }
+    }
+
+    /** Returns why the reader or the writer has stopped, or null. */
+    Failure failure() {
+        Throwable cause = error;
+        if (cause == null) {
+            return null;
+        }
+        return cause instanceof ProtoMessage.Malformed
+            ? Failure.protocol(server() + " sent an invalid response: " + cause.getMessage())
+            : Failure.unreachable(server() + ": " + cause.getMessage());
     }
 
     Server server() {
@@ -53,26 +69,29 @@ final class Link {
     void close() {
         isClosed = true;
         writable.signal();
-        Background.execute(connection::close);
+        Background.executeInternal(connection::close);
     }
 
     private interface Loop {
         void run() throws IOException;
     }
 
-    private void guard(Loop loop) {
-        try {
-            loop.run();
-        } catch (IOException | RuntimeException error) {
-            Failure why = error instanceof ProtoMessage.Malformed
-                ? Failure.protocol(server() + " sent an invalid response: " + error.getMessage())
-                : Failure.unreachable(server() + ": " + error.getMessage());
-            session.update(() -> {
-                if (!isClosed) {
-                    driver.disconnect(why, false);
-                }
-            });
+    private void start(String role, Loop loop) {
+        Background.clientThread(role, () -> {
+            try {
+                loop.run();
+            } catch (IOException | RuntimeException | Error cause) {
+                fail(cause);
+            }
+        }).start();
+    }
+
+    /** Makes the session's thread replace the connection. Needs no memory. */
+    private void fail(Throwable cause) {
+        if (error == null) {
+            error = cause;
         }
+        session.wake();
     }
 
     private void read() throws IOException {

@@ -69,11 +69,12 @@ public final class LockRequest {
     /**
      * Waits until the lock is granted. The call also waits through outages, unless
      * {@link Lockkeeper.Builder#connectTimeout} is set. If the session expires, the request queues
-     * again in a new session.
+     * again in a new session, unless the calling thread lost another lock with that session.
      *
      * @throws InterruptedException if the thread is interrupted, which cancels the request
      * @throws RefusedException if the cluster rejects the request
-     * @throws LockLostException if an operator ends the session
+     * @throws LockLostException if an operator ends the session, or the session expires while the
+     *     calling thread holds another lock
      */
     public HeldLock acquire() throws InterruptedException {
         return new HeldLock(await(Waits.FOREVER));

@@ -6,7 +6,7 @@ import java.time.Duration;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Objects;
-import java.util.concurrent.locks.ReentrantLock;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Supplier;
 
 /**
@@ -25,16 +25,20 @@ import java.util.function.Supplier;
 public final class Lockkeeper implements AutoCloseable {
     private final Settings settings;
     private final Json json;
-    private final ReentrantLock lock = new ReentrantLock();
-    /** The connection that the first session takes over, or null. */
-    private Connection first;
-    private volatile Session session;
-    private volatile boolean isClosed;
+    private final AtomicReference<State> state;
+
+    /**
+     * The client's threads also open sessions, so this state is replaced without a lock.
+     *
+     * @param first the connection that the first session takes over, or null
+     * @param session the latest session, or null
+     */
+    private record State(Connection first, Session session, boolean isClosed) { }
 
     private Lockkeeper(Settings settings, Json json, Connection first) {
         this.settings = settings;
         this.json = json;
-        this.first = first;
+        state = new AtomicReference<>(new State(first, null, false));
     }
 
     /** Connects to the URL in {@code LOCKKEEPER_URL}. See {@link Builder#connect}. */
@@ -63,28 +67,21 @@ public final class Lockkeeper implements AutoCloseable {
     }
 
     /**
-     * Fails all waiting calls, interrupts the work that runs under this client's locks, and ends
-     * the session once that work has stopped. Ending the session releases all locks.
+     * Closes the client without handing over a lock that is still in use. Waiting acquires fail,
+     * {@link LockRequest#keepRunning} is interrupted, and the calling thread's own locks are
+     * released at once. Other threads have up to one TTL to finish and to release their locks.
+     * Locks that remain are then reported as lost, and expire within one more TTL.
      *
-     * <p>Waits for at most the TTL or the connect timeout, whichever is shorter. If work is still
-     * running then, the locks expire within one more TTL.
+     * <p>Several threads may call this method. An interrupt does not end it, and stays pending.
      */
     @Override
     public void close() {
-        lock.lock();
-        try {
-            isClosed = true;
-            if (first != null) {
-                first.close();
-                first = null;
-            }
-        } finally {
-            lock.unlock();
+        State last = state.getAndUpdate(current -> new State(null, current.session, true));
+        if (last.first != null) {
+            last.first.close();
         }
-        if (session != null) {
-            long timeout = Math.min(settings.ttl(), settings.connectTimeout());
-            session.close(timeout);
-            Waits.getUninterruptibly(session.ended, timeout);
+        if (last.session != null) {
+            last.session.close();
         }
     }
 
@@ -99,24 +96,19 @@ public final class Lockkeeper implements AutoCloseable {
 
     /** Returns the current session, and opens one if necessary. */
     Session session() {
-        Session current = session;
-        if (current != null && current.isUsable() && !isClosed) {
-            return current;
-        }
-        lock.lock();
-        try {
-            if (isClosed) {
+        while (true) {
+            State current = state.get();
+            if (current.isClosed) {
                 throw new ClientClosedException();
             }
-            if (session == null || !session.isUsable()) {
-                Session next = new Session(settings, first);
-                first = null;
-                next.start();
-                session = next;
+            if (current.session != null && current.session.isUsable()) {
+                return current.session;
             }
-            return session;
-        } finally {
-            lock.unlock();
+            Session next = new Session(settings, current.first);
+            if (state.compareAndSet(current, new State(null, next, false))) {
+                next.start();
+                return next;
+            }
         }
     }
 

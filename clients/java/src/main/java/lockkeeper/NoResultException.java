@@ -4,7 +4,7 @@ package lockkeeper;
 public final class NoResultException extends LockkeeperException {
     private static final long serialVersionUID = 1;
 
-    NoResultException(String key, String why, Exception cause) {
+    NoResultException(String key, String why, Throwable cause) {
         super("LK-NO-RESULT", "job " + key + " completed, but its result is unavailable: " + why);
         initCause(cause);
     }

@@ -25,7 +25,6 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
      * may have started is rolled back, because no work ran under it.
      */
     Response.Begun begin(Hold hold, Again again, long timeout) throws InterruptedException {
-        hold.session.update(() -> hold.hasUnclaimedAttempt = true);
         try {
             return exchange(hold, again, timeout);
         } catch (InterruptedException | RuntimeException error) {

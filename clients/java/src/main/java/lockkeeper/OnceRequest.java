@@ -149,6 +149,7 @@ public final class OnceRequest {
      * @throws WorkInterruptedException if the lock was lost during the work
      * @throws UnknownOutcomeException if the work completed, but its result may not be stored
      * @throws NoResultException if the job completed, but its result cannot be stored or read
+     * @throws ConfigException if the result is a future, a stream or a publisher
      */
     public <T, E extends Exception> T run(Class<T> type, OnceWork<T, E> work)
             throws E, InterruptedException {
@@ -195,16 +196,17 @@ public final class OnceRequest {
         return claim(start(type.getType()));
     }
 
-    /** Hands a new attempt to the application. Closing the client no longer rolls it back. */
+    /** Hands a new attempt to the application, unless its lock is already lost. */
     private static <T> Begun<T> claim(Begun<T> begun) {
         if (begun instanceof Begun.Now<T> now) {
-            now.attempt().hold.session.claim(now.attempt().hold);
+            now.attempt().check();
         }
         return begun;
     }
 
     private <T> Begun<T> start(Type type) throws InterruptedException {
         Objects.requireNonNull(type, "type");
+        DeferredWork.checkType(options.lock.name(), type);
         OnceJob job = job();
         long start = System.nanoTime();
         // The attempts that this call may have started but never returned to the caller.
@@ -214,10 +216,13 @@ public final class OnceRequest {
             boolean keepsLock = false;
             try {
                 Begun<T> begun = under(hold, job, type, own, start);
+                refuseIfClosing(hold, begun);
                 keepsLock = !(begun instanceof Begun.Done);
                 return begun;
             } catch (LockLostException lost) {
-                if (!lost.reason().isSessionTimeout()) {
+                // The work must not start in a new session without the caller's other locks.
+                if (!lost.reason().isSessionTimeout()
+                        || hold.session.holds.lostBy(hold.owner) > 1) {
                     throw lost;
                 }
                 own.add(hold.token);
@@ -226,6 +231,17 @@ public final class OnceRequest {
                     hold.session.release(hold, null);
                 }
             }
+        }
+    }
+
+    /** A closing client starts no new work, which might not finish in time. */
+    private static void refuseIfClosing(Hold hold, Begun<?> begun) {
+        if (hold.session.isClosing() && !(begun instanceof Begun.Done)) {
+            ClientClosedException closed = new ClientClosedException();
+            if (begun instanceof Begun.Now<?> now) {
+                now.attempt().recordFailure(closed, false);
+            }
+            throw closed;
         }
     }
 
@@ -239,7 +255,7 @@ public final class OnceRequest {
             begun = job.begin(hold, OnceJob.Again.SETTLED, timeLeft(start));
         }
         List<Long> attempts = begun.attempts().stream().filter(it -> !own.contains(it)).toList();
-        Function<T, byte[]> encoder = result -> json.encode(hold.name, result, type);
+        Function<T, Json.Encoded> encoder = result -> json.encode(hold.name, result, type);
         return switch (begun.state()) {
             case Response.Begun.DONE ->
                 new Begun.Done<>(json.<T>decode(hold.name, OnceJob.read(hold).result(), type));

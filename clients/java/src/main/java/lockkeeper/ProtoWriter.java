@@ -8,6 +8,9 @@ import java.util.Arrays;
 
 /** A growable buffer that encodes protobuf fields. Fields with default values are omitted. */
 final class ProtoWriter {
+    /** The length prefix, and two fields with a tag and a varint each. */
+    private static final int FRAME_HEADER_BYTES_MAX = Integer.BYTES + 2 * (1 + 10);
+
     private byte[] bytes = new byte[64];
     private int size;
 
@@ -42,11 +45,13 @@ final class ProtoWriter {
 
     /** Appends a length-prefixed {@code Request}. {@code body} comes from {@link Requests}. */
     ProtoWriter frame(long id, long floor, byte[] body) {
-        reserve(Integer.BYTES);
+        // Allocate first, so that an OutOfMemoryError cannot leave a partial frame.
+        reserve(FRAME_HEADER_BYTES_MAX + body.length);
+        ByteBuffer view = ByteBuffer.wrap(bytes);
         int start = size;
         size += Integer.BYTES;
         number(1, id).number(2, floor).raw(body, body.length);
-        ByteBuffer.wrap(bytes).putInt(start, size - start - Integer.BYTES);
+        view.putInt(start, size - start - Integer.BYTES);
         return this;
     }
 

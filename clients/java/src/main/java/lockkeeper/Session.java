@@ -2,13 +2,11 @@ package lockkeeper;
 
 import java.security.SecureRandom;
 import java.util.ArrayList;
-import java.util.HashMap;
 import java.util.HexFormat;
 import java.util.List;
-import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.locks.Condition;
+import java.util.concurrent.locks.LockSupport;
 import java.util.concurrent.locks.ReentrantLock;
 import java.util.function.Consumer;
 import java.util.function.Supplier;
@@ -18,14 +16,23 @@ import java.util.function.Supplier;
  *
  * <p>One lock guards the session, its {@link Driver}, {@link Calls} and {@link Holds}. No thread
  * performs network I/O or runs user code with that lock. Every thread checks the deadline as soon
- * as it has the lock, so a late confirmation cannot revive a lease. A timer thread, which never
- * touches the network, enforces the deadline when no other thread is active.
+ * as it has the lock, so a late confirmation cannot revive a lease.
+ *
+ * <p>Only the client's own threads wait for the lock. A caller uses the {@link Mailbox} if the lock
+ * is busy. A virtual thread always does, because it could lose its carrier while it has the lock.
+ *
+ * <p>The timers and the cleanup are repeated after an {@link Error}. An error in any other change
+ * may leave the requests inconsistent, so the session is reported as lost and left to expire.
  */
 final class Session {
     enum Phase { OPENING, OPEN, CLOSING, OVER }
 
-    /** Java's timers stop during a system suspend. This bounds the delay in noticing one. */
-    private static final long WAIT_MAX = TimeUnit.MILLISECONDS.toNanos(250);
+    /** How much longer than the TTL {@link #close} waits for the session's thread. */
+    private static final long CLOSE_SLACK = TimeUnit.SECONDS.toNanos(2);
+    /** Created early, because a class stays unusable if a full heap fails its initialization. */
+    private static final Failure EXPIRED = Failure.lost(LossReason.EXPIRED);
+    private static final System.Logger.Level LOSS_LEVEL = System.Logger.Level.WARNING;
+    private static final HexFormat HEX = HexFormat.of();
     private static final SecureRandom RNG = new SecureRandom();
 
     final long id = RNG.longs().filter(value -> value != 0).findFirst().orElseThrow();
@@ -34,50 +41,88 @@ final class Session {
     final ReentrantLock lock = new ReentrantLock();
     final Holds holds = new Holds(this);
     final Calls calls = new Calls(holds, this::defer);
-    final CompletableFuture<Boolean> ended = new CompletableFuture<>();
+    final Scopes scopes = new Scopes();
 
-    private final Condition timer = lock.newCondition();
+    private final CompletableFuture<Boolean> ended = new CompletableFuture<>();
+    private final Thread thread = Background.clientThread("session", this::run);
+    private final Mailbox mailbox = new Mailbox(thread);
+    private final Drain drain = new Drain(this);
+    private final Watchdog watchdog;
     private final Driver driver;
     private final long createdAt;
-    /** The threads that run work under a lock, and the depth of their nested scopes. */
-    private final Map<Thread, Integer> workers = new HashMap<>();
-    private List<Runnable> deliveries = new ArrayList<>();
-    private Phase phase = Phase.OPENING;
-    private Deadline deadline;
+    /** The results to pass on once the lock is released, or null. */
+    private List<Runnable> deliveries;
+    private volatile Phase phase = Phase.OPENING;
+    /** The state that the watchers last received. */
     private LeaseState state = LeaseState.HELD;
     /** The error for new requests, or null while the session accepts them. */
-    private volatile Failure refusal;
+    private Failure refusal;
     private long now;
-    private long wakeAt;
-    private long closeBy = Long.MAX_VALUE;
+    private volatile long wakeAt;
+    private volatile boolean isTickDue;
 
     /** {@code first} is an established connection to use, or null. */
     Session(Settings settings, Connection first) {
         this.settings = settings;
         RNG.nextBytes(secret);
         createdAt = settings.clock().now();
+        watchdog = new Watchdog(settings.clock(), scopes);
         driver = new Driver(this, first);
     }
 
     void start() {
-        Background.thread("session", this::runTimer).start();
+        try {
+            watchdog.start();
+            thread.start();
+        } catch (Error noThread) {
+            watchdog.end(LossReason.EXPIRED);
+            mailbox.close();
+            update(() -> finish(EXPIRED));
+            throw noThread;
+        }
+    }
+
+    // The following methods do not use the lock.
+
+    boolean isUsable() {
+        return watchdog.lossAt(settings.clock().now()) == null;
+    }
+
+    boolean isClosing() {
+        return drain.hasStarted();
+    }
+
+    /** Compares the deadline with the clock. Returns why the handle has ended, or null. */
+    LossReason loss(Hold hold) {
+        return lossAt(hold, settings.clock().now());
+    }
+
+    Hold.Status status(Hold hold) {
+        return statusAt(hold, settings.clock().now());
+    }
+
+    /** Makes the session's thread run its timers now. */
+    void wake() {
+        isTickDue = true;
+        LockSupport.unpark(thread);
     }
 
     // The following methods take the lock.
 
-    /** Runs {@code action} with the lock, after checking the deadline. */
+    /** Checks the deadline and runs {@code action} with the lock, possibly on another thread. */
     <T> T locked(Supplier<T> action) {
-        InterruptScope.notePendingInterrupt();
-        lock.lock();
-        try {
-            observe();
-            T result = action.get();
-            endIfDrained();
-            driver.flush();
-            return result;
-        } finally {
-            unlockAndDeliver();
+        if (Background.isClientThread()) {
+            return lockAndApply(action);
         }
+        InterruptScope.notePendingInterrupt();
+        if (!Background.isVirtualThread() && !lock.hasQueuedThreads() && lock.tryLock()) {
+            try {
+                return apply(action);
+            } finally {
+                unlockAndDeliver();
+            }
+        }
+        return mailbox.call(() -> lockAndApply(action));
     }
 
     void update(Runnable action) {
@@ -85,11 +130,6 @@ final class Session {
             action.run();
             return null;
         });
-    }
-
-    /** Whether the session accepted requests when its deadline was last checked. */
-    boolean isUsable() {
-        return refusal == null;
     }
 
     void submit(Call call) {
@@ -121,10 +161,7 @@ final class Session {
         return locked(() -> {
             LossReason loss = hold.loss;
             if (loss == null) {
-                holds.end(hold, LossReason.RELEASED);
-                Call call = new Call(Call.Kind.RELEASE, Requests.release(hold.number), receiver);
-                call.hold = hold;
-                add(call);
+                sendRelease(hold, receiver);
             }
             return loss;
         });
@@ -138,10 +175,6 @@ final class Session {
             }
             return hold.loss;
         });
-    }
-
-    Hold.Status status(Hold hold) {
-        return locked(() -> snapshot(hold));
     }
 
     /** Reports the current status and every change to {@code watcher}. */
@@ -158,35 +191,33 @@ final class Session {
         update(() -> hold.watchers.remove(watcher));
     }
 
-    /** Records that the application has received an attempt, or throws if the lock is lost. */
-    void claim(Hold hold) {
-        LossReason loss = locked(() -> {
-            hold.hasUnclaimedAttempt = false;
-            return hold.loss;
+    /** Registers work, or throws if it must not start. */
+    void startWork(InterruptScope scope) {
+        Failure failure = locked(() -> {
+            if (scope.isLeader && isClosing()) {
+                return Failure.CLOSED;
+            }
+            // The check comes second, because the watchdog stops after it has handled a loss.
+            scopes.add(scope);
+            Hold.Status status = snapshot(scope.hold);
+            if (status.loss() != null) {
+                scopes.remove(scope);
+                return Failure.lost(status.loss());
+            }
+            scope.changed(status);
+            scope.hold.watchers.add(scope);
+            return null;
         });
-        if (loss != null) {
-            throw new LockLostException(loss);
+        if (failure != null) {
+            throw failure.exception();
         }
     }
 
-    /** Registers the current thread's work, unless the lock is lost. Returns the loss, or null. */
-    LossReason startWork(Hold hold, Hold.Watcher watcher) {
-        return locked(() -> {
-            if (hold.loss == null) {
-                hold.hasUnclaimedAttempt = false;
-                workers.merge(Thread.currentThread(), 1, Integer::sum);
-                watcher.changed(snapshot(hold));
-                hold.watchers.add(watcher);
-            }
-            return hold.loss;
-        });
-    }
-
-    void endWork(Hold hold, Hold.Watcher watcher) {
+    void endWork(InterruptScope scope) {
         update(() -> {
-            hold.watchers.remove(watcher);
-            workers.computeIfPresent(Thread.currentThread(),
-                (thread, depth) -> depth == 1 ? null : depth - 1);
+            scope.hold.watchers.remove(scope);
+            scopes.remove(scope);
+            drain.workEnded(scope.hold);
         });
     }
 
@@ -204,23 +235,18 @@ final class Session {
         });
     }
 
-    /**
-     * Ends all holds and requests locally, which interrupts their work. The session ends on the
-     * servers once that work has stopped. After the timeout, it is left to expire.
-     */
-    void close(long timeout) {
-        update(() -> {
-            // Work that closes its own client cannot wait for itself.
-            workers.remove(Thread.currentThread());
-            if (refusal == null) {
-                List<Hold> unclaimed = holds.withUnclaimedAttempts();
-                endLocally(Failure.CLOSED);
-                unclaimed.forEach(hold -> calls.add(
-                    new Call(Call.Kind.ONCE, Requests.endOnceUndone(hold.number), null)));
-                closeBy = now + timeout;
-                timer.signal();
-            }
-        });
+    /** Implements {@link Lockkeeper#close}. */
+    void close() {
+        List<Thread> caller = List.of(Thread.currentThread());
+        update(() -> drain.join(caller));
+        // A shutdown hook closes the client on behalf of the thread that called System.exit.
+        List<Thread> exiting = locked(drain::users).stream().filter(Drain::isExiting).toList();
+        if (!exiting.isEmpty()) {
+            update(() -> drain.join(exiting));
+        }
+        InterruptScope.notePendingInterrupt();
+        Waits.getUninterruptibly(ended, settings.ttl() + CLOSE_SLACK);
+        watchdog.end(LossReason.RELEASED);
     }
 
     // The following methods require the lock.
@@ -236,73 +262,115 @@ final class Session {
 
     /** Returns the deadline, or null before the session is open. */
     Deadline deadline() {
-        return deadline;
+        return watchdog.deadline();
     }
 
     Hold.Status snapshot(Hold hold) {
-        boolean isRevoked = holds.isRevoked(hold);
-        return hold.loss != null ? new Hold.Status(LeaseState.LOST, hold.loss, isRevoked, false, 0)
-            : new Hold.Status(state, null, isRevoked, deadline.isPauseSuspected(),
-                deadline.expiry() - now);
+        return statusAt(hold, now);
     }
 
     void open(Deadline first) {
-        deadline = first;
+        watchdog.arm(first);
         phase = Phase.OPEN;
-        applyDeadline();
+        publishState();
     }
 
     void confirm(long sent) {
-        deadline.confirm(sent);
-        applyDeadline();
+        deadline().confirm(sent);
+        publishState();
     }
 
-    /** Makes the timer thread run no later than {@code time}. */
+    void sendRelease(Hold hold, Consumer<Response> receiver) {
+        holds.end(hold, LossReason.RELEASED);
+        Call call = new Call(Call.Kind.RELEASE, Requests.release(hold.number), receiver);
+        call.hold = hold;
+        add(call);
+    }
+
+    /** Makes the session's thread run its timers no later than {@code time}. */
     void wakeBy(long time) {
         if (time < wakeAt) {
             wakeAt = time;
-            timer.signal();
+            LockSupport.unpark(thread);
         }
     }
 
+    /** Ends the session locally. After an error, the next thread with the lock repeats this. */
     void finish(Failure why) {
         if (phase == Phase.OVER) {
             return;
         }
         if (refusal == null) {
-            endLocally(why);
+            refusal = why;
         }
-        phase = Phase.OVER;
+        holds.loseAll(watchdog.end(why.loss() != null ? why.loss() : LossReason.RELEASED));
+        calls.end(refusal);
         driver.dropLink();
-        timer.signal();
         defer(() -> ended.complete(true));
-        if (why.loss() != null) {
-            log(System.Logger.Level.WARNING, "lost: " + why.message());
+        phase = Phase.OVER;
+        wake();
+        if (refusal.loss() != null) {
+            log(LOSS_LEVEL, "lost: " + refusal.message());
         }
     }
 
     void log(System.Logger.Level level, String message) {
-        Background.log(level, "session " + HexFormat.of().toHexDigits(id) + ": " + message);
+        Background.log(level, "session " + HEX.toHexDigits(id) + ": " + message);
     }
 
-    private void endLocally(Failure why) {
-        refusal = why;
-        holds.loseAll(why.loss() != null ? why.loss() : LossReason.RELEASED);
-        calls.end(why);
+    private LossReason lossAt(Hold hold, long time) {
+        LossReason loss = hold.loss;
+        return loss != null ? loss : watchdog.lossAt(time);
     }
 
-    /** Sends EndSession for a closed client, after its work and its rollbacks have ended. */
-    private void endIfDrained() {
-        if (refusal != null && (phase == Phase.OPENING || phase == Phase.OPEN)
-                && workers.isEmpty() && calls.isIdle()) {
-            phase = Phase.CLOSING;
-            driver.close(now);
+    private Hold.Status statusAt(Hold hold, long time) {
+        LossReason loss = lossAt(hold, time);
+        boolean isRevoked = holds.isRevoked(hold);
+        if (loss != null) {
+            return new Hold.Status(LeaseState.LOST, loss, isRevoked, false, 0);
+        }
+        Deadline deadline = deadline();
+        boolean isPaused =
+            deadline.hasJumped(settings.clock().jumpedNanos()) || deadline.isPauseSuspected();
+        return new Hold.Status(isPaused ? LeaseState.SUSPENDED : deadline.stateAt(time), null,
+            isRevoked, isPaused, deadline.expiry() - time);
+    }
+
+    private <T> T lockAndApply(Supplier<T> action) {
+        lock.lock();
+        try {
+            return apply(action);
+        } finally {
+            unlockAndDeliver();
         }
     }
 
+    private <T> T apply(Supplier<T> action) {
+        observe();
+        try {
+            T result = action.get();
+            watchdog.setRevoked(holds.isAnyRevoked());
+            if (refusal == null && drain.advance()) {
+                refusal = Failure.CLOSED;
+                phase = Phase.CLOSING;
+                driver.close(now);
+            }
+            driver.flush();
+            return result;
+        } catch (Error error) {
+            abort();
+            throw error;
+        }
+    }
+
+    private void abort() {
+        watchdog.end(LossReason.EXPIRED);
+        wake();
+    }
+
     private void add(Call call) {
-        if (refusal != null) {
-            calls.deliver(call, refusal);
+        if (refusal != null || isClosing() && call.kind == Call.Kind.ACQUIRE) {
+            calls.deliver(call, refusal != null ? refusal : Failure.CLOSED);
             return;
         }
         calls.add(call);
@@ -313,89 +381,127 @@ final class Session {
 
     private void observe() {
         now = settings.clock().now();
-        if (phase == Phase.OPEN) {
-            if (deadline.compareClocks(now, settings.clock().jumpedNanos())) {
+        LossReason loss = watchdog.lossAt(now);
+        if (loss != null) {
+            finish(Failure.lost(loss));
+        } else if (phase == Phase.OPEN) {
+            if (deadline().compareClocks(now, settings.clock().jumpedNanos())) {
                 wakeBy(now);
             }
-            applyDeadline();
+            publishState();
         }
     }
 
-    private void applyDeadline() {
-        LeaseState current = deadline.stateAt(now);
-        if (current == LeaseState.LOST) {
-            finish(Failure.lost(holds.isAnyRevoked() ? LossReason.REVOKED : LossReason.EXPIRED));
-        } else if (current != state) {
-            state = current;
+    private void publishState() {
+        LeaseState current = deadline().stateAt(now);
+        if (current != state) {
             holds.publishAll();
+            state = current;
         }
     }
 
     private void defer(Runnable delivery) {
+        if (deliveries == null) {
+            deliveries = new ArrayList<>();
+        }
         deliveries.add(delivery);
     }
 
+    /** Allocates no memory, not even for an iterator. */
     private void unlockAndDeliver() {
-        List<Runnable> due = List.of();
-        if (!deliveries.isEmpty()) {
-            due = deliveries;
-            deliveries = new ArrayList<>();
-        }
+        List<Runnable> due = deliveries;
+        deliveries = null;
         lock.unlock();
-        due.forEach(Runnable::run);
-    }
-
-    private void runTimer() {
-        try {
-            boolean isRunning = true;
-            while (isRunning) {
-                isRunning = tick();
+        for (int index = 0; due != null && index < due.size(); index++) {
+            try {
+                Background.retryOnFullHeap(due.get(index));
+            } catch (RuntimeException | Error error) {
+                Background.report(error);
             }
-        } finally {
-            // Without this thread, nothing would renew the lease or report its expiry.
-            update(() -> finish(Failure.lost(LossReason.EXPIRED)));
         }
     }
 
-    /** Performs the work that is due, and waits for the next. Returns false at the end. */
-    private boolean tick() {
+    private void run() {
+        boolean hasFailed = false;
+        while (true) {
+            try {
+                if (!step()) {
+                    return;
+                }
+                hasFailed = false;
+            } catch (RuntimeException | Error error) {
+                if (!hasFailed) {
+                    Background.report(error);
+                }
+                hasFailed = true;
+                isTickDue = true;
+                Waits.park(Waits.RETRY_DELAY);
+            }
+        }
+    }
+
+    /** Performs the work that is due, and waits for more. Returns false at the end. */
+    private boolean step() {
+        mailbox.runBatch();
+        if (isTickDue || settings.clock().now() >= wakeAt) {
+            isTickDue = false;
+            tick();
+        }
+        if (phase == Phase.OVER) {
+            mailbox.close();
+            while (!Background.startWorkers()) {
+                Waits.park(Waits.PARK_MAX);
+            }
+            return false;
+        }
+        if (!isTickDue && mailbox.isEmpty()) {
+            Waits.park(wakeAt - settings.clock().now());
+        }
+        return true;
+    }
+
+    private void tick() {
         lock.lock();
         try {
             observe();
             if (phase == Phase.OPEN && now - wakeAt > driver.responseTimeout() / 2) {
-                deadline.suspectPause(now);
-                applyDeadline();
+                deadline().suspectPause(now);
+                publishState();
             }
-            wakeAt = Math.min(now + WAIT_MAX, runTimers());
-            if (phase != Phase.OVER && deliveries.isEmpty()) {
-                timer.awaitNanos(wakeAt - now);
-            }
-            return phase != Phase.OVER;
-        } catch (InterruptedException interrupt) {
-            return false;
+            wakeAt = Math.min(now + Waits.PARK_MAX, runTimers());
         } finally {
             unlockAndDeliver();
         }
+        Background.startWorkers();
     }
 
     private long runTimers() {
-        if (now >= closeBy) {
+        if (now >= drain.endsAt()) {
+            boolean isInUse = holds.hasHandles();
             finish(Failure.CLOSED);
+            if (isInUse) {
+                log(LOSS_LEVEL, "locks were still open one TTL after close(), and will expire; "
+                    + "release them before you close the client");
+            }
         }
         if (phase == Phase.OVER) {
             return now;
         }
-        long next = driver.runTimers(now);
+        long next = Math.min(drain.endsAt(), driver.runTimers(now));
         Failure disconnection = driver.disconnection();
-        if (disconnection != null || calls.hasPostponed()) {
-            next = Math.min(next, calls.expire(now, disconnection));
+        try {
+            if (!calls.isIdle() && (disconnection != null || calls.hasPostponed())) {
+                next = Math.min(next, calls.expire(now, disconnection));
+            }
+            driver.flush();
+        } catch (Error error) {
+            abort();
+            throw error;
         }
-        driver.flush();
         if (phase == Phase.OPENING && now - createdAt >= settings.connectTimeout()
                 && !calls.hasCallers()) {
             finish(disconnection);
         }
-        return Math.min(next,
-            phase == Phase.OPEN ? Math.min(closeBy, deadline.nextChange(now)) : closeBy);
+        return phase == Phase.OPEN ? Math.min(next, deadline().nextChange(now)) : next;
     }
 }

@@ -6,13 +6,25 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
+import java.util.concurrent.locks.LockSupport;
 
 /** Timeouts, and waiting for internal futures, which never complete exceptionally. */
 final class Waits {
     /** A timeout of 73 years, in nanoseconds. Adding it to a time does not overflow. */
     static final long FOREVER = Long.MAX_VALUE / 4;
+    /** The delay in nanoseconds before a client thread repeats a step that threw an error. */
+    static final long RETRY_DELAY = 50_000_000;
+
+    /** Java's timers stop during a system suspend. This bounds the delay in noticing one. */
+    static final long PARK_MAX = 250_000_000;
 
     private Waits() { }
+
+    /** Parks a client thread for at most {@link #PARK_MAX}, and discards any interrupt. */
+    static void park(long nanos) {
+        LockSupport.parkNanos(Math.min(nanos, PARK_MAX));
+        Thread.interrupted();
+    }
 
     /** Converts a timeout to nanoseconds from 0 to {@link #FOREVER}. */
     static long nanos(Duration timeout) {

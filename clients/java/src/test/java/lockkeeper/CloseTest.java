@@ -13,6 +13,7 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.CyclicBarrier;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 import org.junit.jupiter.api.Test;
@@ -53,12 +54,71 @@ class CloseTest extends ServerFixture {
 
     @Test
     void closeLeavesTheLockToExpireIfItsWorkDoesNotEnd() throws Exception {
-        Lockkeeper stuck = Lockkeeper.builder().url(server.url()).ttl(PATIENT)
-            .connectTimeout(Duration.ofSeconds(2)).connect();
+        Lockkeeper stuck = Lockkeeper.builder().url(server.url()).ttl(Duration.ofSeconds(5))
+            .connect();
         lead(stuck);
+        HeldLock plain = new Task<>(() -> stuck.lock(name + "/plain").acquire()).get();
+        Task<Void> work = new Task<>(() -> plain.call(lease -> {
+            blockUntilInterrupted();
+            return null;
+        }));
         stuck.close();
+        assertFalse(plain.isHeld());
         assertTrue(other.lock(name).tryAcquire().isEmpty());
+        assertTrue(other.lock(plain.name()).tryAcquire().isEmpty());
+        assertInstanceOf(WorkInterruptedException.class, work.failure());
         cleanup.complete(null);
+    }
+
+    @Test
+    void concurrentAndInterruptedClosesReleaseOnlyTheirOwnLocks() throws Exception {
+        HeldLock busy = client.lock(name + "/busy").acquire();
+        CompletableFuture<HeldLock> waiter = enqueue(client.lock(busy.name()));
+        Task<Void> leader = lead(client);
+        cleanup.complete(null);
+        CyclicBarrier acquired = new CyclicBarrier(3);
+        List<Task<Boolean>> closers = new ArrayList<>();
+        for (String own : List.of(name + "/a", name + "/b")) {
+            closers.add(new Task<>(() -> {
+                client.lock(own).acquireAsync().get().reenter();
+                acquired.await();
+                Thread.currentThread().interrupt();
+                client.close();
+                return Thread.interrupted() && !busy.isHeld();
+            }));
+        }
+        acquired.await();
+        for (String freed : List.of(name, name + "/a", name + "/b")) {
+            other.lock(freed).acquire().close();
+        }
+        assertInstanceOf(ClientClosedException.class, leader.failure());
+        assertInstanceOf(ClientClosedException.class, waiter.handle((it, error) -> error).get());
+        assertThrows(ClientClosedException.class, () -> client.lock(name).acquire());
+        busy.run(Lease::confirm);
+        busy.reenter().release();
+        busy.release();
+        for (Task<Boolean> closer : closers) {
+            assertTrue(closer.get());
+        }
+    }
+
+    @Test
+    void closeWaitsForLocksThatItsThreadHasPassedOn() throws Exception {
+        CompletableFuture<HeldLock> staged = new CompletableFuture<>();
+        CompletableFuture<HeldLock> future = client.lock(name + "/staged").acquireAsync();
+        future.thenAccept(staged::complete);
+        future.get();
+        HeldLock passed = client.lock(name + "/passed").acquire();
+        new Task<>(passed::token).get();
+        client.lock(name).acquire();
+        Task<Void> worker = new Task<>(() -> {
+            other.lock(name).acquire().close();
+            staged.get().release();
+            passed.release();
+            return null;
+        });
+        client.close();
+        worker.get();
     }
 
     @Test

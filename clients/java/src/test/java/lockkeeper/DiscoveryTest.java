@@ -26,6 +26,9 @@ class DiscoveryTest extends ServerFixture {
     @AfterEach
     void closeResources() throws Exception {
         for (AutoCloseable resource : resources) {
+            if (resource instanceof Lockkeeper unused) {
+                ServerFixture.discard(unused);
+            }
             resource.close();
         }
     }

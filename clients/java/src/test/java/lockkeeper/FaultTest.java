@@ -86,6 +86,21 @@ class FaultTest extends ServerFixture {
     }
 
     @Test
+    void aNestedAcquireFailsIfTheOuterLockIsLostDuringTheWait() throws Exception {
+        SkewedTime time = new SkewedTime(true);
+        try (var paused = Lockkeeper.builder().url(server.url()).timeSource(time).connect();
+             HeldLock outer = paused.lock(name + "/outer").acquire()) {
+            other.lock(name).acquire();
+            LockRequest inner = paused.lock(name).onWait(queued -> {
+                if (outer.isHeld()) {
+                    time.suspend(Duration.ofHours(1));
+                }
+            });
+            assertThrows(LockLostException.class, () -> inner.acquire(PATIENT));
+        }
+    }
+
+    @Test
     void aSilentServerIsReplacedBeforeTheDeadline() throws Exception {
         try (var first = new FaultProxy(server); var second = new FaultProxy(server);
              var moving = Lockkeeper.builder().ttl(Duration.ofSeconds(6))
@@ -186,6 +201,7 @@ class FaultTest extends ServerFixture {
             proxy.injectReply(replies.toBytes());
             proxy.heal();
             query.get();
+            lock.release();
         }
     }
 

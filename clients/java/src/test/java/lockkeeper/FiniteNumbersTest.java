@@ -1,7 +1,7 @@
 package lockkeeper;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
-import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 
 import com.fasterxml.jackson.databind.node.DoubleNode;
 import java.nio.charset.StandardCharsets;
@@ -21,14 +21,15 @@ class FiniteNumbersTest {
     void nanAndInfinitiesCannotBeStored() {
         for (double number : new double[] {Double.NaN, 1 / 0.0, -1 / 0.0}) {
             for (Object result : resultsWith(number)) {
-                assertThrows(NoResultException.class, () -> json.encode("k", result, Object.class));
+                assertInstanceOf(NoResultException.class,
+                    json.encode("k", result, Object.class).error());
             }
         }
     }
 
     @Test
     void finiteNumbersAreStoredAsNumbers() {
-        byte[] stored = json.encode("k", resultsWith(0.5), Object.class);
+        byte[] stored = json.encode("k", resultsWith(0.5), Object.class).bytes();
         assertEquals("[0.5,0.5,{\"a\":0.5},[0.5],[0.5],0.5]",
             new String(stored, StandardCharsets.UTF_8));
     }

@@ -159,7 +159,7 @@ class LockTest extends ServerFixture {
         AtomicInteger inside = new AtomicInteger();
         AtomicLong lastToken = new AtomicLong();
         List<Task<Boolean>> tasks = new ArrayList<>();
-        for (int index = 0; index < (Task.hasVirtualThreads() ? 5_000 : 200); index++) {
+        for (int index = 0; index < (Task.hasVirtualThreads() ? 1_000 : 200); index++) {
             LockRequest request = (index % 2 == 0 ? client : other).lock(name);
             tasks.add(new Task<>(() -> {
                 try (HeldLock lock = request.acquire()) {

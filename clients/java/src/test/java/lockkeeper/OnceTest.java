@@ -16,10 +16,15 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
+import java.util.UUID;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.SubmissionPublisher;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicLong;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 
 class OnceTest extends ServerFixture {
@@ -36,6 +41,13 @@ class OnceTest extends ServerFixture {
     }
 
     record Page<T>(T first) { }
+
+    record Throwing(Error error) {
+        @Override
+        public Error error() {
+            throw error;
+        }
+    }
 
     private static <T> T unexpected(Lease lease) {
         throw new AssertionError("the work of " + lease.name() + " must not run");
@@ -116,11 +128,51 @@ class OnceTest extends ServerFixture {
     }
 
     @Test
-    void anOversizedResultLeavesTheKeyInterrupted() {
-        assertThrows(NoResultException.class,
-            () -> client.once(name).run(String.class, lease -> "x".repeat(32 << 10)));
-        assertThrows(OnceInterruptedException.class,
-            () -> other.once(name).run(String.class, OnceTest::unexpected));
+    void aJobWithAnUnstorableResultIsCompleted() throws Exception {
+        List<Object> cycle = new ArrayList<>();
+        cycle.add(cycle);
+        for (Object result : List.of("x".repeat(32 << 10), Instant.EPOCH, Double.NaN, cycle,
+                new Throwing(new StackOverflowError()), new Throwing(new AssertionError()))) {
+            OnceRequest job = client.once(name + "/" + UUID.randomUUID());
+            assertThrows(NoResultException.class, () -> job.run(Object.class, lease -> result));
+            assertCompletedWithoutResult(job);
+        }
+    }
+
+    @Test
+    void aResolverWithAnUnstorableResultCompletesTheJob() throws Exception {
+        interrupt();
+        assertThrows(NoResultException.class, () -> client.once(name).run(Double.class,
+            OnceTest::unexpected, run -> Optional.of(Double.NaN)));
+        assertCompletedWithoutResult(other.once(name));
+        assertEquals("", server.cli("once", name, "--again", "--", "echo", "repeated"));
+    }
+
+    @Test
+    void aFailureToRecordTakesPrecedenceOverAnUnstorableResult() throws Exception {
+        var attempt = ((Begun.Now<Double>) client.once(name).begin(Double.class)).attempt();
+        server.forceRelease(attempt);
+        assertThrows(LockLostException.class, () -> attempt.done(Double.NaN));
+    }
+
+    @Test
+    void deferredWorkIsNotRecordedAsCompleted() throws Exception {
+        assertThrows(ConfigException.class, () -> client.once(name)
+            .run(new TypeReference<CompletableFuture<String>>() { }, OnceTest::unexpected));
+        for (Object result : List.of(new CompletableFuture<>(), Stream.of(1),
+                CompletableFuture.failedFuture(new IOException()), new SubmissionPublisher<>(),
+                Stream.of("x").map(Integer::parseInt).iterator())) {
+            assertThrows(ConfigException.class,
+                () -> client.once(name).repeatInterrupted().run(Object.class, lease -> result));
+            assertThrows(OnceInterruptedException.class,
+                () -> other.once(name).run(Object.class, OnceTest::unexpected));
+        }
+    }
+
+    private static void assertCompletedWithoutResult(OnceRequest job) {
+        String message = assertThrows(NoResultException.class,
+            () -> job.repeatInterrupted().run(Object.class, OnceTest::unexpected)).getMessage();
+        assertTrue(message.contains("no result was stored"), message);
     }
 
     @Test
@@ -255,6 +307,15 @@ class OnceTest extends ServerFixture {
 
     @Test
     void aStartThatWasLostWithItsSessionIsSettledByTheSameCall() throws Exception {
+        assertEquals("a", runWithLostStart(false));
+    }
+
+    @Test
+    void aJobDoesNotStartInANewSessionAfterItsCallerLostAnotherLock() {
+        assertThrows(LockLostException.class, () -> runWithLostStart(true));
+    }
+
+    private String runWithLostStart(boolean ownsWitness) throws Exception {
         try (var proxy = new FaultProxy(server)) {
             AtomicBoolean hasHeld = new AtomicBoolean();
             // OnceJob reads the wall clock just before it sends BeginOnce.
@@ -270,9 +331,12 @@ class OnceTest extends ServerFixture {
                 }
             };
             try (var cut = proxy.client(SHORT_TTL).timeSource(holdsReplyToBegin).connect()) {
-                cut.lock(name + "/witness").acquire().lost().thenRun(proxy::heal);
-                assertEquals("a", cut.once(name).run(String.class, lease -> "a"));
+                Callable<HeldLock> acquire = cut.lock(name + "/witness")::acquire;
+                HeldLock witness = ownsWitness ? acquire.call() : new Task<>(acquire).get();
+                witness.lost().thenRun(proxy::heal);
+                String result = cut.once(name).run(String.class, lease -> "a");
                 assertTrue(proxy.heldReplies() > 0);
+                return result;
             }
         }
     }

@@ -44,8 +44,19 @@ abstract class ServerFixture {
 
     @AfterEach
     void disconnect() {
-        client.close();
-        other.close();
+        discard(client);
+        discard(other);
+    }
+
+    /** Closes a client without waiting for the locks that a test's thread has left open. */
+    static void discard(Lockkeeper unused) {
+        try {
+            Session session = unused.session();
+            session.update(() -> session.finish(Failure.CLOSED));
+            unused.close();
+        } catch (ClientClosedException closed) {
+            // The test has closed the client.
+        }
     }
 
     /** Starts an acquire, and returns once it is queued. */
