@@ -59,6 +59,7 @@
         <version>3.6.0</version>
         <configuration>
           <configLocation>${project.basedir}/../../clients/java/checkstyle.xml</configLocation>
+          <sourceDirectories>${project.basedir}</sourceDirectories>
         </configuration>
         <dependencies>
           <dependency>

@@ -6,7 +6,7 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 # shellcheck source=scripts/checks.sh
 . "$here/../../scripts/checks.sh"
-supervise 3 900 "$@"
+supervise 5 900 "$@"
 if [ $# != 1 ] || [ ! -x "$1" ]; then echo "usage: $0 SERVER_BIN" >&2; exit 64; fi
 server=$(realpath "$1")
 unset "${!LOCKKEEPER_@}"
@@ -70,10 +70,11 @@ start_cluster() {
   wait_until "the cluster is ready" lockkeeper once ready --schedule @yearly --again -- true
 }
 
-# start_site NAME [OPTION...]
+# [site_url=URL] start_site NAME [OPTION...]
 start_site() {
   java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -jar "$here/target/trucks.jar" \
-    --lockkeeper.url="$url" --trucks.site="$1" --trucks.zone=UTC --trucks.schedule="$schedule" \
+    --lockkeeper.url="${site_url:-$url}" --trucks.site="$1" \
+    --trucks.zone=UTC --trucks.schedule="$schedule" \
     --spring.datasource.url="jdbc:postgresql://127.0.0.1:${ports[0]}/postgres?user=postgres" \
     "${@:2}" > "$work/$1.log" 2>&1 &
   sites[$1]=$!
@@ -93,14 +94,24 @@ expect_each_truck_once() {
                GROUP BY state ORDER BY state' 'OH|50|50 TX|50|50'
 }
 
-is_at_gate() { sql -c "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'" | grep 1; }
+# are_at_gate COUNT
+are_at_gate() {
+  [ "$(sql -c "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'")" = "$1" ]
+}
+
+has_waiter() { lockkeeper -o json who assign-trucks | grep '"waiter_count": *1'; }
+
+# stall_east GATE [OPTION...]: starts a new run at east, which waits at GATE in its third chunk.
+stall_east() {
+  lockkeeper once forget --yes assign-trucks > /dev/null
+  sql -c 'TRUNCATE assignments' -c "INSERT INTO closed_gates VALUES ('$1')"
+  start_site east "${@:2}"
+  wait_until "east is $1" are_at_gate 1
+}
 
 # freeze_east GATE: freezes east in its third chunk until west has finished the job.
 freeze_east() {
-  lockkeeper once forget --yes assign-trucks > /dev/null
-  sql -c 'TRUNCATE assignments' -c "INSERT INTO closed_gates VALUES ('$1')"
-  start_site east --lockkeeper.ttl=5s --trucks.fenced-idle-timeout=8s
-  wait_until "east is $1" is_at_gate
+  stall_east "$1" --lockkeeper.ttl=5s --trucks.fenced-idle-timeout=8s
   kill -STOP "${sites[east]}"
   sql -c 'DELETE FROM closed_gates'
   start_site west
@@ -119,7 +130,7 @@ echo # Maven's output can end with an escape sequence instead of a newline.
 
 read -ra ports < <(python3 -c '
 import socket
-listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(7)]
+listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(8)]
 print(*(listener.getsockname()[1] for listener in listeners))')
 # The nearest scheduled times are about 12 hours away, so all calls belong to the same one.
 schedule="0 $(((10#$(date -u +%H) + 12) % 24)) * * *"
@@ -141,3 +152,27 @@ passed "the fence rejects a site that resumes after its lease expired"
 
 freeze_east 'after the fence'
 passed "a site that freezes in a fenced transaction does not block the other site"
+
+javac -J-XX:TieredStopAtLevel=1 -Xlint:all -Werror -d "$work" "$here/Relay.java"
+java -XX:TieredStopAtLevel=1 -cp "$work" Relay "${ports[7]}" "${ports[1]}" > "$work/relay.log" &
+relay=$!
+wait_until "the relay listens" grep listening "$work/relay.log"
+site_url="lockkeeper://127.0.0.1:${ports[7]}?discover=false" \
+  stall_east 'before the fence' --lockkeeper.ttl=5s
+kill -STOP "$relay"
+start_site west --lockkeeper.ttl=60s \
+  --logging.level.org.springframework.beans.factory.support.DisposableBeanAdapter=trace
+wait_until "west has resumed the run" are_at_gate 2
+wait_until "east reports the loss" grep 'lost: no renewal' "$work/east.log"
+start_site north
+wait_until "north is waiting" has_waiter
+kill -TERM "${sites[west]}"
+wait_until "west closes its client" grep "close.*'lockkeeper'" "$work/west.log"
+sql -c 'DELETE FROM closed_gates'
+if wait "${sites[east]}"; then fail "east reported success after it lost the lock"; fi
+expect_success north
+expect_each_truck_once
+expect_rows "SELECT count(*) FROM assignments WHERE site = 'east'" 20
+passed "a partitioned site writes nothing after another site has taken over"
+expect_log north 'has already assigned 100 trucks'
+passed "a site that receives SIGTERM finishes its run and stores the result"

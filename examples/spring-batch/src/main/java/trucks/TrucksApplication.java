@@ -6,6 +6,7 @@ import org.springframework.beans.factory.annotation.Value;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.DependsOn;
 
 /** Assigns the day's trucks and exits. The scheduler of every site starts it at 03:00. */
 @SpringBootApplication
@@ -15,8 +16,12 @@ public class TrucksApplication {
         System.exit(SpringApplication.exit(SpringApplication.run(TrucksApplication.class, args)));
     }
 
-    /** Spring closes the client on shutdown, which releases its locks. */
+    /**
+     * Spring closes the client on shutdown, which gives a running job one TTL to finish. The
+     * dependency keeps the database pool open during that time.
+     */
     @Bean
+    @DependsOn("dataSource")
     Lockkeeper lockkeeper(@Value("${lockkeeper.url}") String url,
             @Value("${lockkeeper.ttl}") Duration ttl) throws InterruptedException {
         return Lockkeeper.builder().url(url).ttl(ttl).connect();
