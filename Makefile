@@ -61,6 +61,7 @@ LINTED_SCRIPTS := $(shell find scripts packaging -name '*.sh' -o -name '*preinst
 	.ci/run .ci/shellcheck .ci/tools examples/actix/run.sh \
 	compat/released/build.sh compat/released/add-records.sh compat/kubernetes/run.sh compat/cron/run.sh \
 	compat/engines/clients.sh bench/console.sh compat/released/add-once.sh \
+	compat/released/add-level1.sh compat/released/add-transitions.sh compat/released/clients.sh \
 	bench/clients/run.sh examples/spring-batch/run.sh $(wildcard clients/*/*.sh bench/compare/*.sh) \
 	$(wildcard compat/console/*.sh compat/monitoring/*.sh) \
 	$(wildcard compat/etcd/*.sh compat/etcd/*/run.sh compat/consul/*.sh compat/consul/*/run.sh)
@@ -152,12 +153,13 @@ console: | $(CLIENTS_AFTER)
 	@compat/console/run.sh $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper)
 
 ## Lints and tests the Python and Java clients, their guides and their examples, and runs the
-## conformance tests that have no random faults.
+## programs written for released clients and the conformance tests that have no random faults.
 clients: program := $(abspath $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper))
 clients: | $(CLIENTS_AFTER)
 	@printf "\n=== Python and Java clients\n"
 	@clients/python/check.sh $(program)
 	@clients/java/check.sh $(program)
+	@compat/released/clients.sh $(program)
 	@clients/java/quickstart.sh $(program)
 	@examples/spring-batch/run.sh $(program)
 	@clients/conformance/lint.sh

@@ -88,5 +88,6 @@ kill -9 $server; wait $server 2>/dev/null || true
 cp "$work/backup" "$out/backup"
 tar -C "$work" -czSf "$out/data.tar.gz" data
 "$ROOT/compat/released/add-records.sh" "$lockkeeper" "$out"
+"$ROOT/compat/released/add-level1.sh" "$lockkeeper" "$out"
 ls -l "$out"
 echo "now its program: compat/released/README.md"

@@ -17,9 +17,18 @@ async fn program_for_d30e6e2_passes() {
     server.stop().await;
 }
 
-/// This program changes access rules, which requires TLS and an administrator.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn program_for_51a58a4_passes() {
+    run_as_administrator(env!("CARGO_BIN_EXE_released-51a58a4")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn program_for_d56ea9f_passes() {
+    run_as_administrator(env!("CARGO_BIN_EXE_released-d56ea9f")).await;
+}
+
+/// Runs a program that changes access rules or quotas, which requires TLS and an administrator.
+async fn run_as_administrator(program: &str) {
     let directory = tempfile::tempdir().unwrap();
     let (data, ca) = (directory.path().join("data"), directory.path().join("cluster.pem"));
     std::fs::write(&ca, Authority::generate().unwrap().reveal().unwrap()).unwrap();
@@ -27,7 +36,7 @@ async fn program_for_51a58a4_passes() {
     let mut config = ServerConfig::loopback(1, data);
     config.tls = Some(ca);
     let server = start(config).await;
-    run(env!("CARGO_BIN_EXE_released-51a58a4"), &url).await;
+    run(program, &url).await;
     server.stop().await;
 }
 

@@ -2,6 +2,7 @@
 //! rolling upgrade tests, and when `UPDATE=1` is set to record the expected output.
 
 mod data;
+mod level1;
 mod records;
 mod replicas;
 mod rolling_upgrade;
@@ -26,13 +27,22 @@ const CLOCK_REVISION_MIN: u64 = 1 << 40;
 #[derive(Clone, Copy)]
 struct Release(&'static str);
 
-const RELEASES: [Release; 2] = [Release("d30e6e2"), Release("51a58a4")];
+const RELEASES: [Release; 3] = [Release("d30e6e2"), Release("51a58a4"), Release("d56ea9f")];
 
 impl Release {
     /// Returns whether this release supports etcd keys, `once` records, access rules and
     /// clock-based revisions.
     fn has_records(self) -> bool {
         self.0 != "d30e6e2"
+    }
+
+    /// Returns the highest feature level that this release supports.
+    fn feature_level(self) -> u64 {
+        match self.0 {
+            "d30e6e2" | "51a58a4" => 0,
+            "d56ea9f" => 1,
+            other => panic!("add the feature level of {other}"),
+        }
     }
 
     fn file(self, name: &str) -> PathBuf {
@@ -88,6 +98,17 @@ fn enable_records(servers: &mut Servers) {
     let file = servers.data_dir(0).with_file_name("cluster.pem").display().to_string();
     Finished::run(Command::new(&servers.program).args(["cert", "new", &file])).assert(0, &[]);
     servers.variables.extend([("LOCKKEEPER_ETCD", "true".into()), ("LOCKKEEPER_TLS", file)]);
+}
+
+/// Enables the Consul API for the server at `index`, which must be the next server to start.
+fn enable_consul(servers: &mut Servers, index: usize) {
+    const VARIABLE: &str = "LOCKKEEPER_CONSUL_LISTEN";
+    servers.variables.retain(|(name, _)| *name != VARIABLE);
+    servers.variables.push((VARIABLE, consul_address(servers, index)));
+}
+
+fn consul_address(servers: &Servers, index: usize) -> String {
+    format!("{}:8500", servers.zookeeper_address(index).0)
 }
 
 /// The admin socket of the first server.

@@ -3,10 +3,14 @@
 
 use std::path::Path;
 
-use super::workloads::{ROLE, Workloads};
+use lockkeeper_core::FeatureLevel;
+use lockkeeper_test_support::consul;
+
+use super::workloads::{ROLE, Workloads, distant_schedule};
 use super::znodes::ZnodeLock;
 use super::{
-    CLOCK_REVISION_MIN, Release, admin_url, cli, enable_records, etcdctl, replicas, stdout,
+    CLOCK_REVISION_MIN, Release, admin_url, cli, consul_address, enable_consul, enable_records,
+    etcdctl, replicas, stdout,
 };
 use crate::cluster::{holder_token, start_program};
 use crate::home::{LOCKKEEPER, wait_for};
@@ -20,6 +24,11 @@ fn from_d30e6e2() {
 #[test]
 fn from_51a58a4() {
     upgrade(Release("51a58a4"));
+}
+
+#[test]
+fn from_d56ea9f() {
+    upgrade(Release("d56ea9f"));
 }
 
 /// Upgrades a cluster from `release`. Clients of both versions and a ZooKeeper session hold a lock
@@ -36,17 +45,21 @@ fn upgrade(release: Release) {
         (lock, holder, wait_for("the lock is held", || holder_token(&url, lock)))
     });
     let znode_lock = ZnodeLock::acquire((0..3).map(|index| servers.zookeeper_address(index)));
-    let steps = [(new, 0), (new, 1), (old, 0), (old, 1), (new, 2), (new, 1), (new, 0)];
+    let mut steps = vec![(new, 0), (new, 1), (old, 0), (old, 1), (new, 2), (new, 1), (new, 0)];
+    if release.feature_level() == u64::from(FeatureLevel::SUPPORTED.get()) {
+        // Without a new feature level, a complete upgrade can also be rolled back.
+        steps.extend([(old, 2), (new, 2)]);
+    }
     for (step, (program, index)) in steps.into_iter().enumerate() {
         eprintln!("step {step}: restarting server {} with {}", index + 1, program.display());
         let workloads = Workloads::start(&servers, release, step);
         workloads.wait_for_progress();
         servers.stop(index);
         workloads.wait_for_progress();
-        // In the last step, the only old member is down at this point. It still counts.
+        // The last old member still counts while it is down.
         assert_new_features_disabled(&servers, release);
         program.clone_into(&mut servers.program);
-        servers.start_one(index);
+        start_server(&mut servers, release, index);
         wait_for("the restarted server is the leader", || {
             let transfer = cli(new, &url, &format!("cluster transfer {}", index + 1));
             (transfer.code == Some(0)).then_some(())
@@ -64,7 +77,12 @@ fn upgrade(release: Release) {
         } else if (program, index) == (new, 1) {
             cli(new, &url, "once x -- true").assert(64, &["upgrade", "[LK-UNSUPPORTED]"]);
         }
-        if (program, index) == (new, 1) {
+        if release.feature_level() >= 1 {
+            assert_consul_locks_are_kept(&servers, index, step);
+            assert_clients_share_a_schedule(&url, [old, new], step);
+            let quota = format!("access quota uid:4242 --sessions 1{step} --bytes 100{step}");
+            cli(program, &url, &quota).assert(0, &[]);
+        } else if (program, index) == (new, 1) {
             assert_schedules_are_rejected(&servers, index);
         }
         replicas::assert_identical(&servers);
@@ -81,7 +99,7 @@ fn start_cluster(release: Release, program: &Path) -> Servers {
     if release.has_records() {
         enable_records(&mut servers);
     }
-    (0..3).for_each(|index| servers.start_one(index));
+    (0..3).for_each(|index| start_server(&mut servers, release, index));
     if release.has_records() {
         wait_for("anonymous clients are allowed", || {
             let allow = cli(program, &admin_url(&servers), "access allow anyone admin *");
@@ -93,7 +111,37 @@ fn start_cluster(release: Release, program: &Path) -> Servers {
         }
     }
     servers.wait_for_leader();
+    if release.feature_level() >= 1 {
+        wait_for("the release's feature level", || {
+            (leader_status(&servers, "feature_level") == release.feature_level()).then_some(())
+        });
+    }
     servers
+}
+
+fn start_server(servers: &mut Servers, release: Release, index: usize) {
+    if release.feature_level() >= 1 {
+        enable_consul(servers, index);
+    }
+    servers.start_one(index);
+}
+
+/// Acquires a Consul lock, and checks that the locks from the earlier steps are still held.
+fn assert_consul_locks_are_kept(servers: &Servers, index: usize, step: usize) {
+    let mut client = consul::Client::connect(consul_address(servers, index));
+    let session = client.create_session(r#"{"TTL":"1h"}"#);
+    for lock in 0..=step {
+        assert_eq!(client.acquire(&format!("consul/{lock}"), &session), lock == step, "{lock}");
+    }
+}
+
+/// A client of each version must replay a scheduled run of the other version.
+fn assert_clients_share_a_schedule(url: &str, mut programs: [&Path; 2], step: usize) {
+    programs.rotate_left(step % 2);
+    for (program, output) in programs.into_iter().zip(["first", "second"]) {
+        let command = format!("once shared/{step} {} -- echo {output}", distant_schedule());
+        assert_eq!(stdout(&cli(program, url, &command)), "first");
+    }
 }
 
 /// Every server must accept a password that the server at `index` hashed.
@@ -112,6 +160,9 @@ fn assert_new_features_disabled(servers: &Servers, release: Release) {
     if !release.has_records() {
         let revision = leader_status(servers, "revision");
         assert!(revision < CLOCK_REVISION_MIN, "revisions became clock-based too early");
+    }
+    if release.feature_level() >= 1 {
+        assert_eq!(leader_status(servers, "feature_level"), release.feature_level());
     }
 }
 

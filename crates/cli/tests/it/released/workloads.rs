@@ -1,9 +1,9 @@
 //! Workloads that write to each data model in the background during a rolling upgrade. A write may
 //! fail while a server restarts, but every acknowledged write must be readable afterwards.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, LazyLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -24,6 +24,7 @@ enum Model {
     Roles,
     Once,
     AccessRules,
+    Schedules,
 }
 
 /// The cluster's client addresses in each protocol.
@@ -61,6 +62,9 @@ impl Workloads {
         let mut models = vec![Model::SharedLocks, Model::Znodes];
         if release.has_records() {
             models.extend([Model::Keys, Model::Roles, Model::Once, Model::AccessRules]);
+        }
+        if release.feature_level() >= 1 {
+            models.push(Model::Schedules);
         }
         let start = |model| Writer::start(model, Arc::clone(&endpoints), step);
         Self {
@@ -144,6 +148,10 @@ impl Endpoints {
             }
             Model::Once => drop(native(&format!("once once/{name} -- echo {name}"))?),
             Model::AccessRules => drop(native(&format!("access allow uid:4242 write {name}"))?),
+            Model::Schedules => {
+                native(&format!("once daily/{name} {} -- echo {name}", distant_schedule()))?;
+                native(&format!("once daily/{name} --force -- echo extra run"))?;
+            }
         }
         Some(())
     }
@@ -158,6 +166,9 @@ impl Endpoints {
             Model::Roles => etcd(&format!("role get {ROLE}")),
             Model::Once => native(&format!("once once/{name} -- echo ran again")),
             Model::AccessRules => native("access ls"),
+            Model::Schedules => {
+                native(&format!("once daily/{name} {} -- echo ran again", distant_schedule()))
+            }
         };
         let is_found = found.split_whitespace().any(|word| word == name);
         assert!(is_found, "{model:?}: the acknowledged write {name} is missing from {found:?}");
@@ -189,6 +200,16 @@ impl Endpoints {
         };
         String::from_utf8_lossy(data).into_owned()
     }
+}
+
+/// Returns the options for a schedule whose next time is at least 6 hours after the first call.
+pub(super) fn distant_schedule() -> &'static str {
+    static OPTIONS: LazyLock<&str> =
+        LazyLock::new(|| match jiff::Timestamp::now().as_second() / 3600 % 24 {
+            6..18 => "--schedule @daily --tz UTC",
+            _ => "--schedule @daily --tz Etc/GMT-12",
+        });
+    &OPTIONS
 }
 
 /// The etcd role that the workload changes. It must exist before the workload starts.

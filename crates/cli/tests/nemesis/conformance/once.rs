@@ -68,14 +68,22 @@ impl Drop for Server {
     }
 }
 
-/// `compat/released/add-once.sh` created the data directory with the released client and server.
 pub(crate) async fn records_of_the_released_client_match() {
-    const ID: u32 = 9;
     let subjects = start("released").await;
-    let directory = subjects[0].harness.directory.to_str().expect("the path is not UTF-8");
+    for release in ["51a58a4", "d56ea9f"] {
+        replay_release(&subjects, release).await;
+    }
+    finish(&subjects).await;
+}
+
+/// `compat/released/add-once.sh` created the data directory with the released client and server.
+async fn replay_release(subjects: &[Subject], release: &str) {
+    const ID: u32 = 9;
+    let directory = subjects[0].harness.directory.join(release).display().to_string();
+    std::fs::create_dir(&directory).expect("failed to create the directory");
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let archive = root.join("compat/released/51a58a4/once.tar.gz").display().to_string();
-    run("tar", &["-C", directory, "-xzf", &archive]).expect("failed to unpack the records");
+    let archive = format!("{}/compat/released/{release}/once.tar.gz", root.display());
+    run("tar", &["-C", &directory, "-xzf", &archive]).expect("failed to unpack the records");
     let server = Command::new(LOCKKEEPER)
         .args(["server", "--id", "1", "--data-dir", &format!("{directory}/once")])
         .args(["--listen", &listener(ID).to_string()])
@@ -97,7 +105,6 @@ pub(crate) async fn records_of_the_released_client_match() {
     }))
     .await;
     drop(server);
-    finish(&subjects).await;
 }
 
 pub(crate) async fn interrupted_runs_are_resolved_in_another_language() {

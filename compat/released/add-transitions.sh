@@ -1,0 +1,17 @@
+#!/bin/bash
+# Creates transitions.gz by running a release's `core` tests with record_transitions.rs.
+#
+#   add-transitions.sh COMMIT
+set -euo pipefail
+here=$(cd "$(dirname "$0")" && pwd)
+commit=$1 work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+
+git -C "$here/../.." archive "$commit" | tar -x --touch -C "$work"
+cd "$work/crates/core"
+cp "$here/record_transitions.rs" src
+echo 'mod record_transitions;' >> src/lib.rs
+sed -i '/pub fn apply(/a crate::record_transitions::record(self, at, command);' \
+  src/machine/dispatch.rs
+TRANSITIONS=$work/transitions cargo test --quiet --locked --lib --test scripts -- --test-threads=1
+gzip --best --no-name < "$work/transitions" > "$here/$commit/transitions.gz"

@@ -1,0 +1,54 @@
+//! Tests that released feature levels and snapshot versions never change. Otherwise, replicas that
+//! run different releases would diverge.
+
+use std::process;
+
+use lockkeeper_core::{Command, FeatureLevel, Stamp, StateMachine};
+
+/// A snapshot, a timestamp and an encoded command, followed by the release's reply and snapshot.
+/// The results of znode, etcd and Consul transactions have no encoding, so they are `None`.
+type Transition<'a> = (&'a [u8], Stamp, &'a [u8], Option<Vec<u8>>, &'a [u8]);
+
+#[test]
+fn feature_level_1_and_snapshot_version_5_match_d56ea9f() {
+    assert_transitions_match("d56ea9f", 1, 5);
+}
+
+#[test]
+fn new_command_requires_a_new_feature_level() {
+    const COMMANDS_AT_LEVEL_1: u8 = 33;
+    let exists = |tag: u8| Command::decode(&[&[tag][..], &[0; 256]].concat()).is_some();
+    assert!(exists(COMMANDS_AT_LEVEL_1 - 1));
+    assert!(!exists(COMMANDS_AT_LEVEL_1) || FeatureLevel::SUPPORTED.get() > 1);
+}
+
+fn assert_transitions_match(release: &str, level: u32, snapshot_version: u8) {
+    let path = format!("{}/{release}/transitions.gz", env!("CARGO_MANIFEST_DIR"));
+    let gzip = process::Command::new("gzip").args(["-dc", &path]).output().expect("run gzip");
+    assert!(gzip.status.success() && !gzip.stdout.is_empty(), "cannot read {path}");
+    let mut rest = &gzip.stdout[..];
+    while !rest.is_empty() {
+        let ((before, at, encoded, reply, after), next): (Transition<'_>, _) =
+            postcard::take_from_bytes(rest).expect("a valid fixture");
+        rest = next;
+
+        let mut state = StateMachine::read_snapshot(&mut &before[..]).expect("a valid snapshot");
+        assert_eq!((state.feature_level().get(), before[8]), (level, snapshot_version));
+        assert_eq!(snapshot(&state), before, "the format has changed; add a snapshot version");
+
+        let command = Command::decode(encoded).expect("a valid command").command;
+        let mut encoded_again = Vec::new();
+        command.encode(&mut encoded_again);
+        assert_eq!(encoded_again, encoded, "the encoding of {command:?} has changed");
+
+        let actual = state.apply(at, &command, &mut Vec::new());
+        let actual = (postcard::to_extend(&actual, Vec::new()).ok(), snapshot(&state));
+        assert_eq!(actual, (reply, after.to_vec()), "{command:?} has changed; add a feature level");
+    }
+}
+
+fn snapshot(state: &StateMachine) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    state.write_snapshot(&mut bytes).unwrap();
+    bytes
+}
