@@ -1,6 +1,8 @@
 //! Tests that the PostgreSQL fence rejects writes from a stale holder. The tests use a real
 //! PostgreSQL server and overlapping transactions.
 
+mod recipes;
+
 use std::time::Duration;
 
 use lockkeeper_test_support::postgres::Postgres;
@@ -309,7 +311,7 @@ async fn upgrade_is_rejected_if_the_table_is_in_another_schema() {
                  SET search_path = app, public";
     client.batch_execute(moved).await.expect("move the table");
 
-    let install = include_str!("../../src/commands/fence/postgres.sql");
+    let install = include_str!("../../../src/commands/fence/postgres.sql");
     let rejected = client.batch_execute(install).await.expect_err("the tokens would be lost");
     assert_eq!(code(&rejected), "55000", "{rejected:?}");
     assert_eq!(code(&pass(&client, 3).await.expect_err("a stale token")), "LK001");
