@@ -11,11 +11,11 @@ pub struct Accounts(Mutex<HashMap<String, Account>>);
 #[derive(Clone, Copy, Debug, Default)]
 struct Account {
     paid: u64,
-    /// The greatest token that has written here.
+    /// The greatest token that has read for an update or written here.
     token: u64,
 }
 
-/// A write came from a holder that had lost its lock: the next one has written already.
+/// The holder has lost its lock, and the next holder has already stored its fencing token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooLate;
 
@@ -26,7 +26,24 @@ impl Accounts {
         self.lock().get(customer).map_or(0, |account| account.paid)
     }
 
-    /// Writes what a customer has paid, unless the holder of a newer lock has written before.
+    /// Stores the fencing token and reads what a customer has paid. A former holder can then no
+    /// longer change the amount between this read and the caller's write.
+    ///
+    /// # Errors
+    ///
+    /// [`TooLate`].
+    pub async fn paid_for_update(&self, customer: &str, token: u64) -> Result<u64, TooLate> {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        let mut accounts = self.lock();
+        let account = accounts.entry(customer.to_owned()).or_default();
+        if token < account.token {
+            return Err(TooLate);
+        }
+        account.token = token;
+        Ok(account.paid)
+    }
+
+    /// Writes what a customer has paid, unless a newer fencing token has been stored.
     ///
     /// # Errors
     ///

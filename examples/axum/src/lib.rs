@@ -95,7 +95,7 @@ async fn charge(
 ) -> Result<String, Failure> {
     let guard = locks.lock(format!("customer/{customer}")).wait_at_most(WAIT_MAX).acquire().await?;
     let charging = tokio::spawn(guard.try_run(async move |lease: Lease| {
-        let paid = accounts.paid(&customer).await + amount;
+        let paid = accounts.paid_for_update(&customer, lease.token()).await? + amount;
         accounts.set_paid(&customer, paid, lease.token()).await?;
         Ok::<_, Failure>(paid)
     }));
@@ -119,7 +119,7 @@ async fn move_paid(
         let Some(guard) = guard else { continue };
         // Held by hand, a lock is asked for before each step.
         guard.check()?;
-        let paid = accounts.paid(customer).await;
+        let paid = accounts.paid_for_update(customer, guard.token()).await?;
         let paid = if is_giver { paid.saturating_sub(amount) } else { paid + amount };
         accounts.set_paid(customer, paid, guard.token()).await?;
     }

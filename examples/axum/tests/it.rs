@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use example_axum::{Accounts, Service, app, remind};
+use example_axum::{Accounts, Service, TooLate, app, remind};
 use lockkeeper::Client;
 use lockkeeper_testing::TestServer;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -120,4 +120,14 @@ async fn one_instance_reminds_until_it_stops_and_then_the_next_one() {
             break;
         }
     }
+}
+
+#[tokio::test]
+async fn former_holder_cannot_write_after_the_next_holder_has_read() {
+    let accounts = Accounts::default();
+    assert_eq!(accounts.paid_for_update("ann", 41).await, Ok(0));
+    assert_eq!(accounts.paid_for_update("ann", 42).await, Ok(0));
+    assert_eq!(accounts.set_paid("ann", 1, 41).await, Err(TooLate));
+    assert_eq!(accounts.paid_for_update("ann", 41).await, Err(TooLate));
+    assert_eq!(accounts.set_paid("ann", 1, 42).await, Ok(()));
 }
