@@ -64,11 +64,17 @@ struct Inner {
     current: Mutex<Current>,
 }
 
-/// The session that the next lock request will use.
-enum Current {
-    None,
-    Session(Arc<Session>),
-    Closed,
+#[derive(Default)]
+struct Current {
+    /// The latest session. The next lock request uses it if it is still usable.
+    session: Option<Arc<Session>>,
+    is_closed: bool,
+}
+
+impl Current {
+    fn usable(&self) -> Option<&Arc<Session>> {
+        self.session.as_ref().filter(|session| !self.is_closed && session.is_usable())
+    }
 }
 
 /// Configuration for a [`Client`], created by [`Client::builder`].
@@ -89,7 +95,7 @@ impl Client {
     pub(crate) fn with_settings(settings: Settings) -> Self {
         let settings = Arc::new(settings);
         let (checked, control_pool) = (OnceCell::new(), ControlPool::default());
-        let current = Mutex::new(Current::None);
+        let current = Mutex::default();
         Self { inner: Arc::new(Inner { settings, checked, control_pool, current }) }
     }
 
@@ -199,7 +205,7 @@ impl Client {
     pub fn stats(&self) -> Stats {
         let counters = &self.inner.settings.counters;
         let (mut stats, current) = (Stats::default(), self.inner.current.lock());
-        if let Current::Session(session) = &*current {
+        if let Current { session: Some(session), is_closed: false } = &*current {
             (stats.held, stats.waiting) = session.held_and_waiting();
             stats.is_unserved = session.outage.borrow().is_some();
         }
@@ -219,42 +225,63 @@ impl Client {
     /// request and after the session is lost.
     #[must_use]
     pub fn session(&self) -> Option<SessionInfo> {
-        match &*self.inner.current.lock() {
-            Current::Session(session) if session.is_usable() => Some(session.info()),
-            Current::Session(_) | Current::None | Current::Closed => None,
-        }
+        self.inner.current.lock().usable().map(|session| session.info())
     }
 
     /// Ends the session, which releases all its locks and cancels all its queued requests.
     ///
     /// All guards are lost immediately, and later lock requests fail with [`Error::Closed`]. The
-    /// call waits up to `connect_timeout` for confirmation. Without confirmation, the session
-    /// expires after its TTL.
+    /// lock of a plain guard is released at once. A lock that is used through
+    /// [`Guard::run`](crate::Guard::run) or one of its variants stays held and renewed until the
+    /// work has stopped. After [`Attempt::run`](crate::Attempt::run), it stays held until the
+    /// outcome is recorded or the attempt is dropped.
+    ///
+    /// The call waits up to one TTL for such work, and up to `connect_timeout` for confirmation.
+    /// Without confirmation, the session expires after its TTL.
     pub async fn close(&self) {
-        let last = std::mem::replace(&mut *self.inner.current.lock(), Current::Closed);
-        if let Current::Session(session) = last {
-            session.close();
-            session.closed().await;
+        if let Some(session) = self.start_closing() {
+            session.close().await;
         }
     }
 
     /// Shuts the client down gracefully. Waits up to `limit` for all locks to be released and all
-    /// requests to complete, and then closes the session.
+    /// requests to complete, and then calls [`Client::close`].
     ///
     /// New lock requests fail with [`Error::Closed`] immediately. Returns whether the client became
     /// idle within `limit`.
     pub async fn close_when_idle(&self, limit: Duration) -> bool {
-        let last = std::mem::replace(&mut *self.inner.current.lock(), Current::Closed);
-        let Current::Session(session) = last else { return true };
-        session.drain();
-        let background = self.background();
-        let is_idle = match background.now().checked_add(limit) {
-            Some(until) => background.timeout_at(until, session.closed()).await.is_ok(),
-            None => true,
-        };
-        session.close();
-        session.closed().await;
-        is_idle
+        let Some(session) = self.start_closing() else { return true };
+        session.close_when_idle(limit).await
+    }
+
+    /// Shuts the client down without releasing a lock whose guard still exists. Use this if other
+    /// threads may be working under plain guards.
+    ///
+    /// New and queued lock requests fail with [`Error::Closed`] immediately. If all guards are
+    /// dropped within `limit`, the session ends and the call returns true. Otherwise, the remaining
+    /// guards are lost and renewals stop. Each lock is then released when its guard is dropped or
+    /// the lease expires.
+    pub async fn close_or_expire(&self, limit: Duration) -> bool {
+        let Some(session) = self.start_closing() else { return true };
+        session.close_or_expire(limit).await
+    }
+
+    /// Waits for the servers to confirm the releases that are running in the background, such as
+    /// those of dropped guards. Call this before ending the process without its exit handlers.
+    ///
+    /// The call waits up to `connect_timeout`, and returns early if the client is disconnected.
+    pub async fn flush(&self) {
+        let session = self.inner.current.lock().session.clone();
+        if let Some(session) = session.filter(|session| !*session.is_over.borrow()) {
+            session.flush().await;
+        }
+    }
+
+    /// Rejects later lock requests, and returns the session to close.
+    fn start_closing(&self) -> Option<Arc<Session>> {
+        let mut current = self.inner.current.lock();
+        current.is_closed = true;
+        current.session.clone()
     }
 
     pub(crate) fn boottime(&self) -> Boottime {
@@ -324,6 +351,9 @@ impl Client {
         let until = [limit.until, acquire_connect_timeout].into_iter().flatten().min();
         let mut is_reported = false;
         while !self.inner.checked.initialized() {
+            if self.inner.current.lock().is_closed {
+                return Err(Error::Closed);
+            }
             let now = background.now();
             // The first round is short, so that an outage is reported early. Later rounds must
             // outlast a handshake on a slow link.
@@ -352,10 +382,11 @@ impl Client {
     /// Returns the current session, or opens a new session if the current one is unusable.
     fn open_session(&self) -> Result<Arc<Session>, Error> {
         let mut current = self.inner.current.lock();
-        match &*current {
-            Current::Closed => return Err(Error::Closed),
-            Current::Session(session) if session.is_usable() => return Ok(Arc::clone(session)),
-            Current::Session(_) | Current::None => {}
+        if current.is_closed {
+            return Err(Error::Closed);
+        }
+        if let Some(session) = current.usable() {
+            return Ok(Arc::clone(session));
         }
         let (session, shared) = Session::new(self.settings())?;
         let background = &self.inner.settings.background;
@@ -363,7 +394,7 @@ impl Client {
         let driver = background.enter(|| Driver::new(Arc::clone(&shared), first))?;
         background.spawn_session(&shared, driver.run());
         let session = Arc::new(session);
-        *current = Current::Session(Arc::clone(&session));
+        current.session = Some(Arc::clone(&session));
         Ok(session)
     }
 }

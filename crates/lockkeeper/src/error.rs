@@ -115,6 +115,15 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns the error for a lock that was lost before its guard reached the caller. Only closing
+    /// the client can have released such a lock.
+    pub(crate) const fn before_grant(reason: LossReason) -> Self {
+        match reason {
+            LossReason::Released => Self::Closed,
+            reason => Self::Lost(reason),
+        }
+    }
+
     /// Returns the stable `LK-…` code of the error. The `lockkeeper` command and the Python and
     /// Java clients use the same codes.
     #[must_use]
@@ -201,6 +210,13 @@ pub enum LossReason {
 }
 
 impl std::error::Error for LossReason {}
+
+impl LossReason {
+    /// Whether the session was lost through missed heartbeats rather than an operator's action.
+    pub(crate) const fn is_session_timeout(self) -> bool {
+        matches!(self, Self::Expired { .. } | Self::SessionEnded { .. })
+    }
+}
 
 impl From<LossReason> for Error {
     fn from(reason: LossReason) -> Self {

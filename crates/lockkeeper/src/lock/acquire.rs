@@ -237,7 +237,8 @@ impl Pending {
         match response? {
             Outcome::Granted { token, lock } => {
                 self.is_settled = true;
-                Ok(Guard::new(Arc::clone(&self.session), self.number, token, lock))
+                let guard = Guard::new(Arc::clone(&self.session), self.number, token, lock);
+                guard.check_grant().map(|()| guard)
             }
             Outcome::Released { .. } | Outcome::Begun(_) | Outcome::Done => {
                 let message = "unexpected response to an acquire request".to_owned();

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::client::Client;
 use crate::error::Error;
 use crate::lock::guard::Guard;
@@ -41,24 +43,56 @@ impl LockAllRequest {
     /// this order.
     ///
     /// Returns one guard per name, in the same order. The locks belong to one session, so they are
-    /// lost together.
+    /// lost together. If the session expires during the wait, the call starts again with the first
+    /// lock.
     ///
     /// # Errors
     ///
-    /// If a lock cannot be acquired, returns the error from
-    /// [`LockRequest::acquire`](crate::LockRequest::acquire) for that lock. The locks that were
-    /// already acquired are released.
+    /// - The error of [`LockRequest::acquire`](crate::LockRequest::acquire) for a lock that cannot
+    ///   be acquired.
+    /// - [`Error::Lost`] if an operator released one of the locks during the wait, or if the
+    ///   session expired and no time remains to start again.
+    ///
+    /// The locks that were already acquired are released.
     pub async fn acquire(self) -> Result<Vec<Guard>, Error> {
-        let background = self.client.background();
-        let begun = background.now();
-        let mut guards = Vec::with_capacity(self.names.len());
-        for name in self.names {
-            let mut request = self.client.lock(name).purpose(self.purpose.clone());
-            if let Some(limit) = self.wait_at_most {
-                request = request.wait_at_most(limit.saturating_sub(background.now() - begun));
+        let begun = self.client.background().now();
+        loop {
+            match self.acquire_in_one_session(begun).await {
+                Err(Error::Lost(reason))
+                    if reason.is_session_timeout()
+                        && self.remaining(begun) != Some(Duration::ZERO) =>
+                {
+                    tracing::info!(%reason, "locks lost during the wait; retrying");
+                }
+                outcome => return outcome,
             }
-            guards.push(request.acquire().await?);
         }
+    }
+
+    async fn acquire_in_one_session(&self, begun: Instant) -> Result<Vec<Guard>, Error> {
+        let mut guards: Vec<Guard> = Vec::with_capacity(self.names.len());
+        for name in &self.names {
+            let mut request = self.client.lock(name).purpose(self.purpose.clone());
+            if let Some(limit) = self.remaining(begun) {
+                request = request.wait_at_most(limit);
+            }
+            let guard = match guards.first() {
+                None => request.acquire().await?,
+                // The request would continue in a new session, without the earlier locks.
+                Some(first) => tokio::select! {
+                    biased;
+                    reason = first.lost() => return Err(Error::before_grant(reason)),
+                    guard = request.acquire() => guard?,
+                },
+            };
+            guards.push(guard);
+        }
+        guards.iter().try_for_each(Guard::check_grant)?;
         Ok(guards)
+    }
+
+    fn remaining(&self, begun: Instant) -> Option<Duration> {
+        let waited = self.client.background().now() - begun;
+        self.wait_at_most.map(|limit| limit.saturating_sub(waited))
     }
 }

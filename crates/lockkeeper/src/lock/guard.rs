@@ -14,6 +14,7 @@ use crate::error::{Error, LossReason, RefusedCode};
 use crate::lock::acquire::{self, Limit, Listeners};
 use crate::session::lease::State;
 use crate::session::requests::{Outcome, ReplyTo, unsent};
+use crate::session::shutdown::Worker;
 use crate::session::{Session, SessionInfo, Shared};
 use crate::stats::Counters;
 use crate::views;
@@ -272,6 +273,26 @@ impl Guard {
             Ok(Err(error)) => Err(error),
             Err(_) => Err(Error::Closed),
         }
+    }
+
+    /// Checks a guard before it is returned to the caller. The lock may have been lost since the
+    /// grant arrived, for example while the process was paused.
+    pub(crate) fn check_grant(&self) -> Result<(), Error> {
+        match self.state() {
+            State::Held | State::Suspended { .. } => Ok(()),
+            State::Lost(reason) => Err(Error::before_grant(reason)),
+        }
+    }
+
+    /// Keeps the lock held on the servers until this guard is dropped, even if the client closes.
+    pub(crate) fn retain(&self, worker: Worker) -> Result<(), LossReason> {
+        self.session.retain(self.acquire, worker)
+    }
+
+    /// Turns a retained guard into a plain one, and checks it.
+    pub(crate) fn hand_to_caller(&self) -> Result<(), Error> {
+        self.session.state.lock().requests.set_worker(self.acquire, None);
+        self.check_grant()
     }
 
     /// Returns the sequence number of the request that created this guard.

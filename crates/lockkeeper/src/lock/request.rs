@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use lockkeeper_wire::native::{self, request};
 
 use crate::client::Client;
-use crate::error::{Error, LossReason};
+use crate::error::Error;
 use crate::lock::acquire::{self, Limit, Listeners, Notice};
 use crate::lock::guard::Guard;
 use crate::session::requests::unsent;
@@ -114,8 +114,8 @@ impl LockRequest {
     /// - [`Error::NoQuorum`], [`Error::Unreachable`] or [`Error::Unavailable`] after
     ///   `wait_at_most`, if the state of the lock is unknown. These errors occur earlier only if
     ///   you set a shorter [`connect_timeout`](crate::ClientBuilder::connect_timeout).
-    /// - [`Error::Lost`] with [`LossReason::Revoked`] or [`LossReason::Forced`], if an operator
-    ///   ended the session or force-released the lock before the client received the grant.
+    /// - [`Error::Lost`] with the reason `Revoked` or `Forced`, if an operator ended the session or
+    ///   force-released the lock before the caller received the grant.
     /// - [`Error::Refused`] if the cluster rejected the request.
     /// - [`Error::Config`], [`Error::Protocol`] or [`Error::Closed`].
     pub async fn acquire(self) -> Result<Guard, Error> {
@@ -181,7 +181,7 @@ impl LockRequest {
             let listeners = self.listeners.clone();
             match acquire::request(session, acquire, listeners, limit).await {
                 // The queue entry ended with the old session, so retry in a new session.
-                Err(Error::Lost(reason)) if is_session_timeout(reason) => {
+                Err(Error::Lost(reason)) if reason.is_session_timeout() => {
                     tracing::info!(lock = self.name, %reason, "queue position lost; retrying");
                     self.listeners.notice(&Notice::PlaceLost(reason));
                 }
@@ -189,9 +189,4 @@ impl LockRequest {
             }
         }
     }
-}
-
-/// Whether the session was lost through missed heartbeats rather than an operator's action.
-const fn is_session_timeout(reason: LossReason) -> bool {
-    matches!(reason, LossReason::Expired { .. } | LossReason::SessionEnded { .. })
 }

@@ -7,6 +7,7 @@ use std::task::Poll;
 use crate::error::{Error, LossReason};
 use crate::lock::guard::{Guard, Lease};
 use crate::session::lease::State;
+use crate::session::shutdown::Worker;
 
 /// The error that is returned when a lock is lost during the work. Another client may have acquired
 /// the lock since then.
@@ -102,7 +103,7 @@ impl Guard {
     ///
     /// # Errors
     ///
-    /// [`Error::Interrupted`] if the lock was lost during the work.
+    /// The same errors as [`Guard::run`].
     ///
     /// # Panics
     ///
@@ -111,16 +112,18 @@ impl Guard {
         self,
         work: impl FnOnce(&Lease) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.check()?;
+        self.retain(Worker::Thread)?;
         let blocking = tokio::task::spawn_blocking(move || {
+            // The lock may have been lost while the work waited for a thread.
+            self.check()?;
             let done = work(&self);
             match self.state() {
                 State::Held | State::Suspended { .. } => Ok(done),
-                State::Lost(reason) => Err(Interrupted { reason, done: Some(done) }),
+                State::Lost(reason) => Err(Interrupted { reason, done: Some(done) }.into()),
             }
         });
         match blocking.await {
-            Ok(done) => Ok(done?),
+            Ok(done) => done,
             Err(panicked) => match panicked.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
                 // The runtime shut down before the work started.
@@ -132,13 +135,17 @@ impl Guard {
 
 /// Runs `work` while the lock is held. Does not release the lock.
 pub(crate) async fn under<T, F>(
-    lease: &Lease,
+    guard: &Guard,
     work: impl FnOnce(Lease) -> F,
 ) -> Result<T, Interrupted<T>>
 where
     F: Future<Output = T>,
 {
-    let mut work = pin!(work(lease.clone()));
+    let worker = Worker::current_task().await;
+    guard.retain(worker).map_err(|reason| Interrupted { reason, done: None })?;
+    let lease: &Lease = guard;
+    // The closure is part of the work, so it is called only after the checks below.
+    let mut work = pin!(async { work(lease.clone()).await });
     let mut lost = pin!(lease.lost());
     let done = poll_fn(|cx| {
         // Check the deadline first, so that the work is not polled after a long pause.

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use lockkeeper_wire::native::{self, begin_once, begun, end_once, request};
 use serde::Serialize;
 
-use super::Begin;
+use super::{Begin, RollbackOnDrop, record};
 use crate::clock::Boottime;
 use crate::error::{Error, LossReason, RefusedCode};
 use crate::lock::guard::{Guard, Lease};
@@ -16,6 +16,7 @@ use crate::lock::run;
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
 use crate::session::requests::Outcome;
+use crate::session::shutdown::Worker;
 use crate::views::Output;
 
 /// The maximum size of a stored result, in bytes.
@@ -46,12 +47,28 @@ pub struct Undecided {
 }
 
 impl Attempt {
-    pub(super) fn new(guard: Guard, interrupted: Vec<u64>, begin: &Begin) -> Self {
-        let scheduled_ms = begin.times.as_ref().map(|times| times.at_stamp_ms);
-        Self { guard, interrupted, scheduled_ms, is_extra: begin.is_extra }
+    /// Creates the attempt whose start was just recorded, or rolls it back if that fails.
+    pub(super) async fn new(
+        guard: Guard,
+        interrupted: Vec<u64>,
+        begin: &Begin,
+        is_retry: bool,
+    ) -> Result<Self, Error> {
+        let rollback = RollbackOnDrop(&guard);
+        let scheduled_ms = match &begin.times {
+            Some(times) => Some(times.at_stamp_ms),
+            None if is_retry && !begin.is_extra => {
+                record(&guard).await?.schedule.map(|schedule| schedule.at_stamp_ms)
+            }
+            None => None,
+        };
+        guard.hand_to_caller()?;
+        std::mem::forget(rollback);
+        Ok(Self { guard, interrupted, scheduled_ms, is_extra: begin.is_extra })
     }
 
-    /// Returns the scheduled time that the call belongs to, or `None` if it has no schedule.
+    /// Returns the scheduled time of the run, or `None` if it has no schedule. A retry keeps the
+    /// time of the interrupted run, even if the call names no schedule.
     #[must_use]
     pub fn scheduled_at(&self) -> Option<SystemTime> {
         self.scheduled_ms.map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms))
@@ -96,11 +113,10 @@ impl Attempt {
     /// - [`Error::Unknown`] if no response arrived within `connect_timeout` or before the lock was
     ///   lost. The result may have been stored. The client keeps retrying in the background until
     ///   the lease expires.
-    /// - [`Error::NoResult`] if the result cannot be serialized or is too large. The key is then
-    ///   interrupted, because the job did run.
+    /// - [`Error::NoResult`] if the result cannot be serialized or is too large. The job is
+    ///   still recorded as completed, and later callers receive this error too.
     pub async fn done<T: Serialize + ?Sized>(self, result: &T) -> Result<(), Error> {
-        let output = output_of(result).map_err(|why| no_result(self.name(), why))?;
-        self.done_with(output).await
+        self.complete(output_of(result)).await
     }
 
     /// Like [`Attempt::done`], but stores raw bytes, such as the output of a command.
@@ -109,8 +125,15 @@ impl Attempt {
     ///
     /// The same errors as [`Attempt::done`].
     pub async fn done_with(self, output: Output) -> Result<(), Error> {
-        check_len(&output).map_err(|why| no_result(self.name(), why))?;
-        end(self, end_once::End::Done(output.into())).await
+        self.complete(check_len(&output).map(|()| output)).await
+    }
+
+    async fn complete(self, output: Result<Output, String>) -> Result<(), Error> {
+        let (output, stored) = match output {
+            Ok(output) => (output, Ok(())),
+            Err(why) => (Output::not_stored(), Err(no_result(self.name(), why))),
+        };
+        end(self, end_once::End::Done(output.into())).await.and(stored)
     }
 
     /// Records that this attempt had no effect, which restores the key's previous state.
@@ -183,7 +206,8 @@ impl Undecided {
     ///
     /// # Errors
     ///
-    /// The same errors as [`Attempt::done`].
+    /// The same errors as [`Attempt::done`]. After [`Error::NoResult`], however, the run is still
+    /// unresolved: this call did no work, so it can be repeated with a result that can be stored.
     pub async fn done<T: Serialize + ?Sized>(self, result: &T) -> Result<(), Error> {
         let output = output_of(result).map_err(|why| no_result(self.name(), why))?;
         // Use `Repeat`, so that the earlier attempts stay unresolved until the result is stored.
@@ -203,7 +227,7 @@ impl Undecided {
         let Self { guard, begin, requested_at, .. } = self;
         let begun = begin.call(&guard, requested_at, again, None).await?;
         match begun.state() {
-            begun::State::Now => Ok(Attempt::new(guard, begun.attempts, &begin)),
+            begun::State::Now => Attempt::new(guard, begun.attempts, &begin, true).await,
             _ => Err(Error::Unknown {
                 message: format!("unexpected response from the server: {begun:?}"),
             }),
@@ -214,7 +238,7 @@ impl Undecided {
 /// Records the outcome of an attempt, and releases the lock after the servers respond.
 async fn end(attempt: Attempt, end: end_once::End) -> Result<(), Error> {
     let Attempt { guard, is_extra, .. } = attempt;
-    guard.check()?;
+    guard.retain(Worker::Thread)?;
     let settings = &guard.shared_session().settings;
     let (background, timeouts) = (settings.background.clone(), settings.connect_timeout);
     let body = native::EndOnce { acquire: guard.number(), end: Some(end) };

@@ -20,11 +20,12 @@ use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::clock::Boottime;
-use crate::error::{Error, LossReason, RefusedCode};
+use crate::error::{Error, RefusedCode};
 use crate::lock::acquire::Notice;
 use crate::lock::guard::Guard;
 use crate::lock::request::LockRequest;
 use crate::session::requests::Outcome;
+use crate::session::shutdown::Worker;
 use crate::settings::Settings;
 use crate::views::{self, Once, Output, QueueView};
 
@@ -178,8 +179,8 @@ impl OnceRequest {
     /// - The errors of [`LockRequest::acquire`]. No run was started.
     /// - [`Error::Refused`] with [`RefusedCode::OtherInput`], [`RefusedCode::ClocksDiffer`] or
     ///   [`RefusedCode::LimitReached`].
-    /// - [`Error::NoResult`] if the job completed, but its result has expired or cannot be
-    ///   deserialized as `T`.
+    /// - [`Error::NoResult`] if the job completed, but its result was not stored, has expired or
+    ///   cannot be deserialized as `T`.
     pub async fn begin<T: DeserializeOwned>(self) -> Result<Begun<T>, Error> {
         Ok(match self.begin_record().await? {
             Begun::Done(record) => Begun::Done(record.result()?),
@@ -221,7 +222,7 @@ impl OnceRequest {
             let token = guard.token();
             match begin.under(guard, requested_at, &own, until).await {
                 // The caller never received that attempt, so no work ran under it.
-                Err(Error::Lost(reason)) if is_session_timeout(reason) => own.push(token),
+                Err(Error::Lost(reason)) if reason.is_session_timeout() => own.push(token),
                 outcome => return outcome,
             }
         }
@@ -254,8 +255,12 @@ impl Begin {
                 let record = record(&guard).await?;
                 Ok(Begun::Done(record))
             }
-            begun::State::Now => Ok(Begun::Now(Attempt::new(guard, tokens, self))),
+            begun::State::Now => {
+                let is_retry = self.repeats && !tokens.is_empty();
+                Attempt::new(guard, tokens, self, is_retry).await.map(Begun::Now)
+            }
             begun::State::Interrupted => {
+                guard.hand_to_caller()?;
                 let since = SystemTime::UNIX_EPOCH + Duration::from_millis(begun.since_stamp_ms);
                 let token = tokens.first().copied();
                 let attempt = Undecided::new(guard, tokens, self.clone(), requested_at);
@@ -278,6 +283,8 @@ impl Begin {
     ) -> Result<native::Begun, Error> {
         let session = guard.shared_session();
         let Settings { background, clock, .. } = &*session.settings;
+        // If the client closes now, the rollback must precede the release.
+        guard.retain(Worker::current_task().await).map_err(Error::before_grant)?;
         let rollback = RollbackOnDrop(guard);
         #[cfg_attr(not(feature = "schedule"), expect(unused_mut, reason = "no schedule to check"))]
         let mut check = self.check;
@@ -369,19 +376,18 @@ impl Once {
     ///
     /// # Errors
     ///
-    /// [`Error::NoResult`] if the result has expired or cannot be deserialized as `T`.
+    /// [`Error::NoResult`] if the result was not stored, has expired or cannot be deserialized as
+    /// `T`.
     pub fn result<T: DeserializeOwned>(&self) -> Result<T, Error> {
         let no_result = |why: String| Error::NoResult { name: self.name.clone(), why };
         let output = self.output.as_ref();
         let Output { result, .. } =
             output.ok_or_else(|| no_result("the result has expired".to_owned()))?;
+        if result.is_empty() {
+            return Err(no_result("no result was stored".to_owned()));
+        }
         serde_json::from_slice(result).map_err(|error| no_result(error.to_string()))
     }
-}
-
-/// Whether the session was lost through missed heartbeats rather than an operator's action.
-const fn is_session_timeout(reason: LossReason) -> bool {
-    matches!(reason, LossReason::Expired { .. } | LossReason::SessionEnded { .. })
 }
 
 /// Returns the earliest start time of a call that belongs to the scheduled time `at_ms`.

@@ -13,11 +13,12 @@ pub mod clock;
 pub(crate) mod driver;
 pub(crate) mod lease;
 pub(crate) mod requests;
+pub(crate) mod shutdown;
 
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use lockkeeper_wire::native::{Cancel, Request, request, response};
@@ -29,6 +30,7 @@ use crate::error::{Error, LossReason};
 use crate::lock::acquire::FinalQuery;
 use crate::session::lease::Lease;
 use crate::session::requests::{Delivery, Outcome, PositionSender, ReplyTo, Requests};
+use crate::session::shutdown::{Shutdown, Worker};
 use crate::settings::Settings;
 use crate::transport::socket::write_frame;
 use crate::transport::url::printable_url;
@@ -98,6 +100,8 @@ pub(crate) struct Shared {
     /// Wakes the process's exit handler, so that it can check whether the servers have confirmed
     /// the pending lock releases.
     pub(crate) response_ready: Condvar,
+    /// Wakes the callers of [`Shared::flush`] for the same purpose.
+    pub(crate) progress: Notify,
 }
 
 /// The reason why an acquire request has not been granted.
@@ -144,8 +148,7 @@ pub(crate) struct State {
     lock_responses: u64,
     /// Whether the server has the same boot ID as the client, and therefore the same clock.
     pub(crate) is_same_boot: bool,
-    /// Whether the session closes as soon as it is idle.
-    pub(crate) is_draining: bool,
+    pub(crate) shutdown: Shutdown,
     /// The lease state that was last published to watchers.
     pub(crate) published: lease::State,
 }
@@ -191,7 +194,7 @@ impl Session {
                 heartbeat_rtt: Duration::ZERO,
                 lock_responses: 0,
                 is_same_boot: false,
-                is_draining: false,
+                shutdown: Shutdown::NotRequested,
                 published: lease::State::Held,
             }),
             wake: Notify::new(),
@@ -202,6 +205,7 @@ impl Session {
             is_over: watch::Sender::new(false),
             outage: watch::Sender::new(None),
             response_ready: Condvar::new(),
+            progress: Notify::new(),
         });
         Ok((Self { shared: Arc::clone(&shared) }, shared))
     }
@@ -217,7 +221,7 @@ impl Deref for Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.close();
+        self.end();
     }
 }
 
@@ -259,7 +263,12 @@ impl Shared {
         loop {
             {
                 let (mut state, now) = self.lock_state();
-                let usable = state.usable();
+                let usable = match request.body {
+                    Some(request::Body::Acquire(_)) if state.shutdown >= Shutdown::WhenReleased => {
+                        Err(Error::Closed)
+                    }
+                    _ => state.usable(),
+                };
                 if usable.is_err() || !state.requests.is_full() {
                     if has_waited {
                         self.window_space.notify_one();
@@ -323,20 +332,26 @@ impl Shared {
     /// Releases a held lock. If the lock is already lost, returns the reason instead.
     pub(crate) fn release(&self, acquire: u64, reply: Option<ReplyTo>) -> Result<(), LossReason> {
         let (mut state, lease, now) = self.lock_state_with_lease();
-        match state.requests.state_of(acquire, lease) {
-            lease::State::Lost(reason) => {
-                // The loss releases the lock on the server, so only local state needs cleaning up.
-                state.requests.forget(acquire, reason);
-                drop(state);
-                self.acknowledge_loss(acquire);
-                Err(reason)
-            }
-            lease::State::Held | lease::State::Suspended { .. } => {
-                state.requests.release(acquire, reply, now);
-                self.send(&mut state);
-                Ok(())
-            }
+        if let Err(reason) = state.requests.check_owned(acquire, lease) {
+            // The loss releases the lock on the server, so only local state needs cleaning up.
+            state.requests.forget(acquire, reason);
+            drop(state);
+            self.acknowledge_loss(acquire);
+            // A closing session may have been waiting for this guard.
+            self.wake.notify_one();
+            return Err(reason);
         }
+        state.requests.release(acquire, reply, now);
+        self.send(&mut state);
+        Ok(())
+    }
+
+    /// Prevents `close` from releasing a lock. Fails if the session no longer holds the lock.
+    pub(crate) fn retain(&self, acquire: u64, worker: Worker) -> Result<(), LossReason> {
+        let (mut state, lease, _) = self.lock_state_with_lease();
+        state.requests.check_owned(acquire, lease)?;
+        state.requests.set_worker(acquire, Some(worker));
+        Ok(())
     }
 
     /// Tells an external backend that no work is running under a lost lock, so that the backend can
@@ -446,38 +461,6 @@ impl Shared {
     pub(crate) fn queue_view(&self, acquire: u64) -> Option<QueueView> {
         self.state.lock().requests.queue_view(acquire).cloned()
     }
-
-    /// Starts ending the session on the servers. Its guards are lost immediately.
-    pub(crate) fn close(&self) {
-        let (mut state, now) = self.lock_state();
-        if state.close(now) {
-            self.wake.notify_one();
-        }
-    }
-
-    /// Closes the session as soon as it holds no locks and has no pending requests.
-    pub(crate) fn drain(&self) {
-        self.state.lock().is_draining = true;
-        self.wake.notify_one();
-    }
-
-    /// Blocks until the servers have confirmed all lock releases, the connection is lost, or the
-    /// deadline `until` is reached.
-    pub(crate) fn wait_until_released(&self, until: Instant) {
-        let Some(mut state) = self.state.try_lock_until(until) else { return };
-        while state.expects_confirmations() {
-            if self.response_ready.wait_until(&mut state, until).timed_out() {
-                return;
-            }
-        }
-    }
-
-    /// Waits until the session has ended locally. If the servers are reachable, also waits until it
-    /// has ended there.
-    pub(crate) async fn closed(&self) {
-        // This cannot fail, because `self` owns the sender.
-        let _ = self.is_over.subscribe().wait_for(|is_over| *is_over).await;
-    }
 }
 
 // ------------------------------------------------------------------ for callers and driver
@@ -531,33 +514,8 @@ impl State {
         }
     }
 
-    /// Closes the session. Returns false if it was already closing or had ended.
-    fn close(&mut self, now: Boottime) -> bool {
-        let is_open = matches!(self.phase, Phase::Opening | Phase::Open);
-        if is_open {
-            self.phase = Phase::Closing { since: now };
-            if let Some(lease) = &mut self.lease {
-                lease.end(LossReason::Released);
-            }
-        }
-        is_open
-    }
-
-    pub(crate) fn close_if_drained(&mut self, now: Boottime) {
-        if self.is_draining && self.requests.is_idle() {
-            self.close(now);
-        }
-    }
-
     fn is_pause_suspected(&self) -> bool {
         self.lease.as_ref().is_some_and(Lease::is_pause_suspected)
-    }
-
-    /// Whether the current connection may still deliver a confirmation that a lock was released or
-    /// that the session was closed.
-    fn expects_confirmations(&self) -> bool {
-        let is_ending = matches!(self.phase, Phase::Closing { .. });
-        self.is_bound && (is_ending || self.requests.has_pending_releases())
     }
 
     /// Returns an error if the session no longer accepts requests.

@@ -103,6 +103,15 @@ pub struct Output {
     pub errors: Vec<u8>,
 }
 
+impl Output {
+    /// Returns the output of a run that completed without storing a result. Replays of such a run
+    /// report a missing result.
+    #[must_use]
+    pub fn not_stored() -> Self {
+        Self { result: Vec::new(), errors: b"lockkeeper: the output was not stored\n".to_vec() }
+    }
+}
+
 /// One page of a list of run-once keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

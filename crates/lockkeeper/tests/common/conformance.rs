@@ -1,5 +1,6 @@
 //! A conformance suite for the guarantees that every backend provides.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,9 +17,39 @@ pub(crate) async fn check_all_guarantees(url: &str) {
     check_lock_operations(&clients).await;
     check_shared_locks_and_permits(&clients).await;
     check_once(&clients).await;
-    for client in clients {
-        soon("completion", client.close()).await;
+    if clients[0].promises().has_once {
+        check_unstorable_results(&clients).await;
     }
+    check_close(&clients).await;
+}
+
+/// Checks that a job is not repeated if its result is too large or is not valid JSON.
+async fn check_unstorable_results([one, other]: &[Client; 2]) {
+    let large = Ok("x".repeat(32 << 10));
+    let invalid = Err(BTreeMap::from([((1, 2), 3)]));
+    for (key, result) in [("suite/large", large), ("suite/invalid", invalid)] {
+        let begun = soon("the run begins", one.once(key).begin::<()>()).await;
+        let Ok(Begun::Now(attempt)) = begun else { panic!("{begun:?}") };
+        let stored = soon("completion", attempt.done(&result)).await;
+        assert!(matches!(stored, Err(Error::NoResult { .. })), "{stored:?}");
+        let replay = soon("a replay", other.once(key).repeat_interrupted().begin::<()>()).await;
+        assert!(replay.unwrap_err().to_string().ends_with("no result was stored"));
+    }
+}
+
+/// Checks that closing releases a plain guard at once, and a lock with work after the work.
+async fn check_close([one, other]: &[Client; 2]) {
+    let _plain = soon("a lock", one.lock("suite/plain").acquire()).await.unwrap();
+    let guard = soon("a lock", one.lock("suite/work").acquire()).await.unwrap();
+    let mut work = Box::pin(guard.run(|_| std::future::pending::<()>()));
+    timeout(Duration::ZERO, &mut work).await.unwrap_err();
+    soon("completion", one.close()).await;
+    drop(soon("a free lock", other.lock("suite/plain").acquire()).await.unwrap());
+    let busy = soon("a rejection", other.lock("suite/work").try_acquire()).await;
+    assert!(matches!(busy, Err(Error::Busy { .. })), "{busy:?}");
+    drop(work);
+    drop(soon("a free lock", other.lock("suite/work").acquire()).await.unwrap());
+    soon("completion", other.close()).await;
 }
 
 fn is_unsupported(error: &Error, backend: &str) -> bool {

@@ -96,7 +96,7 @@ async fn close_when_idle_waits_for_held_locks() {
     let guard = granted(acquire(&client, "a")).await;
     let closing = tokio::spawn({
         let client = Arc::clone(&client);
-        async move { client.close_when_idle(TIMEOUT).await }
+        async move { client.close_when_idle(Duration::MAX).await }
     });
     let refused = async { while client.lock("b").try_acquire().await.is_ok() {} };
     soon("no new locks", refused).await;

@@ -114,7 +114,7 @@ async fn result_is_rejected_after_the_lock_is_lost() {
 }
 
 #[tokio::test]
-async fn oversized_result_is_rejected() {
+async fn oversized_result_completes_the_job_without_a_result() {
     let node = Node::start().await;
     let client = node.client().await;
     let output = |len| Output { result: vec![0; len], errors: vec![0; 1 << 10] };
@@ -123,8 +123,8 @@ async fn oversized_result_is_rejected() {
     let attempt = begin(client.once("y")).await;
     let error = soon("an error", attempt.done_with(output((31 << 10) + 1))).await.unwrap_err();
     assert!(matches!(error, Error::NoResult { .. }), "{error:?}");
-    // The work was done but its result was not stored, so the run counts as interrupted.
-    let _ = interrupted(client.once("y")).await;
+    let record = client.admin().get_once("y").await.unwrap().unwrap();
+    assert_eq!((record.state, record.output), (OnceState::Done, Some(Output::not_stored())));
 }
 
 #[tokio::test]

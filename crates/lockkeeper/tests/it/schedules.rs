@@ -61,6 +61,17 @@ async fn check_schedules(url: &str) {
     let Ok(Begun::Now(extra)) = client.once("new").force().begin::<u64>().await else { panic!() };
     extra.done(&0).await.unwrap();
     assert_eq!(client.admin().get_once("new").await.unwrap(), None);
+
+    // Both kinds of retry keep the scheduled time, although they name no schedule.
+    let retry = || client.once("retried");
+    drop(retry().schedule(daily.clone()).started_at(ago(3)).begin::<u64>().await.unwrap());
+    let Ok(Begun::Now(attempt)) = retry().repeat_interrupted().begin::<u64>().await else {
+        panic!()
+    };
+    assert_eq!(attempt.scheduled_at(), daily.time_of(ago(3)).ok());
+    drop(attempt);
+    let Ok(Begun::Interrupted { attempt, .. }) = retry().begin::<u64>().await else { panic!() };
+    assert_eq!(attempt.again().await.unwrap().scheduled_at(), daily.time_of(ago(3)).ok());
 }
 
 #[tokio::test]

@@ -170,6 +170,7 @@ impl Driver {
             };
             self.deliveries.drain(..).for_each(Delivery::deliver);
             shared.response_ready.notify_all();
+            shared.progress.notify_waiters();
             if is_over {
                 break;
             }
@@ -288,6 +289,7 @@ impl Drop for Driver {
         drop(state);
         self.deliveries.drain(..).for_each(Delivery::deliver);
         shared.revocations.notify_waiters();
+        shared.progress.notify_waiters();
         shared.is_over.send_replace(true);
         shared.window_space.notify_one();
     }

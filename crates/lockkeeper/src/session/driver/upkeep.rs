@@ -11,6 +11,7 @@ use super::{Driver, Link, end_session, not_opened};
 use crate::clock::{Boottime, Moment};
 use crate::error::Error;
 use crate::session::requests::Timeouts;
+use crate::session::shutdown::Shutdown;
 use crate::session::{Phase, State};
 use crate::transport::cluster_check;
 use crate::transport::servers::reach_to_resume;
@@ -143,10 +144,13 @@ impl Driver {
     }
 
     pub(super) fn send_heartbeat(&mut self, state: &mut State, now: Moment) {
+        self.last_heartbeat = now.boottime;
+        if state.shutdown == Shutdown::Expiring {
+            return;
+        }
         let heartbeat = state.unnumbered(request::Body::Heartbeat(native::Heartbeat {}));
         write_frame(&heartbeat, &mut state.out);
         self.unconfirmed.push_back((heartbeat.id, now.boottime));
-        self.last_heartbeat = now.boottime;
     }
 
     /// Fails the requests that have timed out, and returns the time of the next timeout.

@@ -18,6 +18,7 @@
 //! - An abandoned acquire is followed by a cancellation of its number. This cleans it up whether it
 //!   is queued, granted or still in flight.
 
+mod closing;
 mod window;
 
 use std::collections::VecDeque;
@@ -31,6 +32,7 @@ use tokio::sync::{oneshot, watch};
 use crate::clock::Boottime;
 use crate::error::{Error, LossReason};
 use crate::session::lease::State;
+use crate::session::shutdown::Worker;
 use crate::views::{self, QueueView};
 use window::{NumberMap, Open, Window};
 
@@ -86,6 +88,8 @@ pub(crate) struct Requests {
     revoked_count: usize,
     /// Whether an operator has revoked the whole session.
     is_session_revoked: bool,
+    /// Whether all locks are reported as lost because the client is closing.
+    is_stopping: bool,
     /// The sequence numbers of the requests that the server could not process. These requests are
     /// retransmitted after a delay.
     postponed: Vec<u64>,
@@ -118,6 +122,8 @@ struct Hold {
     lost: Option<LossReason>,
     /// The channel that publishes state changes. It is created when the first watcher subscribes.
     watch: Option<watch::Sender<State>>,
+    /// What runs work under the lock, or `None` for a plain guard.
+    worker: Option<Worker>,
 }
 
 /// Creates a request without a sequence number. [`Requests::submit`] assigns the number.
@@ -240,12 +246,15 @@ impl Requests {
         }
     }
 
-    /// Changes the loss reason from `Expired` to `Revoked` if a revocation prevented the lease from
-    /// being renewed.
+    /// Returns the lease state that guards see. The lease is lost while the client is closing, and
+    /// an expiry counts as `Revoked` if a revocation prevented the renewal.
     const fn why(&self, lease: State) -> State {
         match lease {
             State::Lost(LossReason::Expired { .. }) if self.any_revoked() => {
                 State::Lost(LossReason::Revoked)
+            }
+            State::Held | State::Suspended { .. } if self.is_stopping => {
+                State::Lost(LossReason::Released)
             }
             lease => lease,
         }
@@ -283,7 +292,7 @@ impl Requests {
 
 impl Hold {
     const fn new(token: u64) -> Self {
-        Self { token, is_revoked: false, lost: None, watch: None }
+        Self { token, is_revoked: false, lost: None, watch: None, worker: None }
     }
 
     fn state(&self, lease: State) -> State {
@@ -533,15 +542,6 @@ impl Requests {
         self.postponed.clear();
     }
 
-    /// Whether a release or cancellation is still unconfirmed. Takes O(window size) time.
-    pub(crate) fn has_pending_releases(&self) -> bool {
-        let is_release = |open: &Open| {
-            let body = &open.request.body;
-            matches!(body, Some(request::Body::Release(_) | request::Body::Cancel(_)))
-        };
-        !self.backlog.is_empty() || self.window.iter().any(is_release)
-    }
-
     /// Returns how many locks are held and how many callers are waiting for a lock. The cost is
     /// linear in the window size.
     pub(crate) fn held_and_waiting(&self) -> (usize, usize) {
@@ -553,12 +553,6 @@ impl Requests {
         };
         let pending = self.window.iter().filter(is_caller).count();
         (self.holds.len(), self.waits.len() + pending)
-    }
-
-    /// Whether the session has no held locks, no queued requests and no requests in flight.
-    pub(crate) fn is_idle(&self) -> bool {
-        let has_response = self.window.len() == 0 && self.backlog.is_empty();
-        has_response && self.holds.is_empty() && self.waits.is_empty()
     }
 
     /// Whether any caller is waiting for a response. Takes O(window size) time.

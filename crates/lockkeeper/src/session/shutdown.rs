@@ -1,0 +1,201 @@
+//! Closing a session without handing over a lock that is still in use.
+//!
+//! Ending a session on the servers releases all its locks. A session with running work therefore
+//! first reports its locks as lost, and stays open until their guards are dropped.
+
+use std::future::poll_fn;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use super::requests::Delivery;
+use super::{Phase, Shared, State};
+use crate::clock::Boottime;
+use crate::error::LossReason;
+
+/// How long `close` waits if its own task has work under a lock. Unless the task polls both
+/// futures, that work cannot be dropped before `close` returns.
+const OWN_WORK_WAIT: Duration = Duration::from_millis(250);
+
+/// The progress of an open session towards closing. It never decreases.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Shutdown {
+    NotRequested,
+    /// The session closes when it has no locks and no requests.
+    WhenIdle,
+    /// The session rejects acquire requests, and closes when it has no locks.
+    WhenReleased,
+    /// In addition, the lease is no longer renewed.
+    Expiring,
+}
+
+/// What runs the work under a lock. It affects only how long `close` waits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Worker {
+    /// An async task, identified by the address of its waker's data.
+    Task(usize),
+    /// The blocking thread pool or the background thread.
+    Thread,
+}
+
+impl Worker {
+    pub(crate) async fn current_task() -> Self {
+        poll_fn(|cx| Poll::Ready(Self::Task(cx.waker().data().addr()))).await
+    }
+}
+
+impl Shared {
+    /// Starts ending the session on the servers. No work may be running under its locks.
+    pub(super) fn end(&self) {
+        self.shut_down(|state, now, _| state.close(now));
+    }
+
+    /// Reports all locks as lost, releases those without work, and waits for the session to end.
+    pub(crate) async fn close(&self) {
+        let caller = Worker::current_task().await;
+        let limit = self.shut_down(|state, now, deliveries| {
+            let requests = &state.requests;
+            let is_in_use = requests.workers().next().is_some() || requests.has_pending_outcomes();
+            if !is_in_use || !matches!(state.phase, Phase::Open) {
+                state.close(now);
+                return Duration::ZERO;
+            }
+            state.stop_acquiring(now, deliveries);
+            state.requests.release_unused(now);
+            state.stop_work(now);
+            let is_own = state.requests.workers().any(|worker| worker == caller);
+            if is_own { OWN_WORK_WAIT } else { self.settings.ttl }
+        });
+        self.closed_within(limit).await;
+        if !matches!(self.state.lock().phase, Phase::Open) {
+            self.closed().await;
+        }
+    }
+
+    /// Waits up to `limit` for all locks and requests to end, and then closes the session.
+    pub(crate) async fn close_when_idle(&self, limit: Duration) -> bool {
+        self.shut_down(|state, _, _| state.shutdown = state.shutdown.max(Shutdown::WhenIdle));
+        let is_idle = self.closed_within(limit).await;
+        self.close().await;
+        is_idle
+    }
+
+    /// Waits up to `limit` for all locks to be released, and then lets the lease expire.
+    pub(crate) async fn close_or_expire(&self, limit: Duration) -> bool {
+        self.shut_down(State::stop_acquiring);
+        self.closed_within(limit).await;
+        let is_released = self.shut_down(|state, now, _| {
+            state.shutdown = Shutdown::Expiring;
+            state.stop_work(now);
+            !state.requests.has_holds()
+        });
+        match is_released {
+            true => self.closed().await,
+            false => self.flush().await,
+        }
+        is_released
+    }
+
+    /// Applies one step of a shutdown, and notifies the driver and the callers.
+    fn shut_down<T>(&self, step: impl FnOnce(&mut State, Boottime, &mut Vec<Delivery>) -> T) -> T {
+        let mut deliveries = Vec::new();
+        let (mut state, now) = self.lock_state();
+        let result = step(&mut state, now, &mut deliveries);
+        state.close_if_drained(now);
+        state.write_requests();
+        drop(state);
+        deliveries.into_iter().for_each(Delivery::deliver);
+        self.wake.notify_one();
+        self.revocations.notify_waiters();
+        result
+    }
+
+    /// Waits until the servers have confirmed the releases that were started before this call, the
+    /// connection is lost, or `connect_timeout` has passed.
+    pub(crate) async fn flush(&self) {
+        let before = self.state.lock().requests.next_number();
+        let confirmed = async {
+            loop {
+                let progress = self.progress.notified();
+                if !self.state.lock().expects_confirmations(before) {
+                    return;
+                }
+                progress.await;
+            }
+        };
+        let background = &self.settings.background;
+        let until = background.now() + self.settings.connect_timeout;
+        // After a timeout, the releases continue in the background.
+        let _ = background.timeout_at(until, confirmed).await;
+    }
+
+    /// Blocks until the servers have confirmed all lock releases, the connection is lost, or the
+    /// deadline `until` is reached.
+    pub(crate) fn wait_until_released(&self, until: Instant) {
+        let Some(mut state) = self.state.try_lock_until(until) else { return };
+        while state.expects_confirmations(u64::MAX) {
+            if self.response_ready.wait_until(&mut state, until).timed_out() {
+                return;
+            }
+        }
+    }
+
+    /// Waits until the session has ended locally. If the servers are reachable, also waits until it
+    /// has ended there.
+    async fn closed(&self) {
+        // This cannot fail, because `self` owns the sender.
+        let _ = self.is_over.subscribe().wait_for(|is_over| *is_over).await;
+    }
+
+    async fn closed_within(&self, limit: Duration) -> bool {
+        let background = &self.settings.background;
+        match background.now().checked_add(limit) {
+            // A caller-supplied runtime may have shut down, and then has no timers.
+            _ if *self.is_over.borrow() => {}
+            Some(until) => return background.timeout_at(until, self.closed()).await.is_ok(),
+            None => self.closed().await,
+        }
+        true
+    }
+}
+
+impl State {
+    fn close(&mut self, now: Boottime) {
+        if matches!(self.phase, Phase::Opening | Phase::Open) {
+            self.phase = Phase::Closing { since: now };
+            if let Some(lease) = &mut self.lease {
+                lease.end(LossReason::Released);
+            }
+        }
+    }
+
+    pub(crate) fn close_if_drained(&mut self, now: Boottime) {
+        let is_drained = match self.shutdown {
+            Shutdown::NotRequested => false,
+            Shutdown::WhenIdle => self.requests.is_idle(),
+            Shutdown::WhenReleased if self.requests.has_pending_outcomes() => false,
+            Shutdown::WhenReleased | Shutdown::Expiring => !self.requests.has_holds(),
+        };
+        if is_drained {
+            self.close(now);
+        }
+    }
+
+    fn stop_acquiring(&mut self, now: Boottime, deliveries: &mut Vec<Delivery>) {
+        self.shutdown = self.shutdown.max(Shutdown::WhenReleased);
+        if matches!(self.phase, Phase::Open) {
+            self.requests.cancel_acquires(now, deliveries);
+        }
+    }
+
+    fn stop_work(&mut self, now: Boottime) {
+        let lease = self.lease_state(now);
+        self.requests.stop_work(lease);
+    }
+
+    /// Whether the current connection may still confirm the end of the session, or a release with a
+    /// sequence number below `before`.
+    fn expects_confirmations(&self, before: u64) -> bool {
+        let is_ending = matches!(self.phase, Phase::Closing { .. });
+        self.is_bound && (is_ending || self.requests.has_pending_releases(before))
+    }
+}
