@@ -3,6 +3,7 @@
 //! `croner` parses the fields. Its rules for combining the two day fields and for daylight saving
 //! changes differ from those of Debian's cron, so this module applies both itself.
 
+mod cron_tz;
 #[cfg(test)]
 mod tests;
 
@@ -83,7 +84,9 @@ impl Schedule {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] if the expression is invalid or never matches, or if `TZ` is invalid.
+    /// [`Error::Config`] if the expression is invalid or never matches, if `TZ` is invalid, or if
+    /// `CRON_TZ` names a zone that is unknown or gives the schedule different times. Only some
+    /// schedulers obey `CRON_TZ`, so use [`Schedule::in_zone`] in that case.
     pub fn new(expression: &str) -> Result<Self, Error> {
         let variable = std::env::var("TZ").ok().filter(|name| !name.is_empty());
         let zone = match (TimeZone::try_system(), &variable) {
@@ -94,7 +97,12 @@ impl Schedule {
         };
         let variable = variable.filter(|name| zone_named(name).is_ok());
         let name = zone.iana_name().or(variable.as_deref()).unwrap_or(UNNAMED_ZONE).to_owned();
-        Self::with_zone(expression, name, zone)
+        let schedule = Self::with_zone(expression, name, zone)?;
+        if let Some(value) = std::env::var_os("CRON_TZ") {
+            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+            schedule.check_cron_tz(&value.to_string_lossy(), millis(now))?;
+        }
+        Ok(schedule)
     }
 
     /// Parses a schedule in the given time zone, such as `Europe/Berlin` or `UTC`.
@@ -172,7 +180,11 @@ impl Schedule {
     /// wrong assumption from the scheduled times.
     pub(crate) fn is_equivalent_to(&self, expression: &str, zone: &str, from_ms: u64) -> bool {
         let zone = zone_named(zone).unwrap_or_else(|_| self.zone.clone());
-        let Ok(other) = Self::with_zone(expression, String::new(), zone) else { return false };
+        let other = Self::with_zone(expression, String::new(), zone);
+        other.is_ok_and(|other| self.has_times_of(&other, from_ms))
+    }
+
+    fn has_times_of(&self, other: &Self, from_ms: u64) -> bool {
         let next_ms = |it: &Self| it.around(from_ms).ok().map(|times| times.next_stamp_ms);
         let mut compared = 0;
         for start in (0..COMPARED_WEEKS).map(|week| from_ms.saturating_add(week * 7 * DAY_MS)) {
@@ -186,7 +198,7 @@ impl Schedule {
                 break;
             }
         }
-        next_ms(self) == next_ms(&other)
+        next_ms(self) == next_ms(other)
     }
 
     /// Returns the scheduled times from `start_ms` up to and including `end_ms`, in order.

@@ -181,3 +181,23 @@ fn times_match_the_shared_test_vectors() {
         assert_eq!(actual.as_deref().unwrap_or("invalid"), expected, "{line}");
     }
 }
+
+#[test]
+fn cron_tz_is_rejected_unless_it_gives_the_same_times() {
+    let accepts = |expression, zone, value| {
+        let schedule = Schedule::in_zone(expression, zone).unwrap();
+        schedule.check_cron_tz(value, ms("2027-01-01T00:00Z")).is_ok()
+    };
+    for value in ["", " ", "Etc/UTC", "utc", "GMT", "UTC0", "\"UTC\" ", ":UTC", "Local"] {
+        assert!(accepts("0 3 * * *", "UTC", value), "{value}");
+    }
+    for value in ["europe/paris", ":/usr/share/zoneinfo/Europe/Rome", "CET-1CEST,M3.5.0,M10.5.0/3"]
+    {
+        assert!(accepts("0 3 * * *", "Europe/Berlin", value), "{value}");
+    }
+    for value in ["Asia/Tokyo", "Europe/London", "UTC+2", "Berlin"] {
+        assert!(!accepts("0 3 * * *", "UTC", value), "{value}");
+    }
+    assert!(accepts("@hourly", "UTC", "Asia/Tokyo"));
+    assert!(!accepts("@hourly", "UTC", "Asia/Kolkata"));
+}

@@ -1,0 +1,44 @@
+//! Detects a `CRON_TZ` variable that contradicts the default zone of a schedule.
+//!
+//! cronie starts jobs in that zone, but Debian's cron only passes the variable on. Neither zone is
+//! therefore a safe default, and the wrong one skips runs or gives them the wrong date.
+
+use jiff::tz::TimeZone;
+
+use super::Schedule;
+use crate::error::Error;
+
+impl Schedule {
+    /// Fails unless the schedule has the same times from `now_ms` on in the zone `value`.
+    pub(super) fn check_cron_tz(&self, value: &str, now_ms: u64) -> Result<(), Error> {
+        let name = value.trim_matches(|c: char| c.is_whitespace() || matches!(c, '"' | '\''));
+        let name = name.strip_prefix(':').unwrap_or(name);
+        let name = name.rsplit_once("/zoneinfo/").map_or(name, |(_, name)| name);
+        if name.is_empty() || name.eq_ignore_ascii_case(&self.zone_name) {
+            return Ok(());
+        }
+        let problem = match self.cron_zone(name).map(|zone| Self { zone, ..self.clone() }) {
+            Some(other) if self.has_times_of(&other, now_ms) => return Ok(()),
+            Some(_) => "gives the schedule other times than",
+            None => "is not a known zone and may differ from",
+        };
+        Err(Error::Config(format!(
+            "CRON_TZ is {value:?}, which {problem} the system's zone {}. Only some schedulers \
+             obey CRON_TZ, so specify the zone that yours uses (--tz on the command line)",
+            self.zone_name.escape_debug()
+        )))
+    }
+
+    fn cron_zone(&self, name: &str) -> Option<TimeZone> {
+        match name.to_ascii_lowercase().trim_start_matches("etc/") {
+            // These names need no time zone database.
+            "utc" | "uct" | "gmt" | "z" | "zulu" | "universal" => Some(TimeZone::UTC),
+            "local" => Some(self.zone.clone()),
+            "/etc/localtime" => TimeZone::tzif(name, &std::fs::read(name).ok()?).ok(),
+            _ => {
+                let named = TimeZone::get(name).ok().filter(|zone| !zone.is_unknown());
+                named.or_else(|| TimeZone::posix(name).ok())
+            }
+        }
+    }
+}
