@@ -32,28 +32,51 @@ pub fn is_printable(c: char) -> bool {
     !c.is_control() && !is_bidi_control
 }
 
-/// Displays a string as a single quoted shell word, with control characters escaped.
+/// Displays a string as one word of a POSIX shell, using only printable characters.
+///
+/// `printf` produces the other characters from their bytes. `$'…'` is not an option, because dash
+/// does not support it, and its Unicode escapes depend on the locale in bash.
 #[derive(Debug)]
 pub struct ShellWord<'a>(pub &'a str);
 
 impl fmt::Display for ShellWord<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let is_plain = |c: char| c.is_alphanumeric() || "_@%+=:,./-".contains(c);
-        if !self.0.is_empty() && self.0.chars().all(is_plain) {
-            return f.write_str(self.0);
+        if self.0.chars().all(is_plain) {
+            return f.write_str(if self.0.is_empty() { "''" } else { self.0 });
         }
-        if self.0.chars().all(is_printable) {
-            return write!(f, "'{}'", self.0.replace('\'', r"'\''"));
-        }
-        f.write_str("$'")?;
-        for c in self.0.chars() {
-            match c {
-                '\'' | '\\' => write!(f, "\\{c}")?,
-                c if is_printable(c) => f.write_char(c)?,
-                c => write!(f, "\\U{:08x}", u32::from(c))?,
+        // No argument can contain NUL. A shell would drop it, which could select another name.
+        let word = self.0.replace('\0', "\u{fffd}");
+        let mut rest = word.trim_end_matches('\n');
+        let final_newlines = word.len() - rest.len();
+        // Copying text from a browser can turn other white space into ordinary spaces.
+        let is_literal = |c: char| c == ' ' || is_printable(c) && !c.is_whitespace();
+        while !rest.is_empty() {
+            let (literal, tail) =
+                rest.split_at(rest.find(|c| !is_literal(c)).unwrap_or(rest.len()));
+            if !literal.is_empty() {
+                write!(f, "'{}'", literal.replace('\'', r"'\''"))?;
+            }
+            // A command substitution drops its final newlines, so it must not end with one.
+            let end = tail.match_indices(is_literal).find(|(at, _)| !tail[..*at].ends_with('\n'));
+            let escaped;
+            (escaped, rest) = tail.split_at(end.map_or(tail.len(), |(at, _)| at));
+            if !escaped.is_empty() {
+                f.write_str("\"$(printf '")?;
+                escaped.bytes().try_for_each(|byte| write!(f, "\\{byte:03o}"))?;
+                f.write_str("')\"")?;
             }
         }
-        f.write_char('\'')
+        // The default IFS consists of a space, a tab and a newline.
+        f.write_str(&"\"${IFS#??}\"".repeat(final_newlines))
+    }
+}
+
+/// Orders the arguments of a subcommand so that a name with a leading hyphen is not an option.
+pub fn with_name<'a>(subcommand: &[&'a str], name: &'a str, options: &[&'a str]) -> Vec<&'a str> {
+    match name.starts_with('-') {
+        true => [subcommand, options, &["--", name]].concat(),
+        false => [subcommand, &[name], options].concat(),
     }
 }
 
@@ -192,19 +215,32 @@ mod tests {
     }
 
     #[test]
-    fn quoted_words_round_trip_through_bash() {
+    fn words_are_quoted_only_where_necessary() {
         for (word, shown) in [
             ("deploy/prod", "deploy/prod"),
             ("", "''"),
             ("a b;c", "'a b;c'"),
             ("it's", r"'it'\''s'"),
-            ("a\u{1b}'", r"$'a\U0000001b\''"),
+            ("a\u{1b}b", r#"'a'"$(printf '\033')"'b'"#),
+            ("a\0b", "'a\u{fffd}b'"),
         ] {
             assert_eq!(ShellWord(word).to_string(), shown);
-            let echo = std::process::Command::new("bash")
-                .args(["-c", &format!("printf %s {shown}")])
-                .output();
-            assert_eq!(echo.expect("bash").stdout, word.as_bytes());
+        }
+    }
+
+    #[test]
+    fn quoted_words_round_trip_through_dash_and_bash() {
+        let letters = "'\"\\$`%-~*#! 7ä\n\t\u{1}\u{7f}\u{81}\u{a0}\u{200e}";
+        let pairs = letters.chars().flat_map(|a| letters.chars().map(move |b| format!("{a}{b}")));
+        let longer = ["", "a\n\nb c\n", "\u{200e}';echo injected;#"].map(str::to_owned);
+        let words: Vec<_> = pairs.chain(longer).collect();
+        let script = format!(r#"lockkeeper() {{ printf '%s\0' "$@"; }}; {}"#, command(&words));
+        assert!(script.chars().all(is_printable));
+        for (shell, locale) in [("dash", "C"), ("bash", "C"), ("bash", "C.UTF-8")] {
+            let mut command = std::process::Command::new(shell);
+            let output = command.args(["-c", &script]).env("LC_ALL", locale).output().expect(shell);
+            let printed = String::from_utf8_lossy(&output.stdout);
+            assert_eq!(Vec::from_iter(printed.split_terminator('\0')), words, "{shell} {locale}");
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::commands::inspect::who;
 use crate::connect::target::Target;
 use crate::output;
 use crate::output::exit::{Failure, Reason};
-use crate::output::hints::line;
+use crate::output::hints::{line, with_name};
 use crate::output::prompt::confirm;
 use crate::output::text::{Printable, clock, describe_holder, describe_waiter, seconds, session};
 
@@ -85,9 +85,9 @@ fn line_with_token(flags: &Unlock, token: u64) -> String {
     let Confirmation { yes, dry_run, now } = flags.consent;
     let has_reason = !flags.reason.is_empty();
     let options = [(yes, "--yes"), (dry_run, "--dry-run"), (now, "--now"), (has_reason, &reason)];
-    let mut words = vec!["unlock", &flags.name, "--if-token", &token];
+    let mut words = vec!["--if-token", &token];
     words.extend(options.into_iter().filter_map(|(is_set, option)| is_set.then_some(option)));
-    line(&words)
+    line(&with_name(&["unlock"], &flags.name, &words))
 }
 
 fn preview(lock: Option<&LockInfo>, hold: &Hold, consent: Confirmation) -> Result<(), Failure> {
@@ -145,7 +145,7 @@ async fn revoke(client: &Client, hold: &Hold, flags: &Unlock) -> Result<(), Fail
         Ok(Ok(event)) => output::line(format!("{name}: revoked ({})", event.reason)),
         Ok(Err(_)) | Err(_) => output::line(format!(
             "{name}: revocation requested, but the lock has not been released yet (see `{}`)",
-            line(&["who", &hold.lock])
+            line(&with_name(&["who"], &hold.lock, &[]))
         )),
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use lockkeeper::printable_url;
-pub(crate) use lockkeeper_api::text::ShellWord;
+pub(crate) use lockkeeper_api::text::{ShellWord, with_name};
 
 use crate::args::Global;
 
@@ -46,6 +46,14 @@ pub(crate) fn line(words: &[&str]) -> String {
         line.push_str(&format!(" {}", ShellWord(word)));
     }
     line
+}
+
+/// Returns the arguments for an option. A value with a leading hyphen must be attached to it.
+pub(crate) fn option(name: &str, value: &str) -> Vec<String> {
+    match value.starts_with('-') {
+        true => vec![format!("{name}={value}")],
+        false => vec![name.to_owned(), value.to_owned()],
+    }
 }
 
 /// Returns a hint that suggests running `lockkeeper` itself under `sudo`. It is shown if the

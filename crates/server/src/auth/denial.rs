@@ -2,9 +2,9 @@
 //! would allow it. Names come from clients, so they are escaped and shortened.
 
 use std::borrow::Cow;
-use std::fmt::Write as _;
 
-use lockkeeper_core::{LOCK_NAME_BYTES_MAX, Right};
+use lockkeeper_api::text::command;
+use lockkeeper_core::{EVERY_NAME, LOCK_NAME_BYTES_MAX, Right};
 
 use super::Need;
 
@@ -14,34 +14,36 @@ pub(crate) const INVALID_TOKEN: &str = "the client's access token is not valid a
 /// Formats the error for a client that lacks a required permission. `who` is `None` if the client
 /// presented neither an access token nor a certificate.
 pub(crate) fn denial_message(who: Option<&str>, need: Need<'_>) -> String {
-    let (may_not, rule) = match need {
+    match need {
         Need::Nothing | Need::AnyRight | Need::Identity => {
-            ("access this cluster".to_owned(), "write LOCK".to_owned())
+            compose(who, "access this cluster", Right::Write, "LOCK")
         }
         Need::On(right, name) => {
             let name = &*shorten(name);
-            (action_on_name(right, name), format!("{} {}", right_name(right), shell_quote(name)))
+            compose(who, &action_on_name(right, name), right, name)
         }
-        Need::Everywhere(right) => {
-            (action_on_all_names(right).to_owned(), format!("{} '*'", right_name(right)))
-        }
-    };
-    compose(who, &may_not, &rule)
+        Need::Everywhere(right) => compose(who, action_on_all_names(right), right, EVERY_NAME),
+    }
 }
 
-/// Formats the error for a client that may not perform the action `may_not`. `rule` contains the
-/// permission and the name of a rule that would allow the action.
-pub(crate) fn compose(who: Option<&str>, may_not: &str, rule: &str) -> String {
+/// Formats the error for a client that may not perform the action `may_not`. A rule with the
+/// permission `right` on `name` would allow the action.
+pub(crate) fn compose(who: Option<&str>, may_not: &str, right: Right, name: &str) -> String {
+    let grant = |subcommand: &str, id: &str| {
+        let dashes = (id.starts_with('-') || name.starts_with('-')).then_some("--");
+        let words = ["access", subcommand].into_iter().chain(dashes);
+        command(&Vec::from_iter(words.chain([id, right_name(right), name]).map(str::to_owned)))
+    };
     match who {
         Some(who) => format!(
-            "{} may not {may_not}: no rule allows it; an administrator can grant access with: \
-             lockkeeper access allow {} {rule}",
+            "{} may not {may_not}: no rule allows it; an administrator can grant access with: {}",
             escape(who),
-            shell_quote(who)
+            grant("allow", who)
         ),
         None => format!(
-            "anonymous clients may not {may_not}; ask an administrator for a URL with \
-                         an access token: lockkeeper access token NAME {rule}"
+            "anonymous clients may not {may_not}; ask an administrator for a URL with an access \
+             token: {}",
+            grant("token", "NAME")
         ),
     }
 }
@@ -106,26 +108,6 @@ pub(crate) fn escape(text: &str) -> String {
     escaped
 }
 
-/// Quotes `text` as a single shell word that contains only printable characters.
-pub(crate) fn shell_quote(text: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:=,@%+".contains(&byte);
-    if !text.is_empty() && text.bytes().all(is_plain) {
-        return text.to_owned();
-    }
-    if text.chars().all(is_printable) {
-        return format!("'{}'", text.replace('\'', r"'\''"));
-    }
-    let mut word = "$'".to_owned();
-    for letter in text.chars() {
-        match letter {
-            '\'' | '\\' => word.extend(['\\', letter]),
-            _ if is_printable(letter) => word.push(letter),
-            _ => _ = write!(word, "\\U{:08x}", u32::from(letter)),
-        }
-    }
-    word + "'"
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -135,10 +117,9 @@ mod tests {
         let hostile = "x\n INFO forged\u{1b}[2J\u{9b}\u{202e}'";
         let message = denial_message(Some(hostile), Need::On(Right::Read, hostile));
         assert!(message.chars().all(is_printable), "{message:?}");
-        assert!(
-            message
-                .ends_with(r"read $'x\U0000000a INFO forged\U0000001b[2J\U0000009b\U0000202e\''")
-        );
+        assert!(message.ends_with(&format!("read {}", lockkeeper_api::text::ShellWord(hostile))));
+        let hyphen = denial_message(Some("ci"), Need::On(Right::Read, "-x"));
+        assert!(hyphen.ends_with("access allow -- ci read -x"), "{hyphen}");
         let long = denial_message(None, Need::On(Right::Read, &"€".repeat(100_000)));
         assert!(long.len() < 3 * LOCK_NAME_BYTES_MAX, "{} bytes", long.len());
     }

@@ -118,6 +118,10 @@ fn words(line: &str) -> Option<Vec<String>> {
                 }
             }
             '"' => {
+                if let Some((text, rest)) = printf_escape(letters.as_str()) {
+                    word.get_or_insert_default().push_str(&text);
+                    letters = rest.chars();
+                }
                 let word = word.get_or_insert_default();
                 loop {
                     match letters.next()? {
@@ -133,6 +137,14 @@ fn words(line: &str) -> Option<Vec<String>> {
     }
     words.extend(word);
     Some(words)
+}
+
+/// Decodes a leading `$(printf '\ooo…')`, which `access ls` prints for invisible characters. Also
+/// returns the remaining text.
+fn printf_escape(text: &str) -> Option<(String, &str)> {
+    let (octal, rest) = text.strip_prefix(r"$(printf '\")?.split_once("')")?;
+    let bytes = octal.split('\\').map(|byte| u8::from_str_radix(byte, 8).ok());
+    Some((String::from_utf8(bytes.collect::<Option<_>>()?).ok()?, rest))
 }
 
 /// Returns whether a comment can follow these words. Until then, `#` can start a name.
@@ -159,6 +171,13 @@ mod tests {
 
     fn rule(id: &str, right: lockkeeper::Right, name: &str) -> Rule {
         Rule { id: id.to_owned(), right, name: name.to_owned() }
+    }
+
+    #[test]
+    fn listed_name_with_invisible_characters_round_trips() {
+        let name = "a\u{a0}\u{200e}'b\u{3000}";
+        let line = format!("ci write {}", crate::output::hints::ShellWord(name));
+        assert_eq!(parse(&line).unwrap()[0].name, name);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use self::rules::{EVERY_NAME, check_name, command_of, describe_rule, name_or_def
 use crate::args::{AccessCommand, Global, Output, Permission, Quota, Quotas, Right, Token};
 use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
-use crate::output::hints::{ShellWord, line};
+use crate::output::hints::{ShellWord, line, option};
 use crate::output::text::{Printable, clock, count, local_time};
 use crate::output::{self, Rows};
 
@@ -238,7 +238,8 @@ async fn withdraw(
 }
 
 fn end_all_command(id: &str) -> String {
-    line(&["session", "end", "--identity", id])
+    let identity = option("--identity", id);
+    line(&Vec::from_iter(["session", "end"].into_iter().chain(identity.iter().map(String::as_str))))
 }
 
 /// Ends the sessions in `held`, and repeats until the identity holds no lock under `scope`. One

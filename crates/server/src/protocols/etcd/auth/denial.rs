@@ -5,7 +5,7 @@ use lockkeeper_core::{
     StateMachine,
 };
 
-use crate::auth::denial::{compose, right_name, shell_quote, shorten};
+use crate::auth::denial::{compose, right_name, shorten};
 use crate::auth::{Need, Principal, denial_message};
 
 /// Returns the denial if the client lacks `right` on `range`.
@@ -28,8 +28,7 @@ pub(super) fn of_range(
             (format!("keys {start:?} to {:?}", text(range.end)), name.unwrap_or(EVERY_NAME))
         }
     };
-    let rule = format!("{verb} {}", shell_quote(name));
-    Some(compose(client.name().as_deref(), &format!("{verb} etcd {keys}"), &rule))
+    Some(compose(client.name().as_deref(), &format!("{verb} etcd {keys}"), right, name))
 }
 
 /// Returns the denial for the first part of a transaction that the access rules do not allow.
