@@ -24,8 +24,8 @@ pub struct Explanation {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Problem {
-    /// One of `no_quorum`, `restore_grace`, `disk_full`, `deadlock`, `long_hold`, `blocked`,
-    /// `name_collision`, `interrupted`, `overdue`, `unresponsive` and `revoked`.
+    /// One of `no_quorum`, `restore_grace`, `disk_full`, `restore_gap`, `deadlock`, `long_hold`,
+    /// `blocked`, `name_collision`, `interrupted`, `overdue`, `unresponsive` and `revoked`.
     pub cause: String,
     /// False if the problem will end by itself.
     pub needs_action: bool,

@@ -62,6 +62,22 @@ pub struct History {
     pub next: Option<String>,
 }
 
+impl History {
+    /// Returns whether holds of any duration may be missing.
+    #[must_use]
+    pub fn is_incomplete(&self) -> bool {
+        self.gaps.iter().any(|gap| !gap.is_short_only)
+    }
+
+    /// Adds the gap that ends with a restore, in place of the gaps within it. A backup contains no
+    /// history, so the gap has no start.
+    pub fn add_restore_gap(&mut self, to: Time) {
+        self.gaps.retain(|gap| gap.to > to);
+        let cause = "restore".to_owned();
+        self.gaps.insert(0, Gap { from: None, to, cause, is_short_only: false });
+    }
+}
+
 /// A hold, or a wait that ended without a grant.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -138,7 +154,8 @@ pub struct Gap {
     pub from: Option<Time>,
     /// The end.
     pub to: Time,
-    /// One of `retention`, `not_recorded`, `rate_limit`, `overflow`, `write_error` and `corrupted`.
+    /// One of `retention`, `not_recorded`, `restore`, `rate_limit`, `overflow`, `write_error` and
+    /// `corrupted`.
     pub cause: String,
     /// Whether only holds and waits of less than 1 s that ended normally are affected.
     pub is_short_only: bool,
@@ -154,7 +171,8 @@ impl Gap {
         };
         let why = match &*self.cause {
             "retention" => "they were deleted to stay within history_bytes_max",
-            "not_recorded" => "the server was not recording, or caught up from a snapshot",
+            "not_recorded" => "the server was not recording, or started from a snapshot or backup",
+            "restore" => "the cluster was restored from a backup, so they are unknown",
             "rate_limit" => "there were more than 1,000 per second",
             "overflow" => "they ended faster than the server could write them",
             "write_error" => "the server could not write them",

@@ -11,12 +11,14 @@ mod explain;
 mod history;
 #[cfg(test)]
 mod openapi;
+mod restore;
 mod state;
 pub mod text;
 
 pub use action::{EndSession, Error, ErrorDetails, Preview, Unlock};
 pub use explain::{Explanation, Link, Problem};
 pub use history::{Gap, History, HistoryEntry, Time};
+pub use restore::RestorePeriod;
 pub use state::*;
 
 /// The OpenAPI description of `/api/v1`. A test generates it from the types in this crate.

@@ -245,6 +245,8 @@ pub struct Once {
     pub schedule: Option<Schedule>,
     /// The last 20 runs, oldest first. Empty in `once ls`.
     pub runs: Vec<PastRun>,
+    /// Set if the state comes from a backup and the job may have run again before the restore.
+    pub doubt: Option<RestoreGap>,
 }
 
 /// The schedule of a run-once key.
@@ -347,6 +349,7 @@ impl From<&views::Once> for Once {
                 next: rfc3339(schedule.next_stamp_ms),
             }),
             runs: once.history.iter().map(Into::into).collect(),
+            doubt: None,
         }
     }
 }

@@ -52,10 +52,12 @@ impl Recorder {
     /// Continues from the state after log entry `index`.
     pub(crate) fn reset(&mut self, index: u64, state: &StateMachine) {
         let at = state.stamp().0;
+        // A restored state has the backup's time, but the old cluster ran until the restore.
+        let to = state.once_doubt().map_or(at, |(_, restored)| at.max(restored.0));
         if self.stored.is_none() {
-            self.stored = Some(self.history.open(index, at));
+            self.stored = Some(self.history.open(index, to));
         } else {
-            let gap = Gap { from: self.next.at, to: at, cause: GapCause::NotRecorded };
+            let gap = Gap { from: self.next.at, to, cause: GapCause::NotRecorded };
             self.history.push(Series::Long, Line::Gap(gap));
         }
         (self.next, self.reset_at) = (Position { at, index, number: 0 }, at);

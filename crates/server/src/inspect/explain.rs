@@ -44,12 +44,12 @@ impl Found<'_> {
         (!matches!(self, Self::Cluster(..)), ends, Reverse(blocked), cause)
     }
 
-    fn describe(self) -> Problem {
+    fn describe(self, facts: &Facts) -> Problem {
         match self {
             Self::Cluster(_, problem) => *problem,
             Self::Chain(finding) => problems::of_finding(&finding),
             Self::Collision(locks) => problems::of_collision(&locks),
-            Self::Job(job) => problems::of_job(job),
+            Self::Job(job) => problems::of_job(job, facts.restore),
         }
     }
 }
@@ -83,16 +83,15 @@ impl Scope {
     ) -> Vec<Found<'a>> {
         let is_shown = |name: &str| is_wanted(name) && self.may_see(name);
         let cluster = problems::of_cluster(&self.inspector.node, self.is_current);
+        // A key without a record may also have run, so a restore concerns every name.
+        let restore = facts.restore.map(|it| (Cause::RestoreGap, problems::of_restore(it)));
+        let cluster = cluster.into_iter().chain(restore);
         let cluster = cluster.map(|(cause, problem)| Found::Cluster(cause, Box::new(problem)));
         let groups = facts.collisions.iter();
         let groups = groups.map(|group| group.iter().filter(|it| is_shown(&it.name)).collect());
         let collides = |group: &Vec<&wire::Lock>| group.iter().any(|it| it.kind != group[0].kind);
         let jobs = facts.jobs.iter().filter(|job| is_shown(&job.name)).map(Found::Job);
-        cluster
-            .into_iter()
-            .chain(groups.filter(collides).map(Found::Collision))
-            .chain(jobs)
-            .collect()
+        cluster.chain(groups.filter(collides).map(Found::Collision)).chain(jobs).collect()
     }
 
     fn all_problems<'a>(&'a self, facts: &'a Facts) -> Vec<Found<'a>> {
@@ -110,7 +109,7 @@ impl Scope {
             many => format!("{many} problems need attention"),
         };
         let (problem_count, mut bytes) = (found.len(), 0);
-        let mut all = found.into_iter().take(PROBLEMS_MAX).map(Found::describe);
+        let mut all = found.into_iter().take(PROBLEMS_MAX).map(|it| it.describe(facts));
         let fits = |problem: &Problem| {
             bytes += serde_json::to_vec(problem).map_or(0, |json| json.len());
             bytes <= PROBLEMS_BYTES_MAX

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use lockkeeper_core::{OnceStatus, SessionId, Stamp, StateMachine};
-use lockkeeper_wire::native::{self as wire, lock::Kind};
+use lockkeeper_api::RestorePeriod;
+use lockkeeper_core::{SessionId, Stamp, StateMachine};
+use lockkeeper_wire::native::{self as wire, lock::Kind, once::State};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -40,8 +41,9 @@ pub(super) struct Facts {
     pub(super) index: HashMap<(Kind, String), usize>,
     /// What each session waits for, itself or through a nested command.
     pub(super) waits: HashMap<SessionId, Vec<Wait>>,
-    /// The run-once keys that are interrupted or overdue.
+    /// The run-once keys that are interrupted or overdue, or whose runs `restore` may hide.
     pub(super) jobs: Vec<wire::Once>,
+    pub(super) restore: Option<RestorePeriod>,
     /// The groups of held locks that have one name in different protocols.
     pub(super) collisions: Vec<Vec<wire::Lock>>,
     pub(super) is_truncated: bool,
@@ -126,9 +128,13 @@ impl Facts {
             facts.locks.push(Examined { lock, usual_ms: None });
         }
         let jobs = state.onces("", None, true, 10 * ITEMS_MAX).into_iter();
-        let jobs =
-            jobs.filter(|it| it.status == OnceStatus::Interrupted || it.is_overdue(locks.now));
-        facts.jobs = jobs.take(ITEMS_MAX).map(|job| once::once(job, locks.now)).collect();
+        facts.restore = restore_period(state);
+        let jobs = jobs.map(|job| once::once(job, locks.now)).filter(|job| {
+            job.state() == State::Interrupted
+                || job.is_overdue
+                || facts.restore.is_some_and(|it| it.may_hide_run_of(&job.clone().into()))
+        });
+        facts.jobs = jobs.take(ITEMS_MAX).collect();
         facts.collisions = collisions(locks);
         for lock in facts.collisions.iter_mut().flatten() {
             queues.lock().add_times(lock, locks.now);
@@ -155,6 +161,11 @@ impl Facts {
             }
         }
     }
+}
+
+/// Returns the period that a restore has lost, until an operator runs `once trust`.
+pub(super) fn restore_period(state: &StateMachine) -> Option<RestorePeriod> {
+    state.once_doubt().map(|(since, until)| (since.0, until.0).into())
 }
 
 /// Returns the session of the enclosing command. A client cannot claim another identity's session.

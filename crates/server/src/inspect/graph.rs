@@ -27,6 +27,7 @@ pub(super) enum Cause {
     NoQuorum,
     RestoreGrace,
     DiskFull,
+    RestoreGap,
     Deadlock,
     LongHold,
     Blocked,
@@ -38,10 +39,11 @@ pub(super) enum Cause {
 }
 
 impl Cause {
-    pub(super) const ALL: [(Self, &str); 11] = [
+    pub(super) const ALL: [(Self, &str); 12] = [
         (Self::NoQuorum, "no_quorum"),
         (Self::RestoreGrace, "restore_grace"),
         (Self::DiskFull, "disk_full"),
+        (Self::RestoreGap, "restore_gap"),
         (Self::Deadlock, "deadlock"),
         (Self::LongHold, "long_hold"),
         (Self::Blocked, "blocked"),

@@ -7,6 +7,7 @@ use lockkeeper_api as api;
 use lockkeeper_core::{Right, SessionId, StateMachine};
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 
+use super::facts::restore_period;
 use super::{Error, Result, Scope};
 use crate::auth::Need;
 use crate::lock_view::{KINDS, Locks};
@@ -81,7 +82,7 @@ impl Scope {
         let page =
             move |Locks { state, now }: Locks<'_>| once::page(state, &list, now, &this.caller);
         let views::Onces { items, more, doubt, .. } = self.inspector.scan(page).await?.into();
-        let onces = items.iter().map(Into::into).collect();
+        let onces = items.iter().map(|it| api::Once::new(it, doubt.map(Into::into))).collect();
         Ok(api::Onces { onces, more, doubt: doubt.map(Into::into) })
     }
 
@@ -90,7 +91,8 @@ impl Scope {
         let now = self.inspector.now();
         let job = self.inspector.node.query(|state, _| once::one(state, name, now));
         let job = wire::Once { output: None, ..job.filter(|_| self.may_see(name))? };
-        Some((&views::Once::from(job)).into())
+        let restore = self.inspector.node.query(|state, _| restore_period(state));
+        Some(api::Once::new(&job.into(), restore))
     }
 
     /// Lists sessions in ID order.

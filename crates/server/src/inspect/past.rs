@@ -12,7 +12,7 @@ use lockkeeper_core::{RunOutcome, StateMachine};
 use lockkeeper_wire::native as wire;
 use tokio::time::timeout;
 
-use super::facts::Examined;
+use super::facts::{Examined, restore_period};
 use super::history_queues::Searcher;
 use super::{Error, Inspector, Result, Scope};
 use crate::history::{self, Query, Record};
@@ -120,6 +120,8 @@ impl Scope {
             query.names.sort();
             query.names.dedup();
         }
+        let restore = self.inspector.node.query(|state, _| restore_period(state));
+        let restore = restore.filter(|restore| restore.until_ms >= query.since);
         let found = self.search(query).await?;
         let next =
             found.records.last().filter(|_| found.has_more).map(|it| it.position.to_string());
@@ -127,7 +129,11 @@ impl Scope {
         let ended: HashSet<_> = found.records.iter().map(|it| (it.kind, it.token)).collect();
         entries.retain(|entry| !ended.contains(&(entry.kind, entry.token)));
         entries.extend(found.records.into_iter().map(Into::into));
-        Ok(History { entries, gaps: found.gaps, next })
+        let mut history = History { entries, gaps: found.gaps, next };
+        if let Some(restore) = restore {
+            history.add_restore_gap(Time(restore.until_ms));
+        }
+        Ok(history)
     }
 
     /// Returns the latest holds that were lost or revoked in the last 24 hours.

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use lockkeeper::views::{HolderInfo, LockInfo, WaiterInfo};
-use lockkeeper_api::text::{Printable, clock_ms, count, rfc3339, seconds};
-use lockkeeper_api::{Holder, Kind, Link, Problem};
+use lockkeeper_api::text::{Printable, clock_ms, count, rfc3339, seconds, with_name};
+use lockkeeper_api::{Holder, Kind, Link, Problem, RestorePeriod};
 use lockkeeper_node::{NodeHandle, Unavailable};
 use lockkeeper_wire::native::{self as wire, once::State};
 
@@ -27,11 +27,7 @@ fn problem(cause: Cause, title: impl Into<String>) -> Problem {
 
 /// Builds a command whose last argument is a name, which may start with a hyphen.
 fn command(words: &[&str], name: &str, options: &[&str]) -> Vec<String> {
-    let all = match name.starts_with('-') {
-        true => [words, options, &["--", name]].concat(),
-        false => [words, &[name], options].concat(),
-    };
-    all.into_iter().map(str::to_owned).collect()
+    with_name(words, name, options).into_iter().map(str::to_owned).collect()
 }
 
 fn duration(ms: impl Into<u64>) -> String {
@@ -228,20 +224,59 @@ pub(super) fn of_collision(locks: &[&wire::Lock]) -> Problem {
     }
 }
 
+/// A completed job that is not overdue is a problem only after a restore, when calls treat its next
+/// run as interrupted.
 pub(super) fn cause_of_job(job: &wire::Once) -> Cause {
-    if job.state() == State::Interrupted { Cause::Interrupted } else { Cause::Overdue }
+    let is_late = job.is_overdue && job.state() != State::Interrupted;
+    if is_late { Cause::Overdue } else { Cause::Interrupted }
 }
 
-/// Describes a run-once key that is interrupted or overdue.
-pub(super) fn of_job(job: &wire::Once) -> Problem {
-    let time = |ms: u64| rfc3339(ms - ms % 1_000);
+fn time(ms: u64) -> String {
+    rfc3339(ms - ms % 1_000)
+}
+
+/// Describes a restore that no operator has confirmed with `once trust`.
+pub(super) fn of_restore(restore: RestorePeriod) -> Problem {
+    let advice = "Check the jobs' own logs or effects, and record each run from that period. Then \
+                  run `lockkeeper once trust`.";
+    Problem {
+        why: vec![restore.describe(time)],
+        advice: advice.to_owned(),
+        command: ["once", "ls"].map(str::to_owned).into(),
+        ..problem(Cause::RestoreGap, "Runs between the backup and the restore are unknown")
+    }
+}
+
+/// Describes a run-once key that is interrupted or overdue, or whose runs a restore may have lost.
+pub(super) fn of_job(job: &wire::Once, restore: Option<RestorePeriod>) -> Problem {
     let host = if job.host.is_empty() { "an unknown host" } else { &job.host };
     let started =
         format!("The last run started on {} at {}", Printable(host), time(job.begun_stamp_ms));
     let due = job.schedule.as_ref().map(|schedule| schedule.next_stamp_ms);
     let due = time(due.unwrap_or_else(|| job.asked_stamp_ms.saturating_add(job.every_ms)));
-    let retry = "Find out whether the run took effect. To repeat it, run the job with --again.";
+    let retry = match job.every_ms {
+        0 => "Find out whether the run took effect. To repeat it, run the job with --again.",
+        _ => {
+            "Find out whether the run took effect. To repeat it, run the job with --again, and \
+             without --schedule or --every, which could start the next run instead."
+        }
+    };
+    let is_unknown = restore.is_some_and(|it| it.may_hide_run_of(&job.clone().into()));
     let (title, why, advice) = match (job.state(), job.failed) {
+        (state, _) if is_unknown => (
+            "the job's state is unknown after a restore",
+            format!(
+                "The last run in the backup started on {} at {}. It is unknown whether {} before \
+                 the restore. No regular run is recorded since the restore.",
+                Printable(host),
+                time(job.begun_stamp_ms),
+                match state {
+                    State::Done => format!("the run that was due at {due} took place"),
+                    _ => "that run or a later one was completed".to_owned(),
+                }
+            ),
+            "Check the job's own logs or effects before you repeat it or use `once trust`.",
+        ),
         (State::Interrupted, Some(..0)) => (
             "the job was stopped",
             format!("{started}, and was stopped before it finished."),
@@ -260,7 +295,7 @@ pub(super) fn of_job(job: &wire::Once) -> Problem {
         ),
         _ => (
             "the job is overdue",
-            format!("{started}. No host has started the run that was due at {due}."),
+            format!("{started}. No start is recorded for the run that was due at {due}."),
             "Check the scheduler on the job's hosts. If the job is retired, use `once forget`.",
         ),
     };

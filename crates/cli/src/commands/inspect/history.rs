@@ -75,6 +75,9 @@ fn merge(history: &mut History, other: History, count_max: usize) {
         |it: &HistoryEntry| ended.iter().any(|end| (end.kind, end.token) == (it.kind, it.token));
     history.entries = current.into_iter().filter(|entry| !has_ended(entry)).collect();
     history.entries.extend(ended);
+    // A restore affects every server, but those of earlier releases do not report it.
+    let restores = history.gaps.iter().chain(&other.gaps).filter(|gap| gap.cause == "restore");
+    let restored = restores.map(|gap| gap.to).max();
     let overlap = |own: &Gap, other: &Gap| {
         let (from, to) = (own.from.max(other.from), own.to.min(other.to));
         let is_short_only = own.is_short_only || other.is_short_only;
@@ -92,6 +95,9 @@ fn merge(history: &mut History, other: History, count_max: usize) {
         }
     }
     history.gaps.sort_by_key(|gap| gap.to);
+    if let Some(restored) = restored {
+        history.add_restore_gap(restored);
+    }
 }
 
 fn print(history: &History, flags: &Flags) -> Result<(), Failure> {
@@ -125,7 +131,11 @@ fn print(history: &History, flags: &Flags) -> Result<(), Failure> {
         let at = flags.at.map(|(from, _)| format!(" at {}", local_time(from)));
         let period = at.or_else(|| flags.since.map(|_| " in that period".to_owned()));
         let (name, period) = (name.unwrap_or_default(), period.unwrap_or_default());
-        output::line(format!("no hold{name} is recorded{period}"))?;
+        let caveat = match history.is_incomplete() {
+            true => ", but the history has a gap, so it is unknown whether there was one",
+            false => "",
+        };
+        output::line(format!("no hold{name} is recorded{period}{caveat}"))?;
     } else {
         rows.print("")?;
     }
@@ -156,5 +166,9 @@ mod tests {
         assert_eq!(history.gaps, [gap(0, 5, false), gap(25, 30, true), gap(40, 42, true)]);
         merge(&mut history, with(&[]), 10);
         assert_eq!(history.gaps, []);
+        history.add_restore_gap(Time(9));
+        let restored = history.gaps.clone();
+        merge(&mut history, with(&[gap(0, 5, false)]), 10);
+        assert_eq!(history.gaps, restored);
     }
 }

@@ -10,8 +10,8 @@ use crate::args::{Confirmation, Global, OnceCommand, Output};
 use crate::commands::once::run::STOPPED;
 use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
-use crate::output::hints::line;
-use crate::output::json;
+use crate::output::hints::{line, with_name};
+use crate::output::json::{self, RestorePeriod};
 use crate::output::prompt::confirm;
 use crate::output::text::{Printable, duration, local_time, rounded};
 use crate::output::{self, Rows};
@@ -42,17 +42,18 @@ async fn ls(global: &Global, prefix: &str, all: bool, max: usize) -> Result<(), 
     }
     more |= keys.len() > max;
     keys.truncate(max);
+    let restore = doubt.map(RestorePeriod::from);
     if global.output == Output::Json {
-        let onces = keys.iter().map(Into::into).collect();
+        let onces = keys.iter().map(|key| json::Once::new(key, restore)).collect();
         return output::document(&json::Onces { onces, more, doubt: doubt.map(Into::into) });
     }
-    if let Some((since, until)) = doubt
+    if let Some(restore) = restore
         && !global.quiet
     {
         output::line(format!(
-            "{}. Jobs that may have run between the backup and the restore are treated as \
-             interrupted. If no job ran, use `{}`.",
-            describe_restore(since, until),
+            "{} Jobs that may have run are treated as interrupted. If their own logs show that \
+             none ran, use `{}`.",
+            restore.describe(local_time),
             line(&["once", "trust"])
         ))?;
     }
@@ -71,7 +72,7 @@ async fn ls(global: &Global, prefix: &str, all: bool, max: usize) -> Result<(), 
         let every = key.every.map_or_else(String::new, duration);
         rows.add(vec![
             Printable(&key.name).to_string(),
-            state(key),
+            state(key, restore),
             local_time(key.begun_stamp_ms),
             Printable(&key.host).to_string(),
             every,
@@ -86,18 +87,12 @@ async fn ls(global: &Global, prefix: &str, all: bool, max: usize) -> Result<(), 
     }
 }
 
-/// Describes the period between a backup and its restore, for which run records may be missing.
-fn describe_restore(since: u64, until: u64) -> String {
-    format!(
-        "The cluster was restored at {} from a backup whose last change was at {}",
-        local_time(until),
-        local_time(since)
-    )
-}
-
 /// Formats a key's state for a table cell.
-fn state(key: &Once) -> String {
+fn state(key: &Once, restore: Option<RestorePeriod>) -> String {
     let state = run_state(key.state, key.failed);
+    if restore.is_some_and(|restore| restore.may_hide_run_of(key)) {
+        return format!("UNKNOWN, {state} in the backup");
+    }
     if key.is_overdue { format!("{state}, OVERDUE") } else { state }
 }
 
@@ -144,14 +139,19 @@ fn unknown(name: &str) -> Failure {
 
 async fn show(global: &Global, name: &str) -> Result<(), Failure> {
     let client = Target::of(global)?.connect_for_query(global).await?;
-    let key = client.admin().get_once(name).await?.ok_or_else(|| unknown(name))?;
+    let key = client.admin().get_once(name).await?;
+    let restore = restore_period(global, &client, name).await?;
+    let key = key.ok_or_else(|| match restore {
+        Some(restore) => unknown(name).advise(restore.describe(local_time)),
+        None => unknown(name),
+    })?;
     if global.output == Output::Json {
-        return output::document(&json::Once::from(&key));
+        return output::document(&json::Once::new(&key, restore));
     }
     let mut rows = Rows::new(&[]);
     let mut row = |what: &str, value: String| rows.add(vec![what.to_owned(), value]);
     row("key", Printable(&key.name).to_string());
-    row("state", state(&key));
+    row("state", state(&key, restore));
     match &key.schedule {
         Some(times) => {
             row("schedule", schedule(times));
@@ -175,6 +175,9 @@ async fn show(global: &Global, name: &str) -> Result<(), Failure> {
         row("kept for", duration(rounded(kept)));
     }
     rows.print("")?;
+    if let Some(restore) = restore {
+        output::line(restore.describe(local_time))?;
+    }
     if key.history.len() > 1 {
         print_history(&key.history)?;
     }
@@ -186,6 +189,7 @@ async fn show(global: &Global, name: &str) -> Result<(), Failure> {
 async fn forget(global: &Global, name: &str, yes: bool) -> Result<(), Failure> {
     let client = Target::of(global)?.connect_for_query(global).await?;
     let shown = Printable(name);
+    let restore = restore_period(global, &client, name).await?;
     let token = match client.admin().get_once(name).await? {
         Some(key) => {
             let begun = local_time(key.begun_stamp_ms);
@@ -193,21 +197,16 @@ async fn forget(global: &Global, name: &str, yes: bool) -> Result<(), Failure> {
                 let what = format!(
                     "{shown}: cannot forget the key: its command has been running since {begun}"
                 );
-                let unlock = line(&["unlock", name]);
+                let unlock = line(&with_name(&["unlock"], name, &[]));
                 return Err(Failure::new(Reason::Busy, what)
                     .advise(format!("Wait for the run to finish, or stop it with `{unlock}`.")));
             }
-            output::line(format!("{shown}: {}, started at {begun}", state(&key)))?;
+            output::line(format!("{shown}: {}, started at {begun}", state(&key, restore)))?;
             key.attempts.last().copied().unwrap_or(0)
         }
         None => {
-            let Some((since, until)) = restore_gap(&client).await? else {
-                return Err(unknown(name));
-            };
-            output::line(format!(
-                "{shown}: no run is recorded. {}.",
-                describe_restore(since, until)
-            ))?;
+            let restore = restore.ok_or_else(|| unknown(name))?.describe(local_time);
+            output::line(format!("{shown}: no run is recorded. {restore}"))?;
             0
         }
     };
@@ -221,12 +220,12 @@ async fn forget(global: &Global, name: &str, yes: bool) -> Result<(), Failure> {
 
 async fn trust(global: &Global, yes: bool) -> Result<(), Failure> {
     let client = Target::of(global)?.connect_for_query(global).await?;
-    let Some((since, until)) = restore_gap(&client).await? else {
+    let Some(restore) = restore_period(global, &client, "").await? else {
         return output::line(
             "nothing to confirm: the cluster was not restored, or the restore is already trusted",
         );
     };
-    output::line(format!("{}.", describe_restore(since, until)))?;
+    output::line(restore.describe(local_time))?;
     output::line("  Any key that ran between those times will run a second time.")?;
     if !confirm(
         Confirmation { yes, dry_run: false, now: false },
@@ -239,6 +238,17 @@ async fn trust(global: &Global, yes: bool) -> Result<(), Failure> {
 }
 
 /// Returns the period for which run records may be missing after a restore, if any.
-async fn restore_gap(client: &Client) -> Result<Option<(u64, u64)>, Failure> {
-    Ok(client.admin().list_onces("", None, false, 1).await?.doubt)
+/// `prefix` only limits the cost of the query.
+pub(super) async fn restore_period(
+    global: &Global,
+    client: &Client,
+    prefix: &str,
+) -> Result<Option<RestorePeriod>, Failure> {
+    // The other backends record no restores, and a list can make them scan all their keys.
+    let url = Target::of(global)?.url();
+    let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
+    if ["etcd", "zookeeper", "consul"].iter().any(|backend| scheme.starts_with(backend)) {
+        return Ok(None);
+    }
+    Ok(client.admin().list_onces(prefix, None, false, 1).await?.doubt.map(Into::into))
 }
