@@ -192,8 +192,8 @@ pub(crate) struct Once {
     #[arg(long, value_name = "CRON", conflicts_with = "every")]
     pub(crate) schedule: Option<String>,
 
-    /// Time zone of the scheduler that starts the job, such as Europe/Berlin [default: the system's
-    /// zone]
+    /// Time zone of the scheduler that starts the job, such as Europe/Berlin. Required if CRON_TZ
+    /// gives the schedule other times than the system's zone [default: the system's zone]
     #[arg(long, value_name = "ZONE", requires = "schedule", conflicts_with = "every")]
     pub(crate) tz: Option<String>,
 
@@ -212,7 +212,8 @@ pub(crate) struct Once {
     pub(crate) force: bool,
 
     /// Retry if the previous run was interrupted. The child process receives the fencing tokens of
-    /// earlier attempts in LOCKKEEPER_INTERRUPTED
+    /// earlier attempts in LOCKKEEPER_INTERRUPTED. Without --schedule and --every, the call retries
+    /// the latest run with its scheduled time, even if the next run is due
     #[arg(long)]
     pub(crate) again: bool,
 

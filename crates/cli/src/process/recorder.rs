@@ -7,16 +7,18 @@
 //! as with `2>&1`, the command therefore gets one pipe for both.
 
 use std::collections::VecDeque;
+use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::Stdio;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::thread;
 
 use lockkeeper::views::Output;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{FileType, fstat};
+use rustix::io::ioctl_fionread;
 use rustix::pipe::{PipeFlags, pipe_with};
 use tokio::sync::oneshot;
 
@@ -35,14 +37,6 @@ pub(crate) const MERGED_NOTICE: &[u8] = b"lockkeeper: the stored stdout includes
 /// The recorded stderr of a run whose output was not recorded.
 pub(crate) const NOT_STORED_NOTICE: &[u8] = b"lockkeeper: the output was not stored\n";
 
-/// The size of the read buffer, in bytes.
-const CHUNK_BYTES: usize = 64 << 10;
-
-/// The maximum number of bytes to read from a pipe after the command has exited. The limit is large
-/// enough to drain the pipe's buffer. Without it, a daemon that keeps writing would prevent the
-/// recording from finishing.
-const DRAIN_BYTES_MAX: usize = 1 << 20;
-
 /// Captures and forwards a command's stdout and stderr.
 pub(crate) struct Recorder {
     result: Stream,
@@ -56,9 +50,30 @@ struct Stream {
     /// A file descriptor that is closed to notify the forwarding thread that the command has
     /// exited.
     running: OwnedFd,
-    kept: Arc<Mutex<Tail>>,
+    /// The read end. The forwarding thread owns it, and closes it if its own reader is gone.
+    pipe: Weak<File>,
+    /// The pipe is read only under this lock, which keeps the bytes in order.
+    captured: Arc<Mutex<Captured>>,
     /// Receives the result of forwarding once the stream has been read completely.
     finished: oneshot::Receiver<io::Result<()>>,
+}
+
+/// The bytes that have been read from a pipe.
+struct Captured {
+    tail: Tail,
+    /// The bytes that have not been forwarded yet.
+    pending: Vec<u8>,
+}
+
+impl Captured {
+    /// Reads the bytes that are in the pipe now. It never waits for more, so a daemon that keeps
+    /// writing cannot prevent the recording from finishing.
+    fn drain(&mut self, pipe: &File) -> io::Result<()> {
+        let before = self.pending.len();
+        pipe.take(ioctl_fionread(pipe)?).read_to_end(&mut self.pending)?;
+        self.tail.add(&self.pending[before..]);
+        Ok(())
+    }
 }
 
 /// The most recent bytes of a stream.
@@ -123,32 +138,32 @@ impl Recorder {
         Ok([self.result.end.try_clone()?.into(), errors.end.try_clone()?.into()])
     }
 
-    /// Returns the recorded output once all of it has been forwarded. Call this after the command
-    /// has exited. Returns early if `is_cancelled` completes, because a stalled reader can block
-    /// forwarding.
+    /// Returns the recorded output, even if forwarding is blocked. Call this after the command has
+    /// exited.
+    pub(crate) fn output(&self) -> Output {
+        let result = self.result.tail();
+        let errors = self.errors.as_ref().map(Stream::tail).unwrap_or_else(|| {
+            let notice = if result.bytes.is_empty() { &[] } else { MERGED_NOTICE };
+            Tail { bytes: notice.to_vec().into(), ..Tail::default() }
+        });
+        fit_to_limit(result, errors)
+    }
+
+    /// Waits until all output has been forwarded. Call this after the command has exited. Returns
+    /// early if `is_cancelled` completes, because a stalled reader can block forwarding.
     ///
-    /// The second value is an error if forwarding failed, for example because a disk is full.
-    pub(crate) async fn finish(
-        self,
-        is_cancelled: impl Future<Output = ()>,
-    ) -> (Output, io::Result<()>) {
+    /// Returns an error if forwarding failed, for example because a disk is full.
+    pub(crate) async fn finish(self, is_cancelled: impl Future<Output = ()>) -> io::Result<()> {
         let Self { result, errors } = self;
-        let kept = (Arc::clone(&result.kept), errors.as_ref().map(|it| Arc::clone(&it.kept)));
         let finish = async {
             let forwarded = result.end().await;
             let Some(errors) = errors else { return forwarded };
             errors.end().await.and(forwarded)
         };
-        let forwarded = tokio::select! {
+        tokio::select! {
             forwarded = finish => forwarded,
             () = is_cancelled => Ok(()),
-        };
-        let result = kept.0.lock().clone();
-        let errors = kept.1.map(|kept| kept.lock().clone()).unwrap_or_else(|| {
-            let notice = if result.bytes.is_empty() { &[] } else { MERGED_NOTICE };
-            Tail { bytes: notice.to_vec().into(), ..Tail::default() }
-        });
-        (fit_to_limit(result, errors), forwarded)
+        }
     }
 }
 
@@ -187,13 +202,23 @@ impl Stream {
     fn to(mut out: impl Write + AsFd + Send + 'static, tail: Tail) -> io::Result<Self> {
         let (from, end) = pipe_with(PipeFlags::CLOEXEC)?;
         let (has_ended, running) = pipe_with(PipeFlags::CLOEXEC)?;
-        let kept = Arc::new(Mutex::new(tail));
+        let from = Arc::new(File::from(from));
+        let captured = Arc::new(Mutex::new(Captured { tail, pending: Vec::new() }));
         let (finish, finished) = oneshot::channel();
-        let keep = Arc::clone(&kept);
+        let (pipe, shared) = (Arc::downgrade(&from), Arc::clone(&captured));
         thread::Builder::new().name("output".to_owned()).spawn(move || {
-            let _ = finish.send(forward(from, &has_ended, &mut out, &keep));
+            let _ = finish.send(forward(&from, &has_ended, &mut out, &shared));
         })?;
-        Ok(Self { end, running, kept, finished })
+        Ok(Self { end, running, pipe, captured, finished })
+    }
+
+    /// Returns the end of the stream, including the bytes that are still in the pipe.
+    fn tail(&self) -> Tail {
+        let mut captured = self.captured.lock();
+        if let Some(pipe) = self.pipe.upgrade() {
+            captured.tail.is_truncated |= captured.drain(&pipe).is_err();
+        }
+        captured.tail.clone()
     }
 
     async fn end(self) -> io::Result<()> {
@@ -209,46 +234,42 @@ impl Stream {
 /// closed, the command receives SIGPIPE, just as it would if it wrote to that pipe directly. After
 /// any other write error, reading continues, so that a full disk does not interrupt the command.
 fn forward(
-    from: OwnedFd,
+    from: &File,
     has_ended: &OwnedFd,
     out: &mut (impl Write + AsFd),
-    kept: &Mutex<Tail>,
+    captured: &Mutex<Captured>,
 ) -> io::Result<()> {
-    let mut written = Ok(());
-    let mut from = std::fs::File::from(from);
-    let (mut chunk, mut left) = (vec![0; CHUNK_BYTES], DRAIN_BYTES_MAX);
+    let (mut written, mut was_over) = (Ok(()), false);
     loop {
-        let (has_bytes, is_over) = {
-            let mut polled = [
-                PollFd::new(&from, PollFlags::IN),
-                PollFd::from_borrowed_fd(has_ended.as_fd(), PollFlags::IN),
-            ];
-            match poll(&mut polled, None) {
-                Err(rustix::io::Errno::INTR) => continue,
-                polled => polled?,
-            };
-            (!polled[0].revents().is_empty(), !polled[1].revents().is_empty())
+        let mut polled = [PollFd::new(from, PollFlags::IN), PollFd::new(has_ended, PollFlags::IN)];
+        match poll(&mut polled, None) {
+            Err(rustix::io::Errno::INTR) => continue,
+            polled => polled?,
         };
-        if !has_bytes || left == 0 {
-            // A background process still has the pipe open. If no relay can be started, that
-            // process receives SIGPIPE at its next write.
-            let _ = out.as_fd().try_clone_to_owned().and_then(|to| relay::start(from.into(), to));
-            return written;
-        }
-        let len = from.read(&mut chunk)?;
-        if len == 0 {
-            return written;
-        }
-        if is_over {
-            left = left.saturating_sub(len);
-        }
-        kept.lock().add(&chunk[..len]);
+        let is_closed = polled[0].revents().contains(PollFlags::HUP);
+        let chunk = {
+            let mut captured = captured.lock();
+            captured.drain(from)?;
+            std::mem::take(&mut captured.pending)
+        };
         if written.is_ok() {
-            written = out.write_all(&chunk[..len]).and_then(|()| out.flush());
+            written = out.write_all(&chunk).and_then(|()| out.flush());
         }
         if written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::BrokenPipe) {
             return Ok(());
         }
+        if is_closed {
+            return written;
+        }
+        if was_over {
+            // A background process still has the pipe open. If no relay can be started, that
+            // process receives SIGPIPE at its next write.
+            let to = out.as_fd().try_clone_to_owned();
+            let _ = to.and_then(|to| relay::start(from.try_clone()?.into(), to));
+            return written;
+        }
+        // Poll once more, because the pipe may have been closed just after it was checked.
+        was_over = !polled[1].revents().is_empty();
     }
 }
 

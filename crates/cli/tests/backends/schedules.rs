@@ -26,8 +26,17 @@ fn share_a_key_on(service: &dyn Service) {
     share_a_key(&service.url("holder", &service.servers().ports));
 }
 
+fn check_retry_keeps_its_scheduled_time(url: &str, schedule: &str) {
+    let script = "echo $LOCKKEEPER_SCHEDULED_AT; false";
+    let call = |options: &[&str]| once(LOCKKEEPER.as_ref(), url, "suite/retry", options, script);
+    let first = call(&["--schedule", schedule]);
+    assert!(first.stdout.ends_with(b":00Z\n"), "{first:?}");
+    assert_eq!(call(&["--again"]).stdout, first.stdout);
+}
+
 fn share_a_key(url: &str) {
     let schedule = schedule();
+    check_retry_keeps_its_scheduled_time(url, &schedule);
     let old = (released(), ["--every", "1d"]);
     let new = (LOCKKEEPER.into(), ["--schedule", &schedule]);
     for (key, first, second) in [("suite/a", &old, &new), ("suite/b", &new, &old)] {

@@ -78,3 +78,26 @@ fn background_process_survives_and_keeps_its_output() {
         });
     }
 }
+
+#[test]
+fn successful_command_is_completed_whatever_it_prints() {
+    let home = Home::new();
+    let script = r"head -c 200000 /dev/zero | tr '\0' '\377'; head -c 200000 /dev/zero >&2";
+    once(&home, "x", ">out 2>errors", script).assert(0, &[]);
+    once(&home, "x", "--again --replayed-exit-code 10 >out 2>errors", "false").assert(10, &[]);
+}
+
+#[test]
+fn completion_is_recorded_while_the_reader_of_the_output_is_stalled() {
+    let home = Home::new();
+    let (mut reader, writer) = std::io::pipe().unwrap();
+    // The output exceeds this pipe's capacity, but fits into the command's own pipe.
+    rustix::pipe::fcntl_setpipe_size(&writer, 4_096).unwrap();
+    let job = ["once", "x", "--local", "-q", "--", "sh", "-c", "seq 5000 >&2; echo $$ > ran"];
+    let mut first = home.spawn_with_stderr(&mut home.command(&job), Some(writer.into()));
+    home.wait_for_number("ran");
+    let expected: String = (1..=5_000).map(|number| format!("{number}\n")).collect();
+    once(&home, "x", "--again --wait 60s", "false").assert(0, &[&expected]);
+    assert_eq!(std::io::read_to_string(&mut reader).unwrap(), expected);
+    first.assert(0, &[]);
+}

@@ -1,7 +1,10 @@
 //! Tests `lockkeeper once` after a restore. The backup may be missing the records of recent runs.
 
-use crate::home::{Finished, Home};
+use jiff::Timestamp;
+
+use crate::home::{Finished, Home, wait_for};
 use crate::restore::Server;
+use crate::server_group::ServerGroup;
 
 #[test]
 fn once_jobs_are_blocked_after_a_restore_until_an_operator_resolves_them() {
@@ -56,4 +59,72 @@ fn once_jobs_are_blocked_after_a_restore_until_an_operator_resolves_them() {
         .run(&home, &["once", "forget", "pay/3", "--yes"])
         .assert(64, &["no record exists for this key"]);
     server.stop();
+}
+
+/// Restores a backup that lacks the latest run of the key `bill` to two servers. Also returns a
+/// time after the backup and before the restore.
+fn restore_without_the_latest_run(home: &Home) -> (ServerGroup, Timestamp) {
+    let old = Server::start(home, "old");
+    let bill = ["once", "bill", "--every=2s", "--replayed-exit-code=9", "--", "true"];
+    let run_bill = || wait_for("the job runs", || old.run(home, &bill).code.filter(|it| *it == 0));
+    old.run(home, &["once", "yearly", "--every=400d", "--", "true"]).assert(0, &[]);
+    old.run(home, &["once", "failed", "--", "false"]).assert(1, &[]);
+    run_bill();
+    old.run(home, &["cluster", "snapshot", "b"]).assert(0, &[]);
+    run_bill();
+    let lost = Timestamp::now();
+    old.stop();
+    let mut group = ServerGroup::new();
+    let mut restore = home.command(&["cluster", "restore", "b", "--clients-are-stopped"]);
+    Finished::run(restore.arg("--data-dir").arg(group.data_dir(1))).assert(0, &[]);
+    group.start(1, &[]);
+    group.wait_for_leader(1);
+    group.start(2, &["--join"]);
+    group.run(&["cluster", "add", &group.member(2)]).assert(0, &[]);
+    (group, lost)
+}
+
+#[test]
+fn every_restored_server_reports_runs_since_the_backup_as_unknown() {
+    let home = Home::new();
+    let (mut group, lost) = restore_without_the_latest_run(&home);
+    let history = format!("/api/v1/history?name=bill&since={lost}");
+    let has = |text: &str, part: &str| assert!(text.contains(part), "{part:?} is not in {text}");
+    let restart = |group: &mut ServerGroup| {
+        for id in [1, 2] {
+            group.kill(id);
+            group.start(id, &[]);
+        }
+        group.assert_lock_works();
+    };
+    restart(&mut group);
+    for id in [1, 2] {
+        let url = format!("lockkeeper://{}:2479", group.host(id));
+        let run = |line: &str| group.run_at(&url, &Vec::from_iter(line.split(' ')));
+        has(&run("once ls").stdout, "UNKNOWN, done in the backup");
+        has(&run("once show failed").stdout, "UNKNOWN, INTERRUPTED");
+        assert!(!run("once show yearly").stdout.contains("UNKNOWN"));
+        run("once show new").assert(64, &["unknown which jobs ran"]);
+        has(&run("explain bill").stdout, "unknown whether the run that was due");
+        has(&run("explain new").stdout, "unknown which jobs ran");
+        has(&run("history bill").stdout, "unknown whether there was one");
+        has(&group.get(id, &history).unwrap(), "\"restore\"");
+        for page in ["/jobs", "/lock?name=bill"] {
+            has(&group.get(id, page).unwrap(), "unknown (done in the backup)");
+        }
+    }
+
+    // A run that may predate the restore can be recorded, but a later one cannot.
+    group.run(&["once", "new", "--every=1d", "--again", "--", "true"]).assert(0, &[]);
+    wait_for("the next run is due after the restore", || {
+        let late = group.run(&["once", "bill", "--every=2s", "--again", "--", "true"]);
+        late.stderr.find("nothing was recorded")
+    });
+
+    group.run(&["once", "trust", "--yes"]).assert(0, &[]);
+    restart(&mut group);
+    assert!(!group.run(&["once", "ls"]).stdout.contains("UNKNOWN"));
+    for id in [1, 2] {
+        has(&group.get(id, &history).unwrap(), "not_recorded");
+    }
 }

@@ -160,6 +160,48 @@ fn suggested_repair_does_not_consume_a_later_time() {
 }
 
 #[test]
+fn late_retry_keeps_its_scheduled_time() {
+    let site = Site::new("0 3 * * *");
+    site.call("07 03:00", &[], "false").assert(1, &[]);
+    let retry = ["once", "job", "--again", "--", "printenv", "LOCKKEEPER_SCHEDULED_AT"];
+    let retried = site.run("08 09:00", &retry);
+    assert_eq!(retried.stdout, "2036-01-07T02:00:00Z\n");
+    retried.assert(0, &["for the scheduled time 2036-01-07 03:00 CET"]);
+    site.run("08 09:00", &retry).assert(0, &["2036-01-07 03:00 CET is already completed"]);
+    site.succeed(&["08 09:00"]);
+    assert_eq!(site.runs(), "07T02:00, 08T02:00");
+}
+
+#[test]
+fn marking_a_run_as_completed_too_late_does_not_skip_the_next_run() {
+    for timing in ["--schedule=0 3 * * *", "--every=1d"] {
+        let site = Site::new("");
+        let call = |time, rest: &[&str]| site.run(time, &[&["once", "job", timing], rest].concat());
+        let mark_done = ["--again", "--", "true"];
+        call("07 03:00", &["--", "false"]).assert(1, &[]);
+        let hint = "`lockkeeper once job --again --url embedded: -- true`";
+        call("08 03:00", &mark_done).assert(65, &["nothing was recorded", hint]);
+        assert_eq!(site.show("08 03:00")["exit_code"], 1);
+        call("08 03:00", &["--again", "--", "sh", "-c", "exit 3"]).assert(3, &[]);
+        call("08 03:00", &mark_done).assert(0, &[]);
+    }
+}
+
+#[test]
+fn conflicting_cron_tz_requires_an_explicit_zone() {
+    let home = Home::new();
+    let call = |key, cron_tz, options: &[&str]| {
+        let mut command = home.command(&["once", key, "--local", "--schedule", "0 3 * * *"]);
+        command.envs([("TZ", "UTC"), ("CRON_TZ", cron_tz)]).args(options);
+        Finished::run(command.args(["--", "printenv", "LOCKKEEPER_SCHEDULED_AT"]))
+    };
+    call("a", "Asia/Tokyo", &[]).assert(64, &["CRON_TZ", "--tz"]);
+    assert!(call("a", "Asia/Tokyo", &["--tz=Asia/Tokyo"]).stdout.ends_with("T18:00:00Z\n"));
+    assert!(call("b", "Asia/Tokyo", &["--tz=UTC"]).stdout.ends_with("T03:00:00Z\n"));
+    assert!(call("c", "Etc/UTC", &[]).stdout.ends_with("T03:00:00Z\n"));
+}
+
+#[test]
 fn schedule_can_be_changed_after_the_suggested_repair() {
     let mut site = Site::new("0 3 * * *");
     site.call("07 03:00", &[], "false").assert(1, &[]);

@@ -200,7 +200,8 @@ impl ServerGroup {
     /// Returns the response to a plaintext GET request, or `None` if the server does not respond.
     pub(crate) fn get(&self, id: u64, path: &str) -> Option<String> {
         let mut stream = TcpStream::connect((self.host(id), 2479)).ok()?;
-        let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+        let request =
+            format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).ok()?;
         let mut response = String::new();
         stream.read_to_string(&mut response).ok()?;

@@ -1,6 +1,7 @@
 //! The options of `once`, and the requests and suggested command lines that they produce.
 
 use std::fs;
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use jiff::tz::TimeZone;
@@ -9,12 +10,15 @@ use lockkeeper::{Client, Error, OnceRequest, Schedule};
 
 use crate::args;
 use crate::output::exit::{Failure, Reason};
-use crate::output::hints::line;
+use crate::output::hints::{line, option};
 use crate::output::text::{self, Printable};
 
 /// A call that starts this long after its scheduled time was probably not started by the scheduler,
 /// or the scheduler uses another zone.
 pub(super) const LATE: Duration = Duration::from_secs(300);
+
+/// The words that `once` reads as a subcommand if they are its first argument.
+const SUBCOMMANDS: [&str; 5] = ["ls", "show", "forget", "trust", "help"];
 
 /// The `once` options that determine whether a command runs and what is recorded.
 #[derive(Clone, Debug)]
@@ -23,7 +27,9 @@ pub(crate) struct OnceOptions {
     pub(super) schedule: Option<Schedule>,
     has_default_zone: bool,
     pub(super) changes_schedule: bool,
-    again: bool,
+    pub(super) again: bool,
+    /// Whether the call is `--again -- true`, which only records a run as completed.
+    pub(super) marks_done: bool,
     pub(super) force: bool,
     input: Option<String>,
     keep: Option<Duration>,
@@ -54,6 +60,8 @@ impl TryFrom<&args::Once> for OnceOptions {
             has_default_zone: once.tz.is_none(),
             changes_schedule: once.change_schedule,
             again: once.again,
+            marks_done: once.again
+                && matches!(&once.holding.command[..], [only] if Path::new(only).ends_with("true")),
             force: once.force,
             input: once.input.clone(),
             keep: once.keep,
@@ -128,20 +136,26 @@ impl OnceOptions {
             ("--input", self.input.clone()),
             ("--keep", self.keep.map(text::duration)),
         ];
-        let mut words = vec!["once", name];
-        for (option, value) in &options {
-            if let Some(value) = value {
-                words.extend([option, &**value]);
-            }
-        }
+        let options = options.into_iter().filter_map(|(name, value)| Some(option(name, &value?)));
+        let options: Vec<_> = options.flatten().collect();
+        let mut words = vec!["once"];
+        words.extend(options.iter().map(String::as_str));
+        words.extend((!self.stores_output).then_some("--no-store-output"));
         words.extend(more);
+        let dashes = words.iter().position(|word| *word == "--");
+        words.insert(dashes.filter(|_| SUBCOMMANDS.contains(&name)).unwrap_or(1), name);
         line(&words)
     }
 
-    /// Returns the command line that records an interrupted run as completed. It omits the
-    /// schedule, so that it cannot consume a later scheduled time if it is used late.
+    /// Returns the command line that retries an interrupted run with `command`. It omits the
+    /// schedule and the interval, so that it cannot start a later run if it is used late.
+    pub(super) fn retry_command(&self, name: &str, command: &str) -> String {
+        Self { schedule: None, every: None, ..self.clone() }.line(name, &["--again", "--", command])
+    }
+
+    /// Returns the command line that records an interrupted run as completed.
     pub(super) fn mark_done_command(&self, name: &str) -> String {
-        Self { schedule: None, ..self.clone() }.mark_due_run_done_command(name)
+        self.retry_command(name, "true")
     }
 
     /// Returns the advice for a rejected `--change-schedule`, if this call has that option. Only an
@@ -150,10 +164,10 @@ impl OnceOptions {
         self.changes_schedule.then(|| {
             format!(
                 "The command did not run. `{}` shows the run and the old schedule. If the run's \
-                 work was completed, record that with `{}`. Otherwise, retry with the old schedule \
-                 and --again.",
+                 work was completed, record that with `{}`. Otherwise, retry with `{}`.",
                 line(&["once", "show", name]),
-                self.mark_done_command(name)
+                self.mark_done_command(name),
+                self.retry_command(name, "CMD")
             )
         })
     }
@@ -182,7 +196,7 @@ impl OnceOptions {
     /// Returns the usage error for running `once KEY` without a command.
     pub(crate) fn missing_command(&self, name: &str) -> Failure {
         let what = format!("{}: missing the command to run", Printable(name));
-        let advice = if ["ls", "show", "forget", "trust"].contains(&name) {
+        let advice = if SUBCOMMANDS.contains(&name) {
             format!("Put options after the subcommand: `{}`.", line(&["once", name]))
         } else {
             format!("Put the command after two dashes: `{}`.", self.line(name, &["--", "CMD"]))

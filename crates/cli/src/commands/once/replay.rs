@@ -32,6 +32,11 @@ pub(super) fn replay(
             Printable(&stored.zone),
             text::scheduled_time(timestamp(stored.next_stamp_ms).into(), &stored.zone)
         )),
+        (Some(stored), None) if plan.every.is_none() && plan.again => progress.warn(&format!(
+            "not run: the run for {} is already completed, and a call that has no --schedule \
+             starts no later run",
+            text::scheduled_time(timestamp(stored.at_stamp_ms).into(), &stored.zone)
+        )),
         (Some(stored), None) if plan.every.is_none() => progress.warn(&format!(
             "not run: the key has the schedule '{}', but this call has no --schedule",
             Printable(&stored.expression)

@@ -2,14 +2,16 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 use lockkeeper::views::{Once, Output};
-use lockkeeper::{Attempt, Begun, Client, Error};
+use lockkeeper::{Attempt, Begun, Client, Error, Schedule};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::timeout;
 
+use super::mark_done;
 use super::options::OnceOptions;
 use super::replay::{by, replay};
 use crate::args::Global;
@@ -25,6 +27,9 @@ use crate::process::recorder::{NOT_STORED_NOTICE, Recorder};
 /// The timeout for closing the session, which releases the lock.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a slow reader of the output can delay the recording of the outcome.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The value recorded instead of an exit code when the command was stopped or interrupted.
 pub(crate) const STOPPED: i32 = -1;
 
@@ -39,15 +44,17 @@ pub(crate) async fn resolve(
     progress: &mut Progress,
 ) -> Result<Attempt, Result<u8, Failure>> {
     let ended = match begun {
-        Begun::Now(attempt) => {
-            progress.acquired(attempt.token());
-            if !attempt.interrupted().is_empty() && !plan.force {
-                progress.note("the previous run was interrupted; running the command again");
-            } else if let Some(warning) = plan.lateness_warning().filter(|_| !plan.force) {
-                progress.warn(&warning);
+        Begun::Now(attempt) => match mark_done::check(global, plan, &attempt, client).await {
+            Ok(()) => {
+                announce(plan, &attempt, progress);
+                return Ok(attempt);
             }
-            return Ok(attempt);
-        }
+            Err(failure) => {
+                progress.erase();
+                // If this request fails, the next caller sees an interrupted key.
+                Err(attempt.undone().await.map_or_else(Into::into, |()| failure))
+            }
+        },
         Begun::Done(record) => {
             progress.erase();
             replay(global, plan, &record, progress)
@@ -73,6 +80,21 @@ pub(crate) async fn resolve(
         let _ = timeout(CLOSE_TIMEOUT, client.close()).await;
     }
     Err(ended)
+}
+
+/// Reports the start of a run. After an interruption, it names the run's scheduled time.
+fn announce(plan: &OnceOptions, attempt: &Attempt, progress: &mut Progress) {
+    progress.acquired(attempt.token());
+    if !attempt.interrupted().is_empty() && !plan.force {
+        let zone = plan.schedule.as_ref().map_or("local", Schedule::zone);
+        let which = match attempt.scheduled_at() {
+            Some(at) => format!("for the scheduled time {}", text::scheduled_time(at, zone)),
+            None => "again".to_owned(),
+        };
+        progress.note(&format!("the previous run was interrupted; running the command {which}"));
+    } else if let Some(warning) = plan.lateness_warning().filter(|_| !plan.force) {
+        progress.warn(&warning);
+    }
 }
 
 /// Returns the error to report if the job may have run after the backup was taken and before the
@@ -118,9 +140,10 @@ fn interrupted(
         due.map_or_else(String::new, |at| format!(" The next run is due at {}.", local_time(at)));
     let advice = format!(
         "Inspect the run with `{}`. If its work was completed, record that with `{}`. Otherwise, \
-         retry with --again.{next}",
+         retry with `{}`.{next}",
         line(&["once", "show", name]),
-        plan.mark_done_command(name)
+        plan.mark_done_command(name),
+        plan.retry_command(name, "CMD")
     );
     Failure::new(Reason::OnceInterrupted, what).advise(advice)
 }
@@ -160,10 +183,15 @@ pub(crate) async fn attempt(
             Err(failure.about(&name))
         }
         Ended::Over { result, was_cancelled } => {
-            let (output, forwarded) = match recorder {
-                Some(recorder) => recorder.finish(is_cancelled(receiver)).await,
-                None => (Output { result: Vec::new(), errors: NOT_STORED_NOTICE.into() }, Ok(())),
-            };
+            let not_stored = || Output { result: Vec::new(), errors: NOT_STORED_NOTICE.into() };
+            let output = recorder.as_ref().map_or_else(not_stored, Recorder::output);
+            let mut forwarding = pin!(async {
+                let Some(recorder) = recorder else { return Ok(()) };
+                recorder.finish(is_cancelled(receiver)).await
+            });
+            // The output is normally written under the lock. A reader such as a pager could block
+            // it until the lock is lost, which would leave finished work unrecorded.
+            let forwarded = timeout(FORWARD_TIMEOUT, &mut forwarding).await;
             // A command that handles the stop signal may exit with 0 without having finished its
             // work.
             let result = match result {
@@ -171,8 +199,13 @@ pub(crate) async fn attempt(
                 result => result,
             };
             let details = json!({ "exit_code": result.as_ref().ok(), "scheduled_at": scheduled });
+            let recorded = record(plan, attempt, result, output).await;
+            let forwarded = match forwarded {
+                Ok(forwarded) => forwarded,
+                Err(_) => forwarding.await,
+            };
             progress.report("ran", details);
-            record(plan, attempt, result, output).await.and_then(|code| match forwarded {
+            recorded.and_then(|code| match forwarded {
                 Err(error) if code == 0 => Err(not_written(&name, &error)),
                 _ => Ok(code),
             })
@@ -216,8 +249,9 @@ fn cancelled(name: &str, plan: &OnceOptions) -> Failure {
         return Failure::new(Reason::OnceInterrupted, what);
     }
     let advice = format!(
-        "If the work was completed, record that with `{}`. Otherwise, retry with --again.",
-        plan.mark_done_command(name)
+        "If the work was completed, record that with `{}`. Otherwise, retry with `{}`.",
+        plan.mark_done_command(name),
+        plan.retry_command(name, "CMD")
     );
     Failure::new(Reason::OnceInterrupted, what).advise(advice)
 }
