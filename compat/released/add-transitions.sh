@@ -10,8 +10,10 @@ trap 'rm -rf "$work"' EXIT
 git -C "$here/../.." archive "$commit" | tar -x --touch -C "$work"
 cd "$work/crates/core"
 cp "$here/record_transitions.rs" src
+cp "$here/extra_transitions.rs" tests
 echo 'mod record_transitions;' >> src/lib.rs
 sed -i '/pub fn apply(/a crate::record_transitions::record(self, at, command);' \
   src/machine/dispatch.rs
-TRANSITIONS=$work/transitions cargo test --quiet --locked --lib --test scripts -- --test-threads=1
+TRANSITIONS=$work/transitions cargo test --quiet --locked --lib --test scripts --test model \
+  --test extra_transitions -- --test-threads=1
 gzip --best --no-name < "$work/transitions" > "$here/$commit/transitions.gz"
