@@ -27,14 +27,19 @@ fn assert_transitions_match(release: &str, level: u32, snapshot_version: u8) {
     let gzip = process::Command::new("gzip").args(["-dc", &path]).output().expect("run gzip");
     assert!(gzip.status.success() && !gzip.stdout.is_empty(), "cannot read {path}");
     let mut rest = &gzip.stdout[..];
+    let (mut state, mut current) = (StateMachine::default(), &[][..]);
     while !rest.is_empty() {
         let ((before, at, encoded, reply, after), next): (Transition<'_>, _) =
             postcard::take_from_bytes(rest).expect("a valid fixture");
         rest = next;
 
-        let mut state = StateMachine::read_snapshot(&mut &before[..]).expect("a valid snapshot");
-        assert_eq!((state.feature_level().get(), before[8]), (level, snapshot_version));
-        assert_eq!(snapshot(&state), before, "the format has changed; add a snapshot version");
+        // Most transitions continue from the previous one, and loading a snapshot is slow.
+        if before != current {
+            state = StateMachine::read_snapshot(&mut &before[..]).expect("a valid snapshot");
+            assert_eq!((state.feature_level().get(), before[8]), (level, snapshot_version));
+            assert_eq!(snapshot(&state), before, "the format has changed; add a snapshot version");
+        }
+        current = after;
 
         let command = Command::decode(encoded).expect("a valid command").command;
         let mut encoded_again = Vec::new();
