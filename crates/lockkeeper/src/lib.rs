@@ -37,7 +37,8 @@
 //! A process that is paused past its deadline can still act briefly after it resumes, and a write
 //! that is already in flight can arrive late. Use the [fencing token](Lease::token) to guard
 //! against both. The token increases with every grant, so the protected resource can reject any
-//! token that is smaller than the largest one it has seen.
+//! token that is smaller than the largest one it has seen. For read-modify-write, store the token
+//! in the resource before reading.
 //!
 //! # Timeouts
 //!

@@ -176,7 +176,8 @@ impl OnceRequest {
     ///
     /// # Errors
     ///
-    /// - The errors of [`LockRequest::acquire`]. No run was started.
+    /// - The errors of [`LockRequest::acquire`]. No work was started. If the session was lost
+    ///   while the start was being recorded, the key may still be reported as interrupted.
     /// - [`Error::Refused`] with [`RefusedCode::OtherInput`], [`RefusedCode::ClocksDiffer`] or
     ///   [`RefusedCode::LimitReached`].
     /// - [`Error::NoResult`] if the job completed, but its result was not stored, has expired or

@@ -66,7 +66,9 @@ impl Shared {
             if is_own { OWN_WORK_WAIT } else { self.settings.ttl }
         });
         self.closed_within(limit).await;
-        if !matches!(self.state.lock().phase, Phase::Open) {
+        if matches!(self.state.lock().phase, Phase::Open) {
+            tracing::warn!(session = %self.id, "the session stays open until its work has stopped");
+        } else {
             self.closed().await;
         }
     }
@@ -74,7 +76,8 @@ impl Shared {
     /// Waits up to `limit` for all locks and requests to end, and then closes the session.
     pub(crate) async fn close_when_idle(&self, limit: Duration) -> bool {
         self.shut_down(|state, _, _| state.shutdown = state.shutdown.max(Shutdown::WhenIdle));
-        let is_idle = self.closed_within(limit).await;
+        // The session also ends if it is lost, while its work may still be running.
+        let is_idle = self.closed_within(limit).await && !self.state.lock().requests.has_holds();
         self.close().await;
         is_idle
     }

@@ -115,6 +115,16 @@ async fn close_when_idle_respects_its_timeout() {
 }
 
 #[tokio::test]
+async fn close_when_idle_does_not_count_a_lost_lock_as_released() {
+    let node = Node::start().await;
+    let client = node.client().await;
+    let guard = granted(acquire(&client, "a")).await;
+    let session = guard.session();
+    lockkeeper::end_session(&node.url(), session.id, session.secret).await.unwrap();
+    assert!(!soon("completion", client.close_when_idle(Duration::MAX)).await);
+}
+
+#[tokio::test]
 async fn client_stats_count_grants_waits_and_lost_sessions() {
     let node = Node::start().await;
     let (client, other) = (node.client().await, node.client().await);
