@@ -34,9 +34,6 @@ pub(crate) const TRUNCATION_NOTICE: &[u8] = b"lockkeeper: only the end of the ou
 /// The notice that ends the recorded stderr if both streams were recorded as stdout.
 pub(crate) const MERGED_NOTICE: &[u8] = b"lockkeeper: the stored stdout includes stderr\n";
 
-/// The recorded stderr of a run whose output was not recorded.
-pub(crate) const NOT_STORED_NOTICE: &[u8] = b"lockkeeper: the output was not stored\n";
-
 /// Captures and forwards a command's stdout and stderr.
 pub(crate) struct Recorder {
     result: Stream,

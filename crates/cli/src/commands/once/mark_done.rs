@@ -1,4 +1,4 @@
-//! Keeps `once --again -- true` from completing a run that nobody has started.
+//! Keeps `once --again -- true` from completing a run that has not started.
 //!
 //! With a schedule or an interval, that call belongs to whichever run is due. If an operator makes
 //! it late, it would record the next run as completed, and the real job would be skipped.

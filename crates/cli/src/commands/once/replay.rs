@@ -13,9 +13,7 @@ use crate::output::exit::Failure;
 use crate::output::progress::Progress;
 use crate::output::stored;
 use crate::output::text::{self, Printable, local_time, rfc3339};
-use crate::process::recorder::{
-    MERGED_NOTICE, NOT_STORED_NOTICE, TRUNCATION_NOTICE, has_one_destination,
-};
+use crate::process::recorder::{MERGED_NOTICE, TRUNCATION_NOTICE, has_one_destination};
 
 /// Prints the stored output, and returns the exit code.
 pub(super) fn replay(
@@ -52,7 +50,7 @@ pub(super) fn replay(
     };
     let (completeness, suffix) = match &record.output {
         None => ("missing", "; its output has expired"),
-        Some(_) if errors == NOT_STORED_NOTICE => ("missing", ""),
+        Some(output) if *output == Output::not_stored() => ("missing", ""),
         Some(_) if errors.starts_with(TRUNCATION_NOTICE) => ("truncated", "; this is its output"),
         Some(_) if is_merged => ("merged", "; this is its output"),
         Some(_) if result.is_empty() && errors.is_empty() => ("complete", ""),

@@ -22,7 +22,7 @@ use crate::output::progress::Progress;
 use crate::output::text::{self, Printable, local_time};
 use crate::process::channel::{Control, Receiver};
 use crate::process::guardian::{self, Ended, Job};
-use crate::process::recorder::{NOT_STORED_NOTICE, Recorder};
+use crate::process::recorder::Recorder;
 
 /// The timeout for closing the session, which releases the lock.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -183,8 +183,7 @@ pub(crate) async fn attempt(
             Err(failure.about(&name))
         }
         Ended::Over { result, was_cancelled } => {
-            let not_stored = || Output { result: Vec::new(), errors: NOT_STORED_NOTICE.into() };
-            let output = recorder.as_ref().map_or_else(not_stored, Recorder::output);
+            let output = recorder.as_ref().map_or_else(Output::not_stored, Recorder::output);
             let mut forwarding = pin!(async {
                 let Some(recorder) = recorder else { return Ok(()) };
                 recorder.finish(is_cancelled(receiver)).await
