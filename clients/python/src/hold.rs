@@ -10,6 +10,7 @@ use std::time::SystemTime;
 use lockkeeper::{Attempt, Error, Guard, Lease, LossReason, SessionId, State, Undecided, views};
 use pyo3::prelude::*;
 use serde_json::value::RawValue;
+use tokio::sync::watch;
 
 use crate::call::{Call, Output};
 use crate::connection::{Connection, Kept, flush_call};
@@ -30,6 +31,8 @@ struct Live {
     slot: Mutex<Slot>,
     lease: Lease,
     connection: Arc<Connection>,
+    /// Whether the holder sees a loss although the session still holds the lock.
+    is_reported_closed: watch::Sender<bool>,
 }
 
 struct Inner {
@@ -77,7 +80,8 @@ impl Hold {
 
     fn new(connection: Arc<Connection>, lease: Lease, slot: Slot, run: Run) -> Self {
         let (name, token, session) = (lease.name().to_owned(), lease.token(), lease.session().id);
-        let live = Local::new(Live { slot: Mutex::new(slot), lease, connection });
+        let (slot, is_reported_closed) = (Mutex::new(slot), watch::Sender::new(false));
+        let live = Local::new(Live { slot, lease, connection, is_reported_closed });
         Self(Arc::new(Inner { live, name, token, session, run }))
     }
 
@@ -105,9 +109,12 @@ impl Hold {
             return Err(details.clone());
         }
         match live.lease.state() {
+            State::Lost(reason) => Err(self.describe(reason.into())),
+            _ if *live.is_reported_closed.borrow() => {
+                Err(self.describe(LossReason::Released.into()))
+            }
             State::Held => Ok(false),
             State::Suspended { .. } => Ok(true),
-            State::Lost(reason) => Err(self.describe(reason.into())),
         }
     }
 
@@ -120,9 +127,9 @@ impl Hold {
         }
     }
 
-    /// Like `take`, for recording a completion. After `close` has reported a loss, the session
+    /// Like `take`, for recording an outcome. After `close` has reported a loss, the session
     /// still holds the lock until its lease expires, so the library decides.
-    fn take_completed(&self) -> Result<Slot, Details> {
+    fn take_for_outcome(&self) -> Result<Slot, Details> {
         let is_closed = self.status().is_err_and(|loss| loss.reason == Some("closed"));
         if is_closed && self.open() { self.take_as(self.released()) } else { self.take() }
     }
@@ -247,7 +254,7 @@ impl Hold {
         Call::new(async move {
             let mut event = "lost";
             if let Ok(live) = hold.status().and_then(|_| hold.live()) {
-                event = next_event(&live.lease, suspended, revocation).await;
+                event = next_event(live, suspended, revocation).await;
             }
             Ok(Output::Event(match hold.state() {
                 end @ ("lost" | "released") => end,
@@ -269,7 +276,7 @@ impl Hold {
             if let Ok(live) = hold.status().and_then(|_| hold.live()) {
                 let mut is_closing = live.connection.is_closing.subscribe();
                 tokio::select! {
-                    _ = next_event(&live.lease, None, true) => {}
+                    _ = next_event(live, None, true) => {}
                     _ = is_closing.wait_for(|is_closing| *is_closing) => {}
                 }
             }
@@ -314,6 +321,13 @@ impl Hold {
         }
     }
 
+    /// Reports a loss to the holder, but keeps the lock on the servers until the hold is ended.
+    fn report_closed(&self) {
+        if let Ok(live) = self.live() {
+            live.is_reported_closed.send_replace(true);
+        }
+    }
+
     /// Keeps the lock held until the hold is ended, even if Python drops this object.
     fn keep(&self, release_at_exit: bool) {
         if let Some(connection) = self.connection().filter(|_| self.open()) {
@@ -339,7 +353,7 @@ impl Hold {
 
     /// Records the completion of a run. Only an attempt can complete without a result.
     fn done(&self, json: Option<String>) -> Call {
-        self.end_with(self.take_completed(), async move |slot, _| {
+        self.end_with(self.take_for_outcome(), async move |slot, _| {
             let result = json.map(RawValue::from_string).transpose().ok()?;
             let done = match slot {
                 Slot::Attempt(attempt) => match result {
@@ -354,7 +368,7 @@ impl Hold {
     }
 
     fn undone(&self) -> Call {
-        self.end_with(self.take(), async |slot, _| {
+        self.end_with(self.take_for_outcome(), async |slot, _| {
             let undone = match slot {
                 Slot::Attempt(attempt) => attempt.undone().await,
                 Slot::Interrupted(undecided) => undecided.undone().await,
@@ -365,7 +379,7 @@ impl Hold {
     }
 
     fn failed(&self, message: Vec<u8>) -> Call {
-        self.end_with(self.take(), async move |slot, _| {
+        self.end_with(self.take_for_outcome(), async move |slot, _| {
             let Slot::Attempt(attempt) = slot else { return None };
             let output = views::Output { result: Vec::new(), errors: message };
             Some(attempt.failed(1, output).await.map(|()| Output::None))
@@ -381,13 +395,15 @@ impl Hold {
     }
 }
 
-async fn next_event(lease: &Lease, suspended: Option<bool>, revocation: bool) -> &'static str {
+async fn next_event(live: &Live, suspended: Option<bool>, revocation: bool) -> &'static str {
+    let (lease, mut is_closed) = (&live.lease, live.is_reported_closed.subscribe());
     let mut states = lease.watch_state();
     let has_changed = |state: &State| Some(matches!(state, State::Suspended { .. })) != suspended;
     let changed = async { states.wait_for(has_changed).await.is_ok() };
     tokio::select! {
         biased;
         _ = lease.lost() => "lost",
+        _ = is_closed.wait_for(|is_closed| *is_closed) => "lost",
         () = lease.revoked(), if revocation => "revoked",
         true = changed, if suspended.is_some() => {
             if suspended == Some(true) { "resumed" } else { "suspended" }

@@ -127,11 +127,13 @@ class Script:
 
     def __init__(self, source, url, name):
         prelude = f"""
-            import asyncio, gc, os, signal, sys, threading, time, warnings
+            import asyncio, gc, logging, os, signal, sys, threading, time, warnings
             import lockkeeper
             URL, NAME = {url!r}, {name!r}
             signal.signal(signal.SIGINT, signal.default_int_handler)
             warnings.filterwarnings("ignore", ".*fork", DeprecationWarning)
+            # Whether a close is slow enough to be logged depends on the load.
+            logging.getLogger("lockkeeper").addFilter(lambda it: "close is waiting" not in it.msg)
             def say(*words):
                 os.write(1, (" ".join(map(str, words)) + "\\n").encode())
         """

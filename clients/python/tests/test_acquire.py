@@ -1,10 +1,11 @@
 """Locks that are held outside a `with` block, and requests that outlive their session."""
 
+import contextlib
 import signal
 
 import lockkeeper
 import pytest
-from support import LIMIT, SHORT_TTL, is_free, until
+from support import LIMIT, SHORT_TTL, is_free, never, until
 
 
 @pytest.mark.parametrize("method", ["acquire", "try_acquire"])
@@ -71,3 +72,23 @@ def test_body_does_not_start_if_an_outer_lock_was_lost_in_the_queue(script, othe
             holder.process.send_signal(signal.SIGCONT)
             assert holder.finish() == "lost"
     assert other.once(name).run(lambda _: 1) == 1
+
+
+def test_lost_block_rejects_other_requests_but_a_retry_succeeds(server, client, name):
+    inner = client.once(f"{name}/inner")
+    with contextlib.suppress(lockkeeper.LockLost), client.lock(name) as lock:
+        server.force_release(lock)
+        assert lock.wait_lost(LIMIT)
+        inner.run(never)
+    with client.lock(name):
+        assert inner.run(lambda _: 1) == 1
+
+
+def test_discarded_lock_from_a_pool_job_stays_held_for_its_caller(script, other, name):
+    holder = script("""
+        asyncio.run(asyncio.to_thread(lockkeeper.connect(URL).lock(NAME).acquire))
+        say(gc.collect())
+        input()
+    """)
+    holder.line()
+    assert not is_free(other, name)

@@ -8,7 +8,7 @@ from unittest import mock
 import lockkeeper
 import pytest
 from lockkeeper import aio
-from support import LIMIT, forever, in_event_loop, is_free
+from support import LIMIT, forever, in_event_loop, is_free, until
 
 WORKS = [
     "await stubborn()",
@@ -135,3 +135,142 @@ async def test_request_holds_the_lock_for_the_calling_task(server, other, name):
 @in_event_loop
 async def test_mock_of_a_request_is_awaitable():
     await mock.create_autospec(aio.LockRequest, instance=True).acquire()
+
+
+@pytest.mark.parametrize("start", ["lock(NAME).keep_running", "once(NAME).run"])
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_failed_gather_stops_only_the_awaited_children(server, script, name, start, is_lost):
+    holder = script(f"""
+        async def fail(lease):
+            await asyncio.sleep(0)
+            say(lease.token)
+            while {is_lost} and lease.held:
+                time.sleep(0.01)
+            raise OSError
+
+        async def sibling(lease, spared):
+            try:
+                await asyncio.shield(spared[0])
+            finally:
+                say(lease.held, any(task.done() or task._fut_waiter.done() for task in spared))
+
+        async def nested(lease):
+            spared = [asyncio.create_task(asyncio.sleep(3600)) for _ in range(2)]
+            await asyncio.gather(fail(lease), sibling(lease, spared))
+
+        async def main():
+            work = lambda lease: asyncio.gather(nested(lease))
+            task = asyncio.create_task(lockkeeper.aio.Client(URL).{start}(work))
+            await asyncio.sleep(3600)
+
+        asyncio.run(main())
+    """)
+    token = holder.line()
+    if is_lost:
+        server.cli("unlock", name, "--if-token", token, "--now", "--yes")
+    assert holder.line() == f"{not is_lost} False"
+
+
+@pytest.mark.parametrize("stop", ["asyncio.create_task(client.close())", "leader.cancel()"])
+def test_leader_keeps_the_lock_while_its_children_clean_up(script, other, name, stop):
+    holder = script(f"""
+        async def child(lease):
+            try:
+                stopping = {stop}
+                await asyncio.sleep(3600)
+            finally:
+                await asyncio.sleep(0.2)
+                say(lease.held)
+                await asyncio.to_thread(input)
+
+        async def main():
+            global leader
+            work = lambda lease: asyncio.gather(asyncio.sleep(3600), child(lease))
+            leader = asyncio.create_task(client.lock(NAME).keep_running(work))
+            await asyncio.sleep(3600)
+
+        client = lockkeeper.aio.Client(URL, ttl=300)
+        asyncio.run(main())
+    """)
+    assert holder.line() == "True"
+    assert not is_free(other, name)
+    holder.send_line()
+    until(lambda: is_free(other, name))
+
+
+@in_event_loop
+async def test_failed_gather_releases_the_lock_that_it_did_not_deliver(server, other, name):
+    async def fail_after_the_grant():
+        await asyncio.to_thread(until, lambda: client.stats().held)
+        raise ValueError("failed")
+
+    async with aio.connect(server.url) as client:
+        request = client.lock(name)
+        with pytest.raises(ValueError, match="failed"):
+            await asyncio.gather(request.acquire(), fail_after_the_grant())
+        await asyncio.to_thread(until, lambda: is_free(other, name))
+
+
+@in_event_loop
+async def test_close_in_another_task_releases_the_locks_of_its_caller(server, name):
+    client = await aio.connect(server.url, ttl=300)
+    lock = await client.lock(name).acquire()
+    assert await asyncio.wait_for(asyncio.shield(client.close()), LIMIT)
+    assert not lock.held
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        "await asyncio.wait([asyncio.create_task(fail())])",
+        "pool.submit(lambda: request.acquire() / 0).exception()",
+        "pool.submit(lambda: client.lock(NAME).acquire().token).result()",
+        "t = threading.Thread(target=client.lock(NAME).acquire); t.start(); t.join()",
+        "await give_up()",
+    ],
+)
+def test_unreachable_lock_is_released_after_its_user_ends(script, other, name, step):
+    holder = script(f"""
+        from concurrent.futures import ThreadPoolExecutor
+        client, pool = lockkeeper.connect(URL), ThreadPoolExecutor(1)
+        request = client.lock(NAME)
+
+        async def fail():
+            await lockkeeper.aio.Client(URL).lock(NAME).acquire()
+            raise OSError
+
+        async def give_up():
+            with request:
+                waiter = asyncio.wrap_future(pool.submit(request.acquire))
+                while not client.stats().waiting:
+                    time.sleep(0.01)
+                waiter.cancel()
+
+        async def main():
+            {step}
+            say("ended")
+            while True:
+                gc.collect()
+                await asyncio.sleep(0.05)
+
+        asyncio.run(main())
+    """)
+    holder.line()
+    until(lambda: is_free(other, name))
+
+
+@in_event_loop
+async def test_block_waits_for_its_children_after_close_has_timed_out(server, name):
+    async def child():
+        try:
+            tasks.extend([asyncio.current_task(), asyncio.create_task(client.close(drain=0))])
+            await forever()
+        finally:
+            await forever()
+
+    client, tasks = aio.Client(server.url, ttl=300), []
+    with pytest.raises(lockkeeper.LockLost):
+        async with client.lock(name):
+            await asyncio.gather(forever(), child())
+    assert tasks[0].done()
+    await tasks[1]

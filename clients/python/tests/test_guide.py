@@ -6,10 +6,10 @@ import signal
 
 import lockkeeper
 import pytest
-from support import REPOSITORY
+from support import REPOSITORY, is_free
 
 GUIDE = (REPOSITORY / "docs/guides/python.md").read_text("utf-8")
-_, ELECTION, RESOLVER, ASYNCIO = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
+_, ELECTION, RESOLVER, ASYNCIO, HANDLER = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
 
 
 def run(example, **variables):
@@ -52,3 +52,14 @@ def test_asyncio_example(server, monkeypatch):
 
     monkeypatch.setenv("LOCKKEEPER_URL", server.url)
     assert asyncio.run(run(ASYNCIO, deploy=echo, charge=echo)["main"]()) == "Attempt"
+
+
+def test_handler_releases_before_it_raises_the_signal_again(script, other, name):
+    script(f"""
+        client = lockkeeper.connect(URL, ttl=300)
+        lock = client.lock(NAME).acquire()
+        exec({HANDLER!r})
+        signal.signal(signal.SIGTERM, terminate)
+        signal.raise_signal(signal.SIGTERM)
+    """).finish(-signal.SIGTERM)
+    assert is_free(other, name)

@@ -3,6 +3,7 @@
 import asyncio
 import queue
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import lockkeeper
 import pytest
@@ -79,13 +80,17 @@ def test_close_in_a_signal_handler_keeps_the_interrupted_lock(script, other, nam
 
         signal.signal(signal.SIGTERM, stop)
         client = lockkeeper.connect(URL, ttl=300)
-        with client.lock(NAME):
-            signal.raise_signal(signal.SIGTERM)
-            sys.stdin.read()
+        try:
+            with client.lock(NAME) as lock:
+                signal.raise_signal(signal.SIGTERM)
+                sys.stdin.read()
+                say(lock.held, lock.wait_lost(0))
+        except lockkeeper.LockLost as loss:
+            say(loss.reason)
     """)
     closed = holder.line()
     assert (is_free(other, name), closed) == (False, "False")
-    holder.finish()
+    assert holder.finish() == "False True\nclosed"
     assert is_free(other, name)
 
 
@@ -196,3 +201,34 @@ def test_cancelled_waiter_leaves_the_queue_without_exit_handlers(script, other, 
     with other.lock(name):
         script(KILLED_AFTER.replace("CALL", call)).finish(-signal.SIGKILL)
     until(lambda: is_free(other, name))
+
+
+@pytest.mark.parametrize(
+    ("call", "drain", "result"), [("signal.raise_signal(15)", 300, False), ("stop()", None, True)]
+)
+def test_close_in_a_handler_waits_for_other_threads(script, other, name, call, drain, result):
+    handler = f"stop = lambda *_: (say(client.close(drain={drain})), os._exit(0))"
+    holder = start_worker(script, f"{handler}; signal.signal(15, stop); {call}")
+    assert not is_free(other, name)
+    assert holder.finish() == str(result)
+    assert other.once(name, timeout=LIMIT).run(never) == "held"
+
+
+def test_close_waits_for_another_job_of_its_pool_thread_and_logs_it(server, other, name, caplog):
+    client = lockkeeper.connect(server.url, ttl=300)
+    with ThreadPoolExecutor(1) as pool:
+        lock = pool.submit(client.lock(name).acquire).result(LIMIT)
+        closing = pool.submit(client.close)
+        until(lambda: closing.done() or f"to release {name}" in caplog.text)
+        assert not is_free(other, name)
+        lock.release()
+        assert closing.result(LIMIT)
+
+
+@pytest.mark.parametrize("outcome", ["undone", "failed"])
+def test_outcome_is_recorded_after_close_has_timed_out(client, other, name, pool, outcome):
+    attempt = pool.submit(client.once(name).begin).result(LIMIT)
+    assert not client.close(drain=0)
+    getattr(attempt, outcome)()
+    with other.once(name).begin() as begun:
+        assert isinstance(begun, lockkeeper.Attempt) == (outcome == "undone")

@@ -24,10 +24,12 @@ from ._json import decode_result
 from ._log import logger, start_forwarding
 from ._options import check_completed, seconds, text
 from ._types import AGAIN, Done, Duration, State, Stats
-from ._users import Use, current_user, uses_of
+from ._users import Use, User, release_orphans, uses_of
 
 # The delay before leader election retries after a temporary error, in seconds.
 RETRY_DELAY = 1.0
+# The seconds after which `close` logs the locks that it waits for.
+SLOW_CLOSE = 1.0
 
 
 class BaseClient:
@@ -71,14 +73,21 @@ class BaseClient:
         start_forwarding()
         return self._native
 
-    def _check_session(self, previous: str | None, hold: _native.Hold, user: object) -> None:
-        """Raises `LockLost` if a request outlived the session that held the user's other locks.
+    def _check_outer_locks(self, previous: str | None, hold: _native.Hold, user: User) -> None:
+        """Raises `LockLost` if the user is in a lost block, or lost its session while it waited.
 
         Otherwise, `with a, b:` could start its body with only `b`.
         """
+        for use in user.blocks.copy():
+            outer = use.hold
+            if not outer.open:
+                user.blocks.discard(use)
+            # A request for the lost lock itself is a retry.
+            elif outer.name != hold.name and self._native.owns(outer):
+                BaseLease(outer).check()
         if previous is not None and previous != hold.session_id:
             for use in uses_of(self._native):
-                if use.user() is user and use.hold.session_id == previous:
+                if use.user is user and use.hold.session_id == previous:
                     BaseLease(use.hold).check()
 
     def _withdraw(self, call: _native.Call, error: BaseException) -> _native.Call | None:
@@ -90,17 +99,21 @@ class BaseClient:
         is_outage = isinstance(error, (Unavailable, UnknownOutcome))
         return self._native.flush() if can_wait(error) and not is_outage else None
 
-    def _start_close(self, drain: Duration | None) -> _native.Call:
+    def _start_close(self, drain: Duration | None, user: User | None) -> _native.Call:
         call = self._native.close(seconds("drain", drain))
         if drain is None:
-            self._release_own()
+            self._release_own(user)
         return call
 
-    def _release_own(self) -> _native.Call:
-        """Releases the locks of the current thread or task. Returns the call to wait for."""
-        user = current_user()
+    def _log_slow_close(self) -> None:
+        if names := sorted({use.hold.name for use in uses_of(self._native) if use.hold.remaining}):
+            shown = ", ".join(names[:10]) + (", ..." if len(names) > 10 else "")
+            logger.warning("close is waiting for other threads or tasks to release %s", shown)
+
+    def _release_own(self, user: User | None) -> _native.Call:
+        """Releases the locks of the caller of `close`. Returns the call to wait for."""
         for use in uses_of(self._native):
-            if use.user() is user:
+            if use.user is user:
                 use.end()
         return self._native.flush()
 
@@ -170,7 +183,7 @@ class Owner:
         if self._entered and self._hold.open:
             raise RuntimeError(f"{self._hold.name} is already used in a block; {advice}")
         self._entered = True
-        self._use.assign(current_user())
+        self._use.enter()
 
     def __del__(self, is_finalizing: Any = sys.is_finalizing) -> None:
         # Ctrl-C can interrupt the constructor before it sets the attribute.
@@ -179,9 +192,9 @@ class Owner:
         if not self._hold.remaining or self._use.is_completed:
             self._use.end()
             return
-        if self._is_unscoped:
+        if self._is_unscoped and not self._use.is_unused():
             self._use.orphan()
-            outcome = "was discarded without a release, and stays held until the client closes"
+            outcome = "was discarded without a release, and stays held while it may be in use"
         else:
             self._use.end()
             outcome = "was released by the garbage collector"
@@ -221,20 +234,30 @@ class Acquisitions(Generic[L]):
     """The locks that `acquire` has returned for one request, with their threads or tasks."""
 
     def __init__(self) -> None:
-        self._users: dict[L, weakref.ref[object]] = {}
+        self._users: dict[L, User] = {}
 
-    def push(self, user: object, lock: L) -> None:
-        for earlier, reference in self._users.copy().items():
+    def push(self, user: User, lock: L) -> None:
+        for earlier, owner in self._users.copy().items():
             # A lost lock stays until its user has had the chance to see the loss in `release`.
-            if not earlier._hold.open or (not earlier.held and reference() in (user, None)):
+            has_moved_on = owner.key is user.key or owner.has_ended
+            if not earlier._hold.open or (not earlier.held and has_moved_on):
                 self._users.pop(earlier, None)
         lock._use.assign(user)
         lock._is_unscoped = True
-        self._users[lock] = weakref.ref(user)
+        lock._use.request = weakref.ref(self, release_orphans)
+        if not user.has_ended:
+            self._users[lock] = user
+            user.requests.add(self)
 
-    def pop(self, user: object, name: str) -> L:
-        for lock, reference in reversed(self._users.copy().items()):
-            if reference() is user and lock._hold.state != "released":
+    def forget(self, user: User) -> None:
+        """Leaves the locks of a user that has ended to the garbage collector."""
+        for lock, owner in self._users.copy().items():
+            if owner is user:
+                self._users.pop(lock, None)
+
+    def pop(self, user: User, name: str) -> L:
+        for lock, owner in reversed(self._users.copy().items()):
+            if owner.key is user.key and lock._hold.state != "released":
                 self._users.pop(lock, None)
                 return lock
         raise RuntimeError(

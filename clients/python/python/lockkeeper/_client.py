@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import threading
+import time
 from collections.abc import Mapping
 from typing import Callable
 
-from ._base import BaseClient
+from ._base import SLOW_CLOSE, BaseClient
 from ._lock import LockRequest
 from ._once import OnceRequest
-from ._options import NO_INPUT, lock_options, once_options, seconds
+from ._options import NO_INPUT, lock_options, once_options
+from ._signals import in_gevent_hub, in_signal_handler
 from ._types import Duration, QueuePosition
-from ._users import in_signal_handler, uses_of
+from ._users import current_user, uses_of
 from ._wait import Cancellation, wait
+
+# How often `close` in a signal handler checks the locks of other threads, in seconds.
+_POLL_INTERVAL = 0.02
 
 
 class Client(BaseClient):
@@ -89,15 +95,40 @@ class Client(BaseClient):
         reported as lost and left to expire, and the result is False. With `drain`, all holders and
         waiting requests get that long instead.
 
-        In a signal handler that has interrupted a holder, the call returns False at once, and the
-        client closes in the background.
+        In a signal handler that has interrupted a holder, the call waits only for other threads and
+        returns False. The interrupted locks pass on when their blocks end.
         """
         if any(use.is_on_main_thread for use in uses_of(self._native)) and in_signal_handler():
-            self._native.close(seconds("drain", drain))
+            self._close_in_handler(drain)
             return False
-        is_idle = bool(wait(self._start_close(drain)))
-        wait(self._release_own())
-        return is_idle
+        user = current_user()
+        call = self._start_close(drain, user)
+        if (is_idle := wait(call, timeout=SLOW_CLOSE if drain is None else None)) is None:
+            self._log_slow_close()
+            is_idle = wait(call)
+        wait(self._release_own(user))
+        return bool(is_idle)
+
+    def _close_in_handler(self, drain: Duration | None) -> None:
+        call, log_at = self._start_close(drain, None), None
+        if drain is None:
+            log_at = time.monotonic() + SLOW_CLOSE
+            for use in uses_of(self._native):
+                if use.thread in (threading.current_thread(), threading.main_thread()):
+                    use.hold.report_closed()
+        if in_gevent_hub():
+            return
+        while self._is_used_by_other_threads() and wait(call, timeout=_POLL_INTERVAL) is None:
+            if log_at is not None and time.monotonic() >= log_at:
+                self._log_slow_close()
+                log_at = None
+        wait(self._native.flush())
+
+    def _is_used_by_other_threads(self) -> bool:
+        uses, stats = uses_of(self._native), self.stats()
+        # The statistics include jobs whose outcome is still being recorded.
+        active = max(stats.held, len(uses)) + stats.waiting
+        return active > sum(use.is_on_main_thread for use in uses)
 
     def __enter__(self) -> Client:
         return self
@@ -105,7 +136,7 @@ class Client(BaseClient):
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if isinstance(error, KeyboardInterrupt):
             # The client continues to close in the background.
-            wait(self._start_close(None).detach())
+            wait(self._start_close(None, current_user()).detach())
         else:
             self.close()
 

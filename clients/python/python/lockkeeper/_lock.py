@@ -18,7 +18,7 @@ from ._base import (
     log_rejoin,
 )
 from ._blocks import Block, BlockExit, Blocks
-from ._errors import Cancelled, LockBusy, LockkeeperError
+from ._errors import Cancelled, LockBusy, LockkeeperError, LockLost
 from ._log import logger
 from ._options import check_callback, check_finished
 from ._types import Duration, Event, QueuePosition
@@ -192,7 +192,8 @@ class LockRequest:
                 # After a loss, any error is expected, such as a write that a fence has rejected.
                 if lock._hold.state != "lost":
                     raise
-                log_rejoin(lock.name, error)
+                if not (lock._hold.closing and isinstance(error, LockLost)):
+                    log_rejoin(lock.name, error)
         return None
 
     def __enter__(self) -> Lock:
@@ -233,11 +234,12 @@ class LockRequest:
         is_leader: bool = False,
     ) -> Lock:
         client, user = self._client._start(), current_user()
-        session = None if is_leader else client.session_id
+        session = client.session_id
         call = client.acquire(options, self._on_wait is not None)
         try:
             lock = Lock(wait(call, cancel, self._on_wait))
-            self._client._check_session(session, lock._hold, user)
+            if not is_leader:
+                self._client._check_outer_locks(session, lock._hold, user)
             if is_unscoped:
                 self._acquisitions.push(user, lock)
             return lock

@@ -90,7 +90,7 @@ class Interrupted(BaseInterrupted):
         wait(self._hold.undone())
 
     def __enter__(self) -> Interrupted:
-        self._use.assign(current_user())
+        self._use.enter()
         return self
 
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
@@ -154,7 +154,7 @@ class OnceRequest:
         try:
             begun = wait(call, self._cancel, self._on_wait)
             if isinstance(begun, _native.Hold):
-                self._client._check_session(session, begun, current_user())
+                self._client._check_outer_locks(session, begun, current_user())
                 return Interrupted(begun) if begun.interrupted else Attempt(begun)
             return done_of(self._options["key"], begun)
         except BaseException as error:

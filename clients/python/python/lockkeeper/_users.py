@@ -1,7 +1,7 @@
 """Tracks which thread or task uses each hold, so that a shutdown releases only unused locks.
 
-The user of a hold is the thread or task that acquired it, or that last entered a block on it. This
-module takes no locks, because signal handlers and finalizers call it.
+The user of a hold is the thread, task or thread pool job that acquired it, or that last entered a
+block on it. This module takes no locks, because signal handlers and finalizers call it.
 """
 
 from __future__ import annotations
@@ -10,25 +10,107 @@ import asyncio
 import atexit
 import contextlib
 import inspect
-import signal
 import sys
 import threading
 import weakref
-from functools import partial
-from types import FrameType
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any
 
 from . import _native
+from ._futures import current_job, has_failed
 from ._sleep import on_main_thread
 from ._wait import wait
 
+if TYPE_CHECKING:
+    from ._base import Acquisitions
 
-def current_user() -> object:
-    """Returns the current task, or else the current thread. Under gevent, that is the greenlet."""
+
+class User:
+    """A thread, a task or a thread pool job."""
+
+    has_ended = False
+    has_failed = False
+
+    def __init__(self) -> None:
+        # Users with the same key can release each other's acquisitions through a request.
+        self.key = object()
+        self.blocks: set[Use] = set()
+        self.requests: weakref.WeakSet[Acquisitions[Any]] = weakref.WeakSet()
+
+    def _end(self, *, has_failed: bool, keeps_requests: bool = False) -> None:
+        self.has_ended, self.has_failed = True, has_failed
+        if not keeps_requests:
+            for request in list(self.requests):
+                request.forget(self)
+        release_orphans()
+
+
+class _Task(User):
+    def __init__(self, task: asyncio.Task[Any]) -> None:
+        super().__init__()
+        task.add_done_callback(lambda done: self._end(has_failed=has_failed(done)))
+
+
+class _Thread(User):
+    def __init__(self) -> None:
+        super().__init__()
+        # Python drops the local values of a thread when it ends.
+        self._local = threading.local()
+        self._local.marker = marker = set[None]()
+        self._marker = weakref.ref(marker, self._on_exit)
+
+    def _on_exit(self, _: object, is_finalizing: Any = sys.is_finalizing) -> None:
+        if not is_finalizing():
+            self._end(has_failed=False)
+
+
+class _Job(User):
+    def __init__(self, future: Future[Any] | asyncio.Future[Any]) -> None:
+        super().__init__()
+        self.key = _current_thread().key
+        if isinstance(future, Future):
+            future.add_done_callback(self._on_done)
+        else:
+            # The event loop may be closed.
+            with contextlib.suppress(RuntimeError):
+                future.get_loop().call_soon_threadsafe(future.add_done_callback, self._on_done)
+
+    def _on_done(self, future: Future[Any] | asyncio.Future[Any]) -> None:
+        if future.cancelled():
+            # The job is still running.
+            return
+        failed = has_failed(future)
+        if not failed:
+            use = inspect.getattr_static(future.result(), "_use", None)
+            if isinstance(use, Use) and use.user is self:
+                # An unknown caller continues under the lock, as in `to_thread(request.acquire)`.
+                use.user = User()
+        self._end(has_failed=failed, keeps_requests=not failed)
+
+
+_users: weakref.WeakKeyDictionary[object, User] = weakref.WeakKeyDictionary()
+
+
+def current_user() -> User:
+    """Returns the current task, job or thread. Under gevent, each greenlet is a thread."""
     try:
         task = asyncio.current_task()
     except RuntimeError:
         task = None
-    return task or threading.current_thread()
+    if task is not None:
+        return _users.get(task) or _users.setdefault(task, _Task(task))
+    if not on_main_thread() and (job := current_job()) is not None:
+        return _users.get(job) or _users.setdefault(job, _Job(job))
+    return _current_thread()
+
+
+def _current_thread() -> User:
+    thread = threading.current_thread()
+    user = _users.get(thread)
+    # Threads that Python did not start can reuse a `Thread` object.
+    if user is None or user.has_ended:
+        user = _users[thread] = _Thread()
+    return user
 
 
 class Use:
@@ -36,74 +118,59 @@ class Use:
 
     # Whether the work of an attempt has completed, even if its result is not stored yet.
     is_completed = False
+    # Refers to the acquisitions of the request, if the hold came from `acquire`.
+    request: weakref.ref[Any] | None = None
 
     def __init__(self, hold: _native.Hold) -> None:
         self.hold = hold
         self.assign(current_user())
         _uses.add(self)
 
-    def assign(self, user: object) -> None:
-        self.user = weakref.ref(user)
+    def assign(self, user: User) -> None:
+        self.user = user
         self.thread = threading.current_thread()
         self.is_on_main_thread = on_main_thread()
         self.hold.keep(self.is_on_main_thread)
+
+    def enter(self) -> None:
+        """Records that the caller has entered a block on the hold."""
+        self.assign(current_user())
+        self.user.blocks.add(self)
+
+    def is_unused(self) -> bool:
+        """Whether no work can depend on the hold, once its `Lock` or `Attempt` is unreachable."""
+        has_request = self.request is not None and self.request() is not None
+        return self.user.has_failed or (self.user.has_ended and not has_request)
 
     def end(self) -> None:
         """Releases the hold in the background."""
         _uses.discard(self)
         _orphans.discard(self)
+        self.user.blocks.discard(self)
         if self.is_completed and self.hold.open:
             self.hold.done(None).detach()
         self.hold.close()
 
     def orphan(self) -> None:
-        """Keeps a hold that the application can no longer release, and forgets the lost ones."""
-        for use in _orphans.copy():
-            if not use.hold.remaining:
-                use.end()
+        """Keeps a hold that the application can no longer release, until it is unused."""
         _orphans.add(self)
+        release_orphans()
 
 
 _uses: set[Use] = set()
 _orphans: set[Use] = set()
 
 
+def release_orphans(_: object = None, is_finalizing: Any = sys.is_finalizing) -> None:
+    """Ends the orphaned holds that are unused or lost."""
+    for use in () if is_finalizing() else _orphans.copy():
+        # A closing client reports a loss while it still holds the lock.
+        if use.is_unused() or not (use.hold.remaining or use.hold.closing):
+            use.end()
+
+
 def uses_of(client: _native.Client) -> list[Use]:
     return [use for use in _uses.copy() if use.hold.open and client.owns(use.hold)]
-
-
-def in_signal_handler() -> bool:
-    """Whether a signal handler has interrupted this thread, whose work may resume afterwards."""
-    if not on_main_thread():
-        return False
-    with contextlib.suppress(RuntimeError):
-        # An event loop runs the callbacks of `add_signal_handler` outside its tasks.
-        if asyncio.current_task() is None:
-            return True
-    handlers = {_code_of(signal.getsignal(number)) for number in signal.valid_signals()}
-    frame = sys._getframe()
-    while frame.f_back is not None:
-        if frame.f_code in handlers or _has_caller_as_argument(frame):
-            return True
-        frame = frame.f_back
-    return False
-
-
-def _code_of(handler: object) -> object:
-    while isinstance(handler, partial):
-        handler = handler.func
-    if callable(handler) and not inspect.isroutine(handler):
-        handler = type(handler).__call__
-    return getattr(handler, "__code__", None)
-
-
-def _has_caller_as_argument(frame: FrameType) -> bool:
-    """Recognizes a handler that has uninstalled itself: it receives the interrupted frame."""
-    names, rest_name, _, values = inspect.getargvalues(frame)
-    arguments = [values.get(name) for name in names]
-    if rest_name is not None and type(rest := values.get(rest_name)) is tuple:
-        arguments += rest
-    return any(argument is frame.f_back for argument in arguments)
 
 
 @atexit.register

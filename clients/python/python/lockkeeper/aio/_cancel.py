@@ -7,13 +7,15 @@ before Python 3.12. The cancellation is therefore repeated until the work has st
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import weakref
-from collections.abc import Iterator
 from typing import Any
 
+from .._base import can_wait
 from .._native import Hold
 from .._wait import result_of
+from ._children import Children, awaited_by
 from ._wait import dispatcher_of, keys
 
 # The seconds for cleanup after the first cancellation. At the default TTL, the client reports a
@@ -22,6 +24,9 @@ _GRACE = 0.1
 _REPEAT_INTERVAL = 0.02
 # A leader that steps down can clean up until its lease has this many seconds left.
 _LEASE_RESERVE = 0.5
+# The seconds for which a lost block waits for its children. After `close` has reported a loss, the
+# session still holds the lock.
+_WAIT_AFTER_LOSS = 1.0
 _MESSAGE = "the work must stop, because its lock is ending"
 
 # The number of blocks in each task that are being cancelled, so that an inner block does not absorb
@@ -41,7 +46,8 @@ class CancelOnLoss:
         self._count_at_entry = self._count_at_loss = _cancelling(task)
         self._cancellations = 0
         self._is_stopped = False
-        self._children: set[asyncio.Future[Any]] = set()
+        self._children = Children(task)
+        self._cleanup_until = math.inf
         self._call = hold.term_ended() if is_leader else hold.next_event(None, False)
         self._dispatcher, self._key = dispatcher_of(self._loop), next(keys)
         # The task is cancelled only while it is suspended, so the error arrives inside the block.
@@ -50,6 +56,7 @@ class CancelOnLoss:
     def stop(self, error: BaseException | None) -> bool:
         """Stops watching. Returns whether `error` is a cancellation that only this object made."""
         self._is_stopped = True
+        self._children.detach()
         self._first_poll.cancel()
         self._dispatcher.callbacks.pop(self._key, None)
         self._call.abort()
@@ -63,6 +70,32 @@ class CancelOnLoss:
             return False
         # A leader has its own task, and the task that awaits it sees any other cancellation.
         return self._is_leader or not self._has_other_cause(error)
+
+    async def join(self, error: BaseException | None) -> asyncio.CancelledError | None:
+        """Stops the children of a block that failed, and waits for them while the lock is held.
+
+        Returns a cancellation that arrived meanwhile, which the caller must raise.
+        """
+        has_failed = error is not None or self._cancellations or self._hold.state == "lost"
+        if not (has_failed and can_wait(error) and asyncio.current_task() is self._task):
+            if not self._cancellations:
+                self._children.clear()
+            return None
+        self._cleanup_until = self._loop.time() + self._hold.remaining - _LEASE_RESERVE
+        self._cancel_strays()
+        if not self._cancellations and self._children.pending():
+            self._loop.call_later(_GRACE, self._repeat)
+        cancellation, held_at = None, self._loop.time()
+        while pending := self._children.pending():
+            if self._hold.remaining:
+                held_at = self._loop.time()
+            elif self._loop.time() > held_at + _WAIT_AFTER_LOSS:
+                break
+            try:
+                await asyncio.wait(pending, timeout=_GRACE)
+            except asyncio.CancelledError as cancelled:
+                cancellation, self._cleanup_until = cancelled, -math.inf
+        return cancellation
 
     def _has_other_cause(self, error: BaseException) -> bool:
         if _cancelled_blocks[self._task] > self._outer_blocks:
@@ -80,24 +113,31 @@ class CancelOnLoss:
                 self._count_at_loss = _cancelling(self._task)
             _cancelled_blocks[self._task] = _cancelled_blocks.get(self._task, 0) + 1
             self._cancel()
+            self._cancel_strays()
             self._loop.call_later(_GRACE, self._repeat)
+        else:
+            self._children.detach()
+
+    def _cancel_strays(self) -> None:
+        for child in self._children.take_strays():
+            child.cancel(_MESSAGE)
 
     def _cancel(self) -> None:
-        self._children.update(_awaited_by(self._task))
         self._cancellations += 1
         self._task.cancel(_MESSAGE)
 
     def _repeat(self) -> None:
         is_in_block = self._hold.open and not self._is_stopped and not self._task.done()
+        if not is_in_block:
+            self._children.detach()
         # A `TaskGroup` cancels its children only once, and `gather` does not wait for all of them.
-        self._children = {child for child in self._children if not child.done()}
-        if self._hold.remaining < _LEASE_RESERVE:
+        children = self._children.pending()
+        if self._hold.remaining < _LEASE_RESERVE or self._loop.time() >= self._cleanup_until:
             if is_in_block:
                 self._cancel()
-            for child in self._children.copy():
-                self._children.update(_awaited_by(child))
+            for child in children:
                 child.cancel(_MESSAGE)
-        if is_in_block or self._children:
+        if is_in_block or children:
             self._loop.call_later(_REPEAT_INTERVAL, self._repeat)
 
 
@@ -116,34 +156,7 @@ def _is_only_from_loss(error: BaseException | None) -> bool:
     return True
 
 
-# The functions below read private attributes, because asyncio has no public equivalent in all
-# supported versions. Without those attributes, only the task itself is cancelled repeatedly.
-
-
 def _is_cancellation_in_transit(task: asyncio.Task[Any]) -> bool:
     """Whether an earlier cancellation is undelivered, or is waiting for child tasks to stop."""
-    children = (child for child in _awaited_by(task) if isinstance(child, asyncio.Task))
+    children = (child for child in awaited_by(task) if isinstance(child, asyncio.Task))
     return getattr(task, "_must_cancel", False) or any(map(_cancelling, children))
-
-
-def _awaited_by(root: asyncio.Future[Any]) -> set[asyncio.Future[Any]]:
-    """Returns the futures to which a cancellation of `root` propagates. A shield hides its task."""
-    found, unvisited = {root}, [root]
-    while unvisited:
-        children = set(_children_of(unvisited.pop())) - found
-        found |= children
-        unvisited += children
-    return found - {root}
-
-
-def _children_of(future: asyncio.Future[Any]) -> Iterator[asyncio.Future[Any]]:
-    yield from getattr(future, "_children", ())
-    if (waiter := getattr(future, "_fut_waiter", None)) is not None:
-        yield waiter
-    coroutine: Any = future.get_coro() if isinstance(future, asyncio.Task) else None
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        if frame.f_globals.get("__name__") == "asyncio.taskgroups":
-            yield from getattr(frame.f_locals.get("self"), "_tasks", ())
-        elif frame.f_code is asyncio.wait_for.__code__:
-            yield from filter(asyncio.isfuture, [frame.f_locals.get("fut")])
-        coroutine = coroutine.cr_await

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import Callable
+from collections.abc import Coroutine, Mapping
+from typing import Any, Callable
 
-from .._base import BaseClient, can_wait
+from .._base import SLOW_CLOSE, BaseClient, can_wait
 from .._options import NO_INPUT, lock_options, once_options
+from .._signals import in_signal_handler
 from .._types import Duration, QueuePosition
+from .._users import User, current_user
 from ._lock import LockRequest
 from ._once import OnceRequest
-from ._wait import Opening, wait
+from ._wait import Opening, returns_coroutine, wait
 
 
 class Client(BaseClient):
@@ -70,22 +72,34 @@ class Client(BaseClient):
         )  # fmt: skip
         return OnceRequest(self, options, on_wait)
 
-    async def close(self, *, drain: Duration | None = None) -> bool:
+    @returns_coroutine
+    def close(self, *, drain: Duration | None = None) -> Coroutine[Any, Any, bool]:
         """Ends the session. See `lockkeeper.Client.close`."""
-        is_idle = bool(await wait(self._start_close(drain)))
-        await wait(self._release_own())
+        # `wait_for` and `shield` can run the coroutine in another task.
+        return self._close(drain, None if in_signal_handler() else current_user())
+
+    async def _close(self, drain: Duration | None, user: User | None) -> bool:
+        timer = asyncio.get_running_loop().call_later(SLOW_CLOSE, self._log_slow_close)
+        if drain is not None:
+            timer.cancel()
+        try:
+            is_idle = bool(await wait(self._start_close(drain, user)))
+        finally:
+            timer.cancel()
+        await wait(self._release_own(user))
         return is_idle
 
     async def __aenter__(self) -> Client:
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        call = self._start_close(None)
-        if isinstance(error, (asyncio.CancelledError, KeyboardInterrupt)):
+        if not can_wait(error):
+            self._start_close(None, current_user())
+        elif isinstance(error, (asyncio.CancelledError, KeyboardInterrupt)):
             # The client continues to close in the background.
-            call = call.detach()
-        if can_wait(error):
-            await wait(call)
+            await wait(self._start_close(None, current_user()).detach())
+        else:
+            await self._close(None, current_user())
 
 
 def connect(

@@ -19,10 +19,11 @@ from .._base import (
 )
 from .._blocks import Block, BlockExit, Blocks
 from .._errors import LockBusy, LockkeeperError, LockLost
+from .._futures import current_gather, has_failed
 from .._log import logger
 from .._options import check_callback, check_finished
 from .._types import Event, QueuePosition
-from .._users import current_user
+from .._users import User, current_user
 from ._cancel import CancelOnLoss
 from ._wait import Opening, resolved, returns_coroutine, wait
 
@@ -101,13 +102,20 @@ class Lock(Lease, BaseLock):
         if self._watcher is not None:
             raise RuntimeError(f"{self.name} is already used in a block; use reenter()")
         self._check_entry()
-        self._use.assign(current_user())
+        self._use.enter()
         self._watcher = CancelOnLoss(self._hold, is_leader=self._is_leader)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         watcher, self._watcher = self._watcher, None
-        if watcher is not None and watcher.stop(error):
+        is_interrupted = watcher is not None and watcher.stop(error)
+        if watcher is not None and (cancellation := await watcher.join(error)) is not None:
+            await self._leave(cancellation, is_interrupted=False)
+            raise cancellation
+        await self._leave(error, is_interrupted=is_interrupted)
+
+    async def _leave(self, error: BaseException | None, *, is_interrupted: bool) -> None:
+        if is_interrupted:
             self._hold.abandon()
             await wait(self._hold.flush())
             raise self._interruption() from error
@@ -209,31 +217,35 @@ class LockRequest:
     def __repr__(self) -> str:
         return f"<LockRequest {self._options['name']!r}>"
 
-    async def _acquire(self, options: dict[str, Any], user: object) -> Lock:
+    async def _acquire(self, options: dict[str, Any], user: User) -> Lock:
         client = self._client._start()
         session = client.session_id
         call = client.acquire(options, self._on_wait is not None)
         try:
             lock = Lock(await wait(call, self._on_wait))
-            self._client._check_session(session, lock._hold, user)
+            self._client._check_outer_locks(session, lock._hold, user)
             return lock
         except BaseException as error:
             if (cleanup := self._client._withdraw(call, error)) is not None:
                 await wait(cleanup)
             raise
 
-    async def _acquire_unscoped(self, options: dict[str, Any], user: object) -> Lock:
+    async def _acquire_unscoped(self, options: dict[str, Any], user: User) -> Lock:
         lock = await self._acquire(options, user)
         self._acquisitions.push(user, lock)
+        if user is not current_user() and (gather := current_gather()) is not None:
+            # If another child fails, the caller never learns that it has the lock.
+            hold = lock._hold
+            gather.add_done_callback(lambda done: hold.abandon() if has_failed(done) else None)
         return lock
 
-    async def _try_acquire(self, user: object) -> Lock | None:
+    async def _try_acquire(self, user: User) -> Lock | None:
         try:
             return await self._acquire_unscoped({**self._options, "timeout": 0}, user)
         except LockBusy:
             return None
 
-    async def _release(self, user: object) -> None:
+    async def _release(self, user: User) -> None:
         await self._acquisitions.pop(user, self._options["name"]).release()
 
     async def _lead(self, work: Callable[[Lease], Awaitable[T]]) -> tuple[T] | None:

@@ -64,13 +64,20 @@ class Attempt(Lease, BaseAttempt):
     async def __aenter__(self) -> Attempt:
         if self._watcher is not None:
             raise RuntimeError(f"the attempt at {self.name} is already used in a block")
-        self._use.assign(current_user())
+        self._use.enter()
         self._watcher = CancelOnLoss(self._hold)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         watcher, self._watcher = self._watcher, None
-        if watcher is not None and watcher.stop(error):
+        is_interrupted = watcher is not None and watcher.stop(error)
+        if watcher is not None and (cancellation := await watcher.join(error)) is not None:
+            await self._leave(cancellation, is_interrupted=False)
+            raise cancellation
+        await self._leave(error, is_interrupted=is_interrupted)
+
+    async def _leave(self, error: BaseException | None, *, is_interrupted: bool) -> None:
+        if is_interrupted:
             self._use.end()
             self.check()
         if self._must_complete(error):
@@ -97,7 +104,7 @@ class Interrupted(BaseInterrupted):
         await wait(self._hold.undone())
 
     async def __aenter__(self) -> Interrupted:
-        self._use.assign(current_user())
+        self._use.enter()
         return self
 
     async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
@@ -160,7 +167,7 @@ class OnceRequest:
         try:
             begun = await wait(call, self._on_wait)
             if isinstance(begun, _native.Hold):
-                self._client._check_session(session, begun, current_user())
+                self._client._check_outer_locks(session, begun, current_user())
                 return Interrupted(begun) if begun.interrupted else Attempt(begun)
             return done_of(self._options["key"], begun)
         except BaseException as error:
