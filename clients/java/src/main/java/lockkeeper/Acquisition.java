@@ -24,6 +24,8 @@ final class Acquisition {
     private volatile Submitted current;
     /** The thread of a blocking call, or null. */
     private volatile Thread caller;
+    /** The locks of that thread, or null. */
+    private volatile OpenLocks openLocks;
 
     /** {@code parent} is the hold to re-enter, or null. {@code onWait} may be null. */
     Acquisition(Supplier<Session> sessions, String name, byte[] body, Hold parent,
@@ -38,30 +40,37 @@ final class Acquisition {
     }
 
     /** Blocks until the lock is granted, or throws. */
-    Hold await(long timeout) throws InterruptedException {
+    Hold await(long timeout, OpenLocks locks, boolean isRetry) throws InterruptedException {
+        StackProbe.requireSpace();
         if (Thread.interrupted()) {
             throw new InterruptedException();
         }
         caller = Thread.currentThread();
-        submit();
+        openLocks = locks;
+        submit(isRetry);
         try {
             if (Waits.get(result, timeout) == null) {
                 timeOut(timeout);
             }
+            Hold hold = unwrap(result.join());
+            if (locks != null) {
+                locks.add(hold);
+            }
+            return hold;
         } catch (InterruptedException | Error error) {
             cancel();
             throw error;
         }
-        return unwrap(result.join());
     }
 
     /** Returns a future that completes in the background. Completing it cancels the request. */
-    CompletableFuture<HeldLock> start(long timeout) {
-        CompletableFuture<HeldLock> future = new LockFuture(() -> stop(Failure.CLOSED));
+    CompletableFuture<HeldLock> start(long timeout, ThreadLocal<OpenLocks> locks) {
+        StackProbe.requireSpace();
+        CompletableFuture<HeldLock> future = new LockFuture(locks, () -> stop(Failure.CLOSED));
         Runnable completion = () -> complete(future, result.join());
         Runnable handOver = () -> Background.execute(() -> Background.retryOnFullHeap(completion));
         result.thenRun(() -> Background.retryOnFullHeap(handOver));
-        submit();
+        submit(false);
         if (timeout < Waits.FOREVER) {
             Background.execute(() -> {
                 Future<?> timer = Background.schedule(timeout, () -> timeOut(timeout));
@@ -84,12 +93,18 @@ final class Acquisition {
         }
     }
 
-    private void submit() {
+    private void submit(boolean isRetry) {
         Session session;
         try {
             session = sessions.get();
         } catch (ClientClosedException closed) {
             result.complete(Failure.CLOSED);
+            return;
+        }
+        LossReason outerLoss =
+            parent == null && openLocks != null ? openLocks.takeLoss(session, name, isRetry) : null;
+        if (outerLoss != null) {
+            result.complete(Failure.lost(outerLoss));
             return;
         }
         Call call = new Call(parent == null ? Call.Kind.ACQUIRE : Call.Kind.REENTER, body,
@@ -111,9 +126,8 @@ final class Acquisition {
 
     private void receive(Response response) {
         if (parent == null && response instanceof Failure failure && failure.loss() != null
-                && failure.loss().isSessionTimeout() && !result.isDone()
-                && current.session.holds.lostBy(caller) == 0) {
-            submit();
+                && failure.loss().isSessionTimeout() && !result.isDone()) {
+            submit(true);
         } else if (!result.complete(response) && result.join() != response) {
             release(response);
         }

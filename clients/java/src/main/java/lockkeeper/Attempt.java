@@ -1,5 +1,6 @@
 package lockkeeper;
 
+import java.time.Instant;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
@@ -19,9 +20,9 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
     private final Function<T, Json.Encoded> encoder;
     private final AtomicBoolean hasEnded = new AtomicBoolean();
 
-    Attempt(Hold hold, OnceJob job, Function<T, Json.Encoded> encoder,
+    Attempt(Hold hold, OnceJob job, Function<T, Json.Encoded> encoder, Instant scheduledAt,
             List<Long> earlierAttempts) {
-        super(hold, job.times(), earlierAttempts);
+        super(hold, scheduledAt, earlierAttempts);
         this.job = job;
         this.encoder = encoder;
     }
@@ -79,7 +80,8 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
         try {
             result = this.<T, E>call(lease -> {
                 hasStarted.set(true);
-                return work.call(new AttemptLease(hold, job.times(), earlierAttempts()));
+                return work.call(
+                    new AttemptLease(hold, scheduledAt().orElse(null), earlierAttempts()));
             });
         } catch (Exception | Error error) {
             recordFailure(error, hasStarted.get());
@@ -96,27 +98,37 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
 
     /** Records the completion, and only then reports a result that could not be encoded. */
     void store(Json.Encoded result) {
-        end(Requests.endOnceDone(hold.number, result.bytes()));
         if (result.error() != null) {
+            end(Requests.endOnceNotStored(hold.number));
             throw result.error();
         }
+        end(Requests.endOnceDone(hold.number, result.bytes()));
     }
 
     private void end(byte[] body) {
-        if (hasEnded.getAndSet(true)) {
-            throw new IllegalStateException("the attempt has already ended");
-        }
-        check();
         CompletableFuture<Response> result = new CompletableFuture<>();
-        // The lock stays held until the response arrives, even if the caller stops waiting or
-        // closes the client.
-        hold.isShared = true;
-        hold.session.submit(new Call(Call.Kind.ONCE, body, response -> {
+        Call call = new Call(Call.Kind.ONCE, body, response -> {
             LossReason loss = Failure.isRefusal(response, Response.Refused.NOT_HELD)
                 ? hold.session.notHeld(hold) : null;
             hold.session.release(hold, null);
             result.complete(loss != null ? Failure.lost(loss) : interpret(response));
-        }));
+        });
+        if (hasEnded.getAndSet(true)) {
+            throw new IllegalStateException("the attempt has already ended");
+        }
+        try {
+            hold.noteClosed();
+            if (!hold.session.isGranted(hold)) {
+                check();
+            }
+            // The lock stays held until the response arrives, even if the caller stops waiting or
+            // closes the client.
+            hold.isShared = true;
+            hold.session.submit(call);
+        } catch (Error error) {
+            hold.session.releaseLater(hold);
+            throw error;
+        }
         Response response =
             Waits.getUninterruptibly(result, hold.session.settings.connectTimeout());
         if (response == null) {

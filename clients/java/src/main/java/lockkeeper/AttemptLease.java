@@ -6,18 +6,18 @@ import java.util.Optional;
 
 /** The read-only view of an attempt at a run-once job, which its work receives. */
 public class AttemptLease extends Lease {
-    private final Schedule.Times times;
+    private final Instant scheduledAt;
     private final List<Long> earlierAttempts;
 
-    AttemptLease(Hold hold, Schedule.Times times, List<Long> earlierAttempts) {
+    AttemptLease(Hold hold, Instant scheduledAt, List<Long> earlierAttempts) {
         super(hold);
-        this.times = times;
+        this.scheduledAt = scheduledAt;
         this.earlierAttempts = earlierAttempts;
     }
 
-    /** Returns the scheduled time that the call belongs to, if it has a schedule. */
+    /** Returns the run's scheduled time, if any. A retry keeps that of the interrupted run. */
     public final Optional<Instant> scheduledAt() {
-        return Optional.ofNullable(times).map(it -> Instant.ofEpochMilli(it.atMs()));
+        return Optional.ofNullable(scheduledAt);
     }
 
     /** Returns the fencing tokens of earlier attempts with unknown outcomes, oldest first. */

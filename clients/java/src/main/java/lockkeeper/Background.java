@@ -9,6 +9,7 @@ import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.LockSupport;
+import java.util.function.Consumer;
 
 /**
  * The daemon threads that all clients share. User code, including log handlers, runs only in the
@@ -27,6 +28,13 @@ final class Background {
         ClientThread(String role, Runnable task) {
             super(null, task, "lockkeeper-" + role, 0, false);
             setDaemon(true);
+        }
+    }
+
+    private record LogEntry(System.Logger.Level level, String message) implements Runnable {
+        @Override
+        public void run() {
+            LOGGER.log(level, message);
         }
     }
 
@@ -78,18 +86,32 @@ final class Background {
     }
 
     static void log(System.Logger.Level level, String message) {
-        execute(() -> LOGGER.log(level, message));
+        execute(new LogEntry(level, message));
+    }
+
+    /**
+     * Replaces a lambda in code that reports a loss. A lambda is linked on first use, and stays
+     * unusable if a full heap fails that step.
+     */
+    static <T> Runnable bind(Consumer<T> action, T value) {
+        return new Runnable() {
+            @Override
+            public void run() {
+                action.accept(value);
+            }
+        };
     }
 
     /** Returns an executor that runs its tasks in the background, in order and one at a time. */
     static Executor serial() {
         Queue<Runnable> tasks = new ConcurrentLinkedQueue<>();
         AtomicInteger count = new AtomicInteger();
-        Runnable start = () -> execute(() -> {
+        Runnable runAll = () -> {
             do {
                 runLogged(tasks.remove());
             } while (count.decrementAndGet() > 0);
-        });
+        };
+        Runnable start = () -> execute(runAll);
         return task -> {
             tasks.add(task);
             if (count.getAndIncrement() == 0) {

@@ -252,15 +252,19 @@ final class Calls {
 
     /** Fails all requests because the session has ended. Can be repeated after an error. */
     void end(Failure why) {
-        List.copyOf(awaited).forEach(call -> deliver(call, why));
-        List.of(waits.values(), window.values(), backlog, queries.values(), queryBacklog, postponed)
-            .forEach(Collection::clear);
+        for (Call call : List.copyOf(awaited)) {
+            deliver(call, why);
+        }
+        for (Collection<Call> queue : List.of(waits.values(), window.values(), backlog,
+                queries.values(), queryBacklog, postponed)) {
+            queue.clear();
+        }
     }
 
     void deliver(Call call, Response response) {
         Consumer<Response> receiver = call.receiver;
         if (receiver != null) {
-            deliveries.accept(() -> receiver.accept(response));
+            deliveries.accept(Background.bind(receiver, response));
         }
         call.receiver = null;
         awaited.remove(call);

@@ -37,6 +37,8 @@ final class Connection {
         void run() throws IOException;
     }
 
+    /** Linked early. See {@link Background#bind}. */
+    final Runnable closeTask = this::close;
     private final Server server;
     /** The socket below TLS. Closing an SSLSocket instead could block behind a stalled write. */
     private final Closeable transport;

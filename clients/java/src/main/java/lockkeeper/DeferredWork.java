@@ -30,6 +30,16 @@ final class DeferredWork {
         }
     }
 
+    /** Whether a part of a result still has work to do. A failed future has none. */
+    static boolean isPending(Object value) {
+        try {
+            return value instanceof Future<?> future ? !future.isDone()
+                : value != null && isDeferred(value.getClass());
+        } catch (UnsupportedOperationException minimalStage) {
+            return true;
+        }
+    }
+
     static ConfigException rejection(String key, Class<?> type) {
         return new ConfigException("job " + key + " cannot return a " + type.getName()
             + ", because its work may be unfinished; wait for the value or collect the elements "

@@ -132,7 +132,7 @@ final class Driver {
             link.close();
         }
         if (first != null) {
-            Background.executeInternal(first::close);
+            Background.executeInternal(first.closeTask);
         }
         first = null;
         link = null;
@@ -255,6 +255,10 @@ final class Driver {
     }
 
     private void sendHeartbeat(long now) {
+        if (session.isLeftToExpire()) {
+            lastHeartbeat = now;
+            return;
+        }
         long id = calls.unnumberedId();
         link.out().frame(id, 0, Requests.HEARTBEAT);
         unconfirmed.add(new Heartbeat(id, now));

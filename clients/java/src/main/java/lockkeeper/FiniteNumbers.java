@@ -16,7 +16,7 @@ final class FiniteNumbers extends JsonGeneratorDelegate {
     static byte[] write(ObjectWriter writer, Object value) throws IOException {
         ByteArrayOutputStream bytes = new ByteArrayOutputStream();
         try (JsonGenerator generator = new FiniteNumbers(writer.createGenerator(bytes))) {
-            writer.writeValue(generator, value);
+            new FinishedValues(generator).write(writer, value);
         }
         return bytes.toByteArray();
     }

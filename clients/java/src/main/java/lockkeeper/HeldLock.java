@@ -3,6 +3,7 @@ package lockkeeper;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Consumer;
 
 /**
  * A held lock. Any thread may use or release it. It stays held until it is released or lost. See
@@ -36,6 +37,7 @@ public final class HeldLock extends Lease implements AutoCloseable {
      * merge with this method's interrupt.
      *
      * @throws LockLostException if the lock was lost before the work started
+     * @throws ClientClosedException if the client is closing, unless a run-once job is the caller
      * @throws WorkInterruptedException if the lock was lost during the work
      */
     public <T, E extends Exception> T call(LockedCallable<T, E> work)
@@ -52,8 +54,9 @@ public final class HeldLock extends Lease implements AutoCloseable {
     public HeldLock reenter() throws InterruptedException {
         check();
         byte[] body = Requests.reenter(name(), token());
-        return new HeldLock(
-            new Acquisition(() -> hold.session, name(), body, hold, null).await(Waits.FOREVER));
+        OpenLocks locks = hold.owner == Thread.currentThread() ? hold.openLocks : null;
+        return new HeldLock(new Acquisition(() -> hold.session, name(), body, hold, null)
+            .await(Waits.FOREVER, locks, false));
     }
 
     /**
@@ -78,15 +81,20 @@ public final class HeldLock extends Lease implements AutoCloseable {
      */
     @Override
     public void close() {
-        Waits.getUninterruptibly(startRelease(), CLOSE_TIMEOUT);
+        try {
+            Waits.getUninterruptibly(startRelease(), CLOSE_TIMEOUT);
+        } catch (Error error) {
+            hold.session.releaseLater(hold);
+        }
     }
 
     private CompletableFuture<Response> startRelease() {
         CompletableFuture<Response> response = new CompletableFuture<>();
+        Consumer<Response> receiver = response::complete;
         if (!release.compareAndSet(null, response)) {
             return release.get();
         }
-        LossReason loss = hold.session.release(hold, response::complete);
+        LossReason loss = hold.session.release(hold, receiver);
         if (loss != null) {
             response.complete(Failure.lost(loss));
         }

@@ -4,6 +4,7 @@ import java.util.ArrayList;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Set;
+import java.util.concurrent.atomic.AtomicReference;
 
 /** One handle of a granted lock. Changes to its state require the session's lock. */
 final class Hold implements Response {
@@ -38,8 +39,22 @@ final class Hold implements Response {
     volatile LossReason loss;
     /** The thread that received the handle, or null if that is unknown. */
     volatile Thread owner;
-    /** Whether a thread other than the owner may depend on the lock. */
+    /** The owner's open handles, or null. */
+    volatile OpenLocks openLocks;
+    /** The first other thread that used the handle. */
+    final AtomicReference<Thread> user = new AtomicReference<>();
+    /** Whether anything but the owner and that user may depend on the lock. */
     volatile boolean isShared;
+    /** Whether a thread other than the owner has worked under the lock. */
+    volatile boolean isHandedOver;
+    /** Whether the owner has been notified of the loss. */
+    volatile boolean isLossKnown;
+    /** Whether this is the lock of a run-once job. */
+    volatile boolean isOnce;
+    /** Whether a closing client reports the handle as lost, but has not released it. */
+    volatile boolean isStopped;
+    /** Whether the application has closed the handle, and the session must still release it. */
+    volatile boolean isReleaseDue;
 
     Hold(Session session, Call call, long token, Grant grant) {
         this.session = session;
@@ -52,8 +67,32 @@ final class Hold implements Response {
 
     /** Records that the current thread works under the lock. */
     void noteUse() {
-        if (!isShared && owner != Thread.currentThread()) {
+        noteDependent();
+        if (!isHandedOver && owner != Thread.currentThread()) {
+            isHandedOver = true;
+        }
+    }
+
+    /** Records that the current thread works under the lock or monitors it. */
+    void noteDependent() {
+        Thread current = Thread.currentThread();
+        if (!isShared && owner != current && user.get() != current
+                && !user.compareAndSet(null, current)) {
             isShared = true;
+        }
+    }
+
+    /** Returns {@code reason}, which may be null, and records whether the owner has seen a loss. */
+    LossReason report(LossReason reason) {
+        if (reason != null && owner == Thread.currentThread()) {
+            isLossKnown = true;
+        }
+        return reason;
+    }
+
+    void noteClosed() {
+        if (openLocks != null) {
+            openLocks.remove(this);
         }
     }
 }

@@ -5,9 +5,7 @@ import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
-import java.util.Objects;
 import java.util.Set;
-import java.util.stream.Stream;
 
 /** A session's granted locks. The session's lock guards this class. */
 final class Holds {
@@ -16,8 +14,6 @@ final class Holds {
     private final Map<Long, Hold.Grant> grants = new HashMap<>();
     private final Set<Hold.Grant> revoked = new HashSet<>();
     private volatile boolean isSessionRevoked;
-    /** How many handles each thread owned when the session ended, or null until then. */
-    private volatile Map<Thread, Integer> lostByOwner;
 
     Holds(Session session) {
         this.session = session;
@@ -69,29 +65,30 @@ final class Holds {
         grant.loss = reason;
         List<Hold> handles = List.copyOf(grant.handles);
         // The grant is removed last, so that the call can be repeated after an error.
-        handles.forEach(hold -> end(hold, reason));
-        handles.forEach(hold -> grants.remove(hold.number));
+        for (Hold hold : handles) {
+            end(hold, reason);
+        }
+        for (Hold hold : handles) {
+            grants.remove(hold.number);
+        }
         grants.remove(number);
         grants.remove(grant.number);
         revoked.remove(grant);
     }
 
-    /** Returns how many locks a thread lost with the session. Does not require the lock. */
-    int lostBy(Thread owner) {
-        return lostByOwner == null ? 0 : lostByOwner.getOrDefault(owner, 0);
+    /** Uses no lambda, directly or indirectly. See {@link Background#bind}. */
+    void loseAll(LossReason reason) {
+        for (long number : List.copyOf(grants.keySet())) {
+            lose(number, reason);
+        }
     }
 
-    void loseAll(LossReason reason) {
-        if (lostByOwner == null) {
-            Map<Thread, Integer> counts = new HashMap<>();
-            for (Hold hold : handles()) {
-                if (hold.owner != null) {
-                    counts.merge(hold.owner, 1, Integer::sum);
-                }
-            }
-            lostByOwner = counts;
+    /** Reports a handle as lost, which interrupts its work, but keeps the lock. */
+    void stop(Hold hold) {
+        if (!hold.isStopped) {
+            hold.isStopped = true;
+            publish(hold);
         }
-        List.copyOf(grants.keySet()).forEach(number -> lose(number, reason));
     }
 
     /** Ends the grants with a handle that the server no longer lists. */
@@ -126,12 +123,10 @@ final class Holds {
         return grants.values().stream().anyMatch(grant -> !grant.handles.isEmpty());
     }
 
-    Stream<Thread> owners() {
-        return handles().stream().map(hold -> hold.owner).filter(Objects::nonNull);
-    }
-
     void publishAll() {
-        handles().forEach(this::publish);
+        for (Hold hold : handles()) {
+            publish(hold);
+        }
     }
 
     /** Uses no stream, whose classes would stay unusable if a full heap failed their first use. */
@@ -146,7 +141,9 @@ final class Holds {
     private void publish(Hold hold) {
         if (!hold.watchers.isEmpty()) {
             Hold.Status status = session.snapshot(hold);
-            hold.watchers.forEach(watcher -> watcher.changed(status));
+            for (Hold.Watcher watcher : hold.watchers) {
+                watcher.changed(status);
+            }
         }
     }
 }

@@ -19,25 +19,42 @@ final class InterruptScope implements Hold.Watcher {
         private int depth;
         private volatile int firedScopes;
         private volatile boolean hasOutsideInterrupt;
+        /** Whether a wait in the client may have cleared the flag of an outside interrupt. */
+        private volatile boolean isInterruptHidden;
 
         /** A scope counts as fired before it interrupts, so the order of the reads matters. */
-        void noteOutsideInterrupt() {
+        void beforeWait() {
             if (thread.isInterrupted() && firedScopes == 0) {
+                isInterruptHidden = true;
+            }
+        }
+
+        void afterWait() {
+            if (isInterruptHidden && firedScopes > 0) {
                 hasOutsideInterrupt = true;
             }
+            isInterruptHidden = false;
+        }
+
+        /** The flag is read twice, because a wait can restore it between the other two reads. */
+        boolean isInterrupted() {
+            return thread.isInterrupted() || isInterruptHidden || thread.isInterrupted();
         }
     }
 
     final Hold hold;
-    /** Whether the work also stops when the lock is revoked or the client starts to close. */
+    /** Whether the work also stops when the lock is revoked. */
     final boolean isLeader;
     /** The links of {@link Scopes}. */
     volatile InterruptScope next;
     InterruptScope previous;
+    boolean isRemoved;
+    volatile boolean hasEnded;
 
     private final Worker worker;
+    /** Linked early. See {@link Background#bind}. */
+    private final Runnable fireTask = this::fire;
     private volatile boolean hasFired;
-    private boolean hasEnded;
 
     private InterruptScope(Hold hold, boolean isLeader) {
         this.hold = hold;
@@ -49,9 +66,9 @@ final class InterruptScope implements Hold.Watcher {
 
     static <T, E extends Exception> T call(Hold hold, boolean isLeader,
             LockedCallable<T, E> work) throws E, InterruptedException {
+        hold.noteUse();
         awaitConfirmedLease(hold);
         InterruptScope scope = new InterruptScope(hold, isLeader);
-        hold.noteUse();
         try {
             hold.session.startWork(scope);
         } catch (RuntimeException | Error error) {
@@ -70,7 +87,10 @@ final class InterruptScope implements Hold.Watcher {
             scope.throwIfLost(null, error);
             throw error;
         }
-        scope.throwIfLost(result, null);
+        // A job that outlasts close() can be recorded for as long as the servers keep its lock.
+        if (!hold.isOnce || !hold.session.isGranted(hold)) {
+            scope.throwIfLost(result, null);
+        }
         return result;
     }
 
@@ -81,7 +101,15 @@ final class InterruptScope implements Hold.Watcher {
     static void notePendingInterrupt() {
         Worker worker = Thread.currentThread().isInterrupted() ? WORKERS.get() : null;
         if (worker != null) {
-            worker.noteOutsideInterrupt();
+            worker.beforeWait();
+        }
+    }
+
+    /** Ends {@link #notePendingInterrupt}, because the work may now handle the interrupt. */
+    static void noteRestoredInterrupt() {
+        Worker worker = Thread.currentThread().isInterrupted() ? WORKERS.get() : null;
+        if (worker != null) {
+            worker.afterWait();
         }
     }
 
@@ -89,7 +117,7 @@ final class InterruptScope implements Hold.Watcher {
     public void changed(Hold.Status status) {
         if (status.loss() != null || isLeader && status.isRevoked()) {
             // Thread.interrupt can block, because it closes the thread's interruptible channel.
-            Background.executeInternal(this::fire);
+            Background.executeInternal(fireTask);
         }
     }
 
@@ -128,12 +156,12 @@ final class InterruptScope implements Hold.Watcher {
             }
         }
         if (status.loss() != null) {
-            throw new LockLostException(status.loss());
+            throw new LockLostException(hold.report(status.loss()));
         }
     }
 
     private void throwIfLost(Object result, Exception error) {
-        LossReason loss = hold.session.status(hold).loss();
+        LossReason loss = hold.report(hold.session.loss(hold));
         if (loss == null && !hasFired) {
             return;
         }
@@ -152,7 +180,9 @@ final class InterruptScope implements Hold.Watcher {
                 return;
             }
             hasFired = true;
-            worker.noteOutsideInterrupt();
+            if (worker.firedScopes == 0) {
+                worker.hasOutsideInterrupt = worker.isInterrupted();
+            }
             worker.firedScopes++;
             worker.thread.interrupt();
         } finally {
@@ -161,9 +191,10 @@ final class InterruptScope implements Hold.Watcher {
     }
 
     private void end() {
-        worker.noteOutsideInterrupt();
+        worker.beforeWait();
         worker.lock.lock();
         try {
+            worker.afterWait();
             hasEnded = true;
             if (hasFired && (--worker.firedScopes > 0 || worker.hasOutsideInterrupt)) {
                 worker.thread.interrupt();

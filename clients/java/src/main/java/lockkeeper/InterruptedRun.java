@@ -42,9 +42,16 @@ public final class InterruptedRun<T> extends Lease implements AutoCloseable {
         return begin(OnceJob.Again.SETTLED);
     }
 
-    /** Records that the run did complete, and stores its result. See {@link Attempt#done}. */
+    /**
+     * Records that the run did complete, and stores its result. See {@link Attempt#done}.
+     *
+     * @throws NoResultException if the result cannot be stored. The run then stays unresolved.
+     */
     public void done(T result) throws InterruptedException {
         Json.Encoded encoded = encoder.apply(result);
+        if (encoded.error() != null) {
+            throw encoded.error();
+        }
         // With REPEAT, the earlier attempts stay unresolved until the result is stored.
         begin(OnceJob.Again.REPEAT).store(encoded);
     }
@@ -78,8 +85,9 @@ public final class InterruptedRun<T> extends Lease implements AutoCloseable {
             if (begun.state() != Response.Begun.NOW) {
                 throw Failure.of(begun).exception();
             }
+            Instant scheduledAt = job.scheduledAt(hold, true);
             check();
-            attempt = new Attempt<>(hold, job, encoder, begun.attempts());
+            attempt = new Attempt<>(hold, job, encoder, scheduledAt, begun.attempts());
             return attempt;
         } finally {
             if (attempt == null) {

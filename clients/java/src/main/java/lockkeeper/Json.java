@@ -12,7 +12,6 @@ import com.fasterxml.jackson.databind.ObjectWriter;
 import com.fasterxml.jackson.databind.deser.DeserializationProblemHandler;
 import java.io.IOException;
 import java.lang.reflect.Type;
-import java.util.Iterator;
 
 /** Encodes the inputs and results of run-once jobs. Jackson is loaded only when they are used. */
 final class Json {
@@ -75,13 +74,11 @@ final class Json {
         byte[] bytes;
         try {
             bytes = FiniteNumbers.write(writer(result, type), result);
+        } catch (FinishedValues.Unfinished unfinished) {
+            ConfigException rejection = DeferredWork.rejection(key, unfinished.type);
+            rejection.initCause(unfinished.getCause());
+            throw rejection;
         } catch (Throwable error) {
-            if (result instanceof Iterator) {
-                // Jackson consumes an iterator, so a lazy one has done only part of its work.
-                ConfigException unfinished = DeferredWork.rejection(key, Iterator.class);
-                unfinished.initCause(error);
-                throw unfinished;
-            }
             return unstorable(key, "it cannot be serialized as JSON", error);
         }
         if (bytes.length > RESULT_BYTES_MAX) {

@@ -47,8 +47,8 @@ public class Lease {
 
     /** Returns whether the state is {@code HELD} or {@code SUSPENDED}. */
     public final boolean isHeld() {
-        hold.noteUse();
-        return hold.session.loss(hold) == null;
+        hold.noteDependent();
+        return hold.report(hold.session.loss(hold)) == null;
     }
 
     /**
@@ -58,7 +58,7 @@ public class Lease {
      */
     public final void check() {
         hold.noteUse();
-        LossReason loss = hold.session.loss(hold);
+        LossReason loss = hold.report(hold.session.loss(hold));
         if (loss != null) {
             throw new LockLostException(loss);
         }
@@ -110,7 +110,7 @@ public class Lease {
         AtomicReference<LeaseState> last = new AtomicReference<>(LeaseState.HELD);
         hold.session.watch(hold, status -> {
             if (last.get() != status.state()) {
-                serial.execute(() -> listener.accept(status.state()));
+                serial.execute(Background.bind(listener, status.state()));
                 last.set(status.state());
             }
         });
@@ -133,19 +133,25 @@ public class Lease {
     @Override
     public final String toString() {
         return getClass().getSimpleName() + "[" + name() + ", token " + hold.token + ", "
-            + state() + "]";
+            + hold.session.status(hold).state() + "]";
     }
 
     private Hold.Status status() {
-        return hold.session.status(hold);
+        Hold.Status status = hold.session.status(hold);
+        hold.report(status.loss());
+        return status;
     }
 
     private <T> CompletableFuture<T> when(Predicate<Hold.Status> condition,
             Function<Hold.Status, T> value) {
         CompletableFuture<T> future = new CompletableFuture<>();
+        Consumer<Hold.Status> completion = status -> future.complete(value.apply(status));
         Hold.Watcher watcher = status -> {
             if (condition.test(status)) {
-                Background.execute(() -> future.complete(value.apply(status)));
+                if (status.loss() != null) {
+                    hold.isLossKnown = true;
+                }
+                Background.execute(Background.bind(completion, status));
             }
         };
         hold.session.watch(hold, watcher);

@@ -69,7 +69,7 @@ final class Link {
     void close() {
         isClosed = true;
         writable.signal();
-        Background.executeInternal(connection::close);
+        Background.executeInternal(connection.closeTask);
     }
 
     private interface Loop {

@@ -12,13 +12,26 @@ import java.util.concurrent.atomic.AtomicReference;
  */
 final class LockFuture extends CompletableFuture<HeldLock> {
     private final AtomicReference<Thread> receiver = new AtomicReference<>();
+    private final ThreadLocal<OpenLocks> openLocks;
     private volatile boolean hasStages;
     private volatile Hold received;
+    /** The thread that is adding a stage that does not use the lock, or null. */
+    private volatile Thread internalCaller;
 
-    LockFuture(Runnable onCompletion) {
-        whenComplete((lock, error) -> onCompletion.run());
-        // The stage above does not use the lock.
-        hasStages = false;
+    LockFuture(ThreadLocal<OpenLocks> openLocks, Runnable onCompletion) {
+        this.openLocks = openLocks;
+        addInternalStage(() -> whenComplete((lock, error) -> onCompletion.run()));
+    }
+
+    @Override
+    public CompletableFuture<HeldLock> orTimeout(long timeout, TimeUnit unit) {
+        return addInternalStage(() -> super.orTimeout(timeout, unit));
+    }
+
+    @Override
+    public CompletableFuture<HeldLock> completeOnTimeout(HeldLock value, long timeout,
+            TimeUnit unit) {
+        return addInternalStage(() -> super.completeOnTimeout(value, timeout, unit));
     }
 
     @Override
@@ -39,9 +52,11 @@ final class LockFuture extends CompletableFuture<HeldLock> {
 
     @Override
     public <U> CompletableFuture<U> newIncompleteFuture() {
-        hasStages = true;
-        if (received != null) {
-            received.isShared = true;
+        if (internalCaller != Thread.currentThread()) {
+            hasStages = true;
+            if (received != null) {
+                received.isShared = true;
+            }
         }
         return super.newIncompleteFuture();
     }
@@ -50,11 +65,22 @@ final class LockFuture extends CompletableFuture<HeldLock> {
         if (lock != null) {
             received = lock.hold;
             receiver.compareAndSet(null, Thread.currentThread());
-            if (!hasStages && lock.hold.owner == null) {
+            if (!hasStages && lock.hold.owner == null && receiver.get() == Thread.currentThread()) {
                 lock.hold.owner = receiver.get();
+                openLocks.get().add(lock.hold);
             }
             lock.hold.noteUse();
         }
         return lock;
+    }
+
+    private CompletableFuture<HeldLock> addInternalStage(Runnable addition) {
+        internalCaller = Thread.currentThread();
+        try {
+            addition.run();
+            return this;
+        } finally {
+            internalCaller = null;
+        }
     }
 }

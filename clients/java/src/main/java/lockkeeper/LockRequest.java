@@ -73,8 +73,8 @@ public final class LockRequest {
      *
      * @throws InterruptedException if the thread is interrupted, which cancels the request
      * @throws RefusedException if the cluster rejects the request
-     * @throws LockLostException if an operator ends the session, or the session expires while the
-     *     calling thread holds another lock
+     * @throws LockLostException if an operator ends the session, or the calling thread has lost an
+     *     outer lock with its session and has not been notified
      */
     public HeldLock acquire() throws InterruptedException {
         return new HeldLock(await(Waits.FOREVER));
@@ -111,13 +111,13 @@ public final class LockRequest {
      * may hold a lock to release. Cancelling a dependent future has no effect on the request.
      */
     public CompletableFuture<HeldLock> acquireAsync() {
-        return acquisition(true).start(Waits.FOREVER);
+        return acquisition(true).start(Waits.FOREVER, client.openLocks);
     }
 
     /** Like {@link #acquireAsync()}, with the timeout of {@link #acquire(Duration)}. */
     public CompletableFuture<HeldLock> acquireAsync(Duration timeout) {
         long nanos = Waits.nanos(timeout);
-        return acquisition(nanos > 0).start(effective(nanos));
+        return acquisition(nanos > 0).start(effective(nanos), client.openLocks);
     }
 
     /**
@@ -151,8 +151,13 @@ public final class LockRequest {
         }
     }
 
-    Hold await(long timeout) throws InterruptedException {
-        return acquisition(timeout > 0).await(effective(timeout));
+    /** {@code isRetry} means that the same call has already lost a session. */
+    Hold await(long timeout, boolean isRetry) throws InterruptedException {
+        return acquisition(timeout > 0).await(effective(timeout), client.openLocks.get(), isRetry);
+    }
+
+    private Hold await(long timeout) throws InterruptedException {
+        return await(timeout, false);
     }
 
     private HeldLock acquireWithRetries() throws InterruptedException {

@@ -23,6 +23,8 @@ import java.util.function.Supplier;
  * it. If the session is lost, so are its locks, and the next request opens a new session.
  */
 public final class Lockkeeper implements AutoCloseable {
+    final ThreadLocal<OpenLocks> openLocks = ThreadLocal.withInitial(OpenLocks::new);
+
     private final Settings settings;
     private final Json json;
     private final AtomicReference<State> state;
@@ -68,8 +70,9 @@ public final class Lockkeeper implements AutoCloseable {
 
     /**
      * Closes the client without handing over a lock that is still in use. Waiting acquires fail,
-     * {@link LockRequest#keepRunning} is interrupted, and the calling thread's own locks are
-     * released at once. Other threads have up to one TTL to finish and to release their locks.
+     * the work of {@link HeldLock#call} and {@link LockRequest#keepRunning} is interrupted, and the
+     * calling thread's own locks are released at once. Other threads, including those that run a
+     * run-once job, have up to one TTL to finish and to release their locks.
      * Locks that remain are then reported as lost, and expire within one more TTL.
      *
      * <p>Several threads may call this method. An interrupt does not end it, and stays pending.

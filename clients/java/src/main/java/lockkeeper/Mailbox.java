@@ -14,11 +14,12 @@ final class Mailbox {
     private static final int BATCH_MAX = 64;
 
     private final Queue<Entry<?>> entries = new ConcurrentLinkedQueue<>();
+    private final Session session;
     private final Thread consumer;
     private volatile boolean isClosed;
 
     /** Unlike a future, an entry needs no memory to wait or to complete. */
-    private static final class Entry<T> {
+    private final class Entry<T> {
         private final Thread caller = Thread.currentThread();
         private final Supplier<T> action;
         private T result;
@@ -31,7 +32,7 @@ final class Mailbox {
 
         void run() {
             try {
-                result = action.get();
+                result = session.lockAndApply(action);
             } catch (RuntimeException | Error error) {
                 failure = error;
             }
@@ -59,7 +60,8 @@ final class Mailbox {
         }
     }
 
-    Mailbox(Thread consumer) {
+    Mailbox(Session session, Thread consumer) {
+        this.session = session;
         this.consumer = consumer;
     }
 
@@ -68,7 +70,7 @@ final class Mailbox {
         Entry<T> entry = new Entry<>(action);
         entries.add(entry);
         if (isClosed && entries.remove(entry)) {
-            return action.get();
+            return session.lockAndApply(action);
         }
         LockSupport.unpark(consumer);
         return entry.await();

@@ -28,8 +28,24 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
         try {
             return exchange(hold, again, timeout);
         } catch (InterruptedException | RuntimeException error) {
-            byte[] rollback = Requests.endOnceUndone(hold.number);
-            hold.session.submit(new Call(Call.Kind.ONCE, rollback, null));
+            rollBack(hold);
+            throw error;
+        }
+    }
+
+    /** Returns a new attempt's scheduled time, or null. A retry keeps the interrupted run's. */
+    Instant scheduledAt(Hold hold, boolean isRetry) throws InterruptedException {
+        if (times != null) {
+            return Instant.ofEpochMilli(times.atMs());
+        }
+        if (!isRetry || isExtra) {
+            return null;
+        }
+        try {
+            Response.Once run = read(hold);
+            return run.expression().isEmpty() ? null : Instant.ofEpochMilli(run.scheduledMs());
+        } catch (InterruptedException | RuntimeException error) {
+            rollBack(hold);
             throw error;
         }
     }
@@ -102,5 +118,9 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
                 + "); use the same schedule everywhere, or changeSchedule()";
         }
         throw new RefusedException(refused.withMessage(why));
+    }
+
+    private static void rollBack(Hold hold) {
+        hold.session.submit(new Call(Call.Kind.ONCE, Requests.endOnceUndone(hold.number), null));
     }
 }

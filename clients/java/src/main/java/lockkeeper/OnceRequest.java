@@ -212,7 +212,9 @@ public final class OnceRequest {
         // The attempts that this call may have started but never returned to the caller.
         Set<Long> own = new HashSet<>();
         while (true) {
-            Hold hold = options.lock.await(options.timeout == 0 ? 0 : timeLeft(start));
+            Hold hold = options.lock.await(options.timeout == 0 ? 0 : timeLeft(start),
+                !own.isEmpty());
+            hold.isOnce = true;
             boolean keepsLock = false;
             try {
                 Begun<T> begun = under(hold, job, type, own, start);
@@ -220,9 +222,7 @@ public final class OnceRequest {
                 keepsLock = !(begun instanceof Begun.Done);
                 return begun;
             } catch (LockLostException lost) {
-                // The work must not start in a new session without the caller's other locks.
-                if (!lost.reason().isSessionTimeout()
-                        || hold.session.holds.lostBy(hold.owner) > 1) {
+                if (!lost.reason().isSessionTimeout()) {
                     throw lost;
                 }
                 own.add(hold.token);
@@ -259,8 +259,8 @@ public final class OnceRequest {
         return switch (begun.state()) {
             case Response.Begun.DONE ->
                 new Begun.Done<>(json.<T>decode(hold.name, OnceJob.read(hold).result(), type));
-            case Response.Begun.NOW ->
-                new Begun.Now<>(new Attempt<>(hold, job, encoder, attempts));
+            case Response.Begun.NOW -> new Begun.Now<>(new Attempt<>(hold, job, encoder,
+                job.scheduledAt(hold, options.repeats && !attempts.isEmpty()), attempts));
             case Response.Begun.INTERRUPTED -> new Begun.Interrupted<>(new InterruptedRun<>(hold,
                 job, encoder,
                 new Interruption(hold.name, hold.token, attempts,

@@ -110,6 +110,11 @@ final class Requests {
         return body(25, about(acquire).message(2, new ProtoWriter().bytes(1, result)));
     }
 
+    static byte[] endOnceNotStored(long acquire) {
+        ProtoWriter output = new ProtoWriter().string(2, "lockkeeper: the output was not stored\n");
+        return body(25, about(acquire).message(2, output));
+    }
+
     static byte[] endOnceUndone(long acquire) {
         return body(25, about(acquire).flag(3, true));
     }

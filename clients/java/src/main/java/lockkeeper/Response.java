@@ -65,7 +65,8 @@ interface Response {
     record Cluster(String id, int voters, boolean isReady) implements Response { }
 
     /** {@code result} is null if it has expired. {@code expression} is empty without a schedule. */
-    record Once(long askedMs, byte[] result, String expression, String zone) implements Response { }
+    record Once(long askedMs, byte[] result, String expression, String zone, long scheduledMs)
+        implements Response { }
 
     record GrantedEvent(long acquire, long token) implements Response { }
 

@@ -34,7 +34,7 @@ final class Responses {
             case 24 -> cluster(body);
             case 26 -> new Response.Once(body.number(3),
                 body.has(11) ? body.message(11).bytes(1) : null,
-                body.message(17).string(1), body.message(17).string(2));
+                body.message(17).string(1), body.message(17).string(2), body.message(17).number(4));
             case 30 -> new Response.GrantedEvent(body.number(1), body.number(2));
             case 31 -> new Response.RevokedEvent(body.number(1));
             case 32 -> new Response.LostEvent(body.number(1), body.string(2));

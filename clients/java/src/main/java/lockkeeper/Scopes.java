@@ -20,6 +20,11 @@ final class Scopes {
 
     /** The scope keeps its link, because a concurrent traversal may have reached it. */
     void remove(InterruptScope scope) {
+        if (scope.isRemoved) {
+            return;
+        }
+        scope.isRemoved = true;
+        scope.hold.watchers.remove(scope);
         if (scope.previous == null) {
             first = scope.next;
         } else {
@@ -27,6 +32,15 @@ final class Scopes {
         }
         if (scope.next != null) {
             scope.next.previous = scope.previous;
+        }
+    }
+
+    /** Removes the scopes that an error prevented from removing themselves. */
+    void removeEnded() {
+        for (InterruptScope scope = first; scope != null; scope = scope.next) {
+            if (scope.hasEnded) {
+                remove(scope);
+            }
         }
     }
 

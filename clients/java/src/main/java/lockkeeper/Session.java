@@ -20,6 +20,7 @@ import java.util.function.Supplier;
  *
  * <p>Only the client's own threads wait for the lock. A caller uses the {@link Mailbox} if the lock
  * is busy. A virtual thread always does, because it could lose its carrier while it has the lock.
+ * So does a thread whose stack is nearly full.
  *
  * <p>The timers and the cleanup are repeated after an {@link Error}. An error in any other change
  * may leave the requests inconsistent, so the session is reported as lost and left to expire.
@@ -29,6 +30,7 @@ final class Session {
 
     /** How much longer than the TTL {@link #close} waits for the session's thread. */
     private static final long CLOSE_SLACK = TimeUnit.SECONDS.toNanos(2);
+    private static final long CLOSE_WARNING_DELAY = TimeUnit.SECONDS.toNanos(1);
     /** Created early, because a class stays unusable if a full heap fails its initialization. */
     private static final Failure EXPIRED = Failure.lost(LossReason.EXPIRED);
     private static final System.Logger.Level LOSS_LEVEL = System.Logger.Level.WARNING;
@@ -44,8 +46,11 @@ final class Session {
     final Scopes scopes = new Scopes();
 
     private final CompletableFuture<Boolean> ended = new CompletableFuture<>();
+    /** These two are linked early. See {@link Background#bind}. */
+    private final Runnable signalEnd = () -> ended.complete(true);
+    private final Supplier<Void> sweepTask = this::sweep;
     private final Thread thread = Background.clientThread("session", this::run);
-    private final Mailbox mailbox = new Mailbox(thread);
+    private final Mailbox mailbox = new Mailbox(this, thread);
     private final Drain drain = new Drain(this);
     private final Watchdog watchdog;
     private final Driver driver;
@@ -59,6 +64,7 @@ final class Session {
     private Failure refusal;
     private long now;
     private volatile long wakeAt;
+    private volatile boolean isSweepDue;
     private volatile boolean isTickDue;
 
     /** {@code first} is an established connection to use, or null. */
@@ -97,6 +103,17 @@ final class Session {
         return lossAt(hold, settings.clock().now());
     }
 
+    /** Whether the lock is still held, even if a closing client has reported it as lost. */
+    boolean isGranted(Hold hold) {
+        return hold.loss == null && isUsable();
+    }
+
+    /** Leaves a release to the session's next tick. Allocates no memory. */
+    void releaseLater(Hold hold) {
+        hold.isReleaseDue = true;
+        isSweepDue = true;
+    }
+
     Hold.Status status(Hold hold) {
         return statusAt(hold, settings.clock().now());
     }
@@ -115,14 +132,28 @@ final class Session {
             return lockAndApply(action);
         }
         InterruptScope.notePendingInterrupt();
-        if (!Background.isVirtualThread() && !lock.hasQueuedThreads() && lock.tryLock()) {
-            try {
-                return apply(action);
-            } finally {
-                unlockAndDeliver();
+        try {
+            if (StackProbe.hasSpace() && !Background.isVirtualThread() && !lock.hasQueuedThreads()
+                    && lock.tryLock()) {
+                try {
+                    return apply(action);
+                } finally {
+                    unlockAndDeliver();
+                }
             }
+            return mailbox.call(action);
+        } finally {
+            InterruptScope.noteRestoredInterrupt();
         }
-        return mailbox.call(() -> lockAndApply(action));
+    }
+
+    <T> T lockAndApply(Supplier<T> action) {
+        lock.lock();
+        try {
+            return apply(action);
+        } finally {
+            unlockAndDeliver();
+        }
     }
 
     void update(Runnable action) {
@@ -158,13 +189,27 @@ final class Session {
 
     /** Releases a handle. Returns null, or the reason why the handle had already ended. */
     LossReason release(Hold hold, Consumer<Response> receiver) {
-        return locked(() -> {
-            LossReason loss = hold.loss;
-            if (loss == null) {
-                sendRelease(hold, receiver);
+        try {
+            hold.noteClosed();
+            return locked(() -> {
+                LossReason loss = hold.loss;
+                if (loss == null && hold.isStopped) {
+                    // A listener may close the handle before the interrupted work has ended.
+                    releaseLater(hold);
+                    loss = LossReason.RELEASED;
+                } else if (loss == null) {
+                    sendRelease(hold, receiver);
+                }
+                wakeDrain();
+                return loss;
+            });
+        } catch (Error error) {
+            releaseLater(hold);
+            if (receiver != null) {
+                receiver.accept(Failure.unknown("the release continues after " + error));
             }
-            return loss;
-        });
+            return null;
+        }
     }
 
     /** Handles a NOT_HELD response, and returns the best known reason for the loss. */
@@ -194,7 +239,7 @@ final class Session {
     /** Registers work, or throws if it must not start. */
     void startWork(InterruptScope scope) {
         Failure failure = locked(() -> {
-            if (scope.isLeader && isClosing()) {
+            if (!drain.admits(scope)) {
                 return Failure.CLOSED;
             }
             // The check comes second, because the watchdog stops after it has handled a loss.
@@ -214,11 +259,14 @@ final class Session {
     }
 
     void endWork(InterruptScope scope) {
-        update(() -> {
-            scope.hold.watchers.remove(scope);
-            scopes.remove(scope);
-            drain.workEnded(scope.hold);
-        });
+        try {
+            update(() -> {
+                scopes.remove(scope);
+                wakeDrain();
+            });
+        } catch (Error error) {
+            isSweepDue = true;
+        }
     }
 
     /** Returns the request's queue position if a server is available, otherwise a failure. */
@@ -239,17 +287,36 @@ final class Session {
     void close() {
         List<Thread> caller = List.of(Thread.currentThread());
         update(() -> drain.join(caller));
-        // A shutdown hook closes the client on behalf of the thread that called System.exit.
-        List<Thread> exiting = locked(drain::users).stream().filter(Drain::isExiting).toList();
-        if (!exiting.isEmpty()) {
-            update(() -> drain.join(exiting));
-        }
-        InterruptScope.notePendingInterrupt();
-        Waits.getUninterruptibly(ended, settings.ttl() + CLOSE_SLACK);
-        watchdog.end(LossReason.RELEASED);
+        long start = System.nanoTime();
+        boolean hasWarned = false;
+        do {
+            // A shutdown hook closes the client on behalf of the threads that call System.exit.
+            if (Shutdown.hasStarted()) {
+                List<Thread> exiting =
+                    locked(drain::users).stream().filter(Shutdown::isExiting).toList();
+                update(() -> drain.join(exiting));
+            }
+            long waited = System.nanoTime() - start;
+            if (!hasWarned && waited >= Math.min(CLOSE_WARNING_DELAY, settings.ttl() / 2)) {
+                hasWarned = true;
+                String names = locked(drain::openNames);
+                if (!names.isEmpty()) {
+                    Shutdown.warn("close() is waiting up to one TTL for these locks: " + names
+                        + "; release them before you close the client");
+                }
+            }
+            if (waited >= settings.ttl() + CLOSE_SLACK) {
+                watchdog.end(LossReason.RELEASED);
+                return;
+            }
+        } while (Waits.getUninterruptibly(ended, Waits.PARK_MAX) == null);
     }
 
     // The following methods require the lock.
+
+    boolean isLeftToExpire() {
+        return drain.hasTimedOut();
+    }
 
     Phase phase() {
         return phase;
@@ -306,10 +373,10 @@ final class Session {
         holds.loseAll(watchdog.end(why.loss() != null ? why.loss() : LossReason.RELEASED));
         calls.end(refusal);
         driver.dropLink();
-        defer(() -> ended.complete(true));
+        defer(signalEnd);
         phase = Phase.OVER;
         wake();
-        if (refusal.loss() != null) {
+        if (refusal.loss() != null && !isLeftToExpire()) {
             log(LOSS_LEVEL, "lost: " + refusal.message());
         }
     }
@@ -319,7 +386,7 @@ final class Session {
     }
 
     private LossReason lossAt(Hold hold, long time) {
-        LossReason loss = hold.loss;
+        LossReason loss = hold.isStopped ? LossReason.RELEASED : hold.loss;
         return loss != null ? loss : watchdog.lossAt(time);
     }
 
@@ -334,15 +401,6 @@ final class Session {
             deadline.hasJumped(settings.clock().jumpedNanos()) || deadline.isPauseSuspected();
         return new Hold.Status(isPaused ? LeaseState.SUSPENDED : deadline.stateAt(time), null,
             isRevoked, isPaused, deadline.expiry() - time);
-    }
-
-    private <T> T lockAndApply(Supplier<T> action) {
-        lock.lock();
-        try {
-            return apply(action);
-        } finally {
-            unlockAndDeliver();
-        }
     }
 
     private <T> T apply(Supplier<T> action) {
@@ -361,6 +419,29 @@ final class Session {
             abort();
             throw error;
         }
+    }
+
+    private void wakeDrain() {
+        if (isClosing()) {
+            wake();
+        }
+    }
+
+    /** Performs the cleanup that callers have left to the session's thread. */
+    private Void sweep() {
+        isSweepDue = false;
+        scopes.removeEnded();
+        if (isClosing()) {
+            drain.sweep();
+            return null;
+        }
+        for (Hold hold : holds.handles()) {
+            if (hold.isReleaseDue) {
+                hold.noteClosed();
+                sendRelease(hold, null);
+            }
+        }
+        return null;
     }
 
     private void abort() {
@@ -469,6 +550,9 @@ final class Session {
                 publishState();
             }
             wakeAt = Math.min(now + Waits.PARK_MAX, runTimers());
+            if (isSweepDue || isClosing()) {
+                apply(sweepTask);
+            }
         } finally {
             unlockAndDeliver();
         }
@@ -477,11 +561,11 @@ final class Session {
 
     private long runTimers() {
         if (now >= drain.endsAt()) {
-            boolean isInUse = holds.hasHandles();
-            finish(Failure.CLOSED);
-            if (isInUse) {
-                log(LOSS_LEVEL, "locks were still open one TTL after close(), and will expire; "
-                    + "release them before you close the client");
+            if (holds.hasHandles() && !isLeftToExpire()) {
+                drain.timeOut();
+                defer(signalEnd);
+            } else {
+                finish(Failure.CLOSED);
             }
         }
         if (phase == Phase.OVER) {

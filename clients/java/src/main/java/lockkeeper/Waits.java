@@ -44,6 +44,7 @@ final class Waits {
 
     /** Like {@link #get}, but an interrupt does not end the wait. It stays pending. */
     static <T> T getUninterruptibly(CompletableFuture<T> future, long nanos) {
+        InterruptScope.notePendingInterrupt();
         long start = System.nanoTime();
         boolean isInterrupted = false;
         try {
@@ -58,6 +59,7 @@ final class Waits {
             if (isInterrupted) {
                 Thread.currentThread().interrupt();
             }
+            InterruptScope.noteRestoredInterrupt();
         }
     }
 

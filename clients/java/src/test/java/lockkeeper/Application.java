@@ -26,6 +26,20 @@ final class Application {
             }
             case "once" -> client.once(name).run(int.class, it -> workThroughShutdown(client, it));
             case "exit" -> client.lock(name).acquire().run(lease -> System.exit(0));
+            case "shared-exit" -> {
+                HeldLock lock = client.lock(name).acquire();
+                lock.run(lease -> {
+                    new Task<>(lease::token).get();
+                    new Task<>(() -> {
+                        System.in.read();
+                        return lock.releaseAsync();
+                    });
+                    System.exit(0);
+                });
+            }
+            case "late-exit" ->
+                System.exit(workThroughShutdown(client, client.lock(name).acquire()));
+            case "loss" -> loseSession(client.lock(name).acquire());
             case "heap" -> exhaustHeap(client.lock(name));
             case "carriers" -> occupyCarriers(client, name);
             default -> throw new IllegalArgumentException(args[0]);
@@ -37,6 +51,18 @@ final class Application {
             .whenComplete((lock, error) -> System.out.println("closing"));
         System.out.println("working");
         return System.in.read();
+    }
+
+    private static void loseSession(HeldLock lock) throws Exception {
+        lock.onStateChange(state -> { });
+        Session session = lock.hold.session;
+        Runnable loss = () -> {
+            System.out.println("loss starts");
+            session.finish(Failure.lost(LossReason.EXPIRED));
+            System.out.println("loss ends");
+        };
+        lock.confirm();
+        lock.run(lease -> session.update(loss));
     }
 
     /** Keeps the heap full until the test has the lock and the work has been interrupted. */

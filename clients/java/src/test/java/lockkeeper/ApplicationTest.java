@@ -1,6 +1,7 @@
 package lockkeeper;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -11,6 +12,7 @@ import java.time.Duration;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
+import java.util.regex.Pattern;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Tag;
 import org.junit.jupiter.api.Test;
@@ -53,6 +55,34 @@ class ApplicationTest extends ServerFixture {
         start("exit", server.url(), ENDLESS);
         assertEquals(0, process.waitFor());
         other.lock(name).acquire(Duration.ZERO).close();
+    }
+
+    @Test
+    void exitKeepsALockThatAnotherThreadUsesAndNamesIt() throws Exception {
+        start("shared-exit", server.url(), ENDLESS);
+        expect("these locks: " + name);
+        assertTrue(other.lock(name).tryAcquire().isEmpty());
+        proceed();
+        assertEquals(0, process.waitFor());
+    }
+
+    @Test
+    void closeStopsWaitingForAThreadThatCallsExitLater() throws Exception {
+        terminateDuring("late-exit");
+        expect("these locks: " + name);
+        proceed();
+        other.lock(name).acquire(PATIENT).close();
+    }
+
+    /** A lambda stays unusable if a full heap fails its first use. */
+    @Test
+    void reportingALossLinksNoLambda() throws Exception {
+        start("loss", server.url(), ENDLESS);
+        expect("loss ends");
+        String[] log = Files.readString(directory.resolve("log")).split("loss (starts|ends)");
+        Pattern lambda = Pattern.compile("lockkeeper\\.\\w+\\$\\$Lambda");
+        assertTrue(lambda.matcher(log[0]).find());
+        assertFalse(lambda.matcher(log[1]).find(), log[1]);
     }
 
     @Test
@@ -99,6 +129,7 @@ class ApplicationTest extends ServerFixture {
         process = new ProcessBuilder(System.getProperty("java.home") + "/bin/java", "-Xmx16m",
             "-XX:+UseSerialGC", "-XX:-UseTLAB", "-XX:TieredStopAtLevel=1",
             "-Djdk.virtualThreadScheduler.parallelism=2",
+            "-Xlog:class+load=" + (scenario.equals("loss") ? "info" : "off"),
             "-cp", System.getProperty("java.class.path"), Application.class.getName(),
             scenario, url, name, ttl.toString())
             .redirectErrorStream(true).redirectOutput(directory.resolve("log").toFile()).start();

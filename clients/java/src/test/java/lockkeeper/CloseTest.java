@@ -58,15 +58,19 @@ class CloseTest extends ServerFixture {
             .connect();
         lead(stuck);
         HeldLock plain = new Task<>(() -> stuck.lock(name + "/plain").acquire()).get();
+        CountDownLatch started = new CountDownLatch(1);
         Task<Void> work = new Task<>(() -> plain.call(lease -> {
+            started.countDown();
             blockUntilInterrupted();
             return null;
         }));
+        started.await();
         stuck.close();
         assertFalse(plain.isHeld());
         assertTrue(other.lock(name).tryAcquire().isEmpty());
         assertTrue(other.lock(plain.name()).tryAcquire().isEmpty());
         assertInstanceOf(WorkInterruptedException.class, work.failure());
+        other.lock(name).acquire(PATIENT).close();
         cleanup.complete(null);
     }
 
@@ -80,7 +84,7 @@ class CloseTest extends ServerFixture {
         List<Task<Boolean>> closers = new ArrayList<>();
         for (String own : List.of(name + "/a", name + "/b")) {
             closers.add(new Task<>(() -> {
-                client.lock(own).acquireAsync().get().reenter();
+                client.lock(own).acquireAsync().orTimeout(1, TimeUnit.MINUTES).get().reenter();
                 acquired.await();
                 Thread.currentThread().interrupt();
                 client.close();
@@ -94,7 +98,8 @@ class CloseTest extends ServerFixture {
         assertInstanceOf(ClientClosedException.class, leader.failure());
         assertInstanceOf(ClientClosedException.class, waiter.handle((it, error) -> error).get());
         assertThrows(ClientClosedException.class, () -> client.lock(name).acquire());
-        busy.run(Lease::confirm);
+        assertThrows(ClientClosedException.class, () -> busy.run(Lease::confirm));
+        busy.confirm();
         busy.reenter().release();
         busy.release();
         for (Task<Boolean> closer : closers) {
@@ -161,5 +166,50 @@ class CloseTest extends ServerFixture {
         assertInstanceOf(Begun.Now.class, client.once(name).begin(String.class));
         client.close();
         assertInstanceOf(Begun.Interrupted.class, other.once(name).begin(String.class));
+    }
+
+    @Test
+    void closeInterruptsPlainWorkAndKeepsItsLockDuringTheCleanup() throws Exception {
+        HeldLock lock = client.lock(name).acquire();
+        CompletableFuture<Void> listener = lock.lost().thenRun(lock::close);
+        CountDownLatch started = new CountDownLatch(1);
+        Task<Void> worker = new Task<>(() -> lock.call(lease -> {
+            started.countDown();
+            assertThrows(InterruptedException.class, ServerFixture::blockUntilInterrupted);
+            listener.get();
+            assertThrows(LockTimeoutException.class,
+                () -> other.lock(name).acquire(Duration.ofMillis(300)));
+            return null;
+        }));
+        started.await();
+        client.close();
+        assertInstanceOf(WorkInterruptedException.class, worker.failure());
+        assertTrue(other.lock(name).tryAcquire().isPresent());
+    }
+
+    @Test
+    void closeSparesPlainWorkInsideAJob() throws Exception {
+        assertEquals(7, client.once(name).run(int.class, job -> {
+            try (HeldLock inner = client.lock(name + "/inner").acquire()) {
+                return inner.call(lease -> {
+                    CompletableFuture<HeldLock> waiter = enqueue(client.lock(name));
+                    Background.execute(client::close);
+                    waiter.exceptionally(closed -> null).get();
+                    lease.confirm();
+                    return 7;
+                });
+            }
+        }));
+    }
+
+    @Test
+    void aJobThatOutlastsCloseIsRecorded() throws Exception {
+        Lockkeeper slow = Lockkeeper.builder().url(server.url()).ttl(SHORT_TTL).connect();
+        slow.once(name).run(int.class, lease -> {
+            CompletableFuture.runAsync(slow::close, Background::execute).join();
+            assertFalse(lease.isHeld());
+            return 7;
+        });
+        assertEquals(7, other.once(name).run(int.class, lease -> 0));
     }
 }

@@ -140,12 +140,36 @@ class OnceTest extends ServerFixture {
     }
 
     @Test
-    void aResolverWithAnUnstorableResultCompletesTheJob() throws Exception {
-        interrupt();
+    void aResolverWithAnUnstorableResultLeavesTheRecordUnchanged() throws Exception {
+        long token = interrupt();
         assertThrows(NoResultException.class, () -> client.once(name).run(Double.class,
             OnceTest::unexpected, run -> Optional.of(Double.NaN)));
-        assertCompletedWithoutResult(other.once(name));
+        assertEquals(List.of(token), assertThrows(OnceInterruptedException.class,
+            () -> other.once(name).run(Double.class, OnceTest::unexpected)).attempts());
+    }
+
+    @Test
+    void theCommandLineReportsAnUnstoredResult() throws Exception {
+        assertThrows(NoResultException.class,
+            () -> client.once(name).run(Double.class, lease -> Double.NaN));
+        String record = server.cli("once", "show", name);
+        assertTrue(record.contains("lockkeeper: the output was not stored"), record);
         assertEquals("", server.cli("once", name, "--again", "--", "echo", "repeated"));
+    }
+
+    @Test
+    void aRetryWithoutAScheduleKeepsTheScheduledTime() throws Exception {
+        OnceRequest job = client.once(name);
+        Optional<Instant> time;
+        try (var first = job.schedule(Schedule.parse("0 0 1 1 *", ZoneId.of("UTC")))
+                .begin(String.class)) {
+            time = ((Begun.Now<String>) first).attempt().scheduledAt();
+        }
+        try (var repeat = job.repeatInterrupted().begin(String.class)) {
+            assertEquals(time, ((Begun.Now<String>) repeat).attempt().scheduledAt());
+        }
+        assertTrue(job.run(Boolean.class, lease -> lease.scheduledAt().equals(time),
+            run -> Optional.empty()));
     }
 
     @Test
@@ -159,9 +183,10 @@ class OnceTest extends ServerFixture {
     void deferredWorkIsNotRecordedAsCompleted() throws Exception {
         assertThrows(ConfigException.class, () -> client.once(name)
             .run(new TypeReference<CompletableFuture<String>>() { }, OnceTest::unexpected));
+        Iterable<Integer> lazy = () -> Stream.of("1", "x").map(Integer::parseInt).iterator();
         for (Object result : List.of(new CompletableFuture<>(), Stream.of(1),
                 CompletableFuture.failedFuture(new IOException()), new SubmissionPublisher<>(),
-                Stream.of("x").map(Integer::parseInt).iterator())) {
+                lazy.iterator(), lazy, new Page<>(lazy), List.of(new CompletableFuture<>()))) {
             assertThrows(ConfigException.class,
                 () -> client.once(name).repeatInterrupted().run(Object.class, lease -> result));
             assertThrows(OnceInterruptedException.class,

@@ -178,4 +178,18 @@ class RunTest extends ServerFixture {
             () -> other.lock(name).keepRunning(lease -> other.close()));
         assertFalse(Thread.interrupted());
     }
+
+    @Test
+    void anInterruptThatTheWorkHandledDoesNotReturnAfterALoss() throws Exception {
+        HeldLock lock = client.lock(name).acquire();
+        assertThrows(WorkInterruptedException.class, () -> lock.run(lease -> {
+            HeldLock inner = lock.reenter();
+            Thread.currentThread().interrupt();
+            inner.close();
+            assertTrue(Thread.interrupted());
+            forceInBackground(lease);
+            blockUntilInterrupted();
+        }));
+        assertFalse(Thread.interrupted());
+    }
 }

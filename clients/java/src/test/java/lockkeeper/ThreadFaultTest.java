@@ -83,4 +83,44 @@ class ThreadFaultTest extends ServerFixture {
         assertInstanceOf(InterruptedException.class, error.getCause());
         assertThrows(LockBusyException.class, () -> client.lock(name).acquire(Duration.ZERO));
     }
+
+    @Test
+    void locksAreReleasedEvenIfTheCallersCleanupFails() throws Exception {
+        Set<String> failing = ConcurrentHashMap.newKeySet();
+        try (Lockkeeper holder = connect(thread -> {
+            if (failing.contains(thread)) {
+                throw new InternalError("injected");
+            }
+        })) {
+            HeldLock plain = holder.lock(name + "/plain").acquire();
+            try {
+                assertThrows(InternalError.class, () -> holder.once(name).run(boolean.class,
+                    lease -> failing.add(Thread.currentThread().getName())));
+                plain.close();
+            } finally {
+                failing.clear();
+            }
+            other.lock(name).acquire(PATIENT).close();
+            other.lock(plain.name()).acquire(PATIENT).close();
+        }
+    }
+
+    @Test
+    void aCallersStackOverflowLosesAndLeaksNoLock() throws Exception {
+        HeldLock kept = client.lock(name + "/kept").acquire();
+        LockRequest request = client.lock(name);
+        request.acquire().close();
+        acquireAtTheStackLimit(request);
+        kept.confirm();
+        other.lock(name).acquire(PATIENT).close();
+    }
+
+    /** Retries with one more free frame after each overflow. */
+    private static void acquireAtTheStackLimit(LockRequest request) throws InterruptedException {
+        try {
+            acquireAtTheStackLimit(request);
+        } catch (StackOverflowError full) {
+            request.acquire(PATIENT).close();
+        }
+    }
 }
