@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::mem;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 use std::time::SystemTime;
@@ -33,6 +34,8 @@ struct Live {
     connection: Arc<Connection>,
     /// Whether the holder sees a loss although the session still holds the lock.
     is_reported_closed: watch::Sender<bool>,
+    /// Whether a check has returned that loss, so that the work may have stopped early.
+    is_close_seen: AtomicBool,
 }
 
 struct Inner {
@@ -81,7 +84,8 @@ impl Hold {
     fn new(connection: Arc<Connection>, lease: Lease, slot: Slot, run: Run) -> Self {
         let (name, token, session) = (lease.name().to_owned(), lease.token(), lease.session().id);
         let (slot, is_reported_closed) = (Mutex::new(slot), watch::Sender::new(false));
-        let live = Local::new(Live { slot, lease, connection, is_reported_closed });
+        let is_close_seen = AtomicBool::new(false);
+        let live = Local::new(Live { slot, lease, connection, is_reported_closed, is_close_seen });
         Self(Arc::new(Inner { live, name, token, session, run }))
     }
 
@@ -111,6 +115,7 @@ impl Hold {
         match live.lease.state() {
             State::Lost(reason) => Err(self.describe(reason.into())),
             _ if *live.is_reported_closed.borrow() => {
+                live.is_close_seen.store(true, Ordering::Relaxed);
                 Err(self.describe(LossReason::Released.into()))
             }
             State::Held => Ok(false),
@@ -130,8 +135,8 @@ impl Hold {
     /// Like `take`, for recording an outcome. After `close` has reported a loss, the session
     /// still holds the lock until its lease expires, so the library decides.
     fn take_for_outcome(&self) -> Result<Slot, Details> {
-        let is_closed = self.status().is_err_and(|loss| loss.reason == Some("closed"));
-        if is_closed && self.open() { self.take_as(self.released()) } else { self.take() }
+        let is_attempt = matches!(*lock(&self.live()?.slot), Slot::Attempt(_));
+        if is_attempt { self.take_as(self.released()) } else { self.take() }
     }
 
     fn take_as(&self, end: Details) -> Result<Slot, Details> {
@@ -353,7 +358,9 @@ impl Hold {
 
     /// Records the completion of a run. Only an attempt can complete without a result.
     fn done(&self, json: Option<String>) -> Call {
-        self.end_with(self.take_for_outcome(), async move |slot, _| {
+        let is_stopped = self.live().is_ok_and(|live| live.is_close_seen.load(Ordering::Relaxed));
+        let slot = if is_stopped { self.take() } else { self.take_for_outcome() };
+        self.end_with(slot, async move |slot, _| {
             let result = json.map(RawValue::from_string).transpose().ok()?;
             let done = match slot {
                 Slot::Attempt(attempt) => match result {

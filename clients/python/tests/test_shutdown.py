@@ -49,13 +49,39 @@ def test_close_reports_a_loss_after_one_ttl_and_the_lease_expires(script, other,
     until(lambda: is_free(other, name))
 
 
-def test_lock_stays_held_after_the_drain_until_its_job_completes(script, other, name):
-    holder = start_worker(script, "say(client.close(drain=0.05)); worker.join()")
+def test_lock_stays_held_after_the_drain_until_its_job_returns(script, other, name):
+    hook = "threading.excepthook = lambda it: say(it.exc_value.reason)"
+    holder = start_worker(script, f"{hook}; say(client.close(drain=0.05)); worker.join()")
     assert holder.line() == "False"
     until(lambda: is_free(other, f"{name}/own"))
     assert not is_free(other, name)
-    holder.finish()
-    assert other.once(name, timeout=LIMIT).run(never) == "lost"
+    assert holder.finish() == "closed"
+    with pytest.raises(lockkeeper.RunInterrupted):
+        other.once(name, timeout=LIMIT).run(never)
+
+
+@pytest.mark.parametrize("checks", [False, True])
+@pytest.mark.parametrize("closer", ["thread", "signal"])
+def test_job_that_outlasts_close_is_recorded_unless_it_saw_the_loss(
+    script, other, name, closer, checks
+):
+    script(f"""
+        def work(attempt):
+            if {closer == "signal"}:
+                signal.raise_signal(signal.SIGTERM)
+            else:
+                asyncio.run(asyncio.to_thread(client.close, drain=0))
+            return attempt.held if {checks} else "complete"
+
+        client = lockkeeper.connect(URL, ttl=300)
+        signal.signal(signal.SIGTERM, lambda *_: client.close())
+        try:
+            client.once(NAME).run(work)
+        except lockkeeper.LockLost:
+            assert {checks}
+    """).finish()
+    again = other.once(name, timeout=LIMIT, repeat_interrupted=True).run(lambda _: "repeated")
+    assert again == ("repeated" if checks else "complete")
 
 
 def test_exit_does_not_release_the_lock_of_a_daemon_thread(script, other, name):

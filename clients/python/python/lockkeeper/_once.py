@@ -141,7 +141,7 @@ class OnceRequest:
         with begun as attempt:
             attempt.check()
             result = check_finished("work", work(attempt))
-            if attempt.state != "released":
+            if attempt._hold.open or attempt.state != "released":
                 return attempt.done(result)
             # The work has recorded the outcome itself.
             return attempt._stored[0] if attempt._stored else result

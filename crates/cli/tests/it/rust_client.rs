@@ -231,6 +231,16 @@ fn job_that_returned_before_close_is_recorded() {
 }
 
 #[test]
+fn job_that_stopped_because_of_close_stays_interrupted() {
+    let test = Fixture::start(LONG_TTL);
+    let (attempt, mut rival) = (test.begin(), test.rival(&["once"]));
+    assert!(!test.run(test.client.close_or_expire(Duration::ZERO)));
+    test.run(attempt.lost());
+    assert!(matches!(test.run(attempt.done("partial")), Err(Error::Lost(_))));
+    rival.assert(65, &["interrupted"]);
+}
+
+#[test]
 fn close_rolls_back_an_attempt_that_the_caller_never_received() {
     let test = Fixture::start(LONG_TTL);
     let mut begin = pin!(test.client.once("x").begin::<u8>());

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::Deref;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -34,6 +35,8 @@ struct Hold {
     name: String,
     /// The first observed reason for the loss of the lock.
     lost: OnceLock<LossReason>,
+    /// Whether [`Lease::watch_state`] was called.
+    is_watched: AtomicBool,
 }
 
 /// A held lock. Dropping the guard releases the lock in the background.
@@ -109,6 +112,11 @@ impl Lease {
     /// Returns a receiver that reports the current state of the lock and every later change.
     #[must_use]
     pub fn watch_state(&self) -> watch::Receiver<State> {
+        self.hold.is_watched.store(true, Ordering::Relaxed);
+        self.states()
+    }
+
+    fn states(&self) -> watch::Receiver<State> {
         match self.state() {
             // A lost lock never changes state again.
             lost @ State::Lost(_) => watch::Sender::new(lost).subscribe(),
@@ -119,10 +127,10 @@ impl Lease {
     /// Waits until the lock is lost or released. This method is cancel-safe, and any number of
     /// tasks can wait concurrently.
     pub async fn lost(&self) -> LossReason {
-        let mut states = self.watch_state();
+        let mut states = self.states();
         loop {
             if let State::Lost(reason) = *states.borrow_and_update() {
-                return reason;
+                return *self.hold.lost.get_or_init(|| reason);
             }
             // Also check the clock, because the lease can expire without a notification from the
             // driver. The same check covers a hold whose sender has been dropped.
@@ -219,7 +227,8 @@ impl Lease {
 impl Guard {
     pub(crate) fn new(session: Arc<Session>, acquire: u64, token: u64, name: String) -> Self {
         Counters::count(&session.settings.counters.granted);
-        let hold = Arc::new(Hold { name, lost: OnceLock::new() });
+        let hold =
+            Arc::new(Hold { name, lost: OnceLock::new(), is_watched: AtomicBool::new(false) });
         let lease = Lease { session: session.share(), acquire, token, hold };
         Self { lease, session, is_released: false }
     }
@@ -287,6 +296,11 @@ impl Guard {
     /// Keeps the lock held on the servers until this guard is dropped, even if the client closes.
     pub(crate) fn retain(&self, worker: Worker) -> Result<(), LossReason> {
         self.session.retain(self.acquire, worker)
+    }
+
+    /// Whether the caller may know that the lock is lost, through a check or a state watcher.
+    pub(crate) fn is_loss_observable(&self) -> bool {
+        self.hold.lost.get().is_some() || self.hold.is_watched.load(Ordering::Relaxed)
     }
 
     /// Turns a retained guard into a plain one, and checks it.

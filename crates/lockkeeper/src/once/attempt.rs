@@ -129,6 +129,10 @@ impl Attempt {
     }
 
     async fn complete(self, output: Result<Output, String>) -> Result<(), Error> {
+        // A closing client still holds the lock, but work that saw the loss may have stopped early.
+        if self.guard.is_loss_observable() {
+            self.check()?;
+        }
         let (output, stored) = match output {
             Ok(output) => (output, Ok(())),
             Err(why) => (Output::not_stored(), Err(no_result(self.name(), why))),

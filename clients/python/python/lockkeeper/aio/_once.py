@@ -154,7 +154,7 @@ class OnceRequest:
         async with begun as attempt:
             attempt.check()
             result = check_finished("work", await resolved(work(attempt)))
-            if attempt.state != "released":
+            if attempt._hold.open or attempt.state != "released":
                 return await attempt.done(result)
             # The work has recorded the outcome itself.
             return attempt._stored[0] if attempt._stored else result

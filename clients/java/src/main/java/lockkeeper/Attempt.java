@@ -98,6 +98,10 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
 
     /** Records the completion, and only then reports a result that could not be encoded. */
     void store(Json.Encoded result) {
+        // A closing client still holds the lock, but work that saw the loss may have stopped early.
+        if (hold.isLossObservable && !hasEnded.get()) {
+            check();
+        }
         if (result.error() != null) {
             end(Requests.endOnceNotStored(hold.number));
             throw result.error();

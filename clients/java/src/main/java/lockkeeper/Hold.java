@@ -49,6 +49,8 @@ final class Hold implements Response {
     volatile boolean isHandedOver;
     /** Whether the owner has been notified of the loss. */
     volatile boolean isLossKnown;
+    /** Whether any thread may know of a loss, through a check or a listener. */
+    volatile boolean isLossObservable;
     /** Whether this is the lock of a run-once job. */
     volatile boolean isOnce;
     /** Whether a closing client reports the handle as lost, but has not released it. */
@@ -84,6 +86,9 @@ final class Hold implements Response {
 
     /** Returns {@code reason}, which may be null, and records whether the owner has seen a loss. */
     LossReason report(LossReason reason) {
+        if (reason != null) {
+            isLossObservable = true;
+        }
         if (reason != null && owner == Thread.currentThread()) {
             isLossKnown = true;
         }

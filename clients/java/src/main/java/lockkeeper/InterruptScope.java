@@ -87,10 +87,7 @@ final class InterruptScope implements Hold.Watcher {
             scope.throwIfLost(null, error);
             throw error;
         }
-        // A job that outlasts close() can be recorded for as long as the servers keep its lock.
-        if (!hold.isOnce || !hold.session.isGranted(hold)) {
-            scope.throwIfLost(result, null);
-        }
+        scope.throwIfLost(result, null);
         return result;
     }
 

@@ -108,6 +108,7 @@ public class Lease {
         Objects.requireNonNull(listener, "listener");
         Executor serial = Background.serial();
         AtomicReference<LeaseState> last = new AtomicReference<>(LeaseState.HELD);
+        hold.isLossObservable = true;
         hold.session.watch(hold, status -> {
             if (last.get() != status.state()) {
                 serial.execute(Background.bind(listener, status.state()));
@@ -154,6 +155,7 @@ public class Lease {
                 Background.execute(Background.bind(completion, status));
             }
         };
+        hold.isLossObservable = true;
         hold.session.watch(hold, watcher);
         future.whenComplete((result, error) -> hold.session.unwatch(hold, watcher));
         return future;

@@ -203,13 +203,20 @@ class CloseTest extends ServerFixture {
     }
 
     @Test
-    void aJobThatOutlastsCloseIsRecorded() throws Exception {
+    void aJobThatOutlastsCloseIsRecordedUnlessItWasToldToStop() throws Exception {
         Lockkeeper slow = Lockkeeper.builder().url(server.url()).ttl(SHORT_TTL).connect();
-        slow.once(name).run(int.class, lease -> {
+        var unaware = (Begun.Now<Integer>) slow.once(name + "/unaware").begin(int.class);
+        var aware = (Begun.Now<Integer>) slow.once(name + "/aware").begin(int.class);
+        assertThrows(WorkInterruptedException.class, () -> slow.once(name).run(int.class, lease -> {
             CompletableFuture.runAsync(slow::close, Background::execute).join();
-            assertFalse(lease.isHeld());
+            unaware.attempt().done(7);
+            assertFalse(aware.attempt().isHeld());
+            assertThrows(LockLostException.class, () -> aware.attempt().done(7));
             return 7;
-        });
-        assertEquals(7, other.once(name).run(int.class, lease -> 0));
+        }));
+        assertEquals(7, other.once(name + "/unaware").run(int.class, lease -> 0));
+        for (String key : List.of(name, name + "/aware")) {
+            assertInstanceOf(Begun.Interrupted.class, other.once(key).begin(int.class));
+        }
     }
 }
