@@ -58,7 +58,7 @@ impl Connection {
     /// Waits up to `limit` for the holds and the queued requests to end.
     pub(crate) async fn drain(&self, limit: Duration) -> bool {
         let idle = self.client.close_when_idle(Duration::MAX);
-        let is_idle = self.background.timeout(limit, idle).await.is_ok();
+        let is_idle = self.background.timeout(limit, idle).await.unwrap_or(false);
         self.close(Duration::ZERO).await;
         is_idle
     }

@@ -205,7 +205,10 @@ impl Client {
     pub fn stats(&self) -> Stats {
         let counters = &self.inner.settings.counters;
         let (mut stats, current) = (Stats::default(), self.inner.current.lock());
-        if let Current { session: Some(session), is_closed: false } = &*current {
+        // A closing client keeps its session open while locks are in use.
+        if let Some(session) = &current.session
+            && (!current.is_closed || session.is_usable())
+        {
             (stats.held, stats.waiting) = session.held_and_waiting();
             stats.is_unserved = session.outage.borrow().is_some();
         }

@@ -105,8 +105,10 @@ class BaseClient:
             self._release_own(user)
         return call
 
-    def _log_slow_close(self) -> None:
-        if names := sorted({use.hold.name for use in uses_of(self._native) if use.hold.remaining}):
+    def _log_slow_close(self, *, in_handler: bool = False) -> None:
+        # Checking the interrupted thread's job would count as that job having seen its loss.
+        uses = (use for use in uses_of(self._native) if not (in_handler and use.is_on_main_thread))
+        if names := sorted({use.hold.name for use in uses if use.hold.remaining}):
             shown = ", ".join(names[:10]) + (", ..." if len(names) > 10 else "")
             logger.warning("close is waiting for other threads or tasks to release %s", shown)
 

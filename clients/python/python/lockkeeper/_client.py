@@ -120,7 +120,7 @@ class Client(BaseClient):
             return
         while self._is_used_by_other_threads() and wait(call, timeout=_POLL_INTERVAL) is None:
             if log_at is not None and time.monotonic() >= log_at:
-                self._log_slow_close()
+                self._log_slow_close(in_handler=True)
                 log_at = None
         wait(self._native.flush())
 

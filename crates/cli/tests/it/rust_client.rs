@@ -283,6 +283,7 @@ fn close_or_expire_cancels_waiters_and_waits_for_guards() {
     assert!(matches!(test.run(waiter).unwrap(), Err(Error::Closed)));
     test.wait_for_counts("x", (1, 1));
     test.run(guard.confirm()).unwrap();
+    assert_eq!(test.client.stats().held, 1);
     test.run(guard.release()).unwrap();
     assert!(test.run(closing));
     test.wait_until_rival_starts();
