@@ -74,7 +74,9 @@ abstract class Snippets {
     Order order;
     List<Order> orders;
     BlockingQueue<Order> queue;
+    java.util.concurrent.Executor executor;
     abstract void render();
+    abstract void stopWorkAndWait();
     abstract void save(Order order, long token);
     abstract void alertOperator(Exception error);
     abstract Receipt charge(Order order, long token);
