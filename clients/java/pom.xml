@@ -55,7 +55,7 @@
           <compilerArgs>
             <arg>-Xlint:all</arg>
             <arg>-Werror</arg>
-            <!-- Linking a concatenation for the first time can fail for good on a full heap. -->
+            <!-- Linking a concatenation for the first time can fail permanently on a full heap. -->
             <arg>-XDstringConcat=inline</arg>
           </compilerArgs>
         </configuration>
