@@ -237,7 +237,7 @@ fn job_that_stopped_because_of_close_stays_interrupted() {
     assert!(!test.run(test.client.close_or_expire(Duration::ZERO)));
     test.run(attempt.lost());
     assert!(matches!(test.run(attempt.done("partial")), Err(Error::Lost(_))));
-    rival.assert(65, &["interrupted"]);
+    rival.assert(65, &["LK-ONCE-INTERRUPTED"]);
 }
 
 #[test]

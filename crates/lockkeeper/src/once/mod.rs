@@ -274,7 +274,7 @@ impl Begin {
     }
 
     /// Requests that the servers record the start of a run. If the call fails or is cancelled, the
-    /// attempt is rolled back.
+    /// attempt is rolled back. The rollback precedes the release even if the client closes.
     async fn call(
         &self,
         guard: &Guard,
@@ -284,7 +284,6 @@ impl Begin {
     ) -> Result<native::Begun, Error> {
         let session = guard.shared_session();
         let Settings { background, clock, .. } = &*session.settings;
-        // If the client closes now, the rollback must precede the release.
         guard.retain(Worker::current_task().await).map_err(Error::before_grant)?;
         let rollback = RollbackOnDrop(guard);
         #[cfg_attr(not(feature = "schedule"), expect(unused_mut, reason = "no schedule to check"))]
