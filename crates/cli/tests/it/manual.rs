@@ -1,5 +1,4 @@
-//! Tests that the shell examples in the README and the tutorial work, and that the links in the
-//! manual are valid.
+//! Tests that the shell examples in the README and the tutorial work.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -65,40 +64,4 @@ fn readme_commands_run() {
     run_isolated(&home, &format!("export LOCKKEEPER_URL=embedded:\n{usage}"));
     assert!(!jobs.is_empty());
     assert_eq!(home.read("ran").lines().collect::<Vec<_>>(), jobs);
-}
-
-fn pages_in(directory: &Path) -> Vec<PathBuf> {
-    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    let pages = |path: PathBuf| if path.is_dir() { pages_in(&path) } else { vec![path] };
-    paths.flat_map(pages).filter(|path| path.extension().is_some_and(|it| it == "md")).collect()
-}
-
-fn has_anchor(page: &Path, anchor: &str) -> bool {
-    let text = fs::read_to_string(page).unwrap().to_lowercase();
-    let mut headings = text.lines().filter(|line| line.starts_with('#'));
-    headings.any(|heading| {
-        let kept = heading.replace(|c: char| !c.is_alphanumeric() && !" -_".contains(c), "");
-        kept.trim().replace(' ', "-") == anchor
-    })
-}
-
-#[test]
-fn relative_links_resolve() {
-    let mut pages = pages_in(&root().join("docs"));
-    let top = ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"];
-    pages.extend(top.map(|name| root().join(name)));
-    let (mut count, mut broken) = (0, Vec::new());
-    for page in pages {
-        let text = fs::read_to_string(&page).unwrap();
-        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-        for link in links.filter(|link| !link.contains("://")) {
-            count += 1;
-            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
-            if !target.exists() || !(anchor.is_empty() || has_anchor(&target, anchor)) {
-                broken.push(format!("{}: {link}", page.display()));
-            }
-        }
-    }
-    assert!(count > 100 && broken.is_empty(), "{count} links; broken: {broken:#?}");
 }

@@ -10,7 +10,6 @@ mod durability;
 mod exclusion;
 mod failover;
 mod feature_level;
-mod layering;
 mod links;
 mod members;
 mod once_retention;

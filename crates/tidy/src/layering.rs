@@ -1,0 +1,50 @@
+//! Restricts the imports between the modules of a package. Inline test modules are exempt, because
+//! a unit test may start a complete node or server.
+
+use std::path::Path;
+
+use crate::{files, imports};
+
+/// Each row has a directory in `crates`, some of its modules, and the modules that those must not
+/// import. A module includes its submodules.
+const RULES: &[(&str, &[&str], &[&str])] = &[
+    // The layers in the table in node's `lib.rs`.
+    ("node", &["storage"], &["raft", "commands", "sessions", "members", "node"]),
+    ("node", &["raft"], &["commands", "sessions", "members", "node"]),
+    ("node", &["commands"], &["sessions", "members", "node"]),
+    ("node", &["sessions"], &["members", "node"]),
+    ("node", &["members"], &["node"]),
+];
+
+pub(crate) fn check(violations: &mut Vec<String>) {
+    for &(package, importers, forbidden) in RULES {
+        let source = Path::new("crates").join(package).join("src");
+        let paths = files::find(&source, "rs");
+        let modules: Vec<String> = paths.iter().map(|path| module_of(path, &source)).collect();
+        for name in importers.iter().chain(forbidden) {
+            if !modules.iter().any(|module| module == name) {
+                violations.push(format!("{}: {package} has no module `{name}`", file!()));
+            }
+        }
+        for (path, module) in paths.iter().zip(&modules) {
+            if !is_within(module, importers) {
+                continue;
+            }
+            for import in imports::of(&files::read(path), module) {
+                if is_within(&import, forbidden) {
+                    violations.push(format!("{}: must not import `{import}`", path.display()));
+                }
+            }
+        }
+    }
+}
+
+fn module_of(file: &Path, source: &Path) -> String {
+    let relative = file.strip_prefix(source).unwrap_or(file).with_extension("");
+    relative.to_string_lossy().trim_end_matches("/mod").replace('/', "::")
+}
+
+fn is_within(path: &str, modules: &[&str]) -> bool {
+    let mut rests = modules.iter().filter_map(|module| path.strip_prefix(module));
+    rests.any(|rest| rest.is_empty() || rest.starts_with("::"))
+}
