@@ -1,16 +1,12 @@
 #!/bin/bash
-# Lints the comparison benchmark and the Go load generators, and tests the report.
+# Type-checks the comparison benchmark and tests its report. Both need Matplotlib.
 set -euo pipefail
 cd "$(dirname "$0")"
 # shellcheck source=/dev/null
 . ../../compat/zookeeper/lib.sh
-tools=$(venv bench-check -r requirements.txt -c "$ROOT/clients/python/requirements-dev.txt" \
-  mypy pytest ruff)/bin
+python=$(venv bench-check --no-compile -r requirements.txt \
+  -c "$ROOT/clients/python/requirements-dev.txt" pytest)/bin/python
 
-ruff=(--quiet --no-cache --config "$ROOT/clients/python/pyproject.toml" --target-version py311)
-"$tools/ruff" check "${ruff[@]}"
-"$tools/ruff" format --diff "${ruff[@]}"
-"$tools/mypy" --strict --no-error-summary --cache-dir "$TARGET_DIR/bench/mypy" \
-  main.py instructions.py
-"$tools/python" -B -m pytest --quiet -p no:cacheprovider
-for module in ../*/go.mod; do go vet -C "$(dirname "$module")"; done
+"$ROOT/scripts/lint/python-tool.sh" mypy --strict --no-error-summary --python-executable "$python" \
+  --cache-dir "$TARGET_DIR/bench/mypy" main.py instructions.py
+"$python" -B -m pytest --quiet -p no:cacheprovider

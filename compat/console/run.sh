@@ -1,13 +1,13 @@
 #!/bin/bash
-# Lints the web console's script, and tests the console in headless Chromium: run.sh PROGRAM [MODE].
+# Tests the web console in headless Chromium: run.sh PROGRAM [MODE].
 #
 #   --scale   Instead of the tests, times the list and the search with 100,000 locks.
 #   --image   Instead of the tests, writes docs/images/console.png.
 #
 # SCREENSHOTS=DIR saves a screenshot of each page. CHROMIUM overrides the browser found on PATH.
 set -euo pipefail
-# shellcheck source=compat/etcd/lib.sh
-. "$(dirname "$0")/../etcd/lib.sh"
+# shellcheck source=compat/console/lib.sh
+. "$(dirname "$0")/lib.sh"
 supervise "$([ -n "${2:-}" ] && echo 1 || echo 15)" 600 "$@"
 
 usage() { echo "usage: $0 PROGRAM [--scale | --image]" >&2; exit 2; }
@@ -19,26 +19,16 @@ CHROMIUM=$(command -v "$CHROMIUM")
 export CHROMIUM README_IMAGE=$root/docs/images/console.png
 [ -z "${SCREENSHOTS:-}" ] || SCREENSHOTS=$(realpath -m "$SCREENSHOTS")
 
-here=$root/compat/console work=$target/console
+enter_copy run
+work=$PWD
 mkdir -p "$work/bin"
 ln -sfn "$(realpath "$program")" "$work/bin/lockkeeper"
-cd "$work"
-rm -rf support tests tools
-cp -r "$here"/{support,tests,tools,eslint.config.js,package.json,package-lock.json} .
-cp "$root/crates/server/src/web/assets/console.js" .
 case ${2:-} in
   '') entry=(--test --test-concurrency=3 tests/*.js) ;;
   --scale) entry=(tools/scale.js) ;;
   --image) entry=(tools/readme-image.js) ;;
   *) usage ;;
 esac
-if ! cmp -s package-lock.json node_modules/installed.json; then
-  npm ci --no-audit --no-fund --ignore-scripts --loglevel=error
-  cp package-lock.json node_modules/installed.json
-fi
-node_modules/.bin/eslint --max-warnings 0 ./*.js support tests tools
-node_modules/.bin/tsc --allowJs --checkJs --strict --noEmit --skipLibCheck --target es2022 \
-  --lib es2022,dom --typeRoots none console.js
 
 # The path is short, because it contains Unix sockets. All processes end with the PID namespace.
 home=$(mktemp -d -t lockkeeper-console.XXXXXX)

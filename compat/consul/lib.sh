@@ -16,14 +16,6 @@ prepare_consul() {
 
 go_module=$root/compat/consul/go
 
-# lint_go DIRECTORY: checks the Go module in DIRECTORY with gofmt and go vet.
-lint_go() {
-  local changes
-  changes=$(gofmt -d "$1" 2>&1) || true
-  [ -z "$changes" ] || { echo "$changes" >&2; exit 1; }
-  go vet -C "$1" ./...
-}
-
 # hermetic [NAME=VALUE...] COMMAND...: runs COMMAND in a new network namespace, with an empty home
 # directory and without the caller's environment, which may configure proxies or Consul clients.
 hermetic() {
@@ -37,7 +29,7 @@ hermetic() {
 # pattern for `go test -run`, selects the tests.
 run_go_package() {
   local log=$work/$1.log status=0
-  lint_go "$go_module"
+  go vet -C "$go_module" ./...
   go test -C "$go_module" -c -o "$work/$1.test" "./$1"
   hermetic SERVER_BIN="$LOCKKEEPER" "${@:2}" "$work/$1.test" -test.v -test.parallel 16 \
     -test.timeout 5m -test.run "${CHECKS:-}" > "$log" 2>&1 || status=$?

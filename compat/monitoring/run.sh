@@ -27,20 +27,10 @@ unpack_prometheus() (
   has_prometheus
 )
 
-lint() {
-  local tools=$work/venv/bin viewers=$root/bench/viewers.py
-  [ -x "$tools/pip" ] || python3 -m venv "$work/venv"
-  "$tools/pip" install --quiet --disable-pip-version-check ruff==0.17.8 mypy==2.5.0
-  "$tools/ruff" check --quiet --no-cache --config "$here/ruff.toml" "$here" "$viewers"
-  "$tools/ruff" format --quiet --no-cache --config "$here/ruff.toml" --diff "$here" "$viewers"
-  "$tools/mypy" --strict --no-error-summary --cache-dir "$work/mypy" "$viewers"
-}
-
 has_prometheus || unpack_prometheus || {
   echo "prometheus or promtool is missing: add both to PATH, or run apt-get update" >&2
   exit 1
 }
-lint
 prometheus --version 2>&1 | sed -n 1p
 
 # The directory remains after a failure, because it contains the logs.

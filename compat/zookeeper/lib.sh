@@ -23,6 +23,7 @@ mkdir -p "$COMPAT_WORK"
 SERVER=${SERVER:-lockkeeper}
 export COMPAT ROOT TARGET_DIR COMPAT_WORK SERVER
 . "$ROOT/scripts/checks.sh"
+. "$ROOT/scripts/builds.sh"
 
 die() { printf '%s\n' "cannot run: $*" >&2; exit 2; }
 
@@ -45,9 +46,11 @@ jars() {
   while read -r sum path; do
     case $sum in '#'*|'') continue;; esac
     file=$JARS/$(basename "$path")
-    curl -sSf --retry 5 --retry-all-errors -o "$file" "${MAVEN_CENTRAL:-https://repo.maven.apache.org/maven2}/$path" \
+    # Another runner may be downloading or using the same file.
+    curl -sSf --retry 5 --retry-all-errors -o "$file.$$" "${MAVEN_CENTRAL:-https://repo.maven.apache.org/maven2}/$path" \
       || die "$path could not be fetched from Maven Central"
-    echo "$sum  $file" | sha256sum --check --quiet || die "$path is not the file that $list names"
+    echo "$sum  $file.$$" | sha256sum --check --quiet || die "$path is not the file that $list names"
+    mv "$file.$$" "$file"
   done < "$list"
   touch "$JARS/.complete"
 }
@@ -75,6 +78,20 @@ probe() {
   (cd "$COMPAT/probe" && cargo build -q --locked --release ${1:+--features "$1"} --target-dir "$COMPAT_WORK/target-probe") \
     || die "the probe does not build"
   PROBE=$COMPAT_WORK/target-probe/release/lockkeeper-zookeeper-probe
+}
+
+# Builds the probe without optimization, for the differential test; sets PROBE.
+debug_probe() {
+  need cargo cargo
+  (cd "$COMPAT/probe" && cargo build -q --locked --target-dir "$COMPAT_WORK/target-probe") || die "the probe does not build"
+  PROBE=$COMPAT_WORK/target-probe/debug/lockkeeper-zookeeper-probe
+}
+
+# Builds the go-zookeeper tests; sets PROGRAM.
+go_suite() {
+  need go golang-go
+  PROGRAM=$COMPAT_WORK/go-suite
+  (cd "$COMPAT/go" && go build -o "$PROGRAM" .) || die "the Go program does not build (module proxy?)"
 }
 
 # The server under test: sets ZK_SERVER_CMD, and makes ready what it starts.

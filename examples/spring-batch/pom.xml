@@ -54,27 +54,6 @@
         <groupId>org.springframework.boot</groupId>
         <artifactId>spring-boot-maven-plugin</artifactId>
       </plugin>
-      <plugin>
-        <artifactId>maven-checkstyle-plugin</artifactId>
-        <version>3.6.0</version>
-        <configuration>
-          <configLocation>${project.basedir}/../../clients/java/checkstyle.xml</configLocation>
-          <sourceDirectories>${project.basedir}</sourceDirectories>
-        </configuration>
-        <dependencies>
-          <dependency>
-            <groupId>com.puppycrawl.tools</groupId>
-            <artifactId>checkstyle</artifactId>
-            <version>10.21.1</version>
-          </dependency>
-        </dependencies>
-        <executions>
-          <execution>
-            <phase>validate</phase>
-            <goals><goal>check</goal></goals>
-          </execution>
-        </executions>
-      </plugin>
     </plugins>
   </build>
 </project>

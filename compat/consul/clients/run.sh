@@ -26,9 +26,6 @@ install_python() {
 
 test_python() {
   local package
-  install_python ruff==0.17.8
-  "$work/ruff/bin/ruff" check --quiet --no-cache "$here/python"
-  "$work/ruff/bin/ruff" format --quiet --no-cache --diff "$here/python"
   for package in py-consul==1.8.0 python-consul2==0.1.5; do
     install_python $package
     run_client ${package%==*} "$work/${package%==*}/bin/python" "$here/python/locks.py"
@@ -46,7 +43,6 @@ test_rust() {
   (
     cd "$here/rust"
     export CARGO_TARGET_DIR=$work/rust
-    cargo fmt --check
     cargo clippy --quiet --locked -- -D warnings
     cargo build --quiet --locked
   )
@@ -69,7 +65,7 @@ test_java() {
   run_client consul-client java -cp "$work/java:$libraries" Locks
 }
 
-lint_go "$go_module"
+go vet -C "$go_module" ./...
 go build -C "$go_module" -o "$work/withserver" ./withserver
 : > "$results"
 test_python

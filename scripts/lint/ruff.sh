@@ -1,0 +1,21 @@
+#!/bin/bash
+# Lints the Python sources and checks their formatting.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+status=0
+
+lint() {
+  scripts/lint/python-tool.sh ruff check --quiet --no-cache "$@" || status=1
+  scripts/lint/python-tool.sh ruff format --quiet --no-cache --diff "$@" || status=1
+}
+
+# These directories contain their own settings.
+lint clients/python examples/python-payments compat/consul/clients/python
+lint --config compat/monitoring/ruff.toml compat/monitoring bench/viewers.py
+
+settings=(--config clients/python/pyproject.toml)
+lint "${settings[@]}" --target-version py310 clients/conformance bench/clients
+for directory in bench/compare packaging/{helm/tests,image,licences,tests}; do
+  lint "${settings[@]}" --target-version py311 --config "src = ['$PWD/$directory']" "$directory"
+done
+exit "$status"
