@@ -1,19 +1,18 @@
-#!/bin/sh
-# Builds the jar into target/java, and copies its dependencies to target/java/lib.
-# Arguments, if any, replace the default Maven goal.
+#!/bin/bash
+# Builds the jar and the test classes into target/java, and copies the jar's dependencies to
+# target/java/lib. Does nothing if the sources have not changed.
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)
+# shellcheck source=scripts/builds.sh
+. "$here/../../scripts/builds.sh"
 target=${CARGO_TARGET_DIR:-$here/../../target}
 mkdir -p "$target/java"
 output=$(cd "$target/java" && pwd)
-[ $# -gt 0 ] || set -- -Dmaven.test.skip=true package
 
-log=$(mktemp)
-trap 'rm -f "$log"' EXIT
-if ! mvn --batch-mode --quiet --file "$here/pom.xml" "-Dtarget.directory=$output" "$@" \
-    dependency:copy-dependencies -DincludeScope=runtime "-DoutputDirectory=$output/lib" \
-    >"$log" 2>&1; then
-    cat "$log" >&2
-    exit 1
-fi
+# `install:help` downloads the plugin that quickstart.sh needs. That script runs concurrently with
+# the tests, and Maven 3.8 does not support concurrent downloads into one repository.
+cd "$here"
+when_changed "$output/.built" build.sh pom.xml src -- \
+    quietly mvn --batch-mode --quiet "-Dtarget.directory=$output" -DskipTests package install:help \
+    dependency:copy-dependencies -DincludeScope=runtime "-DoutputDirectory=$output/lib"

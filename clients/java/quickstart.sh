@@ -8,6 +8,8 @@ if [ $# != 1 ] || [ ! -x "$1" ]; then echo "usage: $0 SERVER_BIN" >&2; exit 64; 
 root=$(cd "$(dirname "$0")/../.." && pwd)
 # shellcheck source=scripts/checks.sh
 . "$root/scripts/checks.sh"
+# shellcheck source=scripts/builds.sh
+. "$root/scripts/builds.sh"
 supervise 2 900 "$@"
 server=$(realpath "$1")
 guide=$root/docs/guides/java.md

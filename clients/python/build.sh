@@ -1,6 +1,6 @@
-#!/bin/sh
+#!/bin/bash
 # Builds the wheel into target/python/wheels, and installs it with the development tools in the
-# virtual environment target/python/venv.
+# virtual environment target/python/venv. Does nothing if the sources have not changed.
 #
 # Usage: build.sh [--release]
 set -eu
@@ -12,22 +12,30 @@ case "$*" in
 esac
 
 here=$(cd "$(dirname "$0")" && pwd)
-out=${CARGO_TARGET_DIR:-$here/../../target}/python
-mkdir -p "$out"
-out=$(cd "$out" && pwd)
-venv=$out/venv
+# shellcheck source=scripts/builds.sh
+. "$here/../../scripts/builds.sh"
+target=${CARGO_TARGET_DIR:-$here/../../target}
+mkdir -p "$target"
+target=$(cd "$target" && pwd)
+venv=$target/python/venv wheels=$target/python/wheels
+stamp=$venv/.wheel
 
-if ! cmp -s "$here/requirements-dev.txt" "$venv/requirements-dev.txt"; then
+install_tools() {
     python3 -m venv "$venv"
-    "$venv/bin/pip" install --quiet --requirement "$here/requirements-dev.txt"
-    cp "$here/requirements-dev.txt" "$venv/"
-fi
+    "$venv/bin/pip" install --quiet --requirement requirements-dev.txt
+}
+
+# The workspace's target directory already contains many of the dependencies.
+build() {
+    rm -f "$wheels"/lockkeeper-*.whl
+    CARGO_TARGET_DIR=$target quietly "$venv/bin/maturin" build --profile "$1" \
+        --interpreter "$venv/bin/python" --out "$wheels"
+    "$venv/bin/pip" install --quiet --no-index --force-reinstall "$wheels"/lockkeeper-*.whl
+}
 
 cd "$here"
-rm -f "$out"/wheels/lockkeeper-*.whl
-if ! CARGO_TARGET_DIR=$out "$venv/bin/maturin" build --profile "$profile" \
-    --interpreter "$venv/bin/python" --out "$out/wheels" >"$out/build.log" 2>&1; then
-    cat "$out/build.log" >&2
-    exit 1
-fi
-"$venv/bin/pip" install --quiet --no-index --force-reinstall "$out"/wheels/lockkeeper-*.whl
+when_changed "$venv/.tools" requirements-dev.txt -- install_tools
+# The user may have moved the wheel.
+[ -n "$(compgen -G "$wheels/*.whl")" ] || : >"$stamp"
+when_changed "$stamp" build.sh Cargo.* pyproject.toml requirements-dev.txt python src \
+    ../../{.cargo,Cargo.toml,crates} -- build "$profile"

@@ -1,17 +1,22 @@
-#!/bin/sh
-# Runs the asyncio and shutdown tests on the oldest and newest supported Python, with the wheel that
-# build.sh has built. The interpreters come from conda-forge, and are cached in target/python. To
-# use other interpreters, set PYTHON_OLDEST and PYTHON_NEWEST to their paths.
+#!/bin/bash
+# Runs the asyncio and shutdown tests on the oldest and newest supported Python. The interpreters
+# come from conda-forge, and are cached in target/python. To use other interpreters, set
+# PYTHON_OLDEST and PYTHON_NEWEST to their paths.
 #
-# Usage: LOCKKEEPER_BIN=/path/to/lockkeeper other-versions.sh
+# Usage: LOCKKEEPER_BIN=/path/to/lockkeeper other-versions.sh [--build-only]
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)
+# shellcheck source=scripts/builds.sh
+. "$here/../../scripts/builds.sh"
+"$here/build.sh"
 out=$(cd "${CARGO_TARGET_DIR:-$here/../../target}/python" && pwd)
 
-# Usage: test_on VERSION INTERPRETER PYTEST_REQUIREMENT
-test_on() {
-    python=${2:-$out/cpython-$1/bin/python}
+pinned() { grep "^$1==" "$here/requirements-dev.txt"; }
+
+# Usage: create_venv VERSION INTERPRETER REQUIREMENT...
+create_venv() {
+    local python=${2:-$out/cpython-$1/bin/python}
     if [ -z "$2" ] && ! [ -x "$python" ]; then
         command -v micromamba >/dev/null || {
             echo "cannot install Python $1: install micromamba," \
@@ -21,18 +26,28 @@ test_on() {
         micromamba create --quiet --yes --prefix "$out/cpython-$1" \
             --override-channels --channel conda-forge "python=$1"
     fi
-    venv=$out/venv-$1
-    timeout=$(grep '^pytest-timeout==' "$here/requirements-dev.txt")
-    if [ "$(cat "$venv/installed" 2>/dev/null)" != "$python $3 $timeout" ]; then
-        "$python" -m venv --clear "$venv"
-        "$venv/bin/pip" install --quiet "$3" "$timeout"
-        echo "$python $3 $timeout" >"$venv/installed"
-    fi
-    "$venv/bin/pip" install --quiet --no-index --force-reinstall "$out"/wheels/lockkeeper-*.whl
-    "$venv/bin/python" -B -m pytest -p no:cacheprovider \
-        "$here"/tests/test_aio*.py "$here/tests/test_shutdown.py"
+    "$python" -m venv --clear "$out/venv-$1/env"
+    "$out/venv-$1/env/bin/pip" install --quiet "${@:3}"
 }
 
+# Usage: prepare VERSION INTERPRETER PYTEST_REQUIREMENT
+prepare() {
+    local venv=$out/venv-$1/env
+    when_changed "$out/venv-$1/.created" "$here/other-versions.sh" -- \
+        create_venv "$@" "$(pinned pytest-timeout)"
+    when_changed "$venv/.wheel" "$out/wheels" -- \
+        "$venv/bin/pip" install --quiet --no-index --force-reinstall "$out"/wheels/lockkeeper-*.whl
+    interpreters+=("$venv/bin/python")
+}
+
+interpreters=()
 # pytest 9 needs Python 3.10.
-test_on 3.9 "${PYTHON_OLDEST:-}" pytest==8.4.2
-test_on 3.15 "${PYTHON_NEWEST:-}" "$(grep '^pytest==' "$here/requirements-dev.txt")"
+prepare 3.9 "${PYTHON_OLDEST:-}" pytest==8.4.2
+prepare 3.15 "${PYTHON_NEWEST:-}" "$(pinned pytest)"
+[ "${1:-}" != --build-only ] || exit 0
+
+export PYTHONDONTWRITEBYTECODE=1
+for python in "${interpreters[@]}"; do
+    quietly "$python" -m pytest -p no:cacheprovider \
+        "$here"/tests/test_aio*.py "$here/tests/test_shutdown.py"
+done

@@ -10,7 +10,7 @@ jars "$COMPAT/jars.txt"
 need javac default-jdk-headless
 need go golang-go
 # The excluded warnings concern the jars, not the source.
-javac -Xlint:all,-path,-classfile -Werror -d "$out" -cp "$JARS/*" "$ROOT/compat/engines/curator/CuratorLock.java"
+quick_javac -Xlint:all,-path,-classfile -Werror -d "$out" -cp "$JARS/*" "$ROOT/compat/engines/curator/CuratorLock.java"
 echo "$out:$JARS/*" > "$out/class-path"
 cd "$COMPAT/go"
 go vet ./lock

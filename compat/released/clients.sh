@@ -1,6 +1,6 @@
 #!/bin/bash
 # Type-checks and runs each release's Python and Java programs, each against a new server. Uses the
-# clients that clients/python/build.sh and clients/java/build.sh have built.
+# clients that clients/python/build.sh and clients/java/build.sh build.
 #
 #   clients.sh SERVER_BIN
 #
@@ -11,11 +11,15 @@ here=$(cd "$(dirname "$0")" && pwd)
 programs=("$here"/*/program/main.py "$here"/*/program/Main.java)
 # shellcheck source=scripts/checks.sh
 . "$here/../../scripts/checks.sh"
+# shellcheck source=scripts/builds.sh
+. "$here/../../scripts/builds.sh"
 supervise "${#programs[@]}" 600 "$@"
 
 lockkeeper=$(realpath "$1") target=${CARGO_TARGET_DIR:-$here/../../target}
 python=${CLIENT_VENV:-$target/python/venv}/bin/python
 classpath=${CLIENT_CLASSPATH:-$target/java/*:$target/java/lib/*}
+[ -n "${CLIENT_VENV:-}" ] || "$here/../../clients/python/build.sh"
+[ -n "${CLIENT_CLASSPATH:-}" ] || "$here/../../clients/java/build.sh"
 unset "${!LOCKKEEPER_@}" PYTHONOPTIMIZE
 work=$(mktemp -d)
 trap 'jobs -p | xargs -r kill; wait; rm -rf "$work"' EXIT
@@ -41,8 +45,8 @@ for program in "${programs[@]}"; do
     "$python" -m mypy --strict --no-error-summary --cache-dir "$target/released/mypy" "$program"
     run_with_server "$python" "$program"
   else
-    javac -Xlint:all,-path,-deprecation -Werror -d "$work" -cp "$classpath" "$program"
-    run_with_server java -cp "$work:$classpath" Main
+    quick_javac -Xlint:all,-path,-deprecation -Werror -d "$work" -cp "$classpath" "$program"
+    run_with_server java "${QUICK_JVM[@]}" -cp "$work:$classpath" Main
   fi
   echo "PASSED 1 FAILED 0: ${program#"$here"/}"
 done

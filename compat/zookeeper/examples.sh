@@ -9,8 +9,8 @@ VENV=$(venv kazoo-client kazoo==2.11.0) || exit 2
 server_command
 CLASSES=$COMPAT_WORK/examples-classes
 mkdir -p "$CLASSES"
-javac -nowarn -d "$CLASSES" -cp "$JARS/*" "$ROOT"/examples/zookeeper/*.java || die "the examples do not compile"
-JAVA="java -Xmx128m -XX:TieredStopAtLevel=1 -Dorg.slf4j.simpleLogger.defaultLogLevel=off -cp $CLASSES:$JARS/*"
+quick_javac -nowarn -d "$CLASSES" -cp "$JARS/*" "$ROOT"/examples/zookeeper/*.java || die "the examples do not compile"
+JAVA="java -Xmx128m ${QUICK_JVM[*]} -Dorg.slf4j.simpleLogger.defaultLogLevel=off -cp $CLASSES:$JARS/*"
 export ZKCLI="$JAVA org.apache.zookeeper.ZooKeeperMain"
 set -f # the * in the class path is Java's
 passed=0 failed=0

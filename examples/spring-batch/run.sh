@@ -1,5 +1,5 @@
 #!/bin/bash
-# Builds and lints this example, and tests it with PostgreSQL and three Lockkeeper servers.
+# Builds this example, and tests it with PostgreSQL and three Lockkeeper servers.
 #
 #   examples/spring-batch/run.sh SERVER_BIN
 set -euo pipefail
@@ -125,13 +125,9 @@ freeze_east() {
 
 passed() { echo "PASSED 1 FAILED 0: $1"; }
 
-mvn -B -q -f "$here/reactor.xml" -Dmaven.test.skip -Dtarget.directory="$here/target/client" package
-echo # Maven's output can end with an escape sequence instead of a newline.
+"$here/build.sh"
 
-read -ra ports < <(python3 -c '
-import socket
-listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(8)]
-print(*(listener.getsockname()[1] for listener in listeners))')
+read -ra ports < <(python3 "$here/../../bench/ports.py" 8)
 # The nearest scheduled times are about 12 hours away, so all calls belong to the same one.
 schedule="0 $(((10#$(date -u +%H) + 12) % 24)) * * *"
 start_cluster

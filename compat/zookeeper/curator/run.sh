@@ -7,9 +7,12 @@
 #   CURATOR_ONLY=InterProcess     only the recipes with this in their name; Addresses: only that
 . "$(dirname "$0")/../lib.sh"
 # 4 address tests; per cluster, 20 recipes in 4 scenarios (5 with a leader change) and 2 other tests.
-expected=4
-for size in $(tr , ' ' <<<"${CURATOR_SERVERS:-1,3}"); do expected=$((expected + (size == 1 ? 82 : 102))); done
-[ -z "${CURATOR_ONLY:-}" ] || expected=3 # At least one recipe must match.
+# The 2 other tests ignore the filter, so a filtered run must pass more than those.
+expected=4 filtered=1
+for size in $(tr , ' ' <<<"${CURATOR_SERVERS:-1,3}"); do
+  expected=$((expected + (size == 1 ? 82 : 102))) filtered=$((filtered + 2))
+done
+case ${CURATOR_ONLY:-} in '') ;; Addresses) expected=4;; *) expected=$filtered;; esac
 supervise $expected 3600
 jars; need javac default-jdk-headless; need openssl openssl
 LATEST=$JARS
@@ -18,9 +21,9 @@ EARLIER=$JARS JARS=$LATEST
 server_command
 OUT=$COMPAT_WORK/curator-classes
 mkdir -p "$OUT"
-javac -nowarn -d "$OUT" -cp "$JARS/*" "$COMPAT"/curator/*.java || die "the program does not compile"
+quick_javac -nowarn -d "$OUT" -cp "$JARS/*" "$COMPAT"/curator/*.java || die "the program does not compile"
 clean() { find "$COMPAT_WORK" -maxdepth 1 -name 'curator-[0-9]*' -exec rm -rf {} +; }
-run() { java -Xmx512m -cp "$@"; }
+run() { java -Xmx512m "${QUICK_JVM[@]}" -cp "$@"; }
 QUIET=-Dorg.slf4j.simpleLogger.defaultLogLevel=off
 
 # certificates DIRECTORY: an authority, and certificates of it for server and client.

@@ -14,7 +14,7 @@ LOCKKEEPER_BIN=${LOCKKEEPER_BIN:-$TARGET_DIR/debug/lockkeeper}
 [ -x "$LOCKKEEPER_BIN" ] || die "LOCKKEEPER_BIN names no program"
 OUT=$COMPAT_WORK/fence-classes
 mkdir -p "$OUT"
-javac -nowarn -d "$OUT" -cp "$CURATOR/*" "$COMPAT/fence/Worker.java" "$COMPAT/curator/FencedMutex.java" \
+quick_javac -nowarn -d "$OUT" -cp "$CURATOR/*" "$COMPAT/fence/Worker.java" "$COMPAT/curator/FencedMutex.java" \
   || die "the worker does not compile"
 
 # PostgreSQL refuses to run as root.
@@ -51,7 +51,7 @@ sql -c "CREATE TABLE plan (truck int, state text); INSERT INTO plan VALUES (1, N
 start_server fence
 worker() { # STATE: its input is FIFO in-STATE, its output out-STATE; sets WORKER
   mkfifo "$DATA/in-$1"
-  java -Xmx128m -Dorg.slf4j.simpleLogger.defaultLogLevel=off -cp "$OUT:$CURATOR/*:$DRIVER/*" Worker "127.0.0.1:$PORT" \
+  java -Xmx128m "${QUICK_JVM[@]}" -Dorg.slf4j.simpleLogger.defaultLogLevel=off -cp "$OUT:$CURATOR/*:$DRIVER/*" Worker "127.0.0.1:$PORT" \
     "jdbc:postgresql://127.0.0.1:$PG/postgres?user=postgres" "$1" < "$DATA/in-$1" > "$DATA/out-$1" 2> "$DATA/errors-$1" &
   WORKER=$!
 }

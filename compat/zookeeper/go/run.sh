@@ -4,10 +4,8 @@
 #   SERVER=zookeeper|lockkeeper   which server (lib.sh)
 . "$(dirname "$0")/../lib.sh"
 if [ "$SERVER" = zookeeper ]; then supervise 20 900; else supervise 22 900; fi
-need go golang-go
 server_command
-PROGRAM=$COMPAT_WORK/go-suite
-(cd "$COMPAT/go" && go build -o "$PROGRAM" .) || die "the Go program does not build (module proxy?)"
+go_suite
 code=0
 start_server go
 echo "one server:"; "$PROGRAM" "127.0.0.1:$PORT" "$SERVER" || code=1

@@ -9,9 +9,8 @@ cases=200
 expected=$cases
 [[ ${DIFFERENTIAL:-} != *--seconds* ]] || expected=1
 supervise "$expected" $((900 + 2 * cases))
-need cargo cargo
 jars
 server_command
 export REFERENCE_CMD="$COMPAT/servers/zookeeper.sh"
-cd "$COMPAT/probe" && cargo build -q --locked --target-dir "$COMPAT_WORK/target-probe" || die "the probe does not build"
-exec "$COMPAT_WORK/target-probe/debug/lockkeeper-zookeeper-probe" differential ${DIFFERENTIAL:-}
+debug_probe
+cd "$COMPAT/probe" && exec "$PROBE" differential ${DIFFERENTIAL:-}

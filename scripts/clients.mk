@@ -1,0 +1,65 @@
+# The suites that test LOCKKEEPER_BIN, or else the debug build, with clients in other languages.
+#
+# Each suite builds what it needs. After `client-builds`, the suites modify no shared file, so they
+# can run concurrently with each other and with the conformance tests.
+
+# Longest first.
+CLIENT_SUITES := zookeeper-short java-client python-client spring-example python-versions console \
+	etcd-examples java-quick-start released-clients
+CLIENT_BUILDS := python-build java-build etcd-examples-build zookeeper-build
+.PHONY: client-builds $(CLIENT_BUILDS) $(CLIENT_SUITES)
+
+CLIENT_SERVER = $(abspath $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper))
+
+# check.mk defines these flags.
+etcd-examples-build etcd-examples zookeeper-build zookeeper-short: \
+	export GOFLAGS := $(GOFLAGS) $(QUICK_GOFLAGS)
+
+# Downloads and compiles what the suites and the conformance tests need, except the server.
+client-builds: $(CLIENT_BUILDS)
+	@clients/conformance/env.sh true
+
+python-build:
+	@clients/python/other-versions.sh --build-only
+
+java-build:
+	@clients/java/java21.sh > /dev/null
+	@clients/java/build.sh
+	@examples/spring-batch/build.sh
+
+# Fills Go's build cache.
+etcd-examples-build:
+	@go test -C examples/etcd -vet=all -c -o /dev/null .
+
+zookeeper-build:
+	@compat/zookeeper/build.sh
+
+# Runs a short compatibility test for each ZooKeeper client.
+zookeeper-short:
+	@LOCKKEEPER_BIN=$(CLIENT_SERVER) compat/zookeeper/all.sh --short
+
+java-client:
+	@clients/java/check.sh $(CLIENT_SERVER)
+
+python-client:
+	@clients/python/check.sh $(CLIENT_SERVER)
+
+spring-example:
+	@examples/spring-batch/run.sh $(CLIENT_SERVER)
+
+python-versions:
+	@LOCKKEEPER_BIN=$(CLIENT_SERVER) clients/python/other-versions.sh
+
+# Tests the console in headless Chromium.
+console:
+	@compat/console/run.sh $(CLIENT_SERVER)
+
+etcd-examples:
+	@examples/etcd/run.sh $(CLIENT_SERVER)
+
+java-quick-start:
+	@clients/java/quickstart.sh $(CLIENT_SERVER)
+
+# Runs the programs written for released clients on the current clients.
+released-clients:
+	@compat/released/clients.sh $(CLIENT_SERVER)
