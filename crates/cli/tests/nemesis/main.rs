@@ -6,7 +6,7 @@
 //! cargo test -p lockkeeper-cli --test nemesis -- NAME    # one test, with a short duration
 //! NEMESIS_SECONDS=1800 cargo test … -- nemesis           # a long run (make chaos MINUTES=30)
 //! NEMESIS_SEED=… cargo test … -- nemesis                 # repeat a fault schedule
-//! PAYMENTS=1000 cargo test … -- payments                 # full size (make payments engines)
+//! PAYMENTS=1000 cargo test … -- payments_are_made_once   # full size (make payments)
 //! make conformance                                       # the Rust, Python and Java clients
 //! cargo test … -- --judge DIRECTORY/history              # check a saved history
 //! ```
@@ -31,6 +31,7 @@ mod register;
 mod report;
 mod rng;
 mod runs;
+mod selection;
 mod servers;
 mod sites;
 mod worker;
@@ -131,17 +132,19 @@ fn run_all(arguments: &[String]) -> ExitCode {
     if has("--ignored") {
         return ExitCode::SUCCESS;
     }
-    let names = arguments.iter().filter(|argument| !argument.starts_with('-'));
-    let names: Vec<_> = names.filter(|name| !has("--format") || *name != "terse").collect();
-    let is_exact = has("--exact");
-    let is_selected = |run: &str| {
-        names.is_empty()
-            || names.iter().any(|name| run == *name || !is_exact && run.contains(name.as_str()))
-    };
-    let selected = RUNS.iter().chain(CONFORMANCE).filter(|(name, _)| is_selected(name));
+    let selection = selection::Selection::parse(arguments);
+    let all = RUNS.iter().chain(CONFORMANCE);
+    let selected = all.clone().filter(|(name, _)| selection.includes(name));
     if has("--list") {
         selected.for_each(|(name, _)| println!("{name}: test"));
         return ExitCode::SUCCESS;
+    }
+    let names: Vec<_> = all.map(|(name, _)| *name).collect();
+    if let Some(filter) = selection.unmatched_filter(&names)
+        && !selection::filters_apply_to_all_targets()
+    {
+        eprintln!("the filter {filter:?} selects no test. The tests are:\n{}", names.join("\n"));
+        return ExitCode::FAILURE;
     }
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
