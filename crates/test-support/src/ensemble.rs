@@ -1,9 +1,7 @@
 //! A three-server ZooKeeper ensemble in which one follower can be partitioned from its leader.
 
-use std::net::SocketAddr;
-
+use crate::faulty_proxy::FaultyProxy;
 use crate::ports::free_ports;
-use crate::relay::Relay;
 use crate::wait::soon;
 use crate::zookeeper::ZooKeeper;
 
@@ -21,7 +19,7 @@ pub struct Urls {
 pub struct Ensemble {
     /// The servers. The first is a follower that reaches the leader through a relay.
     servers: [ZooKeeper; 3],
-    relays: Vec<Relay>,
+    relays: Vec<FaultyProxy>,
 }
 
 impl Ensemble {
@@ -30,7 +28,7 @@ impl Ensemble {
         let ports: [u16; 6] = free_ports();
         let mut relays = Vec::new();
         for port in &ports[1..3] {
-            relays.push(Relay::start(SocketAddr::from(([127, 0, 0, 1], *port))).await);
+            relays.push(FaultyProxy::start(*port).await);
         }
         let begin = |id: usize| {
             let relayed = [ports[0], relays[0].port, relays[1].port];

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// How long the server has to process a late request before it sees what the client sent next.
 const LATE_GAP: Duration = Duration::from_millis(100);
 
-/// A proxy for one loopback port. It closes its connections on drop.
+/// A proxy for one server. It closes its connections on drop.
 pub struct FaultyProxy {
     /// The loopback port on which the proxy listens.
     pub port: u16,
@@ -24,6 +24,7 @@ pub struct FaultyProxy {
 
 #[derive(Default)]
 struct Shared {
+    target: String,
     faults: watch::Sender<Faults>,
     connections: AtomicU64,
     bytes: AtomicU64,
@@ -37,22 +38,44 @@ struct Faults {
     stalled: u64,
     muted: u64,
     reset: u64,
+    is_frozen: bool,
+    drops_traffic: bool,
 }
 
 impl FaultyProxy {
-    /// Starts a proxy on the current runtime.
+    /// Starts a proxy for a port on 127.0.0.1, on the current runtime.
     pub async fn start(to: u16) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (port, shared) = (listener.local_addr().unwrap().port(), Arc::<Shared>::default());
+        Self::start_at("127.0.0.1:0", format!("127.0.0.1:{to}")).await
+    }
+
+    /// Like [`Self::start`], with a `HOST:PORT` address for each side.
+    pub async fn start_at(listen: &str, target: String) -> Self {
+        let listener = TcpListener::bind(listen).await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let shared = Arc::new(Shared { target, ..Shared::default() });
         let (mut task, state) = (JoinSet::new(), Arc::clone(&shared));
         task.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
-                let number = state.connections.fetch_add(1, Ordering::Relaxed);
-                connections.spawn(forward(Arc::clone(&state), number, client, to));
+                connections.spawn(forward(Arc::clone(&state), client));
             }
         });
         Self { port, shared, _task: task }
+    }
+
+    /// Forwards a connection that the caller has accepted, until the connection closes.
+    pub async fn forward(&self, client: TcpStream) {
+        forward(Arc::clone(&self.shared), client).await;
+    }
+
+    /// Pauses or resumes all traffic, on existing and new connections. No data is lost.
+    pub fn freeze(&self, is_frozen: bool) {
+        self.shared.faults.send_modify(|faults| faults.is_frozen = is_frozen);
+    }
+
+    /// Discards all further traffic, on existing and new connections, without closing them.
+    pub fn drop_traffic(&self) {
+        self.shared.faults.send_modify(|faults| faults.drops_traffic = true);
     }
 
     /// Delays all replies, on existing and new connections.
@@ -80,7 +103,8 @@ impl FaultyProxy {
         self.shared.faults.send_modify(|faults| faults.reset = self.connections());
     }
 
-    fn connections(&self) -> u64 {
+    /// Returns the number of connections accepted so far.
+    pub fn connections(&self) -> u64 {
         self.shared.connections.load(Ordering::Relaxed)
     }
 
@@ -92,8 +116,10 @@ impl FaultyProxy {
 
 type Chunks = mpsc::UnboundedReceiver<(Instant, Vec<u8>)>;
 
-async fn forward(shared: Arc<Shared>, number: u64, client: TcpStream, to: u16) {
-    let Ok(server) = TcpStream::connect(("127.0.0.1", to)).await else { return };
+async fn forward(shared: Arc<Shared>, client: TcpStream) {
+    let number = shared.connections.fetch_add(1, Ordering::Relaxed);
+    wait_until_thawed(&shared).await;
+    let Ok(server) = TcpStream::connect(&shared.target).await else { return };
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
     let ((from_client, to_client), (from_server, to_server)) =
         (client.into_split(), server.into_split());
@@ -114,6 +140,10 @@ async fn forward(shared: Arc<Shared>, number: u64, client: TcpStream, to: u16) {
     }
 }
 
+async fn wait_until_thawed(shared: &Shared) {
+    let _ = shared.faults.subscribe().wait_for(|faults| !faults.is_frozen).await;
+}
+
 async fn read(
     shared: &Shared,
     mut from: OwnedReadHalf,
@@ -122,7 +152,10 @@ async fn read(
     let mut bytes = vec![0; 64 << 10];
     while let Ok(count @ 1..) = from.read(&mut bytes).await {
         shared.bytes.fetch_add(count as u64, Ordering::Relaxed);
-        let _ = chunks.send((Instant::now(), bytes[..count].to_vec()));
+        wait_until_thawed(shared).await;
+        if !shared.faults.borrow().drops_traffic {
+            let _ = chunks.send((Instant::now(), bytes[..count].to_vec()));
+        }
     }
 }
 

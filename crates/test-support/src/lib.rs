@@ -1,12 +1,13 @@
-//! Shared helpers for this workspace's integration tests: external servers, certificates, proxies,
-//! free ports and waiting. Applications that want a server in their own tests use
-//! `lockkeeper-testing` instead.
+//! Shared helpers for this workspace's integration tests: Lockkeeper clusters, external servers,
+//! certificates, proxies, free ports and waiting. Applications that want a server in their own
+//! tests use `lockkeeper-testing` instead.
 //!
 //! The helpers panic on failure, which fails the calling test.
 //!
 //! **Invariant.** This crate is only used as a dev-dependency, and every server process that it
 //! starts is stopped when its handle is dropped.
 
+pub mod cluster;
 pub mod consul;
 pub mod ensemble;
 pub mod etcd;
@@ -15,7 +16,7 @@ pub mod level_proxy;
 pub mod pki;
 pub mod ports;
 pub mod postgres;
-pub mod relay;
+pub mod process;
 pub mod wait;
 pub mod zookeeper;
 

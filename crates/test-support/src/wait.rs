@@ -20,6 +20,13 @@ pub fn eventually(what: &str, condition: impl FnMut() -> bool) {
     Poller { timeout: TIMEOUT, interval: Duration::from_millis(5) }.until(what, condition);
 }
 
+/// Calls `poll` every 20 ms until it returns a value. Panics after twice [`TIMEOUT`], which leaves
+/// time for polls that run a command.
+pub fn wait_for<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
+    let poller = Poller { timeout: 2 * TIMEOUT, interval: Duration::from_millis(20) };
+    poller.until_some(|| what.to_owned(), poll)
+}
+
 /// Polls a condition at a fixed interval, and panics when the timeout expires.
 #[derive(Clone, Copy)]
 pub struct Poller {

@@ -40,7 +40,9 @@ impl Consul {
             });
             let path = servers.path(&format!("n{n}.json"));
             fs::write(&path, config.to_string()).unwrap();
-            servers.add(command("consul", &format!("agent -config-file {path}")));
+            servers
+                .cluster()
+                .spawn(n as u64 + 1, command("consul", &format!("agent -config-file {path}")));
         }
         servers.issue("root");
         servers.set_secret("root", ROOT);

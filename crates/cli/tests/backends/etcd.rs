@@ -25,7 +25,7 @@ impl Etcd {
                  --enable-grpc-gateway=false",
                 servers.path(&format!("data{n}"))
             );
-            servers.add(command("etcd", &flags));
+            servers.cluster().spawn(n as u64 + 1, command("etcd", &flags));
         }
         servers.issue("root");
         for line in ["get ready", "user add root --no-password", "user grant-role root root"] {

@@ -18,32 +18,24 @@ impl Lockkeeper {
 
     /// Starts a cluster whose client ports serve the Consul API.
     pub(crate) fn start_for_consul_clients() -> Self {
-        Self::start_with("--listen 127.0.0.1:0 --consul")
+        Self::start_with("--consul")
     }
 
     fn start_with(listen: &str) -> Self {
-        let [a, b, c, peers @ ..]: [u16; 6] = free_ports();
-        let cluster = Self(Servers::new([a, b, c]));
+        let cluster = Self(Servers::new(free_ports()));
         let (servers, tls) = (&cluster.0, cluster.0.path("cluster.pem"));
         run(&mut command(LOCKKEEPER, &format!("cert new {tls}")));
-        let members = [0, 1, 2].map(|n| format!("{}=127.0.0.1:{}", n + 1, peers[n])).join(",");
-        for (id, (port, peer)) in (1..).zip(servers.ports.iter().zip(peers)) {
-            let flags = format!(
-                "server --id {id} --cluster {members} {listen} 127.0.0.1:{port} --listen-peer \
-                 127.0.0.1:{peer} --data-dir {} --tls {tls}",
-                servers.path(&format!("data{id}"))
-            );
-            let mut server = command(LOCKKEEPER, &flags);
-            server.env("LOCKKEEPER_NETWORK", "wan");
-            servers.add(server);
+        servers.cluster().variables = [("LOCKKEEPER_NETWORK", "wan".to_owned())].into();
+        for (id, port) in (1..).zip(servers.ports) {
+            servers.cluster().start_member(id, &[listen, &hosts(&[port]), "--tls", &tls]);
         }
         ACCOUNTS.iter().for_each(|account| cluster.issue_token(account, "write suite"));
         cluster
     }
 
     fn access(&self, line: &str) -> String {
-        let socket = self.0.path("data1/admin.sock");
-        run(&mut command(LOCKKEEPER, &format!("--url unix:{socket} access {line}")))
+        let url = self.0.cluster().administrator(1);
+        run(&mut command(LOCKKEEPER, &format!("--url {url} access {line}")))
     }
 
     fn issue_token(&self, account: &str, arguments: &str) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use lockkeeper::{Begun, Client, Error, Guard, RefusedCode};
 use lockkeeper_test_support::faulty_proxy::FaultyProxy;
 use lockkeeper_test_support::pki::CertSpec;
+use lockkeeper_test_support::process::raise_file_limit;
 use lockkeeper_test_support::wait::{TIMEOUT, soon};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -25,6 +26,8 @@ const OUTLAST: Duration = Duration::from_secs(13);
 
 /// Runs all scenarios.
 pub(crate) fn run(service: &dyn Service) {
+    // Each concurrent test has 200 pipes to its holders.
+    raise_file_limit();
     let short: Option<u64> = std::env::var("BACKENDS_SEED").ok().map(|it| it.parse().unwrap());
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(wait_until_all_serve(service));
@@ -41,7 +44,8 @@ pub(crate) fn run(service: &dyn Service) {
     for server in (0..3).filter(|server| short.is_none_or(|seed| seed % 3 == *server as u64)) {
         runtime.block_on(server_loss(service, server));
     }
-    println!("all scenarios passed");
+    // The soak test counts this line, so it must not continue a line of a concurrent test.
+    println!("\nall scenarios passed");
 }
 
 pub(crate) async fn connect(url: &str) -> Client {
@@ -255,7 +259,7 @@ async fn server_loss(service: &dyn Service, server: usize) {
     let resilient = connect(&service.resilient_url("holder", &ports)).await;
     let guard =
         soon("a lock", resilient.lock(format!("suite/{name}-kept")).acquire()).await.unwrap();
-    service.servers().kill(server);
+    service.servers().cluster().kill(server as u64 + 1);
     sleep(OUTLAST).await;
     soon("the release", guard.release()).await.unwrap();
     hold.check(hold.client.promises().survives_server_loss, peer).await;
@@ -263,7 +267,7 @@ async fn server_loss(service: &dyn Service, server: usize) {
     let client = connect(&service.url("holder", &ports)).await;
     drop(soon("a lock", client.lock(format!("suite/{name}-new")).acquire()).await.unwrap());
     tokio::join!(hold.finish(), client.close(), resilient.close());
-    service.servers().start(server);
+    service.servers().cluster().respawn(server as u64 + 1);
     wait_until_all_serve(service).await;
     service.wait_for_voters();
 }

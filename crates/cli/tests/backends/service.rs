@@ -1,15 +1,17 @@
 //! What the scenarios need from a cluster, and the processes and files that all clusters use.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, mpsc};
+use std::sync::{Mutex, MutexGuard, mpsc};
 use std::time::Duration;
 
+use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_test_support::pki::{CertSpec, Pki};
 use lockkeeper_test_support::wait::{Poller, TIMEOUT};
-use tempfile::TempDir;
+
+use crate::native::LOCKKEEPER;
 
 /// The accounts of a cluster. Each may use the locks under `suite/`, and nothing else.
 pub(crate) const ACCOUNTS: [&str; 4] = ["holder", "waiter", "rotated", "restricted"];
@@ -40,15 +42,16 @@ pub(crate) struct Servers {
     /// The TLS ports for clients.
     pub(crate) ports: [u16; 3],
     pub(crate) pki: Pki,
-    commands: Mutex<Vec<(Command, Option<Child>)>>,
-    directory: TempDir,
+    cluster: Mutex<Cluster>,
+    directory: PathBuf,
 }
 
 impl Servers {
     /// Creates the certificates and passwords. No server runs yet.
     pub(crate) fn new(ports: [u16; 3]) -> Self {
-        let (pki, directory) = (Pki::new(), tempfile::tempdir().unwrap());
-        let servers = Self { ports, pki, commands: Mutex::default(), directory };
+        let cluster = Cluster::new(LOCKKEEPER);
+        let (pki, directory) = (Pki::new(), cluster.directory().to_owned());
+        let servers = Self { ports, pki, cluster: Mutex::new(cluster), directory };
         servers.pki.write(servers.path("server").as_ref(), CertSpec::SERVER);
         for account in ACCOUNTS {
             servers.issue(account);
@@ -58,7 +61,7 @@ impl Servers {
     }
 
     pub(crate) fn path(&self, name: &str) -> String {
-        self.directory.path().join(name).display().to_string()
+        self.directory.join(name).display().to_string()
     }
 
     /// Writes a new client certificate to the account's directory.
@@ -75,40 +78,8 @@ impl Servers {
         fs::write(self.path(&format!("{account}/secret")), format!("{secret}\n")).unwrap();
     }
 
-    /// Starts the next server.
-    pub(crate) fn add(&self, command: Command) {
-        let mut commands = self.commands.lock().unwrap();
-        commands.push((command, None));
-        let index = commands.len() - 1;
-        drop(commands);
-        self.start(index);
-    }
-
-    pub(crate) fn start(&self, index: usize) {
-        let log = self.path(&format!("log{index}"));
-        let log = File::options().create(true).append(true).open(log).unwrap();
-        let (command, child) = &mut self.commands.lock().unwrap()[index];
-        command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
-        *child = Some(command.spawn().expect("the server is installed: make engines"));
-    }
-
-    pub(crate) fn kill(&self, index: usize) {
-        if let Some(mut child) = self.commands.lock().unwrap()[index].1.take() {
-            child.kill().unwrap();
-            child.wait().unwrap();
-        }
-    }
-}
-
-impl Drop for Servers {
-    fn drop(&mut self) {
-        let count = self.commands.lock().unwrap().len();
-        (0..count).for_each(|index| self.kill(index));
-        for index in (0..count).filter(|_| std::thread::panicking()) {
-            let log = fs::read_to_string(self.path(&format!("log{index}"))).unwrap_or_default();
-            let lines: Vec<_> = log.lines().collect();
-            println!("server {index}:\n{}", lines[lines.len().saturating_sub(10)..].join("\n"));
-        }
+    pub(crate) fn cluster(&self) -> MutexGuard<'_, Cluster> {
+        self.cluster.lock().unwrap()
     }
 }
 

@@ -47,7 +47,7 @@ impl ZooKeeper {
                 // Restore ZooKeeper's default connection limit.
                 ("SRV_CFG", "secureClientPortAddress=127.0.0.1\nmaxClientCnxns=60".to_owned()),
             ]);
-            servers.add(server);
+            servers.cluster().spawn(id, server);
         }
         servers.issue("root");
         ensemble.admit("/suite", &ACCOUNTS);

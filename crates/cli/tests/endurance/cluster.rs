@@ -1,13 +1,13 @@
 //! Three server processes with a production configuration, and the operator's commands.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
-use lockkeeper_test_support::ports::{free_addresses, loopback_host};
+use anyhow::{Context, Result, ensure};
+use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_test_support::wait::TIMEOUT;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -19,30 +19,22 @@ pub(crate) const PROTOCOLS: [&str; 4] = ["lockkeeper", "etcd", "zookeeper", "con
 /// The permanent lease with which the etcd backend measures the age of run-once records.
 const RETENTION_TIMER: &str = "00006c6b6f6e6365";
 
-/// The servers, which are killed on drop.
-pub(crate) struct Cluster {
-    binary: PathBuf,
-    /// Each server's client, ZooKeeper, Consul and peer address.
-    addresses: [[String; 4]; 3],
-    processes: [Option<Child>; 3],
-    directory: TempDir,
+/// A cluster with TLS and an access token for each protocol.
+pub(crate) struct Deployment {
+    pub(crate) servers: Cluster,
 }
 
-impl Cluster {
+impl Deployment {
     /// Starts the servers for a run of `minutes`, and creates the access tokens.
-    pub(crate) fn start(binary: PathBuf, minutes: usize) -> Result<Self> {
-        let mut cluster = Self {
-            binary,
-            addresses: [0, 1, 2].map(|index| free_addresses(&loopback_host(index))),
-            processes: [None, None, None],
-            // The system's temporary directory may be in memory.
-            directory: TempDir::with_prefix_in("endurance-", env!("CARGO_TARGET_TMPDIR"))?,
-        };
+    pub(crate) fn start(binary: &Path, minutes: usize) -> Result<Self> {
+        // The system's temporary directory may be in memory.
+        let directory = TempDir::with_prefix_in("endurance-", env!("CARGO_TARGET_TMPDIR"))?;
+        let mut cluster = Self { servers: Cluster::new_in(binary, directory) };
         cluster.admin("cert new cluster.pem")?;
         fs::write(cluster.path("ca.pem"), cluster.admin("cert authority cluster.pem")?)?;
-        for index in 0..3 {
-            fs::write(cluster.path(&format!("{index}.toml")), cluster.config(index, minutes))?;
-            cluster.start_server(index)?;
+        for id in 1..=3 {
+            fs::write(cluster.path(&format!("{id}.toml")), cluster.config(id, minutes))?;
+            cluster.servers.spawn(id, cluster.command(&format!("server --config {id}.toml")));
         }
         for name in PROTOCOLS {
             let root = if name == "zookeeper" { "/" } else { "" };
@@ -55,16 +47,17 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn config(&self, index: usize, minutes: usize) -> String {
-        let [client, zookeeper, consul, peer] = &self.addresses[index];
-        let members: Vec<_> =
-            (1..).zip(&self.addresses).map(|(id, [.., peer])| format!("{id}={peer}")).collect();
+    fn config(&self, id: u64, minutes: usize) -> String {
+        let servers = &self.servers;
+        let (client, peer) = (servers.client_address(id), servers.peer(id));
+        let (zookeeper, consul) = (servers.zookeeper_address(id), servers.consul_address(id));
+        let members = [1, 2, 3].map(|id| servers.member(id));
         let limit_mib = limit_mib(minutes);
         // The manual recommends an `etcd_retention` of one hour, which must have passed as well.
         let retention_minutes = (minutes / 6).min(60);
         format!(
             "cluster = {members:?}
-             data_dir = 'data-{index}'
+             data_dir = 'data-{id}'
              listen = '{client}'
              listen_peer = '{peer}'
              zookeeper_listen = '{zookeeper}'
@@ -79,42 +72,34 @@ impl Cluster {
 
     /// Returns a client URL that lists all servers, with TLS and the protocol's access token.
     pub(crate) fn url(&self, protocol: &str) -> Result<String> {
-        let hosts = |listener: usize| self.addresses.each_ref().map(|it| &*it[listener]).join(",");
+        let hosts = |address: fn(&Cluster, u64) -> String| {
+            [1, 2, 3].map(|id| address(&self.servers, id)).join(",")
+        };
         let [ca, token] = ["ca.pem", protocol].map(|name| self.path(name).display().to_string());
         let login = format!("tls={ca}&user={protocol}&password_file={token}");
         Ok(match protocol {
-            "etcd" => format!("etcd://{}?{login}", hosts(0)),
-            "zookeeper" => format!("zookeeper://{}?{login}", hosts(1)),
-            "consul" => format!("consul://{}?tls={ca}&token_file={token}", hosts(2)),
-            _ => format!("lockkeeper://{}@{}", fs::read_to_string(token)?, hosts(0)),
+            "etcd" => format!("etcd://{}?{login}", hosts(Cluster::client_address)),
+            "zookeeper" => format!("zookeeper://{}?{login}", hosts(Cluster::zookeeper_address)),
+            "consul" => {
+                format!("consul://{}?tls={ca}&token_file={token}", hosts(Cluster::consul_address))
+            }
+            _ => format!(
+                "lockkeeper://{}@{}",
+                fs::read_to_string(token)?,
+                hosts(Cluster::client_address)
+            ),
         })
     }
 
-    pub(crate) fn start_server(&mut self, index: usize) -> Result<()> {
-        let log = File::options().create(true).append(true).open(self.log_file(index))?;
-        let mut server = self.command(&format!("server --config {index}.toml"));
-        self.processes[index] = Some(server.stdout(log.try_clone()?).stderr(log).spawn()?);
-        Ok(())
-    }
-
-    /// Returns a server's process ID, or `None` if the test has killed it. Fails if it has exited.
-    pub(crate) fn pid(&mut self, index: usize) -> Result<Option<u32>> {
-        let Some(process) = &mut self.processes[index] else { return Ok(None) };
-        if let Some(status) = process.try_wait()? {
-            bail!("server {} exited with {status}", index + 1);
-        }
-        Ok(Some(process.id()))
-    }
-
-    pub(crate) fn transfer_leadership(&self, index: usize) -> Result<()> {
-        retry(|| self.admin(&format!("cluster transfer {}", index + 1))).map(drop)
+    pub(crate) fn transfer_leadership(&self, id: u64) -> Result<()> {
+        retry(|| self.admin(&format!("cluster transfer {id}"))).map(drop)
     }
 
     /// Kills a server while it is the leader.
-    pub(crate) fn kill_leader(&mut self, index: usize) -> Result<()> {
+    pub(crate) fn kill_leader(&mut self, id: u64) -> Result<()> {
         // The leadership may have moved since the last transfer.
-        self.transfer_leadership(index)?;
-        self.kill(index);
+        self.transfer_leadership(id)?;
+        self.servers.kill(id);
         Ok(())
     }
 
@@ -137,19 +122,9 @@ impl Cluster {
         })
     }
 
-    pub(crate) fn data_dir(&self, index: usize) -> PathBuf {
-        self.path(&format!("data-{index}"))
-    }
-
-    /// Keeps the logs and data after the servers stop, and returns their directory.
-    pub(crate) fn keep_files(&mut self) -> &Path {
-        self.directory.disable_cleanup(true);
-        self.directory.path()
-    }
-
     /// Runs a command on the admin socket of the server that is never killed.
     fn admin(&self, line: &str) -> Result<String> {
-        let url = format!("unix:{}/admin.sock", self.data_dir(crate::SURVIVOR).display());
+        let url = self.servers.administrator(crate::SURVIVOR);
         let output = self.command(line).env("LOCKKEEPER_URL", url).output()?;
         let errors = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "`lockkeeper {line}` failed: {errors}");
@@ -157,31 +132,13 @@ impl Cluster {
     }
 
     fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(&self.binary);
-        command.args(line.split(' ')).current_dir(&self.directory).env_clear().stdin(Stdio::null());
+        let mut command = Command::new(&self.servers.program);
+        command.args(line.split(' ')).current_dir(self.servers.directory()).env_clear();
         command
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.directory.path().join(name)
-    }
-
-    fn log_file(&self, index: usize) -> PathBuf {
-        self.path(&format!("server-{}.log", index + 1))
-    }
-
-    fn kill(&mut self, index: usize) {
-        if let Some(mut process) = self.processes[index].take() {
-            // The process may have exited already.
-            let _ = process.kill();
-            let _ = process.wait();
-        }
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        (0..3).for_each(|index| self.kill(index));
+        self.servers.directory().join(name)
     }
 }
 

@@ -19,14 +19,14 @@ use std::env;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 
-use crate::cluster::Cluster;
+use crate::cluster::Deployment;
 use crate::traffic::Traffic;
 use crate::usage::Usage;
 
-/// The index of the server that is never killed.
-const SURVIVOR: usize = 2;
+/// The ID of the server that is never killed.
+const SURVIVOR: u64 = 3;
 
 /// Each minute has three phases of this length: server 3 leads, another server leads, and the
 /// cluster recovers from that server's crash.
@@ -44,18 +44,18 @@ fn resource_usage_levels_off() {
     // Run-once records expire minutes late, and must level off in the first third.
     assert!(minutes >= 15, "ENDURANCE_MINUTES must be at least 15");
 
-    let mut cluster = Cluster::start(binary.into(), minutes).unwrap();
+    let mut cluster = Deployment::start(binary.as_ref(), minutes).unwrap();
     if let Err(error) = run(&mut cluster, minutes) {
-        panic!("{error:#}\nlogs and data are kept in {}", cluster.keep_files().display());
+        panic!("{error:#}\nlogs and data are kept in {}", cluster.servers.keep_files().display());
     }
     println!("all checks passed after {minutes} minutes and {minutes} leader kills");
 }
 
-fn run(cluster: &mut Cluster, minutes: usize) -> Result<()> {
+fn run(cluster: &mut Deployment, minutes: usize) -> Result<()> {
     let mut traffic = Traffic::start(cluster)?;
     let mut peaks = Vec::new();
     for minute in 0..minutes {
-        let victim = minute % 2;
+        let victim = minute as u64 % 2 + 1;
         let mut samples: [Vec<Usage>; 3] = Default::default();
         cluster.transfer_leadership(SURVIVOR)?;
         observe(cluster, &mut samples, PHASE)?;
@@ -63,7 +63,7 @@ fn run(cluster: &mut Cluster, minutes: usize) -> Result<()> {
         observe(cluster, &mut samples, PHASE)?;
         cluster.kill_leader(victim)?;
         observe(cluster, &mut samples, DOWNTIME)?;
-        cluster.start_server(victim)?;
+        cluster.servers.respawn(victim);
         observe(cluster, &mut samples, PHASE - DOWNTIME)?;
         cluster.run_operator_queries()?;
         let peak = samples.map(Usage::of_minute);
@@ -78,12 +78,20 @@ fn run(cluster: &mut Cluster, minutes: usize) -> Result<()> {
 }
 
 /// Samples the running servers once a second for `duration`.
-fn observe(cluster: &mut Cluster, samples: &mut [Vec<Usage>; 3], duration: Duration) -> Result<()> {
+fn observe(
+    cluster: &mut Deployment,
+    samples: &mut [Vec<Usage>; 3],
+    duration: Duration,
+) -> Result<()> {
     let started = Instant::now();
     while started.elapsed() < duration {
-        for (index, samples) in samples.iter_mut().enumerate() {
-            if let Some(pid) = cluster.pid(index)? {
-                samples.push(Usage::measure(pid, &cluster.data_dir(index))?);
+        for (id, samples) in (1..).zip(&mut *samples) {
+            let servers = &mut cluster.servers;
+            if let Some(status) = servers.exit_status(id) {
+                bail!("server {id} exited with {status}");
+            }
+            if servers.is_started(id) {
+                samples.push(Usage::measure(servers.pid(id), &servers.data_dir(id))?);
             }
         }
         sleep(Duration::from_secs(1));

@@ -16,7 +16,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use crate::cluster::{Cluster, PROTOCOLS};
+use crate::cluster::{Deployment, PROTOCOLS};
 
 /// The running jobs.
 pub(crate) struct Traffic {
@@ -76,7 +76,7 @@ impl Job {
 }
 
 impl Traffic {
-    pub(crate) fn start(cluster: &Cluster) -> Result<Self> {
+    pub(crate) fn start(cluster: &Deployment) -> Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let (mut tenants, mut workers) = (Vec::new(), JoinSet::new());
         for protocol in PROTOCOLS {

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use rustix::process::Pid;
 
 /// Each resource's name, and the growth that is allowed in addition to [`GROWTH_PERCENT_MAX`].
 const RESOURCES: [(&str, u64); 4] = [
@@ -31,7 +32,7 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    pub(crate) fn measure(pid: u32, data_dir: &Path) -> Result<Self> {
+    pub(crate) fn measure(pid: Pid, data_dir: &Path) -> Result<Self> {
         let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
         let field = |name: &str| -> Result<u64> {
             let value = status.lines().find_map(|line| line.strip_prefix(name));

@@ -4,15 +4,15 @@ use std::fs;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use lockkeeper_test_support::cluster::Cluster;
 use serde_json::Value;
 
-use crate::home::{Finished, Home, wait_for};
-use crate::server_group::ServerGroup;
+use crate::home::{Finished, Home, LOCKKEEPER, wait_for};
 
 /// A cluster of three servers that use TLS, together with the URL for its administrator.
 struct Secure {
     home: Home,
-    group: ServerGroup,
+    group: Cluster,
     file: String,
     me: String,
 }
@@ -22,7 +22,7 @@ impl Secure {
         let home = Home::new();
         Finished::run(&mut home.command(&["cert", "new", "cluster.pem"])).assert(0, &[]);
         let file = home.path("cluster.pem").display().to_string();
-        let mut secure = Self { home, group: ServerGroup::new(), file, me: String::new() };
+        let mut secure = Self { home, group: Cluster::new(LOCKKEEPER), file, me: String::new() };
         (1..=3).for_each(|id| secure.start(id));
         secure.me = secure.url_of(&["me", "admin"]);
         secure

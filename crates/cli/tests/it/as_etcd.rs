@@ -9,12 +9,11 @@ use std::process::Command;
 
 use lockkeeper_test_support::etcd::{Etcd, program};
 use lockkeeper_test_support::pki::{CertSpec, Pki};
-use lockkeeper_test_support::ports::free_ports;
+use lockkeeper_test_support::ports::{Subnet, free_ports};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::home::{Finished, Home, Running, wait_for};
-use crate::server_group::ServerGroup;
 
 /// A group of servers named `n1` to `n4`. Each has its own loopback address and uses TLS for peer
 /// connections.
@@ -25,8 +24,8 @@ struct Members {
 
 impl Members {
     fn new() -> Self {
-        let (home, group) = (Home::new(), ServerGroup::new());
-        let hosts = [1, 2, 3, 4].map(|id| group.host(id));
+        let (home, subnet) = (Home::new(), Subnet::reserve());
+        let hosts = [1, 2, 3, 4].map(|id| subnet.host(id).to_string());
         for name in ["peer", "stranger"] {
             let made = rcgen::generate_simple_self_signed(hosts.clone()).unwrap();
             fs::write(home.path(name), made.cert.pem() + &made.signing_key.serialize_pem())

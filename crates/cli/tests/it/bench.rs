@@ -2,14 +2,14 @@
 
 use std::process::{Command, Stdio};
 
+use lockkeeper_test_support::cluster::Cluster;
 use serde_json::Value;
 
 use crate::home::LOCKKEEPER;
-use crate::servers::Servers;
 
 /// Runs a workload repeatedly, each time for longer, until all results named in `figures` are
 /// positive. A stalled machine may complete no operations in a short run.
-fn bench(servers: &Servers, arguments: &[&str], figures: &[&str]) -> Value {
+fn bench(servers: &Cluster, arguments: &[&str], figures: &[&str]) -> Value {
     let has = |report: &Value, figure: &str| report[figure].as_f64().is_some_and(|it| it > 0.0);
     let mut report = Value::Null;
     for duration in ["300ms", "3s", "20s"] {
@@ -24,8 +24,8 @@ fn bench(servers: &Servers, arguments: &[&str], figures: &[&str]) -> Value {
     report
 }
 
-fn bench_for(duration: &str, servers: &Servers, arguments: &[&str]) -> Value {
-    let pids: Vec<_> = (0..3).map(|index| servers.pid(index).to_string()).collect();
+fn bench_for(duration: &str, servers: &Cluster, arguments: &[&str]) -> Value {
+    let pids: Vec<_> = (1..=3).map(|id| servers.pid(id).to_string()).collect();
     let output = Command::new(LOCKKEEPER)
         .arg("bench")
         .args(arguments)
@@ -44,7 +44,7 @@ fn bench_for(duration: &str, servers: &Servers, arguments: &[&str]) -> Value {
 
 #[test]
 fn every_bench_workload_reports_its_metrics() {
-    let servers = Servers::start();
+    let servers = Cluster::of_three(LOCKKEEPER);
     let rates = ["pairs_per_s", "p50_ms", "p99_ms", "p999_ms", "server_cpu_us_per_op"];
     bench(&servers, &["uncontended"], &rates);
     assert_eq!(bench(&servers, &["contended"], &rates)["fifo_inversions"], 0);
@@ -54,7 +54,7 @@ fn every_bench_workload_reports_its_metrics() {
     assert_eq!(bench(&servers, &["idle"], &[])["lost"], 0);
     let times = ["calm_p50_ms", "ending_p99_ms", "waiters_ending_p99_ms", "flood_p99_ms"];
     bench(&servers, &["overload"], &times);
-    let leader = servers.pid(servers.wait_for_leader()).to_string();
+    let leader = servers.pid(servers.leader()).to_string();
     // Run only once, because this workload kills a server.
     let report = bench_for("300ms", &servers, &["failover", "--kill", &leader]);
     assert_eq!(

@@ -2,60 +2,50 @@
 //! second cluster.
 
 use std::fs;
-use std::sync::atomic::Ordering;
 
-use lockkeeper_test_support::relay::spawn_counting_proxy;
+use lockkeeper_test_support::cluster::Cluster;
+use lockkeeper_test_support::faulty_proxy::FaultyProxy;
 
-use crate::home::{Home, wait_for};
-use crate::server_group::ServerGroup;
+use crate::home::{Home, LOCKKEEPER, wait_for};
 
-impl ServerGroup {
-    /// Returns the `--cluster` value for three servers.
-    fn list(&self) -> String {
-        (1..=3).map(|id| self.member(id)).collect::<Vec<_>>().join(",")
+/// Bootstraps a cluster of three servers.
+fn bootstrapped() -> Cluster {
+    let mut group = Cluster::new(LOCKKEEPER);
+    for id in [3, 1, 2] {
+        group.start_member(id, &[]);
     }
+    (1..=3).for_each(|id| _ = group.wait_for_leader(id));
+    group.assert_lock_works();
+    group
+}
 
-    /// Bootstraps a cluster of three servers.
-    fn bootstrapped() -> Self {
-        let mut group = Self::new();
-        let list = group.list();
-        for id in [3, 1, 2] {
-            group.start(id, &["--cluster", &list]);
-        }
-        (1..=3).for_each(|id| _ = group.wait_for_leader(id));
-        group.assert_lock_works();
-        group
-    }
+fn lose_disk(group: &mut Cluster, id: u64) {
+    group.kill(id);
+    fs::remove_dir_all(group.data_dir(id)).expect("the data directory exists");
+}
 
-    fn lose_disk(&mut self, id: u64) {
-        self.kill(id);
-        fs::remove_dir_all(self.data_dir(id)).expect("the data directory exists");
-    }
-
-    /// Asserts that server `id` does not grant a lock.
-    fn assert_grants_no_lock(&self, id: u64) {
-        let url = format!("lockkeeper://{}:2479", self.host(id));
-        let tried = self.run_at(&url, &["try", "nightly", "--", "true"]);
-        assert_ne!(tried.code, Some(0), "server {id} has granted a lock");
-    }
+/// Asserts that server `id` does not grant a lock.
+fn assert_grants_no_lock(group: &Cluster, id: u64) {
+    let url = group.url_of(&[id]);
+    let tried = group.run_at(&url, &["try", "nightly", "--", "true"]);
+    assert_ne!(tried.code, Some(0), "server {id} has granted a lock");
 }
 
 #[test]
 fn readyz_hints_explain_how_to_grow_from_one_server_to_three() {
-    let mut group = ServerGroup::new();
+    let mut group = Cluster::new(LOCKKEEPER);
     group.start(1, &[]);
     group.assert_lock_works();
     group.kill(1);
-    let list = group.list();
     for id in 1..=3 {
-        group.start(id, &["--cluster", &list]);
+        group.start_member(id, &[]);
     }
     for id in 2..=3 {
         group.wait_for_readyz(
             id,
             &format!("`lockkeeper cluster add {}` on the existing cluster", group.member(id)),
         );
-        group.assert_grants_no_lock(id);
+        assert_grants_no_lock(&group, id);
     }
     for id in 2..=3 {
         group.run(&["cluster", "add", &group.member(id)]).assert(0, &[]);
@@ -66,42 +56,40 @@ fn readyz_hints_explain_how_to_grow_from_one_server_to_three() {
 
 #[test]
 fn server_without_the_member_list_does_not_bootstrap() {
-    let mut group = ServerGroup::new();
-    let list = group.list();
+    let mut group = Cluster::new(LOCKKEEPER);
     group.start(3, &[]);
     group.wait_for_readyz(3, "only server 1 can bootstrap");
-    group.start(1, &["--cluster", &list]);
-    group.start(2, &["--cluster", &list]);
+    group.start_member(1, &[]);
+    group.start_member(2, &[]);
     group.wait_for_readyz(1, "server 3 at");
-    (1..=3).for_each(|id| group.assert_grants_no_lock(id));
+    (1..=3).for_each(|id| assert_grants_no_lock(&group, id));
     group.kill(3);
-    group.start(3, &["--cluster", &list]);
+    group.start_member(3, &[]);
     group.wait_for_leader(3);
     group.assert_lock_works();
 }
 
 #[test]
 fn losing_two_disks_does_not_create_a_second_cluster() {
-    let mut group = ServerGroup::bootstrapped();
+    let mut group = bootstrapped();
     group.assert_lock_works();
-    let list = group.list();
     for id in [1, 2] {
-        group.lose_disk(id);
+        lose_disk(&mut group, id);
     }
     for id in [1, 2] {
-        group.start(id, &["--cluster", &list]);
+        group.start_member(id, &[]);
         group.wait_for_readyz(id, "the data directory is empty, but this server is a member");
     }
-    (1..=3).for_each(|id| group.assert_grants_no_lock(id));
+    (1..=3).for_each(|id| assert_grants_no_lock(&group, id));
 }
 
 #[test]
 fn first_server_restarted_without_data_or_member_list_creates_no_second_cluster() {
-    let mut group = ServerGroup::bootstrapped();
-    group.lose_disk(1);
+    let mut group = bootstrapped();
+    lose_disk(&mut group, 1);
     group.start(1, &[]);
     group.wait_for_readyz(1, "contacted by server");
-    group.assert_grants_no_lock(1);
+    assert_grants_no_lock(&group, 1);
     let added = group.run(&["cluster", "add", &group.member(1)]);
     added.assert(75, &["not using the data directory", "lockkeeper cluster remove 1"]);
     group.run(&["cluster", "remove", "1"]).assert(0, &[]);
@@ -111,16 +99,16 @@ fn first_server_restarted_without_data_or_member_list_creates_no_second_cluster(
 }
 
 /// Empties server 1, and restarts it without a member list after its cluster has removed it.
-fn restart_emptied_and_removed_first_server() -> ServerGroup {
-    let mut group = ServerGroup::bootstrapped();
-    group.lose_disk(1);
+fn restart_emptied_and_removed_first_server() -> Cluster {
+    let mut group = bootstrapped();
+    lose_disk(&mut group, 1);
     group.start(1, &[]);
     group.wait_for_readyz(1, "contacted by server");
     group.kill(1);
     group.assert_lock_works();
     group.run(&["cluster", "remove", "1"]).assert(0, &[]);
     // On another address, no late connection from the cluster can stop the bootstrap.
-    group.start_at(1, &group.peer(4), &[]);
+    group.start(1, &["--listen-peer", &group.peer(4)]);
     group.wait_for_readyz(1, "contacted this server before its restart");
     group
 }
@@ -128,7 +116,7 @@ fn restart_emptied_and_removed_first_server() -> ServerGroup {
 #[test]
 fn emptied_first_server_remembers_its_cluster_across_a_restart() {
     let group = restart_emptied_and_removed_first_server();
-    group.assert_grants_no_lock(1);
+    assert_grants_no_lock(&group, 1);
     group.run(&["cluster", "add", &format!("1={}", group.peer(4))]).assert(0, &[]);
     wait_for("server 1 is a voter", || (group.voters(1) == [1, 2, 3]).then_some(()));
     group.wait_for_log(1, "configured as a standalone server");
@@ -144,9 +132,9 @@ fn deleting_the_marker_file_allows_a_new_cluster() {
 
 #[test]
 fn server_that_bootstrapped_in_isolation_reports_its_former_cluster() {
-    let mut group = ServerGroup::bootstrapped();
-    group.lose_disk(1);
-    group.start_at(1, &group.peer(4), &[]);
+    let mut group = bootstrapped();
+    lose_disk(&mut group, 1);
+    group.start(1, &["--listen-peer", &group.peer(4)]);
     group.wait_for_leader(1);
     group.kill(1);
     group.start(1, &[]);
@@ -155,16 +143,14 @@ fn server_that_bootstrapped_in_isolation_reports_its_former_cluster() {
 
 #[test]
 fn server_started_with_another_members_id_does_not_block_that_member() {
-    let mut group = ServerGroup::new();
-    let list = group.list();
-    group.start(1, &["--cluster", &list]);
-    group.start(2, &["--cluster", &list]);
+    let mut group = Cluster::new(LOCKKEEPER);
+    group.start_member(1, &[]);
+    group.start_member(2, &[]);
     // Start machine 4 with server ID 3.
-    let address = group.peer(4);
-    group.start_as(4, 3, &address, &["--cluster", &list]);
+    group.start_member(4, &["--id", "3"]);
     group.wait_for_readyz(4, "server 1 at");
     group.kill(4);
-    group.start(3, &["--cluster", &list]);
+    group.start_member(3, &[]);
     group.wait_for_leader(3);
     group.assert_lock_works();
     assert_eq!(group.voters(1), [1, 2, 3]);
@@ -172,10 +158,9 @@ fn server_started_with_another_members_id_does_not_block_that_member() {
 
 #[test]
 fn client_rejects_a_url_that_spans_several_clusters() {
-    let mut group = ServerGroup::new();
+    let mut group = Cluster::new(LOCKKEEPER);
     for machine in 1..=3 {
-        let address = group.peer(machine);
-        group.start_as(machine, 1, &address, &[]);
+        group.start(machine, &["--id", "1"]);
         group.wait_for_leader(machine);
     }
     let tried = group.run(&["try", "nightly", "--", "true"]);
@@ -184,9 +169,8 @@ fn client_rejects_a_url_that_spans_several_clusters() {
 
 #[test]
 fn running_client_does_not_use_a_server_that_returns_as_its_own_cluster() {
-    let mut group = ServerGroup::new();
-    let list = group.list();
-    (1..=3).for_each(|machine| group.start(machine, &["--cluster", &list]));
+    let mut group = Cluster::new(LOCKKEEPER);
+    (1..=3).for_each(|machine| group.start_member(machine, &[]));
     (1..=3).for_each(|machine| _ = group.wait_for_leader(machine));
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let connect = || runtime.block_on(lockkeeper::Client::connect(&group.url())).unwrap();
@@ -196,8 +180,7 @@ fn running_client_does_not_use_a_server_that_returns_as_its_own_cluster() {
     let guard = runtime.block_on(holder.lock("nightly").acquire()).unwrap();
     fs::remove_dir_all(group.data_dir(1)).unwrap();
     // On its old peer address, the other members would stop it from bootstrapping.
-    let address = group.peer(4);
-    group.start_as(1, 1, &address, &[]);
+    group.start(1, &["--listen-peer", &group.peer(4)]);
     // The server may or may not have its new cluster ID by now.
     group.wait_for_log(1, "voters=[1] ");
 
@@ -227,9 +210,10 @@ fn invalid_cluster_flags_are_rejected() {
 /// Simulates a server behind NAT or inside a container.
 #[test]
 fn peers_connect_to_the_advertised_address() {
-    let mut group = ServerGroup::new();
+    let mut group = Cluster::new(LOCKKEEPER);
     let outside = group.peer(7);
-    let called = spawn_counting_proxy(&outside, group.peer(1));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let proxy = runtime.block_on(FaultyProxy::start_at(&outside, group.peer(1)));
     group.start(1, &["--advertise-peer", &outside]);
     group.wait_for_leader(1);
     for id in 2..=3 {
@@ -240,7 +224,7 @@ fn peers_connect_to_the_advertised_address() {
     assert!(status.stdout.contains(&outside), "{status:?}");
     group.run(&["cluster", "transfer", "2"]).assert(0, &[]);
     group.assert_lock_works();
-    assert!(called.load(Ordering::Relaxed) > 0, "no peer connected to the advertised address");
+    assert!(proxy.connections() > 0, "no peer connected to the advertised address");
     // Without server 3, the quorum must include server 1.
     group.kill(3);
     group.assert_lock_works();

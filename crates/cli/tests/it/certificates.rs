@@ -3,13 +3,13 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
+use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_test_support::pki::{CertSpec, Pki};
 
-use crate::home::{Finished, Home, wait_for};
-use crate::server_group::ServerGroup;
+use crate::home::{Finished, Home, LOCKKEEPER, wait_for};
 
 /// Returns the number of days until the server's certificate expires, according to its metrics.
-fn days_left(group: &ServerGroup) -> Option<f64> {
+fn days_left(group: &Cluster) -> Option<f64> {
     let metrics = group.get(1, "/metrics")?;
     let prefix =
         format!("lockkeeper_tls_certificate_days_left{{subject=\"CN={}\"}} ", group.host(1));
@@ -18,7 +18,7 @@ fn days_left(group: &ServerGroup) -> Option<f64> {
 
 #[test]
 fn server_starts_with_an_expired_certificate_and_loads_its_replacement() {
-    let (home, pki, mut group) = (Home::new(), Pki::new(), ServerGroup::new());
+    let (home, pki, mut group) = (Home::new(), Pki::new(), Cluster::new(LOCKKEEPER));
     let (tls, host) = (home.path("tls"), group.host(1));
     let valid = CertSpec { names: &[&host], ..CertSpec::SERVER };
     pki.write(&tls, CertSpec { years: (2020, 2021), ..valid });
@@ -40,7 +40,7 @@ fn server_starts_with_an_expired_certificate_and_loads_its_replacement() {
 
 #[test]
 fn only_zookeeper_and_consul_ports_accept_tls_1_2() {
-    let (home, pki, mut group) = (Home::new(), Pki::new(), ServerGroup::new());
+    let (home, pki, mut group) = (Home::new(), Pki::new(), Cluster::new(LOCKKEEPER));
     let (tls, host) = (home.path("tls"), group.host(1));
     pki.write(&tls, CertSpec { names: &[&host], ..CertSpec::SERVER });
     let [native, zookeeper, consul] = [2479, 2181, 8500].map(|port| format!("{host}:{port}"));

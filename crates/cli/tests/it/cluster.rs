@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use lockkeeper::Client;
+use lockkeeper_test_support::cluster::Cluster;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::home::{Home, LOCKKEEPER, TIMEOUT, guardian_of, kill, wait_for};
-use crate::servers::Servers;
 
 /// Runs the binary to completion.
 fn lockkeeper(arguments: &[&str]) -> std::process::Output {
@@ -83,7 +83,7 @@ fn waiter_count(url: &str, lock: &str) -> usize {
 
 #[test]
 fn next_waiter_acquires_the_lock_when_the_holder_is_killed() {
-    let servers = Servers::start();
+    let servers = Cluster::of_three(LOCKKEEPER);
     let url = servers.url();
     let files = TempDir::new().expect("a directory");
     let report = files.path().join("second");
@@ -105,7 +105,7 @@ fn next_waiter_acquires_the_lock_when_the_holder_is_killed() {
 
 #[test]
 fn suspended_holder_loses_the_lock_and_its_fencing_token_is_rejected() {
-    let servers = Servers::start();
+    let servers = Cluster::of_three(LOCKKEEPER);
     let url = servers.url();
     let files = TempDir::new().expect("a directory");
     let newest = files.path().join("newest");
@@ -233,18 +233,18 @@ impl Load {
 
 #[test]
 fn killing_servers_under_load_loses_no_locks() {
-    let mut servers = Servers::start();
+    let mut servers = Cluster::of_three(LOCKKEEPER);
     let url = servers.url();
     let mut keeper = start(&["lock", "kept", "--url", &url, "--ttl", "30s", "--", "sleep", "1000"]);
     let token = wait_for("the long-running client holds its lock", || holder_token(&url, "kept"));
     let load = Load::start(&url);
     load.wait_for_progress(100);
     for round in 0..4 {
-        let leader = servers.wait_for_leader();
-        let victim = if round % 2 == 0 { leader } else { (leader + 1) % 3 };
+        let leader = servers.leader();
+        let victim = if round % 2 == 0 { leader } else { leader % 3 + 1 };
         servers.kill(victim);
         load.wait_for_progress(100);
-        servers.start_one(victim);
+        servers.start_member(victim, &[]);
         wait_for("the server is back", || {
             servers.status(victim).filter(|status| status["leader"] != 0)
         });
@@ -257,7 +257,7 @@ fn killing_servers_under_load_loses_no_locks() {
 
 #[test]
 fn locks_queues_tokens_and_sessions_survive_a_restart_of_all_servers() {
-    let mut servers = Servers::start();
+    let mut servers = Cluster::of_three(LOCKKEEPER);
     let url = servers.url();
     let files = TempDir::new().expect("a directory");
     let go = files.path().join("go");
@@ -268,13 +268,13 @@ fn locks_queues_tokens_and_sessions_survive_a_restart_of_all_servers() {
     let mut second = start(&["lock", "batch", "--url", &url, "--ttl", "60s", "--", "true"]);
     wait_for("the second client is queued", || (waiter_count(&url, "batch") == 1).then_some(()));
 
-    for index in 0..3 {
-        servers.kill(index);
+    for id in 1..=3 {
+        servers.kill(id);
     }
-    for index in 0..3 {
-        servers.start_one(index);
+    for id in 1..=3 {
+        servers.start_member(id, &[]);
     }
-    servers.wait_for_leader();
+    servers.leader();
     let after = wait_for("the lock is visible after the restart", || who(&url, "batch"));
     assert_eq!(after["holders"][0]["token"].as_u64(), Some(token));
     assert_eq!(after["waiters"].as_array().map(Vec::len), Some(1));
@@ -288,10 +288,10 @@ fn locks_queues_tokens_and_sessions_survive_a_restart_of_all_servers() {
 
 #[test]
 fn server_without_quorum_grants_no_lock_and_reports_no_quorum() {
-    let mut servers = Servers::start();
-    servers.kill(0);
+    let mut servers = Cluster::of_three(LOCKKEEPER);
     servers.kill(1);
-    let url = servers.url_of(&[2]);
+    servers.kill(2);
+    let url = servers.url_of(&[3]);
     let wait = ["lock", "batch", "--wait", "20s", "--url", &url, "--", "echo", "granted"];
     let output = lockkeeper(&wait);
     let printed = String::from_utf8_lossy(&output.stderr);
@@ -299,15 +299,15 @@ fn server_without_quorum_grants_no_lock_and_reports_no_quorum() {
     assert!(output.stdout.is_empty(), "the command didn't run");
     assert!(printed.contains("[LK-NO-QUORUM]"), "{printed}");
 
-    servers.start_one(0);
-    servers.wait_for_leader();
+    servers.start_member(1, &[]);
+    servers.leader();
     let output = lockkeeper(&["try", "batch", "--url", &url, "--", "echo", "granted"]);
     assert_eq!(output.stdout, b"granted\n", "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
 fn watch_reconnects_to_another_server() {
-    let mut servers = Servers::start();
+    let mut servers = Cluster::of_three(LOCKKEEPER);
     let home = Home::new();
     let url = servers.url();
     let take = |lock: &str| lockkeeper(&["lock", lock, "--url", &url, "--", "true"]);
@@ -317,10 +317,10 @@ fn watch_reconnects_to_another_server() {
         watcher.output_text().contains("before").then_some(())
     });
     // Restart every server in turn, because the watcher may be connected to any of them.
-    for index in 0..3 {
-        servers.stop(index);
-        servers.start_one(index);
-        servers.wait_for_leader();
+    for id in 1..=3 {
+        servers.stop(id);
+        servers.start_member(id, &[]);
+        servers.leader();
     }
     wait_for("the watch has reconnected", || {
         take("after");
@@ -333,41 +333,35 @@ fn watch_reconnects_to_another_server() {
 
 #[test]
 fn exit_code_of_the_command_is_returned_even_if_all_servers_are_down() {
-    let mut servers = Servers::start();
+    let mut servers = Cluster::of_three(LOCKKEEPER);
     let home = Home::new();
     let script = "touch up; until [ -e go ]; do sleep 0.02; done; exit 5";
     let url = servers.url();
     let line = ["lock", "x", "--url", &url, "--ttl", "8s", "--", "sh", "-c", script];
     let mut holder = home.spawn(&line);
     wait_for("the command runs", || home.path("up").exists().then_some(()));
-    (0..3).for_each(|index| servers.kill(index));
+    (1..=3).for_each(|id| servers.kill(id));
     home.touch("go");
     holder.assert(5, &["the lock expires at"]);
 }
 
 #[test]
 fn members_can_be_added_and_removed_under_load() {
-    let mut servers = Servers::start();
+    let mut servers = Cluster::of_three(LOCKKEEPER);
     let url = servers.url();
     let load = Load::start(&url);
     load.wait_for_progress(50);
-    servers.start_joining(3);
-    let added =
-        lockkeeper(&["cluster", "add", &format!("4={}", servers.peer_address(3)), "--url", &url]);
+    servers.start(4, &["--join"]);
+    let added = lockkeeper(&["cluster", "add", &servers.member(4), "--url", &url]);
     assert!(added.status.success(), "{}", String::from_utf8_lossy(&added.stderr));
     load.wait_for_progress(50);
-    let leader = servers.wait_for_leader();
-    let removed = lockkeeper(&[
-        "cluster",
-        "remove",
-        &(leader + 1).to_string(),
-        "--url",
-        &servers.url_of(&[3]),
-    ]);
+    let leader = servers.leader();
+    let removed =
+        lockkeeper(&["cluster", "remove", &leader.to_string(), "--url", &servers.url_of(&[4])]);
     assert!(removed.status.success(), "{}", String::from_utf8_lossy(&removed.stderr));
     servers.kill(leader);
     load.wait_for_progress(50);
-    let next = servers.wait_for_leader();
+    let next = servers.leader();
     let status = servers.status(next).expect("a status");
     assert_eq!(status["members"].as_array().map(Vec::len), Some(3), "{status}");
     load.verify();

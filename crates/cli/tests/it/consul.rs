@@ -2,22 +2,22 @@
 
 use std::fs;
 
+use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_test_support::consul::Client;
 
-use crate::home::{Finished, Home, wait_for};
-use crate::server_group::ServerGroup;
+use crate::home::{Finished, Home, LOCKKEEPER, wait_for};
 
 /// Runs a command as the administrator, and returns its output.
 #[track_caller]
-fn run(group: &ServerGroup, line: &str) -> String {
+fn run(group: &Cluster, line: &str) -> String {
     let finished = group.run_at(&group.administrator(1), &line.split(' ').collect::<Vec<_>>());
     finished.assert(0, &[]);
     finished.stdout
 }
 
 /// Starts a server that enforces access rules, and connects as `ci`, which may write `a`.
-fn start(home: &Home) -> (ServerGroup, Client) {
-    let mut group = ServerGroup::new();
+fn start(home: &Home) -> (Cluster, Client) {
+    let mut group = Cluster::new(LOCKKEEPER);
     Finished::run(&mut home.command(&["cert", "new", "cluster.pem"])).assert(0, &[]);
     let (tls, address) = (home.path("cluster.pem"), format!("{}:8500", group.host(1)));
     group.start(1, &["--tls", tls.to_str().unwrap(), "--consul", &address]);
@@ -66,10 +66,11 @@ fn quota_allows_a_release_and_withdrawing_a_right_ends_the_holder() {
 
 #[test]
 fn restored_server_wakes_queries_and_waits_for_twice_the_longest_ttl_and_lock_delay() {
-    let (home, mut old, mut new) = (Home::new(), ServerGroup::new(), ServerGroup::new());
+    let (home, mut old, mut new) =
+        (Home::new(), Cluster::new(LOCKKEEPER), Cluster::new(LOCKKEEPER));
     fs::write(home.path("config.toml"), "ttl_max = \"20m\"\n").unwrap();
     let [config, backup] = ["config.toml", "backup"].map(|it| home.path(it).display().to_string());
-    let connect = |group: &mut ServerGroup| {
+    let connect = |group: &mut Cluster| {
         let address = format!("{}:8500", group.host(1));
         group.start(1, &["--config", &config, "--consul", &address]);
         wait_for("the Consul port", || std::net::TcpStream::connect(&address).ok());

@@ -3,13 +3,13 @@
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
+use lockkeeper_test_support::cluster::Cluster;
 use rustix::process::Signal;
 
-use crate::home::{Home, Running, wait_for};
-use crate::server_group::ServerGroup;
+use crate::home::{Home, LOCKKEEPER, Running, wait_for};
 
 /// Starts a server of a two-server cluster without `--id`.
-fn start(home: &Home, group: &ServerGroup, id: u64, flags: &[&str]) -> Running {
+fn start(home: &Home, group: &Cluster, id: u64, flags: &[&str]) -> Running {
     let list = format!("{},{}", group.member(1), group.member(2));
     let mut command = home.command(&["server", "--listen", "127.0.0.1:0", "--cluster", &list]);
     command.args(["--listen-peer", &group.peer(id)]).args(flags);
@@ -20,7 +20,7 @@ fn start(home: &Home, group: &ServerGroup, id: u64, flags: &[&str]) -> Running {
 
 #[test]
 fn systemd_learns_of_startup_before_the_quorum_and_of_shutdown() {
-    let (home, group) = (Home::new(), ServerGroup::new());
+    let (home, group) = (Home::new(), Cluster::new(LOCKKEEPER));
     let systemd = UnixDatagram::bind(home.path("1.notify")).unwrap();
     systemd.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let next = || {
@@ -39,7 +39,7 @@ fn systemd_learns_of_startup_before_the_quorum_and_of_shutdown() {
 
 #[test]
 fn health_reports_readiness_without_any_permission() {
-    let (home, group) = (Home::new(), ServerGroup::new());
+    let (home, group) = (Home::new(), Cluster::new(LOCKKEEPER));
     let tls = home.path("cluster.pem").display().to_string();
     home.run(&["cert", "new", &tls]).assert(0, &[]);
     let url = format!("unix:{}", home.path("1.sock").display());
@@ -54,7 +54,7 @@ fn health_reports_readiness_without_any_permission() {
 
 #[test]
 fn server_that_cannot_find_its_id_writes_nothing() {
-    let (home, group) = (Home::new(), ServerGroup::new());
+    let (home, group) = (Home::new(), Cluster::new(LOCKKEEPER));
     let all_local = format!("{},{}", group.member(1), group.member(2));
     let data = home.path("data").display().to_string();
     let run = |list| home.run(&["server", "--data-dir", &data, "--cluster", list]);
@@ -65,7 +65,7 @@ fn server_that_cannot_find_its_id_writes_nothing() {
 
 #[test]
 fn server_with_data_keeps_its_id_if_no_entry_matches() {
-    let (home, mut group) = (Home::new(), ServerGroup::of(1));
+    let (home, mut group) = (Home::new(), Cluster::grown_to(LOCKKEEPER, 1));
     // A server reports itself as the leader before it has completed the bootstrap.
     group.assert_lock_works();
     group.kill(1);
@@ -76,7 +76,7 @@ fn server_with_data_keeps_its_id_if_no_entry_matches() {
 
 #[test]
 fn server_that_never_joined_a_cluster_does_not_reuse_its_id() {
-    let (home, mut group) = (Home::new(), ServerGroup::new());
+    let (home, mut group) = (Home::new(), Cluster::new(LOCKKEEPER));
     let list = format!("{},{}", group.member(1), group.member(2));
     group.start(1, &["--cluster", &list]);
     let data = group.data_dir(1);
@@ -90,9 +90,9 @@ fn server_that_never_joined_a_cluster_does_not_reuse_its_id() {
 
 #[test]
 fn restore_does_not_advise_listening_on_a_host_name() {
-    let (home, mut group) = (Home::new(), ServerGroup::new());
+    let (home, mut group) = (Home::new(), Cluster::new(LOCKKEEPER));
     let name = format!("localhost:{}", lockkeeper_test_support::ports::free_port());
-    group.start_at(1, &name, &[]);
+    group.start(1, &["--listen-peer", &name]);
     group.assert_lock_works();
     let [backup, data] = ["backup", "data"].map(|it| home.path(it).display().to_string());
     group.run(&["cluster", "snapshot", &backup]).assert(0, &[]);

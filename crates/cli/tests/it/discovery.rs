@@ -3,20 +3,16 @@
 use std::time::Duration;
 
 use lockkeeper::{Client, Error};
+use lockkeeper_test_support::cluster::Cluster;
 use tokio::runtime::Runtime;
 
-use crate::home::wait_for;
-use crate::server_group::ServerGroup;
+use crate::home::{LOCKKEEPER, wait_for};
 
 const TTL: Duration = Duration::from_secs(6);
 
-fn address(group: &ServerGroup, id: u64) -> String {
-    format!("{}:2479", group.host(id))
-}
-
-fn advertised_cluster(count: u64) -> ServerGroup {
-    let mut group = ServerGroup::new();
-    group.start(1, &["--advertise", &address(&group, 1)]);
+fn advertised_cluster(count: u64) -> Cluster {
+    let mut group = Cluster::new(LOCKKEEPER);
+    group.start(1, &["--advertise", &group.client_address(1)]);
     group.wait_for_leader(1);
     for id in 2..=count {
         add(&mut group, id);
@@ -24,8 +20,8 @@ fn advertised_cluster(count: u64) -> ServerGroup {
     group
 }
 
-fn add(group: &mut ServerGroup, id: u64) {
-    group.start(id, &["--join", "--advertise", &address(group, id)]);
+fn add(group: &mut Cluster, id: u64) {
+    group.start(id, &["--join", "--advertise", &group.client_address(id)]);
     group.run(&["cluster", "add", &group.member(id)]).assert(0, &[]);
 }
 
@@ -66,8 +62,8 @@ fn lock_survives_the_loss_of_the_only_server_in_the_url() {
 
 #[test]
 fn advertised_address_of_another_cluster_is_not_used() {
-    let (other, mut group) = (ServerGroup::of(1), ServerGroup::new());
-    group.start(1, &["--advertise", &address(&other, 1)]);
+    let (other, mut group) = (Cluster::grown_to(LOCKKEEPER, 1), Cluster::new(LOCKKEEPER));
+    group.start(1, &["--advertise", &other.client_address(1)]);
     group.wait_for_leader(1);
     let runtime = Runtime::new().unwrap();
     let client = runtime.block_on(connect(&group.url()));
@@ -83,7 +79,7 @@ fn advertised_address_of_another_cluster_is_not_used() {
 /// Returns the client's attempt to acquire, in a new session, a lock that the old cluster holds.
 fn acquire_after_address_reuse(voters: u64) -> Result<(), Error> {
     let (mut group, runtime) = (advertised_cluster(3), Runtime::new().unwrap());
-    let url = format!("lockkeeper://{}", address(&group, 1));
+    let url = format!("lockkeeper://{}", group.client_address(1));
     let client = runtime.block_on(connect(&url));
     let guard = runtime.block_on(client.lock("first").acquire()).unwrap();
     wait_for_renewal(&guard);
@@ -99,7 +95,7 @@ fn acquire_after_address_reuse(voters: u64) -> Result<(), Error> {
         group.start(1, &["--cluster", &group.member(1)]);
     } else {
         group.start(1, &["--cluster", &list]);
-        group.start_as(4, 2, &group.peer(4), &["--cluster", &list]);
+        group.start(4, &["--id", "2", "--cluster", &list]);
     }
     group.wait_for_leader(1);
     // The client falls back to the discovered servers while this one is not ready.
@@ -127,7 +123,7 @@ fn server_withdraws_an_address_that_it_no_longer_advertises() {
     let client = runtime.block_on(connect(&group.url()));
     let guard = runtime.block_on(client.lock("kept").acquire()).unwrap();
     for id in [2, 3] {
-        group.start(id, &["--join", "--advertise", &address(&group, id + 2)]);
+        group.start(id, &["--join", "--advertise", &group.client_address(id + 2)]);
         group.run(&["cluster", "add", &group.member(id)]).assert(0, &[]);
     }
     wait_for_renewal(&guard);
@@ -144,13 +140,13 @@ fn server_withdraws_an_address_that_it_no_longer_advertises() {
 
 #[test]
 fn changed_url_file_discards_the_discovered_servers() {
-    let (mut old, new) = (advertised_cluster(3), ServerGroup::new());
+    let (mut old, new) = (advertised_cluster(3), Cluster::new(LOCKKEEPER));
     let (file, runtime) = (tempfile::NamedTempFile::new().unwrap(), Runtime::new().unwrap());
-    std::fs::write(&file, format!("lockkeeper://{}", address(&old, 1))).unwrap();
+    std::fs::write(&file, format!("lockkeeper://{}", old.client_address(1))).unwrap();
     let client = runtime.block_on(connect(&format!("file:{}", file.path().display())));
     let guard = runtime.block_on(client.lock("first").acquire()).unwrap();
     wait_for_renewal(&guard);
-    std::fs::write(&file, format!("lockkeeper://{}", address(&new, 1))).unwrap();
+    std::fs::write(&file, format!("lockkeeper://{}", new.client_address(1))).unwrap();
     old.kill(1);
     old.run(&["lock", "first", "--wait", "60s", "--", "true"]).assert(0, &[]);
     guard.check().unwrap_err();

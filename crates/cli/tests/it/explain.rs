@@ -3,12 +3,12 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_test_support::ports::free_addresses;
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::home::{Finished, Home, LOCKKEEPER, kill, wait_for};
-use crate::servers::Servers;
 
 const UNTIL_GO: &str = "until [ -e go ]; do sleep 0.02; done";
 
@@ -82,7 +82,7 @@ fn explain_reports_an_unresponsive_holder_and_interrupted_and_overdue_jobs() {
 
 #[test]
 fn history_survives_restarts_and_explain_works_without_a_quorum() {
-    let (home, mut servers) = (Home::new(), Servers::start());
+    let (home, mut servers) = (Home::new(), Cluster::of_three(LOCKKEEPER));
     let url = servers.url();
     let holding = ["lock", "--url", &url, "x", "--purpose", "night", "--", "sh", "-c", UNTIL_GO];
     let mut holder = home.spawn(&holding);
@@ -90,21 +90,21 @@ fn history_survives_restarts_and_explain_works_without_a_quorum() {
     assert_eq!(json(&home, &url, "history x")["entries"][0]["event"], "held");
     run(&home, &url, &format!("unlock x --if-token {token} --yes --reason stuck")).assert(0, &[]);
     assert_eq!(holder.wait(), Some(76));
-    let leader = servers.wait_for_leader();
+    let leader = servers.leader();
     servers.kill(leader);
     run(&home, &url, "lock x -- true").assert(0, &[]);
-    servers.start_one(leader);
+    servers.start_member(leader, &[]);
     let expected = json(&home, &url, "history x")["entries"].clone();
     assert_eq!(expected[1]["token"], token, "{expected}");
     assert_eq!(
         (&expected[1]["purpose"], &expected[1]["revocation_reason"]),
         (&"night".into(), &"stuck".into())
     );
-    for index in 0..3 {
-        servers.kill(index);
-        servers.start_one(index);
+    for id in 1..=3 {
+        servers.kill(id);
+        servers.start_member(id, &[]);
         let found = wait_for("the server catches up", || {
-            Some(json(&home, &servers.url_of(&[index]), "history x"))
+            Some(json(&home, &servers.url_of(&[id]), "history x"))
                 .filter(|it| it["is_current"] == true)
         });
         assert_eq!((&found["entries"], &found["gaps"]), (&expected, &serde_json::json!([])));
@@ -115,32 +115,33 @@ fn history_survives_restarts_and_explain_works_without_a_quorum() {
     let text = run(&home, &url, "history x --at 2020-01-01T03:00").stdout;
     assert!(text.starts_with("no hold of x is recorded at"), "{text}");
 
-    (0..2).for_each(|index| servers.kill(index));
+    (1..=2).for_each(|id| servers.kill(id));
     problem(&home, &url, "no_quorum");
     assert_eq!(json(&home, &url, "history x")["entries"], expected);
 }
 
 #[test]
 fn history_fills_the_gap_of_one_server_from_the_others() {
-    let (home, mut servers) = (Home::new(), Servers::start());
+    let (home, mut servers) = (Home::new(), Cluster::of_three(LOCKKEEPER));
     let url = servers.url();
     // The first server takes a snapshot while its history is off.
-    servers.kill(0);
-    servers.variables.push(("LOCKKEEPER_HISTORY_BYTES_MAX", "0".to_owned()));
-    servers.variables.push(("LOCKKEEPER_SNAPSHOT_LOG_BYTES", "1".to_owned()));
+    servers.kill(1);
+    let defaults = servers.variables.clone();
+    servers.variables.insert("LOCKKEEPER_HISTORY_BYTES_MAX", "0".to_owned());
+    servers.variables.insert("LOCKKEEPER_SNAPSHOT_LOG_BYTES", "1".to_owned());
     run(&home, &url, "lock x -- true").assert(0, &[]);
-    servers.start_one(0);
-    let alone = servers.url_of(&[0]);
+    servers.start_member(1, &[]);
+    let alone = servers.url_of(&[1]);
     wait_for("the server catches up", || json(&home, &alone, "who x")["lock"].as_str().map(drop));
-    let snapshots = |servers: &Servers| servers.log(0).matches("took a snapshot").count();
+    let snapshots = |servers: &Cluster| servers.log(1).matches("took a snapshot").count();
     let before = snapshots(&servers);
     wait_for("a later snapshot", || {
         run(&home, &alone, "lock y -- true");
         (snapshots(&servers) > before + 1).then_some(())
     });
-    servers.kill(0);
-    servers.variables.clear();
-    servers.start_one(0);
+    servers.kill(1);
+    servers.variables = defaults;
+    servers.start_member(1, &[]);
     let own =
         wait_for("a response", || Some(json(&home, &alone, "history x")).filter(Value::is_object));
     assert_eq!((own["entries"].get(0), &own["gaps"][0]["cause"]), (None, &"not_recorded".into()));
@@ -155,7 +156,7 @@ fn history_fills_the_gap_of_one_server_from_the_others() {
 #[test]
 fn locks_through_backend_urls_show_their_clients_modes_and_history() {
     let home = Home::new();
-    let [zookeeper, listen] = free_addresses("127.0.0.1");
+    let [zookeeper, listen] = free_addresses();
     let server = home.spawn(&["dev", "--listen", &listen, "--etcd", "--zookeeper", &zookeeper]);
     let url = home.url_of(&server);
     let mut jobs = Vec::new();

@@ -8,7 +8,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Once;
 use std::time::Duration;
 
-use lockkeeper_test_support::wait::Poller;
+pub(crate) use lockkeeper_test_support::process::Finished;
+pub(crate) use lockkeeper_test_support::wait::wait_for;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -24,15 +25,6 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 /// A temporary state directory, which gives the test its own embedded server.
 pub(crate) struct Home {
     directory: TempDir,
-}
-
-/// The exit code and output of a finished process.
-#[derive(Debug)]
-pub(crate) struct Finished {
-    /// The exit code, or `None` if a signal killed the process.
-    pub(crate) code: Option<i32>,
-    pub(crate) stdout: String,
-    pub(crate) stderr: String,
 }
 
 /// A running child process, which is killed on drop.
@@ -65,22 +57,21 @@ impl Home {
     /// Builds a `lockkeeper` command that uses the test directory as its working and state
     /// directory.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(LOCKKEEPER);
-        command
-            .args(arguments)
-            .env("XDG_STATE_HOME", self.directory.path())
-            .env("HOME", self.directory.path())
-            .env("LOCKKEEPER_CLIENT_CONFIG", "/dev/null")
-            .env_remove("LOCKKEEPER_URL")
-            .current_dir(self.directory.path())
-            .stdin(Stdio::null());
+        let mut command = self.isolated(LOCKKEEPER);
+        command.args(arguments);
         command
     }
 
     /// Builds a `bash` command that uses the test directory as its working and state directory.
     pub(crate) fn shell(&self) -> Command {
-        let mut command = Command::new("bash");
+        self.isolated("bash")
+    }
+
+    fn isolated(&self, program: &str) -> Command {
+        let mut command = Command::new(program);
         command
+            // A killed `lockkeeper dev` cannot remove its temporary directory.
+            .env("TMPDIR", self.directory.path())
             .env("XDG_STATE_HOME", self.directory.path())
             .env("HOME", self.directory.path())
             .env("LOCKKEEPER_CLIENT_CONFIG", "/dev/null")
@@ -218,29 +209,6 @@ impl Drop for Home {
     }
 }
 
-impl Finished {
-    fn of(output: &std::process::Output) -> Self {
-        Self {
-            code: output.status.code(),
-            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-        }
-    }
-
-    /// Runs a command to completion.
-    pub(crate) fn run(command: &mut Command) -> Self {
-        Self::of(&command.output().expect("the program runs"))
-    }
-
-    /// Asserts that the exit code is `code` and that stderr contains each of `parts`.
-    pub(crate) fn assert(&self, code: i32, parts: &[&str]) {
-        assert_eq!(self.code, Some(code), "{self:?}");
-        for part in parts {
-            assert!(self.stderr.contains(part), "{part:?} is not in {self:?}");
-        }
-    }
-}
-
 impl Running {
     pub(crate) fn pid(&self) -> i32 {
         i32::try_from(self.child.id()).expect("a process id")
@@ -357,10 +325,4 @@ fn is_this_program(pid: i32) -> bool {
     let inode = |path: &Path| fs::metadata(path).map(|data| (data.dev(), data.ino())).ok();
     let running = inode(Path::new(&format!("/proc/{pid}/exe")));
     is_alive(pid) && running.is_some() && running == inode(Path::new(LOCKKEEPER))
-}
-
-/// Polls `condition` until it returns a value. Panics with `what` after [`TIMEOUT`].
-pub(crate) fn wait_for<T>(what: &str, condition: impl FnMut() -> Option<T>) -> T {
-    let poller = Poller { timeout: TIMEOUT, interval: Duration::from_millis(20) };
-    poller.until_some(|| what.to_owned(), condition)
 }

@@ -36,8 +36,6 @@ mod released;
 mod restore;
 mod rust_client;
 mod server;
-mod server_group;
-mod servers;
 mod slow_link;
 mod stored_output;
 mod suggested_commands;

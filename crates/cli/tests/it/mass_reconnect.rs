@@ -12,13 +12,14 @@ use std::time::{Duration, Instant};
 
 use lockkeeper::clock::{Alarm, Boottime, Clock, SystemClock};
 use lockkeeper::{Client, Error, Guard};
-use rustix::process::{Resource, Rlimit, getrlimit, setpriority_process, setrlimit};
+use lockkeeper_test_support::cluster::Cluster;
+use lockkeeper_test_support::process::raise_file_limit;
+use rustix::process::setpriority_process;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio::time::{Sleep, sleep};
 
 use crate::home::{LOCKKEEPER, TIMEOUT, wait_for};
-use crate::servers::Servers;
 
 /// The TTL for runs that take measurements. It is short enough that a heartbeat is sent during the
 /// measurement. Other runs use the test timeout as the TTL, because on a busy machine 1,000 clients
@@ -38,19 +39,13 @@ fn client_count() -> usize {
 
 /// Raises the open file limit. Each client needs one file descriptor in this process and one in a
 /// server. Each server also reserves 1,024 descriptors for its own use.
-fn raise_file_limit(clients: usize) {
+fn require_open_files(clients: usize) {
     let wanted = clients as u64 + 2_048;
-    let limit = getrlimit(Resource::Nofile);
-    let current = limit.current.map_or(wanted, |current| current.max(wanted));
-    let raised = Rlimit { current: Some(current), ..limit };
+    let limit = raise_file_limit();
     assert!(
-        limit.maximum.is_none_or(|maximum| maximum >= wanted) && {
-            limit.current.is_none_or(|current| current >= wanted)
-                || setrlimit(Resource::Nofile, raised).is_ok()
-        },
-        "{clients} clients need {wanted} open files, but the hard limit is {:?}: \
-         raise it (`ulimit -Hn {wanted}` as root) or reduce LOCKKEEPER_CROWD",
-        limit.maximum
+        limit >= wanted,
+        "{clients} clients need {wanted} open files, but the hard limit is {limit}: \
+         raise it (`ulimit -Hn {wanted}` as root) or reduce LOCKKEEPER_CROWD"
     );
 }
 
@@ -266,17 +261,17 @@ enum Leader {
 
 impl Leader {
     /// Transfers leadership to the intended server. On a busy machine, the leader may have changed.
-    fn ensure(self, servers: &Servers, theirs: usize, other: usize) {
+    fn ensure(self, servers: &Cluster, theirs: u64, other: u64) {
         let next = match self {
             Self::TheirServer => theirs,
             Self::AnotherServer => other,
         };
         wait_for("the intended server is the leader", || {
-            if servers.wait_for_leader() == next {
+            if servers.leader() == next {
                 return Some(());
             }
             // On a stalled machine, the transfer may fail or another server may be elected.
-            let member = (next + 1).to_string();
+            let member = next.to_string();
             let arguments = ["cluster", "transfer", &member, "--url", &servers.url()];
             Command::new(LOCKKEEPER).args(arguments).output().expect("the program runs");
             None
@@ -284,15 +279,25 @@ impl Leader {
     }
 }
 
+/// Measured runs use the default timers. Other runs need relaxed timers for a busy machine.
+fn start_cluster(is_measured: bool) -> Cluster {
+    let mut servers = Cluster::new(LOCKKEEPER);
+    if is_measured {
+        servers.variables.clear();
+    }
+    (1..=3).for_each(|id| servers.start_member(id, &[]));
+    servers.leader();
+    servers
+}
+
 /// Connects all clients to one server, kills that server and checks that no lock is lost.
 fn lose_a_server(leader: Leader) {
     let clients = client_count();
-    raise_file_limit(clients);
-    // Measured runs use the default timers. Other runs need relaxed timers for a busy machine.
+    require_open_files(clients);
     let is_measured = std::env::var_os("LOCKKEEPER_CROWD").is_some();
-    let mut servers = if is_measured { Servers::start_with_defaults() } else { Servers::start() };
+    let mut servers = start_cluster(is_measured);
     let ttl = if is_measured { MEASURED_TTL } else { TIMEOUT };
-    let (theirs, one, other) = (0, 1, 2);
+    let (theirs, one, other) = (1, 2, 3);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("crowd")

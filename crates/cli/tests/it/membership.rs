@@ -2,14 +2,14 @@
 
 use std::fs;
 
+use lockkeeper_test_support::cluster::Cluster;
 use rustix::process::Signal;
 
-use crate::home::wait_for;
-use crate::server_group::ServerGroup;
+use crate::home::{LOCKKEEPER, wait_for};
 
 #[test]
 fn failed_server_must_be_removed_before_a_healthy_one() {
-    let mut group = ServerGroup::of(3);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 3);
     group.kill(3);
     group.assert_lock_works();
     for healthy in ["1", "2"] {
@@ -27,7 +27,7 @@ fn failed_server_must_be_removed_before_a_healthy_one() {
 /// the other failed server.
 #[test]
 fn error_for_member_removal_without_quorum_suggests_a_restore() {
-    let mut group = ServerGroup::of(3);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 3);
     group.kill(2);
     group.kill(3);
     for dead in ["2", "3"] {
@@ -40,7 +40,7 @@ fn error_for_member_removal_without_quorum_suggests_a_restore() {
 
 #[test]
 fn cluster_grows_from_one_server_to_three_with_one_command() {
-    let mut group = ServerGroup::of(1);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 1);
     group.assert_lock_works();
     group.start(2, &["--join"]);
     group.start(3, &["--join"]);
@@ -64,7 +64,7 @@ fn cluster_grows_from_one_server_to_three_with_one_command() {
 /// Runs the commands without waiting in between, as a script would.
 #[test]
 fn cluster_can_grow_immediately_after_its_first_start() {
-    let mut group = ServerGroup::new();
+    let mut group = Cluster::new(LOCKKEEPER);
     group.start(1, &[]);
     group.start(2, &["--join"]);
     group.start(3, &["--join"]);
@@ -73,7 +73,7 @@ fn cluster_can_grow_immediately_after_its_first_start() {
 
 #[test]
 fn cluster_add_warns_about_having_only_two_voters() {
-    let mut group = ServerGroup::of(1);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 1);
     group.start(2, &["--join"]);
     let added = group.run(&["cluster", "add", &group.member(2)]);
     added.assert(0, &[]);
@@ -82,7 +82,7 @@ fn cluster_add_warns_about_having_only_two_voters() {
 
 #[test]
 fn new_server_becomes_a_voter_only_after_catching_up() {
-    let mut group = ServerGroup::of(3);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 3);
     (0..20).for_each(|_| group.assert_lock_works());
     group.start(4, &["--join"]);
     let leader = group.wait_for_leader(1);
@@ -110,14 +110,14 @@ fn new_server_becomes_a_voter_only_after_catching_up() {
 
 #[test]
 fn server_restarted_at_a_new_address_updates_its_membership() {
-    let mut group = ServerGroup::of(3);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 3);
     // Move a follower first, then the leader.
     for turn in 0..2 {
         let leader = group.wait_for_leader(1);
         let moving = if turn == 0 { 1 + leader % 3 } else { leader };
         let address = format!("{}:{}", group.host(moving), 2481 + turn);
         group.kill(moving);
-        group.start_at(moving, &address, &[]);
+        group.start(moving, &["--listen-peer", &address]);
         for id in 1..=3 {
             wait_for("the new address is in the member list", || {
                 let status = group.status(id)?;
@@ -133,10 +133,10 @@ fn server_restarted_at_a_new_address_updates_its_membership() {
 
 #[test]
 fn single_server_can_add_members_after_changing_its_address() {
-    let mut group = ServerGroup::of(1);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 1);
     group.kill(1);
     let address = format!("{}:2481", group.host(1));
-    group.start_at(1, &address, &[]);
+    group.start(1, &["--listen-peer", &address]);
     group.wait_for_leader(1);
     for id in [2, 3] {
         group.start(id, &["--join"]);
@@ -148,13 +148,13 @@ fn single_server_can_add_members_after_changing_its_address() {
 
 #[test]
 fn cluster_add_updates_the_address_of_a_moved_member() {
-    let mut group = ServerGroup::of(3);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 3);
     let address = format!("{}:2481", group.host(3));
     group
         .run(&["cluster", "add", &format!("3={address}")])
         .assert(75, &[&format!("3 at {address}")]);
     group.kill(3);
-    group.start_at(3, &address, &[]);
+    group.start(3, &["--listen-peer", &address]);
     group.run(&["cluster", "add", &format!("3={address}")]).assert(0, &[]);
     group.run(&["cluster", "transfer", "3"]).assert(0, &[]);
     group.assert_lock_works();
@@ -162,9 +162,9 @@ fn cluster_add_updates_the_address_of_a_moved_member() {
 
 #[test]
 fn removed_server_reports_its_removal() {
-    let mut group = ServerGroup::of(3);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 3);
     group.run(&["cluster", "remove", "3"]).assert(0, &[]);
-    let wait_for_removal_log = |group: &ServerGroup, id: u64, times: usize| {
+    let wait_for_removal_log = |group: &Cluster, id: u64, times: usize| {
         wait_for("the server logs its removal", || {
             let printed = group.log(id).matches(&format!("server {id} was removed")).count();
             (printed >= times).then_some(())
@@ -190,7 +190,7 @@ fn removed_server_reports_its_removal() {
 /// The other servers still respond to the removed leader, but no longer replicate to it.
 #[test]
 fn leader_removed_while_suspended_reports_its_removal() {
-    let mut group = ServerGroup::of(3);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 3);
     group.run(&["cluster", "transfer", "3"]).assert(0, &[]);
     group.signal(3, Signal::STOP);
     let others = format!("lockkeeper://{}:2479,{}:2479", group.host(1), group.host(2));
@@ -205,7 +205,7 @@ fn leader_removed_while_suspended_reports_its_removal() {
 
 #[test]
 fn removed_id_can_rejoin_with_an_empty_data_directory() {
-    let mut group = ServerGroup::of(3);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 3);
     group.kill(3);
     fs::remove_dir_all(group.data_dir(3)).expect("remove the data directory");
     group.run(&["cluster", "remove", "3"]).assert(0, &[]);
@@ -217,7 +217,7 @@ fn removed_id_can_rejoin_with_an_empty_data_directory() {
 
 #[test]
 fn using_the_client_port_as_the_peer_port_or_vice_versa_is_reported() {
-    let mut group = ServerGroup::of(1);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 1);
     group.start(2, &["--join"]);
     let clients = format!("2={}:2479", group.host(2));
     group.run(&["cluster", "add", &clients]).assert(75, &["the client port"]);
@@ -227,12 +227,12 @@ fn using_the_client_port_as_the_peer_port_or_vice_versa_is_reported() {
 
 #[test]
 fn every_server_reports_a_dead_or_frozen_member() {
-    let mut group = ServerGroup::of(3);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 3);
     let leader = group.wait_for_leader(1);
     let lost = leader % 3 + 1;
-    let assert_reported = |group: &ServerGroup| {
+    let assert_reported = |group: &Cluster| {
         for id in (1..=3).filter(|id| *id != lost) {
-            let url = format!("lockkeeper://{}:2479", group.host(id));
+            let url = group.url_of(&[id]);
             for command in [&["status"][..], &["cluster", "status"]] {
                 let shown = group.run_at(&url, command).stdout;
                 assert!(shown.contains(&format!("server {lost} is down")), "{shown}");

@@ -1,14 +1,14 @@
 //! Tests a restore while the old cluster is unreachable but still running. The two clusters must
 //! not grant the same locks.
 
+use lockkeeper_test_support::cluster::Cluster;
 use rustix::process::Signal;
 
-use crate::home::wait_for;
-use crate::server_group::ServerGroup;
+use crate::home::{LOCKKEEPER, wait_for};
 
 #[test]
 fn restored_cluster_grants_no_locks_while_the_old_cluster_is_running() {
-    let mut group = ServerGroup::of(3);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 3);
     let backup = group.data_dir(1).with_file_name("backup");
     let backup = backup.to_str().expect("UTF-8");
     group.run(&["cluster", "snapshot", backup]).assert(0, &[]);
@@ -23,8 +23,8 @@ fn restored_cluster_grants_no_locks_while_the_old_cluster_is_running() {
     let new_dir = new_dir.to_str().expect("UTF-8");
     let restore = ["cluster", "restore", backup, "--data-dir", new_dir, "--clients-are-stopped"];
     group.run_at("lockkeeper://127.0.0.1:1", &restore).assert(0, &[]);
-    group.start_as(4, 1, &group.peer(4), &[]);
-    let url = format!("lockkeeper://{}:2479", group.host(4));
+    group.start(4, &["--id", "1"]);
+    let url = group.url_of(&[4]);
     group.run_at(&url, &["lock", "x", "--wait", "60s", "--", "true"]).assert(0, &[]);
 
     for id in [2, 3] {
@@ -56,7 +56,7 @@ fn restored_cluster_grants_no_locks_while_the_old_cluster_is_running() {
 
 #[test]
 fn separately_restored_servers_do_not_both_serve() {
-    let mut group = ServerGroup::of(1);
+    let mut group = Cluster::grown_to(LOCKKEEPER, 1);
     let backup = group.data_dir(1).with_file_name("backup").display().to_string();
     group.run(&["cluster", "snapshot", &backup]).assert(0, &[]);
     group.kill(1);

@@ -1,10 +1,10 @@
 //! Tests `lockkeeper once` after a restore. The backup may be missing the records of recent runs.
 
 use jiff::Timestamp;
+use lockkeeper_test_support::cluster::Cluster;
 
-use crate::home::{Finished, Home, wait_for};
+use crate::home::{Finished, Home, LOCKKEEPER, wait_for};
 use crate::restore::Server;
-use crate::server_group::ServerGroup;
 
 #[test]
 fn once_jobs_are_blocked_after_a_restore_until_an_operator_resolves_them() {
@@ -63,7 +63,7 @@ fn once_jobs_are_blocked_after_a_restore_until_an_operator_resolves_them() {
 
 /// Restores a backup that lacks the latest run of the key `bill` to two servers. Also returns a
 /// time after the backup and before the restore.
-fn restore_without_the_latest_run(home: &Home) -> (ServerGroup, Timestamp) {
+fn restore_without_the_latest_run(home: &Home) -> (Cluster, Timestamp) {
     let old = Server::start(home, "old");
     let bill = ["once", "bill", "--every=2s", "--replayed-exit-code=9", "--", "true"];
     let run_bill = || wait_for("the job runs", || old.run(home, &bill).code.filter(|it| *it == 0));
@@ -74,7 +74,7 @@ fn restore_without_the_latest_run(home: &Home) -> (ServerGroup, Timestamp) {
     run_bill();
     let lost = Timestamp::now();
     old.stop();
-    let mut group = ServerGroup::new();
+    let mut group = Cluster::new(LOCKKEEPER);
     let mut restore = home.command(&["cluster", "restore", "b", "--clients-are-stopped"]);
     Finished::run(restore.arg("--data-dir").arg(group.data_dir(1))).assert(0, &[]);
     group.start(1, &[]);
@@ -90,7 +90,7 @@ fn every_restored_server_reports_runs_since_the_backup_as_unknown() {
     let (mut group, lost) = restore_without_the_latest_run(&home);
     let history = format!("/api/v1/history?name=bill&since={lost}");
     let has = |text: &str, part: &str| assert!(text.contains(part), "{part:?} is not in {text}");
-    let restart = |group: &mut ServerGroup| {
+    let restart = |group: &mut Cluster| {
         for id in [1, 2] {
             group.kill(id);
             group.start(id, &[]);
@@ -99,7 +99,7 @@ fn every_restored_server_reports_runs_since_the_backup_as_unknown() {
     };
     restart(&mut group);
     for id in [1, 2] {
-        let url = format!("lockkeeper://{}:2479", group.host(id));
+        let url = group.url_of(&[id]);
         let run = |line: &str| group.run_at(&url, &Vec::from_iter(line.split(' ')));
         has(&run("once ls").stdout, "UNKNOWN, done in the backup");
         has(&run("once show failed").stdout, "UNKNOWN, INTERRUPTED");

@@ -5,14 +5,14 @@ use std::process::{Command, Stdio};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use lockkeeper_test_support::cluster::Cluster;
 use serde_json::{Value, json};
 
-use crate::home::{Finished, Home, wait_for};
-use crate::server_group::ServerGroup;
+use crate::home::{Finished, Home, LOCKKEEPER, wait_for};
 
 /// A server that enforces access rules and serves the etcd API. The client `ci` may write `a`.
 struct Tenant {
-    group: ServerGroup,
+    group: Cluster,
     url: String,
     home: Home,
 }
@@ -23,7 +23,7 @@ impl Tenant {
     }
 
     fn with_key_space(size: &str) -> Self {
-        let (home, mut group) = (Home::new(), ServerGroup::new());
+        let (home, mut group) = (Home::new(), Cluster::new(LOCKKEEPER));
         Finished::run(&mut home.command(&["cert", "new", "cluster.pem"])).assert(0, &[]);
         let settings = format!("etcd = true\netcd_quota_bytes = {size:?}\n");
         fs::write(home.path("config.toml"), settings).unwrap();

@@ -10,8 +10,8 @@ use std::time::Duration;
 use lockkeeper::blocking::wait;
 use lockkeeper::views::Output;
 use lockkeeper::{Attempt, Begun, Client, Error, Guard, LossReason};
-use lockkeeper_test_support::ports::free_addresses;
-use lockkeeper_test_support::relay::Relay;
+use lockkeeper_test_support::faulty_proxy::FaultyProxy;
+use lockkeeper_test_support::ports::free_port;
 use lockkeeper_test_support::wait::{TIMEOUT, eventually, soon};
 use tokio::runtime::{Builder, Runtime};
 
@@ -25,7 +25,7 @@ struct Fixture {
     /// The client under test, which connects through `relay`.
     client: Client,
     observer: Client,
-    relay: Relay,
+    relay: FaultyProxy,
     runtime: Runtime,
     url: String,
     _server: Running,
@@ -34,13 +34,14 @@ struct Fixture {
 
 impl Fixture {
     fn start(ttl: Duration) -> Self {
-        let (home, [listen]) = (Home::new(), free_addresses("127.0.0.1"));
+        let (home, port) = (Home::new(), free_port());
+        let listen = format!("127.0.0.1:{port}");
         let _server = home.spawn(&["dev", "--listen", &listen]);
         let url = home.url_of(&_server);
         let mut runtime = Builder::new_multi_thread();
         let runtime =
             runtime.worker_threads(2).max_blocking_threads(1).enable_all().build().unwrap();
-        let relay = runtime.block_on(Relay::start(listen.parse().unwrap()));
+        let relay = runtime.block_on(FaultyProxy::start(port));
         let relayed = format!("lockkeeper://127.0.0.1:{}?discover=false", relay.port);
         let client = wait(Client::builder().url(relayed).ttl(ttl).connect()).unwrap();
         let observer = wait(Client::connect(&url)).unwrap();

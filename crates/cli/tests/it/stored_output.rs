@@ -1,12 +1,13 @@
 //! Stored `once` output reveals no access token, and cannot control the reader's terminal.
 
+use lockkeeper_test_support::cluster::Cluster;
+
 use crate::home::{Finished, Home, LOCKKEEPER};
-use crate::server_group::ServerGroup;
 use crate::terminal::Terminal;
 
 #[test]
 fn access_token_reaches_nested_commands_but_not_the_stored_output() {
-    let (home, mut group) = (Home::new(), ServerGroup::new());
+    let (home, mut group) = (Home::new(), Cluster::new(LOCKKEEPER));
     Finished::run(&mut home.command(&["cert", "new", "cluster.pem"])).assert(0, &[]);
     let file = home.path("cluster.pem").display().to_string();
     let members = [1, 2, 3].map(|id| group.member(id)).join(",");

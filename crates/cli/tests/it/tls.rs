@@ -7,12 +7,12 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
+use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_test_support::pki::{CertSpec, Pki};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use lockkeeper_test_support::process::raise_file_limit;
 use serde_json::Value;
 
-use crate::home::{Finished, Home, wait_for};
-use crate::server_group::ServerGroup;
+use crate::home::{Finished, Home, LOCKKEEPER, wait_for};
 
 /// Creates a cluster TLS file in the test directory and returns its path.
 fn cluster_file(home: &Home, name: &str) -> String {
@@ -21,9 +21,9 @@ fn cluster_file(home: &Home, name: &str) -> String {
 }
 
 /// Bootstraps a cluster of three servers, each started with `flags`.
-fn bootstrap(group: &mut ServerGroup, flags: &[&str]) {
+fn bootstrap(group: &mut Cluster, flags: &[&str]) {
     for id in 1..=3 {
-        start(group, id, flags);
+        group.start_member(id, flags);
     }
     if flags.contains(&"--tls") {
         group.allow_anyone();
@@ -31,18 +31,9 @@ fn bootstrap(group: &mut ServerGroup, flags: &[&str]) {
     group.wait_for_leader(1);
 }
 
-fn start(group: &mut ServerGroup, id: u64, flags: &[&str]) {
-    let members = [1, 2, 3].map(|id| group.member(id)).join(",");
-    group.start(id, &[&["--cluster", &members], flags].concat());
-}
-
 /// Returns a URL for clients that trust the CA in `file`.
-fn tls_url(group: &ServerGroup, file: &str) -> String {
+fn tls_url(group: &Cluster, file: &str) -> String {
     format!("{}?tls={file}", group.url())
-}
-
-fn wait_for_log(group: &ServerGroup, id: u64, text: &str) {
-    wait_for(&format!("server {id} logs {text:?}"), || group.log(id).contains(text).then_some(()));
 }
 
 #[test]
@@ -107,7 +98,7 @@ fn tls_files_are_validated_before_startup() {
 fn servers_and_clients_authenticate_with_one_cluster_file() {
     let home = Home::new();
     let (file, other) = (cluster_file(&home, "cluster.pem"), cluster_file(&home, "other.pem"));
-    let mut group = ServerGroup::new();
+    let mut group = Cluster::new(LOCKKEEPER);
     bootstrap(&mut group, &["--tls", &file]);
     let url = tls_url(&group, &file);
     group.run_at(&url, &["lock", "x", "--", "true"]).assert(0, &[]);
@@ -137,13 +128,13 @@ fn servers_and_clients_authenticate_with_one_cluster_file() {
         ),
         (&["--tls", &other], "the issuer is not a trusted CA", "peer connection refused"),
     ] {
-        start(&mut group, 3, flags);
-        wait_for_log(&group, 3, theirs);
+        group.start_member(3, flags);
+        group.wait_for_log(3, theirs);
         let logs = || [1, 2].map(|id| group.log(id)).concat();
         wait_for("another server logs the rejection", || logs().contains(ours).then_some(()));
         group.kill(3);
     }
-    start(&mut group, 3, &["--tls", &file]);
+    group.start_member(3, &["--tls", &file]);
     let lists_all_members = |status: Value| status["members"].as_array().map(Vec::len) == Some(3);
     wait_for("the node has rejoined the cluster", || {
         group.status(3).filter(|status| lists_all_members(status.clone()))
@@ -174,10 +165,10 @@ fn client_certificate_is_rejected_on_the_peer_port() {
             .chain([home.path(name).display().to_string()])
             .collect::<Vec<_>>()
     };
-    let mut group = ServerGroup::new();
-    let start = |group: &mut ServerGroup, id, name| {
+    let mut group = Cluster::new(LOCKKEEPER);
+    let start = |group: &mut Cluster, id, name| {
         let flags = flags(name);
-        start(group, id, &flags.iter().map(String::as_str).collect::<Vec<_>>());
+        group.start_member(id, &flags.iter().map(String::as_str).collect::<Vec<_>>());
     };
     for id in 1..=3 {
         start(&mut group, id, "server");
@@ -202,22 +193,22 @@ fn client_certificate_is_rejected_on_the_peer_port() {
 fn cluster_enables_tls_and_rotates_its_ca_without_losing_a_lock() {
     let home = Home::new();
     let file = cluster_file(&home, "cluster.pem");
-    let mut group = ServerGroup::new();
+    let mut group = Cluster::new(LOCKKEEPER);
     bootstrap(&mut group, &["--insecure"]);
     let plain = group.url();
     let mut holder = home.command(&["lock", "held", "--ttl", "60s", "--url", &plain, "--"]);
     let mut holder =
         home.spawn_command(holder.args(["sh", "-c", "until [ -e end ]; do sleep 0.05; done"]));
-    let is_held = |group: &ServerGroup| {
+    let is_held = |group: &Cluster| {
         let printed = group.run(&["who", "held", "-o", "json"]).stdout;
         let who: Value = serde_json::from_str(&printed).ok()?;
         (who["holder_count"] == 1).then_some(who["holders"][0]["token"].clone())
     };
     let token = wait_for("the lock is held", || is_held(&group));
-    let restart = |group: &mut ServerGroup, flags: &[&str]| {
+    let restart = |group: &mut Cluster, flags: &[&str]| {
         for id in 1..=3 {
             group.kill(id);
-            start(group, id, flags);
+            group.start_member(id, flags);
             wait_for("all three servers are in contact", || {
                 let status = group.status(group.wait_for_leader(id))?;
                 let has_recent_contact =
@@ -236,7 +227,7 @@ fn cluster_enables_tls_and_rotates_its_ca_without_losing_a_lock() {
 
     // The servers share one file, but each reloads it at a different time.
     for step in [&["cert", "new", "--add", "cluster.pem"][..], &["cert", "retire", "cluster.pem"]] {
-        let used = |group: &ServerGroup| {
+        let used = |group: &Cluster| {
             [1, 2, 3].map(|id| group.log(id).matches("TLS files changed").count())
         };
         let before = used(&group);
@@ -245,7 +236,7 @@ fn cluster_enables_tls_and_rotates_its_ca_without_losing_a_lock() {
             (used(&group) == before.map(|count| count + 1)).then_some(())
         });
         group.kill(1);
-        start(&mut group, 1, &["--tls", &file]);
+        group.start_member(1, &["--tls", &file]);
         group.run_at(&url, &["lock", "x", "--wait", "60s", "--", "true"]).assert(0, &[]);
         assert_eq!(is_held(&group), Some(token.clone()));
     }
@@ -286,12 +277,10 @@ fn access_token_is_hidden_from_the_process_command_line() {
 /// election.
 #[test]
 fn incomplete_tls_handshakes_do_not_block_clients_or_peers() {
-    let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })
-        .expect("raise the open file limit");
+    raise_file_limit();
     let home = Home::new();
     let file = cluster_file(&home, "cluster.pem");
-    let mut group = ServerGroup::new();
+    let mut group = Cluster::new(LOCKKEEPER);
     bootstrap(&mut group, &["--tls", &file]);
     let url = tls_url(&group, &file);
     group.run_at(&url, &["lock", "x", "--", "true"]).assert(0, &[]);
@@ -300,7 +289,7 @@ fn incomplete_tls_handshakes_do_not_block_clients_or_peers() {
     let hello = client_hello();
     let mut connections = Vec::new();
     for index in 0..2_000_usize {
-        for address in [format!("{}:2479", group.host(leader)), group.peer(leader)] {
+        for address in [group.client_address(leader), group.peer(leader)] {
             let mut stream = TcpStream::connect(address).expect("the server accepts");
             // Send nothing, a record header, or a complete ClientHello.
             let printed = [0, 5, hello.len()][index % 3];

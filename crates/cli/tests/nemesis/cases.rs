@@ -383,7 +383,7 @@ pub(crate) async fn di_4() {
     let mut rng = TestRng::new(4);
     for _ in 0..10 {
         let id = harness.next_server();
-        harness.servers.lock().add(id, true);
+        harness.servers.lock().start(id);
         sleep(rng.millis(0, 80)).await;
         harness.servers.lock().kill(id);
         harness.servers.lock().start(id);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lockkeeper_core::Token;
 use lockkeeper_sim::Observation;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clock;
@@ -89,7 +89,7 @@ impl Fault {
     pub(crate) fn draw(rng: &mut TestRng, harness: &Harness) -> Self {
         let (small_disk, fake_clock) = {
             let servers = harness.servers.lock();
-            (servers.has_small_disk(), servers.has_fake_clock())
+            (servers.has_small_disk, servers.has_fake_clock)
         };
         let can = |fault| match fault {
             Self::FullDisk => small_disk,
@@ -415,7 +415,7 @@ pub(crate) fn has_strace() -> bool {
     crate::servers::run("strace", &["-e", "trace=fdatasync", "true"]).is_ok()
 }
 
-fn strace(pid: u32, injection: &str) -> Option<Child> {
+fn strace(pid: Pid, injection: &str) -> Option<Child> {
     let injection = format!("inject=fdatasync:{injection}");
     let mut command = Command::new("strace");
     command.args(["-f", "-qq", "-o", "/dev/null", "-p", &pid.to_string()]);

@@ -1,7 +1,6 @@
 //! The test harness for one run: servers, workers, proxies and recorded observations.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -21,8 +20,7 @@ use crate::proxy::{Endpoint, Net, WORKERS};
 use crate::register;
 use crate::rng::TestRng;
 use crate::servers::{
-    INITIAL_SERVERS, Plan, Servers, capabilities, leader, peer_listener, peer_proxy, status,
-    url_for,
+    INITIAL_SERVERS, Servers, leader, peer_listener, peer_proxy, status, url_for,
 };
 use crate::sites::{self, Sites};
 use crate::worker::WorkerConfig;
@@ -64,22 +62,17 @@ impl Harness {
         sites: Option<&Sites>,
         rng: &mut TestRng,
     ) -> Arc<Self> {
-        let directory = std::env::temp_dir().join(format!("{name}-{}", std::process::id()));
-        fs::create_dir_all(&directory).expect("failed to create the run directory");
-        let (small_disk, mut fake_clock) = capabilities();
-        // With data centres, libfaketime would also affect the `nsenter` wrapper.
-        fake_clock &= !sites::are_used();
-        let plan = Plan { directory: directory.clone(), small_disk, fake_clock };
         let net = Arc::new(Net::default());
         if let Some(sites) = sites {
             sites.set_latencies(&net, workers);
         }
-        let mut servers = Servers::new(plan);
+        let mut servers = Servers::new(name);
+        let directory = servers.cluster.directory().to_owned();
         for id in INITIAL_SERVERS {
             net.peers(peer_proxy(id), id, peer_listener(id))
                 .await
                 .expect("failed to bind the proxy");
-            servers.add(id, false);
+            servers.start(id);
         }
         let recorder = Recorder::default();
         register::serve(&directory.join("register"), &recorder);
@@ -145,7 +138,7 @@ impl Harness {
     /// Starts a server that waits to be added to the cluster.
     pub(crate) async fn add_server(&self, id: Endpoint) -> io::Result<()> {
         self.net.peers(peer_proxy(id), id, peer_listener(id)).await?;
-        self.servers.lock().add(id, true);
+        self.servers.lock().start(id);
         let limit = Instant::now() + LEADER_LIMIT;
         while Instant::now() < limit {
             if TcpStream::connect(peer_listener(id)).await.is_ok() {
@@ -205,9 +198,6 @@ impl Harness {
         for (id, status) in servers.supervise() {
             self.log(&format!("server {id} exited by itself: {status}"));
             self.count("servers that exited by themselves");
-        }
-        for id in servers.missing() {
-            servers.start(id);
         }
     }
 

@@ -1,27 +1,29 @@
-//! Manages the `lockkeeper server` processes under test.
+//! The servers under test: their configuration, and their process, disk and clock faults.
 //!
-//! Each run derives its own addresses in 127.0.0.0/8 from the test's process ID. Peers and workers
-//! know only the address of a server's proxy, not the address on which it listens.
+//! Peers and workers know only the address of a server's proxy, not the address on which it
+//! listens.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Arc;
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use lockkeeper::Client;
 use lockkeeper::views;
+use lockkeeper_test_support::cluster::Cluster;
+use lockkeeper_test_support::ports::Subnet;
 use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::proxy::{Endpoint, Net, WORKERS, ZOOKEEPER_WORKERS};
 use crate::sites;
-use crate::workers::signal;
 
 pub(crate) const LOCKKEEPER: &str = env!("CARGO_BIN_EXE_lockkeeper");
 
@@ -34,33 +36,18 @@ const TRACER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The IDs of the servers that bootstrap the cluster.
 pub(crate) const INITIAL_SERVERS: [Endpoint; 3] = [1, 2, 3];
 
-/// The state of one server, which may be running or stopped.
-struct Server {
-    child: Option<Child>,
-    is_paused: bool,
-    /// Whether the server joins an existing cluster instead of bootstrapping one.
-    joins: bool,
-    /// Whether the test stopped the server on purpose. Such a server must not be restarted
-    /// automatically.
-    is_stopped: bool,
-}
-
-/// The options for running the servers.
-pub(crate) struct Plan {
-    /// The directory for the run's logs and data.
-    pub(crate) directory: PathBuf,
-    /// Whether server 2 keeps its data on a small file system that the test can fill.
-    pub(crate) small_disk: bool,
-    /// Whether the test can offset the wall clock of server 3.
-    pub(crate) fake_clock: bool,
-}
-
 /// All servers of a run.
 pub(crate) struct Servers {
     /// Additional environment variables for each server, applied at its next start.
     pub(crate) variables: BTreeMap<Endpoint, Vec<(&'static str, &'static str)>>,
-    plan: Plan,
-    servers: BTreeMap<Endpoint, Server>,
+    pub(crate) cluster: Cluster,
+    /// Whether server 2 keeps its data on a small file system that the test can fill.
+    pub(crate) has_small_disk: bool,
+    /// Whether the test can offset the wall clock of server 3.
+    pub(crate) has_fake_clock: bool,
+    ids: BTreeSet<Endpoint>,
+    /// The servers that have received `SIGTERM` since their last start.
+    stopping: BTreeSet<Endpoint>,
 }
 
 /// The ID of the server with the small file system.
@@ -70,10 +57,22 @@ pub(crate) const FAKE_CLOCK: Endpoint = 3;
 
 impl Servers {
     /// Prepares the environment without starting any server.
-    pub(crate) fn new(plan: Plan) -> Self {
-        let servers = Self { plan, servers: BTreeMap::new(), variables: BTreeMap::new() };
-        if servers.plan.small_disk {
-            let at = servers.data_dir(SMALL_DISK);
+    pub(crate) fn new(name: &str) -> Self {
+        let directory = TempDir::with_prefix(format!("{name}-")).expect("a temporary directory");
+        let mut cluster = Cluster::new_in(LOCKKEEPER, directory);
+        // Use the default Raft timers.
+        cluster.variables.clear();
+        let servers = Self {
+            variables: BTreeMap::new(),
+            cluster,
+            has_small_disk: rustix::process::geteuid().is_root(),
+            // With data centres, libfaketime would also affect the `nsenter` wrapper.
+            has_fake_clock: Path::new(FAKETIME).exists() && !sites::are_used(),
+            ids: BTreeSet::new(),
+            stopping: BTreeSet::new(),
+        };
+        if servers.has_small_disk {
+            let at = servers.cluster.data_dir(SMALL_DISK.into());
             fs::create_dir_all(&at).expect("failed to create the data directory");
             run("mount", &["-t", "tmpfs", "-o", "size=96m", "lockkeeper-nemesis", path(&at)])
                 .expect("failed to mount the small file system");
@@ -81,33 +80,24 @@ impl Servers {
         servers
     }
 
-    /// Starts the server for the first time.
-    pub(crate) fn add(&mut self, id: Endpoint, joins: bool) {
-        let server = Server { child: None, is_paused: false, joins, is_stopped: true };
-        self.servers.insert(id, server);
-        self.start(id);
-    }
-
-    /// Starts or restarts a server. Does nothing if it is already running.
+    /// Starts or restarts a server. Does nothing if it is already running. A server that is not one
+    /// of the [`INITIAL_SERVERS`] waits to be added to the cluster.
     pub(crate) fn start(&mut self, id: Endpoint) {
-        let members = INITIAL_SERVERS.map(|id| format!("{id}={}", peer_proxy(id)));
-        let server = self.servers.get(&id).expect("unknown server");
-        if server.child.is_some() {
+        if self.pid(id).is_some() {
             return;
         }
-        let mut command = if sites::are_used() {
-            let mut inside = Command::new("nsenter");
-            inside.arg(format!("--net=/run/netns/{}", sites::namespace(id))).arg(LOCKKEEPER);
+        let members = INITIAL_SERVERS.map(|id| format!("{id}={}", peer_proxy(id)));
+        let [client, peer] = [listener(id), peer_listener(id)].map(|it| it.to_string());
+        let mut command =
+            self.cluster.command(id.into(), &["--listen", &client, "--listen-peer", &peer]);
+        if sites::are_used() {
+            let server = std::mem::replace(&mut command, Command::new("nsenter"));
+            command.arg(format!("--net=/run/netns/{}", sites::namespace(id)));
+            command.arg(server.get_program()).args(server.get_args());
             // The virtual links are private to this test, so TLS is not needed.
-            inside.env("LOCKKEEPER_INSECURE", "true").env("LOCKKEEPER_NETWORK", "wan");
-            inside
-        } else {
-            Command::new(LOCKKEEPER)
-        };
+            command.env("LOCKKEEPER_INSECURE", "true").env("LOCKKEEPER_NETWORK", "wan");
+        }
         command
-            .args(["server", "--id", &id.to_string(), "--listen", &listener(id).to_string()])
-            .args(["--listen-peer", &peer_listener(id).to_string(), "--data-dir"])
-            .arg(self.data_dir(id))
             // Force frequent snapshots and log purges.
             .env("LOCKKEEPER_SNAPSHOT_LOG_BYTES", "256KiB")
             .env("LOCKKEEPER_FREE_SPACE_BYTES_MIN", "1MiB")
@@ -116,11 +106,11 @@ impl Servers {
             .env("LOCKKEEPER_ZOOKEEPER_MAX_CLIENT_CONNECTIONS", "0")
             // Allow session timeouts about as short as native leases.
             .env("LOCKKEEPER_ZOOKEEPER_MIN_SESSION_TIMEOUT", session_timeout_min());
-        match server.joins {
-            true => command.arg("--join"),
-            false => command.args(["--cluster", &members.join(",")]),
+        match INITIAL_SERVERS.contains(&id) {
+            true => command.args(["--cluster", &members.join(",")]),
+            false => command.arg("--join"),
         };
-        if self.plan.fake_clock && id == FAKE_CLOCK {
+        if self.has_fake_clock && id == FAKE_CLOCK {
             self.set_clock("+0").expect("failed to write the clock file");
             command
                 .env("LD_PRELOAD", FAKETIME)
@@ -129,91 +119,84 @@ impl Servers {
                 .env("DONT_FAKE_MONOTONIC", "1");
         }
         command.envs(self.variables.get(&id).into_iter().flatten().copied());
-        let log = File::options().create(true).append(true).open(self.log_file(id));
-        let log = log.expect("failed to open the log file");
-        let child = command
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("failed to open the log file"))
-            .stderr(log)
-            .spawn()
-            .expect("failed to start the server");
-        let server = self.servers.get_mut(&id).expect("unknown server");
-        (server.child, server.is_stopped, server.is_paused) = (Some(child), false, false);
+        self.cluster.spawn(id.into(), command);
+        self.ids.insert(id);
+        self.stopping.remove(&id);
     }
 
-    /// Kills a server with `SIGKILL` and waits for it to exit.
+    /// Kills a server with `SIGKILL` and waits for it to exit. If strace was attaching to the
+    /// process, strace can block one of its threads indefinitely, and is killed after a timeout.
     pub(crate) fn kill(&mut self, id: Endpoint) {
-        let Some(server) = self.servers.get_mut(&id) else { return };
-        server.is_stopped = true;
-        if let Some(mut child) = server.child.take() {
-            child.kill().expect("failed to kill the process");
-            wait_for_end(&mut child);
-            remove_faketime_files(&child);
+        let Some(pid) = self.pid(id) else { return };
+        self.signal(id, Signal::KILL);
+        let begin = Instant::now();
+        while self.reap(id).is_none() {
+            std::thread::sleep(Duration::from_millis(5));
+            if begin.elapsed() > TRACER_TIMEOUT
+                && let Some(tracer) = tracer_of(pid)
+            {
+                // The tracer may have exited already.
+                let _ = kill_process(tracer, Signal::KILL);
+            }
         }
     }
 
     /// Sends `SIGTERM` to a server. Returns whether it has exited.
     pub(crate) fn stop(&mut self, id: Endpoint) -> bool {
-        let Some(server) = self.servers.get_mut(&id) else { return true };
-        server.is_stopped = true;
-        let Some(child) = &mut server.child else { return true };
-        signal(child, Signal::TERM);
-        let has_ended = child.try_wait().expect("failed to poll the process").is_some();
-        if has_ended {
-            remove_faketime_files(child);
-            server.child = None;
-        }
-        has_ended
+        self.stopping.insert(id);
+        self.signal(id, Signal::TERM);
+        self.pid(id).is_none() || self.reap(id).is_some()
     }
 
     /// Kills a server and removes it permanently.
     pub(crate) fn forget(&mut self, id: Endpoint) {
         self.kill(id);
-        self.servers.remove(&id);
+        self.ids.remove(&id);
     }
 
-    pub(crate) fn pause(&mut self, id: Endpoint) {
-        let Some(server) = self.servers.get_mut(&id) else { return };
-        if let Some(child) = &server.child {
-            signal(child, Signal::STOP);
-            server.is_paused = true;
+    pub(crate) fn pause(&self, id: Endpoint) {
+        self.signal(id, Signal::STOP);
+    }
+
+    pub(crate) fn resume(&self, id: Endpoint) {
+        self.signal(id, Signal::CONT);
+    }
+
+    /// Does nothing if a concurrent fault has stopped the server.
+    fn signal(&self, id: Endpoint, signal: Signal) {
+        if self.pid(id).is_some() {
+            self.cluster.signal(id.into(), signal);
         }
     }
 
-    pub(crate) fn resume(&mut self, id: Endpoint) {
-        let Some(server) = self.servers.get_mut(&id) else { return };
-        if let Some(child) = server.child.as_ref().filter(|_| server.is_paused) {
-            signal(child, Signal::CONT);
-            server.is_paused = false;
-        }
-    }
-
-    /// Reaps the servers that have exited by themselves, and returns their exit statuses.
+    /// Returns the exit statuses of the servers that have exited, and restarts these servers unless
+    /// the test is stopping them.
     pub(crate) fn supervise(&mut self) -> Vec<(Endpoint, ExitStatus)> {
         let mut ended = Vec::new();
-        for (&id, server) in &mut self.servers {
-            let Some(child) = &mut server.child else { continue };
-            if let Some(status) = child.try_wait().expect("failed to poll the process") {
-                remove_faketime_files(child);
-                server.child = None;
-                ended.push((id, status));
+        for id in self.ids() {
+            let Some(status) = self.reap(id) else { continue };
+            ended.push((id, status));
+            if !self.stopping.contains(&id) {
+                self.start(id);
             }
         }
         ended
     }
 
-    /// Returns the servers that should be running but are not.
-    pub(crate) fn missing(&self) -> Vec<Endpoint> {
-        let missing = |server: &Server| !server.is_stopped && server.child.is_none();
-        self.servers.iter().filter(|(_, server)| missing(server)).map(|(&id, _)| id).collect()
+    /// Cleans up after a server's process if it has exited, and returns its status.
+    fn reap(&mut self, id: Endpoint) -> Option<ExitStatus> {
+        let status = self.cluster.exit_status(id.into())?;
+        remove_faketime_files(self.pid(id)?);
+        self.cluster.kill(id.into());
+        Some(status)
     }
 
     pub(crate) fn ids(&self) -> Vec<Endpoint> {
-        self.servers.keys().copied().collect()
+        self.ids.iter().copied().collect()
     }
 
-    pub(crate) fn pid(&self, id: Endpoint) -> Option<u32> {
-        self.servers.get(&id)?.child.as_ref().map(Child::id)
+    pub(crate) fn pid(&self, id: Endpoint) -> Option<Pid> {
+        self.cluster.is_started(id.into()).then(|| self.cluster.pid(id.into()))
     }
 
     /// Returns the `State` and `TracerPid` lines of the server's `/proc` status.
@@ -227,7 +210,7 @@ impl Servers {
 
     /// Fills the small file system completely, or frees the space again.
     pub(crate) fn fill_disk(&self, full: bool) -> io::Result<()> {
-        let filler = self.data_dir(SMALL_DISK).join("filler");
+        let filler = self.cluster.data_dir(SMALL_DISK.into()).join("filler");
         if !full {
             return fs::remove_file(filler);
         }
@@ -242,17 +225,10 @@ impl Servers {
         fs::write(self.clock_file(), format!("{offset}\n"))
     }
 
-    pub(crate) fn has_small_disk(&self) -> bool {
-        self.plan.small_disk
-    }
-
-    pub(crate) fn has_fake_clock(&self) -> bool {
-        self.plan.fake_clock
-    }
-
     /// Returns the panic messages in the run's log files.
     pub(crate) fn logged_panics(&self) -> Vec<String> {
-        let entries = fs::read_dir(&self.plan.directory).expect("failed to list the run directory");
+        let entries =
+            fs::read_dir(self.cluster.directory()).expect("failed to list the run directory");
         let logs = entries.flatten().map(|entry| entry.path());
         let logs = logs.filter(|path| path.extension().is_some_and(|ending| ending == "log"));
         let mut found = Vec::new();
@@ -265,46 +241,22 @@ impl Servers {
         found
     }
 
-    fn data_dir(&self, id: Endpoint) -> PathBuf {
-        self.plan.directory.join(format!("data-{id}"))
-    }
-
-    fn log_file(&self, id: Endpoint) -> PathBuf {
-        self.plan.directory.join(format!("server-{id}.log"))
-    }
-
     fn clock_file(&self) -> PathBuf {
-        self.plan.directory.join("clock")
+        self.cluster.directory().join("clock")
     }
 }
 
-/// Waits for a killed process to exit. If strace was attaching to the process when it was killed,
-/// strace can block one of its threads indefinitely. This function therefore kills strace after a
-/// timeout.
-fn wait_for_end(child: &mut Child) {
-    let begin = Instant::now();
-    while child.try_wait().expect("failed to poll the process").is_none() {
-        std::thread::sleep(Duration::from_millis(5));
-        if begin.elapsed() > TRACER_TIMEOUT
-            && let Some(tracer) = tracer_of(child.id())
-        {
-            // The tracer may have exited already.
-            let _ = kill_process(tracer, Signal::KILL);
-        }
-    }
-}
-
-fn tracer_of(pid: u32) -> Option<Pid> {
+fn tracer_of(pid: Pid) -> Option<Pid> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("TracerPid:"))?;
     Pid::from_raw(line.trim().parse().ok()?)
 }
 
 /// Removes the shared memory files that libfaketime leaves behind when a process is killed.
-fn remove_faketime_files(ended: &Child) {
+fn remove_faketime_files(pid: Pid) {
     for kind in ["faketime_shm", "sem.faketime_sem"] {
         // The files do not exist for servers that run without libfaketime.
-        let _ = fs::remove_file(format!("/dev/shm/{kind}_{}", ended.id()));
+        let _ = fs::remove_file(format!("/dev/shm/{kind}_{pid}"));
     }
 }
 
@@ -314,25 +266,17 @@ impl Drop for Servers {
             self.kill(id);
         }
         if KEEP.load(Ordering::Relaxed) {
-            println!("logs and data are kept in {}", self.plan.directory.display());
+            println!("logs and data are kept in {}", self.cluster.keep_files().display());
         }
-        if self.plan.small_disk {
+        if self.has_small_disk {
             // Unmount lazily, because a test process that is still exiting may hold files open.
-            drop(run("umount", &["-l", path(&self.data_dir(SMALL_DISK))]));
-        }
-        if !KEEP.load(Ordering::Relaxed) {
-            drop(fs::remove_dir_all(&self.plan.directory));
+            drop(run("umount", &["-l", path(&self.cluster.data_dir(SMALL_DISK.into()))]));
         }
     }
 }
 
 /// Set when the current run fails, so that its files are kept.
 pub(crate) static KEEP: AtomicBool = AtomicBool::new(false);
-
-/// Returns whether the test can mount file systems, and whether libfaketime is installed.
-pub(crate) fn capabilities() -> (bool, bool) {
-    (rustix::process::geteuid().is_root(), Path::new(FAKETIME).exists())
-}
 
 /// Runs an external program and returns its standard output.
 pub(crate) fn run(program: &str, arguments: &[&str]) -> Result<String, String> {
@@ -352,10 +296,8 @@ fn path(path: &Path) -> &str {
 /// Returns a loopback address that is unique to this test run. `last` determines the last byte of
 /// the IP address.
 fn address(last: Endpoint, port: u16) -> SocketAddr {
-    let pid = std::process::id();
-    let byte = |number: u32| u8::try_from(number % 256).unwrap_or(0);
-    let ip = Ipv4Addr::new(127, 1 + byte((pid >> 8) % 250), byte(pid), byte(1 + last));
-    SocketAddr::new(IpAddr::V4(ip), port)
+    static SUBNET: LazyLock<Subnet> = LazyLock::new(Subnet::reserve);
+    (SUBNET.host(last.into()), port).into()
 }
 
 /// Returns the address on which a server listens for native clients.

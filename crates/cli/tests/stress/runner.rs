@@ -18,12 +18,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use futures_util::future::LocalBoxFuture;
 use lockkeeper_sim::Rng;
+use lockkeeper_test_support::cluster::Cluster;
+use lockkeeper_test_support::process::raise_file_limit;
 use parking_lot::Mutex;
-use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::runtime::Builder;
 use tokio::time::timeout;
 
-use crate::cluster::{Addresses, Cluster};
+use crate::cluster::{self, Addresses};
 use crate::holders::Holders;
 
 /// A named step of a workload.
@@ -88,8 +90,7 @@ pub(crate) fn run(workload: &Workload) {
     // Concurrent tests would compete for CPU time and cause leases to expire.
     static EXCLUSIVE: Mutex<()> = Mutex::new(());
     let _exclusive = EXCLUSIVE.lock();
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    raise_file_limit();
 
     let binary = env::var_os("LOCKKEEPER_BIN").expect("set LOCKKEEPER_BIN, or run `make stress`");
     let seed = env::var("STRESS_SEED").map_or_else(
@@ -101,7 +102,7 @@ pub(crate) fn run(workload: &Workload) {
     });
     println!("\n{}: STRESS_SEED={seed}", workload.name);
 
-    let cluster = Cluster::start(&PathBuf::from(binary), ttl).unwrap();
+    let cluster = cluster::start(&PathBuf::from(binary), ttl).unwrap();
     let mut runner = Runner { cluster, ttl, holders: None, failures: Vec::new() };
     if let Err(error) = runner.run(workload, &mut Rng::new(seed)) {
         runner.failures.push(format!("{error:#}"));
@@ -142,22 +143,22 @@ impl Runner {
         self.holders = None;
         self.run_phase(workload.verify, rng.fork())?;
         self.holders = None;
-        self.cluster.restart()?;
+        cluster::restart(&mut self.cluster)?;
         self.run_phase(Phase { name: "verify_after_restart", ..workload.verify }, rng.fork())
     }
 
     fn run_phase(&mut self, phase: Phase, mut rng: Rng) -> Result<()> {
         let limit = Duration::from_secs(20) + 5 * self.ttl;
-        let servers = self.cluster.addresses.clone();
+        let servers = Addresses::of(&self.cluster);
         let mut holders = match self.holders.take() {
             Some(holders) => holders,
             None => Holders::acquire(&servers, self.ttl, limit).or_else(|error| {
-                self.cluster.check_running()?;
+                cluster::check_running(&mut self.cluster)?;
                 Err(error)
             })?,
         };
         let index = rng.below(3) as usize;
-        let (target, target_pid) = (servers[index].clone(), self.cluster.pid(index));
+        let (target, target_pid) = (servers[index].clone(), self.cluster.pid(index as u64 + 1));
         let load = Load { target, target_pid, servers, rng: RefCell::new(rng) };
         let started = Instant::now();
         // Dropping the runtime closes the phase's remaining connections.
@@ -166,13 +167,15 @@ impl Runner {
             outcome.unwrap_or_else(|_| Err(anyhow!("requests are still pending after {limit:?}")))
         });
         let context = format!("{} on server {}", phase.name, index + 1);
-        self.cluster.check_running().map_err(|error| error.context(context.clone()))?;
+        cluster::check_running(&mut self.cluster)
+            .map_err(|error| error.context(context.clone()))?;
         let held = holders.check();
-        self.cluster.check_running().map_err(|error| error.context(context.clone()))?;
+        cluster::check_running(&mut self.cluster)
+            .map_err(|error| error.context(context.clone()))?;
         if held.is_ok() {
             self.holders = Some(holders);
         }
-        let memory = self.cluster.check_memory();
+        let memory = cluster::check_memory(&self.cluster);
         let peak = memory.as_ref().map_or_else(|_| String::new(), |mib| format!(", {mib} MiB"));
         println!("  {context}: {:.1?}{peak}", started.elapsed());
         for error in [outcome.err(), held.err(), memory.err()].into_iter().flatten() {

@@ -5,24 +5,22 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::net::{SocketAddr, TcpListener as Listener};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use lockkeeper_test_support::ensemble::Urls;
-use lockkeeper_test_support::relay::forward_connection;
+use lockkeeper_test_support::faulty_proxy::FaultyProxy;
+use lockkeeper_test_support::ports::free_port;
 use lockkeeper_test_support::wait::{TIMEOUT, soon};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// A flag for each link between two servers, which freezes the link when set. The key is the pair
-/// of source and target server indexes.
-type Links = HashMap<(usize, usize), watch::Sender<bool>>;
+/// A proxy for each link between two servers. The key is the source and target server index.
+type Links = HashMap<(usize, usize), FaultyProxy>;
 
 /// The running etcd servers, which are killed on drop.
 pub(crate) struct Etcd {
@@ -37,15 +35,13 @@ pub(crate) struct Etcd {
 impl Etcd {
     /// Starts `count` servers with the extra flags `arguments`. `login` is passed to `etcdctl`.
     pub(crate) async fn start(count: usize, arguments: &[String], login: &[String]) -> Self {
-        let listeners = (0..2 * count).map(|_| Listener::bind("127.0.0.1:0").unwrap());
-        let listeners: Vec<_> = listeners.collect();
-        let port = |listener: &Listener| listener.local_addr().unwrap().port();
-        let (ports, peers): (Vec<u16>, Vec<u16>) =
-            listeners.chunks(2).map(|pair| (port(&pair[0]), port(&pair[1]))).unzip();
-        drop(listeners);
-        let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));
-        let links: Arc<Links> =
-            Arc::new(pairs.map(|pair| (pair, watch::channel(false).0)).collect());
+        let (ports, peers): (Vec<_>, Vec<_>) =
+            (0..count).map(|_| (free_port(), free_port())).unzip();
+        let mut links = Links::new();
+        for (from, to) in (0..count).flat_map(|from| (0..count).map(move |to| (from, to))) {
+            links.insert((from, to), FaultyProxy::start(peers[to]).await);
+        }
+        let links = Arc::new(links);
         let data = tempfile::tempdir().unwrap();
         let mut etcd = Self { servers: Vec::new(), ports, links, data, login: login.to_vec() };
         // Linux routes 0.0.0.0 to this machine. Go's HTTP client does not treat it as loopback, so
@@ -141,7 +137,7 @@ impl Etcd {
     pub(crate) fn freeze(&self, server: usize, is_frozen: bool) {
         for ((from, to), link) in &*self.links {
             if *from == server || *to == server {
-                link.send_replace(is_frozen);
+                link.freeze(is_frozen);
             }
         }
     }
@@ -172,8 +168,7 @@ async fn proxy(from: usize, peers: Vec<u16>, links: Arc<Links>) -> u16 {
                 let to = peers.iter().position(|peer| Some(*peer) == wanted);
                 let Some(to) = to else { return };
                 if near.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.is_ok() {
-                    let address = SocketAddr::from(([127, 0, 0, 1], peers[to]));
-                    forward_connection(near, address, links[&(from, to)].subscribe()).await;
+                    links[&(from, to)].forward(near).await;
                 }
             });
         }

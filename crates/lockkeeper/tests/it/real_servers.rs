@@ -9,10 +9,9 @@ use lockkeeper::{
 };
 use lockkeeper_node::{Environment, Member, Start, Timers};
 use lockkeeper_server::{EtcdSettings, Server, ServerConfig};
-use lockkeeper_test_support::ports::{free_addresses, loopback_host};
+use lockkeeper_test_support::faulty_proxy::FaultyProxy;
+use lockkeeper_test_support::ports::free_addresses;
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
@@ -94,7 +93,7 @@ struct Cluster {
 impl Cluster {
     async fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let peers: [String; 3] = free_addresses(&loopback_host(0));
+        let peers: [String; 3] = free_addresses();
         let members: Vec<_> =
             (1..).zip(&peers).map(|(id, peer)| Member { id, peer_address: peer.clone() }).collect();
         let start = |member: Member| {
@@ -123,75 +122,11 @@ impl Cluster {
     }
 }
 
-/// A proxy between a client and a server that can close connections or drop all traffic.
-struct FaultyProxy {
-    address: String,
-    state: watch::Sender<Traffic>,
-    connections: Arc<AtomicU64>,
-}
-
-#[derive(Clone, Copy, Default)]
-struct Traffic {
-    /// Whether traffic is dropped while connections stay open.
-    is_dropped: bool,
-    /// The number of times all connections were closed. New connections are accepted immediately.
-    cuts: u32,
-}
-
-impl FaultyProxy {
-    async fn to(node: &Node) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let (state, seen) = watch::channel(Traffic::default());
-        let target = node.address();
-        let connections = Arc::new(AtomicU64::new(0));
-        let counted = Arc::clone(&connections);
-        tokio::spawn(async move {
-            while let Ok((near, _)) = listener.accept().await {
-                counted.fetch_add(1, Ordering::SeqCst);
-                let far = TcpStream::connect(&target).await.unwrap();
-                let (near_reader, near_writer) = near.into_split();
-                let (far_reader, far_writer) = far.into_split();
-                tokio::spawn(pass(near_reader, far_writer, seen.clone()));
-                tokio::spawn(pass(far_reader, near_writer, seen.clone()));
-            }
-        });
-        Self { address, state, connections }
-    }
-
-    fn drop_traffic(&self) {
-        self.state.send_modify(|traffic| traffic.is_dropped = true);
-    }
-
-    fn cut(&self) {
-        self.state.send_modify(|traffic| traffic.cuts += 1);
-    }
-
-    async fn client(&self, ttl: Duration) -> Client {
-        let url = format!("lockkeeper://{}", self.address);
-        soon("a client", Client::builder().url(url).ttl(ttl).connect()).await.unwrap()
-    }
-}
-
-async fn pass(
-    mut from: tokio::net::tcp::OwnedReadHalf,
-    mut to: tokio::net::tcp::OwnedWriteHalf,
-    mut traffic: watch::Receiver<Traffic>,
-) {
-    let (cuts, now) = (traffic.borrow().cuts, traffic.clone());
-    let flow = async {
-        let mut buffer = vec![0; 64 << 10];
-        while let Ok(bytes @ 1..) = from.read(&mut buffer).await {
-            let is_dropped = now.borrow().is_dropped;
-            if !is_dropped && to.write_all(&buffer[..bytes]).await.is_err() {
-                return;
-            }
-        }
-    };
-    tokio::select! {
-        () = flow => {}
-        _cut = traffic.wait_for(|traffic| traffic.cuts != cuts) => {}
-    }
+/// Connects a client to `node` through a new proxy.
+async fn proxied_client(node: &Node, ttl: Duration) -> (FaultyProxy, Client) {
+    let proxy = FaultyProxy::start_at("127.0.0.1:0", node.address()).await;
+    let url = format!("lockkeeper://127.0.0.1:{}", proxy.port);
+    (proxy, soon("a client", Client::builder().url(url).ttl(ttl).connect()).await.unwrap())
 }
 
 /// Starts an acquire and waits until it is queued.
@@ -296,8 +231,7 @@ async fn a_dropped_acquire_leaves_no_waiter() {
 #[tokio::test]
 async fn partitioned_holder_loses_its_guard_before_the_next_grant() {
     let node = Node::start().await;
-    let proxy = FaultyProxy::to(&node).await;
-    let partitioned = proxy.client(SHORT_TTL).await;
+    let (proxy, partitioned) = proxied_client(&node, SHORT_TTL).await;
     let guard = granted(acquire(&partitioned, "a")).await;
     let other = node.client().await;
     let waiting = enqueue(&other, "a").await;
@@ -311,18 +245,17 @@ async fn partitioned_holder_loses_its_guard_before_the_next_grant() {
 #[tokio::test]
 async fn reconnect_preserves_held_locks_and_queued_requests() {
     let node = Node::start().await;
-    let proxy = FaultyProxy::to(&node).await;
-    let client = proxy.client(Duration::from_secs(30)).await;
+    let (proxy, client) = proxied_client(&node, Duration::from_secs(30)).await;
     let held = granted(acquire(&client, "held")).await;
     let elsewhere = node.client().await;
     let other = granted(acquire(&elsewhere, "wanted")).await;
     let waiting = enqueue(&client, "wanted").await;
     for _ in 0..3 {
-        proxy.cut();
+        proxy.reset();
         soon("confirmed", held.confirm()).await.unwrap();
     }
     // The grant or its event may occur while the client is disconnected.
-    proxy.cut();
+    proxy.reset();
     other.release().await.unwrap();
     let wanted = granted(waiting).await;
     assert_eq!((held.state(), wanted.state()), (State::Held, State::Held));
@@ -335,8 +268,7 @@ async fn repeated_disconnects_preserve_exclusion_and_lose_no_requests() {
     const TASKS: usize = 16;
     const TURNS: usize = 25;
     let node = Node::start().await;
-    let proxy = FaultyProxy::to(&node).await;
-    let client = proxy.client(Duration::from_secs(30)).await;
+    let (proxy, client) = proxied_client(&node, Duration::from_secs(30)).await;
     let inside = Arc::new(AtomicU64::new(0));
     let newest = Arc::new(AtomicU64::new(0));
     let (done, mut progress) = watch::channel(0);
@@ -366,15 +298,12 @@ async fn repeated_disconnects_preserve_exclusion_and_lose_no_requests() {
         .collect();
     for round in 1..=(TASKS * TURNS / 10) {
         soon("progress", progress.wait_for(|count| *count >= round * 10)).await.unwrap();
-        proxy.cut();
+        proxy.reset();
     }
     for task in tasks {
         soon("the task completes", task).await.unwrap();
     }
-    assert!(
-        proxy.connections.load(Ordering::SeqCst) > 20,
-        "the client must have reconnected many times"
-    );
+    assert!(proxy.connections() > 20, "the client must have reconnected many times");
     // Dropped guards and acquires are cleaned up before the session's next request completes.
     for name in ["one", "other"] {
         drop(soon("a free lock", client.lock(name).acquire()).await.unwrap());

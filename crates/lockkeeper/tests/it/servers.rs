@@ -216,7 +216,7 @@ async fn session_moves_back_to_the_nearest_server_once_that_server_is_ready() {
 #[tokio::test]
 async fn no_session_is_opened_on_a_server_without_a_cluster_id() {
     let empty = Peer::listen().await;
-    let down = lockkeeper_test_support::ports::loopback_host(1);
+    let down = lockkeeper_test_support::ports::Subnet::reserve().host(1);
     let builder = Peer::builder(&[]).url(format!("lockkeeper://{},{down}:2479", empty.address));
     let client = tokio::spawn(async { builder.connect().await?.lock("a").acquire().await });
     // The client's first connection and the later ones are checked separately.
@@ -233,7 +233,7 @@ async fn no_session_is_opened_on_a_server_without_a_cluster_id() {
 #[tokio::test]
 async fn session_repeats_a_cluster_check_that_has_timed_out() {
     let slow = Peer::listen().await;
-    let down = lockkeeper_test_support::ports::loopback_host(1);
+    let down = lockkeeper_test_support::ports::Subnet::reserve().host(1);
     let builder = Peer::builder(&[]).url(format!("lockkeeper://{},{down}:2479", slow.address));
     let client = tokio::spawn(async {
         let client = builder.connect().await?;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use lockkeeper::{AccessChange, AccessRule, Client, Error, Right};
 use lockkeeper_node::Environment;
 use lockkeeper_server::{Server, ServerConfig};
+use lockkeeper_test_support::faulty_proxy::FaultyProxy;
 use lockkeeper_test_support::pki::{CertSpec, Pki};
 use lockkeeper_tls::{Authority, Pin, Token};
 use tempfile::TempDir;
@@ -151,19 +152,9 @@ async fn certificate_from_an_external_ca_must_match_the_host() {
         secure.url().replace("127.0.0.1", "127.0.0.2"),
     ] {
         // The server listens on one address, so relay to it from a second address.
-        let relay = TcpListener::bind("127.0.0.2:0").await.unwrap();
-        let url =
-            url.replace(&format!(":{port}"), &format!(":{}", relay.local_addr().unwrap().port()));
-        let relaying = tokio::spawn(async move {
-            while let Ok((mut from, _)) = relay.accept().await {
-                tokio::spawn(async move {
-                    let mut to = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-                    let _ = tokio::io::copy_bidirectional(&mut from, &mut to).await;
-                });
-            }
-        });
+        let relay = FaultyProxy::start_at("127.0.0.2:0", format!("127.0.0.1:{port}")).await;
+        let url = url.replace(&format!(":{port}"), &format!(":{}", relay.port));
         let error = connect_error(&url).await;
-        relaying.abort();
         for part in ["for localhost, 127.0.0.1, locks.peer", "not for 127.0.0.2"] {
             assert!(error.contains(part), "{error}");
         }

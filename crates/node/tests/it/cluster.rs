@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -12,7 +11,7 @@ use lockkeeper_node::{
     BoxFuture, Environment, Member, NodeConfig, NodeHandle, NodeId, PeerStream, Start, StartError,
     Timers, Transport, TransportListener,
 };
-use lockkeeper_test_support::ports::{free_addresses, loopback_host};
+use lockkeeper_test_support::ports::free_addresses;
 use lockkeeper_test_support::wait::Poller;
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -236,9 +235,7 @@ pub(crate) fn eventually(what: &str, condition: impl FnMut() -> bool) {
 /// Returns an unused address on a unique loopback IP. If tests shared one IP, another test could
 /// take the port before the node starts, and two bootstrapping clusters could merge.
 pub(crate) fn free_address() -> String {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-
-    let [address] = free_addresses(&loopback_host(NEXT.fetch_add(1, Ordering::Relaxed).into()));
+    let [address] = free_addresses();
     address
 }
 

@@ -15,7 +15,7 @@ use crate::harness::runtime;
 /// that is not running, which keeps the feature level at 0.
 pub(crate) fn directory() -> TempDir {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let addresses: [String; 2] = free_addresses("127.0.0.2");
+    let addresses: [String; 2] = free_addresses();
     let proxies = [1, 2]
         .map(|id| LevelProxy::start(id, addresses[id as usize - 1].clone(), Queries::Rejected));
     runtime().block_on(soon("a cluster with a learner", async {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::{BufMut, BytesMut};
 use lockkeeper_node::{Environment, Member, Start, Timers};
 use lockkeeper_server::{Server, ServerConfig, StartError};
-use lockkeeper_test_support::ports::{free_addresses, loopback_host};
+use lockkeeper_test_support::ports::free_addresses;
 pub(crate) use lockkeeper_test_support::wait::{TIMEOUT, eventually};
 use lockkeeper_wire::native::{
     self as wire, Acquire, Frames, OpenSession, REQUEST_BYTES_MAX, Release, Request, Response,
@@ -138,7 +138,7 @@ pub(crate) struct Members(Vec<Member>);
 
 impl Members {
     pub(crate) fn three() -> Self {
-        let addresses: [String; 3] = free_addresses(&loopback_host(fresh_id()));
+        let addresses: [String; 3] = free_addresses();
         let members = (1..).zip(addresses).map(|(id, peer_address)| Member { id, peer_address });
         Self(members.collect())
     }

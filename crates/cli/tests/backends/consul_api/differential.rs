@@ -7,12 +7,13 @@
 use std::net::TcpStream;
 
 use lockkeeper_sim::Rng;
+use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_test_support::consul::Client;
 use lockkeeper_test_support::ports::free_ports;
 use serde_json::{Value, json};
 
 use crate::native::LOCKKEEPER;
-use crate::service::{POLL, Servers, command};
+use crate::service::{POLL, command};
 
 const CLIENTS: u64 = 8;
 const REQUESTS: usize = 150;
@@ -33,21 +34,16 @@ const VERBS: [&str; 12] = [
 ];
 
 /// Starts one server of each kind, and returns their ports.
-fn start() -> (Servers, [u16; 2]) {
-    let [consul, own, native, peer, rpc, gossip] = free_ports();
-    let servers = Servers::new([consul, own, native]);
+fn start() -> (Cluster, [u16; 2]) {
+    let [consul, own, rpc, gossip] = free_ports();
+    let mut servers = Cluster::new(LOCKKEEPER);
     let flags = format!(
         "agent -dev -log-level warn -bind 127.0.0.1 -http-port {consul} -server-port {rpc} \
          -serf-lan-port {gossip} -serf-wan-port -1 -dns-port -1 -grpc-port -1 -grpc-tls-port -1 \
          -hcl disable_update_check=true -hcl limits{{http_max_conns_per_client=0}}"
     );
-    servers.add(command("consul", &flags));
-    let flags = format!(
-        "server --id 1 --listen 127.0.0.1:{native} --listen-peer 127.0.0.1:{peer} --cluster \
-         1=127.0.0.1:{peer} --consul 127.0.0.1:{own} --data-dir {}",
-        servers.path("data")
-    );
-    servers.add(command(LOCKKEEPER, &flags));
+    servers.spawn(2, command("consul", &flags));
+    servers.start(1, &["--cluster", &servers.member(1), "--consul", &format!("127.0.0.1:{own}")]);
     for address in [consul, own].map(|port| ("127.0.0.1", port)) {
         POLL.until("the server creates sessions", || {
             TcpStream::connect(address).is_ok()

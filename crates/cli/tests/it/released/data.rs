@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use lockkeeper::network::SystemNetwork;
 use lockkeeper_sim::workload::zookeeper::{self as zk, Znode};
+use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_wire::jute::{Auth, Hidden, Reply, Request};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::znodes::{SEQUENTIAL, create, session};
-use super::{CLOCK_REVISION_MIN, RELEASES, cli, runtime, stdout};
-use crate::servers::Servers;
+use super::{CLOCK_REVISION_MIN, RELEASES, cli, runtime, stdout, zookeeper_address};
 
 #[test]
 fn data_directories_from_earlier_releases_load_with_their_locks_and_znodes() {
@@ -31,23 +31,24 @@ fn restoring_a_backup_from_an_earlier_release_keeps_znodes_and_ends_sessions() {
 }
 
 /// Starts the server and lists its holders, waiters and znodes.
-fn describe(mut server: Servers, is_restored: bool) -> Vec<String> {
-    server.start_alone();
-    let mut lines = runtime().block_on(describe_tree(server.zookeeper_address(0), is_restored));
+fn describe(mut server: Cluster, is_restored: bool) -> Vec<String> {
+    server.start(1, &[]);
+    server.leader();
+    let mut lines = runtime().block_on(describe_tree(zookeeper_address(&server, 1), is_restored));
     for lock in ["deploy/prod", "licences", "config", "used/1"] {
         lines.extend(describe_lock(&server, lock));
     }
     if is_restored {
         let acquire = "lock used/1 -- printenv LOCKKEEPER_TOKEN";
-        let token = stdout(&cli(&server.program, &server.url_of(&[0]), acquire));
+        let token = stdout(&cli(&server.program, &server.url_of(&[1]), acquire));
         assert!(token.parse::<u64>().expect("a fencing token") > CLOCK_REVISION_MIN);
     }
     lines
 }
 
 /// Describes a lock's holders and waiters, omitting the fields that depend on the current time.
-fn describe_lock(server: &Servers, lock: &str) -> Vec<String> {
-    let who = cli(&server.program, &server.url_of(&[0]), &format!("who {lock} -o json"));
+fn describe_lock(server: &Cluster, lock: &str) -> Vec<String> {
+    let who = cli(&server.program, &server.url_of(&[1]), &format!("who {lock} -o json"));
     let queue: Value = serde_json::from_str(&who.stdout).expect("JSON");
     let fields = ["token", "place", "session", "mode", "owner", "purpose", "since", "ttl_ms"];
     let mut lines = vec![format!("lock {lock}")];

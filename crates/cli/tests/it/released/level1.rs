@@ -1,10 +1,10 @@
 //! Tests that each release's Consul data, scheduled jobs and history files can still be read.
 
+use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_test_support::consul::Client;
 use serde_json::Value;
 
-use super::{RELEASES, cli, consul_address, enable_consul, stdout};
-use crate::servers::Servers;
+use super::{RELEASES, cli, stdout};
 
 #[test]
 fn consul_data_schedules_and_history_from_earlier_releases_are_preserved() {
@@ -12,8 +12,9 @@ fn consul_data_schedules_and_history_from_earlier_releases_are_preserved() {
         release.assert_recorded("level1.txt", |program| {
             let mut server = release.unpack(program, "level1.tar.gz");
             mark_history_files(&server);
-            enable_consul(&mut server, 0);
-            server.start_alone();
+            server.serves_consul = true;
+            server.start(1, &[]);
+            server.leader();
             describe(&server)
         });
     }
@@ -21,8 +22,8 @@ fn consul_data_schedules_and_history_from_earlier_releases_are_preserved() {
 
 /// Changes a value in the history files. A server that ignored the files and rebuilt the history
 /// from its log would report the original value.
-fn mark_history_files(server: &Servers) {
-    for file in std::fs::read_dir(server.data_dir(0).join("history")).expect("history files") {
+fn mark_history_files(server: &Cluster) {
+    for file in std::fs::read_dir(server.data_dir(1).join("history")).expect("history files") {
         let path = file.expect("a history file").path();
         let text = std::fs::read_to_string(&path).expect("read the history");
         let marked = text.replace(r#""program":""#, r#""program":"from-file/"#);
@@ -30,13 +31,13 @@ fn mark_history_files(server: &Servers) {
     }
 }
 
-fn describe(server: &Servers) -> Vec<String> {
+fn describe(server: &Cluster) -> Vec<String> {
     let query = |arguments: &str| -> Value {
-        let output = cli(&server.program, &server.url_of(&[0]), &format!("{arguments} -o json"));
+        let output = cli(&server.program, &server.url_of(&[1]), &format!("{arguments} -o json"));
         serde_json::from_str(&stdout(&output)).expect("JSON")
     };
     let job = query("once show yearly");
-    let mut consul = Client::connect(consul_address(server, 0));
+    let mut consul = Client::connect(server.consul_address(1));
     let hold = "lock event token session since until held_ms purpose owner/host owner/program";
     [
         vec![row(&job, "state output/stdout")],

@@ -10,13 +10,14 @@ mod workloads;
 mod znodes;
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use lockkeeper_test_support::cluster::Cluster;
 use tokio::runtime::Runtime;
 
 use crate::home::{Finished, Home, LOCKKEEPER};
-use crate::servers::Servers;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../compat/released");
 
@@ -58,21 +59,21 @@ impl Release {
     }
 
     /// Prepares a server whose data directory is extracted from `archive`.
-    fn unpack(self, program: &Path, archive: &str) -> Servers {
-        let server = Servers::prepare_program(program);
-        fs::create_dir(server.data_dir(0)).expect("create the data directory");
+    fn unpack(self, program: &Path, archive: &str) -> Cluster {
+        let server = prepare(program);
+        fs::create_dir(server.data_dir(1)).expect("create the data directory");
         let mut tar = Command::new("tar");
-        tar.arg("-C").arg(server.data_dir(0)).args(["--strip-components=1", "-xzf"]);
+        tar.arg("-C").arg(server.data_dir(1)).args(["--strip-components=1", "-xzf"]);
         Finished::run(tar.arg(self.file(archive))).assert(0, &[]);
         server
     }
 
     /// Prepares a server whose data directory is restored from `backup`.
-    fn restore(self, program: &Path, backup: &str) -> Servers {
-        let server = Servers::prepare_program(program);
+    fn restore(self, program: &Path, backup: &str) -> Cluster {
+        let server = prepare(program);
         let mut restore = Command::new(program);
         restore.args(["cluster", "restore", "--clients-are-stopped", "--data-dir"]);
-        Finished::run(restore.arg(server.data_dir(0)).arg(self.file(backup))).assert(0, &[]);
+        Finished::run(restore.arg(server.data_dir(1)).arg(self.file(backup))).assert(0, &[]);
         server
     }
 
@@ -94,26 +95,23 @@ impl Release {
 }
 
 /// Enables the etcd API. Also enables TLS, because access rules require it.
-fn enable_records(servers: &mut Servers) {
-    let file = servers.data_dir(0).with_file_name("cluster.pem").display().to_string();
+fn enable_records(servers: &mut Cluster) {
+    let file = servers.directory().join("cluster.pem").display().to_string();
     Finished::run(Command::new(&servers.program).args(["cert", "new", &file])).assert(0, &[]);
     servers.variables.extend([("LOCKKEEPER_ETCD", "true".into()), ("LOCKKEEPER_TLS", file)]);
 }
 
-/// Enables the Consul API for the server at `index`, which must be the next server to start.
-fn enable_consul(servers: &mut Servers, index: usize) {
-    const VARIABLE: &str = "LOCKKEEPER_CONSUL_LISTEN";
-    servers.variables.retain(|(name, _)| *name != VARIABLE);
-    servers.variables.push((VARIABLE, consul_address(servers, index)));
+/// Prepares servers that run `program` and also serve the ZooKeeper protocol.
+fn prepare(program: &Path) -> Cluster {
+    let mut servers = Cluster::new(LOCKKEEPER);
+    program.clone_into(&mut servers.program);
+    servers.serves_zookeeper = true;
+    servers
 }
 
-fn consul_address(servers: &Servers, index: usize) -> String {
-    format!("{}:8500", servers.zookeeper_address(index).0)
-}
-
-/// The admin socket of the first server.
-fn admin_url(servers: &Servers) -> String {
-    format!("unix:{}", servers.data_dir(0).join("admin.sock").display())
+fn zookeeper_address(servers: &Cluster, id: u64) -> (String, u16) {
+    let address: SocketAddr = servers.zookeeper_address(id).parse().expect("an address");
+    (address.ip().to_string(), address.port())
 }
 
 /// Runs `program` against `url` with space-separated arguments.

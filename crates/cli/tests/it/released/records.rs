@@ -2,16 +2,17 @@
 //! leases and users, as well as `once` records and access rules.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use lockkeeper_test_support::cluster::Cluster;
 use serde_json::{Value, json};
 
-use super::{RELEASES, admin_url, cli, enable_records, etcdctl, stdout};
-use crate::servers::Servers;
+use super::{RELEASES, cli, enable_records, etcdctl, stdout};
 
 #[test]
 fn keys_users_once_records_and_access_rules_from_earlier_releases_are_preserved() {
-    let start = |mut server: Servers| {
+    let start = |mut server: Cluster| {
         enable_records(&mut server);
-        server.start_alone();
+        server.start(1, &[]);
+        server.leader();
         server
     };
     for release in RELEASES.into_iter().filter(|release| release.has_records()) {
@@ -26,20 +27,20 @@ fn keys_users_once_records_and_access_rules_from_earlier_releases_are_preserved(
     }
 }
 
-fn get(server: &Servers, arguments: &str) -> String {
-    stdout(&etcdctl(&server.client_address(0), &format!("--user reader:fixture get {arguments}")))
+fn get(server: &Cluster, arguments: &str) -> String {
+    stdout(&etcdctl(&server.client_address(1), &format!("--user reader:fixture get {arguments}")))
 }
 
-fn describe(server: &Servers) -> Vec<String> {
+fn describe(server: &Cluster) -> Vec<String> {
     let range: Value = serde_json::from_str(&get(server, "--prefix app/ -w json")).expect("JSON");
     let mut lines: Vec<_> =
         range["kvs"].as_array().expect("keys").iter().map(describe_key).collect();
-    let denied = etcdctl(&server.client_address(0), "--user reader:wrong get app/config");
+    let denied = etcdctl(&server.client_address(1), "--user reader:wrong get app/config");
     if denied.stderr.contains("authentication failed") {
         lines.push("wrong password rejected".to_owned());
     }
 
-    let url = admin_url(server);
+    let url = server.administrator(1);
     let admin = |arguments: &str| cli(&server.program, &url, arguments);
     lines.push(stdout(&admin("once charge/1 -- echo ran again")));
     let code = admin("once charge/2 -- echo ran again").code.expect("an exit code");

@@ -3,17 +3,17 @@
 use std::time::{Duration, Instant};
 
 use lockkeeper::Client;
+use lockkeeper_test_support::cluster::Cluster;
 
 use super::runtime;
-use crate::home::{TIMEOUT, wait_for};
-use crate::servers::Servers;
+use crate::home::{LOCKKEEPER, TIMEOUT, wait_for};
 
 /// Asserts that the three replicas of an idle cluster have byte-identical state. The comparison is
 /// retried, because the leader may commit an internal entry between the downloads of two replicas.
-pub(super) fn assert_identical(servers: &Servers) {
+pub(super) fn assert_identical(servers: &Cluster) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let states = [0, 1, 2].map(|index| state(&servers.url_of(&[index])));
+        let states = [1, 2, 3].map(|id| state(&servers.url_of(&[id])));
         let Some(other) = states.iter().position(|state| *state != states[0]) else { return };
         let offset = states[0].iter().zip(&states[other]).take_while(|(a, b)| a == b).count();
         let [left, right] = [&states[0], &states[other]].map(|state| {
@@ -51,8 +51,8 @@ fn state(url: &str) -> Vec<u8> {
 
 #[test]
 fn state_used_to_compare_replicas_includes_newly_written_data() {
-    let servers = Servers::start();
-    let has_marker = || state(&servers.url_of(&[2])).windows(6).any(|bytes| bytes == b"marker");
+    let servers = Cluster::of_three(LOCKKEEPER);
+    let has_marker = || state(&servers.url_of(&[3])).windows(6).any(|bytes| bytes == b"marker");
     assert!(!has_marker());
     super::cli(&servers.program, &servers.url(), "once key -- echo marker").assert(0, &[]);
     assert!(has_marker());

@@ -4,17 +4,17 @@
 use std::path::Path;
 
 use lockkeeper_core::FeatureLevel;
+use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_test_support::consul;
 
 use super::workloads::{ROLE, Workloads, distant_schedule};
 use super::znodes::ZnodeLock;
 use super::{
-    CLOCK_REVISION_MIN, Release, admin_url, cli, consul_address, enable_consul, enable_records,
-    etcdctl, replicas, stdout,
+    CLOCK_REVISION_MIN, Release, cli, enable_records, etcdctl, prepare, replicas, stdout,
+    zookeeper_address,
 };
 use crate::cluster::{holder_token, start_program};
 use crate::home::{LOCKKEEPER, wait_for};
-use crate::servers::Servers;
 
 #[test]
 fn from_d30e6e2() {
@@ -44,46 +44,46 @@ fn upgrade(release: Release) {
         let holder = start_program(program, &line);
         (lock, holder, wait_for("the lock is held", || holder_token(&url, lock)))
     });
-    let znode_lock = ZnodeLock::acquire((0..3).map(|index| servers.zookeeper_address(index)));
-    let mut steps = vec![(new, 0), (new, 1), (old, 0), (old, 1), (new, 2), (new, 1), (new, 0)];
+    let znode_lock = ZnodeLock::acquire((1..=3).map(|id| zookeeper_address(&servers, id)));
+    let mut steps = vec![(new, 1), (new, 2), (old, 1), (old, 2), (new, 3), (new, 2), (new, 1)];
     if release.feature_level() == u64::from(FeatureLevel::SUPPORTED.get()) {
         // Without a new feature level, a complete upgrade can also be rolled back.
-        steps.extend([(old, 2), (new, 2)]);
+        steps.extend([(old, 3), (new, 3)]);
     }
-    for (step, (program, index)) in steps.into_iter().enumerate() {
-        eprintln!("step {step}: restarting server {} with {}", index + 1, program.display());
+    for (step, (program, id)) in steps.into_iter().enumerate() {
+        eprintln!("step {step}: restarting server {id} with {}", program.display());
         let workloads = Workloads::start(&servers, release, step);
         workloads.wait_for_progress();
-        servers.stop(index);
+        servers.stop(id);
         workloads.wait_for_progress();
         // The last old member still counts while it is down.
         assert_new_features_disabled(&servers, release);
         program.clone_into(&mut servers.program);
-        start_server(&mut servers, release, index);
+        servers.start_member(id, &[]);
         wait_for("the restarted server is the leader", || {
-            let transfer = cli(new, &url, &format!("cluster transfer {}", index + 1));
+            let transfer = cli(new, &url, &format!("cluster transfer {id}"));
             (transfer.code == Some(0)).then_some(())
         });
         workloads.wait_for_progress();
         workloads.verify();
 
-        znode_lock.assert_held_via(servers.zookeeper_address(index));
+        znode_lock.assert_held_via(zookeeper_address(&servers, id));
         for (lock, holder, token) in &mut holders {
             assert_eq!(holder_token(&url, lock), Some(*token), "the {lock} client lost its lock");
             assert!(!holder.has_exited(), "the command of the {lock} client was stopped");
         }
         if release.has_records() {
-            assert_new_user_authenticates(&servers, index, step);
-        } else if (program, index) == (new, 1) {
+            assert_new_user_authenticates(&servers, id, step);
+        } else if (program, id) == (new, 2) {
             cli(new, &url, "once x -- true").assert(64, &["upgrade", "[LK-UNSUPPORTED]"]);
         }
         if release.feature_level() >= 1 {
-            assert_consul_locks_are_kept(&servers, index, step);
+            assert_consul_locks_are_kept(&servers, id, step);
             assert_clients_share_a_schedule(&url, [old, new], step);
             let quota = format!("access quota uid:4242 --sessions 1{step} --bytes 100{step}");
             cli(program, &url, &quota).assert(0, &[]);
-        } else if (program, index) == (new, 1) {
-            assert_schedules_are_rejected(&servers, index);
+        } else if (program, id) == (new, 2) {
+            assert_schedules_are_rejected(&servers, id);
         }
         replicas::assert_identical(&servers);
     }
@@ -92,25 +92,26 @@ fn upgrade(release: Release) {
     replicas::assert_identical(&servers);
 }
 
-fn start_cluster(release: Release, program: &Path) -> Servers {
-    let mut servers = Servers::prepare_program(program);
+fn start_cluster(release: Release, program: &Path) -> Cluster {
+    let mut servers = prepare(program);
+    servers.serves_consul = release.feature_level() >= 1;
     // Frequent snapshots, so that each version also starts from snapshots written by the other.
-    servers.variables.push(("LOCKKEEPER_SNAPSHOT_LOG_BYTES", "64KiB".into()));
+    servers.variables.insert("LOCKKEEPER_SNAPSHOT_LOG_BYTES", "64KiB".into());
     if release.has_records() {
         enable_records(&mut servers);
     }
-    (0..3).for_each(|index| start_server(&mut servers, release, index));
+    (1..=3).for_each(|id| servers.start_member(id, &[]));
     if release.has_records() {
         wait_for("anonymous clients are allowed", || {
-            let allow = cli(program, &admin_url(&servers), "access allow anyone admin *");
+            let allow = cli(program, &servers.administrator(1), "access allow anyone admin *");
             (allow.code == Some(0)).then_some(())
         });
         let role = format!("role add {ROLE}");
         for command in [&role, "role add root", "user add root:root", "user grant-role root root"] {
-            etcdctl(&servers.client_address(0), command).assert(0, &[]);
+            etcdctl(&servers.client_address(1), command).assert(0, &[]);
         }
     }
-    servers.wait_for_leader();
+    servers.leader();
     if release.feature_level() >= 1 {
         wait_for("the release's feature level", || {
             (leader_status(&servers, "feature_level") == release.feature_level()).then_some(())
@@ -119,16 +120,9 @@ fn start_cluster(release: Release, program: &Path) -> Servers {
     servers
 }
 
-fn start_server(servers: &mut Servers, release: Release, index: usize) {
-    if release.feature_level() >= 1 {
-        enable_consul(servers, index);
-    }
-    servers.start_one(index);
-}
-
 /// Acquires a Consul lock, and checks that the locks from the earlier steps are still held.
-fn assert_consul_locks_are_kept(servers: &Servers, index: usize, step: usize) {
-    let mut client = consul::Client::connect(consul_address(servers, index));
+fn assert_consul_locks_are_kept(servers: &Cluster, id: u64, step: usize) {
+    let mut client = consul::Client::connect(servers.consul_address(id));
     let session = client.create_session(r#"{"TTL":"1h"}"#);
     for lock in 0..=step {
         assert_eq!(client.acquire(&format!("consul/{lock}"), &session), lock == step, "{lock}");
@@ -144,19 +138,19 @@ fn assert_clients_share_a_schedule(url: &str, mut programs: [&Path; 2], step: us
     }
 }
 
-/// Every server must accept a password that the server at `index` hashed.
-fn assert_new_user_authenticates(servers: &Servers, index: usize, step: usize) {
-    let run = |index, command: &str| stdout(&etcdctl(&servers.client_address(index), command));
-    run(index, &format!("user add user-{step}:secret"));
-    run(index, &format!("user grant-role user-{step} root"));
-    run(index, "auth enable");
-    for server in 0..3 {
+/// Every server must accept a password that server `id` hashed.
+fn assert_new_user_authenticates(servers: &Cluster, id: u64, step: usize) {
+    let run = |id, command: &str| stdout(&etcdctl(&servers.client_address(id), command));
+    run(id, &format!("user add user-{step}:secret"));
+    run(id, &format!("user grant-role user-{step} root"));
+    run(id, "auth enable");
+    for server in 1..=3 {
         run(server, &format!("--user user-{step}:secret get key"));
     }
-    run(index, "--user root:root auth disable");
+    run(id, "--user root:root auth disable");
 }
 
-fn assert_new_features_disabled(servers: &Servers, release: Release) {
+fn assert_new_features_disabled(servers: &Cluster, release: Release) {
     if !release.has_records() {
         let revision = leader_status(servers, "revision");
         assert!(revision < CLOCK_REVISION_MIN, "revisions became clock-based too early");
@@ -166,16 +160,16 @@ fn assert_new_features_disabled(servers: &Servers, release: Release) {
     }
 }
 
-/// The upgraded server at `index` must reject schedules and extra runs while a member is older.
-fn assert_schedules_are_rejected(servers: &Servers, index: usize) {
-    let url = format!("lockkeeper://{}", servers.client_address(index));
+/// The upgraded server `id` must reject schedules and extra runs while a member is older.
+fn assert_schedules_are_rejected(servers: &Cluster, id: u64) {
+    let url = servers.url_of(&[id]);
     for option in ["--schedule @daily", "--force"] {
         let command = format!("once scheduled {option} -- false");
         cli(LOCKKEEPER, &url, &command).assert(64, &["[LK-UNSUPPORTED]"]);
     }
 }
 
-fn assert_new_features_enabled(servers: &Servers) {
+fn assert_new_features_enabled(servers: &Cluster) {
     wait_for("clock-based revisions", || {
         (leader_status(servers, "revision") > CLOCK_REVISION_MIN).then_some(())
     });
@@ -183,6 +177,6 @@ fn assert_new_features_enabled(servers: &Servers) {
     cli(LOCKKEEPER, &servers.url(), "once scheduled --schedule @daily -- true").assert(0, &[]);
 }
 
-fn leader_status(servers: &Servers, field: &str) -> u64 {
-    wait_for(field, || servers.status(servers.wait_for_leader())?[field].as_u64())
+fn leader_status(servers: &Cluster, field: &str) -> u64 {
+    wait_for(field, || servers.status(servers.leader())?[field].as_u64())
 }

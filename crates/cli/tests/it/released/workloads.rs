@@ -8,13 +8,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use lockkeeper_sim::workload::zookeeper as zk;
+use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_wire::jute::{CreateOp, ErrorCode, Read, Reply, Request, SetData};
 
 use super::znodes::session;
-use super::{Release, cli, etcdctl, runtime, stdout};
+use super::{Release, cli, etcdctl, runtime, stdout, zookeeper_address};
 use crate::cluster::Load;
 use crate::home::{Finished, LOCKKEEPER, wait_for};
-use crate::servers::Servers;
 
 #[derive(Clone, Copy, Debug)]
 enum Model {
@@ -53,11 +53,11 @@ struct Writer {
 impl Workloads {
     /// Starts writing to the data models that `release` supports. The names that are written are
     /// unique to `step`.
-    pub(super) fn start(servers: &Servers, release: Release, step: usize) -> Self {
+    pub(super) fn start(servers: &Cluster, release: Release, step: usize) -> Self {
         let endpoints = Arc::new(Endpoints {
             url: servers.url(),
-            etcd: [0, 1, 2].map(|index| servers.client_address(index)).join(","),
-            zookeeper: (0..3).map(|index| servers.zookeeper_address(index)).collect(),
+            etcd: [1, 2, 3].map(|id| servers.client_address(id)).join(","),
+            zookeeper: (1..=3).map(|id| zookeeper_address(servers, id)).collect(),
         });
         let mut models = vec![Model::SharedLocks, Model::Znodes];
         if release.has_records() {

@@ -1,15 +1,15 @@
 //! Conformance tests of run-once jobs across languages and releases.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 
 use futures_util::future::join_all;
 use jiff::{SignedDuration, Timestamp};
+use lockkeeper_test_support::cluster::Cluster;
 use serde_json::{Value, json};
 
 use super::agent::Call;
 use super::{LONG_TTL, Subject, finish, start};
-use crate::servers::{LOCKKEEPER, listener, peer_listener, run};
+use crate::servers::{LOCKKEEPER, run};
 
 /// Returns the values of the encoding's test vectors.
 fn vectors() -> Vec<Value> {
@@ -59,15 +59,6 @@ pub(crate) async fn inputs_and_results_match_across_languages() {
     finish(&subjects).await;
 }
 
-/// A server that is killed on drop.
-struct Server(Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        drop((self.0.kill(), self.0.wait()));
-    }
-}
-
 pub(crate) async fn records_of_the_released_client_match() {
     let subjects = start("released").await;
     for release in ["51a58a4", "d56ea9f"] {
@@ -78,20 +69,15 @@ pub(crate) async fn records_of_the_released_client_match() {
 
 /// `compat/released/add-once.sh` created the data directory with the released client and server.
 async fn replay_release(subjects: &[Subject], release: &str) {
-    const ID: u32 = 9;
-    let directory = subjects[0].harness.directory.join(release).display().to_string();
+    let mut server = Cluster::new(LOCKKEEPER);
+    let directory = server.data_dir(1).display().to_string();
     std::fs::create_dir(&directory).expect("failed to create the directory");
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let archive = format!("{}/compat/released/{release}/once.tar.gz", root.display());
-    run("tar", &["-C", &directory, "-xzf", &archive]).expect("failed to unpack the records");
-    let server = Command::new(LOCKKEEPER)
-        .args(["server", "--id", "1", "--data-dir", &format!("{directory}/once")])
-        .args(["--listen", &listener(ID).to_string()])
-        .args(["--listen-peer", &peer_listener(ID).to_string()])
-        .stderr(Stdio::null())
-        .spawn();
-    let server = Server(server.expect("failed to start the server"));
-    let url = format!("lockkeeper://{}", listener(ID));
+    run("tar", &["-C", &directory, "--strip-components=1", "-xzf", &archive])
+        .expect("failed to unpack the records");
+    server.start(1, &[]);
+    let url = server.url();
     join_all(subjects.iter().map(async |subject| {
         let mut client = subject.agent.connect_to(&url, LONG_TTL);
         client.expect("ok").await;
@@ -104,7 +90,6 @@ async fn replay_release(subjects: &[Subject], release: &str) {
         client.then("close", json!({})).expect("ok").await;
     }))
     .await;
-    drop(server);
 }
 
 pub(crate) async fn interrupted_runs_are_resolved_in_another_language() {

@@ -10,7 +10,7 @@ use crate::harness::{Running, eventually};
 
 #[test]
 fn keep_alive_never_returns_the_ttl_of_an_earlier_lease_with_the_same_id() {
-    let addresses: [String; 3] = free_addresses("127.0.0.2");
+    let addresses: [String; 3] = free_addresses();
     let proxies = [1, 2, 3]
         .map(|id| LevelProxy::start(id, addresses[id as usize - 1].clone(), Queries::Forwarded));
     let servers = proxies.each_ref().map(|proxy| {
