@@ -65,7 +65,7 @@
         <version>3.5.2</version>
         <configuration>
           <!-- The tests mostly wait, and are too short to benefit from the optimizing compiler. -->
-          <forkCount>4</forkCount>
+          <forkCount>2</forkCount>
           <argLine>-XX:TieredStopAtLevel=1 -XX:+UseSerialGC</argLine>
         </configuration>
         <executions>

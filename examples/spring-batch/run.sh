@@ -127,7 +127,7 @@ passed() { echo "PASSED 1 FAILED 0: $1"; }
 
 "$here/build.sh"
 
-read -ra ports < <(python3 "$here/../../bench/ports.py" 8)
+read -ra ports < <(python3 "$here/../../bench/ports.py" 7)
 # The nearest scheduled times are about 12 hours away, so all calls belong to the same one.
 schedule="0 $(((10#$(date -u +%H) + 12) % 24)) * * *"
 start_cluster
@@ -150,6 +150,7 @@ freeze_east 'after the fence'
 passed "a site that freezes in a fenced transaction does not block the other site"
 
 javac -J-XX:TieredStopAtLevel=1 -Xlint:all -Werror -d "$work" "$here/Relay.java"
+ports[7]=$(python3 "$here/../../bench/ports.py" 1)
 java -XX:TieredStopAtLevel=1 -cp "$work" Relay "${ports[7]}" "${ports[1]}" > "$work/relay.log" &
 relay=$!
 wait_until "the relay listens" grep listening "$work/relay.log"

@@ -86,10 +86,10 @@ final class TestServer implements AutoCloseable {
         return Objects.requireNonNull(path, "set LOCKKEEPER_BIN to the lockkeeper executable");
     }
 
-    /** Returns a port below Linux's ephemeral range, which concurrent suites use heavily. */
+    /** Returns a port above Linux's ephemeral range. Concurrent suites use lower ports. */
     static int freePort() throws IOException {
         for (int attempt = 1; ; attempt++) {
-            int port = ThreadLocalRandom.current().nextInt(20_000, 32_768);
+            int port = ThreadLocalRandom.current().nextInt(61_000, 65_536);
             try (var socket = new ServerSocket(port, 1, InetAddress.getLoopbackAddress())) {
                 return socket.getLocalPort();
             } catch (BindException error) {
