@@ -2,6 +2,7 @@
 //!
 //! With [`Threads::None`], the work runs on the node's thread after the simulated disk latency.
 
+use std::any::Any;
 use std::future::Future;
 use std::io;
 use std::thread;
@@ -25,8 +26,10 @@ impl Environment {
             self.pause(DiskStep::Other).await;
             return work();
         }
+        // Boxed, because tokio's task code is compiled again for each type of work.
+        let work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send> = Box::new(|| Box::new(work()));
         match tokio::task::spawn_blocking(work).await {
-            Ok(result) => result,
+            Ok(result) => *result.downcast().expect("the work returns an io::Result<T>"),
             Err(failure) => Err(io::Error::other(format!("background thread failed: {failure}"))),
         }
     }

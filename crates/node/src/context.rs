@@ -4,6 +4,7 @@ use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -37,6 +38,8 @@ impl Context {
 
     /// Spawns a task that is cancelled when the node stops.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        // Boxed, because tokio's task code is compiled again for each type of future.
+        let task: BoxFuture<'static, ()> = Box::pin(task);
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         if !self.is_stopping.load(Ordering::Relaxed) {

@@ -1,21 +1,22 @@
 //! The context of an etcd call: the caller's identity and access to the node.
 
 use std::future::Future;
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt, unfold};
 use hyper::HeaderMap;
 use lockkeeper_core::{FeatureLevel, Keys, StateMachine};
 use lockkeeper_node::{ClientConnection, Unavailable};
 use lockkeeper_wire::etcd as wire;
-use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
-use super::codec::{self, Format};
+use super::codec::{self, Format, Reply};
 use crate::auth::Caller;
 use crate::auth::identity::Identity;
 #[cfg(feature = "mutations")]
@@ -62,14 +63,15 @@ pub(crate) type Requests<Q> = BoxStream<'static, Q>;
 /// The sending half of a response stream.
 pub(crate) struct Responses<A> {
     call: Call,
-    format: Format<A>,
+    format: Format,
     sender: mpsc::Sender<Result<Bytes, Status>>,
+    message: PhantomData<fn(A)>,
 }
 
 /// The response stream has ended.
 pub(crate) struct Disconnected;
 
-impl<A: Message + 'static> Responses<A> {
+impl<A: Reply> Responses<A> {
     /// Sends a response, or an error that ends the stream. Waits while the client is behind or
     /// memory is short.
     pub(crate) async fn send(&self, response: Result<A, Status>) -> Result<(), Disconnected> {
@@ -94,7 +96,7 @@ impl<A: Message + 'static> Responses<A> {
         response: A,
         charge: Charge,
     ) -> Result<(), Disconnected> {
-        let encoded = self.format.encode(&self.call, response, charge).await;
+        let encoded = self.format.encode(&self.call, Box::new(response), charge).await;
         // The stream must not continue after a response that is missing.
         let is_encoded = encoded.is_ok();
         let is_sent = self.sender.send(encoded).await.is_ok();
@@ -150,7 +152,7 @@ impl Call {
         self,
         requests: BoxStream<'static, Result<Q, Status>>,
         serve: impl Fn(Self, Requests<Q>, Responses<A>) -> F,
-        format: Format<A>,
+        format: Format,
         needs_leader: bool,
     ) -> BoxStream<'static, Result<Bytes, Status>>
     where
@@ -160,28 +162,37 @@ impl Call {
     {
         let (sender, receiver) = mpsc::channel(RESPONSES_MAX);
         let failed = sender.clone();
-        let responses = Responses { call: self.clone(), format, sender };
-        let (malformed, mut is_malformed) = mpsc::channel(1);
+        let responses = Responses { call: self.clone(), format, sender, message: PhantomData };
+        let (malformed, is_malformed) = mpsc::channel(1);
         let requests = requests.scan(malformed, |malformed, request| {
             std::future::ready(request.map_err(|status| malformed.try_send(status)).ok())
         });
         let served = serve(self.clone(), requests.boxed(), responses);
-        tokio::spawn(async move {
-            let failure = tokio::select! {
-                () = served => is_malformed.try_recv().ok(),
-                Some(status) = is_malformed.recv() => Some(status),
-                () = failed.closed() => None,
-                () = self.stopping() => Some(errors::stopped()),
-                () = self.leader_lost(), if needs_leader => Some(errors::no_leader()),
-            };
-            if let Some(status) = failure {
-                let _ = failed.send(Err(status)).await;
-            }
-        });
+        tokio::spawn(self.supervise(Box::pin(served), is_malformed, failed, needs_leader));
         let next = |mut receiver: mpsc::Receiver<_>| async move {
             receiver.recv().await.map(|response| (response, receiver))
         };
         unfold(receiver, next).boxed()
+    }
+
+    /// Runs a streaming call until it ends, and sends the reason for an early end to `failed`.
+    async fn supervise(
+        self,
+        served: BoxFuture<'static, ()>,
+        mut is_malformed: mpsc::Receiver<Status>,
+        failed: mpsc::Sender<Result<Bytes, Status>>,
+        needs_leader: bool,
+    ) {
+        let failure = tokio::select! {
+            () = served => is_malformed.try_recv().ok(),
+            Some(status) = is_malformed.recv() => Some(status),
+            () = failed.closed() => None,
+            () = self.stopping() => Some(errors::stopped()),
+            () = self.leader_lost(), if needs_leader => Some(errors::no_leader()),
+        };
+        if let Some(status) = failure {
+            let _ = failed.send(Err(status)).await;
+        }
     }
 
     /// Applies the memory allowance of the call's credentials to an HTTP route that performs its

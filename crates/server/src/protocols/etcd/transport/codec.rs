@@ -1,14 +1,17 @@
 //! Decodes requests and encodes responses for gRPC and the JSON gateway, within the client memory
 //! limit. Expensive conversions run on a blocking thread.
+//!
+//! Generic code here is compiled for each of about 100 message types, so types are erased early.
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use lockkeeper_wire::etcd::{self as wire, request_op::Request};
-use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost::{EncodeError, Message, Name};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -30,18 +33,34 @@ const DEPTH_MAX: usize = 100;
 /// How long a read waits for memory for its response.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The encoding of responses of type `A`.
-pub(crate) struct Format<A> {
-    pub(crate) encode: fn(&A) -> Result<Vec<u8>, Status>,
+/// A response message of any type.
+pub(crate) trait Reply: Message + 'static {
+    fn type_name(&self) -> String;
+    fn append_to(&self, buffer: &mut Vec<u8>) -> Result<(), EncodeError>;
+}
+
+impl<A: Name + 'static> Reply for A {
+    fn type_name(&self) -> String {
+        A::full_name()
+    }
+
+    fn append_to(&self, buffer: &mut Vec<u8>) -> Result<(), EncodeError> {
+        self.encode(buffer)
+    }
+}
+
+/// The encoding of responses.
+pub(crate) struct Format {
+    pub(crate) encode: fn(&dyn Reply) -> Result<Vec<u8>, Status>,
     /// The estimated size of an encoded response, as a multiple of its protobuf size.
     pub(crate) expansion: usize,
     /// The largest protobuf size that is encoded on the calling thread.
     pub(crate) short_bytes: usize,
 }
 
-impl<A: Message + 'static> Format<A> {
+impl Format {
     /// Returns the memory to reserve for a response.
-    pub(crate) fn size(&self, response: &A) -> usize {
+    pub(crate) fn size(&self, response: &dyn Reply) -> usize {
         response.encoded_len() * self.expansion
     }
 
@@ -49,11 +68,11 @@ impl<A: Message + 'static> Format<A> {
     pub(crate) async fn encode(
         &self,
         call: &Call,
-        response: A,
+        response: Box<dyn Reply>,
         charge: Charge,
     ) -> Result<Bytes, Status> {
         let (encode, is_short) = (self.encode, charge.bytes() <= self.short_bytes * self.expansion);
-        convert(call, is_short, move || Ok(charge.attach(encode(&response)?))).await
+        convert(call, is_short, move || Ok(charge.attach(encode(&*response)?))).await
     }
 }
 
@@ -81,6 +100,13 @@ pub(crate) async fn convert<T: Send + 'static>(
     if is_short {
         return work();
     }
+    let converted = convert_long(call, Box::new(move || Ok(Box::new(work()?)))).await?;
+    Ok(*converted.downcast().expect("the work returns a T"))
+}
+
+type Converted = Result<Box<dyn Any + Send>, Status>;
+
+async fn convert_long(call: &Call, work: Box<dyn FnOnce() -> Converted + Send>) -> Converted {
     // A request stream is not polled while its handler waits for the client. A separate task
     // ensures that such a stream cannot hold a permit.
     let (etcd, mut task) = (Arc::clone(&call.etcd), JoinSet::new());
@@ -93,14 +119,21 @@ pub(crate) async fn convert<T: Send + 'static>(
     done.map_err(|why| errors::unavailable(&why))?
 }
 
-/// Decodes a protobuf request. A decoded transaction can be 100× larger than its encoding, so its
-/// operations are counted first. The charge covers the decoded operations.
+/// Decodes a protobuf request. The charge covers the decoded operations of a transaction.
 pub(crate) async fn decode<Q: Message + Default + 'static>(
     call: &Call,
     message: Bytes,
 ) -> Result<(Q, Charge), Status> {
+    let is_txn = TypeId::of::<Q>() == TypeId::of::<wire::TxnRequest>();
+    let (charge, is_short) = reserve_ops(call, &message, is_txn).await?;
+    let decode = move || Q::decode(message).map_err(|error| Status::internal(error.to_string()));
+    Ok((convert(call, is_short, decode).await?, charge))
+}
+
+/// Reserves memory for a decoded transaction, which can be 100× larger than its encoding. Also
+/// returns whether the request is short enough to be decoded on the calling thread.
+async fn reserve_ops(call: &Call, message: &Bytes, is_txn: bool) -> Result<(Charge, bool), Status> {
     let (mut charge, mut ops) = (call.memory.charge(), 0);
-    let is_txn = std::any::TypeId::of::<Q>() == std::any::TypeId::of::<wire::TxnRequest>();
     // An operation takes at least 2 bytes.
     if is_txn && message.len() > 2 * SHORT_TXN_OPS {
         let (message, ops_max) = (message.clone(), call.etcd.settings.txn_ops_max);
@@ -114,8 +147,7 @@ pub(crate) async fn decode<Q: Message + Default + 'static>(
         return Err(errors::invalid("request is too large"));
     }
     charge.resize(ops * size_of::<wire::RequestOp>()).map_err(|error| exhausted(&error))?;
-    let decode = move || Q::decode(message).map_err(|error| Status::internal(error.to_string()));
-    Ok((convert(call, is_short, decode).await?, charge))
+    Ok((charge, is_short))
 }
 
 /// Iterates over the length-delimited fields of a message, up to the first malformed field.
@@ -165,28 +197,48 @@ pub(crate) fn count_ops(
     Ok(total)
 }
 
+/// Decodes a unary request and computes its response.
+pub(crate) type Handler =
+    Box<dyn Fn(&Call, Bytes) -> BoxFuture<'_, Result<Handled, Status>> + Send + Sync>;
+
+pub(crate) struct Handled {
+    response: Box<dyn Reply>,
+    is_read: bool,
+    decoded: Charge,
+}
+
+pub(crate) fn handler<Q, A, F>(respond: fn(Call, Q) -> F) -> Handler
+where
+    Q: Message + Default + 'static,
+    A: Reply,
+    F: Future<Output = Result<A, Status>> + Send + 'static,
+{
+    Box::new(move |call, message| {
+        Box::pin(async move {
+            let (request, decoded) = decode::<Q>(call, message).await?;
+            let is_read = is_read(&request);
+            let response = Box::new(respond(call.clone(), request).await?);
+            Ok(Handled { response, is_read, decoded })
+        })
+    })
+}
+
 /// Executes a unary request and encodes its response.
 ///
 /// If no memory is available for the response of a read, the response is discarded, and the read is
 /// repeated once memory has been reserved. A write cannot be repeated, so its outcome is then
 /// reported as unknown.
-pub(crate) async fn execute<Q, A, F>(
+pub(crate) async fn execute(
     call: &Call,
     message: Bytes,
-    respond: impl Fn(Call, Q) -> F,
-    format: &Format<A>,
-) -> Result<Bytes, Status>
-where
-    Q: Message + Default + 'static,
-    A: Message + 'static,
-    F: Future<Output = Result<A, Status>>,
-{
+    handler: &Handler,
+    format: &Format,
+) -> Result<Bytes, Status> {
     let mut reserved = None;
     loop {
-        let (request, _decoded) = decode::<Q>(call, message.clone()).await?;
-        let is_read = is_read(&request);
-        let response = respond(call.clone(), request).await?;
-        let size = format.size(&response);
+        let Handled { response, is_read, decoded: _decoded } =
+            handler(call, message.clone()).await?;
+        let size = format.size(&*response);
         // The keys may have grown a little since the memory was reserved.
         let charge = reserved.take().filter(|it: &Charge| size / 2 <= it.bytes());
         if let Some(charge) = charge.or_else(|| call.memory.try_reserve(size)) {

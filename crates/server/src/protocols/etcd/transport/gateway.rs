@@ -17,7 +17,7 @@ use prost::{Message, Name};
 use tonic::{Code, Status};
 
 use super::call::{Call, Peer, RECEIVED_BYTES_MAX, Requests, Responses};
-use super::codec::{self, Format, SHORT_MESSAGE_BYTES};
+use super::codec::{self, Format, Handler, Reply, SHORT_MESSAGE_BYTES};
 use super::json::{from_json, parsing_bytes, to_json};
 use super::methods;
 use crate::http::messages::{JsonObjects, Messages, ReadError, Whole};
@@ -36,15 +36,16 @@ pub(crate) fn pages(etcd: &Arc<Etcd>) -> Router {
 }
 
 /// Builds the route for a unary method.
-pub(crate) fn unary<Q, A, F>(
-    need: Need<'static>,
-    respond: impl Fn(Call, Q) -> F + Clone + Send + Sync + 'static,
-) -> Page
+pub(crate) fn unary<Q, A, F>(need: Need<'static>, respond: fn(Call, Q) -> F) -> Page
 where
     Q: Message + Name + Default + 'static,
-    A: Message + Name + 'static,
-    F: Future<Output = Result<A, Status>> + Send,
+    A: Reply,
+    F: Future<Output = Result<A, Status>> + Send + 'static,
 {
+    unary_page(need, Q::full_name, Arc::new(codec::handler(respond)))
+}
+
+fn unary_page(need: Need<'static>, type_name: fn() -> String, handler: Arc<Handler>) -> Page {
     post(
         async move |State(etcd),
                     client: Extension<Client>,
@@ -61,8 +62,8 @@ where
                 let _received = body.finish();
                 // Many clients send nothing for a message without fields.
                 let text = text.unwrap_or_else(|| Bytes::from_static(b"{}"));
-                let message = to_protobuf::<Q>(&call, text).await?;
-                codec::execute(&call, message, respond, &format(to_json)).await
+                let message = to_protobuf(&call, type_name(), text).await?;
+                codec::execute(&call, message, &handler, &format(to_json)).await
             };
             match result.await {
                 Ok(text) => {
@@ -125,7 +126,7 @@ fn objects<Q: Message + Name + Default + 'static>(
     let next = |(call, mut objects): (Call, Messages<JsonObjects>)| async move {
         let text = objects.next().await.map_err(|error| read_error(&error))?;
         let Some(text) = text else { return Ok(None) };
-        let message = to_protobuf::<Q>(&call, text).await?;
+        let message = to_protobuf(&call, Q::full_name(), text).await?;
         let (request, _) = codec::decode::<Q>(&call, message).await?;
         Ok(Some((request, (call, objects))))
     };
@@ -137,19 +138,19 @@ fn read_error(error: &ReadError) -> Status {
 }
 
 /// Converts a JSON request to its protobuf encoding.
-async fn to_protobuf<Q: Name + 'static>(call: &Call, text: Bytes) -> Result<Bytes, Status> {
+async fn to_protobuf(call: &Call, type_name: String, text: Bytes) -> Result<Bytes, Status> {
     let mut charge = call.memory.charge();
     charge.resize(parsing_bytes(&text)).map_err(|error| codec::exhausted(&error))?;
     let is_short = text.len() <= SHORT_MESSAGE_BYTES;
-    codec::convert(call, is_short, move || (from_json::<Q>(&text), drop(charge)).0).await
+    codec::convert(call, is_short, move || (from_json(&type_name, &text), drop(charge)).0).await
 }
 
-fn format<A>(encode: fn(&A) -> Result<Vec<u8>, Status>) -> Format<A> {
+fn format(encode: fn(&dyn Reply) -> Result<Vec<u8>, Status>) -> Format {
     Format { encode, expansion: 2, short_bytes: SHORT_MESSAGE_BYTES }
 }
 
 /// Encodes one response of a stream.
-fn to_line<A: Message + Name>(response: &A) -> Result<Vec<u8>, Status> {
+fn to_line(response: &dyn Reply) -> Result<Vec<u8>, Status> {
     Ok([b"{\"result\":", &*to_json(response)?, b"}\n"].concat())
 }
 

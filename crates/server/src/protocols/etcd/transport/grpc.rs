@@ -17,23 +17,32 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use super::call::{Call, RECEIVED_BYTES_MAX, Requests, Responses, needs_leader};
-use super::codec::{self, Format};
+use super::codec::{self, Format, Handler, Reply};
 use super::methods::Method;
 use crate::http::messages::{GRPC_PREFIX_BYTES, GrpcFrames, Messages, ReadError};
 use crate::net::call_memory::Charge;
 
 /// Serves a unary gRPC call.
-pub(crate) async fn unary<Q, A, F>(
+pub(crate) fn unary<Q, A, F>(
     call: Call,
     method: Method,
     request: Request<Body>,
-    respond: impl Fn(Call, Q) -> F,
-) -> Response<Body>
+    respond: fn(Call, Q) -> F,
+) -> impl Future<Output = Response<Body>>
 where
     Q: Message + Default + 'static,
-    A: Message + Default + 'static,
-    F: Future<Output = Result<A, Status>>,
+    A: Reply,
+    F: Future<Output = Result<A, Status>> + Send + 'static,
 {
+    serve_unary(call, method, request, codec::handler(respond))
+}
+
+async fn serve_unary(
+    call: Call,
+    method: Method,
+    request: Request<Body>,
+    handler: Handler,
+) -> Response<Body> {
     let etcd = Arc::clone(&call.etcd);
     let (head, body) = request.into_parts();
     let result = async {
@@ -41,7 +50,7 @@ where
         let mut requests = Reader::new(&call, &head.headers, body)?;
         let message = requests.next(&call).await?;
         let message = message.ok_or_else(|| Status::internal("the request has no message"))?;
-        codec::execute(&call, message, respond, &format()).await
+        codec::execute(&call, message, &handler, &FORMAT).await
     };
     let result = result.await;
     let code = result.as_ref().map_or_else(Status::code, |_| Code::Ok);
@@ -72,7 +81,7 @@ where
             Ok(Some((request, (call, reader))))
         };
         let requests = try_unfold((call.clone(), reader), next).boxed();
-        Ok(call.begin(requests, &serve, format(), needs_leader(&head.headers)))
+        Ok(call.begin(requests, &serve, FORMAT, needs_leader(&head.headers)))
     };
     result.await.map_or_else(Status::into_http, response)
 }
@@ -124,18 +133,16 @@ pub(crate) fn gunzip(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Rea
     }
 }
 
-fn format<A: Message>() -> Format<A> {
-    Format { encode, expansion: 1, short_bytes: 2 << 20 }
-}
+const FORMAT: Format = Format { encode, expansion: 1, short_bytes: 2 << 20 };
 
-fn encode<A: Message>(response: &A) -> Result<Vec<u8>, Status> {
+fn encode(response: &dyn Reply) -> Result<Vec<u8>, Status> {
     let length = response.encoded_len();
     let prefix = u32::try_from(length)
         .map_err(|_| Status::resource_exhausted("the response is larger than 4 GiB"))?;
     let mut frame = Vec::with_capacity(GRPC_PREFIX_BYTES + length);
     frame.push(0);
     frame.extend(prefix.to_be_bytes());
-    response.encode(&mut frame).map_err(|error| Status::internal(error.to_string()))?;
+    response.append_to(&mut frame).map_err(|error| Status::internal(error.to_string()))?;
     Ok(frame)
 }
 

@@ -8,12 +8,14 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use lockkeeper_wire::etcd::DESCRIPTOR;
+use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, decode_varint, skip_field};
-use prost::{Message, Name};
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, Kind, MessageDescriptor, SerializeOptions,
 };
 use tonic::Status;
+
+use super::codec::Reply;
 
 /// A message of up to this size is converted to JSON in one step.
 const PART_BYTES: usize = 64 << 10;
@@ -22,8 +24,8 @@ static MESSAGES: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(DESCRIPTOR).expect("the descriptor is verified by a test")
 });
 
-fn descriptor<M: Name>() -> Result<MessageDescriptor, Status> {
-    let message = MESSAGES.get_message_by_name(&M::full_name());
+fn descriptor(type_name: &str) -> Result<MessageDescriptor, Status> {
+    let message = MESSAGES.get_message_by_name(type_name);
     message.ok_or_else(|| Status::internal("unknown message type"))
 }
 
@@ -37,9 +39,9 @@ pub(super) fn parsing_bytes(text: &[u8]) -> usize {
 }
 
 /// Converts a JSON request to its protobuf encoding.
-pub(super) fn from_json<Q: Name>(text: &[u8]) -> Result<Bytes, Status> {
+pub(super) fn from_json(type_name: &str, text: &[u8]) -> Result<Bytes, Status> {
     let invalid = |error: &dyn std::fmt::Display| Status::invalid_argument(error.to_string());
-    let message = descriptor::<Q>()?;
+    let message = descriptor(type_name)?;
     let parse = |denies_unknown| {
         let mut input = serde_json::Deserializer::from_slice(text);
         let options = DeserializeOptions::new().deny_unknown_fields(denies_unknown);
@@ -51,16 +53,18 @@ pub(super) fn from_json<Q: Name>(text: &[u8]) -> Result<Bytes, Status> {
     // who logs in with the empty password.
     let has_password =
         || ["password", "hashedPassword"].iter().any(|it| read.has_field_by_name(it));
-    if Q::NAME == "AuthUserAddRequest" && !has_password() {
+    if message.name() == "AuthUserAddRequest" && !has_password() {
         parse(true)?;
     }
     Ok(read.encode_to_vec().into())
 }
 
 /// Encodes a response as JSON.
-pub(super) fn to_json<A: Message + Name>(response: &A) -> Result<Vec<u8>, Status> {
+pub(super) fn to_json(response: &dyn Reply) -> Result<Vec<u8>, Status> {
     let mut text = Vec::new();
-    write(&descriptor::<A>()?, &response.encode_to_vec(), PART_BYTES, &mut text)
+    let mut encoded = Vec::with_capacity(response.encoded_len());
+    response.append_to(&mut encoded).map_err(|error| Status::internal(error.to_string()))?;
+    write(&descriptor(&response.type_name())?, &encoded, PART_BYTES, &mut text)
         .map_err(|error| Status::internal(error.to_string()))?;
     text.shrink_to_fit();
     Ok(text)
@@ -133,10 +137,10 @@ mod tests {
 
     use super::*;
 
-    fn assert_parts_equal_whole<A: Message + Name>(response: &A) {
+    fn assert_parts_equal_whole(response: &impl Reply) {
         let convert = |part_bytes| {
             let mut text = Vec::new();
-            let message = descriptor::<A>().unwrap();
+            let message = descriptor(&response.type_name()).unwrap();
             write(&message, &response.encode_to_vec(), part_bytes, &mut text).unwrap();
             serde_json::from_slice::<serde_json::Value>(&text).unwrap()
         };
