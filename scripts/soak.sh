@@ -11,6 +11,7 @@ cd "$(dirname "$0")/.."
 : "${SOAK_SIM_ZOOKEEPER_SEEDS:=60}"
 : "${SOAK_SIM_ETCD_SEEDS:=150}"
 : "${SOAK_SIM_CONSUL_SEEDS:=100}"
+: "${SOAK_BOOTSTRAP_SEEDS:=200}"
 : "${SOAK_CORE_SEEDS:=10000}"
 : "${SOAK_SCENARIO_SEEDS:=20}"
 : "${SOAK_CHAOS_SECONDS:=90}"
@@ -23,7 +24,8 @@ cd "$(dirname "$0")/.."
 # The first seed. Each stage continues where the previous one ended.
 : "${SOAK_FROM:=$(($(od -An -N4 -tu4 /dev/urandom) * 1000 + 1))}"
 
-all_stages='sim sim-zookeeper sim-etcd sim-consul core scenarios chaos payments client-chaos client-payments stress backends diff-etcd diff-consul diff-zookeeper upgrades'
+simulations='sim sim-zookeeper sim-etcd sim-consul bootstrap core scenarios'
+all_stages="$simulations chaos payments client-chaos client-payments stress backends diff-etcd diff-consul diff-zookeeper upgrades"
 read -ra stages <<< "${SOAK_STAGES:-$all_stages}"
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 cargo_test=(cargo test --workspace --locked)
@@ -40,6 +42,7 @@ validate_settings() {
   [ ${#stages[@]} -gt 0 ] || usage_error "SOAK_STAGES names no stage"
   for name in "${stages[@]}"; do
     [[ " $all_stages " = *" $name "* ]] || usage_error "unknown stage '$name'; the stages are: $all_stages"
+    [[ " ${stages[*]} " != *" $name"?(" "*)" $name "* ]] || usage_error "stage '$name' is named twice"
   done
 }
 
@@ -49,7 +52,7 @@ is_selected() { [[ ${stages[*]} =~ $1 ]]; }
 # Builds everything first, so that stage timeouts do not include compilation.
 build() {
   local release
-  if is_selected 'sim|core|scenarios'; then
+  if is_selected 'sim|bootstrap|core|scenarios'; then
     cargo build --locked --profile hunt --package lockkeeper-sim --features lockkeeper-sim/mutations || return
   fi
   if is_selected 'chaos|payments|diff|upgrades'; then
@@ -75,12 +78,25 @@ build() {
   fi
 }
 
+# Prints the lane of the current stage. Simulations use virtual time, so they can run at low
+# priority beside the tests of real servers. The load tests need an idle machine.
+lane_of_stage() {
+  if [[ " $simulations " = *" $stage "* ]]; then
+    echo simulated
+  elif [ "$stage" = stress ]; then
+    echo alone
+  else
+    echo real
+  fi
+}
+
 # check EXPECTED UNIT SEEDS SECONDS COUNTER COMMAND...
 #
-# Runs the current stage, which uses SEEDS seeds. COUNTER is an awk program that sets `n` to the
-# number of completed UNITs in the log. SOAK_TIMEOUT overrides SECONDS.
+# Assigns SEEDS seeds to the current stage, and runs it if it is in the current lane. COUNTER is an
+# awk program that sets `n` to the number of completed UNITs in the log. SOAK_TIMEOUT overrides
+# SECONDS.
 check() {
-  local expected=$1 unit=$2 seeds=$3 seconds=${SOAK_TIMEOUT:-$4} counter=$5
+  local expected=$1 unit=$2 seeds=$3 seconds=$4 counter=$5
   local log=$logs/$stage.log started=$SECONDS result=ok range='' count
   shift 5
   case $seeds in
@@ -88,17 +104,20 @@ check() {
     1) range=" (seed $seed)" ;;
     *) range=" ($seed-$((seed + seeds - 1)))" ;;
   esac
+  seed=$((seed + seeds))
+  [ "$(lane_of_stage)" = "$lane" ] || return 0
+  if [ "$lane" = simulated ]; then
+    set -- nice -n 19 "$@"
+    # The real servers may leave no CPU time while they run.
+    seconds=$((seconds + 900 + SOAK_CHAOS_SECONDS + SOAK_CLIENT_CHAOS_SECONDS))
+  fi
   echo "=== $stage: $*"
-  run_logged "$seconds" "$log" "$@" || result=FAILED
+  run_logged "${SOAK_TIMEOUT:-$seconds}" "$log" "$@" || result=FAILED
   count=$(awk "$counter END { print n + 0 }" "$log")
   expect_count "$unit" "$count" "$expected" || result=FAILED
-  if [ $result = FAILED ]; then
-    tail -n 30 "$log"
-    failures+=("$stage")
-  fi
+  [ $result = ok ] || tail -n 30 "$log"
   echo "=== $stage: $result in $((SECONDS - started)) s"
-  summary+="; $stage $count/$expected $unit$range"
-  seed=$((seed + seeds))
+  echo "$result $count/$expected $unit$range" > "$logs/$stage.result"
 }
 
 # simulate SEEDS ARGUMENT...
@@ -117,6 +136,7 @@ run_stage() {
     sim-zookeeper) simulate "$SOAK_SIM_ZOOKEEPER_SEEDS" --threads "$(nproc)" --through-zookeeper ;;
     sim-etcd) simulate "$SOAK_SIM_ETCD_SEEDS" --threads "$(nproc)" --with-etcd ;;
     sim-consul) simulate "$SOAK_SIM_CONSUL_SEEDS" --threads "$(nproc)" --with-consul ;;
+    bootstrap) simulate "$SOAK_BOOTSTRAP_SEEDS" bootstrap --threads "$(nproc)" ;;
     scenarios) simulate "$SOAK_SCENARIO_SEEDS" scenarios ;;
     core)
       n=$SOAK_CORE_SEEDS
@@ -151,7 +171,7 @@ run_stage() {
     backends)
       check 5 backends 1 1200 '/^all scenarios passed$/ { n++ }' \
         env PATH="$target/engines/bin:$PATH" BACKENDS_SEED="$seed" \
-        "${cargo_test[@]}" --test backends -- scenarios_pass --nocapture --test-threads=1
+        "${cargo_test[@]}" --test backends -- scenarios_pass --nocapture --test-threads=5
       ;;
     diff-etcd)
       n=$SOAK_DIFF_ETCD_SEEDS
@@ -173,9 +193,31 @@ run_stage() {
     upgrades)
       n=${#releases[@]}
       check "$n" releases 0 $((n * 600)) '/^test released::rolling_upgrade::from_.* ok$/ { n++ }' \
-        "${cargo_test[@]}" --test it -- released::rolling_upgrade --test-threads=1 --show-output
+        "${cargo_test[@]}" --test it -- released::rolling_upgrade --test-threads="$n" --show-output
       ;;
   esac
+}
+
+# run_lane LANE
+run_lane() {
+  local lane=$1 seed=$SOAK_FROM stage
+  for stage in "${stages[@]}"; do run_stage; done
+}
+
+# Runs the LANEs concurrently, each in a process group that `interrupt` can terminate.
+run_lanes() {
+  local lane
+  set -m
+  for lane in "$@"; do run_lane "$lane" < /dev/null & done
+  set +m
+  wait
+}
+
+interrupt() {
+  local job
+  for job in $(jobs -p); do terminate_group "$job"; done
+  echo "soak interrupted; logs: $logs"
+  exit 130
 }
 
 validate_settings
@@ -183,12 +225,19 @@ commit=$(git rev-parse --short HEAD 2> /dev/null) || commit=unknown
 [ -z "$(git status --porcelain 2> /dev/null)" ] || commit+=-dirty
 mkdir -p "$target/soak"
 logs=$(mktemp -d "$target/soak/$(date -u +%Y%m%dT%H%M%S)-XXX")
-seed=$SOAK_FROM summary='' failures=()
-trap 'echo "soak interrupted; logs: $logs"; exit 130' INT TERM
+summary='' failures=()
+trap interrupt INT TERM HUP
 
 if build 2>&1 | tee "$logs/build.log"; then
+  echo "=== build: ok in $SECONDS s"
   SECONDS=0
-  for stage in "${stages[@]}"; do run_stage; done
+  run_lanes simulated real
+  run_lanes alone
+  for stage in "${stages[@]}"; do
+    read -r result counts < "$logs/$stage.result" || result=FAILED counts='did not finish'
+    [ "$result" = ok ] || failures+=("$stage")
+    summary+="; $stage $counts"
+  done
 else
   failures+=(build)
 fi
