@@ -19,7 +19,7 @@ server=$!
 # Without `float_roundtrip`, parsing would change some of the vectors' floats.
 (cd "$work" && LOCKKEEPER_URL=lockkeeper://127.0.0.1:$client cargo run --quiet --locked \
   --package lockkeeper --example store_once --features serde_json/float_roundtrip) \
-  < "$root/crates/lockkeeper/testdata/once-inputs.jsonl"
+  < "$root/crates/types/testdata/once-inputs.jsonl"
 kill "$server"
 wait "$server"
 server=''

@@ -8,7 +8,7 @@ cd "$(dirname "$0")/../.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")/crates
 # Verify as users build: without the flags in .cargo/config.toml.
 export RUSTFLAGS='' CARGO_PROFILE_DEV_DEBUG=0 CARGO_INCREMENTAL=0
-packages=(lockkeeper lockkeeper-{core,wire,tls,node,api,server,cli})
+packages=(lockkeeper lockkeeper-{core,wire,types,tls,node,api,server,cli})
 rm -f "$target"/package/*.crate
 cargo package --locked --allow-dirty --target-dir "$target" "${packages[@]/#/--package=}"
 cp "$target"/package/*.crate "$out/"

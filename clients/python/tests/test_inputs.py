@@ -13,7 +13,7 @@ import lockkeeper
 import pytest
 from support import REPOSITORY, never
 
-VECTORS = REPOSITORY / "crates/lockkeeper/testdata/once-inputs.jsonl"
+VECTORS = REPOSITORY / "crates/types/testdata/once-inputs.jsonl"
 
 
 @pytest.fixture

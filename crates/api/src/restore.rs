@@ -1,6 +1,6 @@
 //! What a restored cluster cannot know about run-once jobs.
 
-use lockkeeper::views::{self, OnceState};
+use lockkeeper_types::views::{self, OnceState};
 
 use crate::{Once, ms};
 

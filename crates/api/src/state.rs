@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lockkeeper::Mode;
-use lockkeeper::views;
+use lockkeeper_types::views::{self, Mode};
 use serde::{Deserialize, Serialize};
 
 use crate::text::rfc3339;

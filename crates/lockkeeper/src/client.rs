@@ -12,10 +12,11 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::admin::Admin;
-use crate::backends::{self, ClientEnv, Promises, Service};
+use crate::backends::service::{self, Service};
+use crate::backends::{ClientEnv, Promises};
 use crate::clock::{Boottime, Clock, SystemClock};
 use crate::embedded::Starter;
-use crate::error::Error;
+use crate::error::{Error, is_outage};
 use crate::lock::acquire::{Limit, Listeners, Notice};
 use crate::lock::all::LockAllRequest;
 use crate::lock::request::LockRequest;
@@ -369,7 +370,7 @@ impl Client {
                 Err(why) => why,
             };
             let is_over = until.is_some_and(|until| background.now() + REACH_MIN >= until);
-            if is_over || !why.is_outage() {
+            if is_over || !is_outage(&why) {
                 return Err(why);
             }
             if !std::mem::replace(&mut is_reported, true) {
@@ -521,7 +522,7 @@ impl ClientBuilder {
             self.connect_timeout.map(|limit| limit.min(CONNECT_TIMEOUT_MAX));
         let env =
             ClientEnv { network: self.network, clock: Arc::clone(&self.clock), ttl: self.ttl };
-        let service = match backends::from_url(self.url.reveal(), &env)? {
+        let service = match service::from_url(self.url.reveal(), &env)? {
             Some(service) => service,
             None => Service {
                 target: Target::parse(self.url.reveal())?,

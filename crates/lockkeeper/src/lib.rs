@@ -174,7 +174,6 @@ mod session;
 mod settings;
 mod stats;
 mod transport;
-pub mod views;
 
 pub use admin::access::{
     Access, AccessChange, AccessLogEntry, AccessRule, ByteQuota, Right, SessionQuota,
@@ -184,13 +183,17 @@ pub use admin::http::HttpResponse;
 pub use admin::{Admin, Page, Watch};
 pub use backends::Promises;
 pub use client::{Client, ClientBuilder, end_session};
+#[doc(inline)]
 pub use error::{Error, LossReason, Refused, RefusedCode};
 pub use lock::acquire::Notice;
 pub use lock::all::LockAllRequest;
 pub use lock::guard::{Guard, Lease, Released};
 pub use lock::request::LockRequest;
 pub use lock::run::Interrupted;
+#[doc(inline)]
+pub use lockkeeper_types::views;
 #[cfg(feature = "schedule")]
+#[doc(inline)]
 pub use once::Schedule;
 pub use once::{Attempt, Begun, OnceRequest, Undecided};
 pub use session::SessionInfo;
@@ -200,4 +203,5 @@ pub use stats::Stats;
 pub use transport::embedded::Starter;
 pub use transport::url::printable_url;
 pub use transport::{embedded, network};
+#[doc(inline)]
 pub use views::{Mode, Owner, QueueView, SessionId};

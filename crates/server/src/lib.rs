@@ -28,6 +28,7 @@ mod protocols;
 mod scans;
 mod server;
 mod start_error;
+mod status;
 mod telemetry;
 mod web;
 

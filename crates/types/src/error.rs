@@ -1,4 +1,4 @@
-//! The library's error types. Each variant of [`Error`] calls for different handling.
+//! The client library's error types. Each variant of [`Error`] calls for different handling.
 
 use std::fmt;
 use std::time::Duration;
@@ -38,15 +38,14 @@ pub enum Error {
     /// necessary, so a retry can succeed.
     #[error("lock or session lost: {0}")]
     Lost(LossReason),
-    /// The lock was lost during [`Guard::run`](crate::Guard::run). The work may be partly or
-    /// completely done, and another holder may have started. Check the work's effects before you
-    /// retry.
+    /// The lock was lost during `Guard::run`. The work may be partly or completely done, and
+    /// another holder may have started. Check the work's effects before you retry.
     #[error("the lock was lost during the work, which {}: {reason}", end_of_work(*.is_done))]
     Interrupted {
         /// Why the lock was lost.
         reason: LossReason,
-        /// Whether the work ran to completion. If so,
-        /// [`Guard::run_or_interrupt`](crate::Guard::run_or_interrupt) provides its result.
+        /// Whether the work ran to completion. If so, `Guard::run_or_interrupt` provides its
+        /// result.
         is_done: bool,
     },
     /// A server responded, but it cannot reach a majority of the cluster. No lock was acquired. A
@@ -88,8 +87,8 @@ pub enum Error {
         /// A description of the failure.
         message: String,
     },
-    /// A run-once job ([`Client::once`](crate::Client::once)) completed, but its result cannot be
-    /// stored or retrieved. This error is not retryable.
+    /// A run-once job (`Client::once`) completed, but its result cannot be stored or retrieved.
+    /// This error is not retryable.
     #[error("job {name} completed, but its result is unavailable: {why}")]
     NoResult {
         /// The key of the run-once job.
@@ -115,15 +114,6 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the error for a lock that was lost before its guard reached the caller. Only closing
-    /// the client can have released such a lock.
-    pub(crate) const fn before_grant(reason: LossReason) -> Self {
-        match reason {
-            LossReason::Released => Self::Closed,
-            reason => Self::Lost(reason),
-        }
-    }
-
     /// Returns the stable `LK-…` code of the error. The `lockkeeper` command and the Python and
     /// Java clients use the same codes.
     #[must_use]
@@ -167,11 +157,6 @@ impl Error {
         }
     }
 
-    /// Whether the error indicates a temporary lack of available servers.
-    pub(crate) const fn is_outage(&self) -> bool {
-        matches!(self, Self::Unreachable { .. } | Self::NoQuorum { .. } | Self::Unavailable { .. })
-    }
-
     /// Returns whether the failed call may have taken effect, or may still do so. A failed lock
     /// request has no lasting effect, because the client releases the lock if it is granted late.
     #[must_use]
@@ -204,19 +189,12 @@ pub enum LossReason {
     Rebooted,
     /// The guard was released, or the client closed its session.
     Released,
-    /// The runtime passed to [`ClientBuilder::runtime`](crate::ClientBuilder::runtime) shut down,
-    /// so the session can no longer be renewed.
+    /// The runtime passed to `ClientBuilder::runtime` shut down, so the session can no longer be
+    /// renewed.
     RuntimeEnded,
 }
 
 impl std::error::Error for LossReason {}
-
-impl LossReason {
-    /// Whether the session was lost through missed heartbeats rather than an operator's action.
-    pub(crate) const fn is_session_timeout(self) -> bool {
-        matches!(self, Self::Expired { .. } | Self::SessionEnded { .. })
-    }
-}
 
 impl From<LossReason> for Error {
     fn from(reason: LossReason) -> Self {
@@ -259,6 +237,12 @@ pub struct Refused {
     pub limit: Option<(String, u64)>,
     /// For [`RefusedCode::ModeConflict`], the mode in which the lock is currently used.
     pub current_mode: Option<Mode>,
+}
+
+/// Returns an [`Error::Refused`] that has only a code and a message.
+pub fn rejection(code: RefusedCode, message: String) -> Error {
+    let refused = Refused { code, message, current_token: None, limit: None, current_mode: None };
+    Error::Refused(Box::new(refused))
 }
 
 impl Refused {
@@ -342,13 +326,12 @@ pub enum RefusedCode {
     ClocksDiffer,
     /// The run-once key has no record, or this session did not start a run for it.
     NotBegun,
-    /// No access rule permits the request (see [`Admin::access`](crate::Admin::access)), or the
-    /// access token is invalid.
+    /// No access rule permits the request (see `Admin::access`), or the access token is invalid.
     NotAllowed,
     /// The access rules have changed since the caller read them.
     Changed,
-    /// The backend does not support the request (see
-    /// [`Client::promises`](crate::Client::promises)), or some servers have not been upgraded.
+    /// The backend does not support the request (see `Client::promises`), or some servers have not
+    /// been upgraded.
     Unsupported,
     /// The code is unknown to this version, or indicates a bug in the client.
     Other,

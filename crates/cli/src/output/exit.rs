@@ -384,7 +384,7 @@ mod tests {
 
     #[test]
     fn every_error_code_of_the_library_has_an_exit_code() {
-        let source = include_str!("../../../lockkeeper/src/error.rs");
+        let source = include_str!("../../../types/src/error.rs");
         let mut unmapped: Vec<_> =
             source.split('"').filter(|text| text.starts_with("LK-")).collect();
         unmapped.retain(|code| LIBRARY_REASONS.iter().all(|reason| reason.code() != *code));

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 #[cfg(feature = "tls")]
 use lockkeeper_tls::{Pin, Token};
+use lockkeeper_types::error::rejection;
 use lockkeeper_wire::native::{self, access_change::Change, request, response};
 
 use crate::admin::Admin;
-use crate::error::{Error, Refused, RefusedCode};
+use crate::error::{Error, RefusedCode};
 use crate::transport::control::Kind;
 use crate::views::HolderInfo;
 
@@ -389,10 +390,7 @@ fn wire_change(change: &AccessChange) -> Result<native::AccessChange, Error> {
         AccessChange::AddToken { .. } => {
             let message = "AccessChange::AddToken cannot be applied directly; use Admin::new_token"
                 .to_owned();
-            let (current_token, limit, current_mode) = (None, None, None);
-            let code = RefusedCode::BadRequest;
-            let refused = Refused { code, message, current_token, limit, current_mode };
-            return Err(Error::Refused(Box::new(refused)));
+            return Err(rejection(RefusedCode::BadRequest, message));
         }
     };
     Ok(native::AccessChange { change: Some(change) })

@@ -301,7 +301,7 @@ impl<'a> Admin<'a> {
         let mut items = Vec::new();
         loop {
             query.count_max = u32::try_from(wanted - items.len()).unwrap_or(u32::MAX);
-            let page = self.onces_page(query.clone()).await?;
+            let mut page = self.onces_page(query.clone()).await?;
             let last = page.items.last().filter(|_| page.more).map(|key| key.name.clone());
             let is_noted = |key: &Once| {
                 key.state != OnceState::Done || key.every.is_some() || key.schedule.is_some()
@@ -309,7 +309,10 @@ impl<'a> Admin<'a> {
             items.extend(page.items.into_iter().filter(|key| !noted || is_noted(key)));
             match last {
                 Some(last) if items.len() < wanted => query.after = last,
-                _ => return Ok(Onces { items, more: page.more, doubt: None }),
+                _ => {
+                    (page.items, page.doubt) = (items, None);
+                    return Ok(page);
+                }
             }
         }
     }

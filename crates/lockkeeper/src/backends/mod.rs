@@ -23,6 +23,7 @@ mod etcd;
 mod failover;
 mod once;
 mod queue;
+pub(crate) mod service;
 #[cfg(any(feature = "zookeeper", feature = "consul"))]
 mod stream;
 #[cfg(test)]
@@ -41,9 +42,7 @@ use std::time::Duration;
 pub(crate) use self::error::BackendError;
 use self::queue::Blockers;
 use crate::clock::Clock;
-use crate::error::Error;
 use crate::network::Network;
-use crate::transport::url::Target;
 use crate::views::{Mode, Owner};
 
 /// The capabilities and guarantees of a backend, returned by
@@ -311,16 +310,6 @@ pub(crate) struct ClientEnv {
     pub(crate) ttl: Duration,
 }
 
-/// The transport and other handles through which the client uses a backend.
-pub(crate) struct Service {
-    pub(crate) target: Target,
-    /// The transport to the backend. For an external backend, this is the bridge.
-    pub(crate) network: Arc<dyn Network>,
-    pub(crate) promises: Promises,
-    /// Maps the client's sessions to their identities on an external backend.
-    pub(crate) sessions: Option<Arc<dyn Sessions>>,
-}
-
 /// The sessions that this process has opened on an external backend.
 pub(crate) trait Sessions: Send + Sync {
     /// Returns the ID and secret that the backend assigned to a session, or `None` if the backend
@@ -330,53 +319,4 @@ pub(crate) trait Sessions: Send + Sync {
     fn renewal_delay(&self) -> Duration;
     /// Returns the measured round-trip time, or zero before the first response.
     fn rtt(&self) -> Duration;
-}
-
-/// Creates the external backend for a URL. Returns `None` for other URL schemes.
-///
-/// # Errors
-///
-/// [`Error::Config`] if the URL is invalid.
-pub(crate) fn from_url(url: &str, env: &ClientEnv) -> Result<Option<Service>, Error> {
-    let Some((scheme @ ("etcd" | "zookeeper" | "consul"), rest)) = url.split_once("://") else {
-        return Ok(None);
-    };
-    // The options, and text before an `@`, may contain a secret, so omit them from errors.
-    let shown = rest.rsplit_once('@').map_or(rest, |(_, rest)| rest);
-    let shown =
-        if rest.contains('?') { shown.split_once('?').map_or("", |it| it.0) } else { shown };
-    let wrong = |why: String| Error::Config(format!("URL \"{scheme}://{shown}\": {why}"));
-    match scheme {
-        #[cfg(feature = "etcd")]
-        "etcd" => {
-            let backend = etcd::Etcd::from_url(rest, env.ttl).map_err(wrong)?;
-            let servers = backend.servers();
-            Ok(Some(service(backend, &servers, env)))
-        }
-        #[cfg(feature = "zookeeper")]
-        "zookeeper" => {
-            let backend = zookeeper::ZooKeeper::from_url(rest, env).map_err(wrong)?;
-            let servers = backend.servers();
-            Ok(Some(service(backend, &servers, env)))
-        }
-        #[cfg(feature = "consul")]
-        "consul" => {
-            let backend = consul::Consul::from_url(rest, env).map_err(wrong)?;
-            let servers = backend.servers();
-            Ok(Some(service(backend, &servers, env)))
-        }
-        _ => {
-            let _ = (rest, env);
-            let what = "this program was built without a required feature of the lockkeeper crate";
-            Err(wrong(format!("{what}: {scheme}")))
-        }
-    }
-}
-
-#[cfg(any(feature = "etcd", feature = "zookeeper", feature = "consul"))]
-fn service<E: Backend>(backend: E, servers: &[String], env: &ClientEnv) -> Service {
-    let bridge = Arc::new(bridge::Bridge::new(backend, &env.network, env.ttl));
-    let sessions: Arc<dyn Sessions> = Arc::clone(&bridge) as Arc<dyn Sessions>;
-    let (target, sessions) = (Target::service(servers), Some(sessions));
-    Service { target, network: bridge, promises: E::CAPABILITIES, sessions }
 }

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockkeeper_types::responses;
 use lockkeeper_wire::native::{self, Request, request, response};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
@@ -15,8 +16,8 @@ use tokio::time::Instant;
 use crate::error::{Error, LossReason, RefusedCode};
 use crate::lock::guard::Guard;
 use crate::session::requests::Outcome;
-use crate::session::{Session, Waits};
-use crate::views::{self, QueueView};
+use crate::session::{FinalQuery, Session, Waits};
+use crate::views::QueueView;
 
 /// A callback that receives a request's queue position.
 pub(crate) type OnWait = Arc<dyn Fn(&QueueView) + Send + Sync>;
@@ -114,21 +115,6 @@ struct Pending {
     outage: watch::Receiver<Option<Error>>,
     final_query: FinalQuery,
     is_settled: bool,
-}
-
-/// The result of querying the lock shortly before a request's deadline. The query is needed because
-/// the holder may have changed since the request was queued.
-#[derive(Default)]
-pub(crate) enum FinalQuery {
-    /// No query was needed, or there was too little time to draw a conclusion.
-    #[default]
-    Skipped,
-    /// A server responded to the query, or to another lock query of the session.
-    Responded,
-    /// No response arrived within this duration.
-    TimedOut(Duration),
-    /// The query failed with this error.
-    Failed(Error),
 }
 
 impl Pending {
@@ -293,7 +279,7 @@ async fn query_lock(session: &Session, number: u64) -> FinalQuery {
     let lock = match session.call(request::Body::GetLock(query)).await {
         Ok(response::Body::Lock(lock)) => lock,
         Ok(response::Body::Unavailable(why)) => {
-            return FinalQuery::Failed(views::unavailable(&why));
+            return FinalQuery::Failed(responses::unavailable(&why));
         }
         _ => return FinalQuery::Responded,
     };

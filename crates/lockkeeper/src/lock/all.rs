@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::client::Client;
-use crate::error::Error;
+use crate::error::{Error, is_session_timeout, lost_before_grant};
 use crate::lock::guard::Guard;
 
 /// A request for several locks, created by [`Client::lock_all`]. Call [`LockAllRequest::acquire`]
@@ -59,7 +59,7 @@ impl LockAllRequest {
         loop {
             match self.acquire_in_one_session(begun).await {
                 Err(Error::Lost(reason))
-                    if reason.is_session_timeout()
+                    if is_session_timeout(reason)
                         && self.remaining(begun) != Some(Duration::ZERO) =>
                 {
                     tracing::info!(%reason, "locks lost during the wait; retrying");
@@ -81,7 +81,7 @@ impl LockAllRequest {
                 // The request would continue in a new session, without the earlier locks.
                 Some(first) => tokio::select! {
                     biased;
-                    reason = first.lost() => return Err(Error::before_grant(reason)),
+                    reason = first.lost() => return Err(lost_before_grant(reason)),
                     guard = request.acquire() => guard?,
                 },
             };

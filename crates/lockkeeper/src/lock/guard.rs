@@ -7,18 +7,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use lockkeeper_types::responses;
 use lockkeeper_wire::native::{self, request, response};
 use tokio::sync::{oneshot, watch};
 
 use crate::clock::Boottime;
-use crate::error::{Error, LossReason, RefusedCode};
+use crate::error::{Error, LossReason, RefusedCode, lost_before_grant};
 use crate::lock::acquire::{self, Limit, Listeners};
 use crate::session::lease::State;
 use crate::session::requests::{Outcome, ReplyTo, unsent};
 use crate::session::shutdown::Worker;
 use crate::session::{Session, SessionInfo, Shared};
 use crate::stats::Counters;
-use crate::views;
 
 /// A read-only handle to a held lock. Cloning is cheap. Unlike a [`Guard`], a lease does not keep
 /// the lock held or the session open.
@@ -202,9 +202,9 @@ impl Lease {
         match self.session.call(request::Body::Confirm(native::Confirm { acquire })).await? {
             // The response may have been delayed, so check the local deadline again.
             response::Body::Granted(_) => self.check(),
-            response::Body::Unavailable(why) => Err(views::unavailable(&why)),
+            response::Body::Unavailable(why) => Err(responses::unavailable(&why)),
             response::Body::Refused(rejection) => {
-                match views::refused(rejection, self.name().to_owned()) {
+                match responses::refused(rejection, self.name().to_owned()) {
                     Error::Refused(rejection) if rejection.code == RefusedCode::NotHeld => {
                         Err(Error::Lost(self.session.not_held(self.acquire)))
                     }
@@ -289,7 +289,7 @@ impl Guard {
     pub(crate) fn check_grant(&self) -> Result<(), Error> {
         match self.state() {
             State::Held | State::Suspended { .. } => Ok(()),
-            State::Lost(reason) => Err(Error::before_grant(reason)),
+            State::Lost(reason) => Err(lost_before_grant(reason)),
         }
     }
 

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use lockkeeper_wire::native::{self, request};
 
 use crate::client::Client;
-use crate::error::Error;
+use crate::error::{Error, is_outage, is_session_timeout};
 use crate::lock::acquire::{self, Limit, Listeners, Notice};
 use crate::lock::guard::Guard;
 use crate::session::requests::unsent;
@@ -156,7 +156,7 @@ impl LockRequest {
             let extended = begun + TRY_MAX + self.client.settings().slow_link_allowance();
             match session {
                 Ok(_) => return Ok(extended),
-                Err(error) if error.is_outage() && extended > until + TRY_MAX => until = extended,
+                Err(error) if is_outage(&error) && extended > until + TRY_MAX => until = extended,
                 Err(error) => return Err(error),
             }
         }
@@ -181,7 +181,7 @@ impl LockRequest {
             let listeners = self.listeners.clone();
             match acquire::request(session, acquire, listeners, limit).await {
                 // The queue entry ended with the old session, so retry in a new session.
-                Err(Error::Lost(reason)) if reason.is_session_timeout() => {
+                Err(Error::Lost(reason)) if is_session_timeout(reason) => {
                     tracing::info!(lock = self.name, %reason, "queue position lost; retrying");
                     self.listeners.notice(&Notice::PlaceLost(reason));
                 }

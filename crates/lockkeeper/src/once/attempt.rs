@@ -5,6 +5,7 @@ use std::future::Future;
 use std::ops::Deref;
 use std::time::{Duration, SystemTime};
 
+use lockkeeper_types::once::{check_len, output_of};
 use lockkeeper_wire::native::{self, begin_once, begun, end_once, request};
 use serde::Serialize;
 
@@ -18,9 +19,6 @@ use crate::mutation::{Mutation, mutated};
 use crate::session::requests::Outcome;
 use crate::session::shutdown::Worker;
 use crate::views::Output;
-
-/// The maximum size of a stored result, in bytes.
-const RESULT_BYTES_MAX: usize = 32 << 10;
 
 /// A run-once job that this client is running. It holds the key's lock and dereferences to
 /// [`Lease`].
@@ -163,21 +161,6 @@ impl Attempt {
 
 fn no_result(name: &str, why: String) -> Error {
     Error::NoResult { name: name.to_owned(), why }
-}
-
-/// Serializes a result and checks its size.
-fn output_of<T: Serialize + ?Sized>(result: &T) -> Result<Output, String> {
-    let result = serde_json::to_vec(result).map_err(|error| error.to_string())?;
-    let output = Output { result, errors: Vec::new() };
-    check_len(&output).map(|()| output)
-}
-
-fn check_len(output: &Output) -> Result<(), String> {
-    let len = output.result.len() + output.errors.len();
-    if len <= RESULT_BYTES_MAX {
-        return Ok(());
-    }
-    Err(format!("the result has {len} bytes, but the limit is {RESULT_BYTES_MAX}"))
 }
 
 impl Undecided {

@@ -4,15 +4,14 @@
 //! returns an [`Attempt`]. A concurrent caller queues for the lock and then receives the result.
 
 mod attempt;
-mod input;
-#[cfg(feature = "schedule")]
-mod schedule;
 #[cfg(feature = "schedule")]
 mod scheduled;
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
+use lockkeeper_types::once::{digest, millis};
+use lockkeeper_types::responses;
 use lockkeeper_wire::native::{self, begin_once, begun, request, response};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -20,21 +19,18 @@ use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::clock::Boottime;
-use crate::error::{Error, RefusedCode};
+use crate::error::{Error, RefusedCode, is_session_timeout, lost_before_grant};
 use crate::lock::acquire::Notice;
 use crate::lock::guard::Guard;
 use crate::lock::request::LockRequest;
 use crate::session::requests::Outcome;
 use crate::session::shutdown::Worker;
 use crate::settings::Settings;
-use crate::views::{self, Once, Output, QueueView};
+use crate::views::{Once, QueueView};
 
 pub use attempt::{Attempt, Undecided};
 #[cfg(feature = "schedule")]
-pub use schedule::Schedule;
-
-/// How early a call may start and still belong to a scheduled time.
-pub(crate) const EARLY_MS_MAX: u64 = 30_000;
+pub use lockkeeper_types::schedule::Schedule;
 
 /// A request to run a job once, created by [`Client::once`]. Call [`OnceRequest::begin`] to send
 /// it.
@@ -96,7 +92,7 @@ impl OnceRequest {
     /// Associates the job's parameters with the key. A request with the same key and a different
     /// input fails with [`RefusedCode::OtherInput`]. Only a hash of the input is sent.
     pub fn input<I: Serialize + ?Sized>(mut self, input: &I) -> Self {
-        match input::digest(input) {
+        match digest(input) {
             Ok(digest) => self.begin.input = digest,
             Err(error) => {
                 self.input_error = Some(format!("cannot serialize the input as JSON: {error}"))
@@ -223,7 +219,7 @@ impl OnceRequest {
             let token = guard.token();
             match begin.under(guard, requested_at, &own, until).await {
                 // The caller never received that attempt, so no work ran under it.
-                Err(Error::Lost(reason)) if reason.is_session_timeout() => own.push(token),
+                Err(Error::Lost(reason)) if is_session_timeout(reason) => own.push(token),
                 outcome => return outcome,
             }
         }
@@ -284,7 +280,7 @@ impl Begin {
     ) -> Result<native::Begun, Error> {
         let session = guard.shared_session();
         let Settings { background, clock, .. } = &*session.settings;
-        guard.retain(Worker::current_task().await).map_err(Error::before_grant)?;
+        guard.retain(Worker::current_task().await).map_err(lost_before_grant)?;
         let rollback = RollbackOnDrop(guard);
         #[cfg_attr(not(feature = "schedule"), expect(unused_mut, reason = "no schedule to check"))]
         let mut check = self.check;
@@ -363,40 +359,12 @@ async fn record(guard: &Guard) -> Result<Once, Error> {
     let query = request::Body::GetOnce(native::GetOnce { name: name.clone() });
     match guard.shared_session().call(query).await? {
         response::Body::Once(once) => Ok(once.into()),
-        response::Body::Unavailable(why) => Err(views::unavailable(&why)),
-        response::Body::Refused(rejection) => Err(views::refused(rejection, name)),
+        response::Body::Unavailable(why) => Err(responses::unavailable(&why)),
+        response::Body::Refused(rejection) => Err(responses::refused(rejection, name)),
         other => Err(Error::Unknown {
             message: format!("unexpected response from the server: {other:?}"),
         }),
     }
-}
-
-impl Once {
-    /// Deserializes the stored result.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NoResult`] if the result was not stored, has expired or cannot be deserialized as
-    /// `T`.
-    pub fn result<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        let no_result = |why: String| Error::NoResult { name: self.name.clone(), why };
-        let output = self.output.as_ref();
-        let Output { result, .. } =
-            output.ok_or_else(|| no_result("the result has expired".to_owned()))?;
-        if result.is_empty() {
-            return Err(no_result("no result was stored".to_owned()));
-        }
-        serde_json::from_slice(result).map_err(|error| no_result(error.to_string()))
-    }
-}
-
-/// Returns the earliest start time of a call that belongs to the scheduled time `at_ms`.
-pub(crate) fn earliest_ms(previous_ms: u64, at_ms: u64) -> u64 {
-    at_ms - EARLY_MS_MAX.min(at_ms.saturating_sub(previous_ms) / 10)
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl fmt::Debug for OnceRequest {

@@ -3,6 +3,7 @@
 use std::time::SystemTime;
 
 use jiff::Timestamp;
+use lockkeeper_types::schedule::{is_equivalent, times_around};
 use lockkeeper_wire::native::begin_once::ScheduleCheck;
 
 use super::{Begin, OnceRequest, Schedule, millis, record};
@@ -51,7 +52,7 @@ impl Begin {
         if self.every_ms > 0 {
             return Err(Error::Config("a job cannot have both an interval and a schedule".into()));
         }
-        let times = schedule.around(self.started_ms.unwrap_or(now_ms))?;
+        let times = times_around(schedule, self.started_ms.unwrap_or(now_ms))?;
         self.every_ms = times.next_stamp_ms - times.at_stamp_ms;
         self.times = Some(times);
         Ok(())
@@ -84,7 +85,7 @@ impl Begin {
             );
         } else if let Some(stored) = record.schedule {
             if check == ScheduleCheck::Same
-                && own.is_equivalent_to(&stored.expression, &stored.zone, times.at_stamp_ms)
+                && is_equivalent(own, &stored.expression, &stored.zone, times.at_stamp_ms)
             {
                 return Ok(());
             }

@@ -27,7 +27,6 @@ use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
 use crate::clock::{Boottime, Moment};
 use crate::error::{Error, LossReason};
-use crate::lock::acquire::FinalQuery;
 use crate::session::lease::Lease;
 use crate::session::requests::{Delivery, Outcome, PositionSender, ReplyTo, Requests};
 use crate::session::shutdown::{Shutdown, Worker};
@@ -110,6 +109,21 @@ pub(crate) enum Waits {
     ForTheLock(Box<QueueView>),
     /// The state of the lock is unknown because no server is available. The error gives the reason.
     ForAServer(Error),
+}
+
+/// The result of querying the lock shortly before a request's deadline. The query is needed because
+/// the holder may have changed since the request was queued.
+#[derive(Default)]
+pub(crate) enum FinalQuery {
+    /// No query was needed, or there was too little time to draw a conclusion.
+    #[default]
+    Skipped,
+    /// A server responded to the query, or to another lock query of the session.
+    Responded,
+    /// No response arrived within this duration.
+    TimedOut(Duration),
+    /// The query failed with this error.
+    Failed(Error),
 }
 
 /// The life-cycle phase of a session.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use lockkeeper_types::responses;
 use lockkeeper_wire::native::{self, Request, request, response, unavailable};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -17,7 +18,6 @@ use crate::error::Error;
 use crate::settings::Settings;
 use crate::transport::servers::{Reached, Server, reach};
 use crate::transport::socket::{CLUSTER_QUERY_ID, Handshake, Input, Socket, try_write_frame};
-use crate::views;
 
 /// The response timeout for an administrative command. It is long because a command that adds a
 /// member waits for that member to catch up.
@@ -260,7 +260,7 @@ impl ControlConnection {
         };
         match response {
             response::Body::Unavailable(why) => {
-                let error = views::unavailable(&why);
+                let error = responses::unavailable(&why);
                 Err(match why.outcome() {
                     unavailable::Outcome::NotDone => Failed::Retryable(error),
                     unavailable::Outcome::Unknown | unavailable::Outcome::Unspecified => {
@@ -268,10 +268,12 @@ impl ControlConnection {
                     }
                 })
             }
-            response::Body::Refused(rejection) => match views::refused(rejection, String::new()) {
-                error @ Error::Unavailable { .. } => Err(Failed::Retryable(error)),
-                error => Err(Failed::Permanent(error)),
-            },
+            response::Body::Refused(rejection) => {
+                match responses::refused(rejection, String::new()) {
+                    error @ Error::Unavailable { .. } => Err(Failed::Retryable(error)),
+                    error => Err(Failed::Permanent(error)),
+                }
+            }
             response => Ok(response),
         }
     }

@@ -6,7 +6,8 @@ use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
 
-use tokio::io::{AsyncRead, AsyncWrite};
+use bytes::BytesMut;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
 
 /// The read and write halves of a connection to a server, over any transport.
@@ -83,4 +84,28 @@ impl Network for SystemNetwork {
     fn random(&self) -> io::Result<u64> {
         getrandom::u64().map_err(io::Error::other)
     }
+}
+
+/// Writes as much of `output` as the connection accepts. Cancel-safe: written bytes are removed
+/// from `output`, and `is_flushed` tracks whether a layer such as TLS may still buffer them.
+///
+/// # Errors
+///
+/// Fails if the connection is broken.
+pub(crate) async fn send(
+    writer: &mut (impl AsyncWrite + Unpin),
+    output: &mut BytesMut,
+    is_flushed: &mut bool,
+) -> io::Result<()> {
+    if !output.is_empty() {
+        if writer.write_buf(output).await? == 0 {
+            return Err(io::Error::other("the server closed the connection"));
+        }
+        *is_flushed = false;
+    }
+    if output.is_empty() {
+        writer.flush().await?;
+        *is_flushed = true;
+    }
+    Ok(())
 }

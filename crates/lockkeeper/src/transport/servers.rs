@@ -24,11 +24,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use lockkeeper_types::error::rejection;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::error::{Error, Refused, RefusedCode};
+use crate::error::{Error, RefusedCode};
 use crate::settings::Settings;
 use crate::transport::cluster_check::Membership;
 use crate::transport::discovery::{self, Discovered};
@@ -461,10 +462,7 @@ impl ConnectErrors {
             return Some(Error::Protocol { endpoint, message });
         }
         if let Some(denied) = self.0.iter().find(|reason| reason.kind == Kind::Denied) {
-            let (code, message) = (RefusedCode::NotAllowed, denied.message.clone());
-            let (current_token, limit, current_mode) = (None, None, None);
-            let refused = Refused { code, message, current_token, limit, current_mode };
-            return Some(Error::Refused(Box::new(refused)));
+            return Some(rejection(RefusedCode::NotAllowed, denied.message.clone()));
         }
         let is_permanent = self.0.iter().all(|reason| reason.kind != Kind::Unreachable);
         is_permanent.then(|| Error::Config(format!("no server can be reached: {}", self.reasons())))

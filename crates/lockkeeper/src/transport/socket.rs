@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use lockkeeper_wire::native::{
     self, Frames, Request, Response, TLS_REQUIRED_HINT, request, response,
 };
-use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -41,30 +41,6 @@ pub(crate) enum Handshake {
     /// The client also sends a cluster status query if there are several servers. This saves a
     /// round trip.
     WithClusterQuery,
-}
-
-/// Writes as much of `output` as the connection accepts. Cancel-safe: written bytes are removed
-/// from `output`, and `is_flushed` tracks whether a layer such as TLS may still buffer them.
-///
-/// # Errors
-///
-/// Fails if the connection is broken.
-pub(crate) async fn send(
-    writer: &mut (impl AsyncWrite + Unpin),
-    output: &mut BytesMut,
-    is_flushed: &mut bool,
-) -> io::Result<()> {
-    if !output.is_empty() {
-        if writer.write_buf(output).await? == 0 {
-            return Err(io::Error::other("the server closed the connection"));
-        }
-        *is_flushed = false;
-    }
-    if output.is_empty() {
-        writer.flush().await?;
-        *is_flushed = true;
-    }
-    Ok(())
 }
 
 /// A connection that carries the native protocol.

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use lockkeeper::views::{Owner, Protocol};
 use lockkeeper_core::{Command, Event, Revocation, SessionId, StateMachine, client_identity};
 use lockkeeper_node::StateChange;
+use lockkeeper_types::views::{Owner, Protocol};
 use lockkeeper_wire::native::lock::Kind;
 
 use super::History;

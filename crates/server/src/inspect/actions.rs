@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
-use lockkeeper::views::{HolderInfo, SessionDetails, WaiterInfo};
 use lockkeeper_api::text::seconds;
 use lockkeeper_api::{EndSession, Preview, Session, Unlock};
 use lockkeeper_core::{
     Command, FeatureLevel, PURPOSE_BYTES_MAX, Refusal, Reply, Revocation, Right, SessionId, Token,
 };
 use lockkeeper_node::{ClientConnection, NodeHandle};
+use lockkeeper_types::views::{HolderInfo, SessionDetails, WaiterInfo};
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 
 use super::lists::session_id;
 use super::{Error, Result, Scope};
 use crate::auth::Need;
-use crate::lock_view::{KINDS, Locks};
+use crate::lock_view::{KINDS, Locks, convert};
 
 /// The maximum length of each list in a preview.
 const LISTED_MAX: usize = 100;
@@ -108,7 +108,7 @@ impl Scope {
         let all = locks.state.lock(&request.name, usize::MAX)?.holds;
         let session = all.iter().find(|hold| hold.token.0 == request.if_token)?.session;
         let view = all.iter().find(|hold| hold.token.0 == request.if_token)?;
-        let hold = crate::protocols::native::hold(view, locks.state, locks.now);
+        let hold = convert::hold(view, locks.state, locks.now);
         let session = locks.session(session)?;
         let mut others = session.holds;
         let is_cut = others.len() + session.waits.len() < session.item_count as usize;

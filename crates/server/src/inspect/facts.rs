@@ -11,10 +11,10 @@ use tokio::time::timeout;
 
 use super::{Inspector, LEADER_TIMEOUT, Result};
 use crate::lock_stream::Queues;
+use crate::lock_view::convert::saturated;
 use crate::lock_view::same_name::{base, candidates};
 use crate::lock_view::{KINDS, Locks, keys};
-use crate::protocols::native::convert::saturated;
-use crate::protocols::native::once;
+use crate::status::jobs;
 
 /// The maximum number of locks with waiters, of run-once keys and of name collisions to examine.
 const ITEMS_MAX: usize = 10_000;
@@ -129,7 +129,7 @@ impl Facts {
         }
         let jobs = state.onces("", None, true, 10 * ITEMS_MAX).into_iter();
         facts.restore = restore_period(state);
-        let jobs = jobs.map(|job| once::once(job, locks.now)).filter(|job| {
+        let jobs = jobs.map(|job| jobs::once(job, locks.now)).filter(|job| {
             job.state() == State::Interrupted
                 || job.is_overdue
                 || facts.restore.is_some_and(|it| it.may_hide_run_of(&job.clone().into()))

@@ -2,17 +2,17 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use lockkeeper::views;
 use lockkeeper_api as api;
 use lockkeeper_core::{Right, SessionId, StateMachine};
+use lockkeeper_types::views;
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 
 use super::facts::restore_period;
 use super::{Error, Result, Scope};
 use crate::auth::Need;
-use crate::lock_view::{KINDS, Locks};
+use crate::lock_view::{KINDS, Locks, convert};
 use crate::net::limits::LOCK_PATH_BYTES_MAX;
-use crate::protocols::native::{cluster, convert, once, queries};
+use crate::status::{cluster, jobs};
 
 /// Selects one page of a list.
 #[derive(Clone, Debug, Default)]
@@ -80,7 +80,7 @@ impl Scope {
         let list =
             wire::ListOnces { prefix, after, count_max: convert::count(count_max), noted: true };
         let page =
-            move |Locks { state, now }: Locks<'_>| once::page(state, &list, now, &this.caller);
+            move |Locks { state, now }: Locks<'_>| jobs::page(state, &list, now, &this.caller);
         let views::Onces { items, more, doubt, .. } = self.inspector.scan(page).await?.into();
         let onces = items.iter().map(|it| api::Once::new(it, doubt.map(Into::into))).collect();
         Ok(api::Onces { onces, more, doubt: doubt.map(Into::into) })
@@ -89,7 +89,7 @@ impl Scope {
     /// Returns the record of a run-once key that the client may read, without its output.
     pub(crate) fn job(&self, name: &str) -> Option<api::Once> {
         let now = self.inspector.now();
-        let job = self.inspector.node.query(|state, _| once::one(state, name, now));
+        let job = self.inspector.node.query(|state, _| jobs::one(state, name, now));
         let job = wire::Once { output: None, ..job.filter(|_| self.may_see(name))? };
         let restore = self.inspector.node.query(|state, _| restore_period(state));
         Some(api::Once::new(&job.into(), restore))
@@ -101,7 +101,7 @@ impl Scope {
         let after = filter.after().map(session_id).transpose()?.map_or(0, |id| id.0);
         let list = wire::ListSessions { after, count_max: 0 };
         let page = move |Locks { state, now }: Locks<'_>| {
-            queries::page_of_sessions(state, now, &list, filter.count_max)
+            convert::page_of_sessions(state, now, &list, filter.count_max)
         };
         let wire::Sessions { sessions, more } = self.inspector.scan(page).await?;
         Ok(api::Sessions { sessions: self.with_leases(sessions).await, more })

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
-use lockkeeper::views::LockInfo;
 use lockkeeper_api::{History, HistoryEntry, Holder, Kind, Lock, Time};
 use lockkeeper_core::{RunOutcome, StateMachine};
+use lockkeeper_types::views::LockInfo;
 use lockkeeper_wire::native as wire;
 use tokio::time::timeout;
 

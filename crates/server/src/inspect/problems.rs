@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use lockkeeper::views::{HolderInfo, LockInfo, WaiterInfo};
 use lockkeeper_api::text::{Printable, clock_ms, count, rfc3339, seconds, with_name};
 use lockkeeper_api::{Holder, Kind, Link, Problem, RestorePeriod};
 use lockkeeper_node::{NodeHandle, Unavailable};
+use lockkeeper_types::views::{HolderInfo, LockInfo, WaiterInfo};
 use lockkeeper_wire::native::{self as wire, once::State};
 
 use super::facts::{Examined, WAITERS_SHOWN};

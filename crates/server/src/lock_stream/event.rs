@@ -1,9 +1,11 @@
 //! A lock event of any protocol.
 
+use bytes::Bytes;
 use lockkeeper_core::{Event, SessionId, StateMachine};
-use lockkeeper_wire::native::{self as wire, lock::Kind};
+use lockkeeper_wire::native::{self as wire, Response, lock::Kind, response::Body};
+use prost::Message;
 
-use crate::protocols::native::convert::{end_reason, loss_reason, owner_of};
+use crate::lock_view::convert::{end_reason, loss_reason, owner_of};
 
 /// What happened to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,4 +141,9 @@ impl<'a> LockEvent<'a> {
             proven: state.proved_id(self.session).unwrap_or_default(),
         }
     }
+}
+
+/// Encodes a watch's event without the watch's id.
+pub(crate) fn event_body(event: wire::WatchEvent) -> Bytes {
+    Response { id: 0, body: Some(Body::WatchEvent(event)) }.encode_to_vec().into()
 }

@@ -12,11 +12,11 @@ use lockkeeper_wire::native::lock::Kind;
 use parking_lot::Mutex;
 
 use self::collisions::Collisions;
-pub(crate) use self::event::{LockEvent, Step};
+pub(crate) use self::event::{LockEvent, Step, event_body};
 pub(crate) use self::queues::Queues;
 use crate::history::{History, Recorder};
+use crate::lock_view::convert::loss_reason;
 use crate::net::limits::LOCK_PATH_BYTES_MAX;
-use crate::protocols::native::{event_body, loss_reason};
 use crate::protocols::zookeeper::lock_log;
 use crate::telemetry::lock_metrics::LockMetrics;
 

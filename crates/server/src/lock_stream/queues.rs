@@ -12,10 +12,10 @@ use lockkeeper_node::StateChange;
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 
 use super::{LockEvent, Step};
+use crate::lock_view::convert::{count, end_reason};
 use crate::lock_view::entries::{Description, Holders};
 use crate::lock_view::{keys, znodes};
 use crate::net::limits::LOCK_PATH_BYTES_MAX;
-use crate::protocols::native::convert::{count, end_reason};
 
 /// The queues of all ZooKeeper and etcd locks in use.
 #[derive(Default)]

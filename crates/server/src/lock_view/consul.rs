@@ -3,8 +3,8 @@
 use lockkeeper_core::{Mode, SessionId, Stamp, StateMachine};
 use lockkeeper_wire::native as wire;
 
+use super::convert::{self, ListSpace, wire_mode};
 use crate::net::limits::LOCK_PATH_BYTES_MAX;
-use crate::protocols::native::convert::{self, ListSpace, wire_mode};
 
 /// Looks up a Consul lock. Returns `None` if the key is not held.
 pub(crate) fn lock(state: &StateMachine, name: &str, now: Stamp) -> Option<wire::Lock> {

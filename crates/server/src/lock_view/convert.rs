@@ -1,43 +1,18 @@
-//! Conversions between native wire types and state machine types.
-
-use std::iter::Peekable;
-use std::vec::IntoIter;
+//! Converts the locks and sessions of the state machine to the wire types that all views use.
 
 use lockkeeper_core::{
-    EndReason, HoldView, LockName, LockView, LossReason, Mode, Number, Owner, OwnerRef, SessionId,
-    SessionView, Stamp, StateMachine, Token, WaiterView,
+    EndReason, HoldView, LockView, LossReason, Mode, Owner, SessionId, SessionView, Stamp,
+    StateMachine, WaiterView,
 };
 use lockkeeper_wire::native as wire;
 use prost::Message;
 
-use crate::lock_view::entries::Description;
-use crate::lock_view::znodes::{self, Contender, RecipeLock};
-use crate::net::limits::SESSION_PART_BYTES;
+use super::entries::Description;
+use super::znodes::{self, Contender, RecipeLock};
 
 /// Number of bytes available for lists in one response. This is the frame size limit minus the
 /// space reserved for other fields.
 const LISTS_BYTES_MAX: usize = wire::RESPONSE_BYTES_MAX - (64 << 10);
-
-/// Converts a lock's mode; the default is exclusive.
-pub(crate) fn mode(mode: Option<&wire::Mode>) -> Mode {
-    match mode.and_then(|mode| mode.kind.as_ref()) {
-        None | Some(wire::mode::Kind::Exclusive(_)) => Mode::Exclusive,
-        Some(wire::mode::Kind::Shared(_)) => Mode::Shared,
-        Some(&wire::mode::Kind::Permits(wire::Permits { take, of })) => Mode::Permits { take, of },
-    }
-}
-
-pub(crate) fn owner_ref(owner: Option<&wire::Owner>) -> OwnerRef<'_> {
-    let Some(owner) = owner else { return OwnerRef::default() };
-    OwnerRef {
-        host: &owner.host,
-        pid: owner.pid,
-        user: &owner.user,
-        program: &owner.program,
-        purpose: &owner.purpose,
-        labels: owner.labels.iter().map(|l| (l.key.as_str(), l.value.as_str())).collect(),
-    }
-}
 
 pub(crate) fn wire_mode(mode: Mode) -> wire::Mode {
     let kind = match mode {
@@ -62,109 +37,6 @@ pub(crate) fn loss_reason(reason: LossReason) -> &'static str {
     match reason {
         LossReason::SessionEnded(reason) => end_reason(reason),
         LossReason::Forced => "forced",
-    }
-}
-
-/// Splits the list of locks that a session holds or waits for into as many responses as needed,
-/// usually one. The responses are built lazily. Until a response is built, its lock names are
-/// shared with the state machine rather than copied.
-pub(crate) struct SessionParts {
-    /// The fields that are common to all parts.
-    part: wire::SessionState,
-    items: Peekable<IntoIter<Item>>,
-    is_over: bool,
-}
-
-enum Item {
-    Held { acquire: Number, lock: LockName, token: Token, is_revoked: bool },
-    Waiting { acquire: Number, lock: LockName, position: u32 },
-}
-
-impl SessionParts {
-    pub(crate) fn new(session: &SessionView, revision: u64) -> Self {
-        let held = session.holds.iter().map(|(acquire, hold)| Item::Held {
-            acquire: *acquire,
-            lock: hold.lock.clone(),
-            token: hold.token,
-            is_revoked: hold.is_revoked,
-        });
-        let waiting = session.waits.iter().map(|waiter| Item::Waiting {
-            acquire: waiter.number,
-            lock: waiter.lock.clone(),
-            position: waiter.place,
-        });
-        let part = wire::SessionState {
-            session: session.id.0,
-            ttl_ms: session.ttl_ms,
-            boot_id: crate::boot_id::boot_id().to_owned(),
-            token_now: revision,
-            is_revoked: session.is_revoked,
-            ..wire::SessionState::default()
-        };
-        let items = held.chain(waiting).collect::<Vec<_>>().into_iter().peekable();
-        Self { part, items, is_over: false }
-    }
-}
-
-impl Iterator for SessionParts {
-    type Item = wire::SessionState;
-
-    fn next(&mut self) -> Option<wire::SessionState> {
-        if self.is_over {
-            return None;
-        }
-        let mut part = self.part.clone();
-        let mut space = ListSpace { bytes: SESSION_PART_BYTES };
-        // Even the longest name fits into an empty part.
-        while let Some(item) = self.items.next_if(|item| space.fits_bytes(item.bytes())) {
-            item.add_to(&mut part);
-        }
-        part.more = self.items.peek().is_some();
-        self.is_over = !part.more;
-        Some(part)
-    }
-}
-
-impl Item {
-    /// Returns an upper bound on the item's encoded size.
-    fn bytes(&self) -> usize {
-        /// Maximum encoded size of three integers, a boolean and the name's length prefix,
-        /// including their field tags.
-        const NUMBERS_BYTES: usize = 3 * 11 + 2 + 4;
-        let (Self::Held { lock, .. } | Self::Waiting { lock, .. }) = self;
-        lock.len() + NUMBERS_BYTES
-    }
-
-    fn add_to(self, part: &mut wire::SessionState) {
-        match self {
-            Self::Held { acquire, lock, token, is_revoked } => part.holds.push(wire::HeldItem {
-                acquire: acquire.0,
-                lock: lock.to_string(),
-                token: token.0,
-                is_revoked,
-            }),
-            Self::Waiting { acquire, lock, position } => part.waits.push(wire::WaitingItem {
-                acquire: acquire.0,
-                lock: lock.to_string(),
-                place: position,
-            }),
-        }
-    }
-}
-
-/// Builds the response to an acquire request that was queued. The response includes the lock's
-/// first holder.
-pub(crate) fn queued(
-    position: u32,
-    lock: Option<&str>,
-    state: &StateMachine,
-    now: Stamp,
-) -> wire::Queued {
-    let lock = lock.and_then(|name| state.lock(name, 1));
-    wire::Queued {
-        place: position,
-        hold_count: lock.as_ref().map_or(0, |lock| count(lock.hold_count)),
-        holder: lock.and_then(|lock| Some(hold(lock.holds.first()?, state, now))),
     }
 }
 
@@ -335,6 +207,23 @@ pub(crate) fn session(
     }
 }
 
+pub(crate) fn page_of_sessions(
+    state: &StateMachine,
+    now: Stamp,
+    list: &wire::ListSessions,
+    count_max: usize,
+) -> wire::Sessions {
+    let after = (list.after != 0).then_some(SessionId(list.after));
+    let found = state.sessions(after, count_max + 1);
+    let mut space = ListSpace::default();
+    let listed = found
+        .iter()
+        .take(count_max)
+        .map(|view| session(view, &mut ListSpace::default(), state, now));
+    let sessions: Vec<_> = listed.take_while(|session| space.fits(session)).collect();
+    wire::Sessions { more: sessions.len() < found.len(), sessions }
+}
+
 /// Sets the time that remains of a session's TTL.
 pub(crate) fn set_lease_left(session: &mut wire::Session, left_ms: Option<u64>) {
     let left_ms = left_ms.filter(|_| session.ttl_ms > 0);
@@ -404,13 +293,17 @@ impl Default for ListSpace {
 }
 
 impl ListSpace {
+    pub(crate) const fn new(bytes: usize) -> Self {
+        Self { bytes }
+    }
+
     /// Reserves space for `item` and returns whether it fits. After the first failure, all later
     /// calls return `false`.
     pub(crate) fn fits(&mut self, item: &impl Message) -> bool {
         self.fits_bytes(item.encoded_len())
     }
 
-    fn fits_bytes(&mut self, bytes: usize) -> bool {
+    pub(crate) fn fits_bytes(&mut self, bytes: usize) -> bool {
         // The item's tag and length.
         const AROUND_BYTES: usize = 8;
         let left = self.bytes.checked_sub(bytes + AROUND_BYTES);

@@ -9,9 +9,9 @@ use lockkeeper_core::{
 };
 use lockkeeper_wire::native as wire;
 
+use super::convert::{self, ListSpace, count, wire_mode};
 use super::entries::{Description, Holders};
 use crate::net::limits::{LOCK_CHILDREN_SCANNED_MAX, LOCK_PATH_BYTES_MAX};
-use crate::protocols::native::convert::{self, ListSpace, count, wire_mode};
 
 /// Looks up an etcd lock. Returns `None` if its queue is empty.
 pub(crate) fn lock(state: &StateMachine, name: &str, list_max: usize) -> Option<wire::Lock> {

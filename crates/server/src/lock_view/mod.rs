@@ -6,10 +6,11 @@
 use lockkeeper_core::{SessionId, Stamp, StateMachine};
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 
+use self::convert::ListSpace;
 use crate::net::limits::{LOCK_CHILDREN_SCANNED_MAX, SHORT_RESPONSE_ITEMS_MAX};
-use crate::protocols::native::convert::{self, ListSpace};
 
 pub(crate) mod consul;
+pub(crate) mod convert;
 pub(crate) mod entries;
 pub(crate) mod keys;
 pub(crate) mod same_name;

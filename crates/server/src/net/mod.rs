@@ -11,3 +11,4 @@ pub(crate) mod listeners;
 pub(crate) mod peers;
 pub(crate) mod socket;
 pub(crate) mod tls;
+pub(crate) mod watch_pacer;

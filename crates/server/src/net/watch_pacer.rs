@@ -19,7 +19,7 @@ pub(crate) struct WatchPacer {
 
 impl WatchPacer {
     /// Reserves the next write slot and returns its time, which may be in the past.
-    pub(super) fn next_write(&self) -> Instant {
+    pub(crate) fn next_write(&self) -> Instant {
         let mut next = self.next.lock();
         let write_at = next.map_or_else(Instant::now, |next| next.max(Instant::now()));
         *next = Some(write_at + WRITE_INTERVAL);

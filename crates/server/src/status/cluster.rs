@@ -4,8 +4,8 @@ use lockkeeper_core::FeatureLevel;
 use lockkeeper_node::{NodeHandle, Unavailable};
 use lockkeeper_wire::native as wire;
 
+use super::key_space::KeySpace;
 use crate::auth::Caller;
-use crate::protocols::etcd::KeySpace;
 
 /// Returns the cluster status as this node sees it. This is the only query that works without a
 /// quorum, because operators need the status most when the quorum is lost.

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::lock_metrics::LockMetrics;
-use crate::protocols::native::{end_reason, loss_reason};
+use crate::lock_view::convert::{end_reason, loss_reason};
 
 /// Watches all locks, logs their events and updates the lock metrics.
 pub(crate) struct LockEvents {

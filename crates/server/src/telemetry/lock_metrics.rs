@@ -16,10 +16,10 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 
 use super::histogram::{COMMITS, Histogram, LEASES, WAITS};
+use crate::lock_view::convert::loss_reason;
 use crate::net::client_memory::ClientMemory;
 use crate::net::limits::{CLASSES_MAX, CLIENT_BYTES_MAX};
-use crate::protocols::native::WatchPacer;
-use crate::protocols::native::loss_reason;
+use crate::net::watch_pacer::WatchPacer;
 
 /// The label shared by all classes after the first [`CLASSES_MAX`].
 const OTHER: &str = "other";

@@ -1,8 +1,8 @@
 //! The routes of `/api/v1`, which `docs/reference/openapi.json` describes.
 
 use hyper::StatusCode;
-use lockkeeper::views::LockInfo;
 use lockkeeper_api::{Lock, Time};
+use lockkeeper_types::views::LockInfo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -7,12 +7,12 @@ use askama::Template;
 use hyper::StatusCode;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use lockkeeper::views::LockInfo;
 use lockkeeper_api::text::{self, Printable};
 use lockkeeper_api::{
     Cluster, EndSession, ErrorDetails, Explanation, History, HistoryEntry, Holder, Kind, Link,
     Lock, Locks, Once, Onces, Preview, Problem, Session, Sessions, Time, Unlock,
 };
+use lockkeeper_types::views::LockInfo;
 
 use super::html::{self, link};
 use super::timeline::Timeline;

@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 /// Serializes the input as JSON and returns its SHA-256 hash. Object keys are sorted first, because
 /// the iteration order of a hash map varies. The clients in other languages compute the same hash:
 /// see `docs/reference/once-encoding.md`.
-pub(super) fn digest<I: Serialize + ?Sized>(input: &I) -> serde_json::Result<Vec<u8>> {
+pub fn digest<I: Serialize + ?Sized>(input: &I) -> serde_json::Result<Vec<u8>> {
     let sorted = sorted(serde_json::to_value(input)?);
     Ok(Sha256::digest(serde_json::to_vec(&sorted)?).to_vec())
 }

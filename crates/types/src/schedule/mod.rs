@@ -19,8 +19,8 @@ use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Span, Timestamp};
 use lockkeeper_wire::native;
 
-use super::{earliest_ms, millis};
 use crate::error::Error;
+use crate::once::{earliest_ms, millis};
 
 /// The maximum length of an expression, in bytes.
 const EXPRESSION_BYTES_MAX: usize = 400;
@@ -41,8 +41,7 @@ const COMPARED_MAX: usize = 20_000;
 
 const DAY_MS: u64 = 86_400_000;
 
-/// A calendar schedule with a time zone, for
-/// [`OnceRequest::schedule`](super::OnceRequest::schedule).
+/// A calendar schedule with a time zone, for `OnceRequest::schedule`.
 ///
 /// The syntax is that of crontab(5): five fields, or a name such as `@daily`. If both day fields
 /// are restricted, a day matches if either field does.
@@ -52,11 +51,12 @@ const DAY_MS: u64 = 86_400_000;
 /// starts with `*`, the schedule follows the clock, so it also matches in the repeated hour.
 ///
 /// ```
+/// # use lockkeeper_types::schedule::Schedule;
 /// # use std::time::{Duration, SystemTime};
-/// let nightly = lockkeeper::Schedule::in_zone("0 3 * * *", "UTC")?;
+/// let nightly = Schedule::in_zone("0 3 * * *", "UTC")?;
 /// let noon = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000 * 86_400 + 12 * 3_600);
 /// assert_eq!(nightly.time_of(noon)?, noon - Duration::from_secs(9 * 3_600));
-/// # Ok::<(), lockkeeper::Error>(())
+/// # Ok::<(), lockkeeper_types::error::Error>(())
 /// ```
 #[derive(Clone)]
 pub struct Schedule {
@@ -148,44 +148,12 @@ impl Schedule {
     /// [`Error::Config`] if the schedule has no times around `started`.
     pub fn time_of(&self, started: SystemTime) -> Result<SystemTime, Error> {
         let since_epoch = started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let at_ms = self.around(millis(since_epoch))?.at_stamp_ms;
+        let at_ms = times_around(self, millis(since_epoch))?.at_stamp_ms;
         Ok(SystemTime::UNIX_EPOCH + Duration::from_millis(at_ms))
     }
 
-    /// Returns the scheduled time of a call that started at `started_ms`, and its neighbours.
-    pub(crate) fn around(&self, started_ms: u64) -> Result<native::Schedule, Error> {
-        for days in (0..=SEARCH_DAYS_MAX.ilog2()).map(|power| DAY_MS << power) {
-            let times =
-                self.between(started_ms.saturating_sub(days), started_ms.saturating_add(days));
-            let later = times.partition_point(|time| *time <= started_ms);
-            let Some(times) = later.checked_sub(2).and_then(|first| times.get(first..later + 3))
-            else {
-                continue;
-            };
-            let times = &times[usize::from(started_ms >= earliest_ms(times[1], times[2]))..];
-            return Ok(native::Schedule {
-                expression: self.expression.clone(),
-                zone: self.zone_name.clone(),
-                previous_stamp_ms: times[0],
-                at_stamp_ms: times[1],
-                next_stamp_ms: times[2],
-                after_next_stamp_ms: times[3],
-            });
-        }
-        Err(Error::Config(format!("the schedule {self} has no times around the current date")))
-    }
-
-    /// Returns whether a stored schedule has the same times as this one from `from_ms` on. A zone
-    /// that this host does not know is assumed to be this schedule's zone. The servers detect a
-    /// wrong assumption from the scheduled times.
-    pub(crate) fn is_equivalent_to(&self, expression: &str, zone: &str, from_ms: u64) -> bool {
-        let zone = zone_named(zone).unwrap_or_else(|_| self.zone.clone());
-        let other = Self::with_zone(expression, String::new(), zone);
-        other.is_ok_and(|other| self.has_times_of(&other, from_ms))
-    }
-
     fn has_times_of(&self, other: &Self, from_ms: u64) -> bool {
-        let next_ms = |it: &Self| it.around(from_ms).ok().map(|times| times.next_stamp_ms);
+        let next_ms = |it: &Self| times_around(it, from_ms).ok().map(|times| times.next_stamp_ms);
         let mut compared = 0;
         for start in (0..COMPARED_WEEKS).map(|week| from_ms.saturating_add(week * 7 * DAY_MS)) {
             let end = start.saturating_add(7 * DAY_MS);
@@ -243,6 +211,37 @@ impl Schedule {
             }
         }
     }
+}
+
+/// Returns the scheduled time of a call that started at `started_ms`, and its neighbours.
+pub fn times_around(schedule: &Schedule, started_ms: u64) -> Result<native::Schedule, Error> {
+    for days in (0..=SEARCH_DAYS_MAX.ilog2()).map(|power| DAY_MS << power) {
+        let times =
+            schedule.between(started_ms.saturating_sub(days), started_ms.saturating_add(days));
+        let later = times.partition_point(|time| *time <= started_ms);
+        let Some(times) = later.checked_sub(2).and_then(|first| times.get(first..later + 3)) else {
+            continue;
+        };
+        let times = &times[usize::from(started_ms >= earliest_ms(times[1], times[2]))..];
+        return Ok(native::Schedule {
+            expression: schedule.expression.clone(),
+            zone: schedule.zone_name.clone(),
+            previous_stamp_ms: times[0],
+            at_stamp_ms: times[1],
+            next_stamp_ms: times[2],
+            after_next_stamp_ms: times[3],
+        });
+    }
+    Err(Error::Config(format!("the schedule {schedule} has no times around the current date")))
+}
+
+/// Returns whether a stored schedule has the same times as `schedule` from `from_ms` on. A zone
+/// that this host does not know is assumed to be that schedule's zone. The servers detect a
+/// wrong assumption from the scheduled times.
+pub fn is_equivalent(schedule: &Schedule, expression: &str, zone: &str, from_ms: u64) -> bool {
+    let zone = zone_named(zone).unwrap_or_else(|_| schedule.zone.clone());
+    let other = Schedule::with_zone(expression, String::new(), zone);
+    other.is_ok_and(|other| schedule.has_times_of(&other, from_ms))
 }
 
 /// Describes the first field that is invalid on its own, because the parser's errors name no field.

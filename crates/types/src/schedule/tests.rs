@@ -78,7 +78,7 @@ fn arbitrary_expressions_are_rejected_or_have_times() {
         };
         let expression = [(); 5].map(|()| part()).join(" ");
         if let Ok(schedule) = Schedule::in_zone(&expression, "UTC") {
-            assert!(schedule.around(ms("2027-01-01T00:00Z")).is_ok(), "{expression}");
+            assert!(times_around(&schedule, ms("2027-01-01T00:00Z")).is_ok(), "{expression}");
         }
     }
 }
@@ -139,10 +139,11 @@ fn call_belongs_to_the_latest_scheduled_time() {
         ("* * * * *", "2027-05-02T02:59:54Z", "2027-05-02T03:00Z"),
         ("0 0 29 2 *", "2027-05-02T00:00:00Z", "2024-02-29T00:00Z"),
     ] {
-        let times = Schedule::in_zone(expression, "UTC").unwrap().around(ms(started)).unwrap();
+        let schedule = Schedule::in_zone(expression, "UTC").unwrap();
+        let times = times_around(&schedule, ms(started)).unwrap();
         assert_eq!(times.at_stamp_ms, ms(expected), "{expression} at {started}");
     }
-    assert!(Schedule::in_zone("@daily", "UTC").unwrap().around(u64::MAX).is_err());
+    assert!(times_around(&Schedule::in_zone("@daily", "UTC").unwrap(), u64::MAX).is_err());
 }
 
 #[test]
@@ -158,7 +159,7 @@ fn schedules_are_equivalent_if_their_times_are_equal() {
         ("0 3 * * 1-5", "Europe/Berlin", false),
         ("nonsense", "UTC", false),
     ] {
-        let actual = own.is_equivalent_to(expression, zone, ms("2027-01-04T02:00Z"));
+        let actual = is_equivalent(&own, expression, zone, ms("2027-01-04T02:00Z"));
         assert_eq!(actual, expected, "{expression} ({zone})");
     }
 }
@@ -166,14 +167,14 @@ fn schedules_are_equivalent_if_their_times_are_equal() {
 /// The Java client has its own implementation, and is tested with the same file.
 #[test]
 fn times_match_the_shared_test_vectors() {
-    let vectors = include_str!("../../../testdata/schedules.txt");
+    let vectors = include_str!("../../testdata/schedules.txt");
     for line in vectors.lines().filter(|line| !line.starts_with('#')) {
         let [expression, zone, started_ms, expected] = line.split('|').collect::<Vec<_>>()[..]
         else {
             panic!("expected four columns: {line}");
         };
         let actual = Schedule::in_zone(expression, zone).map(|schedule| {
-            let it = schedule.around(started_ms.parse().unwrap()).unwrap();
+            let it = times_around(&schedule, started_ms.parse().unwrap()).unwrap();
             [it.previous_stamp_ms, it.at_stamp_ms, it.next_stamp_ms, it.after_next_stamp_ms]
                 .map(|ms| ms.to_string())
                 .join(" ")

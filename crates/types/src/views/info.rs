@@ -48,9 +48,8 @@ pub enum Protocol {
 pub struct HolderInfo {
     /// The details of the hold.
     pub hold: Hold,
-    /// The client's authenticated identity, in the format of
-    /// [`AccessRule::id`](crate::AccessRule::id). It is `None` if the servers do not authenticate
-    /// clients.
+    /// The client's authenticated identity, in the format of `AccessRule::id`. It is `None` if the
+    /// servers do not authenticate clients.
     pub proven: Option<String>,
 }
 
@@ -130,8 +129,8 @@ pub struct ServerInfo {
     /// Whether recent requests would have been faster with this server as the leader. If so,
     /// leadership should move to this server.
     pub is_better_leader: bool,
-    /// Whether the responding server failed to connect to this server. Only
-    /// [`Admin::probe_cluster`](crate::Admin::probe_cluster) reports it.
+    /// Whether the responding server failed to connect to this server. Only `Admin::probe_cluster`
+    /// reports it.
     pub is_down: Option<bool>,
 }
 

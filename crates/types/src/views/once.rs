@@ -78,7 +78,7 @@ pub struct PastRun {
     pub host: String,
     /// The exit code, if the attempt failed.
     pub failed: Option<i32>,
-    /// Whether the run was [forced](crate::OnceRequest::force).
+    /// Whether the run was forced with `OnceRequest::force`.
     pub is_forced: bool,
 }
 

@@ -13,7 +13,7 @@ use crate::servers::{LOCKKEEPER, run};
 
 /// Returns the values of the encoding's test vectors.
 fn vectors() -> Vec<Value> {
-    let lines = include_str!("../../../../lockkeeper/testdata/once-inputs.jsonl").lines();
+    let lines = include_str!("../../../../types/testdata/once-inputs.jsonl").lines();
     let parse = |text: &str| serde_json::from_str::<Value>(text).expect("invalid vector");
     lines.map(|line| parse(parse(line)["json"].as_str().expect("invalid vector"))).collect()
 }

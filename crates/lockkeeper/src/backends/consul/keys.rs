@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::api::{Done, Entry, LOCK_FLAGS, Op};
 use super::http::{Agents, HttpRequest};
@@ -318,10 +319,18 @@ fn advise(error: BackendError) -> BackendError {
 
 /// Percent-encodes a key for use in a URL path.
 fn escaped(key: &str) -> String {
-    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(byte);
-    let escape = |byte: u8| match is_plain(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    key.bytes().map(escape).collect()
+    const ESCAPED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
+    utf8_percent_encode(key, ESCAPED).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::escaped;
+
+    #[test]
+    fn keys_keep_only_unreserved_characters_and_slashes() {
+        assert_eq!(escaped("aZ09-._~/"), "aZ09-._~/");
+        assert_eq!(escaped("\0 %+?#\x7fé"), "%00%20%25%2B%3F%23%7F%C3%A9");
+    }
 }

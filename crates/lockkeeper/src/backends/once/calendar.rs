@@ -1,10 +1,10 @@
 //! Calendar schedules in run-once records. The rules match those of Lockkeeper servers.
 
+use lockkeeper_types::once::{EARLY_MS_MAX, earliest_ms};
 use lockkeeper_wire::native::{self, begin_once::ScheduleCheck, refused::Code};
 use serde::{Deserialize, Serialize};
 
 use super::{Rejection, Run, clock_is_behind};
-use crate::once::{EARLY_MS_MAX, earliest_ms};
 
 /// How late a run may be requested before its job is overdue.
 const LATE_MS_MAX: u64 = 3_600_000;

@@ -15,8 +15,7 @@ use lockkeeper_wire::jute::{
 use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::network::Connection;
-use crate::transport::socket::send;
+use crate::network::{Connection, send};
 
 /// The channel that signals when a watch fires. This sender is dropped when the connection closes.
 pub(super) type Changed = mpsc::UnboundedSender<()>;

@@ -30,12 +30,13 @@ use tokio::io::AsyncReadExt;
 use self::nearest::{Nearest, Probe};
 use crate::clock::{Alarm, Boottime, Moment};
 use crate::error::{Error, LossReason};
+use crate::network::send;
 use crate::session::lease::{self, Lease};
 use crate::session::requests::Delivery;
 use crate::session::{Phase, Shared, State};
 use crate::stats::Counters;
 use crate::transport::servers::{ConnectErrors, Reached, Server};
-use crate::transport::socket::{Input, Socket, send, write_frame};
+use crate::transport::socket::{Input, Socket, write_frame};
 
 /// The state of a session's background task. [`Driver::run`] returns when the session ends.
 pub(crate) struct Driver {

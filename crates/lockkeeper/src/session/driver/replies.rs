@@ -3,6 +3,7 @@
 use std::mem;
 use std::time::Duration;
 
+use lockkeeper_types::responses;
 use lockkeeper_wire::native::{refused, response};
 
 use super::{Driver, Link};
@@ -12,7 +13,6 @@ use crate::error::Error;
 use crate::mutation::{Mutation, mutated};
 use crate::session::requests::Verdict;
 use crate::session::{Phase, State, UNNUMBERED};
-use crate::views;
 
 /// The reason to stop processing input from a connection.
 enum Break {
@@ -104,7 +104,7 @@ impl Driver {
                 self.shared.revocations.notify_waiters();
             }
             response::Body::LostEvent(event) => {
-                let reason = views::loss_reason(&event.reason, since_renewal(state, now));
+                let reason = responses::loss_reason(&event.reason, since_renewal(state, now));
                 state.requests.lost_event(event.acquire, reason, &mut self.deliveries);
                 self.is_revocation_over |= self.revoked_at.is_some();
                 self.shared.revocations.notify_waiters();
@@ -179,14 +179,14 @@ impl Driver {
                 Ok(())
             }
             response::Body::Done(_) => Err(Break::Over(Error::Closed)),
-            response::Body::Unavailable(why) => Err(Break::Link(views::unavailable(why))),
+            response::Body::Unavailable(why) => Err(Break::Link(responses::unavailable(why))),
             response::Body::Refused(rejection) => match (rejection.code(), &state.phase) {
                 (refused::Code::Overloaded, _) => {
-                    Err(Break::Link(views::refused(mem::take(rejection), String::new())))
+                    Err(Break::Link(responses::refused(mem::take(rejection), String::new())))
                 }
                 (_, Phase::Closing { .. }) => Err(Break::Over(Error::Closed)),
                 (_, Phase::Open) => Err(self.session_ended("", state, now)),
-                _ => Err(Break::Over(views::refused(mem::take(rejection), String::new()))),
+                _ => Err(Break::Over(responses::refused(mem::take(rejection), String::new()))),
             },
             other => {
                 let endpoint = match &self.link {
@@ -219,7 +219,7 @@ impl Driver {
         if matches!(state.phase, Phase::Closing { .. }) {
             return Break::Over(Error::Closed);
         }
-        let reason = views::loss_reason(reason, since_renewal(state, now));
+        let reason = responses::loss_reason(reason, since_renewal(state, now));
         tracing::warn!(session = %self.shared.id, %reason, "session lost");
         Break::Over(Error::Lost(reason))
     }

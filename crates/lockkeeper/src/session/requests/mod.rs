@@ -26,6 +26,7 @@ use std::mem;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use lockkeeper_types::responses;
 use lockkeeper_wire::native::{self, Request, refused, request, response};
 use tokio::sync::{oneshot, watch};
 
@@ -33,7 +34,7 @@ use crate::clock::Boottime;
 use crate::error::{Error, LossReason};
 use crate::session::lease::State;
 use crate::session::shutdown::Worker;
-use crate::views::{self, QueueView};
+use crate::views::QueueView;
 use window::{NumberMap, Open, Window};
 
 /// The maximum number of slots in the window of in-flight requests. Servers accept sequence numbers
@@ -382,7 +383,7 @@ impl Requests {
             return Verdict::Settled;
         };
         let not_now = match body {
-            response::Body::Unavailable(why) => Some(views::unavailable(why)),
+            response::Body::Unavailable(why) => Some(responses::unavailable(why)),
             response::Body::Refused(rejection) => match rejection.code() {
                 refused::Code::UnknownSession => return Verdict::SessionGone,
                 refused::Code::Overloaded => {
@@ -411,7 +412,7 @@ impl Requests {
             && let Some(wait) = self.waits.get_mut(&number)
         {
             wait.rejection =
-                Some(Box::new(views::refused(mem::take(rejection), wait.view.lock.clone())));
+                Some(Box::new(responses::refused(mem::take(rejection), wait.view.lock.clone())));
         }
     }
 
@@ -436,7 +437,7 @@ impl Requests {
                 Err(self.reject_copy(number, &mut open, mem::take(rejection)))
             }
             response::Body::Refused(rejection) => {
-                Err(views::refused(mem::take(rejection), open.take_lock()))
+                Err(responses::refused(mem::take(rejection), open.take_lock()))
             }
             other => Err(Error::Unknown {
                 message: format!("unexpected response from the server: {other:?}"),
@@ -460,7 +461,7 @@ impl Requests {
             // The caller of a rejected `BeginOnce` rolls the attempt back.
             _ => {}
         }
-        views::refused(rejection, open.take_lock())
+        responses::refused(rejection, open.take_lock())
     }
 
     /// Handles the event that grants the lock to a queued request.

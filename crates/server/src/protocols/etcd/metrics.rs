@@ -10,8 +10,8 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use tonic::Code;
 
-use super::KeySpace;
 use super::services::maintenance::ETCD_VERSION;
+use crate::status::key_space::KeySpace;
 use crate::telemetry::metrics::encode_gauge;
 
 /// Response counts by gRPC method and status code.

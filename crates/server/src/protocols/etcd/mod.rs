@@ -52,7 +52,6 @@ mod watch;
 mod writes;
 
 use auth::tokens::Tokens;
-pub(crate) use key_space::KeySpace;
 use metrics::{EtcdMetrics, ResponseCounts};
 use services::maintenance;
 pub use settings::{EtcdKeys, EtcdSettings};

@@ -13,11 +13,11 @@ use lockkeeper_tls::{Pin, Token};
 use lockkeeper_wire::native::{self as wire, access_change::Change, response::Body};
 use tokio::sync::oneshot;
 
-use super::convert::{self, ListSpace};
 use super::error::{self, ErrorBody};
 use super::requests::Requests;
 use super::server_list::ServerList;
 use crate::auth::Need;
+use crate::lock_view::convert::{self, ListSpace};
 use crate::lock_view::{consul, keys};
 use crate::net::limits::ACCESS_CHANGES_BYTES_MAX;
 use crate::net::tls::ClusterTls;

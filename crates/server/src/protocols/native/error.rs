@@ -9,7 +9,7 @@ use lockkeeper_core::{Limit, Refusal, SessionId, Stamp, StateMachine};
 use lockkeeper_node::{MembershipError, Unavailable};
 use lockkeeper_wire::native::{self as wire, refused::Code, response::Body, unavailable::Outcome};
 
-use super::{hold, wire_mode};
+use crate::lock_view::convert::{hold, wire_mode};
 use crate::net::limits::SLOW_READER_BYTES;
 
 /// The body of an error response.

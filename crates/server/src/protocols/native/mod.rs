@@ -42,18 +42,16 @@ use crate::telemetry::lock_metrics::LockMetrics;
 use crate::web::Web;
 
 mod access;
-pub(crate) mod cluster;
 mod connection;
-pub(crate) mod convert;
-pub(crate) mod error;
+mod error;
 mod identity_sessions;
-pub(crate) mod once;
+mod messages;
+mod once;
 mod operators;
 mod outbox;
-pub(crate) mod queries;
+mod queries;
 mod requests;
 mod server_list;
-mod watch_pacer;
 
 /// The native protocol's entry in [`PROTOCOLS`](crate::protocols::PROTOCOLS).
 pub(crate) const PROTOCOL: Protocol = Protocol { listeners, start };
@@ -211,7 +209,3 @@ impl std::fmt::Debug for Native {
 }
 
 pub(crate) use access::Invitation;
-pub(crate) use outbox::event_body;
-pub(crate) use watch_pacer::WatchPacer;
-
-pub(crate) use convert::{end_reason, hold, loss_reason, wire_mode};

@@ -1,22 +1,18 @@
-//! Handles requests and queries for run-once jobs.
+//! Handles requests for run-once jobs.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use lockkeeper_core::{
-    self as core, Again, Begin, Begun, Calendar, Command, End, FeatureLevel, Number, OnceStatus,
-    OnceView, PastRun, RunKind, RunOutcome, Schedule, ScheduleCheck, ScheduledTimes, Stamp,
-    StateMachine, Token,
+    self as core, Again, Begin, Begun, Calendar, Command, End, FeatureLevel, Number, RunKind,
+    Schedule, ScheduleCheck, ScheduledTimes, Stamp, Token,
 };
-use lockkeeper_wire::native::{self as wire, begin_once, begun, once, response::Body};
+use lockkeeper_wire::native::{self as wire, begin_once, begun, response::Body};
 use tokio::time::timeout;
 
-use super::convert::{ListSpace, count};
 use super::error::{self, ErrorBody, Subject};
 use super::outbox::Target;
 use super::requests::{Requests, check_name};
-use crate::auth::Caller;
-use crate::net::limits::{PAGE_DEFAULT, PAGE_MAX};
 
 /// The name of this feature, as shown in the error when some cluster members do not support it.
 const ONCE: &str = "run-once jobs";
@@ -191,99 +187,6 @@ pub(super) fn begun(begun: &Begun) -> Body {
         attempts: attempts.iter().map(|token| token.0).collect(),
         since_stamp_ms: since.0,
     })
-}
-
-/// Looks up the run-once record of a key.
-pub(crate) fn one(state: &StateMachine, name: &str, now: Stamp) -> Option<wire::Once> {
-    let history = state.once_history(name).into_iter().map(past_run).collect();
-    Some(wire::Once { history, ..once(state.once(name)?, now) })
-}
-
-pub(crate) fn page(
-    state: &StateMachine,
-    list: &wire::ListOnces,
-    now: Stamp,
-    caller: &Caller,
-) -> wire::Onces {
-    let count_max = match list.count_max as usize {
-        0 => PAGE_DEFAULT,
-        target => target.min(PAGE_MAX),
-    };
-    let after = (!list.after.is_empty()).then_some(list.after.as_str());
-    let mut hidden = false;
-    let is_shown = |name: &str| {
-        let is_shown = caller.may_see(state, name);
-        hidden |= !is_shown;
-        is_shown
-    };
-    let found = state.onces_where(&list.prefix, after, list.noted, count_max + 1, is_shown);
-    let found_count = found.len();
-    let mut space = ListSpace::default();
-    let listed = found.into_iter().take(count_max).map(|view| once(view, now));
-    let onces: Vec<_> = listed.take_while(|once| space.fits(once)).collect();
-    let (since, until) = state.once_doubt().unwrap_or_default();
-    wire::Onces {
-        more: onces.len() < found_count,
-        onces,
-        doubt_since_stamp_ms: since.0,
-        doubt_until_stamp_ms: until.0,
-        hidden,
-    }
-}
-
-pub(crate) fn once(view: OnceView, now: Stamp) -> wire::Once {
-    let is_overdue = view.is_overdue(now);
-    let state = match view.status {
-        OnceStatus::Running => once::State::Running,
-        OnceStatus::Done => once::State::Done,
-        OnceStatus::Interrupted => once::State::Interrupted,
-    };
-    wire::Once {
-        name: view.name.to_string(),
-        state: state.into(),
-        asked_stamp_ms: view.asked.0,
-        begun_stamp_ms: view.begun.0,
-        done_stamp_ms: view.done.map_or(0, |done| done.0),
-        attempts: view.attempts.iter().map(|token| token.0).collect(),
-        host: view.host,
-        pid: view.pid,
-        every_ms: view.every_ms,
-        input: view.input,
-        output: view.output.map(|(result, errors)| wire::Output { result, errors }),
-        output_bytes: count(view.output_len),
-        failed: view.failed,
-        kept_ms: view.kept_ms.unwrap_or(0),
-        is_overdue,
-        now_stamp_ms: now.0,
-        schedule: view.calendar.map(|Calendar { expression, zone, times }| wire::Schedule {
-            expression: expression.into(),
-            zone: zone.into(),
-            previous_stamp_ms: times.previous.0,
-            at_stamp_ms: times.at.0,
-            next_stamp_ms: times.next.0,
-            after_next_stamp_ms: times.after_next.0,
-        }),
-        history: Vec::new(),
-    }
-}
-
-fn past_run(run: PastRun) -> wire::PastRun {
-    let (state, done, failed) = match run.outcome {
-        RunOutcome::Unknown => (once::State::Interrupted, Stamp(0), None),
-        RunOutcome::Running => (once::State::Running, Stamp(0), None),
-        RunOutcome::Done(at) => (once::State::Done, at, None),
-        RunOutcome::Failed(code) => (once::State::Interrupted, Stamp(0), Some(code)),
-    };
-    wire::PastRun {
-        token: run.token.0,
-        state: state.into(),
-        scheduled_stamp_ms: run.scheduled.map_or(0, |at| at.0),
-        begun_stamp_ms: run.begun.0,
-        done_stamp_ms: done.0,
-        host: run.host.into(),
-        failed,
-        extra: run.is_extra,
-    }
 }
 
 /// Builds the error for a key that has no run-once record.

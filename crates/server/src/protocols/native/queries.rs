@@ -13,17 +13,18 @@ use lockkeeper_wire::native::{self as wire, response::Body};
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 
 use super::Native;
-use super::convert::{self, ListSpace};
 use super::error::{self, ErrorBody, Subject};
 use super::once;
 use super::outbox::{self, Outbox};
 use crate::auth::Caller;
 use crate::lock_view::Locks;
+use crate::lock_view::convert;
 use crate::net::limits::{
     LISTED_DEFAULT, LISTED_MAX, LOCK_PATH_BYTES_MAX, PAGE_DEFAULT, PAGE_MAX,
     SHORT_RESPONSE_ITEMS_MAX,
 };
 use crate::scans::ScanQueue;
+use crate::status::jobs;
 use crate::web::{self, Web};
 
 type ResponseResult = Result<Body, ErrorBody>;
@@ -197,7 +198,7 @@ impl Queries {
     ) -> Result<(), ErrorBody> {
         let count_max = clamp_count(list.count_max, PAGE_DEFAULT, PAGE_MAX);
         let query = move |state: &StateMachine, now| {
-            let page = page_of_sessions(state, now, &list, count_max);
+            let page = convert::page_of_sessions(state, now, &list, count_max);
             let ids = page.sessions.iter().map(|session| session.session).collect();
             (page, ids)
         };
@@ -215,7 +216,7 @@ impl Queries {
 
     pub(super) async fn get_once(self, id: u64, get: wire::GetOnce) -> Result<(), ErrorBody> {
         let name = get.name.clone();
-        let query = move |state: &StateMachine, now| once::one(state, &name, now);
+        let query = move |state: &StateMachine, now| jobs::one(state, &name, now);
         let (found, permit) = self.query(|_| false, query).await?;
         let found = found.ok_or_else(|| once::unknown(&get.name))?;
         self.respond(id, permit, move || Body::Once(found)).await
@@ -223,7 +224,7 @@ impl Queries {
 
     pub(super) async fn list_onces(self, id: u64, list: wire::ListOnces) -> Result<(), ErrorBody> {
         let caller = Arc::clone(self.outbox.caller());
-        let query = move |state: &StateMachine, now| once::page(state, &list, now, &caller);
+        let query = move |state: &StateMachine, now| jobs::page(state, &list, now, &caller);
         let (page, permit) = self.query(|_| true, query).await?;
         self.respond(id, permit, move || Body::Onces(page)).await
     }
@@ -317,23 +318,6 @@ fn add_leases(holds: &mut [wire::Hold], leases: &Leases) {
         hold.lease_left_ms =
             leases.get(&SessionId(hold.session)).copied().flatten().map(convert::saturated);
     }
-}
-
-pub(crate) fn page_of_sessions(
-    state: &StateMachine,
-    now: Stamp,
-    list: &wire::ListSessions,
-    count_max: usize,
-) -> wire::Sessions {
-    let after = (list.after != 0).then_some(SessionId(list.after));
-    let found = state.sessions(after, count_max + 1);
-    let mut space = ListSpace::default();
-    let listed = found
-        .iter()
-        .take(count_max)
-        .map(|view| convert::session(view, &mut ListSpace::default(), state, now));
-    let sessions: Vec<_> = listed.take_while(|session| space.fits(session)).collect();
-    wire::Sessions { more: sessions.len() < found.len(), sessions }
 }
 
 /// Runs `query` after a linearizable read.

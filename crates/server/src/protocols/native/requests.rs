@@ -14,10 +14,11 @@ use tokio::sync::oneshot;
 use super::error::{self, ErrorBody, Subject};
 use super::outbox::{Outbox, Target};
 use super::queries::{self, Queries};
-use super::{Invitation, Native, cluster, convert, operators};
+use super::{Invitation, Native, messages, operators};
 use crate::auth::{self, AuthorizationPoint, Need};
 use crate::inspect::revocation;
 use crate::net::limits::WATCHES_MAX;
+use crate::status::cluster;
 
 const ETCD_AUTH_REQUIRED: &str = "this server runs as etcd with `auth enable`, and the native \
     protocol cannot authenticate etcd users: use an etcd:// URL, or the LOCKKEEPER_LISTEN_UNIX \
@@ -269,7 +270,7 @@ impl Requests {
         if !wait && let Some(why) = self.node.silence() {
             return Err(error::in_grace_period(subject, &why));
         }
-        let mode = convert::mode(mode.as_ref());
+        let mode = messages::mode(mode.as_ref());
         let request = core::Request::Acquire { lock, mode, wait: *wait, purpose };
         self.numbered_lock_request(id, floor, lock, request)
     }
@@ -348,7 +349,7 @@ impl Requests {
             let max = u64::from(self.ttl_ms_max);
             return Err(error::beyond_limit(subject, Limit::TtlMax, max));
         }
-        let owner = convert::owner_ref(open.owner.as_ref());
+        let owner = messages::owner_ref(open.owner.as_ref());
         check_owner(&owner, subject)?;
         if *self.node.cut_off().borrow() {
             return Err(error::unavailable(&Unavailable::CutOff));

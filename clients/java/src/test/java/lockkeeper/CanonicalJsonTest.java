@@ -23,7 +23,7 @@ import org.junit.jupiter.api.Test;
 
 class CanonicalJsonTest {
     private static final Path VECTORS =
-            Path.of("../../crates/lockkeeper/testdata/once-inputs.jsonl");
+            Path.of("../../crates/types/testdata/once-inputs.jsonl");
     private static final ObjectMapper JSON = new ObjectMapper();
 
     private static String text(Object value) {

@@ -19,7 +19,7 @@ import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 
 class ScheduleTest {
-    private static final Path VECTORS = Path.of("../../crates/lockkeeper/testdata/schedules.txt");
+    private static final Path VECTORS = Path.of("../../crates/types/testdata/schedules.txt");
     private static final long MONDAY_MS = Instant.parse("2023-01-02T02:00:00Z").toEpochMilli();
 
     @Test

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use lockkeeper_core as core;
 use lockkeeper_core::{Command, Number, Refusal, Reply, Request, SessionId, Stamp, StateMachine};
+use lockkeeper_types::schedule::times_around;
 
 use super::super::*;
 use crate::Schedule;
@@ -88,7 +89,9 @@ impl Stores {
             now_stamp_ms: now_ms,
             every_ms: call.every_ms,
             again: if call.again { Again::Repeat } else { Again::Ask }.into(),
-            schedule: call.schedule.map(|schedule| schedule.around(call.started_ms).unwrap()),
+            schedule: call
+                .schedule
+                .map(|schedule| times_around(schedule, call.started_ms).unwrap()),
             schedule_check: call.check.into(),
             extra: call.force,
             ..native::BeginOnce::default()

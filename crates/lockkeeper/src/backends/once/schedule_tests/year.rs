@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use lockkeeper_types::schedule::times_around;
+
 use super::stores::{Call, Ending, Response, Stores};
 use super::{Code, Command, DAY_MS, HOUR_MS, MONDAY_MS, Schedule};
 
@@ -64,9 +66,10 @@ fn plan<'a>(schedule: &'a Schedule, at_ms: u64, next_ms: u64, rng: &mut Rng) -> 
 }
 
 fn run_year(schedule: &Schedule, rng: &mut Rng) -> BTreeMap<String, u32> {
-    let (mut planned, mut at_ms) = (Vec::new(), schedule.around(MONDAY_MS).unwrap().next_stamp_ms);
+    let (mut planned, mut at_ms) =
+        (Vec::new(), times_around(schedule, MONDAY_MS).unwrap().next_stamp_ms);
     while at_ms < MONDAY_MS + 366 * DAY_MS {
-        let next_ms = schedule.around(at_ms).unwrap().next_stamp_ms;
+        let next_ms = times_around(schedule, at_ms).unwrap().next_stamp_ms;
         planned.extend(plan(schedule, at_ms, next_ms, rng));
         at_ms = next_ms;
     }

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use self::session::{BoundSession, SessionReport};
 use self::watches::watch_body;
 use super::error::{self, ErrorBody, Subject};
-use super::{convert, once};
+use super::{messages, once};
 use crate::auth::{Caller, Need};
 use crate::net::client_memory::{ClientMemory, QueryReservation};
 use crate::net::limits::{QUERIES_FREE, QUERIES_MAX, QUERY_BYTES, REQUESTS_WAITING_MAX};
@@ -26,7 +26,6 @@ mod session;
 mod watches;
 
 pub(super) use self::output::{WriteStep, frame};
-pub(crate) use self::watches::event_body;
 
 /// The output buffer of one connection. The node's thread appends to the buffer, and the
 /// connection's task writes it to the socket.
@@ -273,7 +272,7 @@ impl Sink for Outbox {
             Ok(Reply::Begun(begun)) => once::begun(begun),
             Ok(Reply::Granted { token }) => Body::Granted(wire::Granted { token: token.0 }),
             Ok(&Reply::Queued { place }) => {
-                let mut queued = convert::queued(place, lock, state, now);
+                let mut queued = messages::queued(place, lock, state, now);
                 // Omit the holder for slow readers, because 1,000 responses with large owner fields
                 // add up.
                 queued.holder = queued.holder.filter(|_| !own.is_slow_reader());

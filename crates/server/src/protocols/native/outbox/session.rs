@@ -6,9 +6,10 @@ use lockkeeper_wire::native::{self as wire, response::Body};
 
 use super::output::encode;
 use super::{Outbox, State};
+use crate::lock_view::convert;
 use crate::net::limits::RESPONSE_BACKLOG_BYTES_MAX;
-use crate::protocols::native::convert::{self, SessionParts};
 use crate::protocols::native::error::{self, ErrorBody};
+use crate::protocols::native::messages::SessionParts;
 
 /// The parts of a session state response that have not been sent yet.
 pub(super) struct SessionReport {

@@ -5,21 +5,15 @@ use std::borrow::Borrow;
 use bytes::Bytes;
 use lockkeeper_core::{Event, StateMachine};
 use lockkeeper_node::WatchId;
-use lockkeeper_wire::native::{self as wire, Response, response::Body};
-use prost::Message;
+use lockkeeper_wire::native as wire;
 
 use super::{Outbox, State};
-use crate::lock_stream::LockEvent;
+use crate::lock_stream::{LockEvent, event_body};
 use crate::protocols::native::error;
 
 /// Encodes an event without its watch ID. The result is empty if watches do not report the event.
 pub(super) fn watch_body(event: &Event, state: &StateMachine) -> Bytes {
     LockEvent::native(event, state).map_or_else(Bytes::new, |it| event_body(it.to_wire(state)))
-}
-
-/// Encodes a watch's event without the watch's id.
-pub(crate) fn event_body(event: wire::WatchEvent) -> Bytes {
-    Response { id: 0, body: Some(Body::WatchEvent(event)) }.encode_to_vec().into()
 }
 
 impl Outbox {
