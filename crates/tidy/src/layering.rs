@@ -1,5 +1,5 @@
-//! Restricts the imports between the modules of a package. Inline test modules are exempt, because
-//! a unit test may start a complete node or server.
+//! Restricts the imports between the modules of a package. Test modules are exempt, because a unit
+//! test may start a complete node or server.
 
 use std::path::Path;
 
@@ -14,7 +14,15 @@ const RULES: &[(&str, &[&str], &[&str])] = &[
     ("node", &["commands"], &["sessions", "members", "node"]),
     ("node", &["sessions"], &["members", "node"]),
     ("node", &["members"], &["node"]),
+    // Modules that serve every protocol do not depend on the native front end.
+    ("server", &["auth", "backups", "config", "frontend", "history", "http", "inspect"], NATIVE),
+    ("server", &["lock_stream", "lock_view", "net", "server", "status", "telemetry"], NATIVE),
+    ("server", &["web", "protocols::consul", "protocols::etcd", "protocols::zookeeper"], NATIVE),
+    // The backends are below the client's API.
+    ("lockkeeper", &["backends"], &["admin", "client", "lock", "once", "session", "settings"]),
 ];
+
+const NATIVE: &[&str] = &["protocols::native"];
 
 pub(crate) fn check(violations: &mut Vec<String>) {
     for &(package, importers, forbidden) in RULES {
@@ -27,7 +35,8 @@ pub(crate) fn check(violations: &mut Vec<String>) {
             }
         }
         for (path, module) in paths.iter().zip(&modules) {
-            if !is_within(module, importers) {
+            let is_test = module.split("::").any(|name| name.ends_with("tests"));
+            if is_test || !is_within(module, importers) {
                 continue;
             }
             for import in imports::of(&files::read(path), module) {
