@@ -48,8 +48,7 @@ fn tutorial_runs() {
 #[test]
 fn readme_commands_run() {
     let blocks = blocks("README.md", "sh");
-    let [first, _install, _test, usage] = &blocks[..] else { panic!("untested: {blocks:?}") };
-    let first = first.replace("cargo run -p lockkeeper-cli --", "lockkeeper");
+    let [_install, first, _test, usage] = &blocks[..] else { panic!("untested: {blocks:?}") };
     let twice = run_isolated(&Home::new(), &first.repeat(2));
     let lines: Vec<_> = twice.stdout.lines().collect();
     assert!(lines[0].starts_with("17 trucks assigned, token "), "{twice:?}");
