@@ -1,5 +1,4 @@
-# Every change must pass `make test` and `make test-compat`. Longer suites have their own targets;
-# run them after changing the code that they cover. See docs/internals/testing.md.
+# `make help` lists the main targets. docs/internals/testing.md describes all of them.
 
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),$(CURDIR)/target)
 TOOLS := $(TARGET_DIR)/tools
@@ -8,31 +7,40 @@ export PATH := $(TOOLS)/bin:$(PATH)
 # Suppress cargo's progress output in CI.
 QUIET := $(if $(CI),--quiet)
 
-.PHONY: test test-compat test-ci root nextest tools format script-lints script-tests lints \
-	documentation features licences build tests compat-tests computations zookeeper-short \
-	etcd-examples console clients
+include scripts/check.mk scripts/clients.mk
 
-CHECKS := format lints documentation
-COMPAT_CHECKS := script-lints licences
-COMPAT_SUITES := compat-tests zookeeper-short etcd-examples console clients script-tests
-IN_PARALLEL := --no-print-directory --jobs=2 --output-sync=target
+.DEFAULT_GOAL := test
+.PHONY: help check lint test test-compat test-ci root nextest tools script-tests lints \
+	documentation features licences build doc-tests tests compat-tests all-tests computations \
+	simulations client-suites clients
 
-## Runs the checks that need only Rust, a C compiler and make. CPU-bound tests run at low priority,
-## in parallel with the tests that wait for servers.
-test: nextest
-	@$(MAKE) --no-print-directory $(CHECKS) build
-	@$(MAKE) $(IN_PARALLEL) computations tests features
+# Runs targets and prints their durations. The targets after --beside use the CPU time that the
+# others leave while they wait for servers.
+STAGES := scripts/stages.sh
+LINTS := licences features lints documentation $(SLOW_LINTS)
 
-## Runs the checks that need root, other toolchains or third-party servers.
-test-compat: root tools
-	@$(MAKE) --no-print-directory $(COMPAT_CHECKS) build
-	@$(MAKE) $(IN_PARALLEL) CLIENTS_AFTER=compat-tests $(COMPAT_SUITES)
+help: ## Lists the main targets
+	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "%-18s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-## Runs both `test` and `test-compat`, overlapping the CPU-bound tests with the suites of both.
-test-ci: root tools
-	@$(MAKE) --no-print-directory $(CHECKS) $(COMPAT_CHECKS) build
-	@$(MAKE) $(IN_PARALLEL) COMPAT_AFTER=tests CLIENTS_AFTER=compat-tests \
-		computations tests $(COMPAT_SUITES) features
+check: ## Checks formatting, layering, links, scripts and clients, without compiling
+	@$(STAGES) --jobs $$(nproc) $(QUICK_CHECKS)
+
+lint: ## Runs Clippy, rustdoc and the other linters that compile code
+	@$(STAGES) $(LINTS)
+
+test: nextest ## Runs the tests that need only Rust, a C compiler and make
+	@$(STAGES) build
+	@$(STAGES) tests doc-tests --beside simulations
+
+test-compat: root tools ## Runs the tests that need root, other toolchains or third-party servers
+	@$(STAGES) build client-builds
+	@$(STAGES) compat-tests client-suites
+
+test-ci: root ## Runs check, lint, test and test-compat, overlapped
+	@$(STAGES) check
+	@$(STAGES) build --beside tools java-build etcd-examples-build
+	@$(STAGES) --jobs 2 client-builds doc-tests
+	@$(STAGES) all-tests client-suites --beside $(LINTS) simulations
 
 root:
 	@[ "$$(id -u)" = 0 ] || { echo "The compatibility tests require root." >&2; exit 1; }
@@ -41,128 +49,91 @@ root:
 nextest:
 	@.ci/tools $(TOOLS) cargo-nextest
 
-## Installs cargo-nextest, cargo-deny, ShellCheck, PostgreSQL, etcd, ZooKeeper, iproute2,
-## libfaketime, OpenSSL, Chromium and Maven if they are missing.
+## Installs cargo-nextest, PostgreSQL, etcd, ZooKeeper, iproute2, libfaketime, OpenSSL, Chromium and
+## Maven if they are missing.
 tools: nextest
-	@.ci/tools $(TOOLS) cargo-deny
-	@.ci/shellcheck $(TOOLS)
 	@.ci/postgres
 	@.ci/etcd $(TOOLS)
 	@.ci/zookeeper
 	@$(MAKE) --no-print-directory packages PACKAGES="ip:iproute2 faketime:faketime openssl:openssl chromium:chromium mvn:maven"
 
-format:
-	@printf '\n=== format\n'
-	@cargo fmt --all --check
-
-# Add new scripts outside scripts/ and packaging/ to this list.
-LINTED_SCRIPTS := $(shell find scripts packaging -name '*.sh' -o -name '*preinst' \
-		-o -name '*postinst' -o -name '*prerm' -o -name '*postrm') \
-	.ci/run .ci/shellcheck .ci/tools examples/actix/run.sh \
-	compat/released/build.sh compat/released/add-records.sh compat/kubernetes/run.sh compat/cron/run.sh \
-	compat/engines/clients.sh bench/console.sh compat/released/add-once.sh \
-	compat/released/add-level1.sh compat/released/add-transitions.sh compat/released/clients.sh \
-	bench/clients/run.sh examples/spring-batch/run.sh $(wildcard clients/*/*.sh bench/compare/*.sh) \
-	$(wildcard compat/console/*.sh compat/monitoring/*.sh) \
-	$(wildcard compat/etcd/*.sh compat/etcd/*/run.sh compat/consul/*.sh compat/consul/*/run.sh)
-script-lints:
-	@printf '\n=== script lints\n'
-	@shellcheck --external-sources $(LINTED_SCRIPTS)
-	@compat/engines/clients.sh $(TARGET_DIR)/zookeeper/lock-clients
-	@packaging/lint.sh
-	@bench/compare/check.sh
-
 ## Checks that the test runner scripts fail on a timeout, a non-zero exit status or missing tests.
-script-tests: | $(CLIENTS_AFTER)
-	@printf '\n=== script tests\n'
+script-tests:
 	@scripts/tests/runners.sh
+	@scripts/tests/stages.sh
 	@scripts/tests/soak.sh
 	@scripts/tests/qualify.sh
 
+# The test targets with `test = false`, which --all-targets omits.
+OPT_IN_TESTS := stress endurance backends engines
 lints:
-	@printf '\n=== lints\n'
 	@cargo clippy --workspace --all-targets --locked $(QUIET) -- -D warnings
-	@cargo clippy --workspace --test stress --test endurance --locked $(QUIET) -- -D warnings
+	@cargo clippy --workspace $(OPT_IN_TESTS:%=--test %) --locked $(QUIET) -- -D warnings
 
 documentation:
-	@printf '\n=== documentation\n'
 	@RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked $(QUIET) --document-private-items
 
 ## Checks that the libraries build without warnings with no feature, and with each feature alone.
-features: | $(CLIENTS_AFTER)
-	@printf '\n=== features\n'
-	@CARGO_TARGET_DIR=$(TARGET_DIR)/features nice -n 19 \
-		scripts/features.sh crates/tls/Cargo.toml crates/lockkeeper/Cargo.toml
+features:
+	@CARGO_TARGET_DIR=$(TARGET_DIR)/features \
+		scripts/features.sh crates/tls/Cargo.toml crates/types/Cargo.toml crates/lockkeeper/Cargo.toml
 
 ## Checks dependency licences, bans and sources. Security advisories need network access, so check
 ## them separately with `cargo deny check advisories`.
 licences:
-	@printf '\n=== licences, bans, sources\n'
+	@.ci/tools $(TOOLS) cargo-deny
 	@cargo deny --locked check licenses bans sources
 	@cargo deny --locked --manifest-path clients/python/Cargo.toml --log-level error check licenses bans sources
 
 # Always select the whole workspace. Selecting one package can change the features of its
 # dependencies, which forces a rebuild.
 CARGO_TEST := cargo test --workspace --locked $(QUIET)
-CORE_MUTATIONS := $(CARGO_TEST) --features lockkeeper-sim/mutations --test core_mutations --test scenario_mutations
 
 build:
-	@printf '\n=== build\n'
 	@$(CARGO_TEST) --no-run
-	@$(CARGO_TEST) --test stress --no-run
-	@$(CORE_MUTATIONS) --no-run
 
-NEXTEST := cargo nextest run --workspace --locked $(if $(CI),--cargo-quiet)
-COMPUTING := package(lockkeeper-core) + package(lockkeeper-sim)
+doc-tests:
+	@$(CARGO_TEST) --doc
+
+# Shows a progress bar on a terminal, and otherwise one line per test. CI shows only the failures.
+NEXTEST := cargo nextest run --workspace --locked \
+	$(if $(CI),--cargo-quiet,$$([ -t 2 ] || echo --status-level pass))
+# Also enables the conformance tests.
+NEXTEST_WITH_CLIENTS := clients/conformance/env.sh $(NEXTEST)
+CONFORMANCE := binary(nemesis) & test(/^conformance::/)
 
 # Prints the filter for the tests of `test-compat`. `tests` runs exactly the other tests.
-COMPAT_FILTER := cargo nextest list --workspace --locked --cargo-quiet --message-format oneline \
-	-E 'not ($(COMPUTING))' | scripts/test-filter.sh .config/compat-tests.txt
+COMPAT_FILTER := cargo nextest list --workspace --locked --cargo-quiet --message-format oneline | \
+	scripts/test-filter.sh .config/compat-tests.txt
 
-## Runs the doctests and all workspace tests except the CPU-bound and the compatibility tests.
+## Runs all workspace tests except the simulations and the compatibility tests.
 tests:
-	@printf '\n=== tests\n'
-	@$(CARGO_TEST) --doc > $(TARGET_DIR)/doc-tests.txt 2>&1 || { cat $(TARGET_DIR)/doc-tests.txt; exit 1; }
-	@compat=$$($(COMPAT_FILTER)) && $(NEXTEST) -E "not ($(COMPUTING) + $$compat)"
+	@compat=$$($(COMPAT_FILTER)) && $(NEXTEST) -E "not ($$compat)"
 
-## Runs the workspace tests that are listed in .config/compat-tests.txt.
-compat-tests: root | $(COMPAT_AFTER)
-	@printf '\n=== compatibility tests\n'
-	@compat=$$($(COMPAT_FILTER)) && $(NEXTEST) -E "$$compat"
+## Runs the tests in .config/compat-tests.txt, and the conformance tests without random faults.
+compat-tests: root
+	@compat=$$($(COMPAT_FILTER)) && $(NEXTEST_WITH_CLIENTS) -E "$$compat + ($(CONFORMANCE))"
 
-## Runs the CPU-bound tests: the state machine tests, the cluster simulation with its regression
-## seeds, and the state machine mutation tests.
-computations:
-	@printf '\n=== CPU-bound tests\n'
-	@nice -n 19 $(NEXTEST) -E '$(COMPUTING)'
-	@nice -n 19 $(CORE_MUTATIONS)
+## Runs `tests` and `compat-tests` together. Fails if the list is outdated or conformance is missing.
+all-tests: root
+	@$(COMPAT_FILTER) > /dev/null
+	@clients/conformance/env.sh cargo nextest list --workspace --locked --cargo-quiet \
+		-E '$(CONFORMANCE)' | grep -c conformance:: > /dev/null
+	@$(NEXTEST_WITH_CLIENTS)
 
-## Runs a short compatibility test for each ZooKeeper client.
-zookeeper-short: | $(CLIENTS_AFTER)
-	@printf "\n=== ZooKeeper clients\n"
-	@LOCKKEEPER_BIN=$(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper) compat/zookeeper/all.sh --short
+## Runs the simulations, their regression seeds and the quick mutation tests on an optimized build.
+simulations:
+	@cargo test --locked $(QUIET) --profile sim --package lockkeeper-sim --features mutations --test it
 
-## Runs example programs that use etcd clients against Lockkeeper.
-etcd-examples: | $(CLIENTS_AFTER)
-	@printf "\n=== etcd clients\n"
-	@examples/etcd/run.sh $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper)
+computations: simulations
+	@$(NEXTEST) -E 'package(lockkeeper-core) + package(lockkeeper-sim)'
 
-## Tests the console in headless Chromium.
-console: | $(CLIENTS_AFTER)
-	@printf "\n=== console\n"
-	@compat/console/run.sh $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper)
+client-suites:
+	@$(STAGES) --jobs 3 $(CLIENT_SUITES) script-tests
 
-## Lints and tests the Python and Java clients, their guides and their examples, and runs the
-## programs written for released clients and the conformance tests that have no random faults.
-clients: program := $(abspath $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper))
-clients: | $(CLIENTS_AFTER)
-	@printf "\n=== Python and Java clients\n"
-	@clients/python/check.sh $(program)
-	@clients/java/check.sh $(program)
-	@compat/released/clients.sh $(program)
-	@clients/java/quickstart.sh $(program)
-	@examples/spring-batch/run.sh $(program)
-	@clients/conformance/lint.sh
+clients: ## Tests the Python and Java clients, their guides and their examples
+	@$(STAGES) build python-build java-build
+	@$(STAGES) --jobs 3 $(filter-out zookeeper-short etcd-examples console,$(CLIENT_SUITES))
 	@clients/conformance/run.sh locks outages once
 
 # --- Long-running tests ---------------------------------------------------------------------------
@@ -174,7 +145,7 @@ LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-g
 ## Runs every suite that has not passed on this commit yet, continuing after failures. Requires root
 ## and takes a night. scripts/qualify.sh lists the steps.
 ## Usage: make all [STEPS="chaos fuzz-wire"]
-all:
+all: ## Qualifies a release, which takes a night
 	@scripts/qualify.sh $(STEPS)
 
 ## Prints the result of each step of `make all` on this commit.
@@ -182,17 +153,16 @@ all-status:
 	@scripts/qualify.sh --status $(STEPS)
 
 ## Runs new seeds in every simulator mode, short chaos, payment, load, backend and differential
-## tests, and rolling upgrades from every release. Takes about 30 minutes on 2 cores after the build.
-## scripts/soak.sh lists the variables.
+## tests, and rolling upgrades from every release. scripts/soak.sh lists the variables.
 ## Usage: make soak [SOAK_STAGES="sim upgrades"] [SOAK_SIM_SEEDS=2000] [SOAK_FROM=…]
-soak: tools packages
+soak: tools packages ## Runs the randomized tests with new seeds, and rolling upgrades
 	@scripts/soak.sh
 
 SIM := cargo run --quiet --profile hunt --package lockkeeper-sim --features lockkeeper-sim/mutations --
 
 ## Checks that the simulator detects bugs injected into the node, front end and client. Run after
 ## changing the simulator or its checkers. Prints the first seed that detects each bug.
-proof:
+proof: ## Checks that the simulator detects injected bugs
 	cargo test --profile hunt --package lockkeeper-sim --features mutations --test mutations --test core_mutations -- --show-output
 
 ## Simulates clusters with SEEDS seeds on 2 threads, then 10% as many with the ZooKeeper backend and
@@ -200,7 +170,7 @@ proof:
 ## after changing core, node or the client.
 ## Usage: make hunt SEEDS=2000 [FROM=…]
 hunt: SEEDS ?= 2000
-hunt:
+hunt: ## Simulates clusters with SEEDS new seeds
 	$(SIM) --seeds $(SEEDS) $(if $(FROM),--from $(FROM)) --threads 2
 	$(SIM) --seeds $$(( $(SEEDS) / 10 )) $(if $(FROM),--from $(FROM)) --threads 2 --through-zookeeper
 	$(SIM) --seeds $$(( $(SEEDS) / 4 )) $(if $(FROM),--from $(FROM)) --threads 2 --with-etcd
@@ -217,7 +187,7 @@ NEMESIS := $(CARGO_TEST) --test nemesis --
 ## Injects random faults into 3 real servers under load. Run after changing node, a front end or the
 ## client.
 ## Usage: make chaos MINUTES=30 [NEMESIS_SEED=…]
-chaos: packages
+chaos: packages ## Injects faults into real servers for MINUTES
 	NEMESIS_SECONDS=$$(( $(or $(MINUTES),30) * 60 )) $(NEMESIS) nemesis --exact
 
 ## Repeatedly kills random servers under load. Run after changing an on-disk format.
@@ -235,7 +205,7 @@ payments:
 ## Runs the whole conformance suite on the Rust, Python and Java clients, including random faults and
 ## 1,000 payments. Run after changing a client.
 ## Usage: make conformance [NEMESIS_SEED=…] [NEMESIS_SECONDS=300]
-conformance: tools packages
+conformance: tools packages ## Compares the three clients under faults
 	PAYMENTS=1000 clients/conformance/run.sh
 
 # The following targets test LOCKKEEPER_BIN if it is set, and otherwise build one with PROFILE.
@@ -249,8 +219,8 @@ server-bin:
 ## while other clients hold locks with 2 s leases. Requires an idle machine. Run after changing a
 ## front end or a limit.
 ## Usage: make stress [PROTOCOL=native|zookeeper|etcd_grpc|etcd_json|consul] [STRESS_SEED=…]
-stress: server-bin
-	LOCKKEEPER_BIN=$(SERVER_BIN) $(CARGO_TEST) --test stress -- --nocapture --test-threads=1 $(PROTOCOL)
+stress: nextest server-bin ## Overloads servers through each protocol
+	LOCKKEEPER_BIN=$(SERVER_BIN) $(NEXTEST) --test stress --no-capture $(PROTOCOL)
 
 ## Sends traffic in all four protocols to 3 servers with TLS, kills the leader once a minute, and
 ## checks that memory, disk use and file descriptors level off. Run before a release.
@@ -277,7 +247,7 @@ ETCD_SUITES := $(patsubst compat/etcd/%/run.sh,etcd-suite-%,$(wildcard compat/et
 
 ## Runs the suites in compat/etcd, which download Go modules. To run one suite, use its target, such
 ## as etcd-suite-go. Results are in docs/reference/etcd-api.md. Run after changing the etcd API.
-etcd-suites: $(ETCD_SUITES)
+etcd-suites: $(ETCD_SUITES) ## Runs the external etcd suites
 
 $(ETCD_SUITES): etcd-suite-%: server-bin
 	compat/etcd/$*/run.sh $(SERVER_BIN)
@@ -288,7 +258,7 @@ CONSUL_SUITES := $(patsubst compat/consul/%/run.sh,consul-suite-%,$(wildcard com
 ## Runs the suites in compat/consul, which download their clients. To run one suite, use its target,
 ## such as consul-suite-go. Results are in docs/reference/consul-api.md. Run after changing the
 ## Consul API.
-consul-suites: $(CONSUL_SUITES)
+consul-suites: $(CONSUL_SUITES) ## Runs the external Consul suites
 
 $(CONSUL_SUITES): consul-suite-%: tools server-bin
 	compat/consul/$*/run.sh $(SERVER_BIN)
@@ -302,7 +272,7 @@ monitoring: server-bin
 ## other lock clients and large queues. Also runs the payment test on the backends that support
 ## `once`. The first run builds the servers (Go 1.26, 10 minutes). Run after changing a backend.
 ENGINES := $(TARGET_DIR)/engines
-engines: tools
+engines: tools ## Tests the backends against real clusters
 	compat/engines/build.sh $(ENGINES)
 	PATH=$(ENGINES)/bin:$$PATH $(CARGO_TEST) --test engines --test backends -- --test-threads=1 --show-output
 	PATH=$(ENGINES)/bin:$$PATH PAYMENTS=1000 $(NEMESIS) payments_with_records
@@ -334,9 +304,9 @@ packages:
 ## Runs the many-client tests at 10× and 100× scale. Requires a hard limit of 12,048 open files, and
 ## an idle machine, because the clients run at the lowest priority. Run after changing sessions or
 ## connections.
-crowds:
-	LOCKKEEPER_CROWD=10 cargo test --release --package lockkeeper-cli --test it mass_reconnect:: -- --test-threads=1
-	LOCKKEEPER_CROWD=100 cargo test --release --package lockkeeper-server --test it mass_session_expiry -- --test-threads=1
+crowds: nextest
+	LOCKKEEPER_CROWD=10 cargo nextest run --release --package lockkeeper-cli --test it mass_reconnect:: --test-threads=1
+	LOCKKEEPER_CROWD=100 cargo nextest run --release --package lockkeeper-server --test it mass_session_expiry --test-threads=1
 
 ## Tests the actix example, which is a separate workspace. Run after changing the client library.
 actix:
@@ -347,7 +317,7 @@ actix:
 ## corpus is kept in $(FUZZ_WORK) for the next run. Run after changing a decoder.
 ## Usage: make fuzz MINUTES=10 [FUZZ_TARGETS="wire log"]
 FUZZ_WORK := $(TARGET_DIR)/fuzz-work
-fuzz: $(FUZZ_TARGETS:%=fuzz-%)
+fuzz: $(FUZZ_TARGETS:%=fuzz-%) ## Fuzzes each decoder for MINUTES
 
 # Coverage instrumentation works on stable Rust, but cargo-fuzz requires nightly, so set
 # RUSTC_BOOTSTRAP. AddressSanitizer is disabled: it needs nightly, and our code is safe Rust.
@@ -366,7 +336,7 @@ ZOOKEEPER_SUITES := kazoo kazoo-3 client-rs curator zkcli words go node examples
 ## suites download their dependencies (PyPI, Maven Central, Go modules, npm, crates.io) and report
 ## failed downloads. Results are in docs/reference/zookeeper-protocol.md. Run after changing the
 ## ZooKeeper protocol.
-zookeeper-suites:
+zookeeper-suites: ## Runs the external ZooKeeper suites
 	compat/zookeeper/all.sh $(ZOOKEEPER_SUITES)
 
 $(ZOOKEEPER_SUITES:%=zookeeper-%): zookeeper-%:
@@ -392,7 +362,7 @@ bench costs instructions: PROFILE := dist
 ## Compares Lockkeeper with etcd, ZooKeeper, Consul and Redis, and updates the tables and the chart
 ## in docs/reference/performance.md unless --rows is given. Requires an idle machine.
 ## Usage: make bench [LOAD="--runs 6 --seconds 5 --rows pairs-64-64 failover"] [DATA=DIR]
-bench: server-bin
+bench: server-bin ## Benchmarks Lockkeeper beside its peers
 	bench/compare/run.sh $(SERVER_BIN) $(LOAD)
 
 ## Shows the CPU shares, wake-ups and TCP segments of each native workload, and the pause after a

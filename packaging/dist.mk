@@ -13,7 +13,7 @@ DIST_TESTS := $(addprefix dist-test-,tarball deb image crates helm)
 
 ## Builds all release artifacts and SHA256SUMS in target/artifacts. Packages LOCKKEEPER_BIN if it
 ## is set. To build one artifact, use its target, such as dist-deb.
-dist: $(DIST_PARTS)
+dist: $(DIST_PARTS) ## Builds the packages
 	cd $(DIST_OUT) && rm -f SHA256SUMS && sha256sum -- * > SHA256SUMS
 
 dist-bin:
