@@ -4,14 +4,7 @@ use std::path::Path;
 
 use lockkeeper_core::{Reply, StateMachine};
 
-#[path = "../../../fuzz/src/harness.rs"]
-#[expect(unreachable_pub, reason = "`fuzz/` exports it")]
-mod harness;
-#[path = "../../../fuzz/src/scenarios.rs"]
-mod scenarios;
-#[path = "../../../fuzz/src/state.rs"]
-#[expect(unreachable_pub, reason = "`fuzz/` exports it")]
-mod state;
+use crate::{scenarios, state};
 
 fn corpora() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../fuzz/corpus"))

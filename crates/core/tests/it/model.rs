@@ -3,8 +3,6 @@
 //! The model keeps one list of holds and one list of waiters for all locks, and uses only linear
 //! scans. After every random command, both must agree on the reply, the events and all queries.
 
-mod reference;
-
 use lockkeeper_core::{
     AclRef, Again, Begin, Command, End, EndReason, Event, IdRef, Mode, NodeAcl, NodeKind, Number,
     Output, OwnerRef, Request, Revision, Schedule, Secret, SessionId, Silence, Stamp, StateMachine,

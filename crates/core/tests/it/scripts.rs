@@ -2,8 +2,8 @@
 //!
 //! A script in `testdata` is a list of blocks separated by blank lines. Each block contains
 //! commands, a `---` line and the expected output. The output shows each command's reply, followed
-//! by its events, indented. `UPDATE=1 cargo test -p lockkeeper-core --test scripts` regenerates the
-//! output; review the diff as carefully as code. `SCRIPT=fifo_order` runs only the scripts
+//! by its events, indented. `UPDATE=1 cargo test -p lockkeeper-core --test it scripts` regenerates
+//! the output; review the diff as carefully as code. `SCRIPT=fifo_order` runs only the scripts
 //! whose path contains that text.
 //!
 //! ```text
