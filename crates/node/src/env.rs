@@ -175,6 +175,10 @@ pub trait Observer: Send + Sync + 'static {
     fn applied(&self, entry: Applied<'_>);
     /// Called once the node is the leader of `term` and has applied an entry from that term.
     fn leads(&self, term: u64);
+
+    /// Called when the node reaches a coverage mark: a rare situation that a regression test must
+    /// reproduce. The state machine is not necessarily locked.
+    fn reached(&self, _mark: &'static str) {}
 }
 
 /// The clock, RNG, disk and network that a node uses.

@@ -50,6 +50,9 @@ async fn assign_cluster_id(node: &Arc<Node>, term: u64) {
     }
     let refusing = Arc::clone(node);
     let refused = move || {
+        if let Some(observer) = &refusing.context.environment.observer {
+            observer.reached("cluster-id-rejected");
+        }
         let again = Arc::clone(&refusing);
         refusing.context.spawn(async move {
             sleep(RETRY).await;

@@ -110,6 +110,11 @@ impl Watchdog {
             return;
         }
         let ahead = self.outpaced_since.map_or(Duration::ZERO, |since| self.last.since(since));
+        if let Some(observer) = &node.context.environment.observer
+            && (AHEAD_MIN..age * 3 / 4).contains(&ahead)
+        {
+            observer.reached("leader-briefly-outpaced");
+        }
         if age > STUCK_SYNC && !node.consensus.is_single_voter() {
             node.context.fail(Fault::StuckDisk { seconds: age.as_secs() });
         } else if ahead >= AHEAD_MIN.max(age * 3 / 4)
