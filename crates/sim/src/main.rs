@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand, value_parser};
 use lockkeeper_sim::runner::{SeedSearch, report, run_seed};
-use lockkeeper_sim::simulation::Options;
+use lockkeeper_sim::simulation::{Options, Suite};
 use lockkeeper_sim::state_machine::{self, Trace};
 
 /// Test Lockkeeper with deterministic, single-threaded cluster simulations.
@@ -34,6 +34,9 @@ struct Clusters {
     /// Run Consul clients in addition to the other clients
     #[arg(long)]
     with_consul: bool,
+    /// Omit the clients that use the ZooKeeper protocol without the client library
+    #[arg(long)]
+    without_raw_zookeeper: bool,
 }
 
 #[derive(Debug, Args)]
@@ -43,7 +46,7 @@ struct Seeds {
     #[arg(long, value_name = "SECONDS")]
     hunt: Option<u64>,
     /// Maximum number of seeds to run
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
     seeds: Option<u64>,
     /// First seed to run. Defaults to a value derived from the current time
     #[arg(long, value_name = "N")]
@@ -65,12 +68,15 @@ enum Task {
     Core(Core),
     /// Run the directed scenarios, with timings that vary by seed
     Scenarios(Seeds),
+    /// Simulate cluster bootstrap with operator mistakes, such as wrong flags and copied disks
+    Bootstrap(Seeds),
 }
 
 #[derive(Debug, Args)]
 struct Core {
     /// Number of seeds to run
     #[arg(long, value_name = "N", default_value_t = 10_000)]
+    #[arg(value_parser = value_parser!(u64).range(1..))]
     seeds: u64,
     /// First seed to run
     #[arg(long, value_name = "N", default_value_t = 0)]
@@ -92,13 +98,28 @@ fn main() -> anyhow::Result<ExitCode> {
             run_core(&core)
         }
         Some(Task::Scenarios(seeds)) => {
-            Ok(run_clusters(&seeds, &Options { scenarios: true, ..Options::default() }))
+            Ok(run_clusters(&seeds, &Options { suite: Suite::Scenarios, ..Options::default() }))
+        }
+        Some(Task::Bootstrap(seeds)) => {
+            Ok(run_clusters(&seeds, &Options { suite: Suite::Bootstrap, ..Options::default() }))
         }
         None => {
-            let Clusters { seeds, through_zookeeper, with_etcd, with_consul } = clusters;
+            let Clusters {
+                seeds,
+                through_zookeeper,
+                with_etcd,
+                with_consul,
+                without_raw_zookeeper,
+            } = clusters;
             Ok(run_clusters(
                 &seeds,
-                &Options { through_zookeeper, with_etcd, with_consul, ..Options::default() },
+                &Options {
+                    through_zookeeper,
+                    with_etcd,
+                    with_consul,
+                    without_raw_zookeeper,
+                    ..Options::default()
+                },
             ))
         }
     }

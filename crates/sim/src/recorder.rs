@@ -7,7 +7,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::sync::Arc;
 
-use lockkeeper_core::{Event, SessionId, StateMachine, Token};
+use lockkeeper_core::{EndReason, Event, SessionId, StateMachine, Token};
 use lockkeeper_node::{Applied, Observer};
 use parking_lot::Mutex;
 
@@ -18,6 +18,10 @@ use crate::{Attempt, ClientId, History, Nanos, Observation, Transition, recipe};
 
 /// A replica's state is hashed each time it has applied this many log entries.
 const DIGEST_EVERY: u64 = 16;
+
+/// Less than the shortest ZooKeeper session timeout. If a session expires this soon after it was
+/// resumed, the leader had already decided to expire it.
+const JUST_RESUMED: Nanos = 450_000_000;
 
 /// Records the events of a simulation. Clones share the same state.
 #[derive(Clone, Default)]
@@ -33,6 +37,9 @@ struct Inner {
     term_starts: BTreeMap<u64, Nanos>,
     /// Log entries for which replicas produced different events.
     contradictions: Vec<String>,
+    marks: BTreeMap<&'static str, u64>,
+    /// When each ZooKeeper session was last resumed.
+    resumed_at: BTreeMap<SessionId, Nanos>,
     trace: DefaultHasher,
     /// The trace as text. It is kept only in verbose mode.
     text: Option<String>,
@@ -48,6 +55,8 @@ pub struct Record {
     pub history: History,
     /// Log entries for which replicas produced different events.
     pub contradictions: Vec<String>,
+    /// How often each coverage mark was reached.
+    pub marks: BTreeMap<&'static str, u64>,
     /// A hash of all recorded events, in order.
     pub trace: u64,
     /// The trace as text. It is kept only in verbose mode.
@@ -122,6 +131,12 @@ impl Recorder {
         self.inner.lock().append_trace(at, &message);
     }
 
+    /// Counts a coverage mark: a rare situation that a seed in `seeds.txt` must reach. Marks affect
+    /// neither the simulation nor its trace.
+    pub fn mark(&self, name: &'static str) {
+        self.inner.lock().mark(name);
+    }
+
     /// Allocates a new client ID.
     #[must_use]
     pub fn client(&self) -> ClientId {
@@ -173,6 +188,7 @@ impl Recorder {
         Record {
             history: inner.history,
             contradictions: inner.contradictions,
+            marks: inner.marks,
             trace: inner.trace.finish(),
             text: inner.text,
         }
@@ -180,6 +196,25 @@ impl Recorder {
 }
 
 impl Inner {
+    fn mark(&mut self, name: &'static str) {
+        *self.marks.entry(name).or_default() += 1;
+    }
+
+    fn mark_expiries_of_resumed_sessions(&mut self, at: Nanos, events: &[Event]) {
+        for event in events {
+            match event {
+                Event::SessionMoved { session, .. } => _ = self.resumed_at.insert(*session, at),
+                Event::SessionEnded { session, reason: EndReason::Expired } => {
+                    let resumed_at = self.resumed_at.remove(session);
+                    if resumed_at.is_some_and(|resumed_at| at < resumed_at + JUST_RESUMED) {
+                        self.mark("resumed-session-expired");
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
     fn append_trace(&mut self, at: Nanos, message: &impl std::fmt::Debug) {
         let line = format!("{at} {message:?}");
         line.hash(&mut self.trace);
@@ -210,6 +245,7 @@ impl Observer for NodeObserver {
             None => {
                 inner.log.insert(index, events.to_vec());
                 inner.term_starts.entry(term).or_insert_with(|| self.clock.now());
+                inner.mark_expiries_of_resumed_sessions(self.clock.now(), events);
                 inner.history.record_expiries(self.clock.now(), events);
                 inner.history.keys.applied(self.clock.now(), events, state);
                 inner.history.consul.applied_to_consul(self.clock.now(), events, state);
@@ -234,6 +270,10 @@ impl Observer for NodeObserver {
         let at = inner.term_starts.get(&term).map_or(at, |start| at.min(*start));
         inner.history.leaders.push(Leadership { at, node, term });
     }
+
+    fn reached(&self, mark: &'static str) {
+        self.recorder.mark(mark);
+    }
 }
 
 fn digest_of(bytes: &[u8]) -> u64 {
@@ -256,4 +296,24 @@ fn digest_of_state(state: &StateMachine) -> u64 {
     let mut writer = HashWriter(DefaultHasher::new());
     state.write_snapshot(&mut writer).expect("writing to a hasher cannot fail");
     writer.0.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::simulation::GlobalClock;
+
+    #[test]
+    fn election_is_recorded_when_a_follower_applies_the_first_entry_of_its_term() {
+        let (recorder, time) = (Recorder::default(), GlobalClock::default());
+        let clock = Arc::new(MachineClock::new(0, 0, 0, time.clone(), Arc::default()));
+        let [leader, follower] = [1, 2].map(|node| recorder.observer(node, Arc::clone(&clock)));
+        let state = &StateMachine::default();
+        for (at, replica) in [(100, &follower), (400, &leader)] {
+            time.set(at);
+            replica.applied(Applied { index: 1, term: 3, bytes: &[], events: &[], state });
+        }
+        leader.leads(3);
+        assert_eq!(recorder.finish().history.leaders, [Leadership { at: 100, node: 1, term: 3 }]);
+    }
 }

@@ -107,7 +107,7 @@ impl SeedSearch {
         let work = || {
             while !is_over.load(Ordering::Relaxed) {
                 let seed = next.fetch_add(1, Ordering::Relaxed);
-                if seed - self.from >= self.seeds {
+                if seed.wrapping_sub(self.from) >= self.seeds {
                     return;
                 }
                 let outcome = run_seed(seed, &self.options);

@@ -253,6 +253,20 @@ mod tests {
     }
 
     #[test]
+    fn compatible_waiter_may_have_a_grant_in_flight_when_the_run_ends() {
+        let over_at = |finished_at| {
+            let mut builder = HistoryBuilder::new(2);
+            builder.request((0, 1), "a", Shared, S / 2).queued(1, S);
+            builder.request((1, 2), "a", Shared, 2 * S).held(2, 10, 3 * S);
+            // A later grant of another lock proves that the waiter's session is alive.
+            builder.acquire((0, 3), "b", Exclusive, 12, 4 * S);
+            check(&builder.done_at(finished_at))
+        };
+        assert_eq!(over_at(5 * S), []);
+        assert_violation(&over_at(3 * S + liveness::BOUND + 1), &["client 0", "still waits"]);
+    }
+
+    #[test]
     fn detects_later_request_granted_a_lower_fencing_token() {
         let mut builder = two_requests();
         builder.held(2, 10, 3 * S).release(2, 4 * S, 5 * S).held(1, 11, 6 * S);

@@ -32,29 +32,20 @@ use super::network::{Net, Peers};
 use super::process::{Machine, ProcessState};
 use super::server::{Seeded, host, member};
 use super::time::GlobalClock;
-use super::{MILLI, SECOND};
+use super::{MILLI, Options, Outcome, SECOND, Stats};
 use crate::Nanos;
+use crate::checker::Violation;
 use crate::rng::Rng;
 
 /// The number of cluster members. One additional machine is a spare.
 const SERVERS: usize = 3;
-
-/// The result of one bootstrap simulation.
-#[derive(Debug, Default)]
-pub struct BootstrapOutcome {
-    /// The violations, if any.
-    pub violations: Vec<String>,
-    /// The operator's actions, with timestamps.
-    pub actions: Vec<String>,
-    /// The number of distinct clusters that existed during the run.
-    pub clusters: usize,
-}
 
 /// The entries that any machine has applied, by cluster and index.
 #[derive(Default)]
 struct Log {
     entries: BTreeMap<(u128, u64), u64>,
     clusters: BTreeSet<u128>,
+    terms: BTreeSet<(u128, u64)>,
     violations: Vec<String>,
 }
 
@@ -70,6 +61,7 @@ impl Observer for LogObserver {
         (entry.term, entry.bytes).hash(&mut hasher);
         let mut log = self.log.lock();
         log.clusters.insert(cluster);
+        log.terms.insert((cluster, entry.term));
         let hash = hasher.finish();
         if *log.entries.entry((cluster, entry.index)).or_insert(hash) != hash {
             let (machine, index) = (self.machine + 1, entry.index);
@@ -117,12 +109,14 @@ struct Simulation {
     net: Net,
     units: Vec<Unit>,
     log: Arc<Mutex<Log>>,
-    outcome: BootstrapOutcome,
+    violations: Vec<String>,
+    /// The operator's actions, with timestamps.
+    actions: Vec<String>,
+    mistakes: u64,
 }
 
 /// Runs one bootstrap simulation.
-#[must_use]
-pub fn run(seed: u64) -> BootstrapOutcome {
+pub(super) fn run(seed: u64, options: &Options) -> Outcome {
     let mut simulation = Simulation::new(seed);
     simulation.start_initial_servers();
     let actions = simulation.rng.below(6);
@@ -131,7 +125,8 @@ pub fn run(seed: u64) -> BootstrapOutcome {
         let pause = simulation.rng.between(1, 12) * SECOND;
         simulation.run_for(pause);
     }
-    simulation.end()
+    simulation.end();
+    simulation.into_outcome(options)
 }
 
 fn correct_members() -> Start {
@@ -159,19 +154,19 @@ impl Simulation {
             }
         });
         let units = units.collect();
-        let (log, outcome) = Default::default();
-        Self { now: 0, global_clock, rng, net, units, log, outcome }
+        let (log, violations, actions, mistakes) = Default::default();
+        Self { now: 0, global_clock, rng, net, units, log, violations, actions, mistakes }
     }
 
     fn log_action(&mut self, description: &str) {
         let at = self.now as f64 / SECOND as f64;
-        self.outcome.actions.push(format!("{at:.1} s: {description}"));
+        self.actions.push(format!("{at:.1} s: {description}"));
     }
 
     /// Advances the simulation by `time`, and checks the invariants every 20 ms.
     fn run_for(&mut self, time: Nanos) {
         let until = self.now + time;
-        while self.now < until && self.outcome.violations.is_empty() {
+        while self.now < until && self.violations.is_empty() {
             self.now += MILLI;
             self.global_clock.set(self.now);
             self.net.advance(self.now);
@@ -200,11 +195,9 @@ impl Simulation {
         let granting = self.granting();
         if granting.len() > 1 {
             let machines: Vec<usize> = granting.values().map(|index| index + 1).collect();
-            self.outcome
-                .violations
-                .push(format!("two clusters grant locks: machines {machines:?}"));
+            self.violations.push(format!("two clusters grant locks: machines {machines:?}"));
         }
-        self.outcome.violations.append(&mut self.log.lock().violations);
+        self.violations.append(&mut self.log.lock().violations);
     }
 
     fn run(&mut self, index: usize) {
@@ -301,6 +294,7 @@ impl Simulation {
     }
 
     fn make_mistake(&mut self) {
+        self.mistakes += 1;
         let index = self.rng.below(SERVERS as u64) as usize;
         match self.rng.below(8) {
             0 => self.restart(index, None),
@@ -428,26 +422,43 @@ impl Simulation {
 
     /// Restarts all servers with the correct member list. The cluster must then serve requests if a
     /// majority of the servers still have their data.
-    fn end(mut self) -> BootstrapOutcome {
+    fn end(&mut self) {
         self.log_action("all servers restart with the correct member list");
         for index in 0..SERVERS {
             self.restart(index, Some(correct_members()));
         }
         let intact = self.units[..SERVERS].iter().filter(|unit| !unit.has_lost_data).count();
         self.run_for(15 * SECOND);
-        if self.outcome.violations.is_empty() && intact > SERVERS / 2 && self.granting().is_empty()
-        {
+        if self.violations.is_empty() && intact > SERVERS / 2 && self.granting().is_empty() {
             let waits = self.units.iter().filter_map(|unit| {
                 let status = unit.view.lock().as_ref()?.status.clone();
                 Some(format!("{}: {:?}, {:?}", status.id, status.waits_for, status.members))
             });
             let waits: Vec<String> = waits.collect();
-            self.outcome.violations.push(format!("no server grants locks: {waits:#?}"));
+            self.violations.push(format!("no server grants locks: {waits:#?}"));
         }
         for index in 0..self.units.len() {
             self.kill(index);
         }
-        self.outcome.clusters = self.log.lock().clusters.len();
-        self.outcome
+    }
+
+    fn into_outcome(self, options: &Options) -> Outcome {
+        let log = self.log.lock();
+        let mut trace = DefaultHasher::new();
+        (&self.actions, &log.entries, self.net.delivered()).hash(&mut trace);
+        let violation = |message| Violation { checker: "bootstrap", message };
+        Outcome {
+            violations: self.violations.into_iter().map(violation).collect(),
+            trace: trace.finish(),
+            text: options.verbose.then(|| self.actions.join("\n")),
+            stats: Stats {
+                simulated: Duration::from_nanos(self.now),
+                faults: [("operator-mistake", self.mistakes)].into(),
+                marks: [("cluster-bootstrapped", log.clusters.len() as u64)].into(),
+                entries: log.entries.len() as u64,
+                terms: log.terms.len() as u64,
+                ..Stats::default()
+            },
+        }
     }
 }

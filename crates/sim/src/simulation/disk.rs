@@ -52,6 +52,8 @@ struct State {
     stall: Duration,
     /// The permanent extra latency of each operation.
     base_latency: Duration,
+    /// The number of log writes that have started. Each is followed by an fsync.
+    log_writes: u64,
 }
 
 #[derive(Clone)]
@@ -81,6 +83,7 @@ impl Machine {
             failing: None,
             stall: Duration::ZERO,
             base_latency: Duration::ZERO,
+            log_writes: 0,
         };
         Self { state: Arc::new(Mutex::new(state)) }
     }
@@ -152,6 +155,11 @@ impl Machine {
     pub(crate) fn limit_free_space(&self, free_bytes: Option<u64>) {
         let mut state = self.state.lock();
         state.capacity = free_bytes.map_or(CAPACITY_BYTES, |free| state.used() + free);
+    }
+
+    /// Returns the number of log writes that have started.
+    pub(crate) fn log_writes(&self) -> u64 {
+        self.state.lock().log_writes
     }
 
     /// Clears injected disk faults.
@@ -338,6 +346,7 @@ impl Disk for Mounted {
 
     fn latency(&self, step: DiskStep) -> Duration {
         let mut state = self.state.lock();
+        state.log_writes += u64::from(step == DiskStep::LogWrite);
         let usual = match step {
             DiskStep::LogWrite => 0,
             DiskStep::LogSync | DiskStep::Other => state.rng.below(4),

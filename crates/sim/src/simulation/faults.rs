@@ -117,6 +117,7 @@ impl Faults {
         Stats {
             simulated: Duration::from_nanos(simulated),
             faults: self.stats.clone(),
+            marks: BTreeMap::new(),
             held: count(|observed| matches!(observed, Observation::Held { .. })),
             lost: count(|observed| matches!(observed, Observation::Lost { .. })),
             side_effects: history.once.iter().filter(|entry| is_effect(&entry.observed)).count()

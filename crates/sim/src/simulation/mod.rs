@@ -31,7 +31,7 @@ use self::process::{Machine, ProcessState};
 use self::read_probes::ReadProbes;
 use self::server::Server;
 pub(crate) use self::server::{CONSUL_PORT, ETCD_PORT};
-use self::time::GlobalClock;
+pub(crate) use self::time::GlobalClock;
 pub use self::time::{ClientClock, MachineClock};
 use crate::checker::{self, Violation};
 use crate::recorder::{Record, Recorder};
@@ -46,33 +46,30 @@ const SECOND: Nanos = 1_000 * MILLI;
 const NODES_MAX: usize = 7;
 
 /// A salt that is combined with the seed to decide whether the simulation has a read-only client.
-/// Using a separate RNG keeps the simulation's other random choices unchanged. The value was chosen
-/// so that the feature is disabled for the seeds in `seeds.txt`.
+/// Using a separate RNG keeps the simulation's other random choices unchanged.
 const READER: u64 = 0x7c47;
 
 /// A salt that is combined with the seed to decide whether all disks are slow.
 const SLOW_DISKS: u64 = 0x510d;
 
 /// A salt that is combined with the seed to decide whether native clients send bursts of requests,
-/// which exercise group commit. The value was chosen in the same way as [`READER`].
+/// which exercise group commit.
 const BURSTS: u64 = 0xc42e;
 
-/// A salt that is combined with the seed to decide whether servers stall periodically. The value
-/// was chosen in the same way as [`READER`].
+/// A salt that is combined with the seed to decide whether servers stall periodically.
 const STALLS: u64 = 0x1a7e;
 
 /// A salt that is combined with the seed to decide whether sessions with many locks end
-/// simultaneously. The value was chosen in the same way as [`READER`].
+/// simultaneously.
 const LARGE_SESSIONS: u64 = 0x40a7;
 
 /// A salt that is combined with the seed to decide whether clients execute run-once jobs. If they
 /// do, the wall clocks are synchronized at the start, because these clocks determine when a run is
-/// due. The value was chosen in the same way as [`READER`].
+/// due.
 const ONCE: u64 = 0x2a00;
 
 /// A salt that is combined with the seed to decide whether the simulation has [`ReadProbes`]. Their
-/// extra Raft heartbeats could hide other bugs, so most simulations have none. The value was chosen
-/// in the same way as [`READER`].
+/// extra Raft heartbeats could hide other bugs, so most simulations have none.
 const READ_PROBES: u64 = 0x7a61;
 
 /// The maximum number of times per second that a server may try to connect to a peer that is down.
@@ -99,8 +96,21 @@ pub struct Options {
     pub with_etcd: bool,
     /// Whether to run Consul clients in addition to the other clients.
     pub with_consul: bool,
-    /// Whether to run the scripted [`scenarios`] instead of injecting random faults.
-    pub scenarios: bool,
+    /// Whether to omit the clients that use the ZooKeeper protocol without the client library.
+    pub without_raw_zookeeper: bool,
+    /// The kind of simulation to run.
+    pub suite: Suite,
+}
+
+/// A kind of cluster simulation.
+#[derive(Clone, Copy, Debug)]
+pub enum Suite {
+    /// Client workloads with random faults.
+    RandomFaults,
+    /// The directed [`scenarios`].
+    Scenarios,
+    /// A cluster [`bootstrap`] with operator mistakes.
+    Bootstrap,
 }
 
 impl Options {
@@ -108,9 +118,14 @@ impl Options {
     #[must_use]
     pub fn replay_arguments(&self, seed: u64) -> String {
         let flag = |is_set: bool, text: &'static str| if is_set { text } else { "" };
+        let subcommand = match self.suite {
+            Suite::RandomFaults => "",
+            Suite::Scenarios => "scenarios ",
+            Suite::Bootstrap => "bootstrap ",
+        };
         format!(
-            "{}--seed {seed}{}{}{}",
-            flag(self.scenarios, "scenarios "),
+            "{subcommand}--seed {seed}{}{}{}{}",
+            flag(self.without_raw_zookeeper, " --without-raw-zookeeper"),
             flag(self.through_zookeeper, " --through-zookeeper"),
             flag(self.with_etcd, " --with-etcd"),
             flag(self.with_consul, " --with-consul"),
@@ -128,7 +143,8 @@ impl Default for Options {
             through_zookeeper: false,
             with_etcd: false,
             with_consul: false,
-            scenarios: false,
+            without_raw_zookeeper: false,
+            suite: Suite::RandomFaults,
         }
     }
 }
@@ -153,6 +169,8 @@ pub struct Stats {
     pub simulated: Duration,
     /// The number of injected faults, by name.
     pub faults: BTreeMap<&'static str, u64>,
+    /// How often each coverage mark was reached. See [`Recorder::mark`].
+    pub marks: BTreeMap<&'static str, u64>,
     /// The number of grants that clients received.
     pub held: u64,
     /// The number of times that a client lost a lock.
@@ -168,11 +186,20 @@ pub struct Stats {
 }
 
 impl Stats {
+    /// Returns how often the coverage mark or fault `name` occurred.
+    #[must_use]
+    pub fn count(&self, name: &str) -> u64 {
+        self.marks.get(name).or_else(|| self.faults.get(name)).copied().unwrap_or(0)
+    }
+
     /// Adds the counters of `other` to `self`.
     pub fn add(&mut self, other: &Self) {
         self.simulated += other.simulated;
         for (kind, count) in &other.faults {
             *self.faults.entry(kind).or_default() += count;
+        }
+        for (mark, count) in &other.marks {
+            *self.marks.entry(mark).or_default() += count;
         }
         self.held += other.held;
         self.lost += other.lost;
@@ -192,17 +219,22 @@ impl fmt::Display for Stats {
              run-once side effects, {} key changes; faults:",
             self.entries, self.terms, self.held, self.lost, self.side_effects, self.key_changes
         )?;
-        self.faults.iter().try_for_each(|(kind, count)| write!(f, " {kind} {count}"))
+        self.faults.iter().try_for_each(|(kind, count)| write!(f, " {kind} {count}"))?;
+        if !self.marks.is_empty() {
+            write!(f, "; marks:")?;
+        }
+        self.marks.iter().try_for_each(|(mark, count)| write!(f, " {mark} {count}"))
     }
 }
 
 /// Runs one simulation and checks its history.
 #[must_use]
 pub fn run(seed: u64, options: &Options) -> Outcome {
-    if options.scenarios {
-        return scenarios::run(seed, options);
+    match options.suite {
+        Suite::RandomFaults => Simulation::new(seed, options).run(options),
+        Suite::Scenarios => scenarios::run(seed, options),
+        Suite::Bootstrap => bootstrap::run(seed, options),
     }
-    Simulation::new(seed, options).run(options)
 }
 
 /// The state of a running simulation.
@@ -246,9 +278,18 @@ struct ClientMachine {
     current: Arc<Mutex<Option<ClientId>>>,
 }
 
+/// Returns the extra latency of each disk operation if all disks are slow with this seed. A write
+/// plus a sync then exceeds the election timeout, and sometimes exceeds 1 s.
+#[must_use]
+pub fn slow_disk_latency(seed: u64) -> Option<Duration> {
+    let mut rng = Rng::new(seed ^ SLOW_DISKS);
+    rng.one_in(8).then(|| Duration::from_millis(rng.between(30, 150) * rng.pick(&[1, 4, 1])))
+}
+
 /// Chooses the protocol of each client machine, and whether that client is read-only.
 fn choose_clients(seed: u64, options: &Options, rng: &mut Rng) -> Vec<(Protocol, bool)> {
     let (natives, zookeepers) = (rng.between(2, 4), rng.below(3));
+    let zookeepers = if options.without_raw_zookeeper { 0 } else { zookeepers };
     // A read-only client needs other ZooKeeper clients to write the data.
     let has_reader = zookeepers > 0 && Rng::new(seed ^ READER).one_in(2);
     let kinds = [
@@ -268,8 +309,7 @@ impl Simulation {
         let recorder = if options.verbose { Recorder::verbose() } else { Recorder::default() };
         let node_count = if rng.one_in(4) { 5 } else { 3 };
         let members: Vec<Member> = (1..=node_count).map(server::member).collect();
-        let mut slow = Rng::new(seed ^ SLOW_DISKS);
-        let has_slow_disks = slow.one_in(8);
+        let disk_latency = slow_disk_latency(seed);
         let has_large_sessions = Rng::new(seed ^ LARGE_SESSIONS).one_in(24);
         let settings = server::Settings::choose(&mut rng);
         let global_clock = GlobalClock::default();
@@ -295,9 +335,7 @@ impl Simulation {
             })
             .collect();
         let mut faults = Faults::new(rng.fork());
-        if has_slow_disks {
-            // A write plus a sync exceeds the election timeout, and sometimes exceeds 1 s.
-            let base_latency = Duration::from_millis(slow.between(30, 150) * slow.pick(&[1, 4, 1]));
+        if let Some(base_latency) = disk_latency {
             servers.iter().for_each(|server| server.disk.set_base_latency(base_latency));
             faults.count("slow-disks");
         }
@@ -325,7 +363,7 @@ impl Simulation {
             has_once_jobs,
             through_zookeeper: options.through_zookeeper,
             late,
-            has_slow_disks,
+            has_slow_disks: disk_latency.is_some(),
             faults,
             read_probes: probing.one_in(3).then(|| ReadProbes::new(probing)),
             violations: Vec::new(),
@@ -546,7 +584,7 @@ impl Simulation {
             self.net.halt(machine, true);
             self.machines[machine].kill(self.now, Nanos::MAX);
         }
-        let Record { mut history, contradictions, trace, text } = self.recorder.finish();
+        let Record { mut history, contradictions, marks, trace, text } = self.recorder.finish();
         history.bound = Some(options.healed_phase.as_nanos() as Nanos * 3 / 4);
         history.keys.has_slow_servers = self.has_slow_disks || self.late.is_some();
         let mut violations = checker::check_all(&history);
@@ -563,7 +601,7 @@ impl Simulation {
         violations.extend(self.read_probes.and_then(ReadProbes::finish));
         let direct = self.violations.drain(..);
         violations.extend(direct.map(|message| Violation { checker: "processes", message }));
-        let stats = self.faults.stats(&history, self.now);
+        let stats = Stats { marks, ..self.faults.stats(&history, self.now) };
         Outcome { violations, trace, text, stats }
     }
 }

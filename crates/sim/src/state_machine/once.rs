@@ -1,8 +1,8 @@
 //! Generates commands for run-once jobs, and checks the replies against a reference model.
 //!
 //! The model checks when a client may start an attempt, and which interrupted attempts must be
-//! reported to it. It is less strict than the model in `crates/core/tests/reference/once.rs`, but
-//! also covers retried and delayed requests, batched entries and restores.
+//! reported to it. It is less strict than the model in `crates/core/tests/it/reference/once.rs`,
+//! but also covers retried and delayed requests, batched entries and restores.
 
 use std::collections::BTreeMap;
 
@@ -231,3 +231,35 @@ impl Key {
 }
 
 const DAY_MS: u64 = 86_400_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn completed_run_keeps_its_retention_if_a_later_run_is_discarded() {
+        let may_expire_after_two_days = |completed_keep_ms, discarded_keep_ms| {
+            let mut model = Model::default();
+            let done = End::Done(Output { result: b"", errors: b"" });
+            // The third attempt discards the interrupted second one, and is then undone.
+            for (number, keep_ms, again, end) in [
+                (1, completed_keep_ms, Again::Ask, Some(done)),
+                (2, discarded_keep_ms, Again::Ask, None),
+                (3, discarded_keep_ms, Again::Settled, Some(End::Undone)),
+            ] {
+                let (token, now) = (Token(number), Stamp(number * 1_000));
+                let schedule = Schedule { asked: now, now, every_ms: 1_000 };
+                let begin = Begin { input: b"", schedule, keep_ms, again };
+                let begun = Begun::Now { interrupted: Default::default() };
+                model.begin("job", token, &begin, &begun, false).unwrap();
+                if let Some(end) = end {
+                    model.end("job", token, &end).unwrap();
+                }
+            }
+            let two_days = Command::PassTime { passed_ms: 2 * DAY_MS };
+            model.check(&two_days, &Reply::Done, &StateMachine::default()).is_ok()
+        };
+        assert!(may_expire_after_two_days(DAY_MS / 2, 0));
+        assert!(!may_expire_after_two_days(0, DAY_MS / 2));
+    }
+}

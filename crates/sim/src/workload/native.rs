@@ -318,7 +318,10 @@ impl Session {
         {
             tokio::select! {
                 biased;
-                reason = guard.lost() => return self.lost(attempt, &guard, reason),
+                reason = guard.lost() => {
+                    self.recorder.mark("reentered-lock-lost");
+                    return self.lost(attempt, &guard, reason);
+                }
                 () = sleep(Duration::from_millis(length)) => {}
             }
             // The outer guard keeps the lock held.

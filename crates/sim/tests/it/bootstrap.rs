@@ -1,29 +1,25 @@
 //! Tests that a second cluster is never created when servers are bootstrapped, added or cloned, or
 //! when they lose their disks.
 
-use lockkeeper_sim::simulation::bootstrap;
+use lockkeeper_sim::simulation::{Options, Suite};
 
-/// The default number of seeds. `BOOTSTRAP_SEEDS` overrides it, and `BOOTSTRAP_FROM` sets the first
-/// seed. The test runs 20× faster with `--profile hunt`.
-const SEEDS: u64 = 12;
+use crate::{passes, run_simulator};
 
 #[test]
 fn operator_mistakes_never_bootstrap_a_second_cluster() {
-    let setting = |name: &str, otherwise: u64| {
-        let set = std::env::var(name).ok();
-        set.map_or(otherwise, |set| set.parse().expect("the variable should be a number"))
-    };
-    let (from, seeds) = (setting("BOOTSTRAP_FROM", 0), setting("BOOTSTRAP_SEEDS", SEEDS));
-    let mut clusters = 0;
-    for seed in from..from + seeds {
-        let outcome = bootstrap::run(seed);
-        assert!(
-            outcome.violations.is_empty(),
-            "seed {seed}: {:#?}\n{:#?}",
-            outcome.violations,
-            outcome.actions
-        );
-        clusters += outcome.clusters;
+    let options = Options { suite: Suite::Bootstrap, ..Options::default() };
+    for seed in 0..12 {
+        let stats = passes(seed, &options).stats;
+        assert!(stats.count("cluster-bootstrapped") > 0, "seed {seed}: {stats}");
     }
-    assert!(clusters as u64 >= seeds, "{clusters} clusters in {seeds} simulations");
+}
+
+/// `scripts/soak.sh` parses this line.
+#[test]
+fn bootstrap_subcommand_ends_with_a_summary() {
+    let result = run_simulator("bootstrap --seeds 2 --from 12 --threads 2");
+    assert!(result.status.success(), "{result:?}");
+    let output = String::from_utf8_lossy(&result.stdout);
+    let words: Vec<_> = output.lines().last().unwrap_or_default().split(' ').collect();
+    assert!(matches!(words[..], ["2", "seeds,", _, "0", "broken;", ..]), "{output}");
 }

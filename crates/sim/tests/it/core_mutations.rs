@@ -1,8 +1,6 @@
-//! The randomized state machine tests detect injected bugs. Requires the `mutations` feature:
+//! The randomized state machine tests detect injected bugs. Requires the `mutations` feature.
 //!
-//! ```text
-//! cargo test --release -p lockkeeper-sim --features mutations --test core_mutations -- --nocapture
-//! ```
+//! `MUTATION_COUNTS=1` also counts the seeds that detect each mutation, as `make proof` does.
 
 use lockkeeper_core::Mutation;
 use lockkeeper_sim::state_machine::{self, Failure, Trace};
@@ -23,17 +21,15 @@ fn every_mutation_is_detected() {
     for mutation in Mutation::ALL {
         let failure = find(mutation);
         let failure = failure.unwrap_or_else(|| panic!("{mutation:?} was not detected"));
-        let hits = mutation.during(|| {
-            (0..SEEDS_MAX)
-                .filter(|&seed| state_machine::run(seed, &mut Trace::off()).is_err())
-                .count()
-        });
-        let messages = &failure.messages[0];
-        println!(
-            "{mutation:?}: first detected by seed {}, and by {hits} of {SEEDS_MAX} seeds: \
-             {messages}",
-            failure.seed
-        );
+        let Failure { seed, messages } = failure;
+        let control = state_machine::run(seed, &mut Trace::off());
+        assert!(control.is_ok(), "seed {seed} also fails without {mutation:?}: {control:?}");
+        println!("{mutation:?}: first detected by seed {seed}: {}", messages[0]);
+        if std::env::var_os("MUTATION_COUNTS").is_some() {
+            let fails = |&seed: &u64| state_machine::run(seed, &mut Trace::off()).is_err();
+            let hits = mutation.during(|| (0..SEEDS_MAX).filter(fails).count());
+            println!("{mutation:?}: detected by {hits} of {SEEDS_MAX} seeds");
+        }
     }
 }
 

@@ -2,11 +2,14 @@
 
 use lockkeeper_node::mutation::Mutation;
 use lockkeeper_sim::runner::run_seed;
-use lockkeeper_sim::simulation::Options;
+use lockkeeper_sim::simulation::{Options, Suite};
+
+use crate::passes;
 
 #[test]
 fn scenarios_detect_a_leader_that_counts_delayed_acknowledgements() {
-    let options = Options { scenarios: true, ..Options::default() };
+    let options = Options { suite: Suite::Scenarios, ..Options::default() };
+    passes(1, &options);
     let outcome = Mutation::CountDelayedAcks.during(|| run_seed(1, &options));
     let violations: Vec<_> =
         outcome.violations.iter().map(|violation| &violation.message).collect();

@@ -12,7 +12,7 @@ use crate::Nanos;
 use crate::recorder::Recorder;
 use crate::rng::Rng;
 use crate::simulation::network::{MachineId, Net};
-use crate::simulation::process::Machine;
+use crate::simulation::process::{Machine, ProcessState};
 use crate::simulation::server::{self, Server, Settings};
 use crate::simulation::time::GlobalClock;
 use crate::simulation::{MILLI, SECOND};
@@ -27,7 +27,7 @@ pub(super) struct Cluster {
     pub(super) rng: Rng,
     global_clock: GlobalClock,
     machines: Vec<Machine>,
-    servers: Vec<Server>,
+    pub(super) servers: Vec<Server>,
     recorder: Recorder,
 }
 
@@ -70,6 +70,16 @@ impl Cluster {
         for _ in 0..self.rng.between(min_ms, max_ms) {
             self.tick();
         }
+    }
+
+    /// Suspends `server` while the other servers run for `duration`, and then resumes it.
+    pub(super) fn pause(&mut self, server: MachineId, duration: Nanos) {
+        let until = self.now + duration;
+        self.machines[server].condition = ProcessState::Paused { since: self.now, until };
+        while self.now < until {
+            self.tick();
+        }
+        self.machines[server].resume(self.now);
     }
 
     /// Runs the cluster until `condition` returns a value.
