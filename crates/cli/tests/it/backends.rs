@@ -65,7 +65,7 @@ fn who_omits_unknown_fields_for_a_lock_held_by_etcdctl() {
     let wait = Finished::run(
         &mut home.command(&["lock", "x", "--url", &url, "--wait", "1s", "--", "true"]),
     );
-    assert!(!wait.stderr.contains("0:0"), "{wait:?}");
+    assert!(!wait.stderr.contains(" 0:0"), "{wait:?}");
     theirs.kill().expect("the command runs");
     theirs.wait().expect("the task or process finishes");
 }
