@@ -65,8 +65,10 @@ script-tests:
 	@scripts/tests/qualify.sh
 
 # The test targets with `test = false`, which --all-targets omits.
-OPT_IN_TESTS := stress endurance backends engines
+OPT_IN_TESTS := stress endurance backends engines mutations
+# The first command checks the code without the features that dev-dependencies enable.
 lints:
+	@cargo clippy --workspace --locked $(QUIET) -- -D warnings
 	@cargo clippy --workspace --all-targets --locked $(QUIET) -- -D warnings
 	@cargo clippy --workspace $(OPT_IN_TESTS:%=--test %) --locked $(QUIET) -- -D warnings
 
@@ -121,9 +123,9 @@ all-tests: root
 		-E '$(CONFORMANCE)' | grep -c conformance:: > /dev/null
 	@$(NEXTEST_WITH_CLIENTS)
 
-## Runs the simulations, their regression seeds and the quick mutation tests on an optimized build.
+## Runs the simulations, their regression seeds and the quick mutation tests.
 simulations:
-	@cargo test --locked $(QUIET) --profile sim --package lockkeeper-sim --features mutations --test it
+	@$(NEXTEST) --ignore-default-filter --test-threads num-cpus -E 'binary_id(lockkeeper-sim::it)'
 
 computations: simulations
 	@$(NEXTEST) -E 'package(lockkeeper-core) + package(lockkeeper-sim)'
@@ -163,7 +165,7 @@ SIM := cargo run --quiet --profile hunt --package lockkeeper-sim --features lock
 ## Checks that the simulator detects bugs injected into the node, front end and client. Run after
 ## changing the simulator or its checkers. Prints the first seed that detects each bug.
 proof: ## Checks that the simulator detects injected bugs
-	cargo test --profile hunt --package lockkeeper-sim --features mutations --test mutations --test core_mutations -- --show-output
+	MUTATION_COUNTS=1 cargo test --profile hunt --package lockkeeper-sim --features mutations --test mutations --test it -- --show-output detect
 
 ## Simulates clusters with SEEDS seeds on 2 threads, then 10% as many with the ZooKeeper backend and
 ## 25% as many with etcd and with Consul clients. Prints a replay command for each violation. Run
@@ -172,9 +174,9 @@ proof: ## Checks that the simulator detects injected bugs
 hunt: SEEDS ?= 2000
 hunt: ## Simulates clusters with SEEDS new seeds
 	$(SIM) --seeds $(SEEDS) $(if $(FROM),--from $(FROM)) --threads 2
-	$(SIM) --seeds $$(( $(SEEDS) / 10 )) $(if $(FROM),--from $(FROM)) --threads 2 --through-zookeeper
-	$(SIM) --seeds $$(( $(SEEDS) / 4 )) $(if $(FROM),--from $(FROM)) --threads 2 --with-etcd
-	$(SIM) --seeds $$(( $(SEEDS) / 4 )) $(if $(FROM),--from $(FROM)) --threads 2 --with-consul
+	$(SIM) --seeds $$(( ($(SEEDS) + 9) / 10 )) $(if $(FROM),--from $(FROM)) --threads 2 --through-zookeeper
+	$(SIM) --seeds $$(( ($(SEEDS) + 3) / 4 )) $(if $(FROM),--from $(FROM)) --threads 2 --with-etcd
+	$(SIM) --seeds $$(( ($(SEEDS) + 3) / 4 )) $(if $(FROM),--from $(FROM)) --threads 2 --with-consul
 
 ## Runs randomized state machine tests. Run after changing core.
 ## Usage: make core-hunt CORE_SEEDS=200000

@@ -14,6 +14,8 @@ cp "$here/extra_transitions.rs" tests
 echo 'mod record_transitions;' >> src/lib.rs
 sed -i '/pub fn apply(/a crate::record_transitions::record(self, at, command);' \
   src/machine/dispatch.rs
-TRANSITIONS=$work/transitions cargo test --quiet --locked --lib --test scripts --test model \
-  --test extra_transitions -- --test-threads=1
+tests=(--test scripts --test model)
+[ ! -d tests/it ] || tests=(--test it)
+TRANSITIONS=$work/transitions cargo test --quiet --locked --lib "${tests[@]}" \
+  --test extra_transitions -- --skip fuzz:: --test-threads=1
 gzip --best --no-name < "$work/transitions" > "$here/$commit/transitions.gz"

@@ -1,7 +1,7 @@
 //! Deliberate bugs, which tests use to verify that the simulator's checkers detect violations.
 //!
 //! Each mutation breaks one guarantee at one marked place in the code. This module is compiled only
-//! with the `mutations` feature, which only the simulator's tests enable. Even then, a mutation has
+//! with the `mutations` feature, which only the workspace's tests enable. Even then, a mutation has
 //! no effect until a thread activates it.
 
 use std::cell::Cell;

@@ -1,7 +1,7 @@
 //! Deliberate bugs, which are used to verify that the simulator detects violations.
 //!
 //! Each mutation breaks one guarantee at one marked location. This module is compiled only with the
-//! `mutations` feature, which only the simulator's tests enable. Even then, a mutation has no
+//! `mutations` feature, which only the workspace's tests enable. Even then, a mutation has no
 //! effect until a thread activates it.
 
 use std::cell::Cell;

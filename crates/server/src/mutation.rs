@@ -1,6 +1,6 @@
 //! Deliberate bugs in the front ends, used to verify that the simulator detects such bugs.
 //!
-//! Each mutation breaks one guarantee at one marked location. Only the simulator's tests enable the
+//! Each mutation breaks one guarantee at one marked location. Only the workspace's tests enable the
 //! `mutations` feature. Even then, a mutation is inactive until a thread selects it.
 
 use std::cell::Cell;
