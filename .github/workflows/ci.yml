@@ -39,7 +39,7 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       - uses: actions/setup-go@v6
         with:
-          go-version-file: examples/etcd/go.mod
+          go-version-file: bench/consul/go.mod
           cache: false
       - uses: mamba-org/setup-micromamba@v2
       - if: env.NEEDS_ROOT == 'false'
