@@ -12,7 +12,7 @@ include scripts/check.mk scripts/clients.mk
 .DEFAULT_GOAL := test
 .PHONY: help check lint test test-compat test-ci root nextest tools script-tests lints \
 	documentation features licences build doc-tests tests compat-tests all-tests computations \
-	simulations client-suites clients
+	conformance-list simulations client-suites clients
 
 # Runs targets and prints their durations. The targets after --beside use the CPU time that the
 # others leave while they wait for servers.
@@ -113,19 +113,22 @@ tests:
 	@compat=$$($(COMPAT_FILTER)) && $(NEXTEST) -E "not ($$compat)"
 
 ## Runs the tests in .config/compat-tests.txt, and the conformance tests without random faults.
-compat-tests: root
+compat-tests: root conformance-list
 	@compat=$$($(COMPAT_FILTER)) && $(NEXTEST_WITH_CLIENTS) -E "$$compat + ($(CONFORMANCE))"
 
-## Runs `tests` and `compat-tests` together. Fails if the list is outdated or conformance is missing.
-all-tests: root
+## Runs `tests` and `compat-tests` together. Also fails if the list is outdated.
+all-tests: root conformance-list
 	@$(COMPAT_FILTER) > /dev/null
-	@clients/conformance/env.sh cargo nextest list --workspace --locked --cargo-quiet \
-		-E '$(CONFORMANCE)' | grep -c conformance:: > /dev/null
 	@$(NEXTEST_WITH_CLIENTS)
+
+conformance-list:
+	@clients/conformance/env.sh cargo nextest list --workspace --locked --cargo-quiet -E '$(CONFORMANCE)' | \
+		grep conformance:: > /dev/null || { echo "No conformance test was found." >&2; exit 1; }
 
 ## Runs the simulations, their regression seeds and the quick mutation tests.
 simulations:
-	@$(NEXTEST) --ignore-default-filter --test-threads num-cpus -E 'binary_id(lockkeeper-sim::it)'
+	@$(NEXTEST) --features lockkeeper-sim/mutations --test-threads num-cpus \
+		--ignore-default-filter -E 'binary_id(lockkeeper-sim::it)'
 
 computations: simulations
 	@$(NEXTEST) -E 'package(lockkeeper-core) + package(lockkeeper-sim)'
@@ -165,7 +168,7 @@ SIM := cargo run --quiet --profile hunt --package lockkeeper-sim --features lock
 ## Checks that the simulator detects bugs injected into the node, front end and client. Run after
 ## changing the simulator or its checkers. Prints the first seed that detects each bug.
 proof: ## Checks that the simulator detects injected bugs
-	MUTATION_COUNTS=1 cargo test --profile hunt --package lockkeeper-sim --features mutations --test mutations --test it -- --show-output detect
+	MUTATION_COUNTS=1 cargo test --profile hunt --package lockkeeper-sim --features mutations --test mutations --test it -- --show-output
 
 ## Simulates clusters with SEEDS seeds on 2 threads, then 10% as many with the ZooKeeper backend and
 ## 25% as many with etcd and with Consul clients. Prints a replay command for each violation. Run

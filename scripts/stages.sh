@@ -9,8 +9,9 @@
 set -uo pipefail
 export STAGE_LOGS=${CARGO_TARGET_DIR:-target}/logs
 mkdir -p "$STAGE_LOGS" || exit
-# Variables from make's command line remain in the environment.
-unset MAKEFLAGS MFLAGS MAKELEVEL
+# Keep the variables from make's command line, but not its options or its job server.
+if [[ ${MAKEFLAGS:-} = *'-- '* ]]; then MAKEFLAGS="-- ${MAKEFLAGS#*-- }"; else unset MAKEFLAGS; fi
+unset MFLAGS MAKELEVEL
 
 # stage shown|logged TARGET
 stage() {

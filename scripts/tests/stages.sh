@@ -8,7 +8,9 @@ cd "$work" || exit
 unset CARGO_TARGET_DIR
 mkfifo pipe
 cat > Makefile << 'END'
-good: ; @echo fine
+WORD := fine
+good: ; @echo $(WORD)
+outer: ; @$(STAGES) good
 bad: ; @echo the cause; exit 1
 reader: ; @cat pipe
 writer: ; @nice > pipe
@@ -23,4 +25,5 @@ expect failure '^=== missing: FAILED' "$stages" missing
 expect failure 'no target' "$stages" --jobs 2
 expect success '^=== reader: ok' "$stages" --jobs 2 reader writer
 expect success '^19$' "$stages" reader --beside writer
+expect success '^other$' make outer STAGES="$stages" WORD=other
 report
