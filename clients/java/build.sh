@@ -13,6 +13,7 @@ output=$(cd "$target/java" && pwd)
 # `install:help` downloads the plugin that quickstart.sh needs. That script runs concurrently with
 # the tests, and Maven 3.8 does not support concurrent downloads into one repository.
 cd "$here"
+[ -n "$(compgen -G "$output/*.jar")" ] || : >"$output/.built"
 when_changed "$output/.built" build.sh pom.xml src -- \
     quietly mvn --batch-mode --quiet "-Dtarget.directory=$output" -DskipTests package install:help \
     dependency:copy-dependencies -DincludeScope=runtime "-DoutputDirectory=$output/lib"

@@ -38,4 +38,4 @@ when_changed "$venv/.tools" requirements-dev.txt -- install_tools
 # The user may have moved the wheel.
 [ -n "$(compgen -G "$wheels/*.whl")" ] || : >"$stamp"
 when_changed "$stamp" build.sh Cargo.* pyproject.toml requirements-dev.txt python src \
-    ../../{.cargo,Cargo.toml,crates} -- build "$profile"
+    ../../{.cargo,Cargo.toml,crates} -- build "$profile" "$(rustc --version)"
