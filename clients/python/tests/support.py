@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 import os
+import random
 import re
 import select
 import socket
@@ -33,10 +34,16 @@ def until(condition):
     return value
 
 
+# Outside Linux's ephemeral range, from which concurrent suites get their ports.
+PORTS = iter(random.sample(range(61_000, 65_536), 100))
+
+
 def free_port():
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return listener.getsockname()[1]
+    for port in PORTS:
+        with socket.socket() as listener, contextlib.suppress(OSError):
+            listener.bind(("127.0.0.1", port))
+            return port
+    raise AssertionError("no free port")
 
 
 def run_cli(*args):

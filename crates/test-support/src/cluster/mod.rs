@@ -259,7 +259,8 @@ impl Drop for Cluster {
                 let log = self.log(id);
                 let lines: Vec<_> = log.lines().collect();
                 let last = &lines[lines.len().saturating_sub(PRINTED_LOG_LINES)..];
-                eprintln!("--- log of server {id}\n{}", last.join("\n"));
+                self.directory.disable_cleanup(true);
+                eprintln!("--- end of {}\n{}", self.log_file(id).display(), last.join("\n"));
             }
         }
     }

@@ -177,8 +177,9 @@ class CloseTest extends ServerFixture {
             started.countDown();
             assertThrows(InterruptedException.class, ServerFixture::blockUntilInterrupted);
             listener.get();
-            assertThrows(LockTimeoutException.class,
-                () -> other.lock(name).acquire(Duration.ofMillis(300)));
+            // Leaves time for an early release, without requiring a fast response.
+            Thread.sleep(300);
+            assertTrue(other.lock(name).tryAcquire().isEmpty(), "released during the cleanup");
             return null;
         }));
         started.await();

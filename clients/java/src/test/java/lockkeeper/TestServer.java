@@ -86,7 +86,7 @@ final class TestServer implements AutoCloseable {
         return Objects.requireNonNull(path, "set LOCKKEEPER_BIN to the lockkeeper executable");
     }
 
-    /** Returns a port above Linux's ephemeral range. Concurrent suites use lower ports. */
+    /** Returns a port above Linux's ephemeral range, which concurrent suites use. */
     static int freePort() throws IOException {
         for (int attempt = 1; ; attempt++) {
             int port = ThreadLocalRandom.current().nextInt(61_000, 65_536);
