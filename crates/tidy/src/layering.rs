@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::{files, imports};
 
 /// Each row has a directory in `crates`, some of its modules, and the modules that those must not
-/// import. A module includes its submodules.
+/// import. A module includes its submodules. A capitalized name is a type in the crate root.
 const RULES: &[(&str, &[&str], &[&str])] = &[
     // The layers in the table in node's `lib.rs`.
     ("node", &["storage"], &["raft", "commands", "sessions", "members", "node"]),
@@ -17,19 +17,22 @@ const RULES: &[(&str, &[&str], &[&str])] = &[
     // Modules that serve every protocol do not depend on the native front end.
     ("server", &["auth", "backups", "config", "frontend", "history", "http", "inspect"], NATIVE),
     ("server", &["lock_stream", "lock_view", "net", "server", "status", "telemetry"], NATIVE),
+    ("server", &["boot_id", "scans", "start_error"], NATIVE),
     ("server", &["web", "protocols::consul", "protocols::etcd", "protocols::zookeeper"], NATIVE),
     // The backends are below the client's API.
     ("lockkeeper", &["backends"], &["admin", "client", "lock", "once", "session", "settings"]),
 ];
 
-const NATIVE: &[&str] = &["protocols::native"];
+const NATIVE: &[&str] = &["protocols::native", "Native"];
 
 pub(crate) fn check(violations: &mut Vec<String>) {
     for &(package, importers, forbidden) in RULES {
         let source = Path::new("crates").join(package).join("src");
         let paths = files::find(&source, "rs");
         let modules: Vec<String> = paths.iter().map(|path| module_of(path, &source)).collect();
-        for name in importers.iter().chain(forbidden) {
+        for name in
+            importers.iter().chain(forbidden).filter(|it| it.starts_with(char::is_lowercase))
+        {
             if !modules.iter().any(|module| module == name) {
                 violations.push(format!("{}: {package} has no module `{name}`", file!()));
             }
