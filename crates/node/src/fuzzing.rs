@@ -137,8 +137,9 @@ fn messages(bytes: &[u8]) {
     let _ = codec::decode::<FromLeader>(bytes);
     match codec::decode::<Call>(bytes) {
         Some(Call::Vote(call) | Call::PreVote(call)) => {
-            let request = VoteRequest::<Types>::from(call);
-            assert_eq!(VoteRequest::from(VoteCall::from(request.clone())), request);
+            let own = crate::raft::VoteOf::new_committed(1, 1);
+            let request: VoteRequest<Types> = call.into_request(own);
+            assert_eq!(VoteCall::from(request.clone()).into_request(own), request);
         }
         Some(Call::TransferLeader(transfer)) => {
             let request = openraft::raft::TransferLeaderRequest::<Types>::from(transfer);
@@ -149,6 +150,7 @@ fn messages(bytes: &[u8]) {
     let _ = codec::decode::<CallResponse>(bytes);
     let _ = codec::decode::<Appended>(bytes);
     let _ = codec::decode::<AppendedOnce>(bytes);
+    let _ = codec::decode::<codec::Hint>(bytes);
     let _ = codec::decode::<VoteReply>(bytes);
     let _ = codec::decode::<StoredVote>(bytes);
     let _ = codec::decode::<Id>(bytes);

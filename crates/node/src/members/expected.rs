@@ -59,7 +59,8 @@ pub(crate) async fn promote_pending(admin: Arc<ClusterAdmin>) {
 /// Returns the IDs and addresses of the learners that are waiting for promotion.
 fn awaited(admin: &ClusterAdmin) -> Vec<(NodeId, String)> {
     let (members, _) = admin.consensus.members();
-    let learners = members.learner_ids().filter_map(|id| Some((id, members.get_node(&id)?)));
+    let learners =
+        members.non_write_voter_ids().filter_map(|id| Some((id, members.get_node(&id)?)));
     let expected = learners.filter(|(_, node)| node.is_expected());
     expected.map(|(id, node)| (id, node.peer_address.clone())).collect()
 }

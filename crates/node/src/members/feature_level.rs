@@ -188,7 +188,7 @@ fn collect_joiners(
             }
         }
         ChangeMembers::AddVoterIds(voters) | ChangeMembers::ReplaceAllVoters(voters) => {
-            for id in members.learner_ids().filter(|id| voters.contains(id)) {
+            for id in members.non_write_voter_ids().filter(|id| voters.contains(id)) {
                 if let Some(node) = members.get_node(&id) {
                     joiners.entry(id).or_insert_with(|| node.peer_address.clone());
                 }

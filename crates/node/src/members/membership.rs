@@ -296,6 +296,11 @@ fn stop_of(admin: &ClusterAdmin, error: RaftError<Types, ClientWriteError<Types>
             ChangeMembershipError::EmptyMembership(_) => {
                 refused("a cluster needs at least one voter")
             }
+            ChangeMembershipError::UnprovenReadWriteIntersection(_)
+            | ChangeMembershipError::WriteVoterWithoutReceiveLogs(_)
+            | ChangeMembershipError::UserDefined(_) => {
+                refused(format!("invalid membership: {why}"))
+            }
             ChangeMembershipError::LearnerNotFound(_)
             | ChangeMembershipError::UnsupportedMembershipTransition(_)
             | ChangeMembershipError::NodeMetadataChanged(_) => {

@@ -238,7 +238,7 @@ fn raft_config(timers: &Timers) -> Result<Config, StartError> {
         // The log store limits messages by size instead.
         max_payload_entries: 4_096,
         broadcast_submitted_on_append: Some(true),
-        backoff: "50ms 100ms 200ms ...500ms".to_owned(),
+        backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
         ..Config::default()
     };
     config.validate().map_err(|error| StartError::Config(error.to_string()))
@@ -263,6 +263,7 @@ fn run_tasks(node: &Arc<Node>, listener: Option<Box<dyn TransportListener>>) {
         node.context.spawn(peer::server::run(consensus, listener, Arc::new(serve_link)));
     }
     node.context.spawn(peer::handshake::remember_members(Arc::clone(&node.consensus)));
+    node.context.spawn(peer::appends::reset_backoffs(Arc::clone(&node.consensus)));
     node.context.spawn(peer::spares::keep(Arc::clone(&node.consensus)));
     node.context.spawn(timer_advice::run(Arc::clone(&node.consensus)));
     node.context.spawn(own_address::keep_listed(Arc::clone(&node.admin)));

@@ -162,7 +162,7 @@ impl Applier {
 
 /// Logs a membership change.
 fn log_members(members: &Membership) {
-    let learners: Vec<_> = members.learner_ids().collect();
+    let learners: Vec<_> = members.non_write_voter_ids().collect();
     let voters: Vec<_> = members.voter_ids().collect();
     tracing::info!(?voters, ?learners, "cluster membership changed");
 }

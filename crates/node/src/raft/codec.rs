@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::{Buf, Bytes};
 use openraft::entry::{EntryPayload, RaftEntry};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, TransferLeaderRequest,
     VoteRequest, VoteResponse,
 };
 use serde::{Deserialize, Serialize};
@@ -225,25 +225,38 @@ pub(crate) enum Appended {
     HigherVote(StoredVote),
 }
 
-impl From<StreamAppendResult<Types>> for Appended {
-    fn from(result: StreamAppendResult<Types>) -> Self {
-        use openraft::raft::StreamAppendError;
+impl From<AppendResult<Types>> for Appended {
+    fn from(result: AppendResult<Types>) -> Self {
         match result {
             Ok(id) => Self::Matching(id.map(Id::from)),
-            Err(StreamAppendError::Conflict(id)) => Self::Conflict(id.into()),
-            Err(StreamAppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
+            Err(AppendError::Conflict { log_id, hint: _ }) => Self::Conflict(log_id.into()),
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }
     }
 }
 
-impl From<Appended> for StreamAppendResult<Types> {
-    fn from(appended: Appended) -> Self {
-        use openraft::raft::StreamAppendError;
-        match appended {
-            Appended::Matching(id) => Ok(id.map(LogId::from)),
-            Appended::Conflict(id) => Err(StreamAppendError::Conflict(id.into())),
-            Appended::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
+impl Appended {
+    pub(crate) fn into_result(self, hint: Option<Hint>) -> AppendResult<Types> {
+        match self {
+            Self::Matching(id) => Ok(id.map(LogId::from)),
+            Self::Conflict(id) => {
+                let ids = hint.map(|Hint(ids)| ids.into_iter().map(LogId::from).collect());
+                Err(AppendError::Conflict { log_id: id.into(), hint: ids.map(ConflictHint::new) })
+            }
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
         }
+    }
+}
+
+/// Positions in a follower's log, which save the leader a binary search. A hint is an optional
+/// frame after [`Appended::Conflict`]. Earlier releases stop reading at the conflict.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Hint(Vec<Id>);
+
+impl Hint {
+    pub(crate) fn of(result: &AppendResult<Types>) -> Option<Self> {
+        let Err(AppendError::Conflict { hint: Some(hint), .. }) = result else { return None };
+        Some(Self(hint.log_ids.iter().copied().map(Id::from).collect()))
     }
 }
 
@@ -251,30 +264,31 @@ impl From<Appended> for StreamAppendResult<Types> {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AppendedOnce {
     Success,
+    /// Sent by earlier releases while their disk is busy. It also means success.
     Partial(Option<Id>),
     Conflict,
     HigherVote(StoredVote),
 }
 
-impl From<AppendEntriesResponse<Types>> for AppendedOnce {
-    fn from(response: AppendEntriesResponse<Types>) -> Self {
-        match response {
-            AppendEntriesResponse::Success => Self::Success,
-            AppendEntriesResponse::PartialSuccess(id) => Self::Partial(id.map(Id::from)),
-            AppendEntriesResponse::Conflict => Self::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => Self::HigherVote(vote.into()),
+impl From<AppendResult<Types>> for AppendedOnce {
+    fn from(result: AppendResult<Types>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }
     }
 }
 
-impl From<AppendedOnce> for AppendEntriesResponse<Types> {
-    fn from(appended: AppendedOnce) -> Self {
-        match appended {
-            AppendedOnce::Success => Self::Success,
-            AppendedOnce::Partial(id) => Self::PartialSuccess(id.map(LogId::from)),
-            AppendedOnce::Conflict => Self::Conflict,
-            AppendedOnce::HigherVote(vote) => Self::HigherVote(vote.into()),
-        }
+impl AppendedOnce {
+    /// Returns the result of a heartbeat whose previous log ID was `previous`, or `None` if the
+    /// response is impossible. The follower has already acknowledged that ID.
+    pub(crate) fn into_result(self, previous: Option<LogId>) -> Option<AppendResult<Types>> {
+        Some(match self {
+            Self::Success | Self::Partial(_) => Ok(previous),
+            Self::Conflict => Err(AppendError::Conflict { log_id: previous?, hint: None }),
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
+        })
     }
 }
 
@@ -291,15 +305,18 @@ impl From<VoteRequest<Types>> for VoteCall {
         Self {
             vote: request.vote.into(),
             last: request.last_log_id.map(Id::from),
-            is_transfer: request.leadership_transfer,
+            is_transfer: request.leadership_transfer_from.is_some(),
         }
     }
 }
 
-impl From<VoteCall> for VoteRequest<Types> {
-    fn from(call: VoteCall) -> Self {
-        let mut request = Self::new(call.vote.into(), call.last.map(LogId::from));
-        request.leadership_transfer = call.is_transfer;
+impl VoteCall {
+    /// Converts the call for a voter whose vote is `own`. A transfer overrides only the lease of
+    /// the leader that authorized it, which is the leader of the preceding term.
+    pub(crate) fn into_request(self, own: VoteOf) -> VoteRequest<Types> {
+        let is_next = own.committed && self.vote.term.checked_sub(1) == Some(own.leader_id.term);
+        let mut request = VoteRequest::new(self.vote.into(), self.last.map(LogId::from));
+        request.leadership_transfer_from = (self.is_transfer && is_next).then_some(own);
         request
     }
 }

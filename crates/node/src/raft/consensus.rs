@@ -19,7 +19,7 @@ use crate::raft::peer::presence::Presence;
 use crate::raft::peer::spares::Spares;
 use crate::raft::quorum::Acknowledgements;
 use crate::raft::replica::Replica;
-use crate::raft::{LogId, Membership, Raft, Types};
+use crate::raft::{LogId, Membership, Raft, Types, VoteOf};
 use crate::sink::Waiters;
 use crate::storage::Storage;
 use crate::{Fault, Monotonic, NodeId, Unavailable};
@@ -106,6 +106,11 @@ impl Consensus {
                 || metrics.state == ServerState::Leader);
         let leader = is_known.then_some(vote.leader_id.voted_for);
         Leadership { leader, term: vote.leader_id.term }
+    }
+
+    /// Returns this node's current vote.
+    pub(crate) fn vote(&self) -> VoteOf {
+        self.raft().server_metrics().borrow_watched().vote
     }
 
     /// Returns the current term if this node is the leader.

@@ -12,7 +12,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -132,10 +131,7 @@ impl Consensus {
     /// Ends the lease that this node has granted to `leader`, if this node still follows that
     /// leader.
     async fn end_lease(&self, leader: NodeId) {
-        let vote = {
-            let metrics = self.raft().server_metrics();
-            metrics.borrow_watched().vote
-        };
+        let vote = self.vote();
         if vote.leader_id.voted_for == leader {
             *self.lease_ended.lock() = Some(self.context.now());
             // A transfer without a successor.

@@ -20,7 +20,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use openraft::base::OptionalSend;
-use openraft::impls::{BoxedErrorSource, Entry, InlineBatch, Vote};
+use openraft::impls::{BoxedErrorSource, ChangeMembers, Entry, InlineBatch, Vote};
 use openraft::raft::responder::Responder;
 use openraft::vote::{RaftLeaderId, leader_id_std};
 use openraft::{EntryPayload, RaftTypeConfig};
@@ -43,7 +43,9 @@ impl RaftTypeConfig for Types {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote<LeaderId>;
-    type Payload = EntryPayload<Batch, u64, MemberRecord>;
+    type Membership = Membership;
+    type MembershipEdit = ChangeMembers<u64, MemberRecord>;
+    type Payload = EntryPayload<Batch, Membership>;
     type Entry = Entry<<LeaderId as RaftLeaderId>::Committed, Self::Payload>;
     type AsyncRuntime = Runtime;
     type Responder<T>

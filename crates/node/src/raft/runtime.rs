@@ -3,11 +3,6 @@
 //!
 //! openraft obtains its RNG from a function without arguments, so the seed is thread-local. Each
 //! node seeds the thread that it starts on, and nodes on the same thread share the seed.
-//!
-//! The runtime also extends openraft's RPC timeouts to at least [`CALL_TIMEOUT_MIN`], so that the
-//! transport controls them. By default, openraft waits one election timeout for a vote regardless
-//! of disk speed, and one heartbeat interval for a heartbeat response regardless of the round-trip
-//! time. Apart from RPCs, openraft uses this timeout function only during shutdown.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -18,10 +13,6 @@ use openraft::impls::TokioRuntime;
 use openraft_rt::AsyncRuntime;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-
-/// The minimum timeout for openraft's RPCs. With normal timer settings, it is longer than every
-/// timeout in the transport.
-const CALL_TIMEOUT_MIN: Duration = Duration::from_secs(15);
 
 thread_local! {
     static SEED: Cell<u64> = const { Cell::new(0) };
@@ -39,7 +30,7 @@ fn next_seed() -> u64 {
     seed
 }
 
-/// The tokio runtime with a seeded RNG and longer RPC timeouts.
+/// The tokio runtime with a seeded RNG.
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
@@ -77,7 +68,7 @@ impl AsyncRuntime for Runtime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration.max(CALL_TIMEOUT_MIN), future)
+        TokioRuntime::timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

@@ -2,18 +2,15 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::Either;
 use futures_util::stream::BoxStream;
-use futures_util::{Stream, StreamExt, future, stream};
+use futures_util::{FutureExt, Stream, StreamExt, stream};
 use openraft::OptionalSend;
-use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RPCError;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
@@ -24,7 +21,7 @@ use super::frame::{Connection, FrameReader, FrameWriter, invalid};
 use super::network::{Peer, unreachable};
 use crate::NodeId;
 use crate::raft::Types;
-use crate::raft::codec::{self, Appended};
+use crate::raft::codec::{self, Appended, Hint};
 use crate::raft::consensus::Consensus;
 use crate::raft::quorum::MessageId;
 
@@ -35,32 +32,21 @@ pub(super) const WINDOW: usize = 16;
 /// election timeout, whichever is longer. The old connection may have failed during the outage.
 const RESPONSE_TIMEOUT_AFTER_RECONNECT: Duration = Duration::from_millis(250);
 
-/// Waits for the first request of a replication session. After a failure, openraft backs off before
-/// sending this request rather than before opening the session, so connecting any earlier would
-/// bypass the backoff. The backoff is reset when the peer reconnects.
-pub(super) async fn first_request<S>(
-    consensus: Arc<Consensus>,
-    peer: NodeId,
-    reconnects: u64,
-    input: &mut S,
-) -> Option<AppendEntriesRequest<Types>>
-where
-    S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
-{
-    match future::select(input.next(), pin!(consensus.presence.await_reconnect(peer, reconnects)))
-        .await
-    {
-        Either::Left((first, _)) => first,
-        Either::Right(((), first)) => {
-            // If openraft has stopped, the session has ended, too.
-            let _ = consensus.raft().trigger().reset_backoff([peer]).await;
-            first.await
-        }
+/// Ends openraft's replication backoff for each peer that reconnects, until the node stops.
+pub(crate) async fn reset_backoffs(consensus: Arc<Consensus>) {
+    let mut reconnects = consensus.presence.subscribe_reconnects();
+    let mut known = reconnects.borrow_and_update().clone();
+    while reconnects.changed().await.is_ok() {
+        let before = std::mem::replace(&mut known, reconnects.borrow_and_update().clone());
+        let peers: Vec<NodeId> =
+            known.keys().copied().filter(|peer| before.get(peer) != known.get(peer)).collect();
+        // openraft fails only if the node stops.
+        let _ = consensus.raft().trigger().reset_backoff(peers).await;
     }
 }
 
 /// Acknowledgements in the order of the requests.
-pub(super) type Appends<'s> = BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>;
+pub(super) type Appends<'s> = BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>;
 
 /// Streams append requests, with at most [`WINDOW`] unacknowledged. An empty frame in each
 /// direction ends the session, after which the connection is reused.
@@ -82,7 +68,9 @@ where
     stream::unfold(Some(session), |session| async move {
         let mut session = session?;
         match session.next().await {
-            Ok(Some(appended)) => Some((Ok(appended.into()), Some(session))),
+            Ok(Some(Ok(matching))) => Some((Ok(Ok(matching)), Some(session))),
+            // A rejection ends the connection.
+            Ok(Some(rejection)) => Some((Ok(rejection), None)),
             Ok(None) => {
                 session.keep().await;
                 None
@@ -111,7 +99,7 @@ struct Session<'s> {
 
 impl Session<'_> {
     /// Returns the next acknowledgement, or `None` at the end of the replication session.
-    async fn next(&mut self) -> io::Result<Option<Appended>> {
+    async fn next(&mut self) -> io::Result<Option<AppendResult<Types>>> {
         let (consensus, id) = (Arc::clone(&self.peer.consensus), self.peer.id);
         let frame = loop {
             let is_idle = || self.window.slots.available_permits() == WINDOW;
@@ -155,7 +143,14 @@ impl Session<'_> {
         if !matches!(appended, Appended::HigherVote(_)) {
             consensus.acknowledgements.record(id, message);
         }
-        Ok(Some(appended))
+        let hint = matches!(appended, Appended::Conflict(_)).then(|| self.hint()).flatten();
+        Ok(Some(appended.into_result(hint)))
+    }
+
+    /// Reads the hint that was written together with a conflict. Does not wait, because earlier
+    /// releases send none.
+    fn hint(&mut self) -> Option<Hint> {
+        codec::decode(&self.reader.next().now_or_never()?.ok()?)
     }
 
     /// Saves the connection for the next replication session if this session ended cleanly.
@@ -180,16 +175,6 @@ impl Drop for Writing {
     }
 }
 
-/// Returns whether a request's previous log entry has already been purged. openraft would repeat
-/// such a request forever, because it adopts a new replication plan only between sessions or when
-/// it has nothing to send.
-fn is_outdated(consensus: &Consensus, request: &AppendEntriesRequest<Types>) -> bool {
-    request.entries.is_empty() && {
-        let metrics = consensus.raft().data_metrics();
-        request.prev_log_id < metrics.borrow_watched().purged
-    }
-}
-
 async fn write_appends<S>(
     consensus: Arc<Consensus>,
     follower: NodeId,
@@ -202,7 +187,6 @@ where
 {
     let (mut out, mut notices) = (Output::new(), Notices::new(follower));
     let mut awaited = consensus.commit_awaited.subscribe();
-    let mut is_first = true;
     loop {
         let request = tokio::select! {
             biased;
@@ -217,9 +201,6 @@ where
             out.send(&mut writer).await.ok()?;
             continue;
         };
-        if !std::mem::take(&mut is_first) && is_outdated(&consensus, &request) {
-            break;
-        }
         window.slots.acquire().await.ok()?.forget();
         window.sent.lock().push_back(consensus.acknowledgements.next_id(&request.vote));
         out.put(|out| codec::encode_append(&request, out));

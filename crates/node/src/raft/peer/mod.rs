@@ -16,7 +16,7 @@
 //! identities (`admission.rs`). Length-limited, checksummed frames follow (`frame.rs`).
 
 mod admission;
-mod appends;
+pub(crate) mod appends;
 pub(crate) mod contacts;
 mod deferred;
 pub(crate) mod dial;

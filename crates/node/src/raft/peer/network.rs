@@ -9,19 +9,19 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::Stream;
 use futures_util::future::BoxFuture;
-use futures_util::{Stream, StreamExt, stream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::appends::{Appends, first_request, pipelined};
+use super::appends::{Appends, pipelined};
 use super::dial::{self, Backoff};
 use super::frame::{self, Connection, invalid};
 use super::handshake::Purpose;
@@ -62,7 +62,6 @@ impl Network {
             address: node.peer_address.clone(),
             is_heartbeat,
             append: None,
-            reconnects: self.consensus.presence.reconnects(id),
             call_link: CallLink::Down,
             backoff: Backoff::new(id),
         }
@@ -85,16 +84,13 @@ impl RaftNetworkFactory<Types> for Network {
 pub(crate) struct Peer {
     pub(super) consensus: Arc<Consensus>,
     pub(super) id: NodeId,
-    /// The peer's address when openraft created this client.
+    /// openraft creates a new client when the address changes.
     address: String,
     /// Whether this client sends heartbeats, which are not pipelined.
     is_heartbeat: bool,
     /// The append connection. It is reused across openraft's replication sessions, which can
     /// restart dozens of times per second.
     pub(super) append: Option<Connection>,
-    /// The number of times that the peer had reconnected at the last attempt to open the append
-    /// connection.
-    reconnects: u64,
     call_link: CallLink,
     /// The reconnect backoff for the call connection.
     backoff: Backoff,
@@ -162,13 +158,6 @@ impl Drop for Peer {
 }
 
 impl Peer {
-    /// Returns the peer's current address from the membership. openraft does not update the address
-    /// of an existing client.
-    fn address(&self) -> String {
-        let listed = self.consensus.address_of(self.id);
-        listed.filter(|address| !address.is_empty()).unwrap_or_else(|| self.address.clone())
-    }
-
     /// Sends a call and waits for its response. This method is cancel-safe, because the next call
     /// discards the response to a cancelled one.
     async fn call(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> io::Result<CallResponse> {
@@ -225,7 +214,7 @@ impl Peer {
                 return Err(io::Error::other("peer is unreachable: waiting before reconnecting"));
             }
             let (consensus, id) = (Arc::clone(&self.consensus), self.id);
-            let address = self.address();
+            let address = self.address.clone();
             self.call_link = CallLink::Dialing(tokio::spawn(async move {
                 let connected = dial::connect(&consensus, id, &address, Purpose::Call).await;
                 consensus.presence.end_dial(id, connected.is_ok());
@@ -287,14 +276,13 @@ impl Peer {
         }
     }
 
-    /// Opens the append connection.
-    async fn connect_for_appends(&mut self) -> io::Result<Connection> {
-        let connected = match self.consensus.spares.take(&self.consensus, self.id, Kind::Append) {
-            Some(spare) => Ok(spare),
-            None => dial::connect(&self.consensus, self.id, &self.address(), Purpose::Append).await,
-        };
-        self.reconnects = self.consensus.presence.reconnects(self.id);
-        connected
+    /// Returns the append connection, connecting first if necessary.
+    async fn append_connection(&mut self) -> io::Result<Connection> {
+        let spare = || self.consensus.spares.take(&self.consensus, self.id, Kind::Append);
+        match self.append.take().or_else(spare) {
+            Some(connection) => Ok(connection),
+            None => dial::connect(&self.consensus, self.id, &self.address, Purpose::Append).await,
+        }
     }
 }
 
@@ -328,7 +316,7 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         if !self.consensus.may_send_heartbeats() {
             return Err(unreachable(&io::Error::other("heartbeats are paused: no majority")));
         }
@@ -344,7 +332,7 @@ impl RaftNetworkV2<Types> for Peer {
         if !matches!(appended, AppendedOnce::HigherVote(_)) {
             self.consensus.acknowledgements.record(self.id, message);
         }
-        Ok(appended.into())
+        appended.into_result(request.prev_log_id).ok_or_else(unexpected)
     }
 
     fn stream_append<'s, S>(
@@ -359,22 +347,9 @@ impl RaftNetworkV2<Types> for Peer {
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
-            let mut input = input;
-            let (first, connection) = match self.append.take() {
-                Some(connection) => (None, connection),
-                None => {
-                    let consensus = Arc::clone(&self.consensus);
-                    let first =
-                        first_request(consensus, self.id, self.reconnects, &mut input).await;
-                    if first.is_none() {
-                        return Ok(stream::empty().boxed());
-                    }
-                    let connected = self.connect_for_appends().await;
-                    (first, connected.map_err(|error| unreachable(&error))?)
-                }
-            };
-            let Connection { reader, writer } = connection;
-            Ok(pipelined(self, reader, writer, stream::iter(first).chain(input)))
+            let connected = self.append_connection().await;
+            let Connection { reader, writer } = connected.map_err(|error| unreachable(&error))?;
+            Ok(pipelined(self, reader, writer, input))
         })
     }
 
@@ -415,9 +390,8 @@ impl RaftNetworkV2<Types> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let address = self.address();
-        let Self { consensus, id, .. } = self;
-        let sending = snapshots::send(consensus, *id, &address, vote, &snapshot.snapshot);
+        let Self { consensus, id, address, .. } = self;
+        let sending = snapshots::send(consensus, *id, address, vote, &snapshot.snapshot);
         tokio::select! {
             closed = cancel => Err(closed.into()),
             sent = sending => match sent {

@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use lockkeeper_core::FeatureLevel;
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::io::AsyncWrite;
 use tokio::sync::{Mutex, Semaphore, oneshot};
 use tokio::time::sleep;
@@ -25,7 +25,7 @@ use super::message::{Call, CallResponse};
 use super::network::{APPEND, CALL};
 use super::queries::measure_round_trips;
 use super::snapshots;
-use crate::raft::codec::{self, Appended, AppendedOnce};
+use crate::raft::codec::{self, Appended, Hint};
 use crate::raft::consensus::Consensus;
 use crate::raft::{Types, lost_leader};
 use crate::{BoxFuture, NodeId, PeerStream, TransportListener};
@@ -189,7 +189,7 @@ async fn serve_appends(
 /// because under load one fdatasync completes several appends. Returns `false` if the last response
 /// ends the connection.
 async fn acknowledge(
-    replies: impl Stream<Item = io::Result<StreamAppendResult<Types>>>,
+    replies: impl Stream<Item = io::Result<AppendResult<Types>>>,
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<bool> {
     let mut out = Output::new();
@@ -206,7 +206,11 @@ async fn acknowledge(
         for reply in replies {
             let reply = reply?;
             matched = reply.as_ref().ok().copied();
+            let hint = Hint::of(&reply);
             out.put(|out| codec::encode_to(&Appended::from(reply), out));
+            if let Some(hint) = hint {
+                out.put(|out| codec::encode_to(&hint, out));
+            }
         }
         if matched.is_none() {
             return out.send(writer).await.map(|()| false);
@@ -274,7 +278,8 @@ async fn handle_call(
             consensus.record_leader_message(caller.node);
             consensus.record_heartbeat(caller.node);
             let request = codec::decode_append(&frame.slice_ref(rest)).ok_or_else(unreadable)?;
-            CallResponse::Appended(handle_heartbeat(consensus, request).await?)
+            let result = consensus.raft().append_entries(request).await;
+            CallResponse::Appended(result.map_err(stopped)?.into())
         }
         CALL => handle_rpc(consensus, caller, codec::decode(rest).ok_or_else(unreadable)?).await?,
         _ => return Err(unreadable()),
@@ -292,11 +297,11 @@ async fn handle_rpc(consensus: &Consensus, caller: Caller, call: Call) -> io::Re
     }
     Ok(match call {
         Call::Vote(vote_call) => {
-            let response = consensus.raft().vote(vote_call.into()).await;
+            let response = consensus.raft().vote(vote_call.into_request(consensus.vote())).await;
             CallResponse::Voted(response.map_err(stopped)?.into())
         }
         Call::PreVote(vote_call) => {
-            let request = VoteRequest::<Types>::from(vote_call);
+            let request = vote_call.into_request(consensus.vote());
             let candidates_last = request.last_log_id;
             let response = consensus.raft().pre_vote(request).await.map_err(stopped)?;
             if response.last_log_id > candidates_last && consensus.misses_leader() {
@@ -312,31 +317,6 @@ async fn handle_rpc(consensus: &Consensus, caller: Caller, call: Call) -> io::Re
         Call::Priority => CallResponse::Priority(consensus.context.config.leader_priority),
         Call::RoundTrips => CallResponse::RoundTrips(measure_round_trips(consensus).await),
     })
-}
-
-/// Responds to a heartbeat without waiting for the disk.
-///
-/// openraft responds only after all earlier appends are durable, which can exceed the heartbeat
-/// timeout. A heartbeat only needs to confirm that this node follows the leader, so the follower
-/// responds immediately, without a matching log ID. The leader can then confirm sessions and serve
-/// reads even if its followers' disks are slow. A rejection from openraft takes precedence.
-async fn handle_heartbeat(
-    consensus: &Consensus,
-    request: AppendEntriesRequest<Types>,
-) -> io::Result<AppendedOnce> {
-    let raft = consensus.raft();
-    let (leader, is_heartbeat) = (request.vote, request.entries.is_empty());
-    let mut appending = pin!(raft.append_entries(request));
-    // openraft handles its messages in order, so this reads the state after the heartbeat.
-    let following = raft.with_raft_state(move |state| *state.vote_ref() == leader);
-    tokio::select! {
-        biased;
-        result = &mut appending => return Ok(result.map_err(stopped)?.into()),
-        follows = following, if is_heartbeat => if follows.map_err(stopped)? {
-            return Ok(AppendedOnce::Partial(None));
-        }
-    }
-    Ok(appending.await.map_err(stopped)?.into())
 }
 
 fn stopped<E>(_: E) -> io::Error {
@@ -355,7 +335,7 @@ mod tests {
     use std::pin::Pin;
     use std::task::{Context, Poll};
 
-    use openraft::raft::StreamAppendError;
+    use openraft::raft::AppendError;
     use tokio::task::yield_now;
 
     use super::*;
@@ -415,7 +395,7 @@ mod tests {
 
         // A response that ends the connection is still written, after the earlier responses.
         let mut writes = Writes::default();
-        let conflict = StreamAppendError::Conflict(log_id(1, 2));
+        let conflict = AppendError::Conflict { log_id: log_id(1, 2), hint: None };
         let refused = stream::iter([Ok(matching(1)), Ok(Err(conflict.clone()))]);
         assert!(!acknowledge(refused, &mut writes).await.unwrap());
         assert_eq!(read(writes), [[Appended::from(matching(1)), Appended::from(Err(conflict))]]);

@@ -7,8 +7,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::errors::RaftError;
-use openraft::raft::AppendEntriesRequest;
 use openraft::storage::Snapshot;
 use tokio::time::timeout;
 
@@ -16,7 +14,7 @@ use super::frame::{self, Connection, invalid};
 use super::handshake::{self, Caller, Purpose};
 use super::message::{SnapshotHeader, SnapshotResult};
 use crate::raft::consensus::Consensus;
-use crate::raft::{LogId, Types, VoteOf, codec};
+use crate::raft::{VoteOf, codec};
 use crate::storage::snapshot::{FileReader, SnapshotFile, read_image};
 use crate::storage::snapshots::SnapshotProgress;
 use crate::{DiskFile, NodeId};
@@ -151,10 +149,6 @@ async fn receive_and_install(
     if read_meta != meta {
         return Err(invalid("the snapshot header does not match the snapshot data"));
     }
-    let stopped = |_| io::Error::other("this server has stopped");
-    if commit_from_log(consensus, vote.into(), meta.last_log_id()).await.map_err(stopped)? {
-        return Ok(vote.into());
-    }
     let snapshot = SnapshotFile { meta, path, file, len, state: Some(state) };
     let snapshot = Snapshot { meta: openraft_meta, snapshot };
     let installed = consensus.raft().install_full_snapshot(vote.into(), snapshot).await;
@@ -164,54 +158,6 @@ async fn receive_and_install(
     })
 }
 
-/// Commits the entries that a snapshot covers from this node's own log, if the log contains all of
-/// them. Returns `true` once the entries are on disk. Returns `false` if the snapshot is needed or
-/// its sender has been deposed.
-///
-/// This works around openraft's handling of a snapshot whose last entry is already in the log. If
-/// that entry is below the commit index, openraft acknowledges the snapshot before the log is
-/// flushed. Otherwise, it stops applying the entries that follow the snapshot.
-async fn commit_from_log(
-    consensus: &Consensus,
-    vote: VoteOf,
-    last: Option<LogId>,
-) -> Result<bool, RaftError<Types>> {
-    let append =
-        AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
-    Ok(consensus.raft().append_entries(append).await?.is_success())
-}
-
 async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(limit, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-}
-
-#[cfg(test)]
-mod tests {
-    use openraft::entry::RaftEntry;
-
-    use super::*;
-    use crate::node::start;
-    use crate::raft::{EntryOf, Payload, log_id};
-    use crate::{Environment, NodeConfig, Start};
-
-    #[tokio::test]
-    async fn follower_commits_from_its_log_instead_of_installing_a_snapshot_the_log_covers() {
-        let directory = tempfile::tempdir().unwrap();
-        let config = NodeConfig {
-            start: Start::Join,
-            listen_peer: Some("127.0.0.1:0".to_owned()),
-            ..NodeConfig::new(2, directory.path().to_owned())
-        };
-        let node = start::start(config, Environment::system(), None).await.unwrap();
-        let (consensus, vote) = (&node.consensus, VoteOf::new_committed(2, 1));
-        let entries = (0..6).map(|index| EntryOf::new(log_id(2, index), Payload::Blank)).collect();
-        let append = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
-        assert!(consensus.raft().append_entries(append).await.unwrap().is_success());
-
-        let deposed = VoteOf::new_committed(1, 3);
-        assert!(!commit_from_log(consensus, deposed, Some(log_id(1, 1))).await.unwrap());
-        assert!(commit_from_log(consensus, vote, Some(log_id(2, 3))).await.unwrap());
-        timeout(Duration::from_secs(60), consensus.applied(3)).await.unwrap();
-        assert!(!commit_from_log(consensus, vote, Some(log_id(2, 9))).await.unwrap());
-    }
 }
