@@ -75,7 +75,7 @@ pub struct NodeConfig {
 /// The default value of [`NodeConfig::leader_priority`].
 pub const LEADER_PRIORITY_DEFAULT: u32 = 1;
 
-/// Raft's timers. `election_max` must be the same on all nodes.
+/// Raft's timers. They affect only availability, and may differ between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timers {
     /// Interval between the leader's heartbeats.
@@ -87,26 +87,41 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// Timers for a single data centre. A failover takes about 0.4 s.
+    /// The default timers, which tolerate a 300 ms round trip and a 500 ms stall. The heartbeat
+    /// interval also suits peers and configurations with an election timeout of 100 ms.
     pub const LAN: Self = Self {
         heartbeat: Duration::from_millis(40),
-        election_min: Duration::from_millis(100),
-        election_max: Duration::from_millis(200),
+        election_min: Duration::from_millis(1_000),
+        election_max: Duration::from_millis(2_000),
     };
 
-    /// Timers for multiple data centres with round-trip times of up to 300 ms.
+    /// Timers with fewer heartbeats, for multiple data centres.
     pub const WAN: Self = Self {
         heartbeat: Duration::from_millis(200),
         election_min: Duration::from_millis(1_000),
         election_max: Duration::from_millis(2_000),
     };
 
-    /// Timers for busy test machines, where a process may be descheduled for some time.
+    /// Timers for tests, which need quick elections on a busy machine.
     pub const RELAXED: Self = Self {
         heartbeat: Duration::from_millis(60),
         election_min: Duration::from_millis(300),
         election_max: Duration::from_millis(600),
     };
+
+    /// A peer is considered unreachable after this long without a message from it.
+    #[must_use]
+    pub fn peer_timeout(&self) -> Duration {
+        (20 * self.heartbeat).clamp(self.election_max, 2 * self.election_max)
+    }
+
+    /// How long a request waits for a leader before failing. Longer than a normal election, and by
+    /// default shorter than the clients' request timeout, so that they can report the cause.
+    #[must_use]
+    pub fn request_timeout(&self) -> Duration {
+        let timeout = (50 * self.heartbeat).clamp(2 * self.election_max, 5 * self.election_max);
+        timeout.max(Duration::from_secs(1))
+    }
 }
 
 impl NodeConfig {

@@ -59,13 +59,13 @@ impl Context {
         });
     }
 
-    /// A peer is considered unreachable after this long without a message from it.
+    /// See [`Timers::peer_timeout`](crate::Timers::peer_timeout).
     pub(crate) fn peer_timeout(&self) -> Duration {
-        2 * self.config.timers.election_max
+        self.config.timers.peer_timeout()
     }
 
-    /// How long a request waits for a leader before failing. Longer than a normal election.
+    /// See [`Timers::request_timeout`](crate::Timers::request_timeout).
     pub(crate) fn request_timeout(&self) -> Duration {
-        (5 * self.config.timers.election_max).max(Duration::from_secs(1))
+        self.config.timers.request_timeout()
     }
 }

@@ -240,6 +240,10 @@ const KEEPALIVES_MAX: u32 = 3;
 /// Enables keepalives and disables Nagle's algorithm, since frames are already batched.
 fn peer_stream(stream: TcpStream) -> io::Result<Box<dyn PeerStream>> {
     stream.set_nodelay(true)?;
+    // With few packets in flight, every loss costs a retransmission timeout. Exponential backoff
+    // would turn three losses in a row into an election. Some sandboxes lack this option.
+    #[cfg(target_os = "linux")]
+    let _ = sockopt::set_tcp_thin_linear_timeouts(&stream, true);
     sockopt::set_socket_keepalive(&stream, true)?;
     sockopt::set_tcp_keepidle(&stream, KEEPALIVE)?;
     sockopt::set_tcp_keepintvl(&stream, KEEPALIVE_INTERVAL)?;

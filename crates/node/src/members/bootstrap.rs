@@ -104,14 +104,15 @@ pub(crate) async fn participate(admin: &Arc<ClusterAdmin>, known: KnownMembers, 
     }
 }
 
-/// Opens the peer port. Votes and elections are enabled after any leader lease that this server
-/// granted before its restart has expired.
+/// Opens the peer port. After a restart, votes and elections are enabled once a running leader has
+/// had time to send a heartbeat.
 async fn open(admin: &Arc<ClusterAdmin>, known: &KnownMembers, is_fresh: bool) {
     let is_alone = known.voters.iter().eq([&admin.context.config.id]);
     let delay = if is_fresh || is_alone {
         Duration::ZERO
     } else {
-        admin.context.config.timers.election_max
+        let timers = admin.context.config.timers;
+        timers.election_max.min(5 * timers.heartbeat)
     };
     let _ = admin.consensus.no_votes_until.set(admin.context.now().plus(delay));
     admin.consensus.contacts.is_open.send_replace(true);

@@ -41,7 +41,7 @@ pub(crate) async fn run(consensus: Arc<Consensus>) {
                 peer,
                 round_trip_ms = round_trip.as_millis(),
                 "the election timeout is too short for this peer's round-trip time, so elections \
-                 may repeat or fail. Stop all servers and restart them with election_timeout = \
+                 may repeat or fail. Restart the servers one at a time with election_timeout = \
                  \"{},{}\"",
                 text(shortest),
                 text(longest)
@@ -81,8 +81,8 @@ mod tests {
             let advice = advise((Duration::from_millis(ms), 3), timers)?;
             Some((advice.shortest.as_millis(), advice.longest.as_millis()))
         };
-        assert_eq!(advise(1, Timers::LAN), None);
-        assert_eq!(advise(80, Timers::LAN), Some((400, 800)));
+        assert_eq!(advise(300, Timers::LAN), None);
+        assert_eq!(advise(150, Timers::RELAXED), Some((600, 1_200)));
         assert_eq!(advise(80, Timers::WAN), None);
         assert_eq!(advise(2_200, Timers::WAN), Some((9_000, 18_000)));
         assert_eq!(advise(5_000, Timers::WAN), Some((20_000, 40_000)));

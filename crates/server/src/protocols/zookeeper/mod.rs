@@ -98,7 +98,7 @@ fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
         client_address: addresses.tcp("zookeeper_listen"),
         secure_client_port: addresses.tcp("zookeeper_tls_listen").map(|address| address.port()),
         data_dir: config.node.data_dir.display().to_string(),
-        peer_timeout: 2 * config.node.timers.election_max,
+        peer_timeout: config.node.timers.peer_timeout(),
         tls_handshakes: Arc::clone(context.tls_handshakes),
     });
     Arc::new(zookeeper)
