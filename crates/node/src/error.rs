@@ -13,7 +13,7 @@ pub enum Fault {
          then restart the server or add it again with an empty data directory"
     )]
     Disk(String),
-    /// An fsync did not return within the watchdog's limit.
+    /// Never reported, because a slow disk does not stop a node. Kept for API compatibility.
     #[error(
         "an fsync of the log has not returned for {seconds} s. This server is stopping so that the \
          cluster can continue without it; check the disk"
@@ -157,7 +157,7 @@ pub enum MembershipError {
     Unavailable(#[from] Unavailable),
     /// The outcome is unknown. The change may have been committed, or may be committed later.
     #[error(
-        "the outcome of the membership change is unknown, and it may still take effect: check \
+        "the outcome of the change is unknown, and it may still take effect: check \
          `lockkeeper cluster status`. If a new voter is down, restart it, because locks may be \
          unavailable until it responds"
     )]

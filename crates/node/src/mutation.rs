@@ -22,8 +22,7 @@ pub enum Mutation {
     ApplyTwiceAfterRestart,
     /// Server 1 bootstraps a cluster even though a member of an existing cluster has contacted it.
     FoundThoughCalled,
-    /// A leader relies on openraft's quorum check, which can mistake a response to an old message
-    /// for a response to a new one.
+    /// A leader mistakes a response to an old message for a response to a new one.
     CountDelayedAcks,
 }
 

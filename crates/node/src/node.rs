@@ -37,6 +37,7 @@ mod remaining_work;
 pub(crate) mod start;
 mod state;
 mod status;
+mod step_down;
 mod terms;
 mod tokens;
 mod watchdog;
@@ -308,6 +309,15 @@ impl NodeHandle {
         status::status(&self.node)
     }
 
+    /// Returns how long writes have made no progress: on this node's disk or, if it is the leader,
+    /// on a majority of the voters.
+    #[must_use]
+    pub fn write_stall(&self) -> Duration {
+        let since = *self.node.uncommitted_since.lock();
+        let uncommitted = since.map(|since| self.node.context.now().since(since));
+        self.node.storage.sync_age().max(uncommitted.unwrap_or_default())
+    }
+
     /// Subscribes to changes of this node's readiness and of the cluster membership.
     #[must_use]
     pub fn readiness(&self) -> watch::Receiver<Readiness> {
@@ -315,7 +325,8 @@ impl NodeHandle {
     }
 
     /// Subscribes to a flag that is set while this node is partitioned from a leader that other
-    /// nodes can reach. While the flag is set, clients should switch to another server.
+    /// nodes can reach, or has stopped applying the entries that they commit. While the flag is
+    /// set, clients should switch to another server.
     #[must_use]
     pub fn cut_off(&self) -> watch::Receiver<bool> {
         self.node.tracker.cut_off.subscribe()

@@ -1,6 +1,7 @@
 //! Routes requests to the leader, either locally or over the follower's forwarding connection.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -34,6 +35,9 @@ pub(crate) struct Link {
     state: Mutex<LinkState>,
     /// Notified when there is output to write.
     pub(crate) filled: Notify,
+    /// Whether a connection has timed out, and the leader has not responded on a later one. If
+    /// large packets are dropped, each new connection stalls on the same batch.
+    pub(crate) has_timed_out: AtomicBool,
 }
 
 #[derive(Default)]

@@ -14,6 +14,12 @@ use crate::{LEADER_PRIORITY_DEFAULT, NodeId};
 /// The time limit for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long the target of a transfer may take to respond, in addition to two round trips.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the target of a transfer may take to store the entries that it lacks.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Builds a request for the current leader to transfer leadership.
 pub(crate) fn transfer_request(admin: &ClusterAdmin, to: Option<NodeId>) -> LeaderRequest {
     LeaderRequest::TransferLeadership { to, term: admin.consensus.leadership().term }
@@ -24,42 +30,92 @@ pub(crate) async fn transfer(
     admin: &Arc<ClusterAdmin>,
     to: Option<NodeId>,
 ) -> Result<NodeId, ChangeError> {
-    let to = match to {
-        Some(to) => to,
-        None => successor(admin, |_| true).ok_or_else(|| {
-            ChangeError::Refused("no other voter has caught up with the log".to_owned())
-        })?,
-    };
-    if to == admin.context.config.id {
-        return Ok(to);
+    if to == Some(admin.context.config.id) {
+        return Ok(admin.context.config.id);
     }
-    let mut metrics = admin.consensus.raft().server_metrics();
-    let is_voter = {
-        let metrics = metrics.borrow_watched();
-        metrics.membership_config.membership().voter_ids().any(|voter| voter == to)
-    };
-    if !is_voter {
-        return Err(ChangeError::Refused(format!("server {to} is not a voter")));
+    let term = admin.consensus.leadership().term;
+    let mut rejection = None;
+    for to in to.map_or_else(|| successors(admin), |to| vec![to]) {
+        match check_target(admin, to).await {
+            Ok(()) => return hand_over(admin, to, term).await,
+            Err(why) => rejection = rejection.or(Some(why)),
+        }
+    }
+    let none = || "no other voter is reachable and may lead".to_owned();
+    Err(ChangeError::Refused(rejection.unwrap_or_else(none)))
+}
+
+/// Checks that `to` can take over now. A leader serves no requests during a transfer, so a transfer
+/// that fails is an outage.
+async fn check_target(admin: &ClusterAdmin, to: NodeId) -> Result<(), String> {
+    let (consensus, begun) = (&admin.consensus, admin.context.now());
+    let reject = |why| format!("cannot transfer leadership to server {to}: {why}");
+    if !consensus.other_voters().contains(&to) {
+        return Err(format!("server {to} is not a voter"));
     }
     if admin.priorities.lock().get(&to) == Some(&0) {
-        return Err(ChangeError::Refused(format!(
-            "cannot transfer leadership to server {to}: its leader_priority is 0"
-        )));
+        return Err(reject("its leader_priority is 0"));
     }
-    let failed = || ChangeError::Refused(format!("leadership transfer to server {to} timed out"));
-    admin.consensus.raft().trigger().transfer_leader(to).await.map_err(|_| failed())?;
-    let taken_over = async {
+    let mut metrics = consensus.raft().metrics();
+    let (committed, last) = {
+        let metrics = metrics.borrow_watched();
+        (metrics.cluster_committed, metrics.last_log_index)
+    };
+    let before = consensus.acknowledgements.next_id(&consensus.vote());
+    let responded = async {
+        // openraft fails only if the node stops.
+        let _ = consensus.raft().trigger().heartbeat().await;
+        consensus.acknowledgements.await_later(to, before).await;
+    };
+    let limit = RESPONSE_TIMEOUT + 2 * consensus.round_trip_max(&[to]);
+    timeout(limit, responded).await.map_err(|_| reject("it does not respond"))?;
+    let caught_up = async {
         loop {
-            let leader = admin.consensus.leadership().leader;
-            if let Some(leader) = leader.filter(|&leader| leader != admin.context.config.id) {
-                return leader;
-            }
-            if metrics.changed().await.is_err() {
-                return std::future::pending().await;
+            let matched =
+                metrics.borrow_watched().replication.as_ref().and_then(|it| *it.get(&to)?);
+            let is_writing =
+                matched.map(|id| id.index) < last && consensus.had_busy_disk(to, begun);
+            if (matched >= committed && !is_writing) || metrics.changed().await.is_err() {
+                return;
             }
         }
     };
-    timeout(TRANSFER_TIMEOUT, taken_over).await.map_err(|_| failed())
+    let caught_up = timeout(CATCH_UP_TIMEOUT.max(limit), caught_up).await;
+    caught_up.map_err(|_| reject("it has not caught up with the log, or its disk is slow"))
+}
+
+/// Starts the transfer, and waits for the leader of a term after `term`.
+async fn hand_over(admin: &ClusterAdmin, to: NodeId, term: u64) -> Result<NodeId, ChangeError> {
+    let consensus = &admin.consensus;
+    let mut metrics = consensus.raft().server_metrics();
+    let elected = async {
+        consensus.raft().trigger().transfer_leader(to).await.ok()?;
+        loop {
+            let now = consensus.leadership();
+            if now.leader.is_some_and(|leader| now.term > term || leader != admin.context.config.id)
+            {
+                return now.leader;
+            }
+            metrics.changed().await.ok()?;
+        }
+    };
+    match timeout(TRANSFER_TIMEOUT, elected).await {
+        Ok(Some(leader)) if leader != admin.context.config.id => Ok(leader),
+        Ok(Some(leader)) => Err(ChangeError::Refused(format!(
+            "server {to} did not take over, so server {leader} remains the leader"
+        ))),
+        Ok(None) | Err(_) => Err(ChangeError::Unknown),
+    }
+}
+
+/// Returns the reachable voters other than witnesses, with the best successor first.
+pub(crate) fn successors(admin: &ClusterAdmin) -> Vec<NodeId> {
+    let mut ranked = Vec::new();
+    while let Some(next) = successor(admin, |voter| !ranked.contains(&voter)) {
+        ranked.push(next);
+    }
+    ranked.retain(|voter| admin.priorities.lock().get(voter) != Some(&0));
+    ranked
 }
 
 /// Returns whether a voter is reachable and has every entry that this leader knows is committed.

@@ -21,6 +21,7 @@ pub(crate) mod restore_grace;
 mod standalone;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -31,7 +32,7 @@ use crate::commands::Proposer;
 use crate::context::Context;
 use crate::raft::LogId;
 use crate::raft::consensus::Consensus;
-use crate::sessions::SessionTracker;
+use crate::sessions::{SessionTracker, cut_off};
 use crate::storage::Storage;
 use crate::{Monotonic, NodeId, Unavailable};
 
@@ -45,6 +46,8 @@ pub(crate) struct ClusterAdmin {
     /// The reason why this server cannot participate in a cluster yet, or `None` if it is not
     /// waiting.
     pub(crate) startup_wait: Mutex<Option<String>>,
+    /// The reason why this leader cannot commit, if the cause is its network.
+    pub(crate) leader_problem: Mutex<Option<&'static str>>,
     /// Held by the leader during a membership change, and while it raises the feature level.
     pub(crate) membership_lock: Arc<tokio::sync::Mutex<()>>,
     /// The log ID of the latest membership in which every member confirmed that it supports
@@ -72,6 +75,7 @@ impl ClusterAdmin {
             proposer: Arc::clone(&tracker.proposer),
             tracker,
             startup_wait: Mutex::default(),
+            leader_problem: Mutex::default(),
             membership_lock: Arc::default(),
             parts_supported_since: Mutex::default(),
             parts_check_failed_at: tokio::sync::Mutex::default(),
@@ -85,7 +89,14 @@ impl ClusterAdmin {
     /// Describes what an operator or another server must do before this server can handle requests.
     /// Returns `None` if no action is needed.
     pub(crate) fn waits_for(&self) -> Option<String> {
-        self.startup_wait.lock().clone().or_else(|| own_address::waits_for(self))
+        let stalled = || {
+            let is_behind = self.tracker.is_behind.load(Ordering::Relaxed);
+            self.leader_problem
+                .lock()
+                .or_else(|| is_behind.then_some(cut_off::BEHIND))
+                .map(str::to_owned)
+        };
+        self.startup_wait.lock().clone().or_else(|| own_address::waits_for(self)).or_else(stalled)
     }
 
     pub(crate) fn no_quorum(&self) -> Unavailable {

@@ -14,20 +14,17 @@ use std::time::Duration;
 use openraft::errors::ForwardReason;
 use tokio::time::sleep;
 
-use crate::NodeId;
 use crate::commands::link::{PING, Route};
 use crate::node::{Node, terms};
 use crate::raft::codec;
 use crate::raft::peer::dial::{self, Backoff};
 use crate::raft::peer::frame::{self, Connection, FrameReader, FrameWriter, invalid};
 use crate::raft::peer::message::{FromLeader, LeaderRequest, ToLeader};
+use crate::{NodeId, Timers};
 
-/// How long the connection may be idle before the follower pings the leader. The actual time is the
-/// longer of this value and half the minimum election timeout.
+/// How long the connection may be idle before the follower pings the leader. This does not depend
+/// on the timers, because a leader that receives nothing considers itself unreachable.
 const IDLE_MAX: Duration = Duration::from_millis(250);
-
-/// The connection is closed after this many consecutive pings without a response.
-const MISSED_PINGS_MAX: u32 = 4;
 
 /// Connects to the leader of `term` and forwards requests until the connection breaks.
 pub(super) async fn keep_link(
@@ -51,6 +48,7 @@ pub(super) async fn keep_link(
         result = read_from_leader(node, leader, reader, &received) => result,
         result = write_to_leader(node, term, writer) => result,
         error = ping_leader(node, &received) => Err(error),
+        never = request_heartbeats(node, leader) => match never {},
         never = report_disk_space(node) => match never {},
     }
 }
@@ -58,14 +56,15 @@ pub(super) async fn keep_link(
 /// Pings the leader and returns when it stops responding. Without pings, a connection broken by a
 /// network partition would linger for up to 2 minutes, until TCP retransmits.
 async fn ping_leader(node: &Node, received: &AtomicU64) -> io::Error {
-    let idle_max = IDLE_MAX.max(node.context.config.timers.election_min / 2);
-    let (mut last, mut missed) = (0, 0);
+    let limit = 5 * IDLE_MAX.max(node.context.config.timers.election_min / 2);
+    let (mut last, mut missed) = (0, 0_u32);
     loop {
-        sleep(idle_max).await;
+        sleep(IDLE_MAX).await;
         let now = received.load(Ordering::Relaxed);
         missed = if now == last { missed + 1 } else { 0 };
         last = now;
-        if missed > MISSED_PINGS_MAX {
+        if missed * IDLE_MAX >= limit {
+            node.proposer.link.has_timed_out.store(true, Ordering::Relaxed);
             return io::ErrorKind::TimedOut.into();
         }
         if missed > 0 {
@@ -73,6 +72,22 @@ async fn ping_leader(node: &Node, received: &AtomicU64) -> io::Error {
             let request = LeaderRequest::Leases(Vec::new());
             node.proposer.link.send(&ToLeader::Ask { id: PING, request });
         }
+    }
+}
+
+/// Requests a heartbeat whenever the leader's interval is too long for this node's timers.
+async fn request_heartbeats(node: &Node, leader: NodeId) -> Infallible {
+    let Timers { heartbeat, election_min, .. } = node.context.config.timers;
+    let gap_max = (2 * heartbeat).clamp(election_min / 4, election_min / 2);
+    let mut requested_after = None;
+    loop {
+        let last = node.consensus.presence.last_followed(leader);
+        let gap = last.map_or(Duration::ZERO, |last| node.context.now().since(last));
+        if gap >= gap_max && std::mem::replace(&mut requested_after, last) != last {
+            // Every release confirms a read with an immediate round of heartbeats.
+            node.proposer.link.send(&ToLeader::Ask { id: PING, request: LeaderRequest::ReadIndex });
+        }
+        sleep(if gap < gap_max { gap_max - gap } else { gap_max }).await;
     }
 }
 
@@ -116,6 +131,10 @@ async fn read_from_leader(
         received.fetch_add(1, Ordering::Relaxed);
         node.consensus.record_contact(leader);
         let message = codec::decode(&frame);
+        // The leader sends its disk space status without having read anything.
+        if !matches!(message, Some(FromLeader::Space(_))) {
+            node.proposer.link.has_timed_out.store(false, Ordering::Relaxed);
+        }
         match message.ok_or_else(|| invalid("malformed message from the leader"))? {
             FromLeader::Refused { number } => {
                 terms::refuse(node, number, ForwardReason::LeaseExpired)

@@ -80,6 +80,10 @@ async fn read_from_follower(
         if !rest.is_empty() {
             return Err(invalid("trailing bytes in a follower's message"));
         }
+        // Even a connection that is about to stall delivers the initial disk space status.
+        if !matches!(message, ToLeader::Space { .. }) {
+            node.forwarded_at.lock().insert(origin, node.context.now());
+        }
         match message {
             ToLeader::Batch { term, bytes } => {
                 // Wait before recording the batch as proposed, since the connection may break here.

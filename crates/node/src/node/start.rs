@@ -12,7 +12,9 @@ use crate::context::Context;
 use crate::members::bootstrap::{self, KnownMembers};
 use crate::members::own_address::warn_if_name_is_loopback;
 use crate::members::{ClusterAdmin, expected, own_address, preferred_leader};
-use crate::node::{Node, leader, leader_tasks, lock_delays, remaining_work, terms, watchdog};
+use crate::node::{
+    Node, leader, leader_tasks, lock_delays, remaining_work, step_down, terms, watchdog,
+};
 use crate::raft::applier::{Applier, ApplyHooks};
 use crate::raft::consensus::Consensus;
 use crate::raft::log_store::LogStore;
@@ -277,6 +279,7 @@ fn run_tasks(node: &Arc<Node>, listener: Option<Box<dyn TransportListener>>) {
     node.context.spawn(cut_off::run(Arc::clone(&node.tracker)));
     node.context.spawn(remaining_work::run(Arc::clone(node)));
     node.context.spawn(lock_delays::run(Arc::clone(node)));
+    node.context.spawn(step_down::run(Arc::clone(node)));
     node.context.spawn(watchdog::run(Arc::clone(node)));
     node.context.spawn(watchdog::watch_disk_space(Arc::clone(node)));
     node.context.spawn(watchdog::take_snapshots(Arc::clone(node)));

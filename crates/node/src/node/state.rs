@@ -1,13 +1,14 @@
 //! The top-level node state, which ties all layers together.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use lockkeeper_core::{Event, FeatureLevel, StateMachine};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::probe::LatestProbe;
-use crate::Monotonic;
 use crate::commands::Proposer;
 use crate::context::Context;
 use crate::members::ClusterAdmin;
@@ -18,6 +19,7 @@ use crate::raft::entry::BatchId;
 use crate::sessions::SessionTracker;
 use crate::sink::Waiters;
 use crate::storage::Storage;
+use crate::{Monotonic, NodeId};
 
 /// The state of one node. Each layer references the layers below it. From lowest to highest, they
 /// are storage, consensus, proposer, session tracker and cluster admin.
@@ -39,6 +41,10 @@ pub(crate) struct Node {
     /// The applied version of the access rules and access tokens.
     pub(crate) access_version: watch::Sender<u64>,
     pub(crate) latest_probe: LatestProbe,
+    /// When each follower last sent a request or a ping on its forwarding connection.
+    pub(crate) forwarded_at: Mutex<BTreeMap<NodeId, Monotonic>>,
+    /// The time since which this leader has had entries to commit, but has committed none.
+    pub(crate) uncommitted_since: Mutex<Option<Monotonic>>,
 }
 
 /// The status of the etcd key-value store as applied on this node.
@@ -64,6 +70,8 @@ impl Node {
     pub(crate) fn new(admin: Arc<ClusterAdmin>) -> Self {
         Self {
             latest_probe: LatestProbe::default(),
+            forwarded_at: Mutex::default(),
+            uncommitted_since: Mutex::default(),
             context: Arc::clone(&admin.context),
             storage: Arc::clone(&admin.storage),
             consensus: Arc::clone(&admin.consensus),

@@ -34,6 +34,7 @@ pub(crate) async fn run(node: Arc<Node>) {
         node.proposer.route.send_replace(Route::Unknown);
         node.proposer.link.close();
         node.tracker.heartbeats.resend();
+        node.proposer.link.has_timed_out.store(false, Ordering::Relaxed);
         let now = node.consensus.leadership();
         if now.term != leadership.term && now.leader.is_some() {
             node.leader_changes.fetch_add(1, Ordering::Relaxed);

@@ -264,7 +264,7 @@ impl Hint {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AppendedOnce {
     Success,
-    /// Sent by earlier releases while their disk is busy. It also means success.
+    /// Success, from a follower that is waiting for its disk.
     Partial(Option<Id>),
     Conflict,
     HigherVote(StoredVote),

@@ -27,8 +27,7 @@ use crate::{Fault, Monotonic, NodeId, Unavailable};
 /// After this long without a message from a peer, its connections may have failed silently.
 const ABSENCE_MIN: Duration = Duration::from_millis(500);
 
-/// The minimum time without heartbeats after which a leader is considered failed. Within a data
-/// centre, the shorter election timeout usually fires first.
+/// The minimum time without heartbeats after which a leader is considered failed.
 const LEADER_FAILURE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// A node's Raft state: the replica, the openraft instance and peer tracking.
@@ -49,6 +48,10 @@ pub(crate) struct Consensus {
     /// The round-trip time to each peer, measured by heartbeats on the leader and by handshakes
     /// otherwise.
     pub(crate) round_trips: Mutex<BTreeMap<NodeId, Duration>>,
+    /// When each peer last responded to a heartbeat while it was waiting for its disk.
+    pub(crate) busy_disks: Mutex<BTreeMap<NodeId, Monotonic>>,
+    /// The last committed entry according to the latest heartbeat that this node received.
+    pub(crate) leader_commit: Mutex<Option<LogId>>,
     /// The last handshake rejection for each peer, so that repeated errors are logged only once.
     pub(crate) logged_rejections: Mutex<BTreeMap<NodeId, String>>,
     /// This node does not vote or campaign before this time, because a restarted node has forgotten
@@ -82,6 +85,8 @@ impl Consensus {
             commit_awaited: watch::Sender::new(()),
             peer_reachable_again: Notify::new(),
             round_trips: Mutex::default(),
+            busy_disks: Mutex::default(),
+            leader_commit: Mutex::default(),
             logged_rejections: Mutex::default(),
             no_votes_until: OnceLock::new(),
             no_election_until: Mutex::new(Monotonic(0)),
@@ -174,6 +179,13 @@ impl Consensus {
         Some(metrics.membership_config.membership().voter_ids().collect())
     }
 
+    /// The voters other than this node.
+    pub(crate) fn other_voters(&self) -> Vec<NodeId> {
+        let mut voters = self.voters().unwrap_or_default();
+        voters.retain(|&voter| voter != self.context.config.id);
+        voters
+    }
+
     /// Returns the number of reachable voters, including this node, and the total number of voters.
     /// Uses the latest membership in the log, because a partitioned node may not know that this
     /// membership has been committed.
@@ -201,6 +213,11 @@ impl Consensus {
         if gap.is_none_or(|gap| gap >= self.context.peer_timeout()) {
             self.peer_reachable_again.notify_one();
         }
+    }
+
+    /// Returns whether `peer` has reported a busy disk since the given time.
+    pub(crate) fn had_busy_disk(&self, peer: NodeId, since: Monotonic) -> bool {
+        self.busy_disks.lock().get(&peer).is_some_and(|&at| at >= since)
     }
 
     /// Records the round-trip time of a handshake.

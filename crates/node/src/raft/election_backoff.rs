@@ -13,8 +13,8 @@ use tokio::time::sleep;
 use crate::Monotonic;
 use crate::raft::consensus::Consensus;
 
-/// How long a candidate waits for a vote. A disk slower than this is a fatal error.
-pub(crate) const VOTE_WAIT: Duration = Duration::from_secs(5);
+/// How long a candidate waits for a vote.
+pub(crate) const VOTE_WAIT: Duration = Duration::from_secs(60);
 
 /// The maximum election backoff.
 const BACK_OFF_MAX: Duration = Duration::from_secs(10);
@@ -71,7 +71,7 @@ pub(crate) fn record_apply_time(consensus: &Arc<Consensus>, took: Duration) {
 }
 
 /// Disables elections on this node for `time`.
-fn back_off(consensus: &Arc<Consensus>, time: Duration) {
+pub(crate) fn back_off(consensus: &Arc<Consensus>, time: Duration) {
     let until = consensus.context.now().plus(time);
     {
         let mut no_election_until = consensus.no_election_until.lock();

@@ -66,7 +66,8 @@ impl Consensus {
         now.since(since).as_nanos() % (period * HEARTBEAT_PERIODS).as_nanos() < period.as_nanos()
     }
 
-    fn has_quorum(&self) -> bool {
+    /// Returns whether a quorum has responded within the lease.
+    pub(crate) fn has_quorum(&self) -> bool {
         let newest = {
             let metrics = self.raft().data_metrics();
             metrics.borrow_watched().last_quorum_acked

@@ -141,7 +141,7 @@ impl Consensus {
     }
 
     /// Returns the highest known round-trip time to any of `nodes`.
-    fn round_trip_max(&self, nodes: &[NodeId]) -> Duration {
+    pub(crate) fn round_trip_max(&self, nodes: &[NodeId]) -> Duration {
         let round_trips = self.round_trips.lock();
         nodes.iter().filter_map(|node| round_trips.get(node)).max().copied().unwrap_or_default()
     }

@@ -1,10 +1,8 @@
 //! Confirms that this node still leads, for linearizable reads and session heartbeats.
 //!
 //! A confirmation requires a quorum to accept appends or heartbeats that were sent after the
-//! request arrived. openraft has a similar check, but it matches a response to a message by the
-//! acknowledged log ID. When several messages end at the same log ID, openraft attributes an old
-//! response to the latest message, so a deposed leader can pass the check. The transport knows
-//! exactly which message each response belongs to, and records that here.
+//! request arrived. openraft has a similar check, but must infer which message a response belongs
+//! to. The transport knows that exactly, and records it here. Both checks must pass.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,10 +42,24 @@ impl Acknowledgements {
 
     /// Records that `peer` has responded to exactly this message and did not report a higher vote.
     pub(crate) fn record(&self, peer: NodeId, message: MessageId) {
+        #[cfg(feature = "mutations")]
+        let message = match mutated(Mutation::CountDelayedAcks) {
+            true => {
+                MessageId { sequence: self.next_sequence.fetch_add(1, Ordering::SeqCst), ..message }
+            }
+            false => message,
+        };
         self.newest.send_modify(|newest| {
             let known = newest.entry(peer).or_insert(message);
             *known = message.max(*known);
         });
+    }
+
+    /// Waits until `peer` has acknowledged a message that was sent after `message`.
+    pub(crate) async fn await_later(&self, peer: NodeId, message: MessageId) {
+        let mut newest = self.newest.subscribe();
+        // The sender lives in `self`.
+        let _ = newest.wait_for(|newest| newest.get(&peer) > Some(&message)).await;
     }
 }
 
@@ -69,13 +81,16 @@ impl Consensus {
         let sequence = self.acknowledgements.next_sequence.load(Ordering::SeqCst);
         let first = MessageId { term: self.leading()?, sequence };
         let confirmed = async {
+            // openraft's own check would hide this mutation.
+            #[cfg(feature = "mutations")]
+            if mutated(Mutation::CountDelayedAcks) {
+                let applied = self.replica.lock().applied;
+                let applied = applied.filter(|id| crate::raft::term_of(id) == first.term)?;
+                return self.await_acknowledged(first).await.then_some(applied.index);
+            }
             let option = LinearizerOption::new(Some(Duration::ZERO), round == Round::Immediate);
             let linearizer = self.raft().get_read_linearizer(option.with_wait_timeout(limit));
             let index = linearizer.await.ok()?.read_log_id().index();
-            #[cfg(feature = "mutations")]
-            if mutated(Mutation::CountDelayedAcks) {
-                return Some(index);
-            }
             self.await_acknowledged(first).await.then_some(index)
         };
         timeout(limit, confirmed).await.ok()?

@@ -1,4 +1,4 @@
-//! Detects when this node is partitioned from a leader that other nodes can still reach.
+//! Detects when this node cannot serve clients although other nodes can.
 //!
 //! The node then redirects its clients immediately. Otherwise they would notice only through a
 //! timeout, after most of a short TTL has elapsed.
@@ -6,8 +6,14 @@
 //! If heartbeats stop or the forwarding connection is down for some time, this node queries whether
 //! the other voters still have a leader. If none does, the leader has failed. Clients are not
 //! redirected in that case, because no server can serve them and reconnecting would only add load.
+//!
+//! A node also cannot serve clients if it receives heartbeats but applies nothing, because its disk
+//! has stalled or entries do not reach it. If all disks stall, nothing is committed, so no node is
+//! behind.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -18,8 +24,37 @@ use crate::commands::link::Route;
 use crate::raft::peer::queries::has_active_leader;
 use crate::sessions::SessionTracker;
 
+const PARTITIONED: &str = "this server cannot reach the leader, but other servers can";
+pub(crate) const BEHIND: &str = "the other servers commit entries that this server does not \
+     apply, because its disk or network is slow or it is receiving a snapshot";
+
+/// The interval between checks of the applied index.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Updates [`SessionTracker::cut_off`] until the node stops.
 pub(crate) async fn run(tracker: Arc<SessionTracker>) {
+    tokio::join!(detect_partition(&tracker), detect_lag(&tracker));
+}
+
+async fn detect_lag(tracker: &SessionTracker) {
+    let consensus = &tracker.consensus;
+    // Count checks instead of measuring time, so that a pause of this process is not a lag.
+    let (mut last, mut checks) = (None, 0_u32);
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let applied = consensus.replica.lock().applied;
+        let limit = 2 * consensus.leader_failure_timeout();
+        let led_at = consensus.presence.led_at();
+        let is_stuck = std::mem::replace(&mut last, applied) == applied
+            && applied < *consensus.leader_commit.lock()
+            && led_at.is_some_and(|at| tracker.context.now().since(at) < limit);
+        checks = if is_stuck { checks.saturating_add(1) } else { 0 };
+        let limit = if tracker.consensus.storage.is_stalled() { limit / 4 } else { limit };
+        set(tracker, &tracker.is_behind, checks * CHECK_INTERVAL >= limit, BEHIND);
+    }
+}
+
+async fn detect_partition(tracker: &SessionTracker) {
     let mut route = tracker.proposer.route.subscribe();
     let (mut link_lost, mut followed) = (None, tracker.consensus.leadership());
     loop {
@@ -29,10 +64,9 @@ pub(crate) async fn run(tracker: Arc<SessionTracker>) {
         if std::mem::replace(&mut followed, leadership) != leadership {
             link_lost = None;
         }
-        link_lost = match *route.borrow_and_update() {
-            Route::Unknown => link_lost.or(Some(now)),
-            Route::Local(_) | Route::Remote(_) => None,
-        };
+        let is_down = *route.borrow_and_update() == Route::Unknown
+            || tracker.proposer.link.has_timed_out.load(Ordering::Relaxed);
+        link_lost = is_down.then(|| link_lost.unwrap_or(now));
         let lost_for = || {
             let since = tracker.leader_lost_since(link_lost)?;
             Some(tracker.context.now().since(since))
@@ -40,10 +74,10 @@ pub(crate) async fn run(tracker: Arc<SessionTracker>) {
         let left = limit.saturating_sub(lost_for().unwrap_or_default());
         // The leader may come back or be replaced while the other voters are queried.
         let is_cut_off = left.is_zero()
-            && is_leader_active_elsewhere(&tracker).await
+            && is_leader_active_elsewhere(tracker).await
             && tracker.consensus.leadership() == leadership
             && lost_for().is_some_and(|lost| lost >= limit);
-        set(&tracker, is_cut_off);
+        set(tracker, &tracker.is_partitioned, is_cut_off, PARTITIONED);
         let next = if left.is_zero() { limit } else { left };
         tokio::select! {
             // The sender lives as long as the node.
@@ -53,16 +87,17 @@ pub(crate) async fn run(tracker: Arc<SessionTracker>) {
     }
 }
 
-fn set(tracker: &SessionTracker, is_cut_off: bool) {
+/// Updates one of the causes for redirecting clients.
+fn set(tracker: &SessionTracker, cause: &AtomicBool, is_present: bool, description: &str) {
+    cause.store(is_present, Ordering::Relaxed);
+    let is_cut_off =
+        tracker.is_partitioned.load(Ordering::Relaxed) || tracker.is_behind.load(Ordering::Relaxed);
     if tracker.cut_off.send_if_modified(|last| std::mem::replace(last, is_cut_off) != is_cut_off) {
         if is_cut_off {
-            tracing::warn!(
-                "this server cannot reach the leader, but other servers can: redirecting clients"
-            );
+            tracing::warn!("{description}: redirecting clients");
         } else {
             tracing::info!(
-                "no longer redirecting clients: the leader is reachable again, or there is no \
-                 leader"
+                "no longer redirecting clients: this server has recovered, or there is no leader"
             );
         }
     }

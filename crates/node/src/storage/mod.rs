@@ -11,6 +11,7 @@ pub(crate) mod snapshots;
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lockkeeper_core::ClusterId;
 
@@ -22,6 +23,9 @@ use self::log::Log;
 use self::snapshots::Snapshots;
 use crate::Fault;
 use crate::context::Context;
+
+/// A disk is considered stalled while a write or fsync has taken longer than this.
+pub(crate) const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 /// The data directory of one node.
 pub(crate) struct Storage {
@@ -37,6 +41,22 @@ pub(crate) struct Storage {
 }
 
 impl Storage {
+    /// Returns how long the log has been waiting for the current write or fsync.
+    pub(crate) fn sync_age(&self) -> Duration {
+        self.log.stats().sync_age.unwrap_or_default()
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.sync_age() > SLOW_SYNC
+    }
+
+    /// Waits until [`Self::is_stalled`] returns `is_stalled`.
+    pub(crate) async fn await_stalled(&self, is_stalled: bool) {
+        while self.is_stalled() != is_stalled {
+            tokio::time::sleep(SLOW_SYNC / 10).await;
+        }
+    }
+
     /// Adopts the cluster ID of a leader that sends data to this node. Has no effect if this
     /// directory already belongs to a bootstrapped cluster.
     ///

@@ -86,7 +86,13 @@ impl Drop for Node {
 
 impl Cluster {
     /// Bootstraps a cluster of `count` nodes.
-    pub(crate) fn bootstrap(count: u64) -> Self {
+    pub(crate) fn bootstrap(count: usize) -> Self {
+        Self::with_timers(&vec![Timers::RELAXED; count])
+    }
+
+    /// Bootstraps a cluster with one node for each element of `timers`.
+    pub(crate) fn with_timers(timers: &[Timers]) -> Self {
+        let count = timers.len() as u64;
         let members =
             (1..=count).map(|id| Member { id, peer_address: free_address() }).collect::<Vec<_>>();
         let mut cluster = Self {
@@ -96,7 +102,9 @@ impl Cluster {
             timers: Timers::RELAXED,
             root: tempfile::tempdir().expect("a directory for the test"),
         };
-        (1..=count).for_each(|id| cluster.start(id));
+        for (id, &timers) in (1..).zip(timers) {
+            cluster.start_with(cluster.config(id), |config| NodeConfig { timers, ..config });
+        }
         cluster.leader();
         cluster
     }
@@ -245,6 +253,8 @@ pub(crate) struct Network {
     cuts: Mutex<BTreeMap<NodeId, watch::Sender<Cut>>>,
     /// Faults that affect only the connections that a node opens.
     outward: Mutex<BTreeMap<NodeId, watch::Sender<Cut>>>,
+    /// Faults that affect only the connections that a node accepts.
+    inward: Mutex<BTreeMap<NodeId, watch::Sender<Cut>>>,
     /// Faults between two nodes, keyed with the lower ID first.
     between: Mutex<BTreeMap<(NodeId, NodeId), watch::Sender<Cut>>>,
     node_by_address: Mutex<BTreeMap<String, NodeId>>,
@@ -267,6 +277,8 @@ enum Cut {
     Lost,
     /// Messages are delayed by this time.
     Slow(Duration),
+    /// A connection hangs once it carries a large message.
+    LargeLost,
 }
 
 impl Network {
@@ -308,6 +320,16 @@ impl Network {
         self.outward.lock().entry(id).or_default().send_replace(Cut::Severed);
     }
 
+    /// Drops the messages on a node's inbound connections. Outbound connections still work.
+    pub(crate) fn filter_inbound(&self, id: NodeId) {
+        self.inward.lock().entry(id).or_default().send_replace(Cut::Lost);
+    }
+
+    /// Drops large messages to and from a node.
+    pub(crate) fn lose_large_messages(&self, id: NodeId) {
+        self.cut(id, Cut::LargeLost);
+    }
+
     /// Delays all messages between two nodes.
     pub(crate) fn partition(&self, one: NodeId, other: NodeId) {
         let pair = (one.min(other), one.max(other));
@@ -323,7 +345,7 @@ impl Network {
         for cut in self.cuts.lock().values().chain(self.outward.lock().values()) {
             cut.send_replace(Cut::None);
         }
-        for cut in self.between.lock().values() {
+        for cut in self.between.lock().values().chain(self.inward.lock().values()) {
             cut.send_replace(Cut::None);
         }
     }
@@ -361,6 +383,7 @@ impl Transport for FaultyTransport {
             let mut switches: Vec<_> = switches.map(|id| self.network.switch(id)).collect();
             switches.push(self.network.outward.lock().entry(self.id).or_default().subscribe());
             if let Some(target) = target {
+                switches.push(self.network.inward.lock().entry(target).or_default().subscribe());
                 let pair = (self.id.min(target), self.id.max(target));
                 switches.push(self.network.between.lock().entry(pair).or_default().subscribe());
             }
@@ -423,6 +446,9 @@ async fn forward_one_way(
             }
             hang_if_lost(cut).await;
             let now = *cut.borrow();
+            if now == Cut::LargeLost && count > 1_000 {
+                std::future::pending::<()>().await;
+            }
             if let Cut::Slow(delay) = now {
                 tokio::time::sleep(delay).await;
             }

@@ -175,7 +175,7 @@ fn leader_with_a_failed_disk_stops_and_another_node_takes_over() {
 }
 
 #[test]
-fn a_leader_with_a_stuck_disk_transfers_leadership_and_stops() {
+fn a_leader_with_a_stuck_disk_transfers_leadership_and_redirects_clients_until_it_recovers() {
     let cluster = Cluster::bootstrap(3);
     let leader = cluster.leader();
     let mut client = Client::open(cluster.node(cluster.followers()[0]));
@@ -184,16 +184,42 @@ fn a_leader_with_a_stuck_disk_transfers_leadership_and_stops() {
     let faults = cluster.network.disk_faults(leader);
     faults.set(Kind::Stuck);
     // Leader heartbeats do not wait for the disk, and the two followers form a quorum.
-    client.acquire_free("later");
-    let other = cluster_follower(&cluster, leader);
-    eventually("another node leads", || {
+    let (other, mut count) = (cluster_follower(&cluster, leader), 0);
+    eventually("another node leads, and the old leader redirects its clients", || {
+        count += 1;
+        let (held, _) = client.acquire_free(&format!("lock-{count}"));
+        client.release(held);
         cluster.node(other).status().leader.is_some_and(|now| now != leader)
+            && cluster.node(leader).status().waits_for.is_some_and(|why| why.contains("its disk"))
+            && *cluster.node(leader).cut_off().borrow()
     });
-    let fault = cluster.nodes[&leader].run(async |node| node.fault().await);
-    assert!(matches!(fault, Fault::StuckDisk { seconds } if seconds >= 5), "{fault:?}");
-    client.acquire_free("afterwards");
-    // Unblock the log writer thread so that it can exit.
     faults.set(Kind::None);
+    Client::open(cluster.node(leader)).acquire_free("afterwards");
+}
+
+#[test]
+fn sessions_are_renewed_while_all_disks_stall() {
+    let cluster = Cluster::with_timers(&[Timers::LAN; 3]);
+    let leadership = cluster.leadership();
+    let mut writer = Client::open(cluster.node(leadership.0));
+    let clients = [1, 2, 3].map(|id| Client::open(cluster.node(id)));
+    let set = |kind| (1..=3).for_each(|id| cluster.network.disk_faults(id).set(kind));
+    set(Kind::Stuck);
+    let acquiring = std::thread::spawn(move || writer.acquire_free("after the stall"));
+    let has_stalled =
+        |seconds| (1..=3).all(|id| cluster.node(id).write_stall().as_secs() >= seconds);
+    eventually("all disks have stalled", || has_stalled(2));
+    let to = Some(cluster.followers()[0]);
+    let moved =
+        cluster.nodes[&leadership.0].run(async move |node| node.transfer_leadership(to).await);
+    assert!(moved.unwrap_err().to_string().contains("its disk is slow"));
+    eventually("the stall has lasted for 6 s", || has_stalled(6));
+    clients.iter().for_each(Client::heartbeat_until_confirmed);
+    assert!((1..=3).all(|id| cluster.node(id).status().takes_locks()));
+    assert!(!acquiring.is_finished(), "a grant must wait until a quorum has stored it");
+    set(Kind::None);
+    acquiring.join().expect("the lock is granted once the disks are back");
+    assert_eq!(cluster.leadership(), leadership);
 }
 
 #[test]
@@ -202,7 +228,6 @@ fn leader_with_the_only_slow_disk_transfers_leadership() {
     let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
     let mut client = Client::open(cluster.node(follower));
     let faults = cluster.network.disk_faults(leader);
-    // Below the latency at which the node stops, which would also change the leader.
     faults.set(Kind::Slow(Duration::from_secs(2)));
     let mut count = 0;
     eventually("another node leads", || {
@@ -256,7 +281,7 @@ fn leader_with_a_slow_disk_keeps_leading_if_all_disks_are_slow() {
 fn requests_wait_for_slow_disks_while_there_is_a_quorum() {
     let cluster = Cluster::bootstrap(3);
     let mut client = Client::open(cluster.node(cluster.leader()));
-    // Longer than a request waits for a leader, and shorter than the limit for a stuck disk.
+    // Longer than a request waits for a leader, and shorter than it waits for a disk.
     let latency = 5 * Timers::RELAXED.election_max + Duration::from_millis(600);
     let followers = cluster.followers().into_iter();
     let all_faults: Vec<_> = followers.map(|id| cluster.network.disk_faults(id)).collect();

@@ -13,6 +13,7 @@ mod feature_level;
 mod links;
 mod members;
 mod once_retention;
+mod partial_failures;
 mod preferred_leader;
 mod remaining_grants;
 mod restart_membership;

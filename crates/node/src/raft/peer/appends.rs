@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
@@ -27,10 +26,6 @@ use crate::raft::quorum::MessageId;
 
 /// The maximum number of unacknowledged append messages per peer.
 pub(super) const WINDOW: usize = 16;
-
-/// After a peer reconnects, a pending append must be acknowledged within this time or the minimum
-/// election timeout, whichever is longer. The old connection may have failed during the outage.
-const RESPONSE_TIMEOUT_AFTER_RECONNECT: Duration = Duration::from_millis(250);
 
 /// Ends openraft's replication backoff for each peer that reconnects, until the node stops.
 pub(crate) async fn reset_backoffs(consensus: Arc<Consensus>) {
@@ -104,28 +99,20 @@ impl Session<'_> {
         let frame = loop {
             let is_idle = || self.window.slots.available_permits() == WINDOW;
             let time_out = async {
-                let was_idle = is_idle();
+                let (was_idle, since) = (is_idle(), consensus.context.now());
                 let await_reconnect = consensus.presence.await_reconnect(id, self.reconnects);
                 if timeout(consensus.response_timeout(), await_reconnect).await.is_err() {
-                    return was_idle;
+                    return was_idle || consensus.had_busy_disk(id, since);
                 }
                 let was_idle = is_idle();
-                sleep(
-                    consensus
-                        .context
-                        .config
-                        .timers
-                        .election_min
-                        .max(RESPONSE_TIMEOUT_AFTER_RECONNECT),
-                )
-                .await;
+                sleep(consensus.response_timeout_after_reconnect(id)).await;
                 was_idle
             };
             tokio::select! {
                 biased;
                 frame = self.reader.next() => break frame?,
-                // An idle connection has no response to time out.
-                was_idle = time_out => if !was_idle {
+                // No response is due on an idle connection, or while the peer waits for its disk.
+                may_wait = time_out => if !may_wait {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
             }

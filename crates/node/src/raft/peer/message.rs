@@ -194,6 +194,11 @@ pub(crate) enum Call {
     /// Queries the peer's round-trip times to all members. Earlier releases cannot decode this
     /// variant.
     RoundTrips,
+    /// Queries whether the peer could commit entries without the caller. Earlier releases cannot
+    /// decode this variant or the next one.
+    CanTakeOver,
+    /// Tests whether large packets reach the peer, and queries whether its disk works.
+    Padding(Vec<u8>),
 }
 
 /// The response to a [`Call`] or heartbeat.
@@ -209,6 +214,8 @@ pub(crate) enum CallResponse {
     HearsLeader(bool),
     Priority(u32),
     RoundTrips(RoundTrips),
+    /// The response to [`Call::CanTakeOver`] and [`Call::Padding`].
+    Fit(bool),
 }
 
 /// The snapshot header, sent before the snapshot data.

@@ -20,6 +20,7 @@ pub(crate) mod appends;
 pub(crate) mod contacts;
 mod deferred;
 pub(crate) mod dial;
+pub(crate) mod fitness;
 pub(crate) mod frame;
 pub(crate) mod handshake;
 pub(crate) mod message;

@@ -19,7 +19,7 @@ use openraft::raft::{
 };
 use openraft::{AnyError, OptionalSend};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::appends::{Appends, pipelined};
 use super::dial::{self, Backoff};
@@ -40,12 +40,24 @@ use crate::{Monotonic, NodeId};
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
+/// The minimum time limit for a call that may need a new connection, which takes four round trips.
+const CONNECT_AND_CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
 impl Consensus {
     /// Returns how long a connection may go without a response before it is closed, since the
     /// remote host may have failed silently. Scales with the election timeout to allow for slow
     /// links.
     pub(super) fn response_timeout(&self) -> Duration {
         self.context.config.timers.election_max.clamp(RESPONSE_TIMEOUT_MIN, RESPONSE_TIMEOUT_MAX)
+    }
+
+    /// Returns how long a pending response may take once `peer` has reconnected. The old connection
+    /// may have failed during the outage.
+    pub(super) fn response_timeout_after_reconnect(&self, peer: NodeId) -> Duration {
+        let election_min = self.context.config.timers.election_min;
+        (2 * self.round_trip_max(&[peer]))
+            .clamp(election_min / 2, election_min)
+            .max(Duration::from_millis(250))
     }
 }
 
@@ -136,7 +148,7 @@ impl CallConnection {
         let (now, reconnects) = (consensus.context.now(), consensus.presence.reconnects(peer));
         let is_pending = self.responded < self.number;
         self.is_half_written
-            || now.since(self.last_response) > consensus.response_timeout()
+            || now.since(self.last_response) >= consensus.response_timeout()
             || (is_pending && reconnects > self.reconnects)
     }
 }
@@ -307,11 +319,8 @@ fn unexpected() -> RPCError<Types> {
 impl RaftNetworkV2<Types> for Peer {
     type SnapshotData = SnapshotFile;
 
-    /// Sends a heartbeat and waits up to `election_min` for the response. That is the earliest time
-    /// at which a follower would start an election.
-    ///
-    /// openraft would wait only until the next heartbeat is due. Heartbeats share one connection,
-    /// so on a distant or busy peer every response could miss that deadline.
+    /// Sends a heartbeat. A late response still counts, so this waits until the connection is
+    /// presumed lost. Further heartbeats would only queue behind this one.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
@@ -320,15 +329,27 @@ impl RaftNetworkV2<Types> for Peer {
         if !self.consensus.may_send_heartbeats() {
             return Err(unreachable(&io::Error::other("heartbeats are paused: no majority")));
         }
-        let option = RPCOption::new(self.consensus.context.config.timers.election_min);
+        let (consensus, peer) = (Arc::clone(&self.consensus), self.id);
+        let option = RPCOption::new(consensus.response_timeout());
+        let reconnects = consensus.presence.reconnects(peer);
+        let lost = async {
+            consensus.presence.await_reconnect(peer, reconnects).await;
+            sleep(consensus.response_timeout_after_reconnect(peer)).await;
+        };
         let write = |out: &mut Vec<u8>| {
             out.push(APPEND);
             codec::encode_append(&request, out);
         };
         let message = self.consensus.acknowledgements.next_id(&request.vote);
-        let CallResponse::Appended(appended) = self.call_with_timeout(&option, write).await? else {
-            return Err(unexpected());
+        let response = tokio::select! {
+            biased;
+            response = self.call_with_timeout(&option, write) => response?,
+            () = lost => return Err(unreachable(&io::ErrorKind::TimedOut.into())),
         };
+        let CallResponse::Appended(appended) = response else { return Err(unexpected()) };
+        if matches!(appended, AppendedOnce::Partial(_)) {
+            consensus.busy_disks.lock().insert(peer, consensus.context.now());
+        }
         if !matches!(appended, AppendedOnce::HigherVote(_)) {
             self.consensus.acknowledgements.record(self.id, message);
         }
@@ -358,8 +379,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let limit = VOTE_WAIT.max(self.consensus.response_timeout());
-        self.request_vote(&Call::Vote(request.into()), &RPCOption::new(limit)).await
+        self.request_vote(&Call::Vote(request.into()), &RPCOption::new(VOTE_WAIT)).await
     }
 
     async fn pre_vote(
@@ -367,6 +387,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let option = RPCOption::new(option.hard_ttl().max(CONNECT_AND_CALL_TIMEOUT));
         self.request_vote(&Call::PreVote(request.into()), &option).await
     }
 
@@ -376,6 +397,7 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         let call = Call::TransferLeader(request.into());
+        let option = RPCOption::new(option.hard_ttl().max(CONNECT_AND_CALL_TIMEOUT));
         match self.call_with_timeout(&option, |out| put_call(&call, out)).await? {
             CallResponse::Transfer(None) => Ok(Ok(())),
             CallResponse::Transfer(Some(why)) => Err(unreachable(&io::Error::other(why))),

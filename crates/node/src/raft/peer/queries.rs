@@ -83,7 +83,7 @@ fn measure_timeout(consensus: &Consensus) -> Duration {
 
 /// Makes one call on a new connection. Returns `None` if the peer does not support the call and
 /// closes the connection.
-async fn call_once(
+pub(super) async fn call_once(
     consensus: &Consensus,
     peer: NodeId,
     address: &str,

@@ -15,7 +15,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::io::AsyncWrite;
 use tokio::sync::{Mutex, Semaphore, oneshot};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::appends::WINDOW;
 use super::deferred::Output;
@@ -24,9 +24,10 @@ use super::handshake::{self, Caller, Purpose};
 use super::message::{Call, CallResponse};
 use super::network::{APPEND, CALL};
 use super::queries::measure_round_trips;
-use super::snapshots;
-use crate::raft::codec::{self, Appended, Hint};
+use super::{fitness, snapshots};
+use crate::raft::codec::{self, Appended, AppendedOnce, Hint};
 use crate::raft::consensus::Consensus;
+use crate::raft::election_backoff::VOTE_WAIT;
 use crate::raft::{Types, lost_leader};
 use crate::{BoxFuture, NodeId, PeerStream, TransportListener};
 
@@ -40,6 +41,12 @@ const HANDSHAKES_MAX: usize = 128;
 
 /// The delay after a failed `accept`.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Heartbeat responses report a busy disk once an fsync has taken this long.
+const BUSY_SYNC: Duration = Duration::from_millis(100);
+
+/// How long a heartbeat waits for openraft while the disk is stalled.
+const STALLED_HEARTBEAT_WAIT: Duration = Duration::from_millis(500);
 
 /// Serves a follower's forwarding connection. Supplied by a higher layer.
 type LinkServer = dyn Fn(NodeId, Connection) -> BoxFuture<'static, io::Result<()>> + Send + Sync;
@@ -144,6 +151,8 @@ async fn serve_appends(
     caller: Caller,
     connection: Connection,
 ) -> io::Result<()> {
+    // Otherwise, each of the leader's retries would queue the same entries again.
+    timeout(2 * consensus.response_timeout(), consensus.storage.await_stalled(false)).await?;
     let Connection { reader, mut writer } = connection;
     let requests = Arc::new(Mutex::new(Requests {
         consensus: Arc::clone(consensus),
@@ -255,7 +264,7 @@ async fn serve_calls(
     loop {
         let frame = connection.reader.next().await?;
         consensus.record_contact(caller.node);
-        let (number, reply) = handle_call(consensus, caller, &frame).await?;
+        let (number, reply) = timeout(VOTE_WAIT, handle_call(consensus, caller, &frame)).await??;
         out.clear();
         frame::put(&mut out, |out| {
             out.extend_from_slice(&number);
@@ -278,8 +287,7 @@ async fn handle_call(
             consensus.record_leader_message(caller.node);
             consensus.record_heartbeat(caller.node);
             let request = codec::decode_append(&frame.slice_ref(rest)).ok_or_else(unreadable)?;
-            let result = consensus.raft().append_entries(request).await;
-            CallResponse::Appended(result.map_err(stopped)?.into())
+            CallResponse::Appended(handle_heartbeat(consensus, request).await?)
         }
         CALL => handle_rpc(consensus, caller, codec::decode(rest).ok_or_else(unreadable)?).await?,
         _ => return Err(unreadable()),
@@ -296,6 +304,8 @@ async fn handle_rpc(consensus: &Consensus, caller: Caller, call: Call) -> io::Re
         return Ok(CallResponse::Silent);
     }
     Ok(match call {
+        // The vote would block openraft, and with it the renewals of the current leader.
+        Call::PreVote(_) if consensus.storage.is_stalled() => CallResponse::Silent,
         Call::Vote(vote_call) => {
             let response = consensus.raft().vote(vote_call.into_request(consensus.vote())).await;
             CallResponse::Voted(response.map_err(stopped)?.into())
@@ -316,15 +326,36 @@ async fn handle_rpc(consensus: &Consensus, caller: Caller, call: Call) -> io::Re
         Call::HearsLeader => CallResponse::HearsLeader(consensus.has_active_leader()),
         Call::Priority => CallResponse::Priority(consensus.context.config.leader_priority),
         Call::RoundTrips => CallResponse::RoundTrips(measure_round_trips(consensus).await),
+        Call::CanTakeOver => CallResponse::Fit(fitness::can_replace(consensus, caller.node).await),
+        Call::Padding(_) => CallResponse::Fit(!consensus.storage.is_stalled()),
     })
+}
+
+/// Responds to a heartbeat. This waits for the disk only while a vote is being persisted. If that
+/// stalls, the connection is closed, so that further heartbeats show how far this node lags.
+async fn handle_heartbeat(
+    consensus: &Consensus,
+    request: AppendEntriesRequest<Types>,
+) -> io::Result<AppendedOnce> {
+    *consensus.leader_commit.lock() = request.leader_commit;
+    let blocked = async {
+        sleep(STALLED_HEARTBEAT_WAIT).await;
+        consensus.storage.await_stalled(true).await;
+    };
+    let result = tokio::select! {
+        biased;
+        result = consensus.raft().append_entries(request) => result.map_err(stopped)?,
+        () = blocked => return Err(io::Error::other("the disk is stalled")),
+    };
+    let is_busy = result.is_ok() && consensus.storage.sync_age() >= BUSY_SYNC;
+    Ok(if is_busy { AppendedOnce::Partial(None) } else { result.into() })
 }
 
 fn stopped<E>(_: E) -> io::Error {
     io::Error::other("this server has stopped")
 }
 
-/// Returns whether this node started so recently that a leader may still rely on a lease that this
-/// node granted before its restart.
+/// Returns whether this node started too recently to know whether there is a leader.
 fn withholds_votes(consensus: &Consensus) -> bool {
     consensus.no_votes_until.get().is_none_or(|until| consensus.context.now() < *until)
 }

@@ -1,0 +1,67 @@
+//! Tests whether a server could replicate entries, before leadership is transferred to it.
+//!
+//! Heartbeats are small and need no disk, so they do not show this. Earlier releases do not support
+//! the test and therefore fail it.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::timeout;
+
+use super::message::{Call, CallResponse};
+use super::queries::call_once;
+use crate::NodeId;
+use crate::raft::consensus::Consensus;
+
+/// Larger than a jumbo frame, but within TCP's initial congestion window.
+const PADDING_BYTES: usize = 10_000;
+
+/// Returns whether `voter` could commit entries without this node.
+pub(crate) async fn can_take_over(consensus: &Consensus, voter: NodeId) -> bool {
+    let Some(address) = consensus.address_of(voter) else { return false };
+    let query = call_once(consensus, voter, &address, &Call::CanTakeOver);
+    let response = timeout(2 * time_limit(consensus), query).await;
+    matches!(response, Ok(Ok(Some(CallResponse::Fit(true)))))
+}
+
+/// Handles [`Call::CanTakeOver`] from `leader`.
+pub(super) async fn can_replace(consensus: &Consensus, leader: NodeId) -> bool {
+    let counts = |voter, is_fit| is_fit && voter != leader;
+    quorum_accepts_padding(consensus, counts).await && !consensus.storage.is_stalled()
+}
+
+/// Returns whether full-sized packets from this node reach a majority of the voters.
+pub(crate) async fn reaches_quorum(consensus: &Consensus) -> bool {
+    quorum_accepts_padding(consensus, |_, _| true).await
+}
+
+/// Sends padding to the other voters. `counts` is called for each voter that received it, with
+/// whether that voter reported a working disk.
+async fn quorum_accepts_padding(
+    consensus: &Consensus,
+    counts: impl Fn(NodeId, bool) -> bool,
+) -> bool {
+    let voters = consensus.voters().unwrap_or_default();
+    let (call, counts) = (&Call::Padding(vec![0; PADDING_BYTES]), &counts);
+    let mut probes = FuturesUnordered::new();
+    for voter in consensus.other_voters() {
+        let Some(address) = consensus.address_of(voter) else { continue };
+        probes.push(async move {
+            let probe = timeout(time_limit(consensus), call_once(consensus, voter, &address, call));
+            let Ok(Ok(response)) = probe.await else { return false };
+            counts(voter, matches!(response, Some(CallResponse::Fit(true))))
+        });
+    }
+    let mut count = 1;
+    while 2 * count <= voters.len() {
+        let Some(is_accepted) = probes.next().await else { return false };
+        count += usize::from(is_accepted);
+    }
+    true
+}
+
+/// Allows for the TCP, TLS and peer handshakes and for one call.
+fn time_limit(consensus: &Consensus) -> Duration {
+    Duration::from_secs(1) + 4 * consensus.round_trip_max(&consensus.other_voters())
+}
