@@ -115,8 +115,7 @@ impl Timers {
         (20 * self.heartbeat).clamp(self.election_max, 2 * self.election_max)
     }
 
-    /// How long a request waits for a leader before failing. Longer than a normal election, and by
-    /// default shorter than the clients' request timeout, so that they can report the cause.
+    /// How long a request waits for a leader before failing. Longer than a normal election.
     #[must_use]
     pub fn request_timeout(&self) -> Duration {
         let timeout = (50 * self.heartbeat).clamp(2 * self.election_max, 5 * self.election_max);

@@ -18,6 +18,8 @@ pub(crate) struct Context {
     /// The fatal error that is stopping this node, if any.
     pub(crate) fault: watch::Sender<Option<Fault>>,
     pub(crate) is_stopping: AtomicBool,
+    /// The time since which this node has had no leader with a quorum.
+    pub(crate) outage_since: Mutex<Option<Monotonic>>,
     pub(crate) tasks: Mutex<JoinSet<()>>,
 }
 
@@ -28,6 +30,7 @@ impl Context {
             environment,
             fault: watch::Sender::new(None),
             is_stopping: AtomicBool::new(false),
+            outage_since: Mutex::default(),
             tasks: Mutex::new(JoinSet::new()),
         }
     }
@@ -64,8 +67,14 @@ impl Context {
         self.config.timers.peer_timeout()
     }
 
-    /// See [`Timers::request_timeout`](crate::Timers::request_timeout).
+    /// How long a request waits for a leader. Once an outage has outlasted a normal election,
+    /// requests fail sooner, so that clients with short timeouts also learn the cause.
     pub(crate) fn request_timeout(&self) -> Duration {
-        self.config.timers.request_timeout()
+        let normal = self.config.timers.request_timeout();
+        let outage = self.outage_since.lock().map(|since| self.now().since(since));
+        match outage.is_some_and(|outage| outage >= normal / 2) {
+            true => (25 * self.config.timers.heartbeat).clamp(Duration::from_secs(1), normal),
+            false => normal,
+        }
     }
 }

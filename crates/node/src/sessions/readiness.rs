@@ -40,6 +40,10 @@ pub(crate) async fn run(tracker: Arc<SessionTracker>) {
             is_silent: tracker.consensus.replica.lock().state.is_silent(),
             members_since: members.unwrap_or(0),
         };
+        {
+            let mut since = tracker.context.outage_since.lock();
+            *since = (!now.is_ready).then(|| since.unwrap_or_else(|| tracker.context.now()));
+        }
         tracker.readiness.send_if_modified(|last| std::mem::replace(last, now) != now);
         let timeout = async {
             match next_timeout {
