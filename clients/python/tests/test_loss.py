@@ -1,3 +1,4 @@
+import contextlib
 import logging
 import queue
 import time
@@ -5,7 +6,7 @@ import time
 import lockkeeper
 import pytest
 from lockkeeper import Event, State
-from support import LIMIT, SHORT_TTL, is_free, until
+from support import LIMIT, SHORT_TTL, Proxy, Server, is_free, until
 
 
 def test_black_hole_suspends_and_then_loses_the_lock(proxy, other, name, caplog):
@@ -27,6 +28,18 @@ def test_black_hole_suspends_and_then_loses_the_lock(proxy, other, name, caplog)
     proxy.heal()
     with client, client.lock(name, timeout=LIMIT) as later:
         assert later.session_id != lock.session_id
+
+
+def test_unanswered_request_moves_the_session(proxy: Proxy, server: Server, name: str) -> None:
+    with contextlib.closing(Proxy(server.port)) as spare:
+        spare.black_hole()
+        url = f"{proxy.url},{spare.url.removeprefix('lockkeeper://')}?discover=false"
+        with lockkeeper.connect(url, ttl=600) as client, client.lock(name) as held:
+            spare.heal()
+            proxy.black_hole()
+            # This wait ends before the connection times out.
+            with client.lock(f"{name}/free", timeout=9) as free:
+                assert free.session_id == held.session_id
 
 
 def test_suspended_lock_resumes(proxy, name):

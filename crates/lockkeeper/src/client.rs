@@ -26,7 +26,8 @@ use crate::session::background::Background;
 use crate::session::driver::Driver;
 use crate::session::{Session, SessionInfo};
 use crate::settings::{
-    CONNECT_TIMEOUT_DEFAULT, CONNECT_TIMEOUT_MAX, Settings, TTL_DEFAULT, TTL_MAX, TTL_MIN,
+    CONNECT_TIMEOUT_DEFAULT, CONNECT_TIMEOUT_MAX, HEARTBEAT_INTERVAL_MIN, Settings, TTL_DEFAULT,
+    TTL_MAX, TTL_MIN,
 };
 use crate::stats::Stats;
 use crate::transport::cluster_check;
@@ -84,6 +85,7 @@ impl Current {
 pub struct ClientBuilder {
     url: Url,
     ttl: Duration,
+    heartbeat_interval: Duration,
     owner: Option<Owner>,
     connect_timeout: Option<Duration>,
     clock: Arc<dyn Clock>,
@@ -148,6 +150,7 @@ impl Client {
         ClientBuilder {
             url: Url::default(),
             ttl: TTL_DEFAULT,
+            heartbeat_interval: Duration::MAX,
             owner: None,
             connect_timeout: None,
             clock: Arc::new(SystemClock),
@@ -431,6 +434,16 @@ impl ClientBuilder {
         self
     }
 
+    /// Shortens the time between heartbeats. The client then detects a silent server sooner, and
+    /// has more of its lease left when an outage begins. External backends ignore this setting.
+    ///
+    /// The value is clamped between 50 ms and the default, which is a third of the TTL or 10 s,
+    /// whichever is shorter.
+    pub const fn heartbeat_interval(mut self, interval: Duration) -> Self {
+        self.heartbeat_interval = interval;
+        self
+    }
+
     /// Sets the client description that other users see. The default is [`Owner::of_this_process`].
     pub fn owner(mut self, owner: Owner) -> Self {
         self.owner = Some(owner);
@@ -538,6 +551,7 @@ impl ClientBuilder {
             sessions,
             url: self.url,
             ttl: self.ttl,
+            heartbeat_interval: self.heartbeat_interval.max(HEARTBEAT_INTERVAL_MIN),
             owner,
             connect_timeout: acquire_connect_timeout.unwrap_or(CONNECT_TIMEOUT_DEFAULT),
             acquire_connect_timeout,

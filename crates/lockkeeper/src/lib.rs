@@ -150,7 +150,7 @@
 //! ([`ClientBuilder::ttl`], 10 s by default). The *lease* is the resulting period in which the
 //! client may act as a holder.
 //!
-//! If the connection breaks, the client resumes the session on another server and keeps its locks.
+//! If its server fails, the client resumes the session on another server and keeps its locks.
 //! While renewals are overdue, a guard is [suspended](State::Suspended): the lock is still held,
 //! but will be lost unless a server responds soon. If no heartbeat is confirmed for a full TTL, the
 //! session and all its locks are lost, and the next lock request opens a new session.

@@ -21,6 +21,8 @@ pub(crate) const TTL_DEFAULT: Duration = Duration::from_secs(10);
 pub(crate) const TTL_MIN: Duration = Duration::from_millis(200);
 /// The maximum TTL, one day.
 pub(crate) const TTL_MAX: Duration = Duration::from_secs(86_400);
+/// The minimum heartbeat interval. Smaller values are clamped to this.
+pub(crate) const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// The default time that a call waits for an available server.
 pub(crate) const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// The maximum connect timeout. Larger values are clamped to this.
@@ -41,6 +43,8 @@ pub(crate) struct Settings {
     /// The sessions on an external backend, or `None` for Lockkeeper servers.
     pub(crate) sessions: Option<Arc<dyn Sessions>>,
     pub(crate) ttl: Duration,
+    /// The caller's upper limit on the time between heartbeats.
+    pub(crate) heartbeat_interval: Duration,
     pub(crate) owner: Owner,
     pub(crate) connect_timeout: Duration,
     /// The connect timeout for acquire requests. It is `None` unless the caller set
@@ -68,6 +72,7 @@ impl Settings {
             promises: self.promises,
             sessions: self.sessions.clone(),
             ttl: self.ttl,
+            heartbeat_interval: self.heartbeat_interval,
             owner: self.owner.clone(),
             connect_timeout: self.connect_timeout,
             acquire_connect_timeout: self.acquire_connect_timeout,

@@ -157,24 +157,27 @@ pub(crate) async fn reach(
     until: Instant,
 ) -> Result<Reached, ConnectErrors> {
     let (url, discovered) = discovery::endpoints(settings);
-    let mut errors = match reach_among(settings, &url, None, handshake, until).await {
+    let mut errors = match reach_among(settings, &url, None, None, handshake, until).await {
         Ok(reached) => return Ok(reached),
         Err(errors) => errors,
     };
-    reach_among(settings, &[], discovered.as_deref(), handshake, until).await.map_err(|more| {
-        errors.0.extend(more.0);
-        errors
-    })
+    reach_among(settings, &[], discovered.as_deref(), None, handshake, until).await.map_err(
+        |more| {
+            errors.0.extend(more.0);
+            errors
+        },
+    )
 }
 
-/// Connects to any server, in order to resume a session. Only the session's own cluster can resume
-/// it, so discovered servers need not wait for those in the URL to fail.
+/// Connects to any server but `except`, in order to resume a session. Only the session's own
+/// cluster can resume it, so discovered servers need not wait for those in the URL to fail.
 pub(crate) async fn reach_to_resume(
     settings: &Settings,
+    except: Option<&Server>,
     until: Instant,
 ) -> Result<Reached, ConnectErrors> {
     let (url, discovered) = discovery::endpoints(settings);
-    reach_among(settings, &url, discovered.as_deref(), Handshake::Plain, until).await
+    reach_among(settings, &url, discovered.as_deref(), except, Handshake::Plain, until).await
 }
 
 /// Races the endpoints of the URL and the discovered ones.
@@ -182,6 +185,7 @@ pub(super) async fn reach_among(
     settings: &Settings,
     url: &[Endpoint],
     discovered: Option<&Discovered>,
+    except: Option<&Server>,
     handshake: Handshake,
     until: Instant,
 ) -> Result<Reached, ConnectErrors> {
@@ -192,7 +196,7 @@ pub(super) async fn reach_among(
     let far = Notify::new();
     let attempt = |endpoint| -> Attempt<'_> {
         let cluster = discovered.filter(|_| others.contains(&endpoint)).map(|it| &*it.cluster);
-        let attempt = reach_endpoint(settings, endpoint, cluster, handshake, until, &far);
+        let attempt = reach_endpoint(settings, endpoint, cluster, except, handshake, until, &far);
         match cluster {
             Some(_) => Box::pin(async { attempt.await.map_err(ConnectErrors::temporary) }),
             None => Box::pin(attempt),
@@ -207,6 +211,7 @@ async fn reach_endpoint(
     settings: &Settings,
     endpoint: Endpoint,
     cluster: Option<&str>,
+    except: Option<&Server>,
     handshake: Handshake,
     until: Instant,
     far: &Notify,
@@ -221,6 +226,7 @@ async fn reach_endpoint(
         let count = addresses.len() + settings.target.endpoints.len() - 1;
         settings.servers.count.fetch_max(count, Ordering::Relaxed);
     }
+    addresses.retain(|address| except.is_none_or(|server| server.address != *address));
     let mut healthy = addresses.len();
     if addresses.len() > 1 {
         // If the RNG fails, start at the first address. This only affects load balancing.

@@ -302,7 +302,7 @@ impl Input {
     }
 
     /// Like [`Input::next_response`], but does not consume the response.
-    fn peek_response(&mut self) -> Result<Option<&response::Body>, String> {
+    pub(crate) fn peek_response(&mut self) -> Result<Option<&response::Body>, String> {
         self.peeked = self.next_response()?;
         Ok(self.peeked.as_ref().and_then(|response| response.body.as_ref()))
     }

@@ -28,6 +28,7 @@ mod run;
 mod runtimes;
 mod schedules;
 mod servers;
+mod standby;
 #[cfg(feature = "tls")]
 mod tls;
 #[cfg(feature = "zookeeper")]

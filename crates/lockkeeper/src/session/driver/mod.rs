@@ -7,13 +7,14 @@
 //!   in the first round and then with jittered exponential backoff. A new connection opens or
 //!   resumes the session, and retransmits all pending requests with their original numbers.
 //! - **Heartbeats** are sent every third of the TTL, and at least every 10 s. If a heartbeat is
-//!   still unconfirmed when the next is due, the driver switches to another endpoint, because the
-//!   server may be partitioned from the majority. An external backend switches servers itself, and
-//!   gets more frequent heartbeats if its renewals are slow.
+//!   overdue, the driver tries another server in parallel (see [`standby`]). If it stays
+//!   unconfirmed for that whole period, the driver closes the connection. An external backend
+//!   switches servers itself, and gets more frequent heartbeats if its renewals are slow.
 //! - **Timeouts.** A request fails if no server could process it within `connect_timeout`.
 
 mod nearest;
 mod replies;
+mod standby;
 mod upkeep;
 
 use std::collections::VecDeque;
@@ -28,6 +29,7 @@ use lockkeeper_wire::native::{self, request};
 use tokio::io::AsyncReadExt;
 
 use self::nearest::{Nearest, Probe};
+use self::standby::Standby;
 use crate::clock::{Alarm, Boottime, Moment};
 use crate::error::{Error, LossReason};
 use crate::network::send;
@@ -103,6 +105,7 @@ struct Up {
     /// The session state received so far. A large response arrives in several parts.
     session: native::SessionState,
     nearer: Probe,
+    standby: Standby,
 }
 
 /// An event that wakes the driver.
@@ -112,6 +115,8 @@ enum Event {
     Dialed(Result<Reached, ConnectErrors>),
     /// A connection to a nearer server is ready.
     Nearer(Reached),
+    /// Another server has resumed the session while the current one was silent.
+    Resumed(Reached),
     Written(io::Result<()>),
     Read(io::Result<usize>),
 }
@@ -205,6 +210,7 @@ impl Driver {
                         if has_output => Event::Written(written),
                     read = up.socket.reader.read_buf(up.input.read_buffer()) => Event::Read(read),
                     reached = &mut up.nearer => Event::Nearer(reached),
+                    reached = up.standby.resumed() => Event::Resumed(reached),
                 }
             }
         }
@@ -240,6 +246,7 @@ impl Driver {
                 self.resend_at = None;
                 self.handle(Event::Dialed(Ok(reached)), state, now);
             }
+            Event::Resumed(reached) => self.promote_standby(reached, state, now),
             Event::Dialed(Err(why)) => {
                 // The failed attempt covered all servers, so count a full round.
                 let round = u32::try_from(self.shared.settings.servers.count()).unwrap_or(u32::MAX);
@@ -300,7 +307,6 @@ impl Driver {
     /// Starts using a new connection, and sends the request that opens, resumes or ends the
     /// session.
     fn start_session_handshake(&mut self, reached: Reached, state: &mut State, now: Moment) {
-        let is_ending = matches!(state.phase, Phase::Closing { .. });
         let shared = &self.shared;
         let (session, secret) = (shared.id.0, shared.secret.to_vec());
         let body = match &state.phase {
@@ -317,14 +323,24 @@ impl Driver {
                 })
             }
             Phase::Closing { .. } => end_session(shared),
-            Phase::Open | Phase::Over(_) => {
-                request::Body::ResumeSession(native::ResumeSession { session, secret })
-            }
+            Phase::Open | Phase::Over(_) => resume_session(shared),
         };
         let request = state.unnumbered(body);
         let mut output = BytesMut::new();
         write_frame(&request, &mut output);
-        let (handshake, since) = (request.id, now.boottime);
+        self.use_connection(reached, request.id, output, state, now);
+    }
+
+    /// Makes `reached` the current connection, which waits for the response to `handshake`.
+    fn use_connection(
+        &mut self,
+        reached: Reached,
+        handshake: u64,
+        output: BytesMut,
+        state: &State,
+        now: Moment,
+    ) {
+        let (is_ending, since) = (matches!(state.phase, Phase::Closing { .. }), now.boottime);
         let nearer = self.nearest.probe_from(&reached, &self.shared.settings);
         let Reached { socket, input, server, .. } = reached;
         let session = native::SessionState::default();
@@ -341,6 +357,7 @@ impl Driver {
             is_ending,
             session,
             nearer,
+            standby: Standby::default(),
         };
         self.link = Link::Up(Box::new(up));
     }
@@ -430,6 +447,11 @@ fn not_opened(server: &Server) -> Error {
          available"
     );
     Error::Unavailable { message }
+}
+
+fn resume_session(shared: &Shared) -> request::Body {
+    let (session, secret) = (shared.id.0, shared.secret.to_vec());
+    request::Body::ResumeSession(native::ResumeSession { session, secret })
 }
 
 fn end_session(shared: &Shared) -> request::Body {

@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_secs(3);
 /// than this margin.
 const MARGIN: Duration = Duration::from_millis(10);
 
-/// A future that resolves to a connection to a nearer server.
+/// A future that resolves to a connection to a better server.
 pub(super) type Probe = std::pin::Pin<Box<dyn Future<Output = Reached> + Send>>;
 
 /// The server with the fastest handshake so far, and the duration of that handshake.

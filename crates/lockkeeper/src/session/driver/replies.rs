@@ -27,10 +27,14 @@ impl Driver {
     pub(super) fn receive(&mut self, state: &mut State, now: Moment) {
         let end = loop {
             let Link::Up(up) = &mut self.link else { return };
+            up.standby.cancel();
             match up.input.next_response() {
                 Ok(None) => break None,
                 Ok(Some(mut response)) => {
                     let Some(body) = &mut response.body else { continue };
+                    if !matches!(body, response::Body::HeartbeatConfirmed(_)) {
+                        up.standby.note_response();
+                    }
                     if let Err(end) = self.take(response.id, body, state, now) {
                         break Some(end);
                     }

@@ -25,10 +25,10 @@ const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// The minimum time allowed for opening a session, which requires a write on a majority of the
 /// servers. Within a data centre, a server takes 1 to 1.25 s to report that it has lost its quorum.
 /// The client must wait for that report, or it would wrongly report the server as unresponsive.
-const OPENING_MIN: Duration = Duration::from_secs(2);
+pub(super) const OPENING_MIN: Duration = Duration::from_secs(2);
 /// The timeout for one round of connection attempts. DNS is the slowest step: a resolver tries its
 /// next name server after 5 s.
-const REACH_MAX: Duration = Duration::from_secs(15);
+pub(super) const REACH_MAX: Duration = Duration::from_secs(15);
 /// An outage is reported only after it has lasted this long. This is longer than a leader election
 /// takes.
 const OUTAGE_MIN: Duration = Duration::from_secs(1);
@@ -44,6 +44,7 @@ impl Driver {
         }
         self.maintain_link(state, now);
         self.maintain_lease(state, now);
+        self.maintain_standby(state, now);
         let timeouts = self.expire_requests(state, now);
         if matches!(state.phase, Phase::Over(_)) {
             return;
@@ -82,7 +83,7 @@ impl Driver {
                 match first {
                     Some(reached) => Ok(reached),
                     None if is_opening => cluster_check::reach(&settings, until, limit).await,
-                    None => reach_to_resume(&settings, until).await,
+                    None => reach_to_resume(&settings, None, until).await,
                 }
             };
             self.link = Link::Dialing(Box::pin(dial));
@@ -94,6 +95,7 @@ impl Driver {
     fn response_deadline(&self, state: &State) -> Boottime {
         let Link::Up(up) = &self.link else { return Boottime::MAX };
         match self.unconfirmed.front() {
+            _ if up.is_ending && self.has_other_servers() => up.since + self.handshake_limit(state),
             // The bridge replaces its own connections, and reports it if renewals keep failing.
             Some(_) if self.shared.settings.sessions.is_some() => Boottime::MAX,
             Some((_, sent)) => self.last_revocation_seen.max(*sent) + self.response_timeout(),
@@ -125,7 +127,10 @@ impl Driver {
     /// so that more than half of the lease always remains.
     fn heartbeat_interval(&self) -> Duration {
         let settings = &self.shared.settings;
-        let delay = settings.sessions.as_ref().map_or(Duration::ZERO, |it| it.renewal_delay());
+        let Some(backend) = &settings.sessions else {
+            return self.response_timeout().min(settings.heartbeat_interval);
+        };
+        let delay = backend.renewal_delay();
         (settings.ttl.saturating_sub(2 * delay) / HEARTBEATS_PER_TTL).min(HEARTBEAT_INTERVAL_MAX)
     }
 
@@ -196,7 +201,9 @@ impl Driver {
         let link = match &self.link {
             Link::Down(until) => *until,
             Link::Dialing(_) => Boottime::MAX,
-            Link::Up(_) => self.response_deadline(state),
+            Link::Up(up) => {
+                self.response_deadline(state).min(up.standby.check_at.unwrap_or(Boottime::MAX))
+            }
         };
         let lease = match (&state.phase, &state.lease) {
             (Phase::Open, Some(lease)) => {

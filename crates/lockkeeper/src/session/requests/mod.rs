@@ -341,6 +341,11 @@ impl Requests {
         }
     }
 
+    /// Whether any request has no response yet. A queued acquire has received its response.
+    pub(crate) fn has_pending(&self) -> bool {
+        self.window.len() > 0
+    }
+
     /// Whether any request is waiting for a delayed retransmission.
     pub(crate) fn has_postponed(&self) -> bool {
         !self.postponed.is_empty()

@@ -1,0 +1,162 @@
+//! Moves a session away from a silent server before its connection times out.
+//!
+//! If a heartbeat is overdue, the driver resumes the session on a *standby* connection to another
+//! server. It keeps the current connection, and uses the one that responds first. A resume needs a
+//! quorum, so no session moves while the whole cluster is stalled.
+//!
+//! An overdue request only triggers an early heartbeat. If that is confirmed, the request is
+//! waiting for something that another server would also wait for, such as slow disks.
+//!
+//! Any input on the current connection discards the standby. The standby's session state could be
+//! older than that input, and a lock that it omits would be reported as lost.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use lockkeeper_wire::native::{Request, response};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::nearest::Probe;
+use super::upkeep::{OPENING_MIN, REACH_MAX};
+use super::{Driver, Link, resume_session};
+use crate::clock::{Boottime, Moment};
+use crate::session::{Phase, Shared, State, UNNUMBERED};
+use crate::transport::servers::{Reached, Server, reach_to_resume};
+use crate::transport::socket::write_frame;
+
+/// A heartbeat is overdue after this time, unless confirmations are slow or the TTL is short.
+const OVERDUE: Duration = Duration::from_millis(750);
+
+/// The ID of the standby's resume request. [`State::unnumbered`] starts above it.
+const RESUME_ID: u64 = UNNUMBERED;
+
+/// The backoff rounds that a standby skips. Its retries start about 500 ms apart.
+const SKIPPED_ROUNDS: u32 = 5;
+
+/// The silence of one connection, and the search for its replacement.
+#[derive(Default)]
+pub(super) struct Standby {
+    /// Since when requests have been pending without a response to any of them.
+    unanswered_since: Option<Boottime>,
+    /// Since when a heartbeat has been pending without any input.
+    silent_since: Option<Boottime>,
+    /// When the driver must next call [`Driver::maintain_standby`].
+    pub(super) check_at: Option<Boottime>,
+    search: Option<Probe>,
+}
+
+impl Standby {
+    /// Ends the silence, and closes the standby connection.
+    pub(super) fn cancel(&mut self) {
+        (self.silent_since, self.search) = (None, None);
+    }
+
+    /// Records a message other than a heartbeat confirmation.
+    pub(super) const fn note_response(&mut self) {
+        self.unanswered_since = None;
+    }
+
+    /// Waits until another server has resumed the session. Cancel-safe.
+    pub(super) async fn resumed(&mut self) -> Reached {
+        let Some(search) = &mut self.search else { return pending().await };
+        let reached = search.await;
+        self.search = None;
+        reached
+    }
+}
+
+impl Driver {
+    /// Whether the session could move to another server. An external backend switches by itself.
+    pub(super) fn has_other_servers(&self) -> bool {
+        let settings = &self.shared.settings;
+        settings.sessions.is_none() && settings.servers.count() > 1
+    }
+
+    /// Sends an early heartbeat or starts the search for another server, if either is due.
+    pub(super) fn maintain_standby(&mut self, state: &mut State, now: Moment) {
+        // Servers confirm no heartbeats during a revocation.
+        let is_enabled = state.is_bound
+            && matches!(state.phase, Phase::Open)
+            && !state.requests.any_revoked()
+            && self.has_other_servers();
+        let overdue = OVERDUE.min(self.response_timeout() / 2).max(state.heartbeat_rtt * 3 / 2);
+        let Link::Up(up) = &mut self.link else { return };
+        let standby = &mut up.standby;
+        if !is_enabled {
+            *standby = Standby::default();
+            return;
+        }
+        let is_waiting = state.requests.has_pending() || !state.queries.is_empty();
+        standby.unanswered_since =
+            is_waiting.then_some(standby.unanswered_since.unwrap_or(now.boottime));
+        let due = if self.unconfirmed.is_empty() {
+            // The interval between early heartbeats doubles while the requests stay unanswered.
+            let last = self.last_heartbeat;
+            let next = |since| last.max(since) + last.since(since).max(overdue / 3);
+            standby.unanswered_since.map(next)
+        } else {
+            let since = *standby.silent_since.get_or_insert(now.boottime);
+            standby.search.is_none().then_some(since + overdue)
+        };
+        if due.is_none_or(|due| now.boottime < due) {
+            // An earlier alarm stays, because moving it would cost a system call for each request.
+            let earlier = standby.check_at.filter(|at| now.boottime < *at);
+            standby.check_at = earlier.into_iter().chain(due).min();
+        } else if self.unconfirmed.is_empty() {
+            standby.silent_since = Some(now.boottime);
+            standby.check_at = Some(now.boottime + overdue);
+            self.send_heartbeat(state, now);
+        } else {
+            standby.check_at = None;
+            standby.search = Some(Box::pin(search(Arc::clone(&self.shared), up.server.clone())));
+        }
+    }
+
+    /// Replaces the current connection with one on which the session state has started to arrive.
+    pub(super) fn promote_standby(&mut self, reached: Reached, state: &mut State, now: Moment) {
+        let (Link::Up(up), Phase::Open) = (&self.link, &state.phase) else { return };
+        let (session, from, to) = (self.shared.id, &up.server, &reached.server);
+        tracing::info!(%session, %from, %to, "switched servers because a heartbeat was overdue");
+        self.shared.settings.servers.failed(from);
+        state.unbind();
+        self.resend_at = None;
+        self.use_connection(reached, RESUME_ID, BytesMut::new(), state, now);
+        self.receive(state, now);
+    }
+}
+
+/// Tries the servers other than `current` until one resumes the session. The timeout of the current
+/// connection ends the search.
+async fn search(shared: Arc<Shared>, current: Server) -> Reached {
+    let (settings, mut round) = (&shared.settings, 0);
+    loop {
+        round += 1;
+        let begun = Instant::now();
+        if let Ok(mut other) = reach_to_resume(settings, Some(&current), begun + REACH_MAX).await {
+            if timeout(OPENING_MIN * round, resume(&shared, &mut other)).await == Ok(Some(())) {
+                return other;
+            }
+            settings.servers.failed(&other.server);
+        }
+        sleep_until(begun + settings.pause(SKIPPED_ROUNDS + round)).await;
+    }
+}
+
+/// Resumes the session, and leaves the response in the input buffer. A rejection does not end the
+/// session, because the server may belong to another cluster.
+async fn resume(shared: &Shared, reached: &mut Reached) -> Option<()> {
+    let Reached { socket, input, .. } = reached;
+    let (body, mut frame) = (Some(resume_session(shared)), BytesMut::new());
+    write_frame(&Request { id: RESUME_ID, floor: 0, body }, &mut frame);
+    socket.writer.write_all(&frame).await.ok()?;
+    socket.writer.flush().await.ok()?;
+    loop {
+        if let Some(body) = input.peek_response().ok()? {
+            return matches!(body, response::Body::SessionState(_)).then_some(());
+        }
+        socket.reader.read_buf(input.read_buffer()).await.ok().filter(|bytes| *bytes > 0)?;
+    }
+}
