@@ -36,6 +36,7 @@ mod released;
 mod restore;
 mod rust_client;
 mod server;
+mod silent_server;
 mod slow_link;
 mod stored_output;
 mod suggested_commands;

@@ -26,6 +26,12 @@ const GRACE_MAX: Duration = Duration::from_secs(5);
 /// half of its TTL left, so this ratio prevents a command from being stopped unnecessarily.
 const GRACE_PER_TTL: u32 = 4;
 
+/// Returns the time between heartbeats. The grace period already uses a quarter of the lease, so
+/// with the library's interval, an outage of 40% of the TTL could stop the command.
+pub(super) fn heartbeat_interval(ttl: Duration) -> Duration {
+    (ttl / 20).max(Duration::from_secs(1))
+}
+
 /// Returns the configured TTL. With `--ttl auto`, returns the lowest TTL that can be selected.
 pub(super) fn min_ttl(holding: &HoldOptions) -> Duration {
     match holding.ttl {

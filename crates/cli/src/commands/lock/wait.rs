@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until};
 use super::diagnostics::explain_failure;
 use super::owner::truncate;
 use super::request::LockRequest;
-use super::ttl::{TTL, latency, min_ttl, rejected_ttl_max, ttl_for_latency};
+use super::ttl::{TTL, heartbeat_interval, latency, min_ttl, rejected_ttl_max, ttl_for_latency};
 use crate::args::Ttl;
 use crate::output::exit::Failure;
 use crate::output::progress::{Progress, QueueStatus};
@@ -43,7 +43,8 @@ pub(super) async fn acquire(
         Some(Ttl::Fixed(_)) | None => min_ttl(&request.holding),
     };
     loop {
-        let client = client.insert(builder.clone().ttl(ttl).connect_lazy()?);
+        let builder = builder.clone().ttl(ttl).heartbeat_interval(heartbeat_interval(ttl));
+        let client = client.insert(builder.connect_lazy()?);
         match wait(client, request, progress).await {
             Ok(outcome) => return Ok(outcome),
             Err(error) => match rejected_ttl_max(&error) {
