@@ -113,6 +113,11 @@ final class Calls {
         return backlog.isEmpty() && window.isEmpty();
     }
 
+    /** Whether a sent request has no response yet. A queued acquire has received its response. */
+    boolean hasPending() {
+        return !window.isEmpty() || !queries.isEmpty();
+    }
+
     boolean hasCallers() {
         return backlog.stream().anyMatch(call -> call.receiver != null);
     }

@@ -14,6 +14,7 @@ import java.nio.channels.Channels;
 import java.nio.channels.SocketChannel;
 import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicReference;
 
 /**
  * A blocking connection to one server. Only the library's own threads read and write, so
@@ -63,6 +64,18 @@ final class Connection {
         within(timeout, this::connect);
         within(timeout, () -> openStreams(target));
         within(timeout, () -> handshake(server.endpoint().isUnix() ? null : target.token()));
+    }
+
+    /** Sends a request and returns its first response, or closes the connection. */
+    Response call(long id, byte[] body, long timeout) throws IOException {
+        AtomicReference<Response> response = new AtomicReference<>();
+        within(timeout, () -> {
+            ProtoWriter request = new ProtoWriter();
+            request.frame(id, 0, body);
+            request.drainTo(output);
+            response.set(await(id));
+        });
+        return response.get();
     }
 
     private void within(long timeout, Step step) throws IOException {

@@ -46,6 +46,8 @@ final class Dial {
     private final Settings settings;
     private final Servers servers;
     private final Purpose purpose;
+    /** A server that must not be tried, or null. */
+    private final Server except;
     private final ReentrantLock lock = new ReentrantLock();
     private final Condition changed = lock.newCondition();
     private final Deque<Server> waiting = new ArrayDeque<>();
@@ -63,8 +65,13 @@ final class Dial {
     private Connection fallback;
 
     Dial(Settings settings, Purpose purpose) {
+        this(settings, purpose, null);
+    }
+
+    Dial(Settings settings, Purpose purpose, Server except) {
         this.settings = settings;
         this.purpose = purpose;
+        this.except = except;
         servers = settings.servers();
     }
 
@@ -172,6 +179,10 @@ final class Dial {
             if (server.address() == null) {
                 server = resolve(candidate);
             }
+            if (except != null && (server.equals(except) || server.hasAddressOf(except))) {
+                skip(server);
+                return;
+            }
             Connection connection = new Connection(server);
             if (!update(() -> opening.add(connection))) {
                 connection.close();
@@ -201,6 +212,13 @@ final class Dial {
                 startsNext = true;
             });
         }
+    }
+
+    private void skip(Server server) {
+        update(() -> {
+            running.remove(server);
+            startsNext = true;
+        });
     }
 
     /** Returns the preferred address of a host, and queues its other addresses. */

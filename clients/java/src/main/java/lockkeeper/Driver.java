@@ -13,11 +13,13 @@ final class Driver {
     private static final long SECOND = TimeUnit.SECONDS.toNanos(1);
     private static final long HEARTBEAT_INTERVAL_MAX = 10 * SECOND;
     /** A server takes up to 1.25 s to report that it has lost its quorum. */
-    private static final long OPENING_MIN = 2 * SECOND;
+    static final long OPENING_MIN = 2 * SECOND;
     /** The timeout for one round of connection attempts, which allows for slow DNS. */
-    private static final long DIAL_MAX = 15 * SECOND;
+    static final long DIAL_MAX = 15 * SECOND;
     /** A disconnection counts as an outage once it has lasted longer than an election. */
     private static final long OUTAGE_MIN = SECOND;
+    /** A heartbeat is overdue after this time, unless confirmations are slow or the TTL short. */
+    private static final long OVERDUE = 3 * SECOND / 4;
 
     private record Heartbeat(long id, long sent) { }
 
@@ -40,6 +42,11 @@ final class Driver {
     /** When the first OpenSession was sent. The lease cannot have started earlier. */
     private long openedAt = NEVER;
     private long lastHeartbeat;
+    private long heartbeatRtt;
+    /** Since when requests have been pending without a response to any of them. */
+    private long unansweredSince = NEVER;
+    private long lastInput;
+    private Standby standby;
     private long lastRevocation;
     private boolean wasRevoked;
     private long resendAt = NEVER;
@@ -77,6 +84,7 @@ final class Driver {
     void flush() {
         if (isBound) {
             calls.writeNew(link.out());
+            unansweredSince = calls.hasPending() ? Math.min(unansweredSince, session.now()) : NEVER;
         }
         if (link != null) {
             link.flush();
@@ -111,7 +119,8 @@ final class Driver {
                 calls.writePostponed(link.out());
                 resendAt = NEVER;
             }
-            next = Math.min(resendAt, lastHeartbeat + responseTimeout());
+            next = maintainStandby(now);
+            next = Math.min(next, Math.min(resendAt, lastHeartbeat + responseTimeout()));
         }
         return Math.min(next, Math.min(dialAt, responseDeadline()));
     }
@@ -121,6 +130,7 @@ final class Driver {
         if (openedAt == NEVER) {
             session.finish(Failure.CLOSED);
         } else if (link != null) {
+            cancelStandby();
             isBound = false;
             unconfirmed.clear();
             sendHandshake(now);
@@ -128,6 +138,7 @@ final class Driver {
     }
 
     void dropLink() {
+        cancelStandby();
         if (link != null) {
             link.close();
         }
@@ -138,6 +149,7 @@ final class Driver {
         link = null;
         isBound = false;
         partialState = null;
+        unansweredSince = NEVER;
         resendAt = NEVER;
         unconfirmed.clear();
     }
@@ -168,7 +180,26 @@ final class Driver {
         session.wakeBy(now);
     }
 
+    /** Replaces the current connection with one on which {@code state} has arrived. */
+    void promote(Connection connection, Response.SessionState state) {
+        Server silent = link.server();
+        settings.servers().failed(silent);
+        dropLink();
+        link = new Link(session, this, connection);
+        handshakeId = Standby.RESUME_ID;
+        handshakeSent = session.now();
+        link.start();
+        receiveHandshake(state);
+        session.log(System.Logger.Level.INFO, "switched from " + silent + " to "
+            + connection.server() + " because a heartbeat was overdue");
+    }
+
     void receive(long id, Response body) {
+        cancelStandby();
+        lastInput = session.now();
+        if (!(body instanceof Response.HeartbeatConfirmed)) {
+            unansweredSince = NEVER;
+        }
         if (body instanceof Response.Unrecognized) {
             return;
         }
@@ -191,6 +222,44 @@ final class Driver {
             calls.answerQuery(id, body);
         }
         noteRevocation(session.now());
+    }
+
+    /**
+     * Starts a {@link Standby} if a heartbeat is overdue, and returns the time of the next check.
+     * An overdue request only triggers an early heartbeat. If that is confirmed, the request is
+     * waiting for something that another server would also wait for, such as slow disks.
+     */
+    private long maintainStandby(long now) {
+        if (standby != null || settings.servers().count() < 2) {
+            return NEVER;
+        }
+        long overdue = Math.max(Math.min(OVERDUE, responseTimeout() / 2), heartbeatRtt * 3 / 2);
+        if (unconfirmed.isEmpty() && unansweredSince != NEVER) {
+            // The interval between early heartbeats doubles while the requests stay unanswered.
+            long early = Math.max(lastHeartbeat, unansweredSince)
+                + Math.max(lastHeartbeat - unansweredSince, overdue / 3);
+            if (now < early) {
+                return early;
+            }
+            sendHeartbeat(now);
+        }
+        if (unconfirmed.isEmpty()) {
+            return NEVER;
+        }
+        long due = Math.max(unconfirmed.peek().sent, Math.max(lastInput, lastRevocation)) + overdue;
+        if (now < due) {
+            return due;
+        }
+        standby = new Standby(session, this, link.server());
+        Background.executeInternal(standby);
+        return NEVER;
+    }
+
+    private void cancelStandby() {
+        if (standby != null) {
+            standby.cancel();
+            standby = null;
+        }
     }
 
     private void dial() {
@@ -392,6 +461,7 @@ final class Driver {
         // A confirmation also covers all earlier heartbeats.
         while (!unconfirmed.isEmpty() && unconfirmed.peek().id <= id) {
             long sent = unconfirmed.remove().sent;
+            heartbeatRtt = session.now() - sent;
             failures = 0;
             keepErrorUntil = 0;
             if (session.phase() == Session.Phase.OPEN) {

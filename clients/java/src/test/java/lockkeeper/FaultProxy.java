@@ -42,6 +42,11 @@ final class FaultProxy implements AutoCloseable {
         return Lockkeeper.builder().url("lockkeeper://" + address()).ttl(ttl);
     }
 
+    /** Returns how many connections the proxy has forwarded. */
+    int connections() {
+        return sockets.size() / 2;
+    }
+
     /** Returns how many reads from the server were delayed. */
     int heldReplies() {
         return heldReplies.get();
