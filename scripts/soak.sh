@@ -14,6 +14,7 @@ cd "$(dirname "$0")/.."
 : "${SOAK_BOOTSTRAP_SEEDS:=200}"
 : "${SOAK_CORE_SEEDS:=10000}"
 : "${SOAK_SCENARIO_SEEDS:=20}"
+: "${SOAK_PROGRESS_SEEDS:=168}"
 : "${SOAK_CHAOS_SECONDS:=90}"
 : "${SOAK_PAYMENTS:=300}"
 : "${SOAK_CLIENT_CHAOS_SECONDS:=60}"
@@ -24,7 +25,7 @@ cd "$(dirname "$0")/.."
 # The first seed. Each stage continues where the previous one ended.
 : "${SOAK_FROM:=$(($(od -An -N4 -tu4 /dev/urandom) * 1000 + 1))}"
 
-simulations='sim sim-zookeeper sim-etcd sim-consul bootstrap core scenarios'
+simulations='sim sim-zookeeper sim-etcd sim-consul bootstrap core scenarios progress'
 all_stages="$simulations chaos payments client-chaos client-payments stress backends diff-etcd diff-consul diff-zookeeper upgrades"
 read -ra stages <<< "${SOAK_STAGES:-$all_stages}"
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -52,7 +53,7 @@ is_selected() { [[ ${stages[*]} =~ $1 ]]; }
 # Builds everything first, so that stage timeouts do not include compilation.
 build() {
   local release
-  if is_selected 'sim|bootstrap|core|scenarios'; then
+  if is_selected 'sim|bootstrap|core|scenarios|progress'; then
     cargo build --locked --profile hunt --package lockkeeper-sim --features lockkeeper-sim/mutations || return
   fi
   if is_selected 'chaos|payments|diff|upgrades'; then
@@ -138,6 +139,7 @@ run_stage() {
     sim-consul) simulate "$SOAK_SIM_CONSUL_SEEDS" --threads "$(nproc)" --with-consul ;;
     bootstrap) simulate "$SOAK_BOOTSTRAP_SEEDS" bootstrap --threads "$(nproc)" ;;
     scenarios) simulate "$SOAK_SCENARIO_SEEDS" scenarios ;;
+    progress) simulate "$SOAK_PROGRESS_SEEDS" progress --threads "$(nproc)" ;;
     core)
       n=$SOAK_CORE_SEEDS
       check "$n" seeds "$n" $((300 + n / 10)) '$2 == "seeds/s:" { n = $3 }' \

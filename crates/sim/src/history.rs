@@ -8,6 +8,7 @@ use std::fmt;
 
 use lockkeeper_core::{EndReason, Event, Mode, SessionId, Token};
 
+use crate::checker::progress::Window;
 use crate::key_history::KeyHistory;
 
 /// Nanoseconds on the global clock since the start of the history.
@@ -56,6 +57,8 @@ pub struct History {
     /// The liveness timeout after all faults have healed, or `None` for the default. It must exceed
     /// the longest lease in the history. See [`liveness`](crate::checker::liveness).
     pub bound: Option<Nanos>,
+    /// The periods in which the cluster must make progress despite faults.
+    pub windows: Vec<Window>,
 }
 
 /// The range of log indexes that a restore grace period covers. The entries in this range must not

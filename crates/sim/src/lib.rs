@@ -9,6 +9,7 @@
 pub mod checker;
 pub mod history;
 pub mod key_history;
+pub mod lasting_fault;
 pub mod recipe;
 pub mod recorder;
 pub mod rng;

@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::{Args, Parser, Subcommand, value_parser};
+use lockkeeper_sim::lasting_fault::LastingFault;
 use lockkeeper_sim::runner::{SeedSearch, report, run_seed};
-use lockkeeper_sim::simulation::{Options, Suite};
+use lockkeeper_sim::simulation::{Options, Stats, Suite};
 use lockkeeper_sim::state_machine::{self, Trace};
 
 /// Test Lockkeeper with deterministic, single-threaded cluster simulations.
@@ -70,6 +71,14 @@ enum Task {
     Scenarios(Seeds),
     /// Simulate cluster bootstrap with operator mistakes, such as wrong flags and copied disks
     Bootstrap(Seeds),
+    /// Inject one lasting fault per seed, and check that clients get grants and keep their locks
+    Progress {
+        #[command(flatten)]
+        seeds: Seeds,
+        /// Inject only this fault. By default, the seed selects the fault
+        #[arg(long, value_name = "NAME")]
+        fault: Option<LastingFault>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -103,6 +112,10 @@ fn main() -> anyhow::Result<ExitCode> {
         Some(Task::Bootstrap(seeds)) => {
             Ok(run_clusters(&seeds, &Options { suite: Suite::Bootstrap, ..Options::default() }))
         }
+        Some(Task::Progress { seeds, fault }) => {
+            let suite = Suite::Progress(fault);
+            Ok(run_clusters(&seeds, &Options { suite, ..Options::default() }))
+        }
         None => {
             let Clusters {
                 seeds,
@@ -134,6 +147,7 @@ fn run_clusters(seeds: &Seeds, options: &Options) -> ExitCode {
             println!("{text}");
         }
         println!("seed {seed}, trace {:016x}: {}", outcome.trace, outcome.stats);
+        print_progress(&outcome.stats);
         if outcome.violations.is_empty() {
             return ExitCode::SUCCESS;
         }
@@ -149,8 +163,16 @@ fn run_clusters(seeds: &Seeds, options: &Options) -> ExitCode {
     };
     println!("starting at seed {}", search.from);
     let summary = search.run(|line| println!("{line}"));
+    print_progress(&summary.stats);
     println!("{}", summary.progress(summary.elapsed));
     if summary.broken.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+#[expect(clippy::print_stdout, reason = "command-line output")]
+fn print_progress(stats: &Stats) {
+    for (fault, measurement) in &stats.progress {
+        println!("{fault:26} {measurement}");
+    }
 }
 
 /// Derives a seed from the current time, so that each search covers new seeds.

@@ -15,6 +15,7 @@
 //! | [`durability`] | Grants are never lost. |
 //! | [`linearizability`] | Reads of locks are linearizable. |
 //! | [`liveness`] | Requests complete in time after faults heal. |
+//! | [`progress`] | A healthy majority grants and renews locks while a fault continues. |
 //! | [`replicas`] | Replicas are identical at the same log index. |
 //! | [`watches`] | ZooKeeper watches fire exactly once and in order. |
 //! | [`session_ends`] | Large sessions end one at a time. |
@@ -43,6 +44,7 @@ pub mod liveness;
 pub mod lock_delay;
 mod lock_table;
 pub mod once;
+pub mod progress;
 pub mod raft;
 pub mod replicas;
 pub mod session_ends;
@@ -86,7 +88,7 @@ pub fn check_log_only(history: &History) -> Vec<Violation> {
     checkers.iter().flat_map(|check| check(history)).collect()
 }
 
-const CHECKERS: [fn(&History) -> Vec<Violation>; 18] = [
+const CHECKERS: [fn(&History) -> Vec<Violation>; 19] = [
     well_formed::check,
     exclusion::check,
     deadlines::check,
@@ -96,6 +98,7 @@ const CHECKERS: [fn(&History) -> Vec<Violation>; 18] = [
     durability::check,
     linearizability::check,
     liveness::check,
+    progress::check,
     watches::check,
     session_ends::check,
     ephemerals::check,

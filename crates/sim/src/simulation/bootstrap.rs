@@ -22,7 +22,6 @@ use std::time::Duration;
 use lockkeeper_core::ClusterId;
 use lockkeeper_node::{
     Applied, Environment, Member, NodeConfig, NodeHandle, NodeId, Observer, Start, Status, Threads,
-    Timers,
 };
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -30,7 +29,7 @@ use tokio::time::sleep;
 use super::disk;
 use super::network::{Net, Peers};
 use super::process::{Machine, ProcessState};
-use super::server::{Seeded, host, member};
+use super::server::{AGGRESSIVE_TIMERS, Seeded, host, member};
 use super::time::GlobalClock;
 use super::{MILLI, Options, Outcome, SECOND, Stats};
 use crate::Nanos;
@@ -210,7 +209,7 @@ impl Simulation {
         let config = NodeConfig {
             listen_peer: Some(address),
             start: unit.start.clone(),
-            timers: Timers::LAN,
+            timers: AGGRESSIVE_TIMERS,
             free_space_bytes_min: 64 << 10,
             ..NodeConfig::new(unit.id, PathBuf::from("/data"))
         };

@@ -14,6 +14,8 @@ use std::time::Duration;
 use lockkeeper_node::{Disk, DiskFile, DiskStep};
 use parking_lot::{Mutex, MutexGuard};
 
+use super::time::GlobalClock;
+use crate::Nanos;
 use crate::rng::Rng;
 
 /// The granularity at which a power failure keeps, loses or tears data.
@@ -50,6 +52,8 @@ struct State {
     failing: Option<(DiskStep, i32)>,
     /// The temporary extra latency of each operation.
     stall: Duration,
+    /// The time before which no new operation completes, and the clock that measures it.
+    frozen_until: Option<(Nanos, GlobalClock)>,
     /// The permanent extra latency of each operation.
     base_latency: Duration,
     /// The number of log writes that have started. Each is followed by an fsync.
@@ -82,6 +86,7 @@ impl Machine {
             capacity: CAPACITY_BYTES,
             failing: None,
             stall: Duration::ZERO,
+            frozen_until: None,
             base_latency: Duration::ZERO,
             log_writes: 0,
         };
@@ -151,6 +156,11 @@ impl Machine {
         self.state.lock().stall = duration;
     }
 
+    /// Delays all new operations until the time `until`. Healing does not end the delay.
+    pub(crate) fn freeze(&self, until: Nanos, clock: &GlobalClock) {
+        self.state.lock().frozen_until = Some((until, clock.clone()));
+    }
+
     /// Limits the free space to `free_bytes`. Passing `None` removes the limit.
     pub(crate) fn limit_free_space(&self, free_bytes: Option<u64>) {
         let mut state = self.state.lock();
@@ -172,6 +182,13 @@ impl Machine {
 }
 
 impl State {
+    /// Returns the latency that faults add to an operation that starts now.
+    fn delay(&self) -> Duration {
+        let frozen = self.frozen_until.as_ref();
+        let frozen = frozen.map_or(0, |(until, clock)| until.saturating_sub(clock.now()));
+        self.stall.max(self.base_latency).max(Duration::from_nanos(frozen))
+    }
+
     fn used(&self) -> u64 {
         self.names.values().map(|&file| self.files[file].cached.len() as u64).sum()
     }
@@ -351,7 +368,7 @@ impl Disk for Mounted {
             DiskStep::LogWrite => 0,
             DiskStep::LogSync | DiskStep::Other => state.rng.below(4),
         };
-        Duration::from_millis(usual) + state.stall.max(state.base_latency)
+        Duration::from_millis(usual) + state.delay()
     }
 }
 

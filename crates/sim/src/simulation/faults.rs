@@ -14,7 +14,7 @@ use super::network::MachineId;
 use super::process::ProcessState;
 use super::{MILLI, NODES_MAX, SECOND, Simulation, Stats, server};
 use crate::rng::Rng;
-use crate::{History, Nanos, Observation, OnceObservation};
+use crate::{History, Nanos};
 
 /// The Linux error codes for injected disk errors.
 const EIO: i32 = 5;
@@ -108,24 +108,7 @@ impl Faults {
 
     /// Computes the statistics of a finished simulation.
     pub(crate) fn stats(&self, history: &History, simulated: Nanos) -> Stats {
-        let count = |is: fn(&Observation) -> bool| {
-            history.observed.iter().filter(|entry| is(&entry.observed)).count() as u64
-        };
-        let is_effect =
-            |observed: &OnceObservation| matches!(observed, OnceObservation::SideEffect { .. });
-        let terms: BTreeSet<u64> = history.leaders.iter().map(|leader| leader.term).collect();
-        Stats {
-            simulated: Duration::from_nanos(simulated),
-            faults: self.stats.clone(),
-            marks: BTreeMap::new(),
-            held: count(|observed| matches!(observed, Observation::Held { .. })),
-            lost: count(|observed| matches!(observed, Observation::Lost { .. })),
-            side_effects: history.once.iter().filter(|entry| is_effect(&entry.observed)).count()
-                as u64,
-            key_changes: (history.keys.log.len() + history.consul.log.len()) as u64,
-            entries: history.commits.iter().map(|commit| commit.index).max().unwrap_or(0),
-            terms: terms.len() as u64,
-        }
+        Stats { faults: self.stats.clone(), ..Stats::of(history, simulated) }
     }
 }
 

@@ -5,6 +5,7 @@
 //! production code. Only the clocks, RNGs, disks and network are simulated.
 
 pub mod bootstrap;
+mod canary_host;
 mod delayed_acks;
 mod disk;
 mod faults;
@@ -33,11 +34,13 @@ use self::server::Server;
 pub(crate) use self::server::{CONSUL_PORT, ETCD_PORT};
 pub(crate) use self::time::GlobalClock;
 pub use self::time::{ClientClock, MachineClock};
+use crate::checker::progress::{self, Measurement};
 use crate::checker::{self, Violation};
+use crate::lasting_fault::LastingFault;
 use crate::recorder::{Record, Recorder};
 use crate::rng::Rng;
-use crate::workload::{self, ClientContext};
-use crate::{ClientId, Nanos, Observation};
+use crate::workload::{self, ClientContext, canary};
+use crate::{ClientId, History, Nanos, Observation, OnceObservation};
 
 const MILLI: Nanos = 1_000_000;
 const SECOND: Nanos = 1_000 * MILLI;
@@ -111,6 +114,8 @@ pub enum Suite {
     Scenarios,
     /// A cluster [`bootstrap`] with operator mistakes.
     Bootstrap,
+    /// One lasting fault. If none is given, the seed selects it.
+    Progress(Option<LastingFault>),
 }
 
 impl Options {
@@ -122,6 +127,8 @@ impl Options {
             Suite::RandomFaults => "",
             Suite::Scenarios => "scenarios ",
             Suite::Bootstrap => "bootstrap ",
+            Suite::Progress(None) => "progress ",
+            Suite::Progress(Some(fault)) => &format!("progress --fault {} ", fault.name()),
         };
         format!(
             "{subcommand}--seed {seed}{}{}{}{}",
@@ -171,7 +178,7 @@ pub struct Stats {
     pub faults: BTreeMap<&'static str, u64>,
     /// How often each coverage mark was reached. See [`Recorder::mark`].
     pub marks: BTreeMap<&'static str, u64>,
-    /// The number of grants that clients received.
+    /// The number of grants that clients other than canaries received.
     pub held: u64,
     /// The number of times that a client lost a lock.
     pub lost: u64,
@@ -183,9 +190,34 @@ pub struct Stats {
     pub entries: u64,
     /// The number of terms that had a leader.
     pub terms: u64,
+    /// The progress during faults, by the name of the fault.
+    pub progress: BTreeMap<String, Measurement>,
 }
 
 impl Stats {
+    /// Computes the statistics that a history contains.
+    fn of(history: &History, simulated: Nanos) -> Self {
+        let effects = history.once.iter().map(|entry| &entry.observed);
+        let effects = effects.filter(|it| matches!(it, OnceObservation::SideEffect { .. }));
+        let terms: BTreeSet<u64> = history.leaders.iter().map(|leader| leader.term).collect();
+        let mut stats = Self {
+            simulated: Duration::from_nanos(simulated),
+            side_effects: effects.count() as u64,
+            key_changes: (history.keys.log.len() + history.consul.log.len()) as u64,
+            entries: history.commits.iter().map(|commit| commit.index).max().unwrap_or(0),
+            terms: terms.len() as u64,
+            ..Self::default()
+        };
+        for entry in canary::other_observations(history) {
+            stats.held += u64::from(matches!(entry.observed, Observation::Held { .. }));
+            stats.lost += u64::from(matches!(entry.observed, Observation::Lost { .. }));
+        }
+        for (window, measurement) in history.windows.iter().zip(progress::measure(history)) {
+            stats.progress.entry(window.fault.to_owned()).or_default().add(&measurement);
+        }
+        stats
+    }
+
     /// Returns how often the coverage mark or fault `name` occurred.
     #[must_use]
     pub fn count(&self, name: &str) -> u64 {
@@ -200,6 +232,9 @@ impl Stats {
         }
         for (mark, count) in &other.marks {
             *self.marks.entry(mark).or_default() += count;
+        }
+        for (fault, measurement) in &other.progress {
+            self.progress.entry(fault.clone()).or_default().add(measurement);
         }
         self.held += other.held;
         self.lost += other.lost;
@@ -234,6 +269,7 @@ pub fn run(seed: u64, options: &Options) -> Outcome {
         Suite::RandomFaults => Simulation::new(seed, options).run(options),
         Suite::Scenarios => scenarios::run(seed, options),
         Suite::Bootstrap => bootstrap::run(seed, options),
+        Suite::Progress(fault) => scenarios::progress::run(seed, fault, options),
     }
 }
 

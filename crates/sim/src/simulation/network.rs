@@ -8,6 +8,8 @@
 //! The network never duplicates data. Duplicates arise when a client or a peer retries a delivered
 //! request after a reset.
 
+mod impairment;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::pin::Pin;
@@ -19,6 +21,8 @@ use lockkeeper_node::{BoxFuture, PeerStream, Transport, TransportListener};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+pub(crate) use self::impairment::Impairment;
+use self::impairment::Path;
 use crate::Nanos;
 use crate::rng::Rng;
 
@@ -87,8 +91,10 @@ struct Link {
     /// The segments that the link has held back, oldest first. Each is stored with the time at
     /// which it should have arrived.
     held: VecDeque<(Nanos, Segment)>,
+    path: Path,
 }
 
+/// Identifies a pipe. The pipe from the connecting side to the listener has an odd ID.
 type PipeId = u64;
 
 /// One direction of a connection.
@@ -306,11 +312,12 @@ impl Net {
         open.find(|pipe| pipe.from == machine).map(|pipe| pipe.to)
     }
 
-    /// Unblocks all links and removes their extra latency.
+    /// Unblocks all links and removes their extra latency and impairments.
     pub(crate) fn heal(&self) {
         let links: Vec<_> = self.state.lock().links.keys().copied().collect();
         for (from, to) in links {
             self.set_link(from, to, false, Duration::ZERO);
+            self.impair(from, to, None);
         }
     }
 
@@ -336,14 +343,17 @@ impl Net {
 
 impl State {
     /// Sends a segment with a random latency, preserving the order within `pipe`.
-    fn send(&mut self, from: MachineId, to: MachineId, segment: Segment, pipe: Option<PipeId>) {
-        let slow = self.links.get(&(from, to)).map_or(Duration::ZERO, |link| link.slow);
+    fn send(&mut self, from: MachineId, to: MachineId, segment: Segment, pipe: PipeId) {
+        let Link { slow, path, .. } = self.links.entry((from, to)).or_default();
+        let Some((segment, delay)) = path.transmit(pipe, segment, self.now, &mut self.rng) else {
+            return;
+        };
         let usual = if from == to { 0 } else { MILLI / 2 + self.rng.below(2 * MILLI) };
         // Occasionally simulate a lost packet that is retransmitted after 200 ms.
         let lost = if from != to && self.rng.one_in(500) { 200 * MILLI } else { 0 };
         let extra = self.rng.below(slow.as_nanos() as u64 + 1) + slow.as_nanos() as u64 / 2;
-        let mut arrival = self.now + usual + lost + extra;
-        if let Some(pipe) = pipe.and_then(|id| self.pipes.get_mut(&id)) {
+        let mut arrival = self.now + usual + lost + extra + delay;
+        if let Some(pipe) = self.pipes.get_mut(&pipe) {
             arrival = arrival.max(pipe.last_arrival);
             pipe.last_arrival = arrival;
         }
@@ -375,7 +385,7 @@ impl State {
         let Some(pipe) = self.pipes.get_mut(&id) else { return };
         wake.extend(pipe.writer.take());
         let (from, to) = (pipe.from, pipe.to);
-        self.send(from, to, Segment::End(id, end), Some(id));
+        self.send(from, to, Segment::End(id, end), id);
     }
 
     fn deliver(
@@ -436,7 +446,7 @@ impl State {
                     backlog.waiting.push_back((stream, format!("machine {from}")));
                     wake.extend(backlog.waker.take());
                 }
-                self.send(to, from, Segment::ConnectResult { caller, is_accepted }, Some(back));
+                self.send(to, from, Segment::ConnectResult { caller, is_accepted }, back);
             }
             Segment::ConnectResult { caller, is_accepted } => {
                 let mut result = caller.result.lock();
@@ -490,7 +500,7 @@ impl Sockets {
             state.pipes.insert(to_server, Pipe::new(from, to, back));
             state.pipes.insert(back, Pipe::new(to, from, to_server));
             let segment = Segment::Connect { port, to_server, caller: Arc::clone(&caller) };
-            state.send(from, to, segment, Some(to_server));
+            state.send(from, to, segment, to_server);
             let net = self.net.clone();
             Stream { net, machine: from, generation: self.generation, read: back, write: to_server }
         };
@@ -643,7 +653,7 @@ impl AsyncWrite for Stream {
         pipe.in_flight += count;
         let (from, to) = (pipe.from, pipe.to);
         let segment = Segment::Bytes(self.write, bytes[..count].to_vec());
-        state.send(from, to, segment, Some(self.write));
+        state.send(from, to, segment, self.write);
         Poll::Ready(Ok(count))
     }
 

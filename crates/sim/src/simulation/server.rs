@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lockkeeper_node::{
-    Environment, Member, NodeConfig, NodeHandle, NodeId, Random, Start, Threads, Timers,
+    Environment, LEADER_PRIORITY_DEFAULT, Member, NodeConfig, NodeHandle, NodeId, Random, Start,
+    Threads, Timers,
 };
 use lockkeeper_server::{
     Consul, ConsulSettings, Etcd, EtcdSettings, Native, ZooKeeper, ZooKeeperClient,
@@ -28,7 +29,21 @@ pub(crate) const ETCD_PORT: u16 = 2378;
 pub(crate) const CONSUL_PORT: u16 = 8500;
 const ZOOKEEPER_PORT: u16 = 2181;
 
-/// The longest lease that servers grant.
+/// Short timers, which provoke many more elections than the defaults.
+pub(super) const AGGRESSIVE_TIMERS: Timers = Timers {
+    heartbeat: Duration::from_millis(40),
+    election_min: Duration::from_millis(100),
+    election_max: Duration::from_millis(200),
+};
+
+/// Timers between the aggressive ones and the defaults.
+const MODERATE_TIMERS: Timers = Timers {
+    heartbeat: Duration::from_millis(60),
+    election_min: Duration::from_millis(300),
+    election_max: Duration::from_millis(600),
+};
+
+/// The longest lease that servers with random settings grant.
 const TTL_MAX: Duration = Duration::from_secs(10);
 
 /// Returns a node's host name.
@@ -51,10 +66,12 @@ pub(crate) fn member(id: NodeId) -> Member {
     Member { id, peer_address: format!("{}:{PEER_PORT}", host(id)) }
 }
 
-/// The settings shared by all nodes in a simulation.
+/// The settings of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     timers: Timers,
+    leader_priority: u32,
+    ttl_max: Duration,
     snapshot_log_bytes: u64,
     segment_bytes: u64,
 }
@@ -63,9 +80,22 @@ impl Settings {
     /// Chooses random settings. Small segments and frequent snapshots exercise more edge cases.
     pub(crate) fn choose(rng: &mut Rng) -> Self {
         Self {
-            timers: if rng.one_in(3) { Timers::RELAXED } else { Timers::LAN },
+            timers: if rng.one_in(3) { MODERATE_TIMERS } else { AGGRESSIVE_TIMERS },
+            leader_priority: LEADER_PRIORITY_DEFAULT,
+            ttl_max: TTL_MAX,
             snapshot_log_bytes: *rng.pick(&[4 << 10, 16 << 10, 64 << 10, 1 << 20]),
             segment_bytes: *rng.pick(&[4 << 10, 8 << 10, 32 << 10]),
+        }
+    }
+
+    /// Returns settings like those of a real deployment, where snapshots are rare.
+    pub(crate) const fn production(timers: Timers, leader_priority: u32) -> Self {
+        Self {
+            timers,
+            leader_priority,
+            ttl_max: Duration::from_secs(60),
+            snapshot_log_bytes: 64 << 20,
+            segment_bytes: 256 << 10,
         }
     }
 }
@@ -149,7 +179,8 @@ impl Server {
             snapshot_log_bytes: self.settings.snapshot_log_bytes,
             segment_bytes: self.settings.segment_bytes,
             free_space_bytes_min: 64 << 10,
-            ttl_max: TTL_MAX,
+            ttl_max: self.settings.ttl_max,
+            leader_priority: self.settings.leader_priority,
             ..NodeConfig::new(self.node, PathBuf::from("/data"))
         };
         let random = Arc::new(Seeded(Mutex::new(self.rng.fork())));

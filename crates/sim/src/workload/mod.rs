@@ -1,5 +1,6 @@
 //! The client workloads that run in a simulation, with one module per protocol.
 
+pub mod canary;
 pub mod consul;
 pub mod etcd;
 pub mod native;

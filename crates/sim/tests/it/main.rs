@@ -4,6 +4,7 @@ mod bootstrap;
 mod core;
 #[cfg(feature = "mutations")]
 mod core_mutations;
+mod progress;
 mod regression_seeds;
 #[cfg(feature = "mutations")]
 mod scenario_mutations;

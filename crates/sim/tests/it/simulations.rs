@@ -1,5 +1,6 @@
 //! Tests that simulations pass and are deterministic in every mode.
 
+use lockkeeper_sim::lasting_fault::LastingFault;
 use lockkeeper_sim::runner::run_seed;
 use lockkeeper_sim::simulation::{Options, Suite};
 
@@ -89,6 +90,7 @@ fn replay_arguments_select_the_same_simulation() {
     for options in [
         Options { suite: Suite::Scenarios, ..Options::default() },
         Options { suite: Suite::Bootstrap, ..Options::default() },
+        Options { suite: Suite::Progress(Some(LastingFault::LeaderCrash)), ..Options::default() },
         Options {
             with_etcd: true,
             through_zookeeper: true,
@@ -104,7 +106,7 @@ fn replay_arguments_select_the_same_simulation() {
 
 #[test]
 fn search_of_zero_seeds_is_an_error() {
-    for mode in ["", "bootstrap ", "scenarios ", "core "] {
+    for mode in ["", "bootstrap ", "scenarios ", "progress ", "core "] {
         let result = run_simulator(&format!("{mode}--seeds 0"));
         assert_eq!(result.status.code(), Some(2), "{result:?}");
         assert!(String::from_utf8_lossy(&result.stderr).contains("--seeds"), "{result:?}");

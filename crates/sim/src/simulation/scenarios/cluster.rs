@@ -1,5 +1,4 @@
-//! A simulated cluster that a scenario controls step by step. It has no clients and no random
-//! faults.
+//! A simulated cluster that a scenario controls step by step. It has no random faults.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,12 +14,13 @@ use crate::simulation::network::{MachineId, Net};
 use crate::simulation::process::{Machine, ProcessState};
 use crate::simulation::server::{self, Server, Settings};
 use crate::simulation::time::GlobalClock;
-use crate::simulation::{MILLI, SECOND};
+use crate::simulation::{MILLI, SECOND, canary_host};
+use crate::workload::canary::Canary;
 
 /// How long a scenario waits for a step that must succeed.
 const STEP_TIMEOUT: Nanos = 20 * SECOND;
 
-/// The servers of a scenario. A server's index is its machine id.
+/// The servers of a scenario. A server's index is its machine id. Canaries follow the servers.
 pub(super) struct Cluster {
     pub(super) now: Nanos,
     pub(super) net: Net,
@@ -34,21 +34,51 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Starts `size` servers that bootstrap a cluster.
     pub(super) fn start(mut rng: Rng, size: NodeId, recorder: Recorder) -> Self {
+        let settings = vec![Settings::choose(&mut rng); size as usize];
+        Self::start_with(rng, settings, recorder)
+    }
+
+    /// Starts one server for each element of `settings`.
+    pub(super) fn start_with(mut rng: Rng, settings: Vec<Settings>, recorder: Recorder) -> Self {
+        let size = settings.len() as NodeId;
         let (net, global_clock) = (Net::new(rng.fork()), GlobalClock::default());
         let members: Vec<Member> = (1..=size).map(server::member).collect();
-        let settings = Settings::choose(&mut rng);
         let (mut machines, mut servers) = (Vec::new(), Vec::new());
-        for (id, node) in (1..=size).enumerate() {
+        for (id, (node, settings)) in (1..=size).zip(settings).enumerate() {
             net.name(id, &server::host(node));
             let mut machine = Machine::new(server::host(node), rng.fork(), global_clock.clone());
-            let mut server =
-                Server::new(node, id, Some(members.clone()), settings.clone(), rng.fork());
+            let mut server = Server::new(node, id, Some(members.clone()), settings, rng.fork());
             let main = server.prepare(net.boot(id), recorder.clone());
             machine.start(0, main.expect("initial members are started"));
             machines.push(machine);
             servers.push(server);
         }
         Self { now: 0, net, rng, global_clock, machines, servers, recorder }
+    }
+
+    /// Starts a canary on a new machine.
+    pub(super) fn start_canary(&mut self, canary: Canary) {
+        let (id, name) = (self.machines.len(), format!("canary{}", canary.number));
+        self.net.name(id, &name);
+        let mut machine = Machine::new(name, self.rng.fork(), self.global_clock.clone());
+        let (sockets, recorder, rng) = (self.net.boot(id), self.recorder.clone(), self.rng.fork());
+        let size = self.servers.len();
+        machine.start(self.now, |it| canary_host::run(canary, size, sockets, it, recorder, rng));
+        self.machines.push(machine);
+    }
+
+    /// Kills a server permanently. If `is_silent` is set, its connections are not reset.
+    pub(super) fn kill(&mut self, server: MachineId, is_silent: bool) {
+        self.net.halt(server, is_silent);
+        self.machines[server].kill(self.now, Nanos::MAX);
+        self.servers[server].forget();
+    }
+
+    /// Stalls the disks of `servers` for `duration`.
+    pub(super) fn freeze_disks(&self, servers: &[MachineId], duration: Nanos) {
+        for &server in servers {
+            self.servers[server].disk.freeze(self.now + duration, &self.global_clock);
+        }
     }
 
     /// Adds a line to the trace.
@@ -61,6 +91,7 @@ impl Cluster {
         self.global_clock.set(self.now);
         self.net.advance(self.now);
         for (id, machine) in self.machines.iter_mut().enumerate() {
+            let _span = tracing::error_span!("sim", ms = self.now / MILLI, machine = id).entered();
             machine.step(self.now, self.net.take_activity(id));
         }
     }
@@ -72,14 +103,18 @@ impl Cluster {
         }
     }
 
-    /// Suspends `server` while the other servers run for `duration`, and then resumes it.
-    pub(super) fn pause(&mut self, server: MachineId, duration: Nanos) {
+    /// Suspends `servers` while the other machines run for `duration`, and then resumes them.
+    pub(super) fn pause(&mut self, servers: &[MachineId], duration: Nanos) {
         let until = self.now + duration;
-        self.machines[server].condition = ProcessState::Paused { since: self.now, until };
+        for &server in servers {
+            self.machines[server].condition = ProcessState::Paused { since: self.now, until };
+        }
         while self.now < until {
             self.tick();
         }
-        self.machines[server].resume(self.now);
+        for &server in servers {
+            self.machines[server].resume(self.now);
+        }
     }
 
     /// Runs the cluster until `condition` returns a value.

@@ -7,6 +7,7 @@
 mod cluster;
 mod deposed_leader;
 mod paused_server;
+pub(super) mod progress;
 mod renewals;
 
 use std::time::Duration;

@@ -24,7 +24,7 @@ pub(super) fn reports_no_stuck_disk(cluster: &mut Cluster) -> Result<(), String>
     cluster.open_session(leader, SessionId(2), TTL_MS);
     cluster.wait_for("a log write has started", |_| (disk.log_writes() > writes).then_some(()))?;
     let duration = cluster.rng.between(5_500, 8_000) * MILLI;
-    cluster.pause(server, duration);
+    cluster.pause(&[server], duration);
     cluster.run_for(1_000, 1_500);
     if let Some(reason) = cluster.servers[server].ended() {
         return Err(format!("the server exited after its pause: {reason}"));

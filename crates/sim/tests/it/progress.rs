@@ -1,0 +1,38 @@
+//! Tests that a cluster makes progress during partial failures. The soak test covers all faults and
+//! layouts.
+
+use lockkeeper_sim::lasting_fault::LastingFault;
+use lockkeeper_sim::simulation::{Options, Suite};
+
+use crate::passes;
+
+/// Seeds that select three servers in one site and in three sites.
+const LAN: u64 = 0;
+const WAN: u64 = 1;
+
+fn assert_progress(fault: LastingFault, seed: u64) {
+    let options = Options { suite: Suite::Progress(Some(fault)), ..Options::default() };
+    let progress = passes(seed, &options).stats.progress;
+    assert_eq!(progress.values().map(|it| it.holders).sum::<usize>(), 9, "{progress:?}");
+}
+
+#[test]
+fn cluster_makes_progress_during_network_faults() {
+    assert_progress(LastingFault::Latency300, LAN);
+    assert_progress(LastingFault::LeaderFiltered, LAN);
+    assert_progress(LastingFault::LeaderMtu, LAN);
+}
+
+#[test]
+fn holders_survive_stalls() {
+    assert_progress(LastingFault::DisksStall15, LAN);
+    assert_progress(LastingFault::BriefStall, LAN);
+    assert_progress(LastingFault::PauseAll, LAN);
+}
+
+#[test]
+fn multi_site_cluster_makes_progress_without_one_server() {
+    assert_progress(LastingFault::SilentFollower, WAN);
+    assert_progress(LastingFault::TransferToDead, WAN);
+    assert_progress(LastingFault::TransferTargetDies, WAN);
+}
