@@ -167,6 +167,16 @@ impl Machine {
         state.capacity = free_bytes.map_or(CAPACITY_BYTES, |free| state.used() + free);
     }
 
+    /// Returns the latency that faults add to an operation that starts now.
+    pub(crate) fn delay(&self) -> Duration {
+        self.state.lock().delay()
+    }
+
+    /// Returns whether a fault limits the free space.
+    pub(crate) fn has_space_limit(&self) -> bool {
+        self.state.lock().capacity != CAPACITY_BYTES
+    }
+
     /// Returns the number of log writes that have started.
     pub(crate) fn log_writes(&self) -> u64 {
         self.state.lock().log_writes
@@ -182,7 +192,6 @@ impl Machine {
 }
 
 impl State {
-    /// Returns the latency that faults add to an operation that starts now.
     fn delay(&self) -> Duration {
         let frozen = self.frozen_until.as_ref();
         let frozen = frozen.map_or(0, |(until, clock)| until.saturating_sub(clock.now()));

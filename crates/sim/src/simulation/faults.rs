@@ -10,7 +10,7 @@ use std::time::Duration;
 use lockkeeper_node::{DiskStep, NodeId};
 
 use super::delayed_acks::DelayedAcks;
-use super::network::MachineId;
+use super::network::{Impairment, MachineId};
 use super::process::ProcessState;
 use super::{MILLI, NODES_MAX, SECOND, Simulation, Stats, server};
 use crate::rng::Rng;
@@ -32,7 +32,7 @@ pub(crate) struct Faults {
     begun: u64,
     stats: BTreeMap<&'static str, u64>,
     /// Members whose removal was requested. Their IDs are never reused.
-    removed: BTreeSet<NodeId>,
+    pub(super) removed: BTreeSet<NodeId>,
 }
 
 /// An action that ends a fault or moves it to its next phase.
@@ -41,6 +41,7 @@ enum Recovery {
     /// Stops delaying the responses to a client, and then partitions or pauses that client.
     DelayedResponses(MachineId),
     Links(Vec<(MachineId, MachineId)>),
+    Impairments(Vec<(MachineId, MachineId)>),
     Stall(NodeId),
     FreeSpace(NodeId),
     /// The next step of a `delayed-acks` fault.
@@ -48,7 +49,7 @@ enum Recovery {
 }
 
 /// The name and relative weight of each fault type.
-const KINDS: [(&str, u64); 23] = [
+const KINDS: [(&str, u64); 29] = [
     ("kill-node", 10),
     ("power-loss", 8),
     ("power-loss-everywhere", 2),
@@ -72,6 +73,12 @@ const KINDS: [(&str, u64); 23] = [
     ("clock-jump", 4),
     ("transfer", 5),
     ("snapshot", 5),
+    ("peer-latency", 3),
+    ("packet-loss", 3),
+    ("filtered-ports", 4),
+    ("mtu-black-hole", 4),
+    ("transfer-target-dies", 3),
+    ("pause-everywhere", 1),
 ];
 
 /// An additional fault type for simulations with a read-only ZooKeeper client.
@@ -159,6 +166,9 @@ impl Simulation {
                 for &(from, to) in links {
                     self.net.set_link(from, to, false, Duration::ZERO);
                 }
+            }
+            Recovery::Impairments(links) => {
+                links.iter().for_each(|&(from, to)| self.net.impair(from, to, None));
             }
             Recovery::Stall(node) => self.server(*node).disk.stall(Duration::ZERO),
             Recovery::FreeSpace(node) => self.server(*node).disk.limit_free_space(None),
@@ -260,6 +270,11 @@ impl Simulation {
             "delayed-acks" => self.delay_acks(),
             "transfer" | "snapshot" => self.send_admin_request(kind),
             "peers-one-way" => self.cut_peers_one_way(),
+            "peer-latency" | "packet-loss" | "filtered-ports" | "mtu-black-hole" => {
+                self.impair(kind, at)
+            }
+            "transfer-target-dies" => self.transfer_to_dying_node(length),
+            "pause-everywhere" => (0..NODES_MAX).for_each(|machine| self.pause(machine, at)),
             kind if kind.ends_with("disk") => self.inject_disk_fault(kind, at),
             kind => self.inject_link_fault(kind, at),
         }
@@ -307,6 +322,9 @@ impl Simulation {
         let machine = self.machine_of(node);
         let Some(handle) = self.server(node).handle() else { return };
         let is_transfer = kind == "transfer";
+        if is_transfer {
+            self.health.end_window(self.now);
+        }
         self.machines[machine].run(async move {
             // The request may fail, because the node can be in any state.
             if is_transfer {
@@ -315,6 +333,45 @@ impl Simulation {
                 let _ = handle.snapshot().await;
             }
         });
+    }
+
+    /// Requests a leadership transfer to a node that dies before the leader can notice.
+    fn transfer_to_dying_node(&mut self, downtime: Nanos) {
+        let target = self.some_node();
+        if let Some(leader) = self.servers.iter().find(|server| server.leads())
+            && let Some(handle) = leader.handle()
+        {
+            let transfer = async move { drop(handle.transfer_leadership(Some(target)).await) };
+            self.machines[leader.machine].run(transfer);
+        }
+        self.take_down(target, true, downtime);
+    }
+
+    /// Impairs the links of one node, or the links between all nodes.
+    fn impair(&mut self, kind: &str, at: Nanos) {
+        let node = self.some_node();
+        let one = self.machine_of(node);
+        let rng = &mut self.faults.rng;
+        // Some of these faults outlast the bound of the progress checker.
+        let at = if rng.one_in(3) { at + 12 * SECOND } else { at };
+        let impairment = match kind {
+            "peer-latency" => Impairment::Latency(rng.between(20, 150) * MILLI),
+            "packet-loss" => Impairment::Loss,
+            "filtered-ports" => Impairment::FilteredPorts,
+            _ => Impairment::MtuBlackHole,
+        };
+        let all =
+            (0..self.machines.len()).flat_map(|from| (0..NODES_MAX).map(move |to| (from, to)));
+        let is_affected = |&(from, to): &(MachineId, MachineId)| match impairment {
+            _ if from == to => false,
+            Impairment::FilteredPorts => to == one,
+            Impairment::MtuBlackHole => from < NODES_MAX && (from == one || to == one),
+            Impairment::Latency(_) | Impairment::Loss => from < NODES_MAX,
+        };
+        let links: Vec<_> = all.filter(is_affected).collect();
+        self.recorder.note(self.now, &format!("{impairment:?} on links {links:?}"));
+        links.iter().for_each(|&(from, to)| self.net.impair(from, to, Some(impairment)));
+        self.faults.until(at, Recovery::Impairments(links));
     }
 
     fn inject_disk_fault(&mut self, kind: &str, at: Nanos) {

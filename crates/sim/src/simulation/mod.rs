@@ -9,6 +9,7 @@ mod canary_host;
 mod delayed_acks;
 mod disk;
 mod faults;
+mod health;
 mod network;
 mod process;
 mod read_probes;
@@ -27,6 +28,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use self::faults::Faults;
+use self::health::Health;
 use self::network::{MachineId, Net, Sockets};
 use self::process::{Machine, ProcessState};
 use self::read_probes::ReadProbes;
@@ -74,6 +76,9 @@ const ONCE: u64 = 0x2a00;
 /// A salt that is combined with the seed to decide whether the simulation has [`ReadProbes`]. Their
 /// extra Raft heartbeats could hide other bugs, so most simulations have none.
 const READ_PROBES: u64 = 0x7a61;
+
+/// A salt that is combined with the seed to choose the Raft timers.
+const TIMERS: u64 = 0x713e;
 
 /// The maximum number of times per second that a server may try to connect to a peer that is down.
 /// Several tasks make such attempts, each with an increasing backoff.
@@ -283,6 +288,8 @@ struct Simulation {
     machines: Vec<Machine>,
     servers: Vec<Server>,
     clients: Vec<ClientMachine>,
+    canary: MachineId,
+    health: Health,
     has_bursts: bool,
     has_large_sessions: bool,
     has_once_jobs: bool,
@@ -346,8 +353,7 @@ impl Simulation {
         let node_count = if rng.one_in(4) { 5 } else { 3 };
         let members: Vec<Member> = (1..=node_count).map(server::member).collect();
         let disk_latency = slow_disk_latency(seed);
-        let has_large_sessions = Rng::new(seed ^ LARGE_SESSIONS).one_in(24);
-        let settings = server::Settings::choose(&mut rng);
+        let settings = server::Settings::choose(&mut rng).vary_timers(&mut Rng::new(seed ^ TIMERS));
         let global_clock = GlobalClock::default();
         let mut machines = Vec::new();
         let mut add = |name: String, rng: &mut Rng| {
@@ -370,6 +376,7 @@ impl Simulation {
                 ClientMachine { machine, protocol, only_reads, current: Arc::default() }
             })
             .collect();
+        let canary = add("canary".to_owned(), &mut rng);
         let mut faults = Faults::new(rng.fork());
         if let Some(base_latency) = disk_latency {
             servers.iter().for_each(|server| server.disk.set_base_latency(base_latency));
@@ -394,8 +401,10 @@ impl Simulation {
             machines,
             servers,
             clients,
+            canary,
+            health: Health::default(),
             has_bursts: Rng::new(seed ^ BURSTS).one_in(6),
-            has_large_sessions,
+            has_large_sessions: Rng::new(seed ^ LARGE_SESSIONS).one_in(24),
             has_once_jobs,
             through_zookeeper: options.through_zookeeper,
             late,
@@ -424,6 +433,7 @@ impl Simulation {
                 probes.step(self.now, &self.servers, &self.machines);
             }
             self.net.advance(self.now);
+            self.track_health();
             self.stall_servers();
             self.turn();
         }
@@ -497,6 +507,13 @@ impl Simulation {
                 None => self.machines[id].condition = ProcessState::Down(Nanos::MAX),
             }
             return;
+        }
+        if id == self.canary {
+            let (sockets, recorder, rng) =
+                (self.net.boot(id), self.recorder.clone(), self.rng.fork());
+            let main =
+                |clock| canary_host::run(health::CANARY, NODES_MAX, sockets, clock, recorder, rng);
+            return self.machines[id].start(now, main);
         }
         let Some(client) = self.clients.iter().find(|client| client.machine == id) else { return };
         let network = ClientNetwork::new(self.net.boot(id), self.rng.fork());
@@ -622,6 +639,8 @@ impl Simulation {
         }
         let Record { mut history, contradictions, marks, trace, text } = self.recorder.finish();
         history.bound = Some(options.healed_phase.as_nanos() as Nanos * 3 / 4);
+        self.health.end_window(self.now);
+        history.windows = self.health.windows;
         history.keys.has_slow_servers = self.has_slow_disks || self.late.is_some();
         let mut violations = checker::check_all(&history);
         if self.through_zookeeper {

@@ -80,12 +80,22 @@ impl Settings {
     /// Chooses random settings. Small segments and frequent snapshots exercise more edge cases.
     pub(crate) fn choose(rng: &mut Rng) -> Self {
         Self {
-            timers: if rng.one_in(3) { MODERATE_TIMERS } else { AGGRESSIVE_TIMERS },
+            timers: if rng.one_in(4) { MODERATE_TIMERS } else { AGGRESSIVE_TIMERS },
             leader_priority: LEADER_PRIORITY_DEFAULT,
             ttl_max: TTL_MAX,
             snapshot_log_bytes: *rng.pick(&[4 << 10, 16 << 10, 64 << 10, 1 << 20]),
             segment_bytes: *rng.pick(&[4 << 10, 8 << 10, 32 << 10]),
         }
+    }
+
+    /// Replaces the timers with the default or WAN timers in a quarter of the simulations.
+    pub(crate) fn vary_timers(self, rng: &mut Rng) -> Self {
+        let timers = match rng.below(8) {
+            0 => Timers::LAN,
+            1 => Timers::WAN,
+            _ => self.timers,
+        };
+        Self { timers, ..self }
     }
 
     /// Returns settings like those of a real deployment, where snapshots are rare.

@@ -51,6 +51,7 @@ fn simulations_pass_with_the_zookeeper_backend() {
             scope.spawn(move || {
                 let outcome = passes(seed, options);
                 assert!(outcome.stats.held > 10, "seed {seed}: {}", outcome.stats);
+                assert!(!outcome.stats.progress.is_empty(), "seed {seed} had no healthy majority");
             });
         }
     });

@@ -68,6 +68,14 @@ impl Path {
 }
 
 impl Net {
+    /// Returns whether both directions between two machines have no fault.
+    pub(crate) fn is_healthy(&self, one: MachineId, other: MachineId) -> bool {
+        let state = self.state.lock();
+        let mut links =
+            [(one, other), (other, one)].into_iter().filter_map(|it| state.links.get(&it));
+        links.all(|link| !link.is_blocked && link.slow.is_zero() && link.path.impairment.is_none())
+    }
+
     /// Sets the one-way latency of a link. It is not a fault, so healing does not remove it.
     pub(crate) fn set_distance(&self, from: MachineId, to: MachineId, distance: Nanos) {
         self.state.lock().links.entry((from, to)).or_default().path.distance = distance;
