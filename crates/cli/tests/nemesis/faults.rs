@@ -4,16 +4,18 @@
 //! RNG, so a seed determines the schedule. Process timing still depends on the host.
 
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use lockkeeper_core::Token;
 use lockkeeper_sim::Observation;
+use lockkeeper_sim::lasting_fault::LastingFault;
 use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clock;
 use crate::harness::Harness;
+use crate::lasting_faults;
 use crate::proxy::{Endpoint, Flow, Link};
 use crate::rng::TestRng;
 use crate::servers::{FAKE_CLOCK, INITIAL_SERVERS, SMALL_DISK, operator};
@@ -51,10 +53,12 @@ pub(crate) enum Fault {
     Force,
     SiteMute,
     SiteApart,
+    /// A lasting fault with a random duration, which other faults may overlap.
+    Partial(LastingFault),
 }
 
 /// The relative weight of each fault, and its name in the summary.
-const KINDS: [(Fault, u64, &str); 27] = [
+const KINDS: [(Fault, u64, &str); 34] = [
     (Fault::KillServer, 10, "kill -9 of a server"),
     (Fault::KillAll, 2, "kill -9 of all servers"),
     (Fault::PauseServer, 8, "SIGSTOP of a server"),
@@ -82,6 +86,13 @@ const KINDS: [(Fault, u64, &str); 27] = [
     (Fault::Force, 3, "unlock --if-token --now"),
     (Fault::SiteMute, 20, "a site's packets dropped"),
     (Fault::SiteApart, 20, "packets between two sites dropped"),
+    (Fault::Partial(LastingFault::Latency300), 2, "peer round trips of 300 ms"),
+    (Fault::Partial(LastingFault::PacketLoss), 2, "peer packet loss"),
+    (Fault::Partial(LastingFault::LeaderFiltered), 3, "leader's ports filtered"),
+    (Fault::Partial(LastingFault::LeaderMtu), 3, "leader's large packets dropped"),
+    (Fault::Partial(LastingFault::DisksStall6), 1, "all disks stall"),
+    (Fault::Partial(LastingFault::LeaderDiskStall), 2, "leader's disk stalls"),
+    (Fault::Partial(LastingFault::TransferTargetDies), 2, "transfer to a dying server"),
 ];
 
 impl Fault {
@@ -97,6 +108,7 @@ impl Fault {
             Self::Membership => !sites::are_used(),
             Self::SiteMute | Self::SiteApart => sites::are_used(),
             Self::FsyncError | Self::FsyncDelay => has_strace(),
+            Self::Partial(fault) if lasting_faults::stalls_disks(fault) => has_strace(),
             _ => true,
         };
         let weights = KINDS.iter().map(|&(fault, weight, _)| (fault, weight));
@@ -148,6 +160,11 @@ impl Fault {
             Self::Force => revoke(harness, rng, true).await,
             Self::SiteMute => site_mute(harness, rng).await,
             Self::SiteApart => site_apart(harness, rng).await,
+            Self::Partial(fault) => {
+                let (fallback, length) = (random_server(rng), fault_duration(rng));
+                let leader = crate::servers::leader(&INITIAL_SERVERS).await.unwrap_or(fallback);
+                lasting_faults::inject(harness, fault, leader, length, rng).await;
+            }
         }
         harness.log(&format!("ended: {}", self.name()));
     }
@@ -261,12 +278,12 @@ async fn break_links(
     pairs.iter().for_each(|&(from, to)| harness.net.set_link(from, to, Link::Open));
 }
 
-fn both_ways(pairs: &[(Endpoint, Endpoint)]) -> Vec<(Endpoint, Endpoint)> {
+pub(crate) fn both_ways(pairs: &[(Endpoint, Endpoint)]) -> Vec<(Endpoint, Endpoint)> {
     pairs.iter().flat_map(|&(from, to)| [(from, to), (to, from)]).collect()
 }
 
 /// Pairs `id` with every endpoint in `others` except itself.
-fn around(id: Endpoint, others: &[Endpoint]) -> Vec<(Endpoint, Endpoint)> {
+pub(crate) fn around(id: Endpoint, others: &[Endpoint]) -> Vec<(Endpoint, Endpoint)> {
     others.iter().filter(|&&other| other != id).map(|&other| (id, other)).collect()
 }
 
@@ -412,10 +429,12 @@ async fn full_disk(harness: &Harness, rng: &mut TestRng) {
 
 /// Returns whether strace is available to inject system call failures.
 pub(crate) fn has_strace() -> bool {
-    crate::servers::run("strace", &["-e", "trace=fdatasync", "true"]).is_ok()
+    static IS_AVAILABLE: LazyLock<bool> =
+        LazyLock::new(|| crate::servers::run("strace", &["-e", "trace=fdatasync", "true"]).is_ok());
+    *IS_AVAILABLE
 }
 
-fn strace(pid: Pid, injection: &str) -> Option<Child> {
+pub(crate) fn strace(pid: Pid, injection: &str) -> Option<Child> {
     let injection = format!("inject=fdatasync:{injection}");
     let mut command = Command::new("strace");
     command.args(["-f", "-qq", "-o", "/dev/null", "-p", &pid.to_string()]);
@@ -423,7 +442,7 @@ fn strace(pid: Pid, injection: &str) -> Option<Child> {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()
 }
 
-async fn end_strace(mut tracer: Child) {
+pub(crate) async fn end_strace(mut tracer: Child) {
     signal(&tracer, Signal::INT);
     for _ in 0..100 {
         if tracer.try_wait().is_ok_and(|status| status.is_some()) {

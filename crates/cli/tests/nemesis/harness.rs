@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use lockkeeper_sim::checker::progress::Window;
 use lockkeeper_sim::{Leadership, Nanos, Observation};
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -44,7 +45,22 @@ pub(crate) struct Harness {
     pub(crate) counts: Mutex<BTreeMap<&'static str, u32>>,
     pub(crate) violations: Mutex<Vec<String>>,
     pub(crate) leaders: Mutex<Vec<Leadership>>,
+    pub(crate) windows: Mutex<Vec<Window>>,
 }
+
+/// The timers and placement of the servers.
+#[derive(Clone, Copy)]
+pub(crate) enum Layout<'a> {
+    /// The default settings.
+    Lan,
+    /// The `wan` timers and a witness, without added latency.
+    Wan,
+    /// The `wan` timers, in separate data centres.
+    Sites(&'a Sites),
+}
+
+/// The counter of the servers that exited without being killed.
+pub(crate) const EXITED: &str = "servers that exited by themselves";
 
 /// How long a healthy cluster may take to elect a leader.
 const LEADER_LIMIT: Duration = Duration::from_secs(60);
@@ -52,21 +68,22 @@ const LEADER_LIMIT: Duration = Duration::from_secs(60);
 impl Harness {
     /// Starts three servers, waits for a leader, and then starts the given workers.
     pub(crate) async fn start(name: &str, workers: &[Endpoint], rng: &mut TestRng) -> Arc<Self> {
-        Self::start_in(name, workers, None, rng).await
+        Self::start_in(name, workers, Layout::Lan, rng).await
     }
 
-    /// Like [`Self::start`], but optionally places the servers in separate data centres.
+    /// Like [`Self::start`], but with the given layout.
     pub(crate) async fn start_in(
         name: &str,
         workers: &[Endpoint],
-        sites: Option<&Sites>,
+        layout: Layout<'_>,
         rng: &mut TestRng,
     ) -> Arc<Self> {
         let net = Arc::new(Net::default());
-        if let Some(sites) = sites {
+        if let Layout::Sites(sites) = layout {
             sites.set_latencies(&net, workers);
         }
         let mut servers = Servers::new(name);
+        servers.is_wan = matches!(layout, Layout::Wan);
         let directory = servers.cluster.directory().to_owned();
         for id in INITIAL_SERVERS {
             net.peers(peer_proxy(id), id, peer_listener(id))
@@ -90,6 +107,7 @@ impl Harness {
             counts: Mutex::default(),
             violations: Mutex::default(),
             leaders: Mutex::default(),
+            windows: Mutex::default(),
         });
         harness.wait_for_leader().await;
         for &worker in workers {
@@ -197,7 +215,7 @@ impl Harness {
         let mut servers = self.servers.lock();
         for (id, status) in servers.supervise() {
             self.log(&format!("server {id} exited by itself: {status}"));
-            self.count("servers that exited by themselves");
+            self.count(EXITED);
         }
     }
 

@@ -6,6 +6,7 @@
 //! cargo test -p lockkeeper-cli --test nemesis -- NAME    # one test, with a short duration
 //! NEMESIS_SECONDS=1800 cargo test … -- nemesis           # a long run (make chaos MINUTES=30)
 //! NEMESIS_SEED=… cargo test … -- nemesis                 # repeat a fault schedule
+//! NEMESIS_FAULTS=leader-mtu cargo test … -- lasting_faults  # progress during one fault
 //! PAYMENTS=1000 cargo test … -- payments_are_made_once   # full size (make payments)
 //! make conformance                                       # the Rust, Python and Java clients
 //! cargo test … -- --judge DIRECTORY/history              # check a saved history
@@ -22,10 +23,12 @@ mod conformance;
 mod faults;
 mod harness;
 mod history;
+mod lasting_faults;
 mod partitions;
 mod payment_stores;
 mod payment_table;
 mod payments;
+mod progress;
 mod proxy;
 mod register;
 mod report;
@@ -56,8 +59,9 @@ macro_rules! run {
 }
 
 /// All tests, with their names. The tests run sequentially.
-const RUNS: [(&str, Run); 22] = [
+const RUNS: [(&str, Run); 23] = [
     ("nemesis", run!(runs::nemesis)),
+    ("lasting_faults", run!(runs::lasting_faults)),
     ("crash_loop", run!(runs::crash_loop)),
     ("datacentres", run!(runs::datacentres)),
     ("me_1_waiter_with_expired_lease_is_skipped", run!(cases::me_1)),

@@ -15,6 +15,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockkeeper_sim::Rng;
+use lockkeeper_sim::lasting_fault::{PACKET_BYTES_MAX, retransmission_delay};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -49,6 +51,10 @@ pub(crate) enum Flow {
     Delay(Duration),
     /// Limits the bandwidth to this many bytes per second.
     Limit(u32),
+    /// Delays the bytes as TCP retransmissions would with 30% packet loss.
+    Lossy,
+    /// Like [`Self::Hold`], but affects a connection only from its first large read onwards.
+    MtuBlackHole,
 }
 
 /// How a proxy treats the connections that one endpoint opens to another.
@@ -59,6 +65,8 @@ pub(crate) enum Link {
     Cut,
     /// Delivers requests but drops responses.
     NoReplies,
+    /// Holds back requests, like a firewall in front of the listening port.
+    Filtered,
 }
 
 /// The size of a proxy's read buffer in bytes.
@@ -191,9 +199,9 @@ impl Net {
         let (near_reader, near_writer) = near.into_split();
         let (far_reader, far_writer) = far.into_split();
         let (latency, flow) = (self.latency(from, to), self.flow(from, to));
-        let forth = Conditions { latency, flow, link: None };
+        let forth = Conditions { latency, flow, link: link.clone(), is_response: false };
         let (latency, flow) = (self.latency(to, from), self.flow(to, from));
-        let back = Conditions { latency, flow, link: Some(self.link(from, to)) };
+        let back = Conditions { latency, flow, link: link.clone(), is_response: true };
         let mut forth =
             Pipe { reader: near_reader, writer: far_writer, conditions: forth, handshake };
         let mut back = Pipe {
@@ -231,27 +239,30 @@ async fn read_handshake(near: &mut TcpStream) -> io::Result<(Endpoint, Vec<u8>)>
 struct Conditions {
     latency: Duration,
     flow: watch::Receiver<Flow>,
-    /// The link's fault setting. It is present only for the direction that carries responses.
-    link: Option<watch::Receiver<Link>>,
+    link: watch::Receiver<Link>,
+    /// Whether this direction leads to the side that opened the connection.
+    is_response: bool,
 }
 
 impl Conditions {
     fn now(&mut self) -> Flow {
-        let link = self.link.as_mut().map(|link| *link.borrow_and_update());
         let flow = *self.flow.borrow_and_update();
-        if link == Some(Link::NoReplies) { Flow::Swallow } else { flow }
+        match *self.link.borrow_and_update() {
+            Link::NoReplies if self.is_response => Flow::Swallow,
+            Link::Filtered if !self.is_response => Flow::Hold,
+            _ => flow,
+        }
+    }
+
+    fn holds_back(&mut self, chunk: &[u8]) -> bool {
+        let flow = self.now();
+        flow == Flow::Hold || (flow == Flow::MtuBlackHole && chunk.len() > PACKET_BYTES_MAX)
     }
 
     async fn changed(&mut self) {
-        let link = async {
-            match &mut self.link {
-                Some(link) => link.changed().await,
-                None => pending().await,
-            }
-        };
         tokio::select! {
             _ = self.flow.changed() => {}
-            _ = link => {}
+            _ = self.link.changed() => {}
         }
     }
 }
@@ -275,7 +286,8 @@ impl Pipe {
         let Self { reader, writer, conditions, handshake } = self;
         let (to, chunks) = mpsc::channel(CHUNKS_IN_FLIGHT);
         let latency = conditions.latency;
-        let mut ahead = Conditions { latency, flow: conditions.flow.clone(), link: None };
+        let flow = conditions.flow.clone();
+        let (mut rng, mut retransmission) = (Rng::new(crate::clock::now()), Instant::now());
         let first = std::mem::take(handshake);
         let read = async move {
             if !first.is_empty() && to.send((Instant::now(), first)).await.is_err() {
@@ -283,13 +295,20 @@ impl Pipe {
             }
             let mut buffer = vec![0; CHUNK];
             while let Ok(length @ 1..) = reader.read(&mut buffer).await {
-                let delay = match ahead.now() {
+                let now = Instant::now();
+                let delay = match *flow.borrow() {
                     Flow::Delay(delay) => delay,
+                    Flow::Lossy => {
+                        // Bytes that queue behind a lost packet are sent with its retransmission.
+                        if retransmission < now {
+                            retransmission = now + retransmission_delay(&mut rng);
+                        }
+                        retransmission - now
+                    }
                     _ => Duration::ZERO,
                 };
                 let chunk = buffer[..length].to_vec();
-                let delay = delay + ahead.latency;
-                if to.send((Instant::now() + delay, chunk)).await.is_err() {
+                if to.send((now + delay + latency, chunk)).await.is_err() {
                     return;
                 }
             }
@@ -326,7 +345,7 @@ async fn write(
             }
         };
         sleep_until(due).await;
-        while conditions.now() == Flow::Hold {
+        while conditions.holds_back(&chunk) {
             conditions.changed().await;
         }
         match conditions.now() {
@@ -336,7 +355,9 @@ async fn write(
             }
             _ if has_gap => return Err(gap()),
             Flow::Limit(rate) => write_slowly(writer, &chunk, rate).await?,
-            Flow::Pass | Flow::Hold | Flow::Delay(_) => writer.write_all(&chunk).await?,
+            Flow::Pass | Flow::Hold | Flow::Delay(_) | Flow::Lossy | Flow::MtuBlackHole => {
+                writer.write_all(&chunk).await?
+            }
         }
     }
 }

@@ -5,8 +5,9 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use lockkeeper_sim::checker::check_all;
+use lockkeeper_sim::checker::{check_all, progress};
 use lockkeeper_sim::history::TreeObservation;
+use lockkeeper_sim::workload::canary;
 use lockkeeper_sim::{Attempt, History, Nanos, Observation, recipe};
 
 use crate::clock::span;
@@ -23,6 +24,7 @@ pub(crate) const BOUND: Nanos = 12_000_000_000;
 pub(crate) fn check(harness: &Harness, seed: u64, stalls: Duration) -> History {
     let mut history = harness.recorder.history(harness.begun);
     history.leaders.clone_from(&harness.leaders.lock());
+    history.windows.clone_from(&harness.windows.lock());
     history.bound = Some(BOUND + Nanos::try_from(stalls.as_nanos()).unwrap_or(0));
     let found = check_all(&history);
     let stats = Stats::of(&history);
@@ -65,6 +67,9 @@ fn print_summary(history: &History, stats: &Stats, harness: &Harness) {
     for (fault, count) in &*harness.counts.lock() {
         println!("{count:6} {fault}");
     }
+    for (window, measurement) in history.windows.iter().zip(progress::measure(history)) {
+        println!("progress during {:22} {measurement}", window.fault);
+    }
     println!("--- client statistics");
     println!(
         "{:6} acquisitions, {} of them with the ZooKeeper recipe",
@@ -81,7 +86,7 @@ fn print_summary(history: &History, stats: &Stats, harness: &Harness) {
     println!("{:6} lock reads", stats.reads);
     println!("{:6} terms with a leader", terms(history));
     println!(
-        "longest time without any acquisition: {:.1} s, until {:.3} in the fault log",
+        "longest time without any acquisition by a worker: {:.1} s, until {:.3} in the fault log",
         stats.longest_gap.as_secs_f64(),
         span(0, stats.longest_gap_end).as_secs_f64()
     );
@@ -118,7 +123,7 @@ impl Stats {
         let mut requested_at: BTreeMap<Attempt, (&str, u32)> = BTreeMap::new();
         let mut last_holder: BTreeMap<&str, u32> = BTreeMap::new();
         let mut last_acquisition: Option<Nanos> = None;
-        for entry in &history.observed {
+        for entry in canary::other_observations(history) {
             match &entry.observed {
                 Observation::Opened { .. } => stats.sessions += 1,
                 Observation::Requested { attempt, client, lock, .. } => {

@@ -1,16 +1,19 @@
-//! The randomized tests: random faults under load, and the crash loop.
+//! The randomized tests: random faults under load, lasting faults, and the crash loop.
 
 use std::fs;
 use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockkeeper_sim::lasting_fault::LastingFault;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::checker_test;
-use crate::faults::Fault;
-use crate::harness::Harness;
+use crate::faults::{Fault, has_strace};
+use crate::harness::{Harness, Layout};
+use crate::lasting_faults::stalls_disks;
+use crate::progress;
 use crate::proxy::{Endpoint, WORKERS, ZOOKEEPER_WORKERS};
 use crate::report;
 use crate::rng::TestRng;
@@ -42,13 +45,52 @@ const FAULT_FREE_PHASE: Duration = Duration::from_secs(15);
 /// The maximum number of concurrent faults.
 const CONCURRENT_FAULTS_MAX: usize = 3;
 
-/// Injects random faults under load.
+/// How long random faults are injected between two lasting faults.
+const RANDOM_PHASE: Duration = Duration::from_secs(60);
+
+/// Selects the default timers for even seeds, and the `wan` timers for odd seeds.
+fn layout(seed: u64) -> Layout<'static> {
+    let is_lan = seed.is_multiple_of(2);
+    println!("network: {}", if is_lan { "lan" } else { "wan" });
+    if is_lan { Layout::Lan } else { Layout::Wan }
+}
+
+/// Alternates between random faults and one lasting fault, under load. Random faults overlap too
+/// much to leave a majority healthy for longer than the bounds of the progress checker.
 pub(crate) async fn nemesis() {
     let seed = seed();
     let mut rng = TestRng::new(seed);
-    let harness = Harness::start("nemesis", &ALL, &mut rng).await;
-    inject_faults(&harness, 45, &mut rng).await;
+    let harness = Harness::start_in("nemesis", &ALL, layout(seed), &mut rng).await;
+    let mut lasting = LastingFault::ALL.to_vec();
+    lasting.retain(|&fault| !stalls_disks(fault) || has_strace());
+    rng.shuffle(&mut lasting);
+    let seconds = env_number("NEMESIS_SECONDS").unwrap_or(45);
+    let (until, mut injected) = (Instant::now() + Duration::from_secs(seconds), 0);
+    for fault in lasting.into_iter().cycle().take_while(|_| Instant::now() < until) {
+        let length = RANDOM_PHASE.min(until - Instant::now());
+        injected += inject_random_faults(&harness, length, &mut rng.fork()).await + 1;
+        progress::observe(&harness, fault, &mut rng.fork()).await;
+    }
+    println!("injected {injected} faults in {seconds} s");
     finish(&harness, seed).await;
+}
+
+/// Injects each lasting fault in turn, or those in the comma-separated list `NEMESIS_FAULTS`.
+pub(crate) async fn lasting_faults() {
+    let parse = |name: &str| name.parse().unwrap_or_else(|error| panic!("NEMESIS_FAULTS: {error}"));
+    let faults: Vec<LastingFault> = match std::env::var("NEMESIS_FAULTS") {
+        Ok(names) => names.split(',').map(parse).collect(),
+        Err(_) => LastingFault::ALL.to_vec(),
+    };
+    assert!(has_strace() || !faults.iter().copied().any(stalls_disks), "disk stalls need strace");
+    let seed = seed();
+    let mut rng = TestRng::new(seed);
+    let harness = Harness::start_in("lasting-faults", &[], layout(seed), &mut rng).await;
+    for fault in faults {
+        progress::observe(&harness, fault, &mut rng).await;
+    }
+    harness.finish();
+    report::check(&harness, seed, Duration::ZERO);
 }
 
 /// Injects random faults, including packet loss, into a cluster across three data centres.
@@ -56,7 +98,7 @@ pub(crate) async fn datacentres() {
     let sites = Sites::new().expect("creating network namespaces requires root, ip and nft");
     let seed = seed();
     let mut rng = TestRng::new(seed);
-    let harness = Harness::start_in("datacentres", &ALL, Some(&sites), &mut rng).await;
+    let harness = Harness::start_in("datacentres", &ALL, Layout::Sites(&sites), &mut rng).await;
     inject_faults(&harness, 20, &mut rng).await;
     finish(&harness, seed).await;
     harness.stop_servers();
@@ -65,6 +107,12 @@ pub(crate) async fn datacentres() {
 /// Injects random faults for the given number of seconds. `NEMESIS_SECONDS` overrides the duration.
 pub(crate) async fn inject_faults(harness: &Arc<Harness>, seconds: u64, rng: &mut TestRng) {
     let length = Duration::from_secs(env_number("NEMESIS_SECONDS").unwrap_or(seconds));
+    let injected = inject_random_faults(harness, length, rng).await;
+    println!("injected {injected} faults in {} s", length.as_secs());
+}
+
+/// Starts random faults for `length`, waits until all have healed, and returns their number.
+async fn inject_random_faults(harness: &Arc<Harness>, length: Duration, rng: &mut TestRng) -> u32 {
     // Let the workers start first, because faults without load reveal little.
     sleep(Duration::from_secs(1)).await;
     let until = Instant::now() + length;
@@ -85,7 +133,7 @@ pub(crate) async fn inject_faults(harness: &Arc<Harness>, seconds: u64, rng: &mu
     while let Some(ended) = faults.join_next().await {
         ended.expect("a fault task panicked");
     }
-    println!("injected {injected} faults in {} s", length.as_secs());
+    injected
 }
 
 /// Repeatedly kills servers with `SIGKILL` under load.
@@ -135,13 +183,18 @@ pub(crate) async fn finish(harness: &Harness, seed: u64) {
 /// Returns the stall time. It is added to the liveness timeout, because the servers cannot make
 /// progress during a stall.
 pub(crate) async fn run_fault_free_phase(harness: &Harness) -> Duration {
+    wait_and_measure_stalls(harness, FAULT_FREE_PHASE).await
+}
+
+/// Waits for `length`, plus any time during which the host was stalled. Returns the stall time.
+pub(crate) async fn wait_and_measure_stalls(harness: &Harness, length: Duration) -> Duration {
     const STALL: Duration = Duration::from_millis(500);
     const STALLS_MAX: Duration = Duration::from_secs(60);
 
     let probe = harness.directory.join("probe");
     let mut stalls = Duration::ZERO;
     let begun = Instant::now();
-    while begun.elapsed() < FAULT_FREE_PHASE + stalls {
+    while begun.elapsed() < length + stalls {
         let looked = Instant::now();
         let path = probe.clone();
         let synced = tokio::task::spawn_blocking(move || {
@@ -156,7 +209,7 @@ pub(crate) async fn run_fault_free_phase(harness: &Harness) -> Duration {
         }
     }
     if !stalls.is_zero() {
-        harness.log(&format!("the host stalled for {stalls:.1?} during the fault-free phase"));
+        harness.log(&format!("the host stalled for {stalls:.1?}"));
     }
     stalls
 }

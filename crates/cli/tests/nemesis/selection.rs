@@ -5,7 +5,8 @@ use std::{env, fs};
 
 /// The name prefixes of the tests that are long or need separately built programs. Such a test runs
 /// only if a filter starts with its prefix. `CONFORMANCE_PYTHON` also enables its suite.
-const OPT_IN: [&str; 5] = ["nemesis", "crash_loop", "datacentres", "payments_with", "conformance"];
+const OPT_IN: [&str; 6] =
+    ["nemesis", "lasting_faults", "crash_loop", "datacentres", "payments_with", "conformance"];
 
 /// The arguments that determine which tests run.
 #[derive(Default)]

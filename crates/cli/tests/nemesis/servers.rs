@@ -45,6 +45,8 @@ pub(crate) struct Servers {
     pub(crate) has_small_disk: bool,
     /// Whether the test can offset the wall clock of server 3.
     pub(crate) has_fake_clock: bool,
+    /// Whether the servers use the `wan` timers, with server 1 preferred and server 3 as a witness.
+    pub(crate) is_wan: bool,
     ids: BTreeSet<Endpoint>,
     /// The servers that have received `SIGTERM` since their last start.
     stopping: BTreeSet<Endpoint>,
@@ -68,6 +70,7 @@ impl Servers {
             has_small_disk: rustix::process::geteuid().is_root(),
             // With data centres, libfaketime would also affect the `nsenter` wrapper.
             has_fake_clock: Path::new(FAKETIME).exists() && !sites::are_used(),
+            is_wan: false,
             ids: BTreeSet::new(),
             stopping: BTreeSet::new(),
         };
@@ -96,6 +99,14 @@ impl Servers {
             command.arg(server.get_program()).args(server.get_args());
             // The virtual links are private to this test, so TLS is not needed.
             command.env("LOCKKEEPER_INSECURE", "true").env("LOCKKEEPER_NETWORK", "wan");
+        }
+        if self.is_wan {
+            let priority = match id {
+                1 => "10",
+                3 => "0",
+                _ => "5",
+            };
+            command.env("LOCKKEEPER_NETWORK", "wan").env("LOCKKEEPER_LEADER_PRIORITY", priority);
         }
         command
             // Force frequent snapshots and log purges.
