@@ -1,7 +1,7 @@
 //! The faults that are injected into servers, workers and the network.
 //!
 //! Each fault heals by itself, and several can be active at the same time. Each fault has its own
-//! RNG, so a seed determines the schedule. Process timing still depends on the host.
+//! RNG, so a seed determines the sequence of faults. Their timing still depends on the host.
 
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, LazyLock};

@@ -116,6 +116,8 @@ async fn inject_random_faults(harness: &Arc<Harness>, length: Duration, rng: &mu
     // Let the workers start first, because faults without load reveal little.
     sleep(Duration::from_secs(1)).await;
     let until = Instant::now() + length;
+    // The number of pauses depends on timing, so they must not affect the sequence of faults.
+    let mut pauses = rng.fork();
     let (mut faults, mut injected) = (JoinSet::new(), 0);
     while Instant::now() < until {
         if faults.len() < CONCURRENT_FAULTS_MAX {
@@ -124,7 +126,8 @@ async fn inject_random_faults(harness: &Arc<Harness>, length: Duration, rng: &mu
             injected += 1;
         }
         // Occasionally use a short pause, so that faults overlap.
-        let pause = if rng.percent(30) { rng.millis(0, 200) } else { rng.millis(300, 2_000) };
+        let pause =
+            if pauses.percent(30) { pauses.millis(0, 200) } else { pauses.millis(300, 2_000) };
         sleep(pause).await;
         while let Some(ended) = faults.try_join_next() {
             ended.expect("a fault task panicked");
