@@ -352,8 +352,12 @@ impl Simulation {
         let node = self.some_node();
         let one = self.machine_of(node);
         let rng = &mut self.faults.rng;
-        // Some of these faults outlast the bound of the progress checker.
-        let at = if rng.one_in(3) { at + 12 * SECOND } else { at };
+        // In a sparse schedule, let some faults outlast the progress checker's bound undisturbed.
+        let is_lasting = self.faults.pause_max >= 4 * SECOND && rng.one_in(3);
+        let at = if is_lasting { at + 12 * SECOND } else { at };
+        if is_lasting {
+            self.faults.next = at;
+        }
         let impairment = match kind {
             "peer-latency" => Impairment::Latency(rng.between(20, 150) * MILLI),
             "packet-loss" => Impairment::Loss,

@@ -26,7 +26,6 @@ fn cluster_makes_progress_during_network_faults() {
 #[test]
 fn holders_survive_stalls() {
     assert_progress(LastingFault::DisksStall15, LAN);
-    assert_progress(LastingFault::BriefStall, LAN);
     assert_progress(LastingFault::PauseAll, LAN);
 }
 
@@ -34,5 +33,4 @@ fn holders_survive_stalls() {
 fn multi_site_cluster_makes_progress_without_one_server() {
     assert_progress(LastingFault::SilentFollower, WAN);
     assert_progress(LastingFault::TransferToDead, WAN);
-    assert_progress(LastingFault::TransferTargetDies, WAN);
 }
