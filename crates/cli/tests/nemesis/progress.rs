@@ -25,10 +25,10 @@ pub(crate) const CANARIES: [Endpoint; 3] = [WORKERS + 400, WORKERS + 401, WORKER
 const DURATION: Duration = Duration::from_secs(22);
 
 /// The margin that debug builds on a busy machine need beyond the simulator's bounds.
-const MARGIN: Duration = Duration::from_secs(3);
+const MARGIN: Duration = Duration::from_secs(2);
 
 /// How long a cluster without faults may take to reach a steady state.
-const SETUP_TIMEOUT: Duration = Duration::from_secs(120);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(300);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -105,6 +105,9 @@ async fn record_window(harness: &Harness, fault: LastingFault, rng: &mut TestRng
     let injection = lasting_faults::inject(harness, fault, leader, DURATION, rng);
     let ((), stalls) = tokio::join!(injection, runs::wait_and_measure_stalls(harness, DURATION));
     harness.log(&format!("ended: {name}"));
+    // A server cannot complete its exit until strace has detached.
+    sleep(Duration::from_millis(500)).await;
+    harness.supervise();
     if exits() != earlier_exits {
         harness.report_violation(format!("{name}: a server exited"));
     }

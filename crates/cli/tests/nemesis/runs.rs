@@ -63,6 +63,8 @@ pub(crate) async fn nemesis() {
     let harness = Harness::start_in("nemesis", &ALL, layout(seed), &mut rng).await;
     let mut lasting = LastingFault::ALL.to_vec();
     lasting.retain(|&fault| !stalls_disks(fault) || has_strace());
+    // The workers already keep the log long.
+    lasting.retain(|&fault| fault != LastingFault::LeaderCrashLongLog);
     rng.shuffle(&mut lasting);
     let seconds = env_number("NEMESIS_SECONDS").unwrap_or(45);
     let (until, mut injected) = (Instant::now() + Duration::from_secs(seconds), 0);
