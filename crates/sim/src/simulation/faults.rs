@@ -24,6 +24,8 @@ const ENOSPC: i32 = 28;
 pub(crate) struct Faults {
     rng: Rng,
     next: Nanos,
+    /// The end of the fault-injection phase.
+    heal_at: Nanos,
     /// The maximum interval between two faults in this simulation.
     pause_max: Nanos,
     /// The scheduled actions that will end the active faults, ordered by the time at which they are
@@ -49,7 +51,7 @@ enum Recovery {
 }
 
 /// The name and relative weight of each fault type.
-const KINDS: [(&str, u64); 29] = [
+const KINDS: [(&str, u64); 31] = [
     ("kill-node", 10),
     ("power-loss", 8),
     ("power-loss-everywhere", 2),
@@ -65,6 +67,8 @@ const KINDS: [(&str, u64); 29] = [
     ("slow-link", 6),
     ("slow-disk", 5),
     ("stuck-disk", 3),
+    ("frozen-disk", 3),
+    ("frozen-disk-everywhere", 1),
     ("failing-disk", 3),
     ("full-disk", 4),
     ("pause-client", 8),
@@ -85,13 +89,14 @@ const KINDS: [(&str, u64); 29] = [
 const PEERS_ONE_WAY: (&str, u64) = ("peers-one-way", 30);
 
 impl Faults {
-    pub(crate) fn new(mut rng: Rng) -> Self {
+    pub(crate) fn new(mut rng: Rng, heal_at: Nanos) -> Self {
         let pause_max = *rng.pick(&[500, 1_500, 4_000, 10_000]) * MILLI;
         // Let the cluster bootstrap before the first fault.
         let next = 2 * SECOND + rng.below(2 * SECOND);
         Self {
             rng,
             next,
+            heal_at,
             pause_max,
             ends: BTreeMap::new(),
             begun: 0,
@@ -275,6 +280,7 @@ impl Simulation {
             }
             "transfer-target-dies" => self.transfer_to_dying_node(length),
             "pause-everywhere" => (0..NODES_MAX).for_each(|machine| self.pause(machine, at)),
+            "frozen-disk" | "frozen-disk-everywhere" => self.freeze_disks(kind != "frozen-disk"),
             kind if kind.ends_with("disk") => self.inject_disk_fault(kind, at),
             kind => self.inject_link_fault(kind, at),
         }
@@ -378,6 +384,18 @@ impl Simulation {
         self.faults.until(at, Recovery::Impairments(links));
     }
 
+    /// Stalls one disk or all disks for 5 to 15 s. No server may exit because of the stall.
+    fn freeze_disks(&mut self, is_everywhere: bool) {
+        let node = self.some_node();
+        let length = self.faults.rng.between(5_000, 15_000) * MILLI;
+        let until = self.faults.heal_at.min(self.now + length);
+        for server in self.servers.iter().filter(|it| is_everywhere || it.node == node) {
+            let message = format!("the disk of node {} stalls until {until}", server.node);
+            self.recorder.note(self.now, &message);
+            server.disk.freeze(until, &self.global_clock);
+        }
+    }
+
     fn inject_disk_fault(&mut self, kind: &str, at: Nanos) {
         let node = self.some_node();
         self.recorder.note(self.now, &format!("{kind} at node {node}"));
@@ -390,9 +408,7 @@ impl Simulation {
             }
             "stuck-disk" => {
                 let stall = Duration::from_millis(rng.between(1_000, 7_000));
-                let server = self.server(node);
-                server.disk.stall(stall);
-                server.may_fail = true;
+                self.server(node).disk.stall(stall);
                 self.faults.until(at, Recovery::Stall(node));
             }
             "failing-disk" => {

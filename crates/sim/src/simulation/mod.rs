@@ -353,7 +353,7 @@ impl Simulation {
         let node_count = if rng.one_in(4) { 5 } else { 3 };
         let members: Vec<Member> = (1..=node_count).map(server::member).collect();
         let disk_latency = slow_disk_latency(seed);
-        let settings = server::Settings::choose(&mut rng).vary_timers(&mut Rng::new(seed ^ TIMERS));
+        let settings = server::Settings::choose(&mut rng);
         let global_clock = GlobalClock::default();
         let mut machines = Vec::new();
         let mut add = |name: String, rng: &mut Rng| {
@@ -366,7 +366,8 @@ impl Simulation {
             .map(|node| {
                 let machine = add(server::host(node), &mut rng);
                 let initial_members = (node <= node_count).then(|| members.clone());
-                Server::new(node, machine, initial_members, settings.clone(), rng.fork())
+                let settings = settings.vary_timers(node, Rng::new(seed ^ TIMERS));
+                Server::new(node, machine, initial_members, settings, rng.fork())
             })
             .collect();
         let clients = choose_clients(seed, options, &mut rng).into_iter().enumerate();
@@ -377,7 +378,7 @@ impl Simulation {
             })
             .collect();
         let canary = add("canary".to_owned(), &mut rng);
-        let mut faults = Faults::new(rng.fork());
+        let mut faults = Faults::new(rng.fork(), options.fault_phase.as_nanos() as Nanos);
         if let Some(base_latency) = disk_latency {
             servers.iter().for_each(|server| server.disk.set_base_latency(base_latency));
             faults.count("slow-disks");

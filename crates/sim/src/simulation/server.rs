@@ -88,14 +88,17 @@ impl Settings {
         }
     }
 
-    /// Replaces the timers with the default or WAN timers in a quarter of the simulations.
-    pub(crate) fn vary_timers(self, rng: &mut Rng) -> Self {
-        let timers = match rng.below(8) {
+    /// Returns the settings of `node`. One in ten simulations uses the default timers, one uses the
+    /// WAN timers, and one gives each server its own timers.
+    pub(crate) fn vary_timers(&self, node: NodeId, mut rng: Rng) -> Self {
+        let all = [AGGRESSIVE_TIMERS, MODERATE_TIMERS, Timers::LAN, Timers::WAN];
+        let timers = match rng.below(10) {
             0 => Timers::LAN,
             1 => Timers::WAN,
+            2 => *Rng::new(rng.next_u64() ^ node).pick(&all),
             _ => self.timers,
         };
-        Self { timers, ..self }
+        Self { timers, ..*self }
     }
 
     /// Returns settings like those of a real deployment, where snapshots are rare.
@@ -126,7 +129,7 @@ pub(crate) struct Server {
     /// Whether the server is a cluster member or will become one. The simulation starts only such
     /// servers.
     is_enabled: Arc<AtomicBool>,
-    /// Whether the node is allowed to exit because a disk fault was injected.
+    /// Whether the node is allowed to exit because a disk error was injected.
     pub(crate) may_fail: bool,
     start: Start,
     settings: Settings,

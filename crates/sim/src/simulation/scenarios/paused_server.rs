@@ -13,7 +13,7 @@ const TTL_MS: u32 = 600_000;
 /// Keeps the fsync pending until the watchdog has run after the pause.
 const DISK_LATENCY: Duration = Duration::from_millis(400);
 
-/// A server exits if an fsync takes 5 s. The time during which it was suspended must not count.
+/// A server that was suspended during an fsync must keep running, and commit again.
 pub(super) fn reports_no_stuck_disk(cluster: &mut Cluster) -> Result<(), String> {
     let leader = stable_leader(cluster)?;
     cluster.commit_session(leader, SessionId(1), TTL_MS)?;
