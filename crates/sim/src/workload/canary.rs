@@ -28,7 +28,7 @@ pub enum Holder {
     Busy,
     /// Has a TTL of 10 s, and sends only heartbeats.
     Idle,
-    /// Like `lockkeeper lock`, has a TTL of 20 s and gives up 5 s before its deadline.
+    /// Like `lockkeeper lock`, renews a TTL of 20 s every second, and gives up 5 s early.
     Command,
 }
 
@@ -130,7 +130,11 @@ impl Canary {
     /// Opens a session and holds a lock until it is lost.
     async fn run_session(self, host: &dyn Host, holder: Holder) {
         let (ttl, grace) = holder.ttl_and_grace();
-        let Ok(client) = host.builder().ttl(ttl).connect().await else { return };
+        let mut builder = host.builder().ttl(ttl);
+        if holder == Holder::Command {
+            builder = builder.heartbeat_interval(Duration::from_secs(1));
+        }
+        let Ok(client) = builder.connect().await else { return };
         let session = Session { host, client, id: host.client() };
         host.record(Observation::Opened { client: session.id, session: None });
         if let Some((attempt, guard)) = session.acquire(&holder.prefix(self.number)).await {
