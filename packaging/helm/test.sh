@@ -8,7 +8,7 @@ set -euo pipefail
 here=$(realpath "$(dirname "$0")")
 # shellcheck source=scripts/checks.sh
 . "$here/../../scripts/checks.sh"
-supervise 16 1500 "$@"
+supervise 18 1500 "$@"
 # shellcheck source=packaging/helm/tools.sh
 . "$here/tools.sh"
 

@@ -38,7 +38,8 @@ persistence:
   storageClassName: ""
 
 # How to place the servers in different zones and on different nodes. With "required", a pod stays
-# pending if it cannot be placed that way. With "preferred", it is placed anyway.
+# pending if it cannot be placed that way. With "preferred", it is placed anyway. Only
+# "zones: required" needs the label topology.kubernetes.io/zone on the nodes.
 spread:
   zones: preferred
   nodes: preferred
@@ -77,5 +78,6 @@ podLabels: {}
 serviceAnnotations: {}
 nodeSelector: {}
 tolerations: []
+# With "spread.zones: preferred", the chart appends two preferred podAntiAffinity terms.
 affinity: {}
 priorityClassName: ""

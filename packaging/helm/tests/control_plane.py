@@ -11,6 +11,7 @@ from cluster import API_PORT, Cluster
 
 Json = Any
 NODES = ("a", "b", "c")
+ZONE = "topology.kubernetes.io/zone"
 VOLUMES = 24
 CONTROLLERS = (
     "statefulset,endpointslice,disruption,job,serviceaccount,garbagecollector,"
@@ -56,15 +57,15 @@ class ControlPlane:
         )
         self.shell("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")
         for name in NODES:
-            self._create_node(name)
+            self.create_node(name, {ZONE: name})
         for index in range(VOLUMES):
             self._create_volume(f"volume-{index}")
 
     def stop(self) -> None:
         self._cluster.kill_all()
 
-    def _create_node(self, name: str) -> None:
-        labels = {"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": name}
+    def create_node(self, name: str, labels: dict[str, str]) -> None:
+        labels = {"kubernetes.io/hostname": name, **labels}
         status = {"capacity": {"cpu": "8", "memory": "16Gi", "pods": "100"}}
         node = {"metadata": {"name": name, "labels": labels}, "status": status}
         node = self.call("POST", "/api/v1/nodes", node, 201)

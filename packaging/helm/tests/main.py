@@ -17,6 +17,7 @@ from chart_checks import invalid_values_are_rejected, value_sets_install_and_upg
 from control_plane import ControlPlane
 from dns import Dns
 from kubelet import Kubelet
+from placement import affinity_value_is_kept, servers_are_spread_with_any_zone_labels
 from procedures import Procedures
 
 
@@ -51,7 +52,12 @@ def main(binary: str) -> None:
     dns = Dns()
     kubelet = Kubelet(plane, dns)
     procedures = Procedures(plane, kubelet, dns).checks()
-    chart_checks = [invalid_values_are_rejected, value_sets_install_and_upgrade]
+    chart_checks = [
+        invalid_values_are_rejected,
+        value_sets_install_and_upgrade,
+        affinity_value_is_kept,
+        servers_are_spread_with_any_zone_labels,
+    ]
     for procedure in procedures:
         run(procedure.__name__, procedure)
     for check in chart_checks:

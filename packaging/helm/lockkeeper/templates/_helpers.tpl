@@ -40,6 +40,27 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- end }}
 {{- end -}}
 
+{{/*
+The `affinity` value, plus the preference for separate zones. That preference cannot be a topology
+spread constraint, because the scheduler would then not spread over nodes without a zone label. The
+term for nodes keeps an occupied node without a zone from tying with a free node in an occupied zone.
+*/}}
+{{- define "lockkeeper.affinity" -}}
+{{- $affinity := .Values.affinity | default dict | deepCopy -}}
+{{- if eq .Values.spread.zones "preferred" -}}
+{{- $field := "preferredDuringSchedulingIgnoredDuringExecution" -}}
+{{- $antiAffinity := $affinity.podAntiAffinity | default dict -}}
+{{- $terms := get $antiAffinity $field | default list -}}
+{{- $selector := dict "matchLabels" (include "lockkeeper.selector" . | fromYaml) -}}
+{{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" -}}
+{{- $term := dict "topologyKey" . "labelSelector" $selector -}}
+{{- $terms = append $terms (dict "weight" 100 "podAffinityTerm" $term) -}}
+{{- end -}}
+{{- $_ := set $affinity "podAntiAffinity" (set $antiAffinity $field $terms) -}}
+{{- end -}}
+{{- toYaml $affinity -}}
+{{- end -}}
+
 {{/* The kubelet does not verify certificates, and a server with TLS rejects plaintext. */}}
 {{- define "lockkeeper.probeTarget" -}}
 port: client

@@ -42,22 +42,24 @@ spec:
         - name: {{ quote . }}
         {{- end }}
       {{- end }}
-      {{- range $key := list "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
+      {{- range $key := list "nodeSelector" "tolerations" "priorityClassName" }}
       {{- with get $.Values $key }}
       {{ $key }}: {{ toJson . }}
       {{- end }}
       {{- end }}
+      affinity:
+        {{- include "lockkeeper.affinity" . | nindent 8 }}
       topologySpreadConstraints:
+        {{- if eq .Values.spread.zones "required" }}
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
-          whenUnsatisfiable: {{ get $policies .Values.spread.zones }}
-          {{- if eq .Values.spread.zones "required" }}
+          whenUnsatisfiable: DoNotSchedule
           # With fewer than 3 zones, a zone takes only one server.
           minDomains: 3
-          {{- end }}
           labelSelector:
             matchLabels:
               {{- include "lockkeeper.selector" . | nindent 14 }}
+        {{- end }}
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
           whenUnsatisfiable: {{ get $policies .Values.spread.nodes }}
@@ -141,6 +143,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+          # A pod leaves the Service after at least 4 s of failures, which outlasts an election.
           readinessProbe:
             httpGet:
               path: /readyz
