@@ -33,7 +33,9 @@ ENV LOCKKEEPER_CONFIG=/etc/lockkeeper/lockkeeper.toml \
 USER 65532:65532
 VOLUME /var/lib/lockkeeper
 EXPOSE 2379 2380
-HEALTHCHECK --interval=10s --timeout=10s --start-period=30s \
+# The socket is on the data volume, so a storage stall can block the check. The retries outlast a
+# stall of one minute, because some orchestrators replace an unhealthy container.
+HEALTHCHECK --interval=10s --timeout=10s --start-period=30s --retries=5 \
     CMD ["/bin/sh", "-c", "lockkeeper health --url \"unix:$LOCKKEEPER_LISTEN_UNIX\" || exit 1"]
 ENTRYPOINT ["/usr/bin/lockkeeper"]
 CMD ["server"]
