@@ -361,17 +361,27 @@ overload: server-bin
 
 # --- Benchmarks without pass criteria -------------------------------------------------------------
 
-.PHONY: bench costs instructions
-bench costs instructions: PROFILE := dist
+.PHONY: bench bench-faults costs instructions
+bench bench-faults costs instructions: PROFILE := dist
 
 ## Compares Lockkeeper with etcd, ZooKeeper, Consul and Redis, and updates the tables and the chart
-## in docs/reference/performance.md unless --rows is given. Requires an idle machine.
+## in docs/reference/performance.md unless --rows is given. Requires an idle machine. The row
+## `failover` is the table of `bench-faults`.
 ## Usage: make bench [LOAD="--runs 6 --seconds 5 --rows pairs-64-64 failover"] [DATA=DIR]
 bench: server-bin ## Benchmarks Lockkeeper beside its peers
 	bench/compare/run.sh $(SERVER_BIN) $(LOAD)
 
-## Shows the CPU shares, wake-ups and TCP segments of each native workload, and the pause after a
-## silent leader failure. Requires an idle machine.
+## Measures only the fault table of `make bench`, and updates it unless --rows or --services omits a
+## part. Builds etcd unless ETCD names a binary. Requires root or unprivileged user namespaces.
+## Usage: make bench-faults [ETCD=PROGRAM] [LOAD="--rows disks-6 --jobs 1 --logs DIR"] [DATA=DIR]
+bench-faults: server-bin
+	$(if $(ETCD),,compat/engines/build.sh $(ENGINES) etcd)
+	go build -C bench/etcd -o $(abspath $(TARGET_DIR))/bench/bin/etcd-load
+	TMPDIR=$(or $(DATA),$(TARGET_DIR)) python3 -B bench/compare/availability.py --publish \
+		--lockkeeper $(SERVER_BIN) --etcd $(or $(ETCD),$(ENGINES)/bin/etcd) \
+		--etcd-client $(TARGET_DIR)/bench/bin/etcd-load $(LOAD)
+
+## Shows the CPU shares, wake-ups and TCP segments of each native workload. Requires an idle machine.
 costs: server-bin
 	TMPDIR=$(or $(DATA),$(TARGET_DIR)) python3 -B bench/compare/costs.py $(SERVER_BIN)
 

@@ -36,8 +36,8 @@ def flags(**values: object) -> list[str]:
     ]
 
 
-def http(port: int, method: str, path: str, body: str | None = None) -> Any:
-    with closing(HTTPConnection(HOST, port, timeout=5)) as connection:
+def http(address: str, method: str, path: str, body: str | None = None) -> Any:
+    with closing(HTTPConnection(address, timeout=5)) as connection:
         connection.request(method, path, body)
         response = connection.getresponse()
         text = response.read(1 << 20).decode()
@@ -103,11 +103,14 @@ class Cluster(ABC):
     def data(self, server: int) -> Path:
         return Path(self.directory.name, str(server))
 
+    def log(self, server: int) -> Path:
+        return self.data(server).with_suffix(".log")
+
     def address(self, listener: str, server: int) -> str:
         return f"{HOST}:{self.ports[listener][server]}"
 
     def start(self, server: int) -> None:
-        with self.data(server).with_suffix(".log").open("ab") as log:
+        with self.log(server).open("ab") as log:
             self.processes[server] = subprocess.Popen(
                 self.command(server), stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
@@ -117,7 +120,7 @@ class Cluster(ABC):
         while time.monotonic() < deadline:
             for server, process in self.processes.items():
                 if process.poll() is not None:
-                    log = self.data(server).with_suffix(".log").read_text()
+                    log = self.log(server).read_text()
                     raise BenchError(f"{self.program} has exited: {log[-2000:]}")
             try:
                 [leader] = filter(self.is_leader, range(self.size))
@@ -152,7 +155,7 @@ class Lockkeeper(Cluster):
         return [*self.wrapper, self.program, "server", *settings]
 
     def is_leader(self, server: int) -> bool:
-        http(self.ports["lockkeeper"][server], "GET", "/readyz")
+        http(self.address("lockkeeper", server), "GET", "/readyz")
         url = f"lockkeeper://{self.address('lockkeeper', server)}"
         status = json.loads(output(self.program, "cluster", "status", "--url", url, "-o", "json"))
         return bool(status["leader"] == server + 1)
@@ -193,8 +196,8 @@ class Etcd(Cluster):
         return [self.program, *settings]
 
     def is_leader(self, server: int) -> bool:
-        http(self.ports["etcd"][server], "GET", "/readyz")
-        status = http(self.ports["etcd"][server], "POST", "/v3/maintenance/status", "{}")
+        http(self.address("etcd", server), "GET", "/readyz")
+        status = http(self.address("etcd", server), "POST", "/v3/maintenance/status", "{}")
         return bool(status.get("leader") == status["header"]["member_id"])
 
 
@@ -251,13 +254,13 @@ class Consul(Cluster):
         return [self.program, "agent", "-config-file", str(file)]
 
     def is_leader(self, server: int) -> bool:
-        port = self.ports["consul"][server]
-        # A restarted server votes again only after autopilot has promoted it.
-        members = http(port, "GET", "/v1/operator/raft/configuration")["Servers"]
-        is_registered = http(port, "GET", f"/v1/catalog/node/consul-{server}")
+        address = self.address("consul", server)
+        # A server votes only after autopilot has promoted it.
+        members = http(address, "GET", "/v1/operator/raft/configuration")["Servers"]
+        is_registered = http(address, "GET", f"/v1/catalog/node/consul-{server}")
         if sum(member["Voter"] for member in members) < self.size or not is_registered:
             raise BenchError("a server has not joined yet")
-        return bool(http(port, "GET", "/v1/status/leader") == self.address("peer", server))
+        return bool(http(address, "GET", "/v1/status/leader") == self.address("peer", server))
 
 
 class Redis(Cluster):

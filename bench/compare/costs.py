@@ -1,10 +1,9 @@
-"""Shows where the time of each native workload goes, and measures a silent leader failure.
+"""Shows where the time of each native workload goes.
 
 The CPU and TCP counters cover the whole machine, which must be idle otherwise.
 """
 
 import argparse
-import os
 import resource
 import signal
 import sys
@@ -58,19 +57,6 @@ def costs(target: Target, workload: str, workers: int, connections: int) -> str:
     return line.format(workload, workers, connections, *shares, *(it / requests for it in events))
 
 
-def silent_failure_ms(target: Target) -> float:
-    """Returns the longest request of the followers' clients when the leader stops responding."""
-    leader = target.cluster.wait_for_leader()
-    pid = target.cluster.processes[leader].pid
-    followers = [port for it, port in enumerate(target.cluster.ports["lockkeeper"]) if it != leader]
-    with ThreadPoolExecutor() as pool:
-        report = pool.submit(target.bench, "uncontended", followers, workers=16, sessions=16)
-        time.sleep(SAMPLE_AFTER_SECONDS)
-        os.kill(pid, signal.SIGSTOP)
-    os.kill(pid, signal.SIGCONT)
-    return float(report.result()["max_ms"])
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("program", help="the lockkeeper binary")
@@ -82,8 +68,6 @@ def main() -> None:
         print("workload     workers connections  user kernel  other  idle wake-ups segments")
         for case in CASES:
             print(costs(target, *case), flush=True)
-        pauses = ", ".join(f"{silent_failure_ms(target):.0f}" for _ in range(3))
-        print(f"longest request after a silent leader failure (ms): {pauses}")
 
 
 if __name__ == "__main__":

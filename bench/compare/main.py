@@ -2,8 +2,6 @@
 
 import argparse
 import json
-import os
-import platform
 import resource
 import signal
 import sys
@@ -11,10 +9,15 @@ from contextlib import ExitStack
 from dataclasses import asdict, replace
 from pathlib import Path
 
+import availability
 import clusters
+import manual
 import report
 from clusters import ROOT, BenchError
 from workloads import COMPATIBLE, NATIVE, REFERENCE, ROWS, Row, Target, pairs
+
+# The name that selects the whole fault table in --rows.
+FAULT_TABLE = "failover"
 
 
 def targets_of(program: str, tools: Path, seconds: int) -> dict[str, Target]:
@@ -50,15 +53,29 @@ def measure(row: Row, targets: dict[str, Target], runs: int) -> dict[str, list[f
     return samples
 
 
-def machine() -> str:
-    lines = clusters.output("env", "LC_ALL=C", "lscpu")
-    processor = clusters.find(r"Model name:\s*(.+)", lines)
-    kernel = clusters.find(r"(\d+\.\d+)", platform.release())
-    return f"{len(os.sched_getaffinity(0))} cores ({processor}), Linux {kernel}"
+def compare(options: argparse.Namespace) -> None:
+    files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    targets = targets_of(options.program, options.work / "bin", options.seconds)
+    machine = manual.machine()
+    results = report.Results(machine, options.runs, options.seconds, options.warm_up, {}, {})
+    with ExitStack() as running:
+        for cluster in dict.fromkeys(target.cluster for target in targets.values()):
+            running.enter_context(cluster)
+        results.versions = {it: targets[it].cluster.version() for it in report.SYSTEMS}
+        pairs(256, 16, replace(targets["ZooKeeper"], seconds=options.warm_up))
+        for row in (row for row in ROWS if not options.rows or row.key in options.rows):
+            if row.needs_new_cluster:
+                running.close()
+            results.samples[row.key] = measure(row, targets, options.runs)
+            (options.work / "results.json").write_text(json.dumps(asdict(results), indent=1))
+    print(report.markdown(results))
+    if not options.rows:
+        report.publish(results, ROOT / "docs")
 
 
 def main() -> None:
-    keys = [row.key for row in ROWS]
+    keys = [*(row.key for row in ROWS), FAULT_TABLE]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("work", type=Path, help="has the tools in bin/, and receives the results")
     parser.add_argument("program", help="the lockkeeper binary")
@@ -70,23 +87,15 @@ def main() -> None:
     if min(options.runs, options.seconds, options.warm_up) < 1:
         parser.error("--runs, --seconds and --warm-up must be positive")
 
-    files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    targets = targets_of(options.program, options.work / "bin", options.seconds)
-    results = report.Results(machine(), options.runs, options.seconds, options.warm_up, {}, {})
-    with ExitStack() as running:
-        for cluster in dict.fromkeys(target.cluster for target in targets.values()):
-            running.enter_context(cluster)
-        results.versions = {it: targets[it].cluster.version() for it in report.SYSTEMS}
-        pairs(256, 16, replace(targets["ZooKeeper"], seconds=options.warm_up))
-        for row in (row for row in ROWS if row.key in (options.rows or keys)):
-            if row.needs_new_cluster:
-                running.close()
-            results.samples[row.key] = measure(row, targets, options.runs)
-            (options.work / "results.json").write_text(json.dumps(asdict(results), indent=1))
-    print(report.markdown(results))
-    if not options.rows:
-        report.publish(results, ROOT / "docs")
+    rows = set(options.rows or keys)
+    if rows != {FAULT_TABLE}:
+        compare(options)
+    if FAULT_TABLE in rows:
+        tools = options.work / "bin"
+        programs = clusters.flags(
+            lockkeeper=options.program, etcd=tools / "etcd", etcd_client=tools / "etcd-load"
+        )
+        availability.main(programs if options.rows else [*programs, "--publish"])
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 import pytest
 
+import manual
 import report
 from clusters import BenchError
 from workloads import ROWS
@@ -19,9 +20,9 @@ def test_lead_uses_the_best_replicated_peer_of_each_run():
     assert "**3.0 (2.0\N{EN DASH}8.0)**" in report.markdown(results({"pairs-1-1": samples}))
 
 
-def test_slower_failover_has_a_lead_below_one():
+def test_higher_latency_has_a_lead_below_one():
     samples = {"Lockkeeper": [400], "etcd": [1200], "ZooKeeper": [200]}
-    assert "| n/a | n/a | **0.5 (" in report.markdown(results({"failover": samples}))
+    assert "| n/a | n/a | **0.5 (" in report.markdown(results({"p99": samples}))
 
 
 def test_publish_replaces_only_the_generated_part(tmp_path):
@@ -34,8 +35,8 @@ def test_publish_replaces_only_the_generated_part(tmp_path):
         report.publish(full, tmp_path)
     assert page.read_text() == "no markers"
 
-    page.write_text(f"before\n{report.BEGIN}outdated\n{report.END}after\n")
+    page.write_text(f"before\n{report.BEGIN}outdated\n{manual.END}after\n")
     report.publish(full, tmp_path)
-    expected = f"before\n{report.BEGIN}\n{report.markdown(full)}\n{report.END}after\n"
+    expected = f"before\n{report.BEGIN}\n{report.markdown(full)}\n{manual.END}after\n"
     assert page.read_text("utf-8") == expected
     assert "12,300" in (tmp_path / "images/throughput.svg").read_text()

@@ -44,7 +44,7 @@ class Target:
         options = {"url": url, "warm_up": "1s", "duration": f"{self.seconds}s"} | options
         printed = output(*self.lockkeeper, "bench", workload, "-o", "json", *flags(**options))
         report: dict[str, Any] = json.loads(printed)
-        if report["errors"] and workload != "failover":
+        if report["errors"]:
             raise BenchError(f"requests to {url} failed: {report}")
         return report
 
@@ -70,21 +70,6 @@ def latency(target: Target) -> float:
     duration = f"{2 * target.seconds}s"
     report = target.bench("paced", workers=64, sessions=64, rate=RATE, duration=duration)
     return float(report["p99_ms"])
-
-
-def failover(target: Target) -> float:
-    cluster = target.cluster
-    leader = cluster.wait_for_leader()
-    process = cluster.processes[leader]
-    # A Consul session ends with its server, so clients of the leader would measure a lock-delay.
-    followers = [port for it, port in enumerate(cluster.ports[target.scheme]) if it != leader]
-    report = target.bench(
-        "failover", followers, workers=16, sessions=16, locks=0, kill=process.pid, duration="1s"
-    )
-    process.wait()
-    cluster.start(leader)
-    cluster.wait_for_leader()
-    return float(report["longest_cycle_ms"])
 
 
 def memory(target: Target) -> float:
@@ -120,7 +105,7 @@ THROUGHPUT = [
     for workers, connections in [(1, 1), (64, 16), (64, 64), (1_024, 16), (1_000, 1_000)]
 ]
 
-# Rows that leave work behind, such as expiring records or a cold JVM, come last.
+# Rows that leave work behind, such as expiring records, come last.
 ROWS = [
     *THROUGHPUT,
     Row(
@@ -131,7 +116,6 @@ ROWS = [
     ),
     Row("p99", f"Acquire p99 at {RATE}/s (ms) †", latency, (NATIVE, *PEERS), is_lower_better=True),
     Row("once", "`once` jobs/s, 64 / 64 †", once, (NATIVE, "etcd", "ZooKeeper")),
-    Row("failover", "Leader crash (ms) †", failover, (NATIVE, *PEERS), is_lower_better=True),
     Row(
         "memory",
         "Memory per lock (bytes)",

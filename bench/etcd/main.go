@@ -12,6 +12,7 @@ import (
 	"regexp"
 	"runtime/debug"
 	"slices"
+	"strconv"
 	"time"
 
 	"lockkeeper/bench/driver"
@@ -35,11 +36,19 @@ func main() {
 	flag.Parse()
 	// The load shares the machine with the servers.
 	debug.SetGCPercent(800)
-	if flag.Arg(0) == "external" {
+	switch flag.Arg(0) {
+	case "external":
 		external(driver.Parse(flag.Args()[1:]))
-		return
+	case "hold":
+		hold(flag.Arg(1), flag.Arg(2), must(strconv.Atoi(flag.Arg(3))))
+	case "probe":
+		probe(flag.Arg(1), must(strconv.Atoi(flag.Arg(2))))
+	default:
+		compare(flag.Args())
 	}
-	programs := flag.Args()
+}
+
+func compare(programs []string) {
 	fmt.Printf("%-64s", "")
 	for _, program := range programs {
 		fmt.Printf("%12s", filepath.Base(program))

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""What locks cost, and what a lost leader costs, between three sites: Lockkeeper beside ZooKeeper.
+"""Measures the lock latency of Lockkeeper and ZooKeeper across three sites.
 
-    compat/sites/measure.py target/release/lockkeeper [RUNS]
+    compat/sites/measure.py target/release/lockkeeper
 
 Three network namespaces are the sites A, B and C. vde's wirefilter delays each site's link, by 12 ms
 (A-B), 70 ms (A-C) and 80 ms (B-C) for a round trip. The leader is in A. In each site `lockkeeper bench`
-with one worker uses the server there, or, when the leader is lost, those that are left.
+with one worker uses the server there.
 
 Needs root, and Debian's packages iproute2, vde-switch and vde-wirefilter. ZK_SERVER_CMD runs one server
 of ZooKeeper, as compat/zookeeper/lib.sh says; without it, only Lockkeeper is measured.
@@ -14,7 +14,6 @@ import json
 import os
 import shutil
 import signal
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -48,16 +47,13 @@ class Network:
             run("ip", "link", "set", tap, "netns", f"lk-{site}")
             run("ip", "-n", f"lk-{site}", "address", "add", f"{ADDRESSES[site]}/24", "dev", tap)
             run("ip", "-n", f"lk-{site}", "link", "set", "lo", "up")
-            self.set_link(site, "up")
+            run("ip", "-n", f"lk-{site}", "link", "set", tap, "up")
             self.daemon(f"wire-{site}", "wirefilter", "-v", f"{work}/{site}:{work}/hub", "-d", str(delay))
 
     def daemon(self, name, *command):
         pid = f"{self.work}/{name}.pid"
         run(*command, "--daemon", "--pidfile", pid, stdin=subprocess.DEVNULL)
         self.daemons.append(pid)
-
-    def set_link(self, site, state):
-        run("ip", "-n", f"lk-{site}", "link", "set", f"lk{site}", state)
 
     def end(self):
         for pid in self.daemons:
@@ -94,14 +90,6 @@ class Lockkeeper:
         """The servers of all sites: the client finds the nearest one."""
         return "lockkeeper://" + ",".join(f"{address}:2379" for address in ADDRESSES.values())
 
-    def lead_in_a(self, servers):
-        """Gives the leadership back at once: by itself it would go there once A has been well for a while."""
-        def is_moved():
-            transfer = [PROGRAM, "--url", self.url("b"), "cluster", "transfer", "1"]
-            subprocess.run(["ip", "netns", "exec", "lk-b", *transfer], capture_output=True)
-            return self.leads("a")
-        wait_for(is_moved, "Lockkeeper leads in A again")
-
     def leads(self, site):
         url = f"lockkeeper://{ADDRESSES[site]}:2379"
         status = subprocess.run(["ip", "netns", "exec", f"lk-{site}", PROGRAM, "--url", url, "-o", "json",
@@ -128,13 +116,6 @@ class ZooKeeper:
     def url(self, site):
         return f"zookeeper://{ADDRESSES[site]}:2181"
 
-    def lead_in_a(self, servers):
-        """Starts all servers anew, since a leader stays until it fails. A leads once it has all data."""
-        while not self.leads("a"):
-            stop(servers)
-            servers.update({site: self.start(site) for site in SITES})
-            wait_for(lambda: any(map(self.leads, SITES)), "ZooKeeper has a leader again")
-
     def leads(self, site):
         ask = (f"import socket; to = socket.create_connection(('{ADDRESSES[site]}', 2181), 2); "
                "to.send(b'srvr'); print(to.recv(4096).decode())")
@@ -155,38 +136,11 @@ def cost(service):
     return " ".join(f"{site.upper()} {answer['p50_ms']:.0f}" for site, answer in answers.items())
 
 
-def loss(service, servers, network, is_cut, site):
-    """The longest time in seconds in which a site gets no lock when the leader in A is lost."""
-    # `bench` kills a process in the middle, which may be one that only shows when that is.
-    sign = subprocess.Popen(["sleep", "100"])
-    running = bench(service, site, "failover", "--locks", "1", "--kill", str(sign.pid))
-    sign.wait()
-    if is_cut:
-        network.set_link("a", "down")
-    else:
-        servers["a"].kill()
-        servers["a"].wait()
-    answer = json.loads(running.communicate()[0])
-    if is_cut:
-        network.set_link("a", "up")
-    else:
-        servers["a"] = service.start("a")
-    return answer["longest_gap_ms"] / 1_000
-
-
-def measure(service, network, runs):
+def measure(service):
     servers = {site: service.start(site) for site in SITES}
     try:
         wait_for(lambda: service.leads("a"), f"{service.name} has a leader in A")
         print(f"{service.name}: a lock or its release takes, in ms, from {cost(service)}", flush=True)
-        for what, is_cut in (("the leader is killed", False), ("the leader's site is cut off", True)):
-            for site in "bc":
-                gaps = []
-                for _ in range(runs):
-                    gaps.append(loss(service, servers, network, is_cut, site))
-                    service.lead_in_a(servers)
-                print(f"{service.name}: {what}: {site.upper()} gets no lock for {statistics.median(gaps):.1f} s "
-                      f"({min(gaps):.1f} to {max(gaps):.1f} in {runs} runs)", flush=True)
     finally:
         stop(servers)
 
@@ -205,7 +159,7 @@ if __name__ == "__main__":
     try:
         services = [Lockkeeper] + [ZooKeeper] * ("ZK_SERVER_CMD" in os.environ)
         for service in services:
-            measure(service(work), network, int(sys.argv[2]) if len(sys.argv) > 2 else 5)
+            measure(service(work))
     finally:
         network.end()
         shutil.rmtree(work, ignore_errors=True)
