@@ -30,6 +30,7 @@ mod server;
 mod start_error;
 mod status;
 mod telemetry;
+mod time_slices;
 mod web;
 
 pub use auth::Enforcement;

@@ -37,6 +37,7 @@ use crate::start_error::StartError;
 use crate::telemetry::lock_events;
 use crate::telemetry::lock_metrics::LockMetrics;
 use crate::telemetry::metrics::Metrics;
+use crate::time_slices::TimeSlices;
 use crate::web::{self, Web};
 use crate::{boot_id, http};
 
@@ -130,8 +131,8 @@ impl Server {
         web.set_runtime(http.runtime.clone());
         frontends.iter().for_each(|frontend| frontend.set_pages(&pages));
         let handshake_timeout = config.handshake_timeout;
-        let is_accepting = watch::Sender::new(true);
-        let acceptor = Arc::new(Acceptor { connections, http, handshake_timeout, is_accepting });
+        let (is_accepting, slices) = (watch::Sender::new(true), TimeSlices::default());
+        let acceptor = Arc::new(Acceptor { connections, http, handshake_timeout, is_accepting, slices });
         tracing::info!(node = node.status().id, %addresses, "serving clients");
         let plain = if config.insecure { Plain::Allowed } else { Plain::Loopback };
         let (tls_thread, plain) = (tls_thread.as_ref(), (plain, &access_log));

@@ -16,6 +16,7 @@ use super::connections::{AddressLimit, Admission, Connections};
 use super::limits::{CLOSE_TIMEOUT, HEALTH_CHECK_TIMEOUT, TLS_HANDSHAKE_TIMEOUT};
 use super::socket::{FirstBytes, Listener, Stream, detect, linger, read_some};
 use super::tls;
+use crate::time_slices::TimeSlices;
 use crate::auth::AccessLog;
 use crate::auth::identity::Identity;
 use crate::frontend::{Connection, Frontend};
@@ -29,6 +30,7 @@ pub(crate) struct Acceptor {
     pub(crate) handshake_timeout: Duration,
     /// Whether the server accepts connections. It becomes false when the server stops.
     pub(crate) is_accepting: watch::Sender<bool>,
+    pub(crate) slices: TimeSlices,
 }
 
 /// Determines how the connections of one listener are handled.
@@ -110,7 +112,8 @@ fn admit(
         let Some(slot) = limit.admit(address.ip()) else { return };
         admission = admission.with(slot);
     }
-    tokio::spawn(serve(stream, address, admission, Arc::clone(route), Arc::clone(acceptor)));
+    let served = serve(stream, address, admission, Arc::clone(route), Arc::clone(acceptor));
+    acceptor.slices.clone().spawn(served);
 }
 
 /// Handles a connection that exceeds the connection limit. On an HTTP listener, the connection may

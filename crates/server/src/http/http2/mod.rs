@@ -22,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
 
 use super::{EVICTION_REASON, header_bytes};
+use crate::time_slices;
 use crate::net::call_memory::{CallMemory, ConnectionMemory, Urgency};
 use crate::net::limits::FRAME_TIMEOUT;
 
@@ -140,7 +141,7 @@ fn start<F>(
     let (body, receiving) = stream::receive(incoming, &memory);
     let response = Box::pin(respond(Request::from_parts(head, body), memory.clone()));
     let (client, connection) = (Arc::clone(client), connection.clone());
-    tokio::spawn(async move {
+    time_slices::spawn(async move {
         let is_evicted = tokio::select! {
             biased;
             never = receiving => match never {},

@@ -477,7 +477,7 @@ impl Requests {
         let reserved = self.outbox.begin_query(self.request_bytes)?;
         // Without the box, the task would contain two copies of the future.
         let (outbox, task) = (Arc::clone(&self.outbox), Box::pin(task));
-        tokio::spawn(async move {
+        crate::time_slices::spawn(async move {
             let _reserved = reserved;
             let result = tokio::select! {
                 result = task => result,

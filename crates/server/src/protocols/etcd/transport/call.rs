@@ -17,6 +17,7 @@ use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
 use super::codec::{self, Format, Reply};
+use crate::time_slices;
 use crate::auth::Caller;
 use crate::auth::identity::Identity;
 #[cfg(feature = "mutations")]
@@ -168,7 +169,7 @@ impl Call {
             std::future::ready(request.map_err(|status| malformed.try_send(status)).ok())
         });
         let served = serve(self.clone(), requests.boxed(), responses);
-        tokio::spawn(self.supervise(Box::pin(served), is_malformed, failed, needs_leader));
+        time_slices::spawn(self.supervise(Box::pin(served), is_malformed, failed, needs_leader));
         let next = |mut receiver: mpsc::Receiver<_>| async move {
             receiver.recv().await.map(|response| (response, receiver))
         };
