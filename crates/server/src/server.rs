@@ -37,7 +37,7 @@ use crate::start_error::StartError;
 use crate::telemetry::lock_events;
 use crate::telemetry::lock_metrics::LockMetrics;
 use crate::telemetry::metrics::Metrics;
-use crate::time_slices::TimeSlices;
+use crate::telemetry::stalls::Stalls;
 use crate::web::{self, Web};
 use crate::{boot_id, http};
 
@@ -55,7 +55,7 @@ pub struct Server {
     /// The certificates configured by the `tls` setting.
     tls: Option<Arc<ClusterTls>>,
     history: Option<Arc<History>>,
-    /// Stops the HTTP thread and the lock event log.
+    /// Stops the HTTP thread, the lock event log and the stall measurement.
     stopping: watch::Sender<bool>,
     addresses: Addresses,
     ends_when_idle_for: Option<Duration>,
@@ -120,7 +120,8 @@ impl Server {
         };
         let frontends: Vec<_> = PROTOCOLS.iter().map(|it| (it.start)(&context)).collect();
         let connections = Arc::new(Connections::new(connection_limit(config.connections_max)));
-        let (collectors, pages) = collect_from_frontends(&frontends, &listeners, &context);
+        let (mut collectors, pages) = collect_from_frontends(&frontends, &listeners, &context);
+        collectors.push(Box::new(Stalls::start(stopping.subscribe())));
         let (open, memory) = (Arc::clone(&connections), Arc::clone(&metrics.memory));
         let metrics =
             Arc::new(Metrics::new(node.clone(), open, metrics, clock, problems, collectors));
@@ -130,9 +131,7 @@ impl Server {
         let (http, http_ended, pages) = http.map_err(StartError::Http)?;
         web.set_runtime(http.runtime.clone());
         frontends.iter().for_each(|frontend| frontend.set_pages(&pages));
-        let handshake_timeout = config.handshake_timeout;
-        let (is_accepting, slices) = (watch::Sender::new(true), TimeSlices::default());
-        let acceptor = Arc::new(Acceptor { connections, http, handshake_timeout, is_accepting, slices });
+        let acceptor = Arc::new(Acceptor::new(connections, http, config.handshake_timeout));
         tracing::info!(node = node.status().id, %addresses, "serving clients");
         let plain = if config.insecure { Plain::Allowed } else { Plain::Loopback };
         let (tls_thread, plain) = (tls_thread.as_ref(), (plain, &access_log));

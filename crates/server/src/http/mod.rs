@@ -143,7 +143,8 @@ pub(crate) fn start(
     let (scrapes, handle) =
         (ScanQueue::default(), Handle { sender, runtime: runtime.handle().clone() });
     let (api, has_gateway) = (pages.api.clone().merge(pages.web.clone()), pages.api.has_routes());
-    let without_api = router(AppState { node: rules.node.clone(), metrics, scrapes }, pages, rules);
+    let state = AppState { node: rules.node.clone(), metrics, scrapes, runtime: handle.runtime.clone() };
+    let without_api = router(state, pages, rules);
     let router = without_api.clone().merge(api).layer(from_fn(same_origin));
     let routers = Routers { with_api: router.clone(), without_api, has_gateway };
     thread::Builder::new().name("http".to_owned()).spawn(move || {
@@ -285,6 +286,8 @@ struct AppState {
     metrics: Arc<Metrics>,
     /// Serializes metric scrapes on a blocking thread, so that they do not delay health checks.
     scrapes: ScanQueue,
+    /// The HTTP thread's runtime. The handlers of HTTP/2 requests run on the node's thread.
+    runtime: tokio::runtime::Handle,
 }
 
 /// Builds the HTTP router. Routes require read permission unless they are listed as public.
@@ -369,7 +372,8 @@ async fn metrics(State(state): State<AppState>, headers: HeaderMap) -> Response 
         accepted.into_iter().any(|types| types.contains("application/openmetrics-text"));
     // A slow analysis must not fail the scrape, which then has the previous counts.
     let problems = state.metrics.problems.clone();
-    let _ = timeout(ANALYSIS_TIMEOUT, tokio::spawn(async move { problems.refresh().await })).await;
+    let analysis = state.runtime.spawn(async move { problems.refresh().await });
+    let _ = timeout(ANALYSIS_TIMEOUT, analysis).await;
     let scrape = state.scrapes.run(move || match is_openmetrics {
         true => state.metrics.encode(),
         false => prometheus_text::from_openmetrics(&state.metrics.encode()),

@@ -30,7 +30,14 @@ pub(crate) struct Acceptor {
     pub(crate) handshake_timeout: Duration,
     /// Whether the server accepts connections. It becomes false when the server stops.
     pub(crate) is_accepting: watch::Sender<bool>,
-    pub(crate) slices: TimeSlices,
+    slices: TimeSlices,
+}
+
+impl Acceptor {
+    pub(crate) fn new(connections: Arc<Connections>, http: http::Handle, handshake_timeout: Duration) -> Self {
+        let (is_accepting, slices) = (watch::Sender::new(true), TimeSlices::default());
+        Self { connections, http, handshake_timeout, is_accepting, slices }
+    }
 }
 
 /// Determines how the connections of one listener are handled.

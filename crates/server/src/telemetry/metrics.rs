@@ -114,25 +114,26 @@ impl NodeCollector {
     }
 
     fn encode_state(&self, writer: &mut Writer<'_>) -> fmt::Result {
-        let (counts, revision, is_in_grace_period) =
-            self.node.query(|state, _| (state.counts(), state.revision(), state.is_silent()));
+        // Counting the run-once keys is a scan, which must not hold the replica's mutex.
+        let state = self.node.query(|state, _| state.clone());
+        let (counts, revision) = (state.counts(), state.revision());
         writer.gauge("sessions", "Live sessions", counts.sessions as u64)?;
         writer.gauge("locks", "Locks that are held or waited for", counts.locks as u64)?;
         writer.gauge("holds", "Holds", counts.holds as u64)?;
         writer.gauge("waiters", "Number of waiters in lock queues", counts.waiters as u64)?;
         writer.counter("revision", "Current revision, the source of fencing tokens", revision.0)?;
         let now = Stamp(self.clock.wall_ms());
-        let once = self.node.query(|state, newest| state.once_counts(newest.max(now)));
+        let once = state.once_counts(state.stamp().max(now));
         writer.gauge("once_keys", "Number of run-once records", once.keys as u64)?;
         writer.gauge("once_bytes", "Size of the run-once records in bytes", once.bytes as u64)?;
         let help = "Run-once keys whose latest run was interrupted";
         writer.gauge("once_interrupted", help, once.interrupted as u64)?;
         let help = "Periodic run-once keys whose next run is overdue";
         writer.gauge("once_overdue", help, once.overdue as u64)?;
-        let needs_trust = self.node.query(|state, _| state.once_doubt().is_some());
+        let needs_trust = state.once_doubt().is_some();
         let help = "1 after a restore, until `lockkeeper once trust` is run";
         writer.gauge("once_needs_trust", help, needs_trust.into())?;
-        writer.gauge("is_silent", "1 during the restore grace period", is_in_grace_period.into())
+        writer.gauge("is_silent", "1 during the restore grace period", state.is_silent().into())
     }
 
     /// Encodes the queue metrics. Wait times are measured up to the latest log timestamp or the
