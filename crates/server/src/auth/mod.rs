@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use lockkeeper_core::{
-    Access, Command, EVERY_NAME, IdRef, Right, SUPER_SCHEME, StateMachine, TOKEN_SCHEME, TokenSum,
+    ANYONE, RuleView, Access, Command, EVERY_NAME, IdRef, Right, SUPER_SCHEME, StateMachine, TOKEN_SCHEME, TokenSum,
 };
 use lockkeeper_node::{NodeHandle, Sink};
 use parking_lot::Mutex;
@@ -112,6 +112,11 @@ impl Principal {
     /// Whether the access token, if the client presented one, is still valid.
     fn has_valid_token(&self, access: &Access) -> bool {
         self.token.is_none_or(|token| access.token_name(&token).is_some())
+    }
+
+    /// Iterates over the rules that apply to the client. It visits the rules of all clients.
+    pub(crate) fn rules<'a>(&'a self, access: &'a Access) -> impl Iterator<Item = RuleView<'a>> {
+        access.rules().filter(|rule| rule.id == ANYONE || self.iter().any(|id| id == rule.id))
     }
 
     pub(crate) fn has(&self, access: &Access, need: Need<'_>) -> bool {

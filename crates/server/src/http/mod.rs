@@ -48,6 +48,7 @@ use crate::web::http::same_origin;
 pub(crate) mod http2;
 pub(crate) mod messages;
 mod rules;
+pub(crate) mod streamed;
 
 pub(crate) use rules::{Client, Rules};
 

@@ -9,7 +9,7 @@ use lockkeeper_wire::native::{self as wire, lock::Kind};
 
 use super::facts::{Examined, Facts, HOLDERS_MAX};
 use super::graph::{Cause, Finding, Graph};
-use super::{Result, Scope, problems};
+use super::{Scan, Result, Scope, problems};
 use crate::lock_view::same_name::base;
 
 /// The maximum number of problems in a response.
@@ -66,7 +66,7 @@ impl Scope {
         work: impl FnOnce(&Self, &Facts) -> T + Send + 'static,
     ) -> Result<T> {
         let (this, facts) = (self.clone(), self.facts().await?);
-        let turn = self.inspector.state_scans.turn().await;
+        let turn = self.inspector.state_scans[Scan::Diagnosis as usize].turn().await;
         Ok(self.inspector.node.run_blocking(move || (work(&this, &facts), drop(turn)).0).await?)
     }
 
@@ -185,7 +185,7 @@ impl Scope {
             let summary = summary(&name, &own, is_delayed);
             Explanation { summary, lock: Some(name), ..this.explanation(&facts, found) }
         };
-        let turn = self.inspector.state_scans.turn().await;
+        let turn = self.inspector.state_scans[Scan::Diagnosis as usize].turn().await;
         Ok(self.inspector.node.run_blocking(move || (explain(), drop(turn)).0).await?)
     }
 }

@@ -8,10 +8,10 @@ use lockkeeper_types::views;
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 
 use super::facts::restore_period;
-use super::{Error, Result, Scope};
+use super::{Scan, Error, Result, Scope};
 use crate::auth::Need;
 use crate::lock_view::{KINDS, Locks, convert};
-use crate::net::limits::LOCK_PATH_BYTES_MAX;
+use crate::net::limits::{LOCK_PATH_BYTES_MAX, SHORT_PAGE_MAX};
 use crate::status::{cluster, jobs};
 
 /// Selects one page of a list.
@@ -26,6 +26,11 @@ pub(crate) struct Filter {
 }
 
 impl Filter {
+    fn scan(&self) -> Scan {
+        let is_short = self.count_max <= SHORT_PAGE_MAX && self.contains.is_empty();
+        if is_short { Scan::ShortList } else { Scan::LongList }
+    }
+
     fn after(&self) -> Option<&str> {
         Some(&*self.after).filter(|after| !after.is_empty())
     }
@@ -43,7 +48,7 @@ impl Scope {
             let named = locks.named(&name, (list_max, list_max), |name| this.may_see(name));
             this.with_times(locks, named)
         };
-        let mut locks = self.inspector.scan(find).await?;
+        let mut locks = self.inspector.scan(Scan::Lookup, find).await?;
         self.inspector.add_leases(locks.iter_mut().flat_map(|it| &mut it.holds).collect()).await;
         Ok(locks)
     }
@@ -59,7 +64,7 @@ impl Scope {
 
     /// Lists locks in name order.
     pub(crate) async fn locks(&self, filter: Filter) -> Result<api::Locks> {
-        let this = self.clone();
+        let (this, kind) = (self.clone(), filter.scan());
         let list = move |locks: Locks<'_>| {
             let is_shown = |name: &str| this.may_see(name);
             let page = match filter.contains.is_empty() {
@@ -68,7 +73,7 @@ impl Scope {
             };
             (this.with_times(locks, page.locks), page.more)
         };
-        let (mut locks, more) = self.inspector.scan(list).await?;
+        let (mut locks, more) = self.inspector.scan(kind, list).await?;
         self.inspector.add_leases(locks.iter_mut().flat_map(|it| &mut it.holds).collect()).await;
         let locks = locks.into_iter().map(|lock| (&views::LockInfo::from(lock)).into()).collect();
         Ok(api::Locks { locks, more, is_partial: !self.may_see_all() })
@@ -76,12 +81,13 @@ impl Scope {
 
     /// Lists the run-once keys that are scheduled, running or interrupted.
     pub(crate) async fn jobs(&self, filter: Filter) -> Result<api::Onces> {
+        let kind = filter.scan();
         let (Filter { prefix, after, count_max, .. }, this) = (filter, self.clone());
         let list =
             wire::ListOnces { prefix, after, count_max: convert::count(count_max), noted: true };
         let page =
             move |Locks { state, now }: Locks<'_>| jobs::page(state, &list, now, &this.caller);
-        let views::Onces { items, more, doubt, .. } = self.inspector.scan(page).await?.into();
+        let views::Onces { items, more, doubt, .. } = self.inspector.scan(kind, page).await?.into();
         let onces = items.iter().map(|it| api::Once::new(it, doubt.map(Into::into))).collect();
         Ok(api::Onces { onces, more, doubt: doubt.map(Into::into) })
     }
@@ -99,11 +105,11 @@ impl Scope {
     pub(crate) async fn sessions(&self, filter: Filter) -> Result<api::Sessions> {
         self.require(Need::Everywhere(Right::Read))?;
         let after = filter.after().map(session_id).transpose()?.map_or(0, |id| id.0);
-        let list = wire::ListSessions { after, count_max: 0 };
+        let (list, kind) = (wire::ListSessions { after, count_max: 0 }, filter.scan());
         let page = move |Locks { state, now }: Locks<'_>| {
             convert::page_of_sessions(state, now, &list, filter.count_max)
         };
-        let wire::Sessions { sessions, more } = self.inspector.scan(page).await?;
+        let wire::Sessions { sessions, more } = self.inspector.scan(kind, page).await?;
         Ok(api::Sessions { sessions: self.with_leases(sessions).await, more })
     }
 
@@ -111,7 +117,7 @@ impl Scope {
     pub(crate) async fn session(&self, id: &str) -> Result<api::Session> {
         self.require(Need::Everywhere(Right::Read))?;
         let id = session_id(id)?;
-        let session = self.inspector.scan(move |locks| locks.session(id)).await?;
+        let session = self.inspector.scan(Scan::Lookup, move |locks| locks.session(id)).await?;
         let session = self.with_leases(Vec::from_iter(session)).await.pop();
         session.ok_or_else(|| Error::not_found(format!("session {id} has ended or never existed")))
     }

@@ -3,8 +3,8 @@
 //!
 //! Every result is limited to the names that the caller may read. Without a quorum, results come
 //! from the server's last known state and are marked as such. Searches run on other threads. Those
-//! of the state run one at a time, against a short-lived copy. `history_queues` schedules those
-//! of the history.
+//! of the state use a short-lived copy, and run one at a time for each kind of [`Scan`].
+//! `history_queues` schedules those of the history.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,10 +52,22 @@ pub(crate) struct Inspector {
     long_holds_expected: Vec<String>,
     /// The capacity of the etcd key space, or `None` if the etcd API is disabled.
     key_bytes_max: Option<u64>,
-    state_scans: ScanQueue,
+    /// One queue for each kind of [`Scan`].
+    state_scans: [ScanQueue; 4],
     history_scans: HistoryQueues,
     facts: Cache<Facts>,
     incidents: Cache<Vec<Record>>,
+}
+
+/// A kind of search of the state. A search waits only for others of its kind.
+#[derive(Clone, Copy)]
+enum Scan {
+    /// One lock or session.
+    Lookup,
+    Diagnosis,
+    ShortList,
+    /// A large page, or a text search of all locks.
+    LongList,
 }
 
 /// One authorized request.
@@ -86,7 +98,7 @@ impl Inspector {
             history,
             long_holds_expected: config.long_holds_expected.clone(),
             key_bytes_max: config.etcd.as_ref().map(crate::EtcdSettings::quota),
-            state_scans: ScanQueue::default(),
+            state_scans: Default::default(),
             history_scans: HistoryQueues::default(),
             facts: Cache::default(),
             incidents: Cache::default(),
@@ -129,9 +141,10 @@ impl Inspector {
     /// Runs `work` on another thread, with a copy of the state.
     async fn scan<T: Send + 'static>(
         &self,
+        kind: Scan,
         work: impl FnOnce(Locks<'_>) -> T + Send + 'static,
     ) -> Result<T> {
-        let turn = self.state_scans.turn().await;
+        let turn = self.state_scans[kind as usize].turn().await;
         let (state, now) = (self.node.query(|state, _| state.clone()), self.now());
         let work = move || (work(Locks { state: &state, now }), drop(turn)).0;
         Ok(self.node.run_blocking(work).await?)

@@ -460,6 +460,11 @@ impl Charge {
         Ok(())
     }
 
+    /// Whether this is the reservation for a response that should be encoded as it is sent.
+    pub(crate) fn is_oversized(&self) -> bool {
+        self.kind != Kind::Ordinary && self.call.0.is_oversized(self.bytes)
+    }
+
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }

@@ -64,6 +64,9 @@ pub(crate) const PAGE_DEFAULT: usize = 1_000;
 /// Maximum page size for lock and session lists.
 pub(crate) const PAGE_MAX: usize = 10_000;
 
+/// A query for a page of up to this many entries does not wait for larger pages.
+pub(crate) const SHORT_PAGE_MAX: usize = 100;
+
 /// Maximum number of long query results that a server holds before they are encoded. Only encoded
 /// responses count towards the memory limit for clients.
 pub(crate) const PAGES_IN_FLIGHT_MAX: usize = 4;

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::call::Call;
-use super::duration;
+use super::{duration, prefix};
 use super::error::{Error, Result};
 use crate::auth::Need;
 #[cfg(feature = "mutations")]
@@ -21,9 +21,6 @@ use crate::mutation::{Mutation, mutated};
 
 const WAIT_DEFAULT: Duration = Duration::from_mins(5);
 const WAIT_MAX: Duration = Duration::from_mins(10);
-
-/// A prefix with more keys than this is scanned on another thread.
-pub(super) const SHORT_KEYS: usize = 256;
 
 /// What a query reads.
 #[derive(Clone, Debug)]
@@ -189,9 +186,9 @@ impl Call<'_> {
         Ok(match subject {
             Subject::Key(key) => store.index_of(key),
             Subject::Prefix(prefix) => {
-                let is_short = store.under(prefix).nth(SHORT_KEYS).is_none();
+                let (size, filter) = (prefix::scan_size(store.under(prefix)), self.filter(prefix));
                 let (store, prefix) = (store.clone(), Arc::clone(prefix));
-                self.convert(is_short, move || store.index_under(&prefix)).await?
+                self.convert(size, move || prefix::index(&store, &prefix, filter.as_ref())).await?
             }
             Subject::Sessions => store.sessions_index(),
             Subject::Members => self.consul.node.readiness().borrow().members_since.max(1),

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::Consul;
 use super::error::{Error, Result};
 use super::response::Reservation;
+use crate::scans::Size;
 use crate::auth::{Caller, Need};
 use crate::http::messages::{Messages, ReadError, Whole};
 use crate::net::call_memory::{CallMemory, Charge};
@@ -232,13 +233,13 @@ impl<'a> Call<'a> {
     /// Runs `work`, on another thread unless it is short.
     pub(super) async fn convert<T: Send + 'static>(
         &self,
-        is_short: bool,
+        size: Size,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
-        if is_short {
+        if size == Size::Short {
             return Ok(work());
         }
-        let permit = Arc::clone(&self.consul.converting).acquire_owned().await;
+        let permit = self.consul.converting.turn(size).await;
         Ok(self.consul.node.run_blocking(move || (work(), drop(permit)).0).await?)
     }
 }

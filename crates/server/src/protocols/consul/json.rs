@@ -1,6 +1,8 @@
 //! The JSON forms of keys and UUIDs, and request fields, which Consul matches without regard to
 //! case.
 
+use std::io::{self, Write};
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use lockkeeper_core::ConsulEntry;
@@ -42,19 +44,29 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Encodes a response. A list is encoded item by item if it is wrapped in [`List`].
-pub(super) fn encode(value: &impl Serialize, is_pretty: bool) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    // Writing these types to memory cannot fail.
-    if is_pretty {
-        let format = PrettyFormatter::with_indent(b"    ");
-        let _ = value.serialize(&mut Serializer::with_formatter(&mut bytes, format));
-        bytes.push(b'\n');
-    } else {
-        let _ = serde_json::to_writer(&mut bytes, value);
-    }
-    bytes
+/// The destination of a response body.
+pub(super) struct Output<'a> {
+    pub(super) writer: &'a mut dyn Write,
+    /// Whether the client asked for indented JSON.
+    pub(super) is_pretty: bool,
 }
+
+impl Output<'_> {
+    /// Encodes a response. A list is encoded item by item if it is wrapped in [`List`].
+    pub(super) fn encode(self, value: &impl Serialize) -> io::Result<()> {
+        if !self.is_pretty {
+            return Ok(serde_json::to_writer(self.writer, value)?);
+        }
+        let format = PrettyFormatter::with_indent(b"    ");
+        value.serialize(&mut Serializer::with_formatter(&mut *self.writer, format))?;
+        self.writer.write_all(b"\n")
+    }
+}
+
+/// A function that writes a response body.
+pub(super) trait Encoder: FnOnce(Output<'_>) -> io::Result<()> + Send + 'static {}
+
+impl<F: FnOnce(Output<'_>) -> io::Result<()> + Send + 'static> Encoder for F {}
 
 /// A list whose items are produced while it is encoded.
 pub(super) struct List<F>(pub(super) F);

@@ -1,5 +1,6 @@
 //! `/v1/kv/`: reads, writes, locks and deletions of keys.
 
+use std::io;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -7,16 +8,18 @@ use axum::response::{IntoResponse, Response};
 use hyper::StatusCode;
 use hyper::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use lockkeeper_core::{
-    Access, CONSUL_KEY_BYTES_MAX, CONSUL_VALUE_BYTES_MAX, ConsulEntry, ConsulError, ConsulOp,
+    CONSUL_KEY_BYTES_MAX, CONSUL_VALUE_BYTES_MAX, ConsulEntry, ConsulError, ConsulOp,
     ConsulStore, ConsulVerb, Right,
 };
 
-use super::blocking::{SHORT_KEYS, Subject};
+use super::blocking::Subject;
 use super::call::Call;
 use super::error::{Error, Result};
-use super::json::{self, Entry, List};
+use super::json::{Entry, List, Output};
+use super::prefix::{Filter, scan_size};
 use super::txn;
-use crate::auth::{Need, Principal};
+use crate::scans::Size;
+use crate::auth::Need;
 
 fn check_key(key: &str, may_be_empty: bool) -> Result<()> {
     match key.len() {
@@ -40,11 +43,11 @@ pub(super) async fn get(call: &Call<'_>, key: &str) -> Result<Response> {
         return Ok(call.describe(&read, StatusCode::NOT_FOUND.into_response()));
     };
     let (bytes, is_raw) = (Entry::size_bytes(&key, &entry), call.has("raw"));
-    let encode = move |is_pretty| match is_raw {
-        true => entry.value.to_vec(),
-        false => json::encode(&[Entry::new(&key, &entry)], is_pretty),
+    let encode = move |out: Output<'_>| match is_raw {
+        true => out.writer.write_all(&entry.value),
+        false => out.encode(&[Entry::new(&key, &entry)]),
     };
-    let mut response = call.try_respond(bytes, encode).await?;
+    let mut response = call.try_respond(bytes, Size::Short, encode).await?;
     if is_raw {
         // A browser must not interpret a client's value.
         let headers = [(CONTENT_TYPE, "text/plain"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
@@ -59,8 +62,7 @@ pub(super) async fn get(call: &Call<'_>, key: &str) -> Result<Response> {
 struct Listing {
     store: ConsulStore,
     prefix: Arc<str>,
-    /// The access rules and the client, unless the client may read all keys.
-    filter: Option<(Access, Arc<Principal>)>,
+    filter: Option<Filter>,
     /// For a list of names, the separator at which they are folded. It may be empty.
     separator: Option<String>,
 }
@@ -89,35 +91,29 @@ impl Listing {
         }
     }
 
-    fn encode(&self, is_pretty: bool) -> Vec<u8> {
+    fn encode(&self, out: Output<'_>) -> io::Result<()> {
         let entries = || self.entries().map(|(key, entry)| Entry::new(key, entry));
         match &self.separator {
-            Some(separator) => json::encode(&List(|| self.names(separator)), is_pretty),
-            None => json::encode(&List(entries), is_pretty),
+            Some(separator) => out.encode(&List(|| self.names(separator))),
+            None => out.encode(&List(entries)),
         }
     }
 }
 
 async fn list(call: &Call<'_>, prefix: Arc<str>) -> Result<Response> {
     let read = call.read(&Subject::Prefix(Arc::clone(&prefix)), Need::AnyRight).await?;
-    let filter = call.query(|state| {
-        let is_limited = !call.caller.may_see_all(state);
-        is_limited.then(|| (state.access().clone(), call.caller.principal()))
-    });
+    let filter = call.filter(&prefix);
     let separator = || call.parameter("separator").or_else(|| call.parameter("seperator"));
     let separator = call.has("keys").then(|| separator().unwrap_or_default());
     // Consul lists the names in an empty store as `[]`.
     let may_be_empty = prefix.is_empty() && separator.is_some();
-    let is_short = read.store.under(&prefix).nth(SHORT_KEYS).is_none();
+    let size = scan_size(read.store.under(&prefix));
     let listing = Listing { store: read.store.clone(), prefix, filter, separator };
-    let (bytes, listing) = call.convert(is_short, move || (listing.size_bytes(), listing)).await?;
+    let (bytes, listing) = call.convert(size, move || (listing.size_bytes(), listing)).await?;
     let response = match bytes {
         0 if !may_be_empty => StatusCode::NOT_FOUND.into_response(),
-        _ => {
-            // Folding and filtering scan many keys even for a short response.
-            let bytes = if is_short { bytes } else { bytes.max(super::call::SHORT_BYTES + 1) };
-            call.try_respond(bytes, move |is_pretty| listing.encode(is_pretty)).await?
-        }
+        // Folding and filtering scan many keys even for a short response.
+        _ => call.try_respond(bytes, size, move |out| listing.encode(out)).await?,
     };
     Ok(call.describe(&read, response))
 }

@@ -19,6 +19,7 @@ mod error;
 pub(crate) mod fuzzing;
 mod json;
 mod kv;
+mod prefix;
 mod response;
 mod routes;
 mod session;
@@ -38,12 +39,13 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use lockkeeper_node::{BoxFuture, ClientConnection, NodeConfig, NodeHandle, Random};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use self::blocking::Wakeups;
 use self::call::Peer;
 pub use self::settings::{ConsulKeys, ConsulSettings};
+use crate::scans::SizedQueues;
 use crate::auth::identity::Identity;
 use crate::auth::{ADDRESS_SCHEME, AccessLog, Caller, Enforcement};
 use crate::config::ServerConfig;
@@ -64,9 +66,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The memory that `hyper` uses for the buffers of a connection.
 const BUFFER_BYTES: usize = 16 << 10;
-
-/// The maximum number of large requests and responses that are converted at the same time.
-const CONVERSIONS_MAX: usize = 2;
 
 fn listeners(config: &ServerConfig) -> Vec<ListenerSpec> {
     let spec = |address: &String| ListenerSpec {
@@ -100,7 +99,7 @@ pub struct Consul {
     access_log: Arc<AccessLog>,
     memory: Arc<ClientMemory>,
     wakeups: Arc<Wakeups>,
-    converting: Arc<Semaphore>,
+    converting: SizedQueues,
     stopping: watch::Sender<bool>,
 }
 
@@ -129,7 +128,7 @@ impl Consul {
             access_log: Arc::default(),
             memory: Arc::default(),
             wakeups: Arc::default(),
-            converting: Arc::new(Semaphore::new(CONVERSIONS_MAX)),
+            converting: SizedQueues::default(),
             stopping: watch::Sender::new(false),
         }
     }

@@ -3,6 +3,7 @@
 //! A request that waits for memory must not keep stored data, because an old version of the store
 //! would stay in memory without being counted. It drops what it has read, and reads again.
 
+use std::io;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -14,8 +15,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::call::{Call, SHORT_BYTES};
 use super::error::{Error, Result};
-use super::json;
-use crate::http::metered_body;
+use super::json::{Encoder, Output};
+use crate::scans::Size;
+use crate::http::{metered_body, streamed};
 use crate::net::call_memory::{Charge, Exhausted};
 
 /// How long a read waits for memory for its response.
@@ -59,11 +61,12 @@ impl Call<'_> {
     }
 
     /// Builds a response of at most `bytes` bytes from stored data, or fails if there is no memory
-    /// for it now. `encode` is told whether the client asked for indented JSON.
+    /// for it now. `scan` is the work that `encode` needs to find the data.
     pub(super) async fn try_respond(
         &self,
         bytes: usize,
-        encode: impl FnOnce(bool) -> Vec<u8> + Send + 'static,
+        scan: Size,
+        encode: impl Encoder,
     ) -> Result<Response> {
         let reserved = match self.take_reservation() {
             // The data may have grown a little since the memory was reserved.
@@ -74,30 +77,33 @@ impl Call<'_> {
             *self.reservation.lock() = Reservation::Lacking(bytes);
             return Err(Error::from(Exhausted));
         };
-        self.encode(charge, encode).await
+        self.encode(charge, scan, encode).await
     }
 
     /// Like [`Self::try_respond`], but waits for memory. `encode` must not keep stored values.
     pub(super) async fn respond_with(
         &self,
         bytes: usize,
-        encode: impl FnOnce(bool) -> Vec<u8> + Send + 'static,
+        encode: impl Encoder,
     ) -> Result<Response> {
-        self.encode(self.peer.memory.reserve(bytes).await, encode).await
+        self.encode(self.peer.memory.reserve(bytes).await, Size::Short, encode).await
     }
 
     async fn encode(
         &self,
         charge: Charge,
-        encode: impl FnOnce(bool) -> Vec<u8> + Send + 'static,
+ scan: Size,
+        encode: impl Encoder,
     ) -> Result<Response> {
-        let (is_short, is_pretty) = (charge.bytes() <= SHORT_BYTES, self.has("pretty"));
-        let encoded = move || {
-            let mut body = encode(is_pretty);
-            body.shrink_to_fit();
-            charge.attach(body)
-        };
-        let body = self.convert(is_short, encoded).await?;
+        let is_pretty = self.has("pretty");
+        if charge.is_oversized() {
+            let parts = streamed::encode(&self.peer.memory, charge, move |writer| {
+                encode(Output { writer, is_pretty })
+            });
+            return Ok(with_json_type(Response::new(Body::from_stream(parts))));
+        }
+        let size = Size::of(charge.bytes(), SHORT_BYTES).max(scan);
+        let body = self.convert(size, move || charge.attach(to_vec(is_pretty, encode))).await?;
         let length = body.len();
         let mut response = Response::new(match length <= SHORT_BYTES {
             true => Body::from(body),
@@ -109,8 +115,16 @@ impl Call<'_> {
 
     /// Builds a JSON response that is too small to count toward the memory limit.
     pub(super) fn respond(&self, value: &impl Serialize) -> Response {
-        with_json_type(Response::new(json::encode(value, self.has("pretty")).into()))
+        with_json_type(Response::new(to_vec(self.has("pretty"), |out| out.encode(value)).into()))
     }
+}
+
+fn to_vec(is_pretty: bool, encode: impl FnOnce(Output<'_>) -> io::Result<()>) -> Vec<u8> {
+    let mut body = Vec::new();
+    // Writing these types to memory cannot fail.
+    let _ = encode(Output { writer: &mut body, is_pretty });
+    body.shrink_to_fit();
+    body
 }
 
 fn with_json_type(mut response: Response) -> Response {

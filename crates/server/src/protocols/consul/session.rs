@@ -11,12 +11,14 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::blocking::{SHORT_KEYS, Subject};
+use super::blocking::Subject;
+use super::prefix::SHORT_KEYS;
 use super::call::{Call, HOLD_TIMEOUT};
 use super::cluster::{SERF_CHECK, node_name};
 use super::duration;
 use super::error::{Error, Result};
-use super::json::{self, Fields, List, format_uuid, parse_uuid};
+use super::json::{Fields, List, Output, format_uuid, parse_uuid};
+use crate::scans::Size;
 use crate::auth::Need;
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
@@ -231,7 +233,7 @@ pub(super) async fn list(call: &Call<'_>, node: Option<&str>) -> Result<Response
     let read =
         call.read(&Subject::Sessions, Need::Everywhere(lockkeeper_core::Right::Read)).await?;
     let (store, node) = (read.store.clone(), node.map(str::to_owned));
-    let is_short = store.sessions().nth(SHORT_KEYS).is_none();
+    let size = Size::of_sum(store.sessions().map(|_| 1), SHORT_KEYS);
     let select = move || {
         let is_listed =
             |it: &&Arc<ConsulSession>| node.as_ref().is_none_or(|node| it.node == *node);
@@ -239,9 +241,9 @@ pub(super) async fn list(call: &Call<'_>, node: Option<&str>) -> Result<Response
         let size = |it: &Arc<ConsulSession>| 6 * it.name.len() + it.ttl_text.len() + 500;
         (sessions.iter().map(size).sum(), sessions)
     };
-    let (bytes, sessions) = call.convert(is_short, select).await?;
-    let encode = move |is_pretty| {
-        json::encode(&List(|| sessions.iter().map(|session| Session::new(session))), is_pretty)
+    let (bytes, sessions) = call.convert(size, select).await?;
+    let encode = move |out: Output<'_>| {
+        out.encode(&List(|| sessions.iter().map(|session| Session::new(session))))
     };
-    Ok(call.describe(&read, call.try_respond(bytes, encode).await?))
+    Ok(call.describe(&read, call.try_respond(bytes, Size::Short, encode).await?))
 }

@@ -18,7 +18,9 @@ use serde_json::{Value, json};
 use super::blocking::Subject;
 use super::call::{Call, SHORT_BYTES};
 use super::error::{Error, Result};
-use super::json::{self, Entry, Fields, List, format_uuid, parse_uuid};
+use super::prefix::scan_size;
+use super::json::{Encoder, Output, Entry, Fields, List, format_uuid, parse_uuid};
+use crate::scans::Size;
 use crate::auth::Need;
 
 const VERBS: [(&str, ConsulVerb); 13] = [
@@ -118,7 +120,8 @@ pub(super) async fn execute(call: &Call<'_>, ops: Vec<ConsulOp<'_>>) -> Result<C
 pub(super) async fn put(call: &Call<'_>, body: Body) -> Result<Response> {
     call.admit(Need::AnyRight).await?;
     let (body, _charge) = call.body(body, CONSUL_VALUE_BYTES_MAX).await?;
-    let sent = call.convert(body.len() <= SHORT_BYTES, move || parse(&body)).await??;
+    let size = Size::of(body.len(), SHORT_BYTES);
+    let sent: Arc<[Operation]> = call.convert(size, move || parse(&body)).await??.into();
     let (mut ops, mut errors) = (Vec::new(), Vec::new());
     for (position, operation) in sent.iter().enumerate() {
         match operation.as_op() {
@@ -137,14 +140,15 @@ pub(super) async fn put(call: &Call<'_>, body: Body) -> Result<Response> {
         Ok(entries) => entries,
         Err(errors) => return rolled_back(call, describe_all(&ops, &sent, errors)).await,
     };
-    let (bytes, encode) = committed(entries);
+    let size = scan_size(entries.iter().map(|(key, entry)| (key, entry)));
+    let (bytes, encode) = call.convert(size, move || committed(entries)).await?;
     let gets = [ConsulVerb::Get, ConsulVerb::GetOrEmpty, ConsulVerb::GetTree];
     if !ops.iter().any(|op| gets.contains(&op.verb)) {
         return call.respond_with(bytes, encode).await;
     }
     // The values must not be kept during a wait, and a write cannot be repeated.
     let what = "the transaction was applied, but the server has no memory for its results";
-    call.try_respond(bytes, encode).await.map_err(|_| Error::internal(what))
+    call.try_respond(bytes, Size::Short, encode).await.map_err(|_| Error::internal(what))
 }
 
 async fn admit(call: &Call<'_>, ops: &[ConsulOp<'_>]) -> Result<()> {
@@ -155,38 +159,42 @@ async fn admit(call: &Call<'_>, ops: &[ConsulOp<'_>]) -> Result<()> {
 }
 
 /// Responds to a transaction that only reads.
-async fn read(call: &Call<'_>, ops: &[ConsulOp<'_>], sent: &[Operation]) -> Result<Response> {
+async fn read(call: &Call<'_>, ops: &[ConsulOp<'_>], sent: &Arc<[Operation]>) -> Result<Response> {
     let read = call.without_blocking().read(&Subject::Sessions, Need::AnyRight).await?;
     admit(call, ops).await?;
-    let response = match read.store.read(ops) {
-        Ok(entries) => {
-            let (bytes, encode) = committed(entries);
-            call.try_respond(bytes, encode).await?
-        }
+    let trees = ops.iter().filter(|op| op.verb == ConsulVerb::GetTree);
+    let size = scan_size(trees.flat_map(|op| read.store.under(op.key)));
+    let (store, valid) = (read.store.clone(), Arc::clone(sent));
+    let scan = move || {
+        let ops: Vec<_> = valid.iter().flat_map(Operation::as_op).collect();
+        store.read(&ops).map(committed)
+    };
+    let response = match call.convert(size, scan).await? {
+        Ok((bytes, encode)) => call.try_respond(bytes, Size::Short, encode).await?,
         Err(errors) => {
             let (bytes, encode) = failed(describe_all(ops, sent, errors));
-            (StatusCode::CONFLICT, call.try_respond(bytes, encode).await?).into_response()
+            (StatusCode::CONFLICT, call.try_respond(bytes, Size::Short, encode).await?).into_response()
         }
     };
     Ok(call.describe(&read, response))
 }
 
 /// Returns the maximum size of the response to a committed transaction, and its encoder.
-fn committed(entries: Vec<(Arc<str>, ConsulEntry)>) -> (usize, impl FnOnce(bool) -> Vec<u8>) {
+fn committed(entries: Vec<(Arc<str>, ConsulEntry)>) -> (usize, impl Encoder) {
     let bytes = entries.iter().map(|(key, entry)| Entry::size_bytes(key, entry)).sum::<usize>();
-    (bytes + 64, move |is_pretty| {
+    (bytes + 64, move |out: Output<'_>| {
         let results = || entries.iter().map(|(key, it)| KvResult { kv: Entry::new(key, it) });
-        json::encode(&Committed { results: List(results), errors: () }, is_pretty)
+        out.encode(&Committed { results: List(results), errors: () })
     })
 }
 
 /// Like [`committed`], for a transaction whose operations at the given positions failed.
-fn failed(errors: Vec<(usize, String)>) -> (usize, impl FnOnce(bool) -> Vec<u8>) {
+fn failed(errors: Vec<(usize, String)>) -> (usize, impl Encoder) {
     let bytes = errors.iter().map(|(_, what)| 2 * what.len() + 100).sum();
     let errors: Vec<_> =
         errors.into_iter().map(|(at, what)| json!({ "OpIndex": at, "What": what })).collect();
     let body = json!({ "Results": null, "Errors": errors });
-    (bytes, move |is_pretty| json::encode(&body, is_pretty))
+    (bytes, move |out: Output<'_>| out.encode(&body))
 }
 
 async fn rolled_back(call: &Call<'_>, errors: Vec<(usize, String)>) -> Result<Response> {

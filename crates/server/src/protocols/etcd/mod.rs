@@ -28,6 +28,7 @@ use prometheus_client::collector::Collector;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::Semaphore;
 
+use crate::scans::SizedQueues;
 use crate::auth::identity::Identity;
 use crate::auth::{ADDRESS_SCHEME, AccessLog, Enforcement};
 use crate::frontend::{Connection, Context, Frontend, Protocol};
@@ -84,9 +85,6 @@ fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
 /// threads.
 const HASHES_MAX: usize = 4;
 
-/// Maximum number of large messages that are encoded or decoded at the same time.
-const CONVERSIONS_MAX: usize = 2;
-
 /// The etcd front end. It has no listener, because it shares the native protocol's port.
 pub struct Etcd {
     is_on: bool,
@@ -104,7 +102,7 @@ pub struct Etcd {
     tokens: Tokens,
     hashing: Arc<Semaphore>,
     work_limits: writes::WorkLimits,
-    converting: Arc<Semaphore>,
+    converting: SizedQueues,
     /// Has one receiver for each `Lock` or `Campaign` call whose key may have to be deleted.
     queue_entries: tokio::sync::watch::Sender<()>,
     memory: Arc<ClientMemory>,
@@ -142,7 +140,7 @@ impl Etcd {
             tokens: Tokens::default(),
             hashing: Arc::new(Semaphore::new(HASHES_MAX)),
             work_limits: writes::WorkLimits::default(),
-            converting: Arc::new(Semaphore::new(CONVERSIONS_MAX)),
+            converting: SizedQueues::default(),
             queue_entries: tokio::sync::watch::Sender::new(()),
             memory: Arc::default(),
             response_counts: ResponseCounts::default(),

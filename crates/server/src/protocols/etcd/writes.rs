@@ -15,6 +15,7 @@ use tonic::{Code, Status};
 use super::auth::permissions::Need;
 use super::transport::call::Call;
 use super::{errors, retention};
+use crate::scans::{Size, SizedQueues};
 
 /// The cost up to which a request is measured and read on the node's thread. This takes a few
 /// hundred microseconds. It is also the least that a transaction reserves for each range,
@@ -27,8 +28,8 @@ const TINY: KeyCost = KeyCost { work: 256, ..SHORT };
 /// Maximum number of requests above [`TINY`] that are measured per iteration of the event loop.
 const SHORT_READS_MAX: usize = 16;
 
-/// Maximum number of long reads that run on blocking threads at the same time.
-const LONG_READS_MAX: usize = 2;
+/// The cost up to which a read on another thread does not wait for longer reads.
+const MEDIUM: KeyCost = KeyCost { work: 64_000, ..KeyCost::MAX };
 
 /// Maximum number of long history scans for watchers per iteration of the event loop.
 const WATCH_SCANS_MAX: usize = 4;
@@ -41,7 +42,7 @@ pub(super) struct WorkLimits {
     /// One permit for each unit of work that proposed transactions may cost in total.
     proposed: Arc<Semaphore>,
     short_reads: Semaphore,
-    long_reads: Arc<Semaphore>,
+    pub(super) long_reads: SizedQueues,
     pub(super) watch_scans: Semaphore,
 }
 
@@ -50,7 +51,7 @@ impl Default for WorkLimits {
         Self {
             proposed: Arc::new(Semaphore::new(permits(KeyCost::MAX.work) as usize)),
             short_reads: Semaphore::new(SHORT_READS_MAX),
-            long_reads: Arc::new(Semaphore::new(LONG_READS_MAX)),
+            long_reads: SizedQueues::default(),
             watch_scans: Semaphore::new(WATCH_SCANS_MAX),
         }
     }
@@ -62,6 +63,7 @@ impl Default for WorkLimits {
 pub(crate) struct Turns {
     proposed: tokio::sync::Mutex<()>,
     short_read: tokio::sync::Mutex<()>,
+    medium_read: tokio::sync::Mutex<()>,
     long_read: tokio::sync::Mutex<()>,
 }
 
@@ -142,14 +144,43 @@ impl Call {
         is_short
     }
 
+    /// Runs `read` on the thread that suits its cost. `fits` tests whether that is within a limit.
+    pub(crate) async fn read_sized<I: Send + Sync + 'static, T: Send + 'static>(
+        &self,
+        input: I,
+        fits: fn(&I, KeyCost) -> bool,
+        read: fn(&I, Size) -> T,
+    ) -> Result<T, Status> {
+        if self.is_short(|max| fits(&input, max)).await {
+            return Ok(read(&input, Size::Short));
+        }
+        let attempt = move || match fits(&input, MEDIUM) {
+            true => Ok(read(&input, Size::Medium)),
+            false => Err(input),
+        };
+        match self.read_in_turn(Size::Medium, attempt).await? {
+            Ok(result) => Ok(result),
+            Err(input) => self.read_long(move || read(&input, Size::Long)).await,
+        }
+    }
+
     /// Runs a long read of the key space on a blocking thread.
     pub(crate) async fn read_long<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
+        self.read_in_turn(Size::Long, read).await
+    }
+
+    async fn read_in_turn<T: Send + 'static>(
+        &self,
+        size: Size,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
         let permit = {
-            let _turn = self.turns.long_read.lock().await;
-            Arc::clone(&self.etcd.work_limits.long_reads).acquire_owned().await
+            let Turns { medium_read, long_read, .. } = &*self.turns;
+            let _turn = if size == Size::Long { long_read } else { medium_read }.lock().await;
+            self.etcd.work_limits.long_reads.turn(size).await
         };
         let read = move || {
             let _permit = permit;

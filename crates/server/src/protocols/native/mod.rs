@@ -112,6 +112,7 @@ pub struct Native {
     pub(crate) pages: Arc<tokio::sync::Semaphore>,
     /// Runs long queries one at a time.
     pub(crate) scans: ScanQueue,
+    lookups: queries::Lookups,
     /// Serves the HTTP API and the console over this protocol.
     pub(crate) web: Option<Arc<Web>>,
     /// The clock used to compute how long locks have been held or awaited. Without a clock,
@@ -138,6 +139,7 @@ impl Native {
             access_log: Arc::default(),
             invitation: Arc::default(),
             scans: ScanQueue::default(),
+            lookups: queries::Lookups::default(),
             web: None,
             clock: None,
         }

@@ -2,7 +2,8 @@
 //!
 //! Short responses are built on the node's thread. Lists and other long responses are built on a
 //! separate thread from a copy of the state. They run one at a time per server and per connection,
-//! and only after the client has read most earlier responses.
+//! and only after the client has read most earlier responses. Lookups and short pages have
+//! their own server-wide queue, so they do not wait for the long pages of other clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::lock_view::Locks;
 use crate::lock_view::convert;
 use crate::net::limits::{
     LISTED_DEFAULT, LISTED_MAX, LOCK_PATH_BYTES_MAX, PAGE_DEFAULT, PAGE_MAX,
-    SHORT_RESPONSE_ITEMS_MAX,
+    PAGES_IN_FLIGHT_MAX, SHORT_PAGE_MAX, SHORT_RESPONSE_ITEMS_MAX,
 };
 use crate::scans::ScanQueue;
 use crate::status::jobs;
@@ -92,8 +93,23 @@ pub(super) struct Queries {
     /// The server-wide queue for the long queries of all connections.
     all: ScanQueue,
     pages: Arc<Semaphore>,
+    lookups: Lookups,
     clock: Option<Arc<dyn Clock>>,
     web: Option<Arc<Web>>,
+}
+
+/// The server-wide limits for queries about one lock, one session or a short page.
+#[derive(Clone)]
+pub(super) struct Lookups {
+    queue: ScanQueue,
+    responses: Arc<Semaphore>,
+}
+
+impl Default for Lookups {
+    fn default() -> Self {
+        let responses = Arc::new(Semaphore::new(PAGES_IN_FLIGHT_MAX));
+        Self { queue: ScanQueue::default(), responses }
+    }
 }
 
 /// A connection's permit for a long query, held until the response is in the outbox.
@@ -108,9 +124,16 @@ type Leases = BTreeMap<SessionId, Option<u64>>;
 impl Queries {
     pub(super) fn new(native: &Native, outbox: &Arc<Outbox>) -> Self {
         let (node, outbox, all) = (native.node.clone(), Arc::clone(outbox), native.scans.clone());
-        let pages = Arc::clone(&native.pages);
+        let (pages, lookups) = (Arc::clone(&native.pages), native.lookups.clone());
         let (clock, web) = (native.clock.clone(), native.web.clone());
-        Self { node, outbox, own: ScanQueue::default(), all, pages, clock, web }
+        Self { node, outbox, own: ScanQueue::default(), all, pages, lookups, clock, web }
+    }
+
+    /// Selects the server-wide queue for a query about `count` locks or sessions.
+    fn select_queue(&mut self, count: usize) {
+        if count <= SHORT_PAGE_MAX {
+            Lookups { queue: self.all, responses: self.pages } = self.lookups.clone();
+        }
     }
 
     /// Returns the current time for computing durations. `newest` is the latest log entry's
@@ -119,7 +142,8 @@ impl Queries {
         self.clock.as_ref().map_or(newest, |clock| newest.max(Stamp(clock.wall_ms())))
     }
 
-    pub(super) async fn get_lock(self, id: u64, get: wire::GetLock) -> Result<(), ErrorBody> {
+    pub(super) async fn get_lock(mut self, id: u64, get: wire::GetLock) -> Result<(), ErrorBody> {
+        self.select_queue(1);
         let list_max = clamp_count(get.list_max, LISTED_DEFAULT, LISTED_MAX);
         // Locks with such names are not tracked, so reporting the lock as free could be wrong.
         if get.lock.len() > LOCK_PATH_BYTES_MAX {
@@ -153,8 +177,9 @@ impl Queries {
         self.respond(id, permit, build).await
     }
 
-    pub(super) async fn list_locks(self, id: u64, list: wire::ListLocks) -> Result<(), ErrorBody> {
+    pub(super) async fn list_locks(mut self, id: u64, list: wire::ListLocks) -> Result<(), ErrorBody> {
         let count_max = clamp_count(list.count_max, PAGE_DEFAULT, PAGE_MAX);
+        self.select_queue(count_max);
         let caller = Arc::clone(self.outbox.caller());
         let query = move |state: &StateMachine, now| {
             let range = (&*list.prefix, Some(&*list.after).filter(|after| !after.is_empty()));
@@ -172,7 +197,8 @@ impl Queries {
         self.respond(id, permit, build).await
     }
 
-    pub(super) async fn get_session(self, id: u64, get: wire::GetSession) -> Result<(), ErrorBody> {
+    pub(super) async fn get_session(mut self, id: u64, get: wire::GetSession) -> Result<(), ErrorBody> {
+        self.select_queue(1);
         let session = SessionId(get.session);
         let is_long = |state: &StateMachine| {
             state.lease(session).is_some_and(|lease| lease.item_count > SHORT_RESPONSE_ITEMS_MAX)
@@ -191,12 +217,12 @@ impl Queries {
         self.respond(id, permit, move || Body::Session(found)).await
     }
 
-    pub(super) async fn list_sessions(
-        self,
+    pub(super) async fn list_sessions(mut self,
         id: u64,
         list: wire::ListSessions,
     ) -> Result<(), ErrorBody> {
         let count_max = clamp_count(list.count_max, PAGE_DEFAULT, PAGE_MAX);
+        self.select_queue(count_max);
         let query = move |state: &StateMachine, now| {
             let page = convert::page_of_sessions(state, now, &list, count_max);
             let ids = page.sessions.iter().map(|session| session.session).collect();

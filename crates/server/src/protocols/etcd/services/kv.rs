@@ -1,11 +1,12 @@
 //! The etcd KV service: reads, writes, transactions and compaction.
 
-use lockkeeper_core::{Command, KeyCost, KeyError, KeyOp, KeyReply, KeySelect, KeyTxn, SessionId};
+use lockkeeper_core::{Command, KeyCost, KeyError, KeyOp, KeyReply, KeySelect, KeyTxn, Keys, SessionId};
 use lockkeeper_wire::etcd as wire;
 use prost::Message;
 use tonic::Status;
 
 use super::static_checks;
+use crate::scans::Size;
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::transport::call::Call;
 use crate::protocols::etcd::{convert, errors};
@@ -17,15 +18,17 @@ pub(crate) async fn range(
     static_checks::range(&request)?;
     let need = Need::Read(convert::range(&request.key, &request.range_end));
     let keys = call.keys(request.serializable, need).await?;
-    let read = KeyTxn { then: vec![KeyOp::Select(convert::select(&request))], ..KeyTxn::default() };
-    let is_short = call.is_short(|max| keys.cost(&read, max).is_ok()).await;
-    let query = move || {
-        let select = convert::select(&request);
+    let fits = |(keys, request): &(Keys, wire::RangeRequest), max| {
+        let then = vec![KeyOp::Select(convert::select(request))];
+        keys.cost(&KeyTxn { then, ..KeyTxn::default() }, max).is_ok()
+    };
+    let query = |(keys, request): &(Keys, wire::RangeRequest), _| {
+        let select = convert::select(request);
         let revision = select.revision.max(0);
         let selected = keys.select(&KeySelect { revision, ..select })?;
         Ok::<_, KeyError>(convert::selected(&selected))
     };
-    let response = run(&call, is_short, query).await?;
+    let response = call.read_sized((keys, request), fits, query).await?.map_err(errors::of_keys)?;
     let revision = response.header.map_or(0, |header| header.revision);
     Ok(wire::RangeResponse { header: call.header(revision), ..response })
 }
@@ -87,15 +90,17 @@ pub(crate) async fn txn(
     let response = if txn.is_read_only() {
         let is_local = static_checks::is_serializable(&request);
         let keys = call.keys(is_local, Need::Txn(&txn)).await?;
-        let is_short = call.is_short(|max| keys.cost(&txn, max).is_ok()).await;
-        let query = move || {
-            let txn = convert::txn(&request);
-            if !is_short && !is_one_range(&txn) {
+        let fits = |(keys, request): &(Keys, wire::TxnRequest), max| {
+            keys.cost(&convert::txn(request), max).is_ok()
+        };
+        let query = |(keys, request): &(Keys, wire::TxnRequest), size| {
+            let txn = convert::txn(request);
+            if size == Size::Long && !is_one_range(&txn) {
                 keys.cost(&txn, KeyCost::MAX)?;
             }
             Ok(convert::txn_reply(&keys.look(&txn)?))
         };
-        run(&call, is_short, query).await?
+        call.read_sized((keys, request), fits, query).await?.map_err(errors::of_keys)?
     } else {
         convert::txn_reply(&call.change(txn).await?)
     };
@@ -107,16 +112,6 @@ pub(crate) async fn txn(
 /// it visits each key at most once.
 fn is_one_range(txn: &KeyTxn<'_>) -> bool {
     txn.conditions.is_empty() && matches!(txn.then[..], [KeyOp::Select(_)])
-}
-
-/// Runs a read of the key space. Long reads run on a blocking thread.
-async fn run<T: Send + 'static>(
-    call: &Call,
-    is_short: bool,
-    query: impl FnOnce() -> Result<T, KeyError> + Send + 'static,
-) -> Result<T, Status> {
-    let result = if is_short { query() } else { call.read_long(query).await? };
-    result.map_err(errors::of_keys)
 }
 
 pub(crate) async fn compact(

@@ -4,12 +4,13 @@
 //! Generic code here is compiled for each of about 100 message types, so types are erased early.
 
 use std::any::{Any, TypeId};
+use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use lockkeeper_wire::etcd::{self as wire, request_op::Request};
+use lockkeeper_wire::etcd::{self as wire, request_op::Request, response_op::Response};
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost::{EncodeError, Message, Name};
 use tokio::task::JoinSet;
@@ -17,7 +18,9 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::call::Call;
+use crate::scans::Size;
 use crate::http::messages::ReadError;
+use crate::http::streamed::{self, Parts};
 use crate::net::call_memory::{Charge, Exhausted};
 use crate::protocols::etcd::errors;
 
@@ -27,6 +30,9 @@ pub(crate) const SHORT_MESSAGE_BYTES: usize = 64 << 10;
 /// A transaction with up to this many operations is decoded on the calling thread.
 const SHORT_TXN_OPS: usize = 10_000;
 
+/// A response with up to this many keys is measured and freed on the calling thread.
+const SHORT_RESPONSE_KEYS: usize = 4_000;
+
 /// The nesting depth at which `prost` rejects a message.
 const DEPTH_MAX: usize = 100;
 
@@ -34,7 +40,7 @@ const DEPTH_MAX: usize = 100;
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A response message of any type.
-pub(crate) trait Reply: Message + 'static {
+pub(crate) trait Reply: Message + Any {
     fn type_name(&self) -> String;
     fn append_to(&self, buffer: &mut Vec<u8>) -> Result<(), EncodeError>;
 }
@@ -50,8 +56,11 @@ impl<A: Name + 'static> Reply for A {
 }
 
 /// The encoding of responses.
+#[derive(Clone, Copy)]
 pub(crate) struct Format {
     pub(crate) encode: fn(&dyn Reply) -> Result<Vec<u8>, Status>,
+    /// Encodes an oversized `Range` response key by key.
+    pub(crate) write_range: fn(wire::RangeResponse, &mut dyn Write) -> io::Result<()>,
     /// The estimated size of an encoded response, as a multiple of its protobuf size.
     pub(crate) expansion: usize,
     /// The largest protobuf size that is encoded on the calling thread.
@@ -71,8 +80,8 @@ impl Format {
         response: Box<dyn Reply>,
         charge: Charge,
     ) -> Result<Bytes, Status> {
-        let (encode, is_short) = (self.encode, charge.bytes() <= self.short_bytes * self.expansion);
-        convert(call, is_short, move || Ok(charge.attach(encode(&*response)?))).await
+        let (encode, size) = (self.encode, Size::of(charge.bytes(), self.short_bytes * self.expansion));
+        convert(call, size, move || Ok(charge.attach(encode(&*response)?))).await
     }
 }
 
@@ -94,24 +103,24 @@ pub(crate) fn read_error(error: &ReadError, malformed: Code) -> Status {
 /// Runs a conversion, on a blocking thread unless it is short.
 pub(crate) async fn convert<T: Send + 'static>(
     call: &Call,
-    is_short: bool,
+    size: Size,
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    if is_short {
+    if size == Size::Short {
         return work();
     }
-    let converted = convert_long(call, Box::new(move || Ok(Box::new(work()?)))).await?;
+    let converted = convert_long(call, size, Box::new(move || Ok(Box::new(work()?)))).await?;
     Ok(*converted.downcast().expect("the work returns a T"))
 }
 
 type Converted = Result<Box<dyn Any + Send>, Status>;
 
-async fn convert_long(call: &Call, work: Box<dyn FnOnce() -> Converted + Send>) -> Converted {
+async fn convert_long(call: &Call, size: Size, work: Box<dyn FnOnce() -> Converted + Send>) -> Converted {
     // A request stream is not polled while its handler waits for the client. A separate task
     // ensures that such a stream cannot hold a permit.
     let (etcd, mut task) = (Arc::clone(&call.etcd), JoinSet::new());
     task.spawn(async move {
-        let permit = Arc::clone(&etcd.converting).acquire_owned().await;
+        let permit = etcd.converting.turn(size).await;
         // The permit is held until the work ends, even if the call is cancelled.
         etcd.node.run_blocking(move || (work(), drop(permit)).0).await
     });
@@ -125,29 +134,29 @@ pub(crate) async fn decode<Q: Message + Default + 'static>(
     message: Bytes,
 ) -> Result<(Q, Charge), Status> {
     let is_txn = TypeId::of::<Q>() == TypeId::of::<wire::TxnRequest>();
-    let (charge, is_short) = reserve_ops(call, &message, is_txn).await?;
+    let (charge, size) = reserve_ops(call, &message, is_txn).await?;
     let decode = move || Q::decode(message).map_err(|error| Status::internal(error.to_string()));
-    Ok((convert(call, is_short, decode).await?, charge))
+    Ok((convert(call, size, decode).await?, charge))
 }
 
 /// Reserves memory for a decoded transaction, which can be 100× larger than its encoding. Also
-/// returns whether the request is short enough to be decoded on the calling thread.
-async fn reserve_ops(call: &Call, message: &Bytes, is_txn: bool) -> Result<(Charge, bool), Status> {
+/// returns how long decoding takes.
+async fn reserve_ops(call: &Call, message: &Bytes, is_txn: bool) -> Result<(Charge, Size), Status> {
     let (mut charge, mut ops) = (call.memory.charge(), 0);
     // An operation takes at least 2 bytes.
     if is_txn && message.len() > 2 * SHORT_TXN_OPS {
         let (message, ops_max) = (message.clone(), call.etcd.settings.txn_ops_max);
         ops = match count_ops(&message, ops_max, SHORT_TXN_OPS, 0)? {
             ops @ ..=SHORT_TXN_OPS => ops,
-            _ => convert(call, false, move || count_ops(&message, ops_max, usize::MAX, 0)).await?,
+            _ => convert(call, Size::Medium, move || count_ops(&message, ops_max, usize::MAX, 0)).await?,
         };
     }
-    let is_short = ops <= SHORT_TXN_OPS;
-    if !is_short && message.len() > call.etcd.settings.request_bytes_max {
+    let size = Size::of(ops, SHORT_TXN_OPS);
+    if size != Size::Short && message.len() > call.etcd.settings.request_bytes_max {
         return Err(errors::invalid("request is too large"));
     }
     charge.resize(ops * size_of::<wire::RequestOp>()).map_err(|error| exhausted(&error))?;
-    Ok((charge, is_short))
+    Ok((charge, size))
 }
 
 /// Iterates over the length-delimited fields of a message, up to the first malformed field.
@@ -223,6 +232,12 @@ where
     })
 }
 
+/// The encoded response to a unary request.
+pub(crate) enum Encoded {
+    Whole(Bytes),
+    Streamed(Parts),
+}
+
 /// Executes a unary request and encodes its response.
 ///
 /// If no memory is available for the response of a read, the response is discarded, and the read is
@@ -233,24 +248,53 @@ pub(crate) async fn execute(
     message: Bytes,
     handler: &Handler,
     format: &Format,
-) -> Result<Bytes, Status> {
-    let mut reserved = None;
+) -> Result<Encoded, Status> {
+    let (format, mut reserved) = (*format, None);
     loop {
         let Handled { response, is_read, decoded: _decoded } =
             handler(call, message.clone()).await?;
-        let size = format.size(&*response);
-        // The keys may have grown a little since the memory was reserved.
-        let charge = reserved.take().filter(|it: &Charge| size / 2 <= it.bytes());
-        if let Some(charge) = charge.or_else(|| call.memory.try_reserve(size)) {
-            return format.encode(call, response, charge).await;
+        let is_short = key_count(&*response) <= SHORT_RESPONSE_KEYS;
+        let (memory, earlier) = (call.memory.clone(), reserved.take());
+        let reserve = move || {
+            let size = format.size(&*response);
+            // The keys may have grown a little since the memory was reserved.
+            let charge = earlier.filter(|it: &Charge| size / 2 <= it.bytes());
+            (size, charge.or_else(|| memory.try_reserve(size)).map(|charge| (charge, response)))
+        };
+        // The response is not counted yet, so it must not wait in a queue. The limits on reads
+        // already bound the rate of this work.
+        let (size, admitted) = match is_short {
+            true => reserve(),
+            false => call.etcd.node.run_blocking(reserve).await.map_err(|_| errors::stopped())?,
+        };
+        if let Some((charge, mut response)) = admitted {
+            let range = (&mut *response as &mut dyn Any).downcast_mut::<wire::RangeResponse>();
+            let Some(range) = range.filter(|_| charge.is_oversized()).map(std::mem::take) else {
+                return format.encode(call, response, charge).await.map(Encoded::Whole);
+            };
+            let write = move |out: &mut dyn Write| (format.write_range)(range, out);
+            return Ok(Encoded::Streamed(streamed::encode(&call.memory, charge, write)));
         }
-        drop(response);
         if !is_read {
             return Err(errors::timed_out());
         }
         let charge = timeout(MEMORY_TIMEOUT, call.memory.reserve(size)).await;
         reserved = Some(charge.map_err(|_| exhausted(&Exhausted))?);
     }
+}
+
+/// Counts the keys in the response to a range or a transaction.
+fn key_count(response: &dyn Any) -> usize {
+    if let Some(range) = response.downcast_ref::<wire::RangeResponse>() {
+        return range.kvs.len();
+    }
+    let of_op = |op: &wire::ResponseOp| match &op.response {
+        Some(Response::ResponseRange(range)) => range.kvs.len(),
+        Some(Response::ResponseTxn(inner)) => key_count(inner),
+        _ => 0,
+    };
+    let txn = response.downcast_ref::<wire::TxnResponse>();
+    txn.map_or(0, |txn| txn.responses.iter().map(of_op).sum())
 }
 
 /// Whether a request changes nothing and may have a large response.

@@ -2,6 +2,7 @@
 //! gRPC. Messages use the standard protobuf JSON mapping.
 
 use std::future::Future;
+use std::io::{self, Write};
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -13,13 +14,15 @@ use axum::{Router, http::header};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, iter, try_unfold};
+use lockkeeper_wire::etcd::RangeResponse;
 use prost::{Message, Name};
 use tonic::{Code, Status};
 
 use super::call::{Call, Peer, RECEIVED_BYTES_MAX, Requests, Responses};
-use super::codec::{self, Format, Handler, Reply, SHORT_MESSAGE_BYTES};
+use super::codec::{self, Encoded, Format, Handler, Reply, SHORT_MESSAGE_BYTES};
 use super::json::{from_json, parsing_bytes, to_json};
 use super::methods;
+use crate::scans::Size;
 use crate::http::messages::{JsonObjects, Messages, ReadError, Whole};
 use crate::http::{Client, TimeoutExemptions, metered_body};
 use crate::net::call_memory::CallMemory;
@@ -66,7 +69,8 @@ fn unary_page(need: Need<'static>, type_name: fn() -> String, handler: Arc<Handl
                 codec::execute(&call, message, &handler, &format(to_json)).await
             };
             match result.await {
-                Ok(text) => {
+                Ok(Encoded::Streamed(parts)) => json(StatusCode::OK, Body::from_stream(parts)),
+Ok(Encoded::Whole(text)) => {
                     let length = text.len();
                     let mut response = json(StatusCode::OK, metered_body(iter([text]), memory));
                     response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
@@ -141,12 +145,25 @@ fn read_error(error: &ReadError) -> Status {
 async fn to_protobuf(call: &Call, type_name: String, text: Bytes) -> Result<Bytes, Status> {
     let mut charge = call.memory.charge();
     charge.resize(parsing_bytes(&text)).map_err(|error| codec::exhausted(&error))?;
-    let is_short = text.len() <= SHORT_MESSAGE_BYTES;
-    codec::convert(call, is_short, move || (from_json(&type_name, &text), drop(charge)).0).await
+    let size = Size::of(text.len(), SHORT_MESSAGE_BYTES);
+    codec::convert(call, size, move || (from_json(&type_name, &text), drop(charge)).0).await
 }
 
 fn format(encode: fn(&dyn Reply) -> Result<Vec<u8>, Status>) -> Format {
-    Format { encode, expansion: 2, short_bytes: SHORT_MESSAGE_BYTES }
+    Format { encode, write_range, expansion: 2, short_bytes: SHORT_MESSAGE_BYTES }
+}
+
+/// Writes the other fields of a response, which always include its header, and then its keys.
+fn write_range(mut range: RangeResponse, out: &mut dyn Write) -> io::Result<()> {
+    let keys = std::mem::take(&mut range.kvs);
+    let others = to_json(&range).map_err(io::Error::other)?;
+    out.write_all(others.strip_suffix(b"}").ok_or(io::ErrorKind::InvalidData)?)?;
+    out.write_all(b",\"kvs\":[")?;
+    for (position, key) in keys.into_iter().enumerate() {
+        out.write_all(if position == 0 { b"" } else { b"," })?;
+        out.write_all(&to_json(&key).map_err(io::Error::other)?)?;
+    }
+    out.write_all(b"]}")
 }
 
 /// Encodes one response of a stream.

@@ -2,23 +2,25 @@
 
 use std::convert::Infallible;
 use std::future::Future;
-use std::io::Read;
+use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use axum::body::Body;
 use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
-use futures_util::stream::{Stream, StreamExt, iter, try_unfold, unfold};
+use futures_util::stream::{Stream, StreamExt, TryStreamExt, iter, try_unfold, unfold};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Request, Response};
+use lockkeeper_wire::etcd::RangeResponse;
 use prost::Message;
 use tonic::{Code, Status};
 
 use super::call::{Call, RECEIVED_BYTES_MAX, Requests, Responses, needs_leader};
-use super::codec::{self, Format, Handler, Reply};
+use super::codec::{self, Encoded, Format, Handler, Reply};
 use super::methods::Method;
+use crate::scans::Size;
 use crate::http::messages::{GRPC_PREFIX_BYTES, GrpcFrames, Messages, ReadError};
 use crate::net::call_memory::Charge;
 
@@ -55,7 +57,13 @@ async fn serve_unary(
     let result = result.await;
     let code = result.as_ref().map_or_else(Status::code, |_| Code::Ok);
     etcd.response_counts.count(method.path, code);
-    result.map_or_else(Status::into_http, |message| response(iter([Ok(message)])))
+    match result {
+        Ok(Encoded::Whole(message)) => response(iter([Ok(message)])),
+        Ok(Encoded::Streamed(parts)) => {
+            response(parts.map_err(|error| Status::unavailable(error.to_string())))
+        }
+        Err(status) => status.into_http(),
+    }
 }
 
 /// Serves a streaming gRPC call. `serve` runs in a separate task until it returns or the client
@@ -117,7 +125,7 @@ impl Reader {
             return Err(Status::internal("a message is compressed, but grpc-encoding is not set"));
         }
         let decompress = move || gunzip(&message, RECEIVED_BYTES_MAX).map_err(failed);
-        let message = codec::convert(call, false, decompress).await?;
+        let message = codec::convert(call, Size::Medium, decompress).await?;
         self.decompressed.resize(message.len()).map_err(|error| codec::exhausted(&error))?;
         Ok(Some(message.into()))
     }
@@ -133,7 +141,7 @@ pub(crate) fn gunzip(compressed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Rea
     }
 }
 
-const FORMAT: Format = Format { encode, expansion: 1, short_bytes: 2 << 20 };
+const FORMAT: Format = Format { encode, write_range, expansion: 1, short_bytes: 2 << 20 };
 
 fn encode(response: &dyn Reply) -> Result<Vec<u8>, Status> {
     let length = response.encoded_len();
@@ -144,6 +152,21 @@ fn encode(response: &dyn Reply) -> Result<Vec<u8>, Status> {
     frame.extend(prefix.to_be_bytes());
     response.append_to(&mut frame).map_err(|error| Status::internal(error.to_string()))?;
     Ok(frame)
+}
+
+/// Writes one gRPC message in pieces. Protobuf decoders merge concatenated messages.
+fn write_range(mut range: RangeResponse, out: &mut dyn Write) -> io::Result<()> {
+    let length = u32::try_from(range.encoded_len()).map_err(io::Error::other)?;
+    out.write_all(&[0])?;
+    out.write_all(&length.to_be_bytes())?;
+    let mut piece = RangeResponse { header: range.header.take(), ..RangeResponse::default() };
+    out.write_all(&piece.encode_to_vec())?;
+    for key in std::mem::take(&mut range.kvs) {
+        piece.clear();
+        piece.kvs.push(key);
+        out.write_all(&piece.encode_to_vec())?;
+    }
+    out.write_all(&range.encode_to_vec())
 }
 
 /// Builds a response that consists of `messages`, up to the first error, and the status trailers.
