@@ -290,6 +290,7 @@ impl WatchStream {
             if watcher.wants_progress() && !has_sent_events && watcher.is_up_to(revision) {
                 reported.push(*id);
             }
+            consume_budget().await;
         }
         for watch_id in reported {
             let header = self.call.header(revision);
@@ -302,13 +303,19 @@ impl WatchStream {
     /// nothing if a watcher starts at a future revision.
     async fn send_progress_for_all(&mut self) -> Result<(), Disconnected> {
         let revision = self.looked_up_revision();
-        if self.watchers.values().any(|watcher| watcher.next > revision + 1) {
-            return Ok(());
+        for watcher in self.watchers.values() {
+            if watcher.next > revision + 1 {
+                return Ok(());
+            }
+            consume_budget().await;
         }
         // No later event may precede the response, or a reconnecting client would receive it twice.
         loop {
-            let behind = self.watchers.iter().filter(|(_, watcher)| !watcher.is_up_to(revision));
-            let behind: Vec<i64> = behind.map(|(id, _)| *id).collect();
+            let mut behind = Vec::new();
+            for (id, watcher) in &self.watchers {
+                behind.extend((!watcher.is_up_to(revision)).then_some(*id));
+                consume_budget().await;
+            }
             if behind.is_empty() {
                 break;
             }

@@ -5,7 +5,7 @@
 //! changed key in the index. The index stores no events. A woken reader gets its events from the
 //! history.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,6 +13,10 @@ use lockkeeper_core::{KeyPlace, KeyRange, Keys};
 use lockkeeper_node::NodeHandle;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+/// The number of readers that one lookup compares with changed keys. After that, a change wakes all
+/// readers of its prefixes, so the cost is never the product of changes and readers.
+const COMPARISONS_MAX: usize = if cfg!(test) { 100 } else { 500_000 };
 
 /// The parked readers of one server.
 #[derive(Clone, Default)]
@@ -114,14 +118,17 @@ impl Wakeups {
         if readers.is_empty() {
             return;
         }
+        let (mut comparisons, mut all_woken) = (0, BTreeSet::new());
         for change in keys.changes(KeyPlace::first_of(first)) {
             let (key, revision) = (&*change.key, change.place.revision);
-            let of_key = readers.range_mut(..=key.len());
-            let of_key = of_key.filter_map(|(len, prefixes)| prefixes.get_mut(&key[..*len]));
-            for reader in of_key.flat_map(BTreeMap::values_mut) {
-                let range = KeyRange { start: &reader.start, end: &reader.end };
-                if reader.inbox.is_some() && reader.next <= revision && range.contains(key) {
-                    reader.wake(revision);
+            for (len, prefixes) in readers.range_mut(..=key.len()) {
+                let Some(of_prefix) = prefixes.get_mut(&key[..*len]) else { continue };
+                if comparisons < COMPARISONS_MAX {
+                    comparisons += of_prefix.len();
+                    let matching = of_prefix.values_mut().filter(|it| it.awaits(key, revision));
+                    matching.for_each(|reader| reader.wake(revision));
+                } else if all_woken.insert(&key[..*len]) {
+                    of_prefix.values_mut().for_each(|reader| reader.wake(revision));
                 }
             }
         }
@@ -129,6 +136,11 @@ impl Wakeups {
 }
 
 impl Reader {
+    fn awaits(&self, key: &[u8], revision: i64) -> bool {
+        let range = KeyRange { start: &self.start, end: &self.end };
+        self.inbox.is_some() && self.next <= revision && range.contains(key)
+    }
+
     /// Wakes the reader. None of its keys changed before `revision`, so it can resume from there.
     fn wake(&mut self, revision: i64) {
         let Some(inbox) = self.inbox.take() else { return };
@@ -221,5 +233,18 @@ mod tests {
         let late = park(4, 2);
         assert_eq!((compacted.next(), late.next()), (2, 4));
         assert_eq!(*inbox.tags.lock(), [1, 2]);
+    }
+
+    #[test]
+    fn lookup_of_many_changes_stops_comparing_and_skips_no_change() {
+        let (mut state, wakeups) = (StateMachine::default(), Wakeups::default());
+        let inbox = Arc::default();
+        let exact = wakeups.park(("a".into(), Bytes::new()), 2, &inbox, 1);
+        let _unrelated = wakeups.park(("b".into(), Bytes::new()), 2, &inbox, 2);
+        (0..2 * COMPARISONS_MAX).for_each(|_| put(&mut state, b"ab"));
+        put(&mut state, b"a");
+        wakeups.look_up(state.keys());
+        assert_eq!(usize::try_from(exact.next()), Ok(2 + COMPARISONS_MAX));
+        assert_eq!(*inbox.tags.lock(), [1]);
     }
 }
