@@ -152,6 +152,9 @@ pub(crate) const AUTH_REPLIES_BYTES_MAX: usize = 64 << 10;
 /// next reply.
 pub(crate) const REPLIES_WAITING_BYTES: usize = 1 << 20;
 
+/// A ZooKeeper reply with a larger estimated size is built on another thread.
+pub(crate) const SHORT_REPLY_BYTES_MAX: usize = 2 << 20;
+
 /// Maximum size of a `multiRead` reply, in bytes. The limit is needed because a request may list
 /// the same large znode many times.
 pub(crate) const REPLY_BYTES_MAX: usize = 16 << 20;
@@ -167,7 +170,7 @@ pub(crate) const NOTIFIED_BYTES_MAX: usize = 16 << 20;
 pub(crate) const REPLIES_PER_YIELD_MAX: usize = 128;
 
 /// A request that may scan much of the tree counts as this many replies towards
-/// [`REPLIES_PER_YIELD_MAX`].
+/// [`REPLIES_PER_YIELD_MAX`], or as one reply per KiB of its size if that is more.
 pub(crate) const SCAN_REQUEST_COST: usize = 32;
 
 /// Upper limit for the `zookeeper_max_buffer` setting. Every server keeps all znodes in memory, and

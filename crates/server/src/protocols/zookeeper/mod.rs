@@ -135,6 +135,10 @@ struct Shared {
     stopping: watch::Sender<bool>,
     memory: Arc<ClientMemory>,
     scans: ScanQueue,
+    /// The queue for reads with large replies.
+    long_reads: ScanQueue,
+    /// The queue for `mntr`, which counts the open files but must not wait for long scans.
+    monitors: ScanQueue,
     /// Latency statistics for all requests.
     latency: Mutex<Latency>,
     counters: Arc<Counters>,
@@ -198,6 +202,8 @@ impl ZooKeeper {
             stopping: watch::Sender::new(false),
             memory,
             scans: ScanQueue::default(),
+long_reads: ScanQueue::default(),
+monitors: ScanQueue::default(),
             latency: Mutex::default(),
             counters,
             started: Instant::now(),

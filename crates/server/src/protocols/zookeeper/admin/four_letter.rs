@@ -116,6 +116,7 @@ impl FourLetterCommand {
                 | Self::Conf
                 | Self::Dirs
                 | Self::Dump
+                | Self::Mntr
                 | Self::Wchs
                 | Self::Wchc
                 | Self::Wchp

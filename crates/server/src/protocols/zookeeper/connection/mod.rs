@@ -106,7 +106,7 @@ async fn respond(
     argument: [u8; MASK_BYTES],
     address: SocketAddr,
 ) -> String {
-    let Shared { settings, scans, .. } = &**shared;
+    let Shared { settings, scans, monitors, .. } = &**shared;
     if let Some(rejection) = shared.refuse_command(command) {
         return rejection;
     }
@@ -114,7 +114,8 @@ async fn respond(
         return four_letter::respond(command, argument, address, &**shared);
     }
     let source = Arc::clone(shared);
-    scans.run(move || four_letter::respond(command, argument, address, &*source)).await
+    let queue = if command == FourLetterCommand::Mntr { monitors } else { scans };
+    queue.run(move || four_letter::respond(command, argument, address, &*source)).await
 }
 
 /// A connection that is registered with the node and in the watch table. Dropping it unregisters
@@ -376,6 +377,10 @@ async fn write(
         if matches!(step, WriteStep::BuildReplies) {
             reply_to_ready();
             shared.memory.wake_next();
+            continue;
+        }
+        if matches!(step, WriteStep::BuildLongReply) {
+            Box::pin(outbox.reply_to_long_read(shared)).await;
             continue;
         }
         let sent = async {

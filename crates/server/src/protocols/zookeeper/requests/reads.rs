@@ -6,13 +6,13 @@ use lockkeeper_core::{
     self as core, ENSEMBLE_PATH, IdRef, NodeView, Right, SessionId, StateMachine, Tree, perms,
 };
 use lockkeeper_wire::jute::{
-    self, Acl, Acls, AddWatchMode, ClientInfo, ClientInfos, ErrorCode, EventType, Multi, OpResult,
+    self, Acl, Acls, AddWatchMode, ClientInfo, ClientInfos, ErrorCode, EventType, Multi, OpCode, OpResult,
     Read, ReadOp, Record, Reply, ReplyHeader, Request, SetWatches, Strings, decode_request,
     encode_reply,
 };
 
 use crate::auth::identity::Identity;
-use crate::net::limits::{REPLY_BYTES_MAX, WATCHED_PATHS_MAX};
+use crate::net::limits::{REPLY_BYTES_MAX, SHORT_REPLY_BYTES_MAX, WATCHED_PATHS_MAX};
 use crate::protocols::zookeeper::Shared;
 use crate::protocols::zookeeper::auth::identities::masked;
 use crate::protocols::zookeeper::watch_table::{Table, WatcherId, mode, notification};
@@ -41,10 +41,6 @@ impl Reader<'_> {
     pub(crate) fn respond(&self, frame: &[u8], out: &mut BytesMut) -> bool {
         let Ok((header, request)) = decode_request(frame) else { return false };
         if self.exceeds_watch_limit(&request, frame.len()) {
-            tracing::warn!(
-                WATCHED_PATHS_MAX,
-                "client watches too many paths: closing the connection"
-            );
             return false;
         }
         let zxid = self.machine.revision().0.cast_signed();
@@ -70,6 +66,42 @@ impl Reader<'_> {
             Ok(()) => true,
             Err(err) => send(&ReplyHeader { err, ..ok }, &Reply::Empty, out).is_ok(),
         }
+    }
+
+    /// Sets the watch of a [long](is_long) read. Returns `false` if the connection must be closed.
+    pub(crate) fn watch_long(&self, frame: &[u8]) -> bool {
+        let Ok((_, request)) = decode_request(frame) else { return false };
+        if self.exceeds_watch_limit(&request, frame.len()) {
+            return false;
+        }
+        let (read, table) = match request {
+            Request::GetData(read) => (read, Table::Data),
+            Request::GetChildren(read) | Request::GetChildren2(read) => (read, Table::Child),
+            _ => return true,
+        };
+        if let Some(path) = read.path.filter(|path| read.watch && self.readable(path).is_ok()) {
+            self.watch(path, table, mode::STANDARD);
+        }
+        true
+    }
+
+    /// Like [`Self::respond`] for a long read. It uses neither the watches nor the cache, so it may
+    /// run on a copy of the state.
+    pub(crate) fn respond_long(&self, frame: &[u8], out: &mut BytesMut) -> bool {
+        let Ok((header, request)) = decode_request(frame) else { return false };
+        let zxid = self.machine.revision().0.cast_signed();
+        let ok = ReplyHeader { xid: header.xid, zxid, err: ErrorCode::OK };
+        let reply = match request {
+            Request::GetData(read) => self.get_data(Read { watch: false, ..read }),
+            Request::GetChildren(read) => self.children(read.path).map(|it| Reply::Strings(it.0)),
+            Request::GetChildren2(read) => {
+                self.children(read.path).map(|(names, stat)| Reply::StringsStat(names, stat))
+            }
+            // A `multiRead` sets no watches.
+            _ => return self.respond(frame, out),
+        };
+        let sent = reply.and_then(|reply| send(&ok, &reply, out));
+        sent.or_else(|err| send(&ReplyHeader { err, ..ok }, &Reply::Empty, out)).is_ok()
     }
 
     /// Builds the reply for requests that need no allocation. Such a reply either borrows its data
@@ -257,7 +289,7 @@ impl Reader<'_> {
             }
             let result = match part {
                 ReadOp::GetData(read) => self.read_data(read.path),
-                ReadOp::GetChildren(read) => self.read_children(read.path),
+                ReadOp::GetChildren(read) => self.children(read.path).map(|(names, _)| OpResult::Children(names)),
             };
             let result = result.unwrap_or_else(OpResult::Failed);
             bytes += match &result {
@@ -283,17 +315,17 @@ impl Reader<'_> {
         Ok(OpResult::Data { data: node.data, stat: stat(&node.stat) })
     }
 
-    fn read_children<'b>(&'b self, path: Option<&'b str>) -> Result<OpResult<'b>, Failed> {
+    fn children<'b>(&'b self, path: Option<&'b str>) -> Result<(Strings<'b>, jute::Stat), Failed> {
         let path = path.ok_or(NULL_PATH)?;
-        self.readable(path)?;
+        let node = self.readable(path)?;
         let names = self.machine.tree().children(or_root(path));
-        Ok(OpResult::Children(Strings::of(names.map(Some))))
+        Ok((Strings::of(names.map(Some)), stat(&node.stat)))
     }
 
     // ------------------------------------------------------------ watches
 
     /// Whether the watches that a request sets would exceed the watch limits. `bytes` is the size
-    /// of the request.
+    /// of the request. Logs a warning if they would.
     fn exceeds_watch_limit(&self, request: &Request<'_>, bytes: usize) -> bool {
         let once = |watches: &SetWatches<'_>| {
             watches.data.len() + watches.exist.len() + watches.child.len()
@@ -310,7 +342,11 @@ impl Reader<'_> {
             }
             _ => 0,
         };
-        more > 0 && !self.shared.watch_table.has_capacity(self.watcher, more, bytes)
+        let exceeds = more > 0 && !self.shared.watch_table.has_capacity(self.watcher, more, bytes);
+        if exceeds {
+            tracing::warn!(WATCHED_PATHS_MAX, "client watches too many paths: closing the connection");
+        }
+        exceeds
     }
 
     fn watch(&self, path: &str, table: Table, mode: u8) {
@@ -381,11 +417,24 @@ impl Reader<'_> {
     }
 }
 
+/// The estimated size of an encoded child name, including its length prefix.
+const NAME_BYTES: usize = 16;
+
+/// Whether the reply to the read in `frame` is too large to be built on the node's thread.
+pub(crate) fn is_long(op: OpCode, frame: &[u8], machine: &StateMachine) -> bool {
+    // The size of the tree usually saves decoding the request twice.
+    let may_be_long = match op {
+        OpCode::GET_DATA => machine.tree().data_bytes() > SHORT_REPLY_BYTES_MAX as u64,
+        OpCode::GET_CHILDREN | OpCode::GET_CHILDREN2 => {
+            machine.tree().len() * NAME_BYTES > SHORT_REPLY_BYTES_MAX
+        }
+        _ => op == OpCode::MULTI_READ,
+    };
+    may_be_long && reply_bytes(frame, machine) > SHORT_REPLY_BYTES_MAX
+}
+
 /// Estimates the length of the reply to the read in `frame`.
 pub(crate) fn reply_bytes(frame: &[u8], machine: &StateMachine) -> usize {
-    /// The estimated size of an encoded child name, including its length prefix.
-    const NAME_BYTES: usize = 16;
-
     let tree = machine.tree();
     let node = |path: Option<&str>| tree.node(or_root(path?));
     let data = |read: &Read<'_>| node(read.path).and_then(|node| node.data).map_or(0, <[u8]>::len);

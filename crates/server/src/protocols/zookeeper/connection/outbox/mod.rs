@@ -35,6 +35,7 @@ use crate::net::client_memory::ClientMemory;
 use crate::protocols::zookeeper::Shared;
 use crate::protocols::zookeeper::watch_table::WatcherId;
 
+mod long_reads;
 mod output;
 mod pipeline;
 mod read_order;

@@ -20,6 +20,8 @@ pub(crate) enum WriteStep {
     Send,
     /// There is no output yet. Build the replies to requests that are ready.
     BuildReplies,
+    /// Build the next reply on another thread.
+    BuildLongReply,
     /// Send the buffer, and close the connection.
     SendAndClose,
 }
@@ -72,7 +74,10 @@ impl Outbox {
                 state.count();
                 // A confirmation has arrived, so a ping may be ready.
                 if !state.awaits_memory && state.has_output_capacity() && state.is_next_ready() {
-                    return WriteStep::BuildReplies;
+                    return match state.is_next_long_read() {
+true => WriteStep::BuildLongReply,
+false => WriteStep::BuildReplies,
+};
                 }
                 state.awaits_memory
             };

@@ -37,7 +37,7 @@ impl Slot {
     /// How much the reply counts towards [`REPLIES_PER_YIELD_MAX`].
     pub(super) fn cost(&self) -> usize {
         match self.op {
-            OpCode::MULTI_READ | OpCode::SET_WATCHES | OpCode::SET_WATCHES2 => SCAN_REQUEST_COST,
+            OpCode::MULTI_READ | OpCode::SET_WATCHES | OpCode::SET_WATCHES2 | OpCode::GET_EPHEMERALS => SCAN_REQUEST_COST.max(self.bytes >> 10),
             _ => 1,
         }
     }
@@ -289,7 +289,9 @@ impl State {
             } else if self.must_wait_for_memory(machine) {
                 self.awaits_memory = true;
                 return;
-            }
+            } else if self.defer_long_read(machine) {
+return;
+}
             let Some(slot) = self.slots.pop_front() else { return };
             left = left.saturating_sub(slot.cost());
             self.first += 1;
