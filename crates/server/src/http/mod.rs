@@ -45,6 +45,7 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::prometheus_text;
 use crate::web::http::same_origin;
 
+pub(crate) mod host_names;
 pub(crate) mod http2;
 pub(crate) mod messages;
 mod rules;

@@ -13,7 +13,7 @@ use lockkeeper_tls::Token;
 use tokio::time::timeout;
 
 use crate::auth::identity::Identity;
-use crate::auth::{ADDRESS_SCHEME, AccessLog, Caller, Enforcement, Need};
+use crate::auth::{ADDRESS_SCHEME, AccessLog, Caller, Enforcement, METRICS, Need};
 
 /// Timeout for reading the latest access rules. It is short because metrics must remain available
 /// without a quorum.
@@ -52,9 +52,6 @@ impl Client {
         address.map_or("local", |identity| &identity.id).into()
     }
 }
-
-/// The name on which `read` allows `/metrics`, without access to any lock or stored output.
-const METRICS: &str = "@metrics";
 
 /// Middleware that authorizes a request by its client certificate or by the access token in its
 /// `Authorization: Bearer` header.

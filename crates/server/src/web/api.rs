@@ -17,7 +17,7 @@ const LIMIT_DEFAULT: usize = 100;
 const LIMIT_MAX: usize = 1_000;
 
 pub(super) async fn respond(scope: &Scope, route: &str, request: &Request) -> Result<Response> {
-    if request.is_post()? != matches!(route, "unlock" | "end-session") {
+    if request.is_post()? != is_action(route) {
         return Err(wrong_method());
     }
     let fields = |known: &[&str]| Fields::parse(&request.query).only(known);
@@ -62,6 +62,10 @@ pub(super) async fn respond(scope: &Scope, route: &str, request: &Request) -> Re
         body["revision"] = scope.revision.into();
     }
     Ok(document(StatusCode::OK, &body))
+}
+
+pub(super) fn is_action(route: &str) -> bool {
+    matches!(route, "unlock" | "end-session")
 }
 
 pub(super) fn failure(Error { status, details }: Error) -> Response {

@@ -1,15 +1,13 @@
 //! Serves the HTTP API and the console on the client port: authentication, the sign-in cookie, and
 //! the defences against other sites.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Extension, State};
 use axum::http::request::Parts;
-use axum::http::uri::Authority;
-use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderValue, Method, StatusCode, Version, header};
 use axum::middleware::Next;
 use axum::response::IntoResponse;
 use axum::routing::any;
@@ -20,6 +18,7 @@ use super::{BODY_BYTES_MAX, Fields, Request, Response, Web, console, file};
 use crate::auth::{AccessLog, Caller, Enforcement, INVALID_TOKEN, Need};
 use crate::config::ServerConfig;
 use crate::http::Client;
+use crate::http::host_names::{HostNames, host};
 use crate::inspect::{Error, Result};
 use crate::net::limits::FRAME_TIMEOUT;
 
@@ -31,21 +30,18 @@ struct Site {
     web: Arc<Web>,
     enforcement: Enforcement,
     log: Arc<AccessLog>,
-    /// The host names under which anonymous clients are served.
-    names: Vec<String>,
+    names: HostNames,
     /// Whether the server runs as etcd, whose own authentication is then the only access control.
     defers_to_etcd_auth: bool,
 }
 
 /// Returns the routes of the HTTP API and the console.
 pub(crate) fn routes(web: &Arc<Web>, config: &ServerConfig, log: &Arc<AccessLog>) -> Router {
-    let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let own = ["localhost".to_owned(), machine].into_iter().chain(config.host());
     let site = Site {
         web: Arc::clone(web),
         enforcement: config.enforcement(),
         log: Arc::clone(log),
-        names: own.chain(config.http_names.clone()).chain(config.tls_names.clone()).collect(),
+        names: HostNames::of(config),
         defers_to_etcd_auth: config.as_etcd.is_some(),
     };
     let others = ["sign-in", "sign-out", "assets/{file}", "api/v1/", "api/v1/{*route}"];
@@ -63,6 +59,10 @@ async fn serve(
     let (head, body) = request.into_parts();
     let target = head.uri.path_and_query().map_or("/", |target| target.as_str());
     let mut request = Request::new(head.method.as_str(), target, Vec::new());
+    // RFC 9112, section 3.2.
+    if head.version == Version::HTTP_11 && head.headers.get_all(header::HOST).iter().count() != 1 {
+        return request.failure(Error::bad_request("HTTP/1.1 requires exactly one Host header"));
+    }
     if let Some(file) = file(&request.path) {
         return file;
     }
@@ -117,7 +117,7 @@ impl Site {
         let is_anonymous = caller.principal().name().is_none();
         let is_open =
             || node.query(|state, _| caller.principal().has(state.access(), Need::AnyRight));
-        if is_anonymous && (!caller.is_checked() || is_open()) && !self.is_own(host(head)) {
+        if is_anonymous && (!caller.is_checked() || is_open()) && !self.names.accept(head) {
             return Err(forbidden("this server is not known under the requested host name")
                 .advise("Use its IP address, or add the name to the setting http_names."));
         }
@@ -151,22 +151,10 @@ impl Site {
         let token = text.parse::<Token>().map_err(|_| Error::bad_request(INVALID_TOKEN))?;
         Ok(with_cookie(&token.reveal(), "", &fields.text("next")))
     }
-
-    fn is_own(&self, host: Option<&str>) -> bool {
-        let Some(host) = host else { return true };
-        let Ok(authority) = host.parse::<Authority>() else { return false };
-        let host = authority.host().trim_matches(['[', ']']).trim_end_matches('.');
-        host.parse::<IpAddr>().is_ok() || self.names.iter().any(|it| it.eq_ignore_ascii_case(host))
-    }
 }
 
 fn text(head: &Parts, name: impl header::AsHeaderName) -> Option<&str> {
     head.headers.get(name).map(|value| value.to_str().unwrap_or("?"))
-}
-
-/// Returns the requested host and port, from HTTP/2's `:authority` or from the `Host` header.
-fn host(head: &Parts) -> Option<&str> {
-    head.uri.authority().map(Authority::as_str).or_else(|| text(head, header::HOST))
 }
 
 fn bearer(head: &Parts) -> Option<&str> {

@@ -145,12 +145,24 @@ impl Request {
 
     /// Reports an error as JSON or as a page, depending on the path.
     fn failure(&self, error: Error) -> Response {
-        let is_anonymous = error.status == StatusCode::UNAUTHORIZED;
         let response = match self.path.starts_with(api::PREFIX) {
             true => api::failure(error),
             false => console::failure(self, error),
         };
-        if is_anonymous { response.with("www-authenticate", "Bearer") } else { response }
+        match response.status {
+            StatusCode::UNAUTHORIZED => response.with("www-authenticate", "Bearer"),
+            StatusCode::METHOD_NOT_ALLOWED => response.with("allow", self.allowed_methods()),
+            _ => response,
+        }
+    }
+
+    fn allowed_methods(&self) -> &'static str {
+        match &*self.path {
+            "revoke" => "GET, HEAD, POST",
+            "sign-in" | "sign-out" => "POST",
+            path if path.strip_prefix(api::PREFIX).is_some_and(api::is_action) => "POST",
+            _ => "GET, HEAD",
+        }
     }
 }
 

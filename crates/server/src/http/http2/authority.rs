@@ -1,10 +1,10 @@
 //! Makes the `:authority` header acceptable to `h2`.
 //!
 //! gRPC's C core sends its whole endpoint list as the authority, such as `a:2379,b:2379`. grpc-go
-//! accepts that, but `h2` resets the stream. The server does not use the header, so this filter
-//! replaces its punctuation before `h2` reads it. The length does not change, so the HPACK tables
-//! of the client and the server stay consistent. Huffman-coded values, which the C core does not
-//! send for this header, are left unchanged.
+//! accepts that, but `h2` resets the stream. This filter therefore replaces all punctuation after
+//! the first host and port before `h2` reads it. The length does not change, so the HPACK tables of
+//! the client and the server stay consistent. Huffman-coded values, which the C core does not send
+//! for this header, are left unchanged.
 
 const PREFACE_BYTES: usize = 24;
 const FRAME_HEADER_BYTES: usize = 9;
@@ -48,8 +48,35 @@ enum Field {
     },
     Value {
         left: usize,
-        is_authority: bool,
+        authority: Option<Part>,
     },
+}
+
+/// The position within an authority.
+#[derive(Clone, Copy)]
+enum Part {
+    Start,
+    Ipv6,
+    Host,
+    /// The port, and any further endpoints.
+    Rest,
+}
+
+impl Part {
+    fn next(self, byte: &mut u8) -> Self {
+        match (self, *byte) {
+            (Self::Start, b'[') | (Self::Ipv6, b':') => Self::Ipv6,
+            (Self::Start, _) => Self::Host.next(byte),
+            (Self::Ipv6, b']') => Self::Host,
+            (Self::Host, b':') => Self::Rest,
+            _ => {
+                if !byte.is_ascii_alphanumeric() && !b"._".contains(byte) {
+                    *byte = b'-';
+                }
+                self
+            }
+        }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -156,11 +183,8 @@ impl Field {
             Self::Name { left, is_authority } => {
                 Self::name(left - 1, is_authority && NAME[NAME.len() - left] == *byte)
             }
-            Self::Value { left, is_authority } => {
-                if is_authority && !byte.is_ascii_alphanumeric() && *byte != b'.' {
-                    *byte = b'-';
-                }
-                Self::value(left - 1, is_authority)
+            Self::Value { left, authority } => {
+Self::value(left - 1, authority.map(|part| part.next(byte)))
             }
         }
     }
@@ -172,7 +196,7 @@ impl Field {
             Integer::NameIndex => Self::name(0, value == NAME_INDEX),
             Integer::NameLength => Self::name(value, value == NAME.len() && !is_huffman),
             Integer::ValueLength { is_authority } => {
-                Self::value(value, is_authority && !is_huffman)
+                Self::value(value, (is_authority && !is_huffman).then_some(Part::Start))
             }
         }
     }
@@ -184,10 +208,10 @@ impl Field {
         }
     }
 
-    const fn value(left: usize, is_authority: bool) -> Self {
+    const fn value(left: usize, authority: Option<Part>) -> Self {
         match left {
             0 => Self::Start(Integer::Index),
-            _ => Self::Value { left, is_authority },
+            _ => Self::Value { left, authority },
         }
     }
 }
@@ -218,7 +242,16 @@ mod tests {
         for size in 1..200 {
             let (mut input, mut filter) = (connection(b"a:1,b:2"), AuthorityFilter::default());
             input.chunks_mut(size).for_each(|chunk| filter.rewrite(chunk));
-            assert_eq!(input, connection(b"a-1-b-2"), "chunks of {size} bytes");
+            assert_eq!(input, connection(b"a:1-b-2"), "chunks of {size} bytes");
+        }
+    }
+
+    #[test]
+    fn valid_authority_is_unchanged() {
+        for authority in [b"1.2.3:4", b"[::1]:2", b"a_b-c.d"] {
+            let mut input = connection(authority);
+            AuthorityFilter::default().rewrite(&mut input);
+            assert_eq!(input, connection(authority));
         }
     }
 }

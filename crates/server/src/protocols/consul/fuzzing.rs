@@ -17,7 +17,7 @@ pub(crate) fn parse(input: &[u8]) {
         assert_eq!(duration::parse(&formatted), Some(ms * 1_000_000), "{text}");
     }
     if let Ok(path) = routes::decode_path(text) {
-        assert!(path.len() <= text.len() && !path.contains(char::is_control));
+        assert!(path.len() <= text.len());
     }
 }
 

@@ -58,6 +58,12 @@ pub(super) async fn get(call: &Call<'_>, key: &str) -> Result<Response> {
     Ok(call.describe(&read, response))
 }
 
+/// Returns whether a key exists. The client must be allowed to read it.
+pub(super) async fn exists(call: &Call<'_>, key: &str) -> Result<bool> {
+    let (subject, need) = (Subject::Key(key.into()), Need::On(Right::Read, key));
+    Ok(call.without_blocking().read(&subject, need).await?.store.get(key).is_some())
+}
+
 /// The keys under a prefix that a client may read.
 struct Listing {
     store: ConsulStore,
@@ -159,8 +165,7 @@ pub(super) async fn delete(call: &Call<'_>, key: &str) -> Result<Response> {
         None => (ConsulVerb::Delete, 0),
     };
     let op = ConsulOp { verb, key, index, ..ConsulOp::default() };
-    let (right, name) = op.requirement();
-    call.admit(Need::On(right, name)).await?;
+    call.admit_op(&op).await?;
     write(call, op, "").await
 }
 

@@ -10,6 +10,7 @@
 //! - A blocking query is woken by every change of its result, and by no write to other keys.
 //! - Connections, request bodies and unread responses count toward `client_bytes_max`.
 
+mod access;
 mod blocking;
 mod call;
 mod cluster;
@@ -45,6 +46,7 @@ use tokio::time::timeout;
 use self::blocking::Wakeups;
 use self::call::Peer;
 pub use self::settings::{ConsulKeys, ConsulSettings};
+use crate::http::host_names::HostNames;
 use crate::scans::SizedQueues;
 use crate::auth::identity::Identity;
 use crate::auth::{ADDRESS_SCHEME, AccessLog, Caller, Enforcement};
@@ -81,6 +83,7 @@ fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
     let Context { config, node, random, access_log, metrics, .. } = context;
     Arc::new(Consul {
         enforcement: config.enforcement(),
+host_names: HostNames::of(config),
         access_log: Arc::clone(access_log),
         memory: Arc::clone(&metrics.memory),
         ..Consul::new((*node).clone(), &config.node, config.consul.clone(), Arc::clone(random))
@@ -96,6 +99,7 @@ pub struct Consul {
     node: NodeHandle,
     random: Arc<dyn Random>,
     enforcement: Enforcement,
+host_names: HostNames,
     access_log: Arc<AccessLog>,
     memory: Arc<ClientMemory>,
     wakeups: Arc<Wakeups>,
@@ -125,6 +129,7 @@ impl Consul {
             node,
             random,
             enforcement: Enforcement::Off,
+host_names: HostNames::default(),
             access_log: Arc::default(),
             memory: Arc::default(),
             wakeups: Arc::default(),

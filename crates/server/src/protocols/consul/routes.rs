@@ -76,6 +76,11 @@ pub(super) async fn respond(peer: &Peer, request: Request<Incoming>) -> Response
         Ok(path) => path,
         Err(error) => return error.into_response(),
     };
+    let has_control = path.contains(char::is_control);
+    let names_key = path.starts_with("/v1/kv/") && matches!(head.method, Method::GET | Method::DELETE);
+    if has_control && !names_key {
+        return control_character().into_response();
+    }
     let path = path.strip_prefix("/v1/").unwrap_or_default();
     let matches = |&(start, methods, route): &(&str, &'static str, Route)| {
         let argument =
@@ -101,6 +106,11 @@ pub(super) async fn respond(peer: &Peer, request: Request<Incoming>) -> Response
     let responded = async {
         check_scope(&call, &head.headers)?;
         call.identify(&head.headers).await?;
+        call.consul.host_names.check_browser(&head, &call.caller).map_err(Error::denied)?;
+        // A transaction can create such a key, which must then be readable and removable.
+        if has_control && !kv::exists(&call, argument).await? {
+            return Err(control_character());
+        }
         match route {
             Route::Kv if head.method == Method::GET => {
                 call.repeat_for_memory(|| kv::get(&call, argument)).await
@@ -122,20 +132,19 @@ pub(super) async fn respond(peer: &Peer, request: Request<Incoming>) -> Response
     responded.await.unwrap_or_else(IntoResponse::into_response)
 }
 
-/// Decodes a path. As in Consul, an invalid escape or a control character is an error. Otherwise
-/// `%zz` and `%25zz` would name the same key.
+fn control_character() -> Error {
+    Error::bad_request("the path has a control character")
+}
+
+/// Decodes a path. As in Consul, an invalid escape is an error. Otherwise `%zz` and `%25zz` would
+/// name the same key.
 pub(super) fn decode_path(path: &str) -> Result<Cow<'_, str>> {
     let is_escape = |rest: &str| rest.get(..2).is_some_and(|it| hex::decode(it).is_ok());
     if !path.split('%').skip(1).all(is_escape) {
         return Err(Error::bad_request("the path has an invalid percent escape"));
     }
-    match percent_decode_str(path).decode_utf8() {
-        Ok(path) if path.contains(char::is_control) => {
-            Err(Error::bad_request("the path has a control character"))
-        }
-        Ok(path) => Ok(path),
-        Err(_) => Err(Error::bad_request("the path is not valid UTF-8")),
-    }
+    let decoded = percent_decode_str(path).decode_utf8();
+    decoded.map_err(|_| Error::bad_request("the path is not valid UTF-8"))
 }
 
 /// Redirects a path that lacks only its final slash, as Consul does. Clients would interpret status

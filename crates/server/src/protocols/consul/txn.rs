@@ -152,8 +152,8 @@ pub(super) async fn put(call: &Call<'_>, body: Body) -> Result<Response> {
 }
 
 async fn admit(call: &Call<'_>, ops: &[ConsulOp<'_>]) -> Result<()> {
-    for (right, name) in ops.iter().map(ConsulOp::requirement) {
-        call.admit(Need::On(right, name)).await?;
+    for op in ops {
+        call.admit_op(op).await?;
     }
     Ok(())
 }

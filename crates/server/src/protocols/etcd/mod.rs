@@ -28,6 +28,7 @@ use prometheus_client::collector::Collector;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::Semaphore;
 
+use crate::http::host_names::HostNames;
 use crate::scans::SizedQueues;
 use crate::auth::identity::Identity;
 use crate::auth::{ADDRESS_SCHEME, AccessLog, Enforcement};
@@ -74,6 +75,7 @@ fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
         has_peer_tls: config.tls.is_some() || as_etcd.is_some_and(|it| it.peer_tls.is_some()),
         profile: profile::of(config, context.addresses),
         enforcement: config.enforcement(),
+host_names: HostNames::of(config),
         access_log: Arc::clone(access_log),
         memory: Arc::clone(&context.metrics.memory),
         ..Etcd::new((*node).clone(), &config.node, settings, Arc::clone(clock), Arc::clone(random))
@@ -108,6 +110,7 @@ pub struct Etcd {
     memory: Arc<ClientMemory>,
     response_counts: ResponseCounts,
     enforcement: Enforcement,
+host_names: HostNames,
     access_log: Arc<AccessLog>,
     stopping: tokio::sync::watch::Sender<bool>,
     /// The server's HTTP/1 routes, which are also served over HTTP/2.
@@ -145,6 +148,7 @@ impl Etcd {
             memory: Arc::default(),
             response_counts: ResponseCounts::default(),
             enforcement: Enforcement::Off,
+host_names: HostNames::default(),
             access_log: Arc::default(),
             stopping: tokio::sync::watch::Sender::new(false),
             pages: OnceLock::new(),

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::{Extension, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
 use axum::response::Response;
 use axum::routing::{MethodRouter, post};
 use axum::{Router, http::header};
@@ -54,12 +55,12 @@ fn unary_page(need: Need<'static>, type_name: fn() -> String, handler: Arc<Handl
                     client: Extension<Client>,
                     Extension(exemptions),
                     Extension(memory): Extension<CallMemory>,
-                    headers: HeaderMap,
+                    head: Parts,
                     body| {
             let _waits = TimeoutExemptions::wait(&exemptions);
             let result = async {
                 let call = Peer::new(etcd, client.identities()).call(memory.clone());
-                let call = call.admit(need, &headers).await?;
+                let call = admit(call, need, &head).await?;
                 let mut body = Messages::new(body, Whole(BODY_BYTES_MAX), &memory);
                 let text = body.next().await.map_err(|error| read_error(&error))?;
                 let _received = body.finish();
@@ -98,10 +99,10 @@ where
                     client: Extension<Client>,
                     Extension(exemptions),
                     Extension(memory): Extension<CallMemory>,
-                    headers: HeaderMap,
+                    head: Parts,
                     body: Body| {
             let call = Peer::new(etcd, client.identities()).call(memory.clone());
-            let call = match call.admit(need, &headers).await {
+            let call = match admit(call, need, &head).await {
                 Ok(call) => call,
                 Err(status) => return failure(&status),
             };
@@ -120,6 +121,15 @@ where
 }
 
 type Page = MethodRouter<Arc<Etcd>>;
+
+/// Authorizes a call, and checks the host name unless the client is an etcd user.
+async fn admit(call: Call, need: Need<'static>, head: &Parts) -> Result<Call, Status> {
+    let call = call.admit(need, &head.headers).await?;
+    if call.user.is_none() {
+        call.etcd.host_names.check_browser(head, &call.caller).map_err(Status::permission_denied)?;
+    }
+    Ok(call)
+}
 
 /// Parses a request body as a stream of JSON objects.
 fn objects<Q: Message + Name + Default + 'static>(
