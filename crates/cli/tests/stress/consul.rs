@@ -11,10 +11,11 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::runner::{Load, Workload, phase};
-use crate::sockets::{self, Pending, abandon, allow_disconnect, stall};
+use crate::sockets::{self, Pending, abandon, allow_disconnect, overtakes, stall};
 
 const STORED_KEYS: usize = 20_000;
 const LARGE_BYTES: usize = 512 << 10;
@@ -28,6 +29,10 @@ pub(crate) fn workload() -> Workload {
         phase!(unread_responses),
         phase!(many_sessions),
         phase!(many_blocking_queries),
+        phase!(watched_prefix),
+        phase!(many_tree_reads),
+        phase!(oversized_response),
+        phase!(small_read_among_large_ones),
         phase!(expensive_reads),
         phase!(rejected_deletions),
     ];
@@ -142,27 +147,90 @@ async fn many_blocking_queries(load: &Load) -> Result<()> {
     let set = json!([{ "KV": { "Verb": "set", "Key": format!("{prefix}/first") } }]);
     let first: Value = serde_json::from_slice(&client.call("PUT", "txn", set.to_string()).await?)?;
     let index = &first["Results"][0]["KV"]["ModifyIndex"];
-    let mut waiters = Vec::new();
-    for n in 0..QUERIES {
-        let key = if n % 2 == 0 { "shared".to_owned() } else { n.to_string() };
-        let mut socket = sockets::connect(&load.target.consul).await?;
-        socket.write_all(&encode("GET", &format!("kv/{prefix}/{key}?index={index}"), 0)).await?;
-        waiters.push(socket);
-        if n % 100 == 0 {
-            // Let the server catch up, so that its accept queue does not overflow.
-            Client::connect(&load.target.consul).await?.call("GET", "status/leader", "").await?;
-        }
-    }
+    let query = |n: usize| {
+        let key = if n.is_multiple_of(2) { "shared".to_owned() } else { n.to_string() };
+        format!("kv/{prefix}/{key}?index={index}")
+    };
+    let mut waiters = wait(load, (0..QUERIES).map(query).collect()).await?;
     client.call("PUT", &format!("kv/{prefix}/shared"), "").await?;
-    for socket in waiters.iter_mut().step_by(2) {
-        let mut status = [0; 12];
-        socket.read_exact(&mut status).await?;
-        ensure!(status == *b"HTTP/1.1 200", "{}", String::from_utf8_lossy(&status));
-    }
+    expect_woken(waiters.iter_mut().step_by(2)).await?;
     let ended =
         waiters.iter().skip(1).step_by(2).filter(|it| it.try_read(&mut [0]).is_ok()).count();
     ensure!(ended == 0, "{ended} unrelated queries have ended");
     Ok(())
+}
+
+/// One write wakes 5,000 blocking queries for a prefix of 50 keys.
+async fn watched_prefix(load: &Load) -> Result<()> {
+    let mut client = Client::connect(&load.target.consul).await?;
+    for key in 0..50 {
+        client.call("PUT", &format!("kv/config/{key}"), vec![0; 100]).await?;
+    }
+    let last: Value = serde_json::from_slice(&client.call("GET", "kv/config/49", "").await?)?;
+    let query = format!("kv/config/?recurse&index={}", last[0]["ModifyIndex"]);
+    let mut waiters = wait(load, vec![query; QUERIES / 2]).await?;
+    client.call("PUT", "kv/config/0", "changed").await?;
+    expect_woken(waiters.iter_mut()).await
+}
+
+/// Sends each query on its own connection.
+async fn wait(load: &Load, queries: Vec<String>) -> Result<Vec<TcpStream>> {
+    let mut waiters = Vec::new();
+    for query in queries {
+        let mut socket = sockets::connect(&load.target.consul).await?;
+        socket.write_all(&encode("GET", &query, 0)).await?;
+        waiters.push(socket);
+        if waiters.len() % 100 == 0 {
+            // Let the server catch up, so that its accept queue does not overflow.
+            Client::connect(&load.target.consul).await?.call("GET", "status/leader", "").await?;
+        }
+    }
+    Ok(waiters)
+}
+
+async fn expect_woken(waiters: impl Iterator<Item = &mut TcpStream>) -> Result<()> {
+    for socket in waiters {
+        let mut status = [0; 12];
+        socket.read_exact(&mut status).await?;
+        ensure!(status == *b"HTTP/1.1 200", "{}", String::from_utf8_lossy(&status));
+    }
+    Ok(())
+}
+
+/// Each of 200 transactions reads almost 9,000 keys.
+async fn many_tree_reads(load: &Load) -> Result<()> {
+    let get = |digit| json!({ "KV": { "Verb": "get-tree", "Key": format!("stored/{digit}") } });
+    let ops: Value = (2..10).map(get).collect();
+    let clients = (0..200).map(async |_| {
+        let mut client = Client::connect(&load.target.consul).await?;
+        client.call("PUT", "txn", ops.to_string()).await.map(drop)
+    });
+    try_join_all(clients).await.map(drop)
+}
+
+/// One response of 447 MB exceeds a server's limit on resident memory.
+async fn oversized_response(load: &Load) -> Result<()> {
+    let mut client = Client::connect(&load.target.consul).await?;
+    for key in 0..5 {
+        client.call("PUT", &format!("kv/oversized/{key}"), vec![0; LARGE_BYTES]).await?;
+    }
+    let ops = json!(vec![json!({ "KV": { "Verb": "get-tree", "Key": "oversized/" } }); 128]);
+    let request = Request::put("/v1/txn").body(Full::from(ops.to_string()))?;
+    client.0.ready().await?;
+    let (mut response, mut bytes) = (client.0.send_request(request).await?, 0);
+    while let Some(frame) = response.frame().await {
+        bytes += frame?.data_ref().map_or(0, Bytes::len);
+    }
+    ensure!(bytes > 128 * 5 * LARGE_BYTES / 3 * 4, "the response has only {bytes} bytes");
+    Ok(())
+}
+
+async fn small_read_among_large_ones(load: &Load) -> Result<()> {
+    let get = async |path| {
+        Client::connect(&load.target.consul).await?.call("GET", path, "").await.map(drop)
+    };
+    let large = (0..200).map(|_| get("kv/stored/?keys"));
+    overtakes(get("kv/stored/20?recurse"), large).await
 }
 
 async fn expensive_reads(load: &Load) -> Result<()> {

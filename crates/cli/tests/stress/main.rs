@@ -26,6 +26,7 @@ mod holders;
 mod native;
 mod runner;
 mod sockets;
+mod stalls;
 mod zookeeper;
 
 use etcd_client::{Grpc, Json};

@@ -1,7 +1,7 @@
 //! The workload for the native protocol.
 
 use std::iter::repeat_n;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Result, bail, ensure};
 use bytes::BytesMut;
@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use crate::runner::{Load, Workload, phase};
-use crate::sockets::{self, Pending, abandon, allow_disconnect, stall};
+use crate::sockets::{self, Pending, abandon, allow_disconnect, overtakes, stall};
 
 const STORED_LOCKS: usize = 5_000;
 
@@ -31,6 +31,8 @@ pub(crate) fn workload() -> Workload {
         phase!(unread_watches),
         phase!(many_sessions),
         phase!(expensive_queue),
+        phase!(scraped_periodic_keys),
+        phase!(diagnosis_among_lists),
     ];
     Workload { name: "native", fill: phase!(fill), phases, verify: phase!(verify) }
 }
@@ -162,6 +164,50 @@ async fn expensive_queue(load: &Load) -> Result<()> {
     session.expect(repeat_n(get, 60), |reply| matches!(reply, Reply::Lock(_))).await?;
     let end = Body::EndSession(wire::EndSession::default());
     session.expect([end], |reply| matches!(reply, Reply::Done(_))).await
+}
+
+/// Each scrape examines 100,000 periodic run-once keys.
+async fn scraped_periodic_keys(load: &Load) -> Result<()> {
+    let mut session = Connection::with_session(load, LONG_TTL_MS).await?;
+    for _ in 0..200 {
+        let now = u64::try_from(UNIX_EPOCH.elapsed()?.as_millis())?;
+        let run = |id: u64| {
+            let begin = wire::BeginOnce {
+                acquire: id,
+                asked_stamp_ms: now,
+                now_stamp_ms: now,
+                every_ms: 86_400_000,
+                ..wire::BeginOnce::default()
+            };
+            let end = Some(wire::end_once::End::Done(wire::Output::default()));
+            [
+                acquire(format!("daily/{id}")),
+                Body::BeginOnce(begin),
+                Body::EndOnce(wire::EndOnce { acquire: id, end }),
+                Body::Release(wire::Release { acquire: id }),
+            ]
+        };
+        session.exchange((session.next_id..).step_by(4).take(500).flat_map(run)).await?;
+    }
+    for _ in 0..10 {
+        let metrics = get(load, "/metrics").await?;
+        ensure!(metrics.contains("\nlockkeeper_once_keys 100000\n"), "not all keys were stored");
+    }
+    Ok(())
+}
+
+async fn diagnosis_among_lists(load: &Load) -> Result<()> {
+    let read = async |path| get(load, path).await.map(drop);
+    let lists = (0..600).map(|_| read("/api/v1/locks?prefix=stored/&limit=200"));
+    overtakes(read("/api/v1/explain"), lists).await
+}
+
+async fn get(load: &Load, path: &str) -> Result<String> {
+    let (mut socket, mut response) = (sockets::connect(&load.target.client).await?, String::new());
+    socket.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
+    socket.read_to_string(&mut response).await?;
+    ensure!(response.starts_with("HTTP/1.0 200"), "{path}: {response:.300}");
+    Ok(response)
 }
 
 fn long_name(prefix: &str, index: usize) -> String {

@@ -9,7 +9,7 @@
 //! After the last phase, every server must accept new clients and return the stored data. The same
 //! must be true after all servers have been killed and restarted.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::env;
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
@@ -27,6 +27,7 @@ use tokio::time::timeout;
 
 use crate::cluster::{self, Addresses};
 use crate::holders::Holders;
+use crate::stalls::{self, Stalls};
 
 /// A named step of a workload.
 #[derive(Clone, Copy)]
@@ -63,6 +64,7 @@ pub(crate) struct Load {
     /// The server that receives the load.
     pub(crate) target: Addresses,
     target_pid: Pid,
+    was_paused: Cell<bool>,
     rng: RefCell<Rng>,
 }
 
@@ -74,6 +76,7 @@ impl Load {
 
     /// Runs `future` while the target server is paused. The future must not wait for that server.
     pub(crate) async fn while_paused(&self, future: impl Future) -> Result<()> {
+        self.was_paused.set(true);
         kill_process(self.target_pid, Signal::STOP)?;
         future.await;
         Ok(kill_process(self.target_pid, Signal::CONT)?)
@@ -103,10 +106,12 @@ pub(crate) fn run(workload: &Workload) {
     println!("\n{}: STRESS_SEED={seed}", workload.name);
 
     let cluster = cluster::start(&PathBuf::from(binary), ttl).unwrap();
-    let mut runner = Runner { cluster, ttl, holders: None, failures: Vec::new() };
+    let mut runner =
+        Runner { cluster, ttl, holders: None, failures: Vec::new(), stall: Default::default() };
     if let Err(error) = runner.run(workload, &mut Rng::new(seed)) {
         runner.failures.push(format!("{error:#}"));
     }
+    println!("{}: {} in {}", workload.name, stalls::describe(runner.stall.0), runner.stall.1);
     assert!(
         runner.failures.is_empty(),
         "{} failed with STRESS_SEED={seed}; logs and data are kept in {}\n{}",
@@ -122,6 +127,8 @@ struct Runner {
     cluster: Cluster,
     ttl: Duration,
     failures: Vec<String>,
+    /// The longest stall so far, and its phase.
+    stall: (Duration, &'static str),
 }
 
 impl Runner {
@@ -159,7 +166,14 @@ impl Runner {
         };
         let index = rng.below(3) as usize;
         let (target, target_pid) = (servers[index].clone(), self.cluster.pid(index as u64 + 1));
-        let load = Load { target, target_pid, servers, rng: RefCell::new(rng) };
+        let load = Load {
+            target,
+            target_pid,
+            servers,
+            rng: RefCell::new(rng),
+            was_paused: Cell::new(false),
+        };
+        let stalls_before = Stalls::read(&self.cluster)?;
         let started = Instant::now();
         // Dropping the runtime closes the phase's remaining connections.
         let outcome = Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -177,7 +191,14 @@ impl Runner {
         }
         let memory = cluster::check_memory(&self.cluster);
         let peak = memory.as_ref().map_or_else(|_| String::new(), |mib| format!(", {mib} MiB"));
-        println!("  {context}: {:.1?}{peak}", started.elapsed());
+        let elapsed = started.elapsed();
+        let stall = Stalls::read(&self.cluster)?.longest_since(&stalls_before);
+        if load.was_paused.get() {
+            println!("  {context}: {elapsed:.1?}{peak}, paused by the test");
+        } else {
+            println!("  {context}: {elapsed:.1?}{peak}, {}", stalls::describe(stall));
+            self.stall = self.stall.max((stall, phase.name));
+        }
         for error in [outcome.err(), held.err(), memory.err()].into_iter().flatten() {
             println!("    FAILED: {error:#}");
             self.failures.push(format!("{context}: {error:#}"));

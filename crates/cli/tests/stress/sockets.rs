@@ -1,11 +1,12 @@
-//! Client behaviour that is common to the protocols: not reading, and disconnecting abruptly.
+//! Client behaviour that is common to the protocols, such as not reading or disconnecting abruptly.
 
 use std::io;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use bytes::BytesMut;
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, TryStreamExt};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -39,6 +40,21 @@ pub(crate) async fn abandon(load: &Load, connections: Vec<Pending>) {
         async move { timeout(STALL, socket.write_all(&bytes[..length])).await }
     });
     join_all(writes).await;
+}
+
+/// Starts `small` once the server is serving the `large` reads. Fails if it finishes after them.
+pub(crate) async fn overtakes(
+    small: impl Future<Output = Result<()>>,
+    large: impl Iterator<Item = impl Future<Output = Result<()>>>,
+) -> Result<()> {
+    let mut large: FuturesUnordered<_> = large.collect();
+    large.try_next().await?;
+    tokio::select! {
+        done = small => done?,
+        done = (&mut large).try_collect::<()>() => done?,
+    }
+    ensure!(large.len() > 10, "the small read waited for the large ones");
+    large.try_collect().await
 }
 
 /// Treats a closed connection as a rejection, which is a valid outcome of an excessive request.
