@@ -75,9 +75,9 @@ impl Outbox {
                 // A confirmation has arrived, so a ping may be ready.
                 if !state.awaits_memory && state.has_output_capacity() && state.is_next_ready() {
                     return match state.is_next_long_read() {
-true => WriteStep::BuildLongReply,
-false => WriteStep::BuildReplies,
-};
+                        true => WriteStep::BuildLongReply,
+                        false => WriteStep::BuildReplies,
+                    };
                 }
                 state.awaits_memory
             };

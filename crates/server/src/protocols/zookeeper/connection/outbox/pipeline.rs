@@ -37,7 +37,10 @@ impl Slot {
     /// How much the reply counts towards [`REPLIES_PER_YIELD_MAX`].
     pub(super) fn cost(&self) -> usize {
         match self.op {
-            OpCode::MULTI_READ | OpCode::SET_WATCHES | OpCode::SET_WATCHES2 | OpCode::GET_EPHEMERALS => SCAN_REQUEST_COST.max(self.bytes >> 10),
+            OpCode::MULTI_READ
+            | OpCode::SET_WATCHES
+            | OpCode::SET_WATCHES2
+            | OpCode::GET_EPHEMERALS => SCAN_REQUEST_COST.max(self.bytes >> 10),
             _ => 1,
         }
     }
@@ -214,8 +217,16 @@ impl Outbox {
 
     /// Replies to the requests that are ready.
     pub(crate) fn reply_to_ready(&self, machine: &StateMachine) {
-        self.state.lock().reply_to_ready(machine);
-        self.wake_tasks();
+        let mut state = self.state.lock();
+        let first = state.first;
+        state.reply_to_ready(machine);
+        let is_deferred = state.first == first && !state.is_closing && state.is_next_ready();
+        drop(state);
+        match is_deferred {
+            // The write loop resumes a deferred reply. The read loop would retry without yielding.
+            true => self.filled.notify_one(),
+            false => self.wake_tasks(),
+        }
     }
 }
 
@@ -290,8 +301,8 @@ impl State {
                 self.awaits_memory = true;
                 return;
             } else if self.defer_long_read(machine) {
-return;
-}
+                return;
+            }
             let Some(slot) = self.slots.pop_front() else { return };
             left = left.saturating_sub(slot.cost());
             self.first += 1;

@@ -1,5 +1,6 @@
 //! Tests of ZooKeeper connections against a single node.
 
+mod long_reads;
 mod read_order;
 mod resume;
 
