@@ -30,6 +30,8 @@ mod server;
 mod start_error;
 mod status;
 mod telemetry;
+#[cfg(test)]
+mod test_node;
 mod time_slices;
 mod web;
 

@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use lockkeeper_core::{
-    ANYONE, RuleView, Access, Command, EVERY_NAME, IdRef, Right, SUPER_SCHEME, StateMachine, TOKEN_SCHEME, TokenSum,
+    Access, Command, EVERY_NAME, IdRef, Right, RuleView, SUPER_SCHEME, StateMachine, TOKEN_SCHEME,
+    TokenSum,
 };
 use lockkeeper_node::{NodeHandle, Sink};
 use parking_lot::Mutex;
@@ -119,6 +120,7 @@ impl Principal {
 
     /// Iterates over the rules that apply to the client. It visits the rules of all clients.
     pub(crate) fn rules<'a>(&'a self, access: &'a Access) -> impl Iterator<Item = RuleView<'a>> {
+        const ANYONE: IdRef<'_> = IdRef { scheme: "world", id: "anyone" };
         access.rules().filter(|rule| rule.id == ANYONE || self.iter().any(|id| id == rule.id))
     }
 

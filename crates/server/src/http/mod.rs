@@ -145,7 +145,8 @@ pub(crate) fn start(
     let (scrapes, handle) =
         (ScanQueue::default(), Handle { sender, runtime: runtime.handle().clone() });
     let (api, has_gateway) = (pages.api.clone().merge(pages.web.clone()), pages.api.has_routes());
-    let state = AppState { node: rules.node.clone(), metrics, scrapes, runtime: handle.runtime.clone() };
+    let state =
+        AppState { node: rules.node.clone(), metrics, scrapes, runtime: handle.runtime.clone() };
     let without_api = router(state, pages, rules);
     let router = without_api.clone().merge(api).layer(from_fn(same_origin));
     let routers = Routers { with_api: router.clone(), without_api, has_gateway };

@@ -13,7 +13,7 @@ use lockkeeper_types::views::{HolderInfo, SessionDetails, WaiterInfo};
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 
 use super::lists::session_id;
-use super::{Scan, Error, Result, Scope};
+use super::{Error, Result, Scan, Scope};
 use crate::auth::Need;
 use crate::lock_view::{KINDS, Locks, convert};
 
@@ -57,8 +57,10 @@ impl Scope {
         let hold = Revocation::Hold { lock: name, if_token: Token(*if_token), now: *now };
         let command = self.prepare(hold, reason)?;
         let (this, request) = (self.clone(), request.clone());
-        let preview =
-            self.inspector.scan(Scan::Lookup, move |locks| this.preview_unlock(locks, &request)).await?;
+        let preview = self
+            .inspector
+            .scan(Scan::Lookup, move |locks| this.preview_unlock(locks, &request))
+            .await?;
         let preview = preview.ok_or_else(|| stale(name, *if_token))?;
         if !dry_run && !self.execute(&command, &format!("unlock {name:?}")).await? {
             return Err(stale(name, *if_token));
@@ -71,7 +73,10 @@ impl Scope {
         self.require(Need::Everywhere(Right::Operate))?;
         let (session, now) = (session_id(&request.id)?, request.now);
         let command = self.prepare(Revocation::Session { session, now }, &request.reason)?;
-        let preview = self.inspector.scan(Scan::Lookup, move |locks| preview_end(locks, session, now)).await?;
+        let preview = self
+            .inspector
+            .scan(Scan::Lookup, move |locks| preview_end(locks, session, now))
+            .await?;
         let preview = preview.ok_or_else(|| gone(session))?;
         if !request.dry_run && !self.execute(&command, &format!("session end {session}")).await? {
             return Err(gone(session));

@@ -9,7 +9,7 @@ use lockkeeper_wire::native::{self as wire, lock::Kind};
 
 use super::facts::{Examined, Facts, HOLDERS_MAX};
 use super::graph::{Cause, Finding, Graph};
-use super::{Scan, Result, Scope, problems};
+use super::{Result, Scan, Scope, problems};
 use crate::lock_view::same_name::base;
 
 /// The maximum number of problems in a response.

@@ -9,7 +9,7 @@ use lockkeeper_wire::native::{self as wire, lock::Kind, once::State};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::{Scan, Inspector, LEADER_TIMEOUT, Result};
+use super::{Inspector, LEADER_TIMEOUT, Result, Scan};
 use crate::lock_stream::Queues;
 use crate::lock_view::convert::saturated;
 use crate::lock_view::same_name::{base, candidates};
@@ -74,7 +74,8 @@ impl Inspector {
     /// Collects the facts. `previous` saves searches of the history.
     pub(super) async fn collect(self: &Arc<Self>, previous: Option<Arc<Facts>>) -> Result<Facts> {
         let this = Arc::clone(self);
-        let mut facts = self.scan(Scan::Diagnosis, move |locks| Facts::of(locks, &this.queues)).await?;
+        let mut facts =
+            self.scan(Scan::Diagnosis, move |locks| Facts::of(locks, &this.queues)).await?;
         self.add_leases(facts.locks.iter_mut().flat_map(|it| &mut it.lock.holds).collect()).await;
         for examined in &mut facts.locks {
             let key = (examined.lock.kind(), examined.lock.name.clone());

@@ -8,7 +8,7 @@ use lockkeeper_types::views;
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 
 use super::facts::restore_period;
-use super::{Scan, Error, Result, Scope};
+use super::{Error, Result, Scan, Scope};
 use crate::auth::Need;
 use crate::lock_view::{KINDS, Locks, convert};
 use crate::net::limits::{LOCK_PATH_BYTES_MAX, SHORT_PAGE_MAX};

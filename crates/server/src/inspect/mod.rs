@@ -182,3 +182,30 @@ impl Scope {
         self.inspector.node.status().id
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::test_node::with_node;
+
+    #[tokio::test]
+    async fn only_long_lists_wait_for_long_lists() {
+        with_node(async |node, config, environment| {
+            let inspector = Inspector::new(node, &environment.clock, Default::default(), config);
+            let scope = Arc::new(inspector).scope(Arc::default()).await.unwrap();
+            let busy = scope.inspector.state_scans[Scan::LongList as usize].turn().await;
+            let page = |count_max| scope.locks(Filter { count_max, ..Filter::default() });
+            let mut long = Box::pin(page(400));
+            assert!(long.as_mut().now_or_never().is_none());
+            scope.explain_all().await.unwrap();
+            scope.explain("a").await.unwrap();
+            page(100).await.unwrap();
+            assert!(long.as_mut().now_or_never().is_none());
+            drop(busy);
+            long.await.unwrap();
+        })
+        .await;
+    }
+}

@@ -16,11 +16,11 @@ use super::connections::{AddressLimit, Admission, Connections};
 use super::limits::{CLOSE_TIMEOUT, HEALTH_CHECK_TIMEOUT, TLS_HANDSHAKE_TIMEOUT};
 use super::socket::{FirstBytes, Listener, Stream, detect, linger, read_some};
 use super::tls;
-use crate::time_slices::TimeSlices;
 use crate::auth::AccessLog;
 use crate::auth::identity::Identity;
 use crate::frontend::{Connection, Frontend};
 use crate::http;
+use crate::time_slices::TimeSlices;
 
 /// State shared by all listeners of a server.
 pub(crate) struct Acceptor {
@@ -34,7 +34,11 @@ pub(crate) struct Acceptor {
 }
 
 impl Acceptor {
-    pub(crate) fn new(connections: Arc<Connections>, http: http::Handle, handshake_timeout: Duration) -> Self {
+    pub(crate) fn new(
+        connections: Arc<Connections>,
+        http: http::Handle,
+        handshake_timeout: Duration,
+    ) -> Self {
         let (is_accepting, slices) = (watch::Sender::new(true), TimeSlices::default());
         Self { connections, http, handshake_timeout, is_accepting, slices }
     }

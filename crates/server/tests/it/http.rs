@@ -23,6 +23,7 @@ fn health_checks_are_served_on_the_native_port() {
         ("/readyz", "200 OK", "ok\n"),
         ("/health", "200 OK", r#"{"health":"true"}"#),
         ("/version", "200 OK", r#"{"lockkeeper":""#),
+        ("/metrics", "200 OK", "\nlockkeeper_longest_stall_seconds "),
         ("/", "403 Forbidden", "http_names"),
     ] {
         let response = get(&server, path);

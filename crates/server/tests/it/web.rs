@@ -215,3 +215,47 @@ fn explanation_of_many_long_names_is_cut_to_its_size_limit() {
     // The first problem is listed whatever its size.
     assert!(problems[1..].iter().map(|it| it.to_string().len()).sum::<usize>() <= 256 << 10);
 }
+
+#[test]
+fn wrong_method_lists_the_allowed_ones() {
+    let server = Running::start();
+    for (line, allowed) in [
+        ("GET /api/v1/unlock", "POST"),
+        ("POST /api/v1/locks", "GET, HEAD"),
+        ("PUT /revoke", "GET, HEAD, POST"),
+    ] {
+        let response = http(&server, &format!("{line} HTTP/1.0\r\n\r\n"));
+        assert!(response.contains(&format!("\r\nallow: {allowed}\r\n")), "{response}");
+    }
+}
+
+#[test]
+fn api_requires_one_host_header_but_health_checks_do_not() {
+    let server = Running::start();
+    for (path, count, status) in
+        [("/api/v1/locks", 0, "400"), ("/api/v1/locks", 2, "400"), ("/livez", 0, "200")]
+    {
+        let headers = "Host: localhost\r\n".repeat(count) + "Connection: close\r\n";
+        let response = http(&server, &format!("GET {path} HTTP/1.1\r\n{headers}\r\n"));
+        assert_eq!(&response[9..12], status, "{response}");
+    }
+}
+
+#[test]
+fn web_page_cannot_write_keys_under_an_unknown_host_name() {
+    for (names, status) in [(vec![], 403), (vec!["consul".to_owned()], 200)] {
+        let server = Running::start_with(|config| {
+            config.etcd = Some(Default::default());
+            config.consul.listen = Some("127.0.0.1:0".to_owned());
+            config.http_names = names;
+        });
+        let mut consul = ConsulClient::connect(server.consul.unwrap());
+        for (origin, status) in [("", 200), ("\r\nOrigin: http://consul", status)] {
+            // A page can send any text as an access token.
+            consul.token = format!("invented{origin}");
+            assert_eq!(consul.call("PUT", "kv/a", "").status, status);
+            let headers = format!("Host: consul\r\nAuthorization: invented{origin}\r\n");
+            assert_eq!(send(&server, "POST /v3/kv/put", &headers, r#"{"key":"YQ=="}"#).0, status);
+        }
+    }
+}

@@ -184,7 +184,7 @@ impl Field {
                 Self::name(left - 1, is_authority && NAME[NAME.len() - left] == *byte)
             }
             Self::Value { left, authority } => {
-Self::value(left - 1, authority.map(|part| part.next(byte)))
+                Self::value(left - 1, authority.map(|part| part.next(byte)))
             }
         }
     }

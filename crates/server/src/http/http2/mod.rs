@@ -22,9 +22,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
 
 use super::{EVICTION_REASON, header_bytes};
-use crate::time_slices;
 use crate::net::call_memory::{CallMemory, ConnectionMemory, Urgency};
 use crate::net::limits::FRAME_TIMEOUT;
+use crate::time_slices;
 
 pub(crate) mod authority;
 mod socket;

@@ -13,8 +13,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::call::Call;
-use super::{duration, prefix};
 use super::error::{Error, Result};
+use super::{duration, prefix};
 use crate::auth::Need;
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};

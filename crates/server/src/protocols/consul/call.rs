@@ -17,11 +17,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::Consul;
 use super::error::{Error, Result};
 use super::response::Reservation;
-use crate::scans::Size;
 use crate::auth::{Caller, Need};
 use crate::http::messages::{Messages, ReadError, Whole};
 use crate::net::call_memory::{CallMemory, Charge};
 use crate::net::limits::FRAME_TIMEOUT;
+use crate::scans::Size;
 
 /// How long a request waits for a leader. The value is Consul's `rpc_hold_timeout`.
 pub(super) const HOLD_TIMEOUT: Duration = Duration::from_secs(7);

@@ -8,8 +8,8 @@ use axum::response::{IntoResponse, Response};
 use hyper::StatusCode;
 use hyper::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use lockkeeper_core::{
-    CONSUL_KEY_BYTES_MAX, CONSUL_VALUE_BYTES_MAX, ConsulEntry, ConsulError, ConsulOp,
-    ConsulStore, ConsulVerb, Right,
+    CONSUL_KEY_BYTES_MAX, CONSUL_VALUE_BYTES_MAX, ConsulEntry, ConsulError, ConsulOp, ConsulStore,
+    ConsulVerb, Right,
 };
 
 use super::blocking::Subject;
@@ -18,8 +18,8 @@ use super::error::{Error, Result};
 use super::json::{Entry, List, Output};
 use super::prefix::{Filter, scan_size};
 use super::txn;
-use crate::scans::Size;
 use crate::auth::Need;
+use crate::scans::Size;
 
 fn check_key(key: &str, may_be_empty: bool) -> Result<()> {
     match key.len() {

@@ -25,6 +25,8 @@ mod response;
 mod routes;
 mod session;
 mod settings;
+#[cfg(test)]
+mod tests;
 mod txn;
 
 use std::convert::Infallible;
@@ -46,18 +48,18 @@ use tokio::time::timeout;
 use self::blocking::Wakeups;
 use self::call::Peer;
 pub use self::settings::{ConsulKeys, ConsulSettings};
-use crate::http::host_names::HostNames;
-use crate::scans::SizedQueues;
 use crate::auth::identity::Identity;
 use crate::auth::{ADDRESS_SCHEME, AccessLog, Caller, Enforcement};
 use crate::config::ServerConfig;
 use crate::frontend::{Connection, Context, Frontend, Protocol};
+use crate::http::host_names::HostNames;
 use crate::net::call_memory::{ConnectionMemory, Urgency};
 use crate::net::client_memory::ClientMemory;
 use crate::net::limits::{CLOSE_TIMEOUT, HTTP_HEADER_BYTES_MAX};
 use crate::net::listeners::{ListenAddress, ListenerSpec, Tls};
 use crate::net::socket::linger;
 use crate::net::tls::Versions;
+use crate::scans::SizedQueues;
 
 /// The Consul API's entry in [`PROTOCOLS`](crate::protocols::PROTOCOLS).
 pub(crate) const PROTOCOL: Protocol = Protocol { listeners, start };
@@ -83,7 +85,7 @@ fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
     let Context { config, node, random, access_log, metrics, .. } = context;
     Arc::new(Consul {
         enforcement: config.enforcement(),
-host_names: HostNames::of(config),
+        host_names: HostNames::of(config),
         access_log: Arc::clone(access_log),
         memory: Arc::clone(&metrics.memory),
         ..Consul::new((*node).clone(), &config.node, config.consul.clone(), Arc::clone(random))
@@ -99,7 +101,7 @@ pub struct Consul {
     node: NodeHandle,
     random: Arc<dyn Random>,
     enforcement: Enforcement,
-host_names: HostNames,
+    host_names: HostNames,
     access_log: Arc<AccessLog>,
     memory: Arc<ClientMemory>,
     wakeups: Arc<Wakeups>,
@@ -129,7 +131,7 @@ impl Consul {
             node,
             random,
             enforcement: Enforcement::Off,
-host_names: HostNames::default(),
+            host_names: HostNames::default(),
             access_log: Arc::default(),
             memory: Arc::default(),
             wakeups: Arc::default(),

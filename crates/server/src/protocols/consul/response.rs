@@ -16,9 +16,9 @@ use tokio::time::{Instant, timeout_at};
 use super::call::{Call, SHORT_BYTES};
 use super::error::{Error, Result};
 use super::json::{Encoder, Output};
-use crate::scans::Size;
 use crate::http::{metered_body, streamed};
 use crate::net::call_memory::{Charge, Exhausted};
+use crate::scans::Size;
 
 /// How long a read waits for memory for its response.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -89,12 +89,7 @@ impl Call<'_> {
         self.encode(self.peer.memory.reserve(bytes).await, Size::Short, encode).await
     }
 
-    async fn encode(
-        &self,
-        charge: Charge,
- scan: Size,
-        encode: impl Encoder,
-    ) -> Result<Response> {
+    async fn encode(&self, charge: Charge, scan: Size, encode: impl Encoder) -> Result<Response> {
         let is_pretty = self.has("pretty");
         if charge.is_oversized() {
             let parts = streamed::encode(&self.peer.memory, charge, move |writer| {

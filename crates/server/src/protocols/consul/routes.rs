@@ -77,7 +77,8 @@ pub(super) async fn respond(peer: &Peer, request: Request<Incoming>) -> Response
         Err(error) => return error.into_response(),
     };
     let has_control = path.contains(char::is_control);
-    let names_key = path.starts_with("/v1/kv/") && matches!(head.method, Method::GET | Method::DELETE);
+    let names_key =
+        path.starts_with("/v1/kv/") && matches!(head.method, Method::GET | Method::DELETE);
     if has_control && !names_key {
         return control_character().into_response();
     }

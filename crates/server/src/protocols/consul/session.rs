@@ -12,16 +12,16 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::blocking::Subject;
-use super::prefix::SHORT_KEYS;
 use super::call::{Call, HOLD_TIMEOUT};
 use super::cluster::{SERF_CHECK, node_name};
 use super::duration;
 use super::error::{Error, Result};
 use super::json::{Fields, List, Output, format_uuid, parse_uuid};
-use crate::scans::Size;
+use super::prefix::SHORT_KEYS;
 use crate::auth::Need;
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
+use crate::scans::Size;
 
 const BODY_BYTES_MAX: usize = 16 << 10;
 const LOCK_DELAY_NS_DEFAULT: i64 = 15_000_000_000;

@@ -18,10 +18,10 @@ use serde_json::{Value, json};
 use super::blocking::Subject;
 use super::call::{Call, SHORT_BYTES};
 use super::error::{Error, Result};
+use super::json::{Encoder, Entry, Fields, List, Output, format_uuid, parse_uuid};
 use super::prefix::scan_size;
-use super::json::{Encoder, Output, Entry, Fields, List, format_uuid, parse_uuid};
-use crate::scans::Size;
 use crate::auth::Need;
+use crate::scans::Size;
 
 const VERBS: [(&str, ConsulVerb); 13] = [
     ("get", ConsulVerb::Get),
@@ -140,7 +140,8 @@ pub(super) async fn put(call: &Call<'_>, body: Body) -> Result<Response> {
         Ok(entries) => entries,
         Err(errors) => return rolled_back(call, describe_all(&ops, &sent, errors)).await,
     };
-    let size = scan_size(entries.iter().map(|(key, entry)| (key, entry)));
+    // The results are not counted yet, so they must not wait for long work.
+    let size = scan_size(entries.iter().map(|(key, _)| (key, ()))).min(Size::Medium);
     let (bytes, encode) = call.convert(size, move || committed(entries)).await?;
     let gets = [ConsulVerb::Get, ConsulVerb::GetOrEmpty, ConsulVerb::GetTree];
     if !ops.iter().any(|op| gets.contains(&op.verb)) {
@@ -173,7 +174,8 @@ async fn read(call: &Call<'_>, ops: &[ConsulOp<'_>], sent: &Arc<[Operation]>) ->
         Ok((bytes, encode)) => call.try_respond(bytes, Size::Short, encode).await?,
         Err(errors) => {
             let (bytes, encode) = failed(describe_all(ops, sent, errors));
-            (StatusCode::CONFLICT, call.try_respond(bytes, Size::Short, encode).await?).into_response()
+            (StatusCode::CONFLICT, call.try_respond(bytes, Size::Short, encode).await?)
+                .into_response()
         }
     };
     Ok(call.describe(&read, response))

@@ -28,14 +28,14 @@ use prometheus_client::collector::Collector;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::Semaphore;
 
-use crate::http::host_names::HostNames;
-use crate::scans::SizedQueues;
 use crate::auth::identity::Identity;
 use crate::auth::{ADDRESS_SCHEME, AccessLog, Enforcement};
 use crate::frontend::{Connection, Context, Frontend, Protocol};
+use crate::http::host_names::HostNames;
 use crate::http::{Client, TimeoutExemptions, http2};
 use crate::net::call_memory::ConnectionMemory;
 use crate::net::client_memory::ClientMemory;
+use crate::scans::SizedQueues;
 
 pub(crate) mod as_etcd;
 mod auth;
@@ -75,7 +75,7 @@ fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
         has_peer_tls: config.tls.is_some() || as_etcd.is_some_and(|it| it.peer_tls.is_some()),
         profile: profile::of(config, context.addresses),
         enforcement: config.enforcement(),
-host_names: HostNames::of(config),
+        host_names: HostNames::of(config),
         access_log: Arc::clone(access_log),
         memory: Arc::clone(&context.metrics.memory),
         ..Etcd::new((*node).clone(), &config.node, settings, Arc::clone(clock), Arc::clone(random))
@@ -110,7 +110,7 @@ pub struct Etcd {
     memory: Arc<ClientMemory>,
     response_counts: ResponseCounts,
     enforcement: Enforcement,
-host_names: HostNames,
+    host_names: HostNames,
     access_log: Arc<AccessLog>,
     stopping: tokio::sync::watch::Sender<bool>,
     /// The server's HTTP/1 routes, which are also served over HTTP/2.
@@ -148,7 +148,7 @@ impl Etcd {
             memory: Arc::default(),
             response_counts: ResponseCounts::default(),
             enforcement: Enforcement::Off,
-host_names: HostNames::default(),
+            host_names: HostNames::default(),
             access_log: Arc::default(),
             stopping: tokio::sync::watch::Sender::new(false),
             pages: OnceLock::new(),

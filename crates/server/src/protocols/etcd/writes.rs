@@ -42,7 +42,7 @@ pub(super) struct WorkLimits {
     /// One permit for each unit of work that proposed transactions may cost in total.
     proposed: Arc<Semaphore>,
     short_reads: Semaphore,
-    pub(super) long_reads: SizedQueues,
+    long_reads: SizedQueues,
     pub(super) watch_scans: Semaphore,
 }
 
@@ -223,4 +223,38 @@ fn is_trivial(txn: &KeyTxn<'_>) -> bool {
             KeyOp::Delete { range, .. } => range.is_one(),
             KeyOp::Txn(_) => false,
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use lockkeeper_node::Environment;
+
+    use super::*;
+    use crate::net::call_memory::{ConnectionMemory, Urgency};
+    use crate::protocols::etcd::transport::call::Peer;
+    use crate::test_node::with_node;
+    use crate::{Etcd, EtcdSettings};
+
+    #[tokio::test]
+    async fn only_long_reads_wait_for_long_reads() {
+        with_node(async |node, config, Environment { clock, random, .. }| {
+            let etcd =
+                Etcd::new(node.clone(), &config.node, EtcdSettings::default(), clock, random);
+            let memory = ConnectionMemory::new(&etcd.memory).open(0, Urgency::Normal).unwrap();
+            let call = Peer::new(Arc::new(etcd), Vec::new()).call(memory);
+            let queues = &call.etcd.work_limits.long_reads;
+            let busy = [queues.turn(Size::Long).await, queues.turn(Size::Long).await];
+            let read = |work: u64| call.read_sized(work, |work, max| *work <= max.work, |_, it| it);
+            let mut long = Box::pin(read(MEDIUM.work + 1));
+            for (work, size) in [(SHORT.work, Size::Short), (MEDIUM.work, Size::Medium)].repeat(3) {
+                tokio::select! {
+                    _ = &mut long => panic!("the long read did not wait"),
+                    found = read(work) => assert_eq!(found.unwrap(), size),
+                }
+            }
+            drop(busy);
+            assert_eq!(long.await.unwrap(), Size::Long);
+        })
+        .await;
+    }
 }

@@ -21,8 +21,8 @@ use crate::auth::Caller;
 use crate::lock_view::Locks;
 use crate::lock_view::convert;
 use crate::net::limits::{
-    LISTED_DEFAULT, LISTED_MAX, LOCK_PATH_BYTES_MAX, PAGE_DEFAULT, PAGE_MAX,
-    PAGES_IN_FLIGHT_MAX, SHORT_PAGE_MAX, SHORT_RESPONSE_ITEMS_MAX,
+    LISTED_DEFAULT, LISTED_MAX, LOCK_PATH_BYTES_MAX, PAGE_DEFAULT, PAGE_MAX, PAGES_IN_FLIGHT_MAX,
+    SHORT_PAGE_MAX, SHORT_RESPONSE_ITEMS_MAX,
 };
 use crate::scans::ScanQueue;
 use crate::status::jobs;
@@ -177,7 +177,11 @@ impl Queries {
         self.respond(id, permit, build).await
     }
 
-    pub(super) async fn list_locks(mut self, id: u64, list: wire::ListLocks) -> Result<(), ErrorBody> {
+    pub(super) async fn list_locks(
+        mut self,
+        id: u64,
+        list: wire::ListLocks,
+    ) -> Result<(), ErrorBody> {
         let count_max = clamp_count(list.count_max, PAGE_DEFAULT, PAGE_MAX);
         self.select_queue(count_max);
         let caller = Arc::clone(self.outbox.caller());
@@ -197,7 +201,11 @@ impl Queries {
         self.respond(id, permit, build).await
     }
 
-    pub(super) async fn get_session(mut self, id: u64, get: wire::GetSession) -> Result<(), ErrorBody> {
+    pub(super) async fn get_session(
+        mut self,
+        id: u64,
+        get: wire::GetSession,
+    ) -> Result<(), ErrorBody> {
         self.select_queue(1);
         let session = SessionId(get.session);
         let is_long = |state: &StateMachine| {
@@ -217,7 +225,8 @@ impl Queries {
         self.respond(id, permit, move || Body::Session(found)).await
     }
 
-    pub(super) async fn list_sessions(mut self,
+    pub(super) async fn list_sessions(
+        mut self,
         id: u64,
         list: wire::ListSessions,
     ) -> Result<(), ErrorBody> {
@@ -361,5 +370,39 @@ fn clamp_count(target: u32, default: usize, max: usize) -> usize {
         default
     } else {
         usize::try_from(target).map_or(max, |target| target.min(max))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+    use lockkeeper_wire::native::request;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+    use crate::test_node::with_node;
+
+    #[tokio::test]
+    async fn lookup_does_not_wait_for_long_pages() {
+        with_node(async |node, config, _| {
+            let native = Native::new(node.clone(), config.node.ttl_max);
+            let _busy = native.scans.turn().await;
+            let (mut stream, served) = duplex(1 << 20);
+            tokio::spawn(async move { native.serve(served).await });
+            let mut bytes = BytesMut::new();
+            wire::greet(&mut bytes);
+            let mut greeting = bytes.clone();
+            let get = wire::GetLock { lock: "a".to_owned(), list_max: 0, with_same_name: true };
+            let request =
+                wire::Request { id: 1, floor: 1, body: Some(request::Body::GetLock(get)) };
+            wire::encode(&request, wire::REQUEST_BYTES_MAX, &mut bytes).unwrap();
+            stream.write_all(&bytes).await.unwrap();
+            stream.read_exact(&mut greeting).await.unwrap();
+            let mut frames = wire::Frames::of_responses(BytesMut::new());
+            stream.read_buf(frames.input()).await.unwrap();
+            let response = frames.next_message().unwrap().unwrap();
+            assert!(matches!(response.body, Some(Body::Lock(_))), "{response:?}");
+        })
+        .await;
     }
 }

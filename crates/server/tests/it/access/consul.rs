@@ -118,3 +118,47 @@ fn withdrawing_a_right_ends_blocking_queries_and_the_holder_can_still_end_its_se
     assert_eq!(monitor.receive().status, 403);
     assert!(holder.put(&format!("session/destroy/{session}"), ""));
 }
+
+#[test]
+fn metrics_token_cannot_create_sessions() {
+    let mut secured = SecuredServer::start().at_newest_level();
+    secured.add_client("other", Right::Write, "a");
+    for (name, status) in [("@metrics", 403), ("*", 200), ("a", 200)] {
+        secured.allow_only(Some((Right::Read, name)));
+        let response = connect(&secured, &secured.token).call("PUT", "session/create", "");
+        assert_eq!(response.status, status, "{name}: {response:?}");
+    }
+}
+
+#[test]
+fn denied_prefix_deletion_suggests_the_prefix_that_is_allowed() {
+    let mut secured = SecuredServer::start().at_newest_level();
+    secured.allow_only(Some((Right::Write, "a")));
+    let mut client = connect(&secured, &secured.token);
+    for (prefix, end) in [("a", "use the prefix \"a/\""), ("b/", "write b"), ("a/", "true")] {
+        let text = client.call("DELETE", &format!("kv/{prefix}?recurse"), "").text;
+        assert!(text.ends_with(end) && !text.contains('*'), "{text}");
+    }
+}
+
+#[test]
+fn index_of_a_list_follows_exactly_the_keys_that_the_client_may_read() {
+    let mut secured = SecuredServer::start().at_newest_level();
+    let other = secured.add_client("other", Right::Write, "*");
+    let (mut other, mut client) = (connect(&secured, &other), connect(&secured, &secured.token));
+    for (rule, readable) in [("a", ["a", "a/b"]), ("/", ["/", "/b"])] {
+        secured.allow_only(Some((Right::Read, rule)));
+        for key in ["a", "a/b", "ab", "b/c", "/", "/b"] {
+            for method in ["PUT", "DELETE"] {
+                let prefixes = ["", "a", "a/", "b/", "/", "/b"];
+                let mut index = |prefix: &str| client.get(&format!("kv/{prefix}?keys")).index();
+                let before = prefixes.map(&mut index);
+                assert_eq!(other.call(method, &format!("kv/{key}"), "").status, 200);
+                for (prefix, before) in prefixes.into_iter().zip(before) {
+                    let is_listed = readable.contains(&key) && key.starts_with(prefix);
+                    assert_eq!(index(prefix) > before, is_listed, "{rule}: {key} in {prefix}");
+                }
+            }
+        }
+    }
+}

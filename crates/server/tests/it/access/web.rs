@@ -113,8 +113,7 @@ fn sign_in_sets_a_cookie_that_authenticates_and_redirects_within_the_site() {
     assert!(status == 401 && page.contains("Sign in"), "{page}");
     assert_eq!(send(server, "POST /sign-in", "", "token=lk1_wrong").0, 401);
     let form = format!("token=lockkeeper://{token}@host&next=//other.example");
-    let head =
-        format!("POST /sign-in HTTP/1.1\r\nContent-Length: {}\r\nConnection: close", form.len());
+    let head = format!("POST /sign-in HTTP/1.0\r\nContent-Length: {}", form.len());
     let response = http(server, &format!("{head}\r\n\r\n{form}"));
     let cookie = format!("__Host-lockkeeper={token}");
     assert!(response.contains(&format!("{cookie}; Path=/; Secure; HttpOnly; SameSite=Strict")));

@@ -94,3 +94,11 @@ fn keys_that_differ_only_in_slashes_or_dots_are_different_locks() {
     assert!(!client.acquire("a%2Fb", &session));
     assert_eq!(client.get("kv/?keys").json().as_array().unwrap().len(), keys.len());
 }
+
+#[test]
+fn path_with_a_control_character_may_only_read_or_delete_an_existing_key() {
+    let (_server, mut client) = start();
+    assert_eq!(client.call("PUT", "txn", r#"[{"KV":{"Verb":"set","Key":"a\n"}}]"#).status, 200);
+    let methods = ["PUT", "GET", "DELETE", "GET", "DELETE"];
+    assert_eq!(methods.map(|it| client.call(it, "kv/a%0A", "").status), [400, 200, 200, 400, 400]);
+}

@@ -84,3 +84,21 @@ fn query_that_waits_for_memory_reads_again() {
         waiter.receive().text.contains(&format!("a/round-{round}"))
     });
 }
+
+#[test]
+fn oversized_responses_are_streamed_completely() {
+    let server = Running::start_with(|config| {
+        enable(config);
+        config.client_bytes_max = 8 << 20;
+    });
+    let mut client = connect_when_ready(&server);
+    assert!((0..4).all(|n| client.put(&format!("kv/a/{n}"), &n.to_string().repeat(300_000))));
+    let list = client.get("kv/a/?recurse&pretty");
+    let tree = client.call("PUT", "txn", r#"[{"KV":{"Verb":"get-tree","Key":"a/"}}]"#);
+    assert!([&list, &tree].iter().all(|it| it.headers["transfer-encoding"] == "chunked"));
+    let (list, tree) = (list.json(), tree.json());
+    for n in 0..4 {
+        let entry = &client.get(&format!("kv/a/{n}")).json()[0];
+        assert!(list[n] == *entry && tree["Results"][n]["KV"] == *entry, "key {n}");
+    }
+}

@@ -338,3 +338,26 @@ fn white_space_in_a_json_stream_counts_toward_the_size_limit() {
     assert!(Gateway::new(&server).send(&padded(limit)).contains("created"));
     assert!(Gateway::new(&server).send(&padded(limit + 1)).contains("larger than the limit"));
 }
+
+#[tokio::test]
+async fn oversized_range_is_streamed_completely() {
+    let (server, connection) = start_limited(13).await;
+    let bytes =
+        connection.call(RANGE, &wire::RangeRequest { limit: 12, ..all_keys() }).await.unwrap();
+    let range = wire::RangeResponse::decode(&bytes[5..]).unwrap();
+    assert_eq!((range.kvs.len(), range.more, range.count), (12, true, 13));
+    assert!(range.header.is_some() && frame(&range) == bytes);
+
+    let request = r#"{"key":"aw==","range_end":"bA==","limit":12}"#;
+    let post = |path: &str, body: &str| {
+        let head = format!("POST /v3/kv/{path} HTTP/1.0\r\nContent-Length: {}", body.len());
+        let response = crate::harness::http(&server, &format!("{head}\r\n\r\n{body}"));
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        (head.contains("content-length"), body.parse::<serde_json::Value>().unwrap())
+    };
+    let (has_length, streamed) = post("range", request);
+    let (_, whole) = post("txn", &format!(r#"{{"success":[{{"request_range":{request}}}]}}"#));
+    let whole = &whole["responses"][0]["response_range"];
+    assert!(!has_length && streamed["count"] == "13");
+    assert!(["kvs", "more"].iter().all(|field| streamed[field] == whole[field]));
+}

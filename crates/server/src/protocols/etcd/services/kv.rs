@@ -1,15 +1,17 @@
 //! The etcd KV service: reads, writes, transactions and compaction.
 
-use lockkeeper_core::{Command, KeyCost, KeyError, KeyOp, KeyReply, KeySelect, KeyTxn, Keys, SessionId};
+use lockkeeper_core::{
+    Command, KeyCost, KeyError, KeyOp, KeyReply, KeySelect, KeyTxn, Keys, SessionId,
+};
 use lockkeeper_wire::etcd as wire;
 use prost::Message;
 use tonic::Status;
 
 use super::static_checks;
-use crate::scans::Size;
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::transport::call::Call;
 use crate::protocols::etcd::{convert, errors};
+use crate::scans::Size;
 
 pub(crate) async fn range(
     call: Call,

@@ -17,7 +17,6 @@ use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
 use super::codec::{self, Format, Reply};
-use crate::time_slices;
 use crate::auth::Caller;
 use crate::auth::identity::Identity;
 #[cfg(feature = "mutations")]
@@ -27,6 +26,7 @@ use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::auth::tokens::{User, common_name};
 use crate::protocols::etcd::writes::Turns;
 use crate::protocols::etcd::{Etcd, errors};
+use crate::time_slices;
 
 /// The maximum message size that the transport accepts. It is larger than the request size limit,
 /// so that a slightly oversized request is rejected with etcd's error rather than a transport

@@ -18,11 +18,11 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::call::Call;
-use crate::scans::Size;
 use crate::http::messages::ReadError;
 use crate::http::streamed::{self, Parts};
 use crate::net::call_memory::{Charge, Exhausted};
 use crate::protocols::etcd::errors;
+use crate::scans::Size;
 
 /// A message of up to this size is converted on the calling thread.
 pub(crate) const SHORT_MESSAGE_BYTES: usize = 64 << 10;
@@ -80,7 +80,8 @@ impl Format {
         response: Box<dyn Reply>,
         charge: Charge,
     ) -> Result<Bytes, Status> {
-        let (encode, size) = (self.encode, Size::of(charge.bytes(), self.short_bytes * self.expansion));
+        let (encode, size) =
+            (self.encode, Size::of(charge.bytes(), self.short_bytes * self.expansion));
         convert(call, size, move || Ok(charge.attach(encode(&*response)?))).await
     }
 }
@@ -115,7 +116,11 @@ pub(crate) async fn convert<T: Send + 'static>(
 
 type Converted = Result<Box<dyn Any + Send>, Status>;
 
-async fn convert_long(call: &Call, size: Size, work: Box<dyn FnOnce() -> Converted + Send>) -> Converted {
+async fn convert_long(
+    call: &Call,
+    size: Size,
+    work: Box<dyn FnOnce() -> Converted + Send>,
+) -> Converted {
     // A request stream is not polled while its handler waits for the client. A separate task
     // ensures that such a stream cannot hold a permit.
     let (etcd, mut task) = (Arc::clone(&call.etcd), JoinSet::new());
@@ -148,7 +153,10 @@ async fn reserve_ops(call: &Call, message: &Bytes, is_txn: bool) -> Result<(Char
         let (message, ops_max) = (message.clone(), call.etcd.settings.txn_ops_max);
         ops = match count_ops(&message, ops_max, SHORT_TXN_OPS, 0)? {
             ops @ ..=SHORT_TXN_OPS => ops,
-            _ => convert(call, Size::Medium, move || count_ops(&message, ops_max, usize::MAX, 0)).await?,
+            _ => {
+                convert(call, Size::Medium, move || count_ops(&message, ops_max, usize::MAX, 0))
+                    .await?
+            }
         };
     }
     let size = Size::of(ops, SHORT_TXN_OPS);

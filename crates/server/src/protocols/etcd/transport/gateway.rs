@@ -23,12 +23,12 @@ use super::call::{Call, Peer, RECEIVED_BYTES_MAX, Requests, Responses};
 use super::codec::{self, Encoded, Format, Handler, Reply, SHORT_MESSAGE_BYTES};
 use super::json::{from_json, parsing_bytes, to_json};
 use super::methods;
-use crate::scans::Size;
 use crate::http::messages::{JsonObjects, Messages, ReadError, Whole};
 use crate::http::{Client, TimeoutExemptions, metered_body};
 use crate::net::call_memory::CallMemory;
 use crate::protocols::etcd::Etcd;
 use crate::protocols::etcd::auth::permissions::Need;
+use crate::scans::Size;
 
 /// Maximum request body size. Base64 makes a JSON request a third larger than its gRPC form.
 const BODY_BYTES_MAX: usize = RECEIVED_BYTES_MAX / 3 * 4;
@@ -71,7 +71,7 @@ fn unary_page(need: Need<'static>, type_name: fn() -> String, handler: Arc<Handl
             };
             match result.await {
                 Ok(Encoded::Streamed(parts)) => json(StatusCode::OK, Body::from_stream(parts)),
-Ok(Encoded::Whole(text)) => {
+                Ok(Encoded::Whole(text)) => {
                     let length = text.len();
                     let mut response = json(StatusCode::OK, metered_body(iter([text]), memory));
                     response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
@@ -126,7 +126,10 @@ type Page = MethodRouter<Arc<Etcd>>;
 async fn admit(call: Call, need: Need<'static>, head: &Parts) -> Result<Call, Status> {
     let call = call.admit(need, &head.headers).await?;
     if call.user.is_none() {
-        call.etcd.host_names.check_browser(head, &call.caller).map_err(Status::permission_denied)?;
+        call.etcd
+            .host_names
+            .check_browser(head, &call.caller)
+            .map_err(Status::permission_denied)?;
     }
     Ok(call)
 }

@@ -20,9 +20,9 @@ use tonic::{Code, Status};
 use super::call::{Call, RECEIVED_BYTES_MAX, Requests, Responses, needs_leader};
 use super::codec::{self, Encoded, Format, Handler, Reply};
 use super::methods::Method;
-use crate::scans::Size;
 use crate::http::messages::{GRPC_PREFIX_BYTES, GrpcFrames, Messages, ReadError};
 use crate::net::call_memory::Charge;
+use crate::scans::Size;
 
 /// Serves a unary gRPC call.
 pub(crate) fn unary<Q, A, F>(

@@ -6,9 +6,9 @@ use lockkeeper_core::{
     self as core, ENSEMBLE_PATH, IdRef, NodeView, Right, SessionId, StateMachine, Tree, perms,
 };
 use lockkeeper_wire::jute::{
-    self, Acl, Acls, AddWatchMode, ClientInfo, ClientInfos, ErrorCode, EventType, Multi, OpCode, OpResult,
-    Read, ReadOp, Record, Reply, ReplyHeader, Request, SetWatches, Strings, decode_request,
-    encode_reply,
+    self, Acl, Acls, AddWatchMode, ClientInfo, ClientInfos, ErrorCode, EventType, Multi, OpCode,
+    OpResult, Read, ReadOp, Record, Reply, ReplyHeader, Request, SetWatches, Strings,
+    decode_request, encode_reply,
 };
 
 use crate::auth::identity::Identity;
@@ -289,7 +289,9 @@ impl Reader<'_> {
             }
             let result = match part {
                 ReadOp::GetData(read) => self.read_data(read.path),
-                ReadOp::GetChildren(read) => self.children(read.path).map(|(names, _)| OpResult::Children(names)),
+                ReadOp::GetChildren(read) => {
+                    self.children(read.path).map(|(names, _)| OpResult::Children(names))
+                }
             };
             let result = result.unwrap_or_else(OpResult::Failed);
             bytes += match &result {
@@ -344,7 +346,10 @@ impl Reader<'_> {
         };
         let exceeds = more > 0 && !self.shared.watch_table.has_capacity(self.watcher, more, bytes);
         if exceeds {
-            tracing::warn!(WATCHED_PATHS_MAX, "client watches too many paths: closing the connection");
+            tracing::warn!(
+                WATCHED_PATHS_MAX,
+                "client watches too many paths: closing the connection"
+            );
         }
         exceeds
     }
