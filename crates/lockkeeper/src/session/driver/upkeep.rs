@@ -23,7 +23,7 @@ const HEARTBEATS_PER_TTL: u32 = 3;
 /// the TTL is several hours.
 const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// The minimum time allowed for opening a session, which requires a write on a majority of the
-/// servers. Within a data centre, a server takes 1 to 1.25 s to report that it has lost its quorum.
+/// servers. During a lasting outage, a server takes 1 to 1.25 s to report that it has no quorum.
 /// The client must wait for that report, or it would wrongly report the server as unresponsive.
 pub(super) const OPENING_MIN: Duration = Duration::from_secs(2);
 /// The timeout for one round of connection attempts. DNS is the slowest step: a resolver tries its
