@@ -31,6 +31,15 @@ groups:
             Clients can still release locks. Free space on the server with the lowest
             lockkeeper_log_disk_free_bytes, then confirm the recovery with `lockkeeper explain`.
 
+      - alert: LockkeeperWritesStalled
+        expr: max by (job) (lockkeeper_write_stall_seconds) >= 30
+        labels: {severity: critical}
+        annotations:
+          summary: A server cannot write its log, or the leader cannot commit
+          description: >-
+            Run `lockkeeper explain` on the server with the highest lockkeeper_write_stall_seconds,
+            and check its disk and network. Do not restart the leader while most disks are stalled.
+
       - alert: LockkeeperServerUnreachable
         expr: |
           max by (job) (

@@ -119,6 +119,8 @@ CASES = [
     ),
     fires("DiskFull", "if a disk is full", metric("disk_full", "0x9 1x10")),
     quiet("DiskFull", "if no disk is full", metric("disk_full", "0x20")),
+    fires("WritesStalled", "during a long stall", metric("write_stall_seconds", "0x9 60+60x10")),
+    quiet("WritesStalled", "during short stalls", metric("write_stall_seconds", "6x20")),
     fires(
         "ServerUnreachable",
         "if the leader misses a voter",

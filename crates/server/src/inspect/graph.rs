@@ -27,6 +27,7 @@ pub(super) enum Cause {
     NoQuorum,
     RestoreGrace,
     DiskFull,
+    WritesStalled,
     RestoreGap,
     Deadlock,
     LongHold,
@@ -39,10 +40,11 @@ pub(super) enum Cause {
 }
 
 impl Cause {
-    pub(super) const ALL: [(Self, &str); 12] = [
+    pub(super) const ALL: [(Self, &str); 13] = [
         (Self::NoQuorum, "no_quorum"),
         (Self::RestoreGrace, "restore_grace"),
         (Self::DiskFull, "disk_full"),
+        (Self::WritesStalled, "writes_stalled"),
         (Self::RestoreGap, "restore_gap"),
         (Self::Deadlock, "deadlock"),
         (Self::LongHold, "long_hold"),

@@ -308,10 +308,14 @@ pub(super) fn of_job(job: &wire::Once, restore: Option<RestorePeriod>) -> Proble
     }
 }
 
+/// A write that has taken this long is a problem.
+const WRITES_STALLED_SECONDS: u64 = 3;
+
 /// Describes what keeps the cluster from granting locks, if anything does.
 pub(super) fn of_cluster(node: &NodeHandle, is_current: bool) -> Option<(Cause, Problem)> {
     let status = node.status();
     let voters = status.members.iter().filter(|member| member.is_voter).count();
+    let stalled_seconds = node.write_stall().as_secs();
     let (cause, title, why, advice) = match status.refusal {
         _ if !is_current => (
             Cause::NoQuorum,
@@ -339,6 +343,14 @@ pub(super) fn of_cluster(node: &NodeHandle, is_current: bool) -> Option<(Cause, 
             "No locks are granted after a restore",
             why.to_string(),
             "Wait, or run `lockkeeper cluster end-silence` once no old client is running.",
+        ),
+        None if stalled_seconds >= WRITES_STALLED_SECONDS => (
+            Cause::WritesStalled,
+            "Writes are stalled",
+            status.waits_for.unwrap_or_else(|| {
+                format!("server {} has waited {stalled_seconds} s for a write to finish", status.id)
+            }),
+            "Check the disks and the network. Do not restart the leader: it still renews sessions.",
         ),
         None => return None,
     };

@@ -92,6 +92,8 @@ impl Collector for NodeCollector {
         let status = self.node.status();
         encode_raft(&status, &mut writer)?;
         encode_log(&status, &mut writer)?;
+        let help = "Time for which writes have made no progress";
+        writer.gauge("write_stall_seconds", help, self.node.write_stall().as_secs())?;
         encode_peers(&status, &mut writer)?;
         encode_leases(&status, &mut writer)
     }
