@@ -24,6 +24,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::time::{sleep, timeout};
 
 use crate::members::{ClusterAdmin, leadership_transfer, load_placement};
+use crate::raft::peer::fitness;
 use crate::raft::peer::queries::query_priority;
 use crate::{Monotonic, NodeId};
 
@@ -146,6 +147,13 @@ async fn transfer_to(
     to: NodeId,
     reason: &str,
 ) {
+    if !fitness::is_fit(&admin.consensus, to).await {
+        tracing::warn!(
+            to,
+            "the preferred server cannot lead: check its disk and the network's MTU"
+        );
+        return;
+    }
     tracing::info!(to, reason, "transferring leadership to the preferred server");
     delay.transferred_at = Some(admin.context.now());
     if let Err(error) = leadership_transfer::transfer(admin, Some(to)).await {

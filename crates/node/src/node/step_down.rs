@@ -16,6 +16,7 @@ use crate::node::commit_latency::CommitLatency;
 use crate::node::watchdog::{CHECK_INTERVAL, PAUSE_MIN, WARN_INTERVAL};
 use crate::raft::peer::fitness;
 use crate::raft::{LogId, committed_leader, election_backoff};
+use crate::sessions::cut_off;
 use crate::storage::SLOW_SYNC;
 use crate::{Monotonic, NodeId};
 
@@ -56,8 +57,12 @@ pub(super) async fn run(node: Arc<Node>) {
             && let Some(to) = monitor.check(&node).await
             && node.consensus.leading() == term
         {
+            let loses_packets = node.admin.leader_problem.lock().is_some();
             hand_over(&node, to).await;
             monitor = Monitor::new(&node, None);
+            if loses_packets {
+                redirect_clients(&node).await;
+            }
             sleep(TRANSFER_INTERVAL.saturating_sub(node.context.now().since(before))).await;
         }
     }
@@ -70,6 +75,24 @@ async fn hand_over(node: &Node, to: NodeId) {
     if let Err(error) = leadership_transfer::transfer(&node.admin, Some(to)).await {
         tracing::warn!(to, ?error, "the leadership transfer was not confirmed");
     }
+}
+
+/// Redirects clients while this node follows another leader and cannot send large packets. It could
+/// not forward the batch that it failed to replicate, or any later one.
+async fn redirect_clients(node: &Node) {
+    let consensus = &node.consensus;
+    let set = |is_lost| {
+        let why = "this server cannot send large packets to the other servers";
+        cut_off::set(&node.tracker, &consensus.loses_large_packets, is_lost, why);
+    };
+    while consensus.leading().is_none() && consensus.active_leader().is_some() {
+        set(true);
+        if fitness::reaches_quorum(consensus).await {
+            break;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+    set(false);
 }
 
 /// The leader's observations during one term.

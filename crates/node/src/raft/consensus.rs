@@ -3,7 +3,7 @@
 //! Code that holds two locks must acquire the replica lock first. No lock is held across an await.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -52,6 +52,8 @@ pub(crate) struct Consensus {
     pub(crate) busy_disks: Mutex<BTreeMap<NodeId, Monotonic>>,
     /// The last committed entry according to the latest heartbeat that this node received.
     pub(crate) leader_commit: Mutex<Option<LogId>>,
+    /// Whether this node stepped down because its large packets are lost, and they still are.
+    pub(crate) loses_large_packets: AtomicBool,
     /// The last handshake rejection for each peer, so that repeated errors are logged only once.
     pub(crate) logged_rejections: Mutex<BTreeMap<NodeId, String>>,
     /// This node does not vote or campaign before this time, because a restarted node has forgotten
@@ -87,6 +89,7 @@ impl Consensus {
             round_trips: Mutex::default(),
             busy_disks: Mutex::default(),
             leader_commit: Mutex::default(),
+            loses_large_packets: AtomicBool::new(false),
             logged_rejections: Mutex::default(),
             no_votes_until: OnceLock::new(),
             no_election_until: Mutex::new(Monotonic(0)),

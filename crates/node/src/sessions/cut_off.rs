@@ -88,10 +88,16 @@ async fn detect_partition(tracker: &SessionTracker) {
 }
 
 /// Updates one of the causes for redirecting clients.
-fn set(tracker: &SessionTracker, cause: &AtomicBool, is_present: bool, description: &str) {
+pub(crate) fn set(
+    tracker: &SessionTracker,
+    cause: &AtomicBool,
+    is_present: bool,
+    description: &str,
+) {
     cause.store(is_present, Ordering::Relaxed);
-    let is_cut_off =
-        tracker.is_partitioned.load(Ordering::Relaxed) || tracker.is_behind.load(Ordering::Relaxed);
+    let causes =
+        [&tracker.is_partitioned, &tracker.is_behind, &tracker.consensus.loses_large_packets];
+    let is_cut_off = causes.iter().any(|cause| cause.load(Ordering::Relaxed));
     if tracker.cut_off.send_if_modified(|last| std::mem::replace(last, is_cut_off) != is_cut_off) {
         if is_cut_off {
             tracing::warn!("{description}: redirecting clients");

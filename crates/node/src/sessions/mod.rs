@@ -33,7 +33,7 @@ pub(crate) struct SessionTracker {
     is_partitioned: AtomicBool,
     /// Whether this node has stopped applying the entries that the other nodes commit.
     pub(crate) is_behind: AtomicBool,
-    /// Whether this node is partitioned or behind, and therefore redirects its clients.
+    /// Whether this node redirects its clients, because other nodes can serve them and it cannot.
     pub(crate) cut_off: watch::Sender<bool>,
     /// Notified when the restore grace period begins or ends.
     pub(crate) restore_grace_changed: Notify,

@@ -1,8 +1,8 @@
 //! Tests whether a server could replicate entries, before leadership is transferred to it.
 //!
-//! Heartbeats are small and need no disk, so they do not show this. Earlier releases do not support
-//! the test and therefore fail it.
+//! Heartbeats are small and need no disk, so they do not show this.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -17,12 +17,30 @@ use crate::raft::consensus::Consensus;
 /// Larger than a jumbo frame, but within TCP's initial congestion window.
 const PADDING_BYTES: usize = 10_000;
 
-/// Returns whether `voter` could commit entries without this node.
+/// Returns whether `voter` could commit entries without this node. Returns `false` for an earlier
+/// release, which does not support the query.
 pub(crate) async fn can_take_over(consensus: &Consensus, voter: NodeId) -> bool {
     let Some(address) = consensus.address_of(voter) else { return false };
     let query = call_once(consensus, voter, &address, &Call::CanTakeOver);
     let response = timeout(2 * time_limit(consensus), query).await;
     matches!(response, Ok(Ok(Some(CallResponse::Fit(true)))))
+}
+
+/// Returns whether `voter` receives large packets and reports no fault of its own. An earlier
+/// release is assumed to have none.
+pub(crate) async fn is_fit(consensus: &Consensus, voter: NodeId) -> bool {
+    matches!(send_padding(consensus, voter).await, Some(None | Some(CallResponse::Fit(true))))
+}
+
+/// Handles [`Call::Padding`].
+pub(super) fn has_no_fault(consensus: &Consensus) -> bool {
+    !consensus.storage.is_stalled() && !consensus.loses_large_packets.load(Ordering::Relaxed)
+}
+
+/// Returns `None` if the padding did not arrive, and otherwise the response, if there was one.
+async fn send_padding(consensus: &Consensus, voter: NodeId) -> Option<Option<CallResponse>> {
+    let (address, call) = (consensus.address_of(voter)?, Call::Padding(vec![0; PADDING_BYTES]));
+    timeout(time_limit(consensus), call_once(consensus, voter, &address, &call)).await.ok()?.ok()
 }
 
 /// Handles [`Call::CanTakeOver`] from `leader`.
@@ -37,19 +55,17 @@ pub(crate) async fn reaches_quorum(consensus: &Consensus) -> bool {
 }
 
 /// Sends padding to the other voters. `counts` is called for each voter that received it, with
-/// whether that voter reported a working disk.
+/// whether that voter reported no fault.
 async fn quorum_accepts_padding(
     consensus: &Consensus,
     counts: impl Fn(NodeId, bool) -> bool,
 ) -> bool {
     let voters = consensus.voters().unwrap_or_default();
-    let (call, counts) = (&Call::Padding(vec![0; PADDING_BYTES]), &counts);
+    let counts = &counts;
     let mut probes = FuturesUnordered::new();
     for voter in consensus.other_voters() {
-        let Some(address) = consensus.address_of(voter) else { continue };
         probes.push(async move {
-            let probe = timeout(time_limit(consensus), call_once(consensus, voter, &address, call));
-            let Ok(Ok(response)) = probe.await else { return false };
+            let Some(response) = send_padding(consensus, voter).await else { return false };
             counts(voter, matches!(response, Some(CallResponse::Fit(true))))
         });
     }

@@ -197,7 +197,7 @@ pub(crate) enum Call {
     /// Queries whether the peer could commit entries without the caller. Earlier releases cannot
     /// decode this variant or the next one.
     CanTakeOver,
-    /// Tests whether large packets reach the peer, and queries whether its disk works.
+    /// Tests whether large packets reach the peer, and queries whether it is free of faults.
     Padding(Vec<u8>),
 }
 

@@ -327,7 +327,7 @@ async fn handle_rpc(consensus: &Consensus, caller: Caller, call: Call) -> io::Re
         Call::Priority => CallResponse::Priority(consensus.context.config.leader_priority),
         Call::RoundTrips => CallResponse::RoundTrips(measure_round_trips(consensus).await),
         Call::CanTakeOver => CallResponse::Fit(fitness::can_replace(consensus, caller.node).await),
-        Call::Padding(_) => CallResponse::Fit(!consensus.storage.is_stalled()),
+        Call::Padding(_) => CallResponse::Fit(fitness::has_no_fault(consensus)),
     })
 }
 
