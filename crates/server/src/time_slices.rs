@@ -8,7 +8,7 @@
 //! # Guarantees
 //!
 //! - The backlog runs in FIFO order, and advances in every iteration.
-//! - A task overtakes the backlog at most [`OVERTAKES_MAX`] times before it joins it.
+//! - A task overtakes the backlog at most [`OVERTAKES_MAX`] times without a [`PAUSE`].
 //!
 //! A poll is never interrupted, so each task must still bound its own steps.
 
@@ -30,6 +30,9 @@ const WOKEN_MAX: usize = 256;
 /// Enough polls for a few requests. The limit keeps a busy connection from reading far ahead of
 /// its own calls.
 const OVERTAKES_MAX: u8 = 8;
+
+/// A task that has not run for this long may overtake the backlog again, as for its next renewal.
+const PAUSE: Duration = Duration::from_millis(50);
 
 tokio::task_local! {
     static CURRENT: TimeSlices;
@@ -56,6 +59,7 @@ struct Task {
     /// The task's position in the backlog, which it keeps until it has run.
     position: Option<u64>,
     overtakes: u8,
+    ran_at: Option<Instant>,
 }
 
 /// Spawns a task that shares the time slices of the current task. On the HTTP thread and in the
@@ -69,7 +73,8 @@ pub(crate) fn spawn(future: impl Future<Output = ()> + Send + 'static) -> JoinHa
 
 impl TimeSlices {
     pub(crate) fn spawn(self, future: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
-        tokio::spawn(Task { future: Box::pin(future), slices: self, position: None, overtakes: 0 })
+        let future = Box::pin(future);
+        tokio::spawn(Task { future, slices: self, position: None, overtakes: 0, ran_at: None })
     }
 
     /// Starts new slices until the backlog is empty.
@@ -96,7 +101,9 @@ impl Task {
         let may_run = match self.position {
             Some(own) => state.used_by_backlog < SLICE && !state.backlog.contains_key(&own),
             None => {
-                self.overtakes = if state.backlog.is_empty() { 0 } else { self.overtakes + 1 };
+                let is_reset =
+                    state.backlog.is_empty() || self.ran_at.is_some_and(|at| at.elapsed() >= PAUSE);
+                self.overtakes = if is_reset { 0 } else { self.overtakes + 1 };
                 state.used_by_new < SLICE && self.overtakes <= OVERTAKES_MAX
             }
         };
@@ -124,10 +131,11 @@ impl Future for Task {
         }
         let started = Instant::now();
         let polled = CURRENT.sync_scope(task.slices.clone(), || task.future.as_mut().poll(context));
+        let used = *task.ran_at.insert(Instant::now()) - started;
         let state = &mut *task.slices.0.lock();
         match task.position.take() {
-            Some(_) => state.used_by_backlog += started.elapsed(),
-            None => state.used_by_new += started.elapsed(),
+            Some(_) => state.used_by_backlog += used,
+            None => state.used_by_new += used,
         }
         polled
     }
@@ -180,12 +188,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn short_task_overtakes_the_backlog_but_a_busy_task_does_not() {
+    async fn periodic_task_overtakes_the_backlog_but_a_busy_task_does_not() {
         let slices = TimeSlices::default();
         let order = fan_out(&slices).await;
         sleep(4 * SLICE).await;
-        slices.clone().spawn(yield_now()).await.unwrap();
-        assert!(order.lock().len() < TASKS / 10);
+        let renewals = slices.clone().spawn(async {
+            for _ in 0..=OVERTAKES_MAX {
+                sleep(PAUSE).await;
+            }
+        });
+        renewals.await.unwrap();
+        assert!(order.lock().len() < TASKS * 3 / 4);
         let busy = slices.spawn(async {
             for _ in 0..OVERTAKES_MAX {
                 yield_now().await;

@@ -10,6 +10,7 @@ use lockkeeper_core::{ConsulStore, Event, Reply, Stamp, StateMachine};
 use lockkeeper_node::{Sink, Unavailable, WatchId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep_until};
 
 use super::call::Call;
@@ -21,6 +22,10 @@ use crate::mutation::{Mutation, mutated};
 
 const WAIT_DEFAULT: Duration = Duration::from_mins(5);
 const WAIT_MAX: Duration = Duration::from_mins(10);
+
+/// The queries of a subject with more watchers resume in groups of this size, so that the requests
+/// of other clients do not wait for all of their responses.
+pub(super) const FAN_OUT_MAX: usize = 32;
 
 /// What a query reads.
 #[derive(Clone, Debug)]
@@ -60,6 +65,7 @@ type Channels = BTreeMap<Arc<str>, watch::Sender<()>>;
 struct Subscription<'a> {
     wakeups: &'a Wakeups,
     subject: &'a Subject,
+    channel: watch::Sender<()>,
     woken: watch::Receiver<()>,
 }
 
@@ -74,7 +80,12 @@ impl Wakeups {
             }
             Subject::Sessions | Subject::Members => &mut waiting.sessions,
         };
-        Subscription { wakeups: self, subject, woken: channel.subscribe() }
+        Subscription {
+            wakeups: self,
+            subject,
+            channel: channel.clone(),
+            woken: channel.subscribe(),
+        }
     }
 }
 
@@ -179,6 +190,10 @@ impl Call<'_> {
                 () = sleep_until(until) => true,
                 () = self.consul.stopped() => return Err(Unavailable::Stopping.into()),
             };
+            if subscription.channel.receiver_count() > FAN_OUT_MAX {
+                let _turn = self.consul.fan_out.acquire().await;
+                yield_now().await;
+            }
         }
     }
 

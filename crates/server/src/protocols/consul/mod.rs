@@ -42,7 +42,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use lockkeeper_node::{BoxFuture, ClientConnection, NodeConfig, NodeHandle, Random};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use self::blocking::Wakeups;
@@ -105,6 +105,8 @@ pub struct Consul {
     access_log: Arc<AccessLog>,
     memory: Arc<ClientMemory>,
     wakeups: Arc<Wakeups>,
+    /// Paces the queries that one change wakes together.
+    fan_out: Semaphore,
     converting: SizedQueues,
     stopping: watch::Sender<bool>,
 }
@@ -135,6 +137,7 @@ impl Consul {
             access_log: Arc::default(),
             memory: Arc::default(),
             wakeups: Arc::default(),
+            fan_out: Semaphore::new(blocking::FAN_OUT_MAX),
             converting: SizedQueues::default(),
             stopping: watch::Sender::new(false),
         }

@@ -102,3 +102,12 @@ fn oversized_responses_are_streamed_completely() {
         assert!(list[n] == *entry && tree["Results"][n]["KV"] == *entry, "key {n}");
     }
 }
+
+#[test]
+fn one_write_wakes_more_queries_than_resume_at_once() {
+    let (server, mut client) = start();
+    let mut waiters: Vec<_> = (0..200).map(|_| connect(&server)).collect();
+    waiters.iter_mut().for_each(|it| it.send("GET", "kv/a/?keys&index=1", ""));
+    assert!(client.put("kv/b", "") && client.put("kv/a/b", ""));
+    assert!(waiters.iter_mut().all(|it| it.receive().text == r#"["a/b"]"#));
+}
