@@ -147,17 +147,31 @@ impl NodeHandle {
     /// confirmed it. After a confirmation, this node's state is at least as recent as the leader's
     /// state was at that time.
     ///
-    /// Returns `false` if the session is revoked or ending, if no leader responds in time, or if
-    /// the feature level is too low. Use [`NodeHandle::heartbeat`] in those cases.
+    /// Returns `false` if the session is revoked or ending, if no leader responds in time, if this
+    /// node is cut off, or if the feature level is too low. Use [`NodeHandle::heartbeat`] in those
+    /// cases.
     pub async fn renew(&self, session: SessionId) -> bool {
         let level = self.query(|state, _| state.feature_level());
         if level < lockkeeper_core::FeatureLevel::PROMPT_RENEWALS {
             return false;
         }
-        let Some(index) = self.node.tracker.renewals.renew(session).await else { return false };
-        // Wait here, so that a lagging node does not delay the next round.
-        self.node.consensus.applied(index).await;
-        true
+        let renewed = async {
+            let Some(index) = self.node.tracker.renewals.renew(session).await else { return false };
+            // Wait here, so that a lagging node does not delay the next round.
+            self.node.consensus.applied(index).await;
+            true
+        };
+        tokio::select! {
+            biased;
+            is_renewed = renewed => is_renewed,
+            () = self.await_cut_off() => false,
+        }
+    }
+
+    /// Waits until the flag of [`NodeHandle::cut_off`] is set.
+    pub async fn await_cut_off(&self) {
+        // The sender lives as long as the node.
+        let _ = self.cut_off().wait_for(|is_cut_off| *is_cut_off).await;
     }
 
     /// Records activity on a session, to be included in the next heartbeat report to the leader.
@@ -309,11 +323,13 @@ impl NodeHandle {
         status::status(&self.node)
     }
 
-    /// Returns how long writes have made no progress: on this node's disk or, if it is the leader,
-    /// on a majority of the voters.
+    /// Returns how long writes have made no progress on this node's disk, or have not been
+    /// committed although there is a leader.
     #[must_use]
     pub fn write_stall(&self) -> Duration {
-        let since = *self.node.uncommitted_since.lock();
+        let forwarded = self.node.proposer.batcher.oldest_in_flight();
+        let uncommitted = *self.node.uncommitted_since.lock();
+        let since = uncommitted.or(forwarded).filter(|_| self.node.tracker.is_served());
         let uncommitted = since.map(|since| self.node.context.now().since(since));
         self.node.storage.sync_age().max(uncommitted.unwrap_or_default())
     }

@@ -207,6 +207,11 @@ impl Batcher {
         Some(self.queue.lock().finish(number, &self.ready)?.waiters)
     }
 
+    /// Returns the arrival time of the oldest request that was proposed but is not applied.
+    pub(crate) fn oldest_in_flight(&self) -> Option<Monotonic> {
+        self.queue.lock().in_flight.iter().map(|batch| batch.since).min()
+    }
+
     /// Removes requests older than `max_age`. Returns the requests that were never proposed and the
     /// requests whose outcome is unknown, in that order.
     pub(crate) fn take_late(

@@ -152,10 +152,7 @@ impl Etcd {
             access_log: Arc::default(),
             stopping: tokio::sync::watch::Sender::new(false),
             pages: OnceLock::new(),
-            leader_loss_timeout: config
-                .timers
-                .request_timeout()
-                .min(3 * config.timers.election_max),
+            leader_loss_timeout: config.timers.peer_timeout(),
         }
     }
 

@@ -39,7 +39,7 @@ fn keep_alive_never_returns_the_ttl_of_an_earlier_lease_with_the_same_id() {
     retry(&current, r#"lease/revoke {"ID":7}"#, &["200 OK", "not found"]);
     retry(&current, r#"lease/grant {"ID":7,"TTL":300}"#, &["200 OK", "already exists"]);
     let response = lagging.send(keep_alive);
-    assert!(response.contains("etcdserver: ") && !response.contains("TTL"), "{response}");
+    assert!(response.contains("etcdserver: no leader") && !response.contains("TTL"), "{response}");
 
     proxies[2].hold_appends(false);
     retry(&lagging, keep_alive, &[r#""TTL":"300""#]);

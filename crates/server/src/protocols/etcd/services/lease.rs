@@ -124,6 +124,8 @@ async fn renew(call: &Call, lease: SessionId) -> Result<i64, Status> {
             let is_confirmed = tokio::select! {
                 () = call.connection.renew(lease) => true,
                 () = ended => false,
+                // Ending the stream makes the client try another server.
+                () = node.await_cut_off() => return Err(errors::no_leader()),
             };
             call.read_index().await?;
             if is_confirmed {
