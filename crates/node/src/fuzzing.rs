@@ -145,7 +145,14 @@ fn messages(bytes: &[u8]) {
             let request = openraft::raft::TransferLeaderRequest::<Types>::from(transfer);
             let _ = Transfer::from(request);
         }
-        Some(Call::HearsLeader | Call::Priority | Call::RoundTrips) | None => {}
+        Some(
+            Call::HearsLeader
+            | Call::Priority
+            | Call::RoundTrips
+            | Call::CanTakeOver
+            | Call::Padding(_),
+        )
+        | None => {}
     }
     let _ = codec::decode::<CallResponse>(bytes);
     let _ = codec::decode::<Appended>(bytes);

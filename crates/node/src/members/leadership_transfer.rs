@@ -49,7 +49,7 @@ pub(crate) async fn transfer(
 /// that fails is an outage.
 async fn check_target(admin: &ClusterAdmin, to: NodeId) -> Result<(), String> {
     let (consensus, begun) = (&admin.consensus, admin.context.now());
-    let reject = |why| format!("cannot transfer leadership to server {to}: {why}");
+    let reject = |why: &str| format!("cannot transfer leadership to server {to}: {why}");
     if !consensus.other_voters().contains(&to) {
         return Err(format!("server {to} is not a voter"));
     }
@@ -69,19 +69,35 @@ async fn check_target(admin: &ClusterAdmin, to: NodeId) -> Result<(), String> {
     };
     let limit = RESPONSE_TIMEOUT + 2 * consensus.round_trip_max(&[to]);
     timeout(limit, responded).await.map_err(|_| reject("it does not respond"))?;
-    let caught_up = async {
+    let is_busy = |voter| consensus.had_busy_disk(voter, begun);
+    let mut obstacle = "";
+    let ready = async {
         loop {
-            let matched =
-                metrics.borrow_watched().replication.as_ref().and_then(|it| *it.get(&to)?);
-            let is_writing =
-                matched.map(|id| id.index) < last && consensus.had_busy_disk(to, begun);
-            if (matched >= committed && !is_writing) || metrics.changed().await.is_err() {
+            let (matched, now_committed) = {
+                let metrics = metrics.borrow_watched();
+                let matched = metrics.replication.as_ref().and_then(|all| *all.get(&to)?);
+                (matched, metrics.cluster_committed.map(|id| id.index))
+            };
+            obstacle = if matched < committed || (matched.map(|id| id.index) < last && is_busy(to))
+            {
+                "it has not caught up with the log, or its disk is slow"
+            } else if now_committed < last && has_busy_disk(admin) {
+                "too many disks are stalled to store the votes"
+            } else {
+                return;
+            };
+            if metrics.changed().await.is_err() {
                 return;
             }
         }
     };
-    let caught_up = timeout(CATCH_UP_TIMEOUT.max(limit), caught_up).await;
-    caught_up.map_err(|_| reject("it has not caught up with the log, or its disk is slow"))
+    timeout(CATCH_UP_TIMEOUT.max(limit), ready).await.map_err(|_| reject(obstacle))
+}
+
+/// Returns whether this node or, recently, a peer was waiting for its disk.
+fn has_busy_disk(admin: &ClusterAdmin) -> bool {
+    let is_recent = |&at| admin.context.now().since(at) < admin.context.peer_timeout();
+    !admin.storage.sync_age().is_zero() || admin.consensus.busy_disks.lock().values().any(is_recent)
 }
 
 /// Starts the transfer, and waits for the leader of a term after `term`.

@@ -139,7 +139,7 @@ impl Monitor {
         }
         let limit = OUTAGE_MIN
             .max(2 * node.context.config.timers.election_min)
-            .max(8 * consensus.round_trip_max(&consensus.other_voters()));
+            .max(8 * consensus.round_trip_median());
         if now.since(self.quorum_since) < limit || now < self.next_attempt {
             return None;
         }

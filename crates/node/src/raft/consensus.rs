@@ -218,6 +218,15 @@ impl Consensus {
         }
     }
 
+    /// Returns the upper median of the known round-trip times to the other voters.
+    pub(crate) fn round_trip_median(&self) -> Duration {
+        let voters = self.other_voters();
+        let round_trips = self.round_trips.lock();
+        let mut times: Vec<_> = voters.iter().filter_map(|voter| round_trips.get(voter)).collect();
+        times.sort_unstable();
+        times.get(times.len() / 2).map_or(Duration::ZERO, |time| **time)
+    }
+
     /// Returns whether `peer` has reported a busy disk since the given time.
     pub(crate) fn had_busy_disk(&self, peer: NodeId, since: Monotonic) -> bool {
         self.busy_disks.lock().get(&peer).is_some_and(|&at| at >= since)

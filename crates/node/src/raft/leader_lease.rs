@@ -58,7 +58,8 @@ impl Consensus {
     /// first pause, it keeps sending for one more timeout, in case it lost the quorum only because
     /// it was stalled.
     pub(crate) fn may_send_heartbeats(&self) -> bool {
-        if self.has_quorum() {
+        // If all disks have stalled, followers that are back in contact cannot elect anyone.
+        if self.has_quorum() || (self.storage.is_stalled() && self.active_leader().is_some()) {
             return true;
         }
         let (now, period) = (self.context.now(), self.context.config.timers.election_max);

@@ -11,6 +11,7 @@
 //! has stalled or entries do not reach it. If all disks stall, nothing is committed, so no node is
 //! behind.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -40,17 +41,24 @@ async fn detect_lag(tracker: &SessionTracker) {
     let consensus = &tracker.consensus;
     // Count checks instead of measuring time, so that a pause of this process is not a lag.
     let (mut last, mut checks) = (None, 0_u32);
+    // The leader's commit index at each check, for as long as this node has not reached it.
+    let mut unapplied = VecDeque::new();
     loop {
         sleep(CHECK_INTERVAL).await;
         let applied = consensus.replica.lock().applied;
         let limit = 2 * consensus.leader_failure_timeout();
         let led_at = consensus.presence.led_at();
-        let is_stuck = std::mem::replace(&mut last, applied) == applied
-            && applied < *consensus.leader_commit.lock()
-            && led_at.is_some_and(|at| tracker.context.now().since(at) < limit);
+        let is_led = led_at.is_some_and(|at| tracker.context.now().since(at) < limit);
+        unapplied.push_back(*consensus.leader_commit.lock());
+        unapplied.retain(|committed| is_led && applied < *committed);
+        let is_slow = CHECK_INTERVAL.mul_f64(unapplied.len() as f64) > 2 * limit;
+        if is_slow {
+            unapplied.pop_front();
+        }
+        let is_stuck = std::mem::replace(&mut last, applied) == applied && !unapplied.is_empty();
         checks = if is_stuck { checks.saturating_add(1) } else { 0 };
-        let limit = if tracker.consensus.storage.is_stalled() { limit / 4 } else { limit };
-        set(tracker, &tracker.is_behind, checks * CHECK_INTERVAL >= limit, BEHIND);
+        let limit = if consensus.storage.is_stalled() { limit / 4 } else { limit };
+        set(tracker, &tracker.is_behind, is_slow || checks * CHECK_INTERVAL >= limit, BEHIND);
     }
 }
 

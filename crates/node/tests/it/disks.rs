@@ -223,6 +223,24 @@ fn sessions_are_renewed_while_all_disks_stall() {
 }
 
 #[test]
+fn transfer_to_the_only_working_disk_is_rejected() {
+    let cluster = Cluster::with_timers(&[Timers::LAN; 3]);
+    let (leadership, followers) = (cluster.leadership(), cluster.followers());
+    let (stalled, healthy) = ([leadership.0, followers[0]], followers[1]);
+    let mut writer = Client::open(cluster.node(healthy));
+    let set = |kind| stalled.iter().for_each(|&id| cluster.network.disk_faults(id).set(kind));
+    set(Kind::Stuck);
+    let acquiring = std::thread::spawn(move || writer.acquire_free("after the stall"));
+    eventually("the write is stalled", || cluster.node(healthy).write_stall().as_secs() >= 1);
+    let moved = cluster.nodes[&healthy]
+        .run(async move |node| node.transfer_leadership(Some(healthy)).await);
+    set(Kind::None);
+    assert!(moved.unwrap_err().to_string().contains("too many disks are stalled"));
+    acquiring.join().expect("the lock is granted once the disks are back");
+    assert_eq!(cluster.leadership(), leadership);
+}
+
+#[test]
 fn leader_with_the_only_slow_disk_transfers_leadership() {
     let cluster = Cluster::bootstrap(3);
     let (leader, follower) = (cluster.leader(), cluster.followers()[0]);

@@ -10,7 +10,8 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 
 use super::message::{Call, CallResponse};
-use super::queries::call_once;
+use super::queries::{call_once, send_call};
+use super::spares::Kind;
 use crate::NodeId;
 use crate::raft::consensus::Consensus;
 
@@ -21,7 +22,15 @@ const PADDING_BYTES: usize = 10_000;
 /// release, which does not support the query.
 pub(crate) async fn can_take_over(consensus: &Consensus, voter: NodeId) -> bool {
     let Some(address) = consensus.address_of(voter) else { return false };
-    let query = call_once(consensus, voter, &address, &Call::CanTakeOver);
+    let query = async {
+        // A TLS handshake needs large packets, which this node may be unable to send.
+        let Some(mut spare) = consensus.spares.take(consensus, voter, Kind::Call) else {
+            return call_once(consensus, voter, &address, &Call::CanTakeOver).await;
+        };
+        let response = send_call(&mut spare, &Call::CanTakeOver).await?;
+        consensus.spares.put(consensus, voter, Kind::Call, spare);
+        Ok(response)
+    };
     let response = timeout(2 * time_limit(consensus), query).await;
     matches!(response, Ok(Ok(Some(CallResponse::Fit(true)))))
 }
@@ -66,7 +75,7 @@ async fn quorum_accepts_padding(
     for voter in consensus.other_voters() {
         probes.push(async move {
             let Some(response) = send_padding(consensus, voter).await else { return false };
-            counts(voter, matches!(response, Some(CallResponse::Fit(true))))
+            counts(voter, matches!(response, None | Some(CallResponse::Fit(true))))
         });
     }
     let mut count = 1;
@@ -79,5 +88,5 @@ async fn quorum_accepts_padding(
 
 /// Allows for the TCP, TLS and peer handshakes and for one call.
 fn time_limit(consensus: &Consensus) -> Duration {
-    Duration::from_secs(1) + 4 * consensus.round_trip_max(&consensus.other_voters())
+    Duration::from_secs(1) + 4 * consensus.round_trip_median()
 }

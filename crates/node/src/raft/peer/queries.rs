@@ -93,7 +93,10 @@ pub(super) async fn call_once(
     send_call(&mut connection, call).await
 }
 
-async fn send_call(connection: &mut Connection, call: &Call) -> io::Result<Option<CallResponse>> {
+pub(super) async fn send_call(
+    connection: &mut Connection,
+    call: &Call,
+) -> io::Result<Option<CallResponse>> {
     let mut out = Vec::new();
     frame::put(&mut out, |out| {
         out.extend_from_slice(&0_u64.to_le_bytes());
