@@ -285,7 +285,9 @@ impl Cluster {
         for (index, name) in SERVERS.iter().enumerate() {
             let mut config = ServerConfig::loopback(1 + index as u64, directory.join(name));
             config.node.listen_peer = Some((*name).to_owned());
-            config.node.timers = Timers::LAN;
+            // The demo's short TTL and timeouts need quicker elections than the default.
+            let [election_min, election_max] = [100, 200].map(Duration::from_millis);
+            config.node.timers = Timers { election_min, election_max, ..Timers::LAN };
             config.node.start = Start::Together(members());
             let environment = Environment {
                 transport: Arc::new(network.transport(name)),
