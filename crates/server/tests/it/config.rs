@@ -115,7 +115,7 @@ fn configuration_errors_report_their_location_and_a_remedy() {
         ("network = \"moon\"", &["network = \"moon\"", "\"lan\"", "\"wan\""]),
         ("election_timeout = \"300ms\"", &["a minimum and a maximum", "\"600ms\""]),
         ("election_timeout = [\"600ms\", \"300ms\"]", &["[\"600ms\", \"300ms\"]", "greater than"]),
-        ("heartbeat_interval = \"60ms\"", &["\"60ms\"", "[\"100ms\", \"200ms\"]", "twice"]),
+        ("heartbeat_interval = \"600ms\"", &["\"600ms\"", "[\"1s\", \"2s\"]", "twice"]),
         ("heartbeat_interval = \"1ms\"", &["at least 10ms"]),
         ("snapshot_log_bytes = \"64MB\"", &["64MB", "\"64MiB\""]),
         ("listen = \"2379\"", &["listen = \"2379\"", "host:port"]),
