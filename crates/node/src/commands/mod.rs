@@ -67,6 +67,9 @@ impl Proposer {
     /// limits allow it.
     pub(crate) fn next_batch(&self, term: u64) -> Option<Bytes> {
         let replica = self.consensus.replica.lock();
+        // The entry that assigns the cluster ID also raises the revision. An earlier grant would
+        // have a lower fencing token than the grants of a previous cluster.
+        replica.state.cluster()?;
         let items = |session| replica.state.lease(session).map_or(0, |lease| lease.item_count);
         self.batcher.take(term, items, self.context.now())
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use lockkeeper_core::{Event, FeatureLevel, StateMachine};
 use parking_lot::Mutex;
@@ -37,6 +37,8 @@ pub(crate) struct Node {
     /// Notified when a Consul lock-delay may have begun, or when this node became the leader.
     pub(crate) lock_delays: Notify,
     pub(crate) leader_changes: AtomicU64,
+    /// Whether the commands that waited for the cluster ID have been woken.
+    has_seen_cluster_id: AtomicBool,
     pub(crate) key_news: watch::Sender<KeyNews>,
     /// The applied version of the access rules and access tokens.
     pub(crate) access_version: watch::Sender<u64>,
@@ -82,6 +84,7 @@ impl Node {
             remaining_work: Notify::new(),
             lock_delays: Notify::new(),
             leader_changes: AtomicU64::new(0),
+            has_seen_cluster_id: AtomicBool::new(false),
             key_news: watch::Sender::default(),
             access_version: watch::Sender::default(),
         }
@@ -132,6 +135,9 @@ impl ApplyHooks for Node {
     }
 
     fn on_entry_applied(&self, state: &StateMachine, was_in_grace_period: bool) {
+        if state.cluster().is_some() && !self.has_seen_cluster_id.swap(true, Ordering::Relaxed) {
+            self.proposer.batcher.ready.notify_one();
+        }
         if remaining_work::next(state).is_some() {
             self.remaining_work.notify_one();
         }

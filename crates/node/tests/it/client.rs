@@ -122,6 +122,24 @@ impl Client {
         client
     }
 
+    /// Opens a session and acquires a free lock, without waiting between the two commands.
+    pub(crate) fn open_and_acquire(node: &NodeHandle, lock: &str) -> Token {
+        let (session, secret) = (SessionId(next_id() << 32), Secret([7; 16]));
+        let client =
+            Self { node: Some(node.clone()), session, secret, sink: Arc::default(), number: 0 };
+        let owner = OwnerRef::default();
+        let open = Command::OpenSession { session, secret, ttl_ms: 600_000, owner };
+        let (number, floor) = (Number(1), Number(1));
+        let reply = client.execute(|| {
+            node.propose(&open, next_id(), &client.sink());
+            Command::Request { session, number, floor, request: acquire(lock) }
+        });
+        match reply {
+            Reply::Granted { token } => token,
+            other => panic!("{lock} was not granted: {other:?}"),
+        }
+    }
+
     pub(crate) fn node(&self) -> &NodeHandle {
         self.node.as_ref().expect("the client is connected to a node")
     }

@@ -92,6 +92,13 @@ impl Cluster {
 
     /// Bootstraps a cluster with one node for each element of `timers`.
     pub(crate) fn with_timers(timers: &[Timers]) -> Self {
+        let cluster = Self::starting(timers);
+        cluster.leader();
+        cluster
+    }
+
+    /// Like [`Cluster::with_timers`], but does not wait for the bootstrap.
+    pub(crate) fn starting(timers: &[Timers]) -> Self {
         let count = timers.len() as u64;
         let members =
             (1..=count).map(|id| Member { id, peer_address: free_address() }).collect::<Vec<_>>();
@@ -105,7 +112,6 @@ impl Cluster {
         for (id, &timers) in (1..).zip(timers) {
             cluster.start_with(cluster.config(id), |config| NodeConfig { timers, ..config });
         }
-        cluster.leader();
         cluster
     }
 

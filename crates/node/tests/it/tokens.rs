@@ -1,10 +1,11 @@
 //! Fencing tokens are based on the wall clock, so they increase even if a cluster's data is lost.
 
 use std::sync::Arc;
+use std::thread;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use lockkeeper_core::{Revision, Stamp};
-use lockkeeper_node::{Backup, Clock, Environment, Monotonic, OldClients};
+use lockkeeper_node::{Backup, Clock, Environment, Monotonic, OldClients, Timers};
 
 use crate::client::Client;
 use crate::cluster::{Cluster, eventually, start_node};
@@ -36,6 +37,21 @@ fn newly_bootstrapped_cluster_issues_higher_fencing_tokens() {
         assert!(newest < Some(token), "{token} after {newest:?}");
         newest = Some(token);
     }
+}
+
+#[test]
+fn requests_that_wait_for_the_bootstrap_get_clock_based_fencing_tokens() {
+    let start = current_revision();
+    let cluster = Cluster::starting(&[Timers::RELAXED; 3]);
+    thread::scope(|scope| {
+        for id in 1..=3 {
+            let node = cluster.node(id);
+            scope.spawn(move || {
+                let token = Client::open_and_acquire(node, &format!("lock-{id}"));
+                assert!(token.0 > start.0, "node {id} granted fencing token {token}");
+            });
+        }
+    });
 }
 
 #[test]
