@@ -162,13 +162,19 @@ impl Link {
         soon("a heartbeat", read).await
     }
 
+    /// Returns the request that opens or resumes the session, without responding to it.
+    pub(crate) async fn session_request(&mut self) -> Request {
+        let request = self.next().await;
+        if !matches!(request.body, Some(request::Body::ClusterStatus(_))) {
+            return request;
+        }
+        self.send(request.id, cluster_status(true)).await;
+        self.next().await
+    }
+
     /// Responds to the request that opens or resumes the session, and returns that request.
     pub(crate) async fn confirm_session(&mut self, mut state: native::SessionState) -> Request {
-        let mut handshake = self.next().await;
-        if matches!(handshake.body, Some(request::Body::ClusterStatus(_))) {
-            self.send(handshake.id, cluster_status(true)).await;
-            handshake = self.next().await;
-        }
+        let handshake = self.session_request().await;
         state.session = match &handshake.body {
             Some(request::Body::OpenSession(open)) => open.session,
             Some(request::Body::ResumeSession(resume)) => resume.session,

@@ -99,3 +99,23 @@ async fn unanswered_close_is_repeated_on_another_server() {
     };
     tokio::join!(client.close(), server);
 }
+
+#[tokio::test]
+async fn earlier_connection_failures_do_not_prolong_the_wait_for_a_silent_server() {
+    let (one, other) = (Peer::listen().await, Peer::listen().await);
+    let builder = Peer::builder(&[&one, &other]).connect_timeout(Duration::from_secs(600));
+    let client = builder.connect_lazy().unwrap();
+    let pending = acquire(&client, "a");
+    let mut silent = None;
+    for peer in [&one, &other].into_iter().cycle().take(17) {
+        drop(silent.take());
+        let request = silent.insert(peer.accept().await).session_request().await;
+        assert!(matches!(request.body, Some(request::Body::OpenSession(_))), "{request:?}");
+    }
+    // If each failure added 2 s, the client would wait for 34 s.
+    let switched = tokio::time::timeout(Duration::from_secs(20), other.accept_session());
+    let mut link = switched.await.expect("the client leaves the silent server");
+    let (number, _) = link.acquire().await;
+    link.send_granted(number, 10).await;
+    assert_eq!(granted(pending).await.token(), 10);
+}

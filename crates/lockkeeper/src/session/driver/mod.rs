@@ -51,6 +51,8 @@ pub(crate) struct Driver {
     nearest: Nearest,
     /// The number of connection failures since the last confirmed heartbeat.
     failures: u32,
+    /// How many of those failures were timeouts of an established connection.
+    timeouts: u32,
     /// The value of `failures` when a server last reported why it is unavailable.
     last_server_report: Option<u32>,
     /// The start of the current outage, or `None` while a server is available.
@@ -140,6 +142,7 @@ impl Driver {
             first,
             nearest: Nearest::default(),
             failures: 0,
+            timeouts: 0,
             last_server_report: None,
             unserved_since: None,
             created_at: now,

@@ -146,7 +146,7 @@ impl Driver {
             let sent = if mutated(Mutation::CountFromReceipt) { now.boottime } else { sent };
             self.revoked_at.take_if(|revoked_at| *revoked_at < sent);
             state.heartbeat_rtt = now.boottime.since(sent);
-            (self.failures, self.last_server_report) = (0, None);
+            (self.failures, self.timeouts, self.last_server_report) = (0, 0, None);
             if self.postponements == 0 {
                 self.served(now);
             }

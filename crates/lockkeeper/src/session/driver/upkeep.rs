@@ -26,6 +26,8 @@ const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// servers. During a lasting outage, a server takes 1 to 1.25 s to report that it has no quorum.
 /// The client must wait for that report, or it would wrongly report the server as unresponsive.
 pub(super) const OPENING_MIN: Duration = Duration::from_secs(2);
+/// The limit to which the time allowed for opening a session grows, unless the TTL is long.
+const OPENING_MAX: Duration = Duration::from_secs(8);
 /// The timeout for one round of connection attempts. DNS is the slowest step: a resolver tries its
 /// next name server after 5 s.
 pub(super) const REACH_MAX: Duration = Duration::from_secs(15);
@@ -64,6 +66,7 @@ impl Driver {
             self.last_revocation_seen = now.boottime;
         }
         if now.boottime >= self.response_deadline(state) {
+            self.timeouts = self.timeouts.saturating_add(1);
             match &self.link {
                 Link::Up(up) if matches!(state.phase, Phase::Opening) => {
                     self.disconnect(not_opened(&up.server), state, now);
@@ -77,7 +80,7 @@ impl Driver {
             let settings = Arc::clone(&self.shared.settings);
             let first = self.first.take();
             let is_opening = matches!(state.phase, Phase::Opening);
-            let limit = self.handshake_limit(state);
+            let limit = self.handshake_limit(state, self.failures);
             let dial = async move {
                 let until = Instant::now() + REACH_MAX;
                 match first {
@@ -94,21 +97,24 @@ impl Driver {
     /// deadline, the connection counts as unresponsive.
     fn response_deadline(&self, state: &State) -> Boottime {
         let Link::Up(up) = &self.link else { return Boottime::MAX };
+        // Refused connections do not indicate slow disks, so they do not extend this timeout.
+        let handshake = || up.since + self.handshake_limit(state, self.timeouts);
         match self.unconfirmed.front() {
-            _ if up.is_ending && self.has_other_servers() => up.since + self.handshake_limit(state),
+            _ if up.is_ending && self.has_other_servers() => handshake(),
             // The bridge replaces its own connections, and reports it if renewals keep failing.
             Some(_) if self.shared.settings.sessions.is_some() => Boottime::MAX,
             Some((_, sent)) => self.last_revocation_seen.max(*sent) + self.response_timeout(),
             None if state.is_bound => Boottime::MAX,
-            None => up.since + self.handshake_limit(state),
+            None => handshake(),
         }
     }
 
     /// Returns the timeout for opening or resuming the session. If there are other servers to try,
-    /// the timeout is short even when the TTL is long. It grows with each failure, to allow for
+    /// the timeout is short even when the TTL is long. It grows with each retry, to allow for
     /// slow disks.
-    fn handshake_limit(&self, state: &State) -> Duration {
-        let limit = OPENING_MIN.saturating_mul(1 + self.failures);
+    fn handshake_limit(&self, state: &State, retries: u32) -> Duration {
+        let grown = OPENING_MIN.saturating_mul(retries.saturating_add(1));
+        let limit = grown.min(OPENING_MAX.max(self.response_timeout()));
         match state.phase {
             Phase::Opening if self.shared.settings.servers.count() > 1 => limit,
             Phase::Opening => limit.max(self.response_timeout()),

@@ -14,6 +14,7 @@ final class Driver {
     private static final long HEARTBEAT_INTERVAL_MAX = 10 * SECOND;
     /** A server takes up to 1.25 s to report that it has lost its quorum. */
     static final long OPENING_MIN = 2 * SECOND;
+    private static final long OPENING_MAX = 8 * SECOND;
     /** The timeout for one round of connection attempts, which allows for slow DNS. */
     static final long DIAL_MAX = 15 * SECOND;
     /** A disconnection counts as an outage once it has lasted longer than an election. */
@@ -53,6 +54,8 @@ final class Driver {
     private int postponements;
     /** The number of connection failures since the last confirmed heartbeat. */
     private int failures;
+    /** How many of those failures were timeouts of an established connection. */
+    private int timeouts;
     /** A server's report about the cluster stays the reported error until this many failures. */
     private int keepErrorUntil;
     private Failure error = Failure.unreachable("no server has responded yet");
@@ -98,6 +101,7 @@ final class Driver {
         if (broken != null) {
             disconnect(broken, false);
         } else if (now >= responseDeadline()) {
+            timeouts++;
             boolean isOpening = session.phase() == Session.Phase.OPENING;
             disconnect(isOpening ? notOpened()
                 : Failure.unreachable(link.server() + " stopped responding"), isOpening);
@@ -354,8 +358,9 @@ final class Driver {
         if (!unconfirmed.isEmpty()) {
             return Math.max(lastRevocation, unconfirmed.peek().sent) + responseTimeout();
         }
-        // The limit grows with each failure, to allow for slow disks.
-        long limit = OPENING_MIN * (1L + failures);
+        // The limit grows with each timeout, to allow for slow disks.
+        long limit =
+            Math.min(OPENING_MIN * (1L + timeouts), Math.max(OPENING_MAX, responseTimeout()));
         if (session.phase() != Session.Phase.OPENING) {
             limit = Math.min(limit, responseTimeout());
         } else if (settings.servers().count() == 1) {
@@ -463,6 +468,7 @@ final class Driver {
             long sent = unconfirmed.remove().sent;
             heartbeatRtt = session.now() - sent;
             failures = 0;
+            timeouts = 0;
             keepErrorUntil = 0;
             if (session.phase() == Session.Phase.OPEN) {
                 session.confirm(sent);
