@@ -263,6 +263,8 @@ pub(crate) struct Network {
     inward: Mutex<BTreeMap<NodeId, watch::Sender<Cut>>>,
     /// Faults between two nodes, keyed with the lower ID first.
     between: Mutex<BTreeMap<(NodeId, NodeId), watch::Sender<Cut>>>,
+    /// The permanent faults of connections that a firewall has forgotten.
+    forgotten: Mutex<Vec<watch::Sender<Cut>>>,
     node_by_address: Mutex<BTreeMap<String, NodeId>>,
     /// The number of attempts to connect to each node.
     dials: Mutex<BTreeMap<NodeId, u64>>,
@@ -340,6 +342,18 @@ impl Network {
     pub(crate) fn partition(&self, one: NodeId, other: NodeId) {
         let pair = (one.min(other), one.max(other));
         self.between.lock().entry(pair).or_default().send_replace(Cut::Held);
+    }
+
+    /// Waits for `count` connections between two nodes, and then drops their messages. New
+    /// connections work.
+    pub(crate) fn forget_connections(&self, one: NodeId, other: NodeId, count: usize) {
+        let pair = (one.min(other), one.max(other));
+        // `forward` has three receivers for each connection.
+        let open = || self.between.lock().entry(pair).or_default().receiver_count() / 3;
+        eventually("the connections are open", || open() >= count);
+        let old = self.between.lock().remove(&pair).expect("the pair has connections");
+        old.send_replace(Cut::Lost);
+        self.forgotten.lock().push(old);
     }
 
     /// Sets the latency of all messages from and to a node.

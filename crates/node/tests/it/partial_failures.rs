@@ -1,6 +1,6 @@
 //! Lasting faults that leave the leader's heartbeats intact, and nodes with different timers.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lockkeeper_node::{MembershipError, NodeConfig, Timers};
 
@@ -50,6 +50,21 @@ fn leader_that_cannot_commit_says_why_and_stays_if_no_voter_can_do_better() {
     cluster.network.heal();
     acquiring.join().expect("the lock is granted after the fault");
     cluster.leader();
+}
+
+#[test]
+fn new_leader_replaces_idle_connections_that_a_firewall_has_dropped() {
+    let mut cluster = Cluster::with_timers(&[Timers::LAN; 3]);
+    let leader = cluster.leader();
+    let [one, other] = cluster.followers()[..] else { panic!("expected two followers") };
+    let mut client = Client::open(cluster.node(one));
+    // Each follower keeps two spare connections to the other.
+    cluster.network.forget_connections(one, other, 4);
+    cluster.kill(leader);
+    let killed_at = Instant::now();
+    client.acquire_free("afterwards");
+    let gap = killed_at.elapsed();
+    assert!(gap < Duration::from_secs(9), "the leader waited for the 10 s timeout: {gap:?}");
 }
 
 #[test]

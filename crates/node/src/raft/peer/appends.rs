@@ -47,8 +47,8 @@ pub(super) type Appends<'s> = BoxStream<'s, Result<AppendResult<Types>, RPCError
 /// direction ends the session, after which the connection is reused.
 pub(super) fn pipelined<'s, S>(
     peer: &'s mut Peer,
-    reader: FrameReader,
-    writer: FrameWriter,
+    Connection { reader, writer }: Connection,
+    is_spare: bool,
     input: S,
 ) -> Appends<'s>
 where
@@ -59,7 +59,7 @@ where
         write_appends(Arc::clone(&peer.consensus), peer.id, input, writer, Arc::clone(&window));
     let writing = Writing(tokio::spawn(writing));
     let reconnects = peer.consensus.presence.reconnects(peer.id);
-    let session = Session { peer, reader, writing, window, reconnects };
+    let session = Session { peer, reader, writing, window, reconnects, is_untested: is_spare };
     stream::unfold(Some(session), |session| async move {
         let mut session = session?;
         match session.next().await {
@@ -90,6 +90,9 @@ struct Session<'s> {
     window: Arc<Window>,
     /// The number of times that the peer had reconnected when it last responded on this connection.
     reconnects: u64,
+    /// Whether the connection was a spare and has not responded yet. A firewall may have dropped it
+    /// while it was idle, so it gets the short timeout.
+    is_untested: bool,
 }
 
 impl Session<'_> {
@@ -101,12 +104,14 @@ impl Session<'_> {
             let time_out = async {
                 let (was_idle, since) = (is_idle(), consensus.context.now());
                 let await_reconnect = consensus.presence.await_reconnect(id, self.reconnects);
-                if timeout(consensus.response_timeout(), await_reconnect).await.is_err() {
+                if !self.is_untested
+                    && timeout(consensus.response_timeout(), await_reconnect).await.is_err()
+                {
                     return was_idle || consensus.had_busy_disk(id, since);
                 }
                 let was_idle = is_idle();
                 sleep(consensus.response_timeout_after_reconnect(id)).await;
-                was_idle
+                was_idle || (self.is_untested && consensus.had_busy_disk(id, since))
             };
             tokio::select! {
                 biased;
@@ -119,7 +124,7 @@ impl Session<'_> {
             self.reconnects = consensus.presence.reconnects(id);
         };
         consensus.record_contact(id);
-        self.reconnects = consensus.presence.reconnects(id);
+        (self.reconnects, self.is_untested) = (consensus.presence.reconnects(id), false);
         if frame.is_empty() {
             return Ok(None);
         }

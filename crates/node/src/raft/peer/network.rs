@@ -288,13 +288,15 @@ impl Peer {
         }
     }
 
-    /// Returns the append connection, connecting first if necessary.
-    async fn append_connection(&mut self) -> io::Result<Connection> {
-        let spare = || self.consensus.spares.take(&self.consensus, self.id, Kind::Append);
-        match self.append.take().or_else(spare) {
-            Some(connection) => Ok(connection),
-            None => dial::connect(&self.consensus, self.id, &self.address, Purpose::Append).await,
+    /// Returns the append connection, connecting first if necessary, and whether it was a spare.
+    async fn append_connection(&mut self) -> io::Result<(Connection, bool)> {
+        if let Some(connection) = self.append.take() {
+            return Ok((connection, false));
         }
+        if let Some(spare) = self.consensus.spares.take(&self.consensus, self.id, Kind::Append) {
+            return Ok((spare, true));
+        }
+        Ok((dial::connect(&self.consensus, self.id, &self.address, Purpose::Append).await?, false))
     }
 }
 
@@ -369,8 +371,8 @@ impl RaftNetworkV2<Types> for Peer {
         }
         Box::pin(async move {
             let connected = self.append_connection().await;
-            let Connection { reader, writer } = connected.map_err(|error| unreachable(&error))?;
-            Ok(pipelined(self, reader, writer, input))
+            let (connection, is_spare) = connected.map_err(|error| unreachable(&error))?;
+            Ok(pipelined(self, connection, is_spare, input))
         })
     }
 
