@@ -36,7 +36,7 @@ pub(crate) async fn transfer(
     let term = admin.consensus.leadership().term;
     let mut rejection = None;
     for to in to.map_or_else(|| successors(admin), |to| vec![to]) {
-        match check_target(admin, to).await {
+        match check_target(admin, to, false).await {
             Ok(()) => return hand_over(admin, to, term).await,
             Err(why) => rejection = rejection.or(Some(why)),
         }
@@ -45,9 +45,19 @@ pub(crate) async fn transfer(
     Err(ChangeError::Refused(rejection.unwrap_or_else(none)))
 }
 
+/// Like [`transfer`], for a voter that has just shown that it reaches a majority with working disks.
+pub(crate) async fn transfer_to_tested(
+    admin: &ClusterAdmin,
+    to: NodeId,
+) -> Result<NodeId, ChangeError> {
+    let term = admin.consensus.leadership().term;
+    check_target(admin, to, true).await.map_err(ChangeError::Refused)?;
+    hand_over(admin, to, term).await
+}
+
 /// Checks that `to` can take over now. A leader serves no requests during a transfer, so a transfer
 /// that fails is an outage.
-async fn check_target(admin: &ClusterAdmin, to: NodeId) -> Result<(), String> {
+async fn check_target(admin: &ClusterAdmin, to: NodeId, is_tested: bool) -> Result<(), String> {
     let (consensus, begun) = (&admin.consensus, admin.context.now());
     let reject = |why: &str| format!("cannot transfer leadership to server {to}: {why}");
     if !consensus.other_voters().contains(&to) {
@@ -81,7 +91,7 @@ async fn check_target(admin: &ClusterAdmin, to: NodeId) -> Result<(), String> {
             obstacle = if matched < committed || (matched.map(|id| id.index) < last && is_busy(to))
             {
                 "it has not caught up with the log, or its disk is slow"
-            } else if now_committed < last && has_busy_disk(admin) {
+            } else if !is_tested && now_committed < last && has_busy_disk(admin) {
                 "too many disks are stalled to store the votes"
             } else {
                 return;

@@ -54,11 +54,11 @@ pub(super) async fn run(node: Arc<Node>) {
             monitor = Monitor::new(&node, term);
         }
         if term.is_some()
-            && let Some(to) = monitor.check(&node).await
+            && let Some(successor) = monitor.check(&node).await
             && node.consensus.leading() == term
         {
             let loses_packets = node.admin.leader_problem.lock().is_some();
-            hand_over(&node, to).await;
+            hand_over(&node, successor).await;
             monitor = Monitor::new(&node, None);
             if loses_packets {
                 redirect_clients(&node).await;
@@ -68,11 +68,23 @@ pub(super) async fn run(node: Arc<Node>) {
     }
 }
 
-async fn hand_over(node: &Node, to: NodeId) {
+/// The voter that should take over.
+#[derive(Clone, Copy)]
+struct Successor {
+    to: NodeId,
+    /// Whether the voter has passed [`fitness::can_take_over`].
+    is_tested: bool,
+}
+
+async fn hand_over(node: &Node, Successor { to, is_tested }: Successor) {
     tracing::warn!(to, "stepping down: transferring leadership");
     // Entries that only this node has would let it win the election again.
     election_backoff::back_off(&node.consensus, 2 * node.consensus.leader_failure_timeout());
-    if let Err(error) = leadership_transfer::transfer(&node.admin, Some(to)).await {
+    let transferred = match is_tested {
+        true => leadership_transfer::transfer_to_tested(&node.admin, to).await,
+        false => leadership_transfer::transfer(&node.admin, Some(to)).await,
+    };
+    if let Err(error) = transferred {
         tracing::warn!(to, ?error, "the leadership transfer was not confirmed");
     }
 }
@@ -130,12 +142,13 @@ impl Monitor {
     }
 
     /// Returns the voter that should take over, if any.
-    async fn check(&mut self, node: &Node) -> Option<NodeId> {
+    async fn check(&mut self, node: &Node) -> Option<Successor> {
         let (consensus, now) = (&node.consensus, node.context.now());
         // Only a new commit shows that the other disks have not stalled too.
         if self.sample(node, now) && self.has_slowest_disk(node, now) {
             self.warn(now, "an fsync is slow on this leader, but the other voters commit");
-            return leadership_transfer::successors(&node.admin).first().copied();
+            let to = *leadership_transfer::successors(&node.admin).first()?;
+            return Some(Successor { to, is_tested: false });
         }
         let limit = OUTAGE_MIN
             .max(2 * node.context.config.timers.election_min)
@@ -153,7 +166,11 @@ impl Monitor {
         } else if fitness::reaches_quorum(consensus).await {
             *node.admin.leader_problem.lock() = None;
             self.warn(now, NOT_STORING);
-            return None;
+            // The voters that this leader cannot reach may form a working majority with the others.
+            let (linked, others) = linked_followers(node, now, limit);
+            if linked == others || !node.storage.is_stalled() {
+                return None;
+            }
         } else if self.sample(node, node.context.now()) {
             return None;
         } else {
@@ -166,7 +183,7 @@ impl Monitor {
                     true => has_linked_quorum(node, node.context.now(), limit),
                     false => self.sample(node, node.context.now()),
                 };
-                return (!has_recovered).then_some(voter);
+                return (!has_recovered).then_some(Successor { to: voter, is_tested: true });
             }
         }
         None
@@ -223,10 +240,16 @@ impl Monitor {
 /// Returns whether this leader and the voters that forwarded a message within `limit` are a
 /// majority.
 fn has_linked_quorum(node: &Node, now: Monotonic, limit: Duration) -> bool {
+    let (linked, others) = linked_followers(node, now, limit);
+    2 * linked >= others
+}
+
+/// Returns how many other voters forwarded a message within `limit`, and how many there are.
+fn linked_followers(node: &Node, now: Monotonic, limit: Duration) -> (usize, usize) {
     let others = node.consensus.other_voters();
     let forwarded_at = node.forwarded_at.lock();
     let times = others.iter().filter_map(|voter| forwarded_at.get(voter));
-    2 * times.filter(|&&at| now.since(at) < limit).count() >= others.len()
+    (times.filter(|&&at| now.since(at) < limit).count(), others.len())
 }
 
 /// Returns whether an entry of `term` is committed beyond the leader's last durable entry, `own`.

@@ -198,6 +198,19 @@ fn a_leader_with_a_stuck_disk_transfers_leadership_and_redirects_clients_until_i
 }
 
 #[test]
+fn leader_with_a_stuck_disk_steps_down_although_it_cannot_reach_one_follower() {
+    let cluster = Cluster::with_timers(&[Timers::LAN; 3]);
+    let leader = cluster.leader();
+    let [linked, cut] = cluster.followers()[..] else { panic!("expected two followers") };
+    let mut client = Client::open(cluster.node(linked));
+    cluster.network.partition(leader, cut);
+    cluster.network.disk_faults(leader).set(Kind::Stuck);
+    client.acquire_free("during the fault");
+    assert_ne!(cluster.node(linked).status().leader, Some(leader));
+    cluster.network.disk_faults(leader).set(Kind::None);
+}
+
+#[test]
 fn sessions_are_renewed_while_all_disks_stall() {
     let cluster = Cluster::with_timers(&[Timers::LAN; 3]);
     let leadership = cluster.leadership();
