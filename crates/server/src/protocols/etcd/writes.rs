@@ -115,12 +115,16 @@ impl Call {
         let mut work = (SHORT.work * scans(txn).max(1)).min(KeyCost::MAX.work);
         if !self.is_short(|max| self.local_keys().cost_of_all_branches(txn, max).is_ok()).await {
             let (keys, bytes) = (self.keys(false, Need::Txn(txn)).await?, Arc::clone(bytes));
-            let measure = move || {
-                let txn = decode(&bytes);
-                let of_selected = |_| keys.cost(&txn, KeyCost::MAX).map(|_| KeyCost::MAX);
-                keys.cost_of_all_branches(&txn, KeyCost::MAX).or_else(of_selected)
-            };
-            let cost = self.read_long(measure).await?.map_err(errors::of_keys)?;
+            let measured = self.read_medium_or_long(
+                (keys, bytes),
+                |(keys, bytes), max| keys.cost_of_all_branches(&decode(bytes), max).is_ok(),
+                |(keys, bytes), _| {
+                    let txn = decode(bytes);
+                    let of_selected = |_| keys.cost(&txn, KeyCost::MAX).map(|_| KeyCost::MAX);
+                    keys.cost_of_all_branches(&txn, KeyCost::MAX).or_else(of_selected)
+                },
+            );
+            let cost = measured.await?.map_err(errors::of_keys)?;
             work = work.max(cost.work).max(cost.bytes * KeyCost::MAX.work / KeyCost::MAX.bytes);
         }
         let _turn = self.turns.proposed.lock().await;
@@ -154,6 +158,16 @@ impl Call {
         if self.is_short(|max| fits(&input, max)).await {
             return Ok(read(&input, Size::Short));
         }
+        self.read_medium_or_long(input, fits, read).await
+    }
+
+    /// Like [`Self::read_sized`], for a read that is known not to be short.
+    pub(crate) async fn read_medium_or_long<I: Send + Sync + 'static, T: Send + 'static>(
+        &self,
+        input: I,
+        fits: fn(&I, KeyCost) -> bool,
+        read: fn(&I, Size) -> T,
+    ) -> Result<T, Status> {
         let attempt = move || match fits(&input, MEDIUM) {
             true => Ok(read(&input, Size::Medium)),
             false => Err(input),
@@ -172,7 +186,8 @@ impl Call {
         self.read_in_turn(Size::Long, read).await
     }
 
-    async fn read_in_turn<T: Send + 'static>(
+    /// Runs `read` on a blocking thread, after the earlier reads of the same size.
+    pub(crate) async fn read_in_turn<T: Send + 'static>(
         &self,
         size: Size,
         read: impl FnOnce() -> T + Send + 'static,
@@ -229,8 +244,12 @@ fn is_trivial(txn: &KeyTxn<'_>) -> bool {
 mod tests {
     use lockkeeper_node::Environment;
 
+    use lockkeeper_core::{KeyPut, KeySelect, SessionId};
+
     use super::*;
     use crate::net::call_memory::{ConnectionMemory, Urgency};
+    use crate::protocols::etcd::services::lease;
+    use crate::protocols::etcd::services::queue_entry::Queue;
     use crate::protocols::etcd::transport::call::Peer;
     use crate::test_node::with_node;
     use crate::{Etcd, EtcdSettings};
@@ -254,6 +273,38 @@ mod tests {
             }
             drop(busy);
             assert_eq!(long.await.unwrap(), Size::Long);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn lock_and_lease_requests_do_not_wait_for_long_reads() {
+        with_node(async |node, config, Environment { clock, random, .. }| {
+            let etcd =
+                Etcd::new(node.clone(), &config.node, EtcdSettings::default(), clock, random);
+            let memory = ConnectionMemory::new(&etcd.memory).open(0, Urgency::Normal).unwrap();
+            let call = Peer::new(Arc::new(etcd), Vec::new()).call(memory);
+            let queue = Queue::of(b"lock");
+            let txn = |then| KeyTxn { then, ..KeyTxn::default() };
+            let (value, lease) = (Some(&b""[..]), Some(SessionId(0)));
+            let keys: Vec<_> = (0..5_000).map(|number| format!("lock/{number}")).collect();
+            for batch in keys.chunks(100) {
+                let puts = batch.iter().map(String::as_bytes);
+                let puts = puts.map(|key| KeyPut { key, value, lease, wants_previous: false });
+                call.change(txn(puts.map(KeyOp::Put).collect())).await.unwrap();
+            }
+            let queues = &call.etcd.work_limits.long_reads;
+            let _busy = [queues.turn(Size::Long).await, queues.turn(Size::Long).await];
+            let requests = async {
+                assert!(queue.first(&call).await.unwrap().0.is_some());
+                let all = KeySelect::all(queue.range());
+                let oldest = KeySelect { limit: 1, ..all };
+                call.change(txn(vec![KeyOp::Select(oldest)])).await.unwrap();
+                lease::leases(call.clone(), Default::default()).await.unwrap();
+                let request = lockkeeper_wire::etcd::LeaseTimeToLiveRequest { id: 7, keys: true };
+                assert_eq!(lease::time_to_live(call.clone(), request).await.unwrap().ttl, -1);
+            };
+            timeout(Duration::from_secs(60), requests).await.expect("no request waits");
         })
         .await;
     }

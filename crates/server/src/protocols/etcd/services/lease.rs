@@ -15,6 +15,7 @@ use crate::mutation::{Mutation, mutated};
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::errors;
 use crate::protocols::etcd::transport::call::{Call, Requests, Responses};
+use crate::scans::Size;
 
 /// The program name recorded as the owner of lease sessions.
 const PROGRAM: &str = "etcd client";
@@ -154,12 +155,13 @@ pub(crate) async fn time_to_live(
 ) -> Result<wire::LeaseTimeToLiveResponse, Status> {
     let lease = id(request.id);
     let need = if request.keys { Need::ReadLease(lease) } else { Need::User };
+    let size = || scan_size(call.local_keys().of_lease(lease));
     let (seconds, keys) = match request.keys {
         true => {
             let read = move |_: &Call, state: &StateMachine| {
                 (state.lease_seconds(lease), Some(state.keys().clone()))
             };
-            call.query_long(need, read).await?
+            call.query_long(need, size(), read).await?
         }
         false => (call.query(need, |state| state.lease_seconds(lease)).await?, None),
     };
@@ -177,11 +179,16 @@ pub(crate) async fn time_to_live(
     let list =
         move |keys: Keys| keys.of_lease(lease).map(|key| Bytes::copy_from_slice(key)).collect();
     let keys = match keys {
-        Some(keys) => call.read_long(move || list(keys)).await?,
+        Some(keys) => call.read_in_turn(size(), move || list(keys)).await?,
         None => Vec::new(),
     };
     let (header, id) = (call.header_now(), request.id);
     Ok(wire::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
+}
+
+/// Chooses the queue for a scan over `items`, of which it visits only the first few thousand.
+fn scan_size(mut items: impl Iterator) -> Size {
+    if items.nth(4_000).is_none() { Size::Medium } else { Size::Long }
 }
 
 fn found_ttl(granted: i64) -> Option<i64> {
@@ -192,7 +199,10 @@ pub(crate) async fn leases(
     call: Call,
     _: wire::LeaseLeasesRequest,
 ) -> Result<wire::LeaseLeasesResponse, Status> {
-    let listed = call.query_long(Need::User, |call, state| {
+    let size = call.etcd.node.query(|state, _| {
+        scan_size(0..state.counts().sessions).max(scan_size(state.keys().leased()))
+    });
+    let listed = call.query_long(Need::User, size, |call, state| {
         let authorization =
             |lease| Need::ReadLease(lease).authorize(call, state).map(|()| lease.0.cast_signed());
         let mut ids =

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lockkeeper_core::{
-    KeyAttribute, KeyCondition, KeyField, KeyOp, KeyOrder, KeyPlace, KeyPut, KeyRange, KeyReply,
-    KeySelect, KeyTxn, KeyVersion, Keys, Relation, Right, SessionId,
+    KeyAttribute, KeyCondition, KeyCost, KeyField, KeyOp, KeyOrder, KeyPlace, KeyPut, KeyRange,
+    KeyReply, KeySelect, KeyTxn, KeyVersion, Keys, Relation, Right, SessionId,
 };
 use lockkeeper_wire::etcd as wire;
 use tokio::sync::watch;
@@ -96,10 +96,12 @@ impl Queue {
     /// The result holds for the latest keys, which are returned with it. A caller that waited for
     /// changes after an older revision would be woken again immediately.
     async fn find(&self, call: &Call, order: KeyOrder, created_max: i64) -> Result<Found, Status> {
-        let scan = only_if(Vec::new(), KeyOp::Select(KeySelect::all(self.range())));
-        while !call.is_short(|max| call.local_keys().cost(&scan, max).is_ok()).await {
-            let (queue, own) = (self.clone(), call.clone());
-            let found = call.read_long(move || queue.one(&own.local_keys(), order, created_max));
+        while !call.is_short(|max| self.scan_fits(&call.local_keys(), max)).await {
+            let found = call.read_medium_or_long(
+                (self.clone(), call.clone(), order, created_max),
+                |(queue, call, ..), max| queue.scan_fits(&call.local_keys(), max),
+                |(queue, call, order, max), _| queue.one(&call.local_keys(), *order, *max),
+            );
             let (found, keys) = (found.await?, call.local_keys());
             let now = found.as_ref().and_then(|found| still_queued(&keys, found));
             // Keys only ever join at the end of the queue.
@@ -109,6 +111,10 @@ impl Queue {
         }
         let keys = call.local_keys();
         Ok((self.one(&keys, order, created_max), keys))
+    }
+
+    fn scan_fits(&self, keys: &Keys, max: KeyCost) -> bool {
+        keys.cost(&only_if(Vec::new(), KeyOp::Select(KeySelect::all(self.range()))), max).is_ok()
     }
 
     /// Returns a key that joined the queue shortly before revision `created` and is still in it. In

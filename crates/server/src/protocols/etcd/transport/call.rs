@@ -26,6 +26,7 @@ use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::auth::tokens::{User, common_name};
 use crate::protocols::etcd::writes::Turns;
 use crate::protocols::etcd::{Etcd, errors};
+use crate::scans::Size;
 use crate::time_slices;
 
 /// The maximum message size that the transport accepts. It is larger than the request size limit,
@@ -323,6 +324,7 @@ impl Call {
     pub(crate) async fn query_long<T: Send + 'static>(
         &self,
         need: Need<'static>,
+        size: Size,
         query: impl FnOnce(&Self, &StateMachine) -> T + Send + 'static,
     ) -> Result<T, Status> {
         self.ready().await?;
@@ -332,7 +334,7 @@ impl Call {
             let state = call.etcd.node.query(|state, _| state.clone());
             need.authorize(&call, &state).map(|()| query(&call, &state))
         };
-        self.read_long(read).await?
+        self.read_in_turn(size, read).await?
     }
 
     /// Returns the feature level that this server has applied. Any command proposed afterwards is
