@@ -13,7 +13,7 @@ use lockkeeper_core::{
 };
 
 use super::blocking::Subject;
-use super::call::Call;
+use super::call::{Call, SHORT_BYTES};
 use super::error::{Error, Result};
 use super::json::{Entry, List, Output};
 use super::prefix::{Filter, scan_size};
@@ -64,9 +64,14 @@ pub(super) async fn exists(call: &Call<'_>, key: &str) -> Result<bool> {
     Ok(call.without_blocking().read(&subject, need).await?.store.get(key).is_some())
 }
 
+/// The most entries that a listing copies, which take about 10 MiB.
+const DETACHED_MAX: usize = 100_000;
+
 /// The keys under a prefix that a client may read.
 struct Listing {
-    store: ConsulStore,
+    /// The entries are either in a copy of the store or in `detached`.
+    store: Option<ConsulStore>,
+    detached: Vec<(Arc<str>, ConsulEntry)>,
     prefix: Arc<str>,
     filter: Option<Filter>,
     /// For a list of names, the separator at which they are folded. It may be empty.
@@ -75,10 +80,20 @@ struct Listing {
 
 impl Listing {
     fn entries(&self) -> impl Iterator<Item = (&Arc<str>, &ConsulEntry)> {
-        self.store.under(&self.prefix).filter(|(key, _)| {
+        let stored = self.store.iter().flat_map(|store| store.under(&self.prefix));
+        let readable = stored.filter(|(key, _)| {
             let filter = self.filter.as_ref();
             filter.is_none_or(|(access, client)| client.has(access, Need::On(Right::Read, key)))
-        })
+        });
+        readable.chain(self.detached.iter().map(|(key, entry)| (key, entry)))
+    }
+
+    /// Drops the copy of the store, so that a slow client does not keep unrelated keys in memory.
+    fn detach(&mut self) {
+        if self.entries().nth(DETACHED_MAX).is_none() {
+            let entries = self.entries().map(|(key, entry)| (Arc::clone(key), entry.clone()));
+            (self.detached, self.store) = (entries.collect(), None);
+        }
     }
 
     fn names<'a>(&'a self, separator: &'a str) -> impl Iterator<Item = &'a str> {
@@ -114,8 +129,16 @@ async fn list(call: &Call<'_>, prefix: Arc<str>) -> Result<Response> {
     // Consul lists the names in an empty store as `[]`.
     let may_be_empty = prefix.is_empty() && separator.is_some();
     let size = scan_size(read.store.under(&prefix));
-    let listing = Listing { store: read.store.clone(), prefix, filter, separator };
-    let (bytes, listing) = call.convert(size, move || (listing.size_bytes(), listing)).await?;
+    let store = Some(read.store.clone());
+    let mut listing = Listing { store, detached: Vec::new(), prefix, filter, separator };
+    let measure = move || {
+        let bytes = listing.size_bytes();
+        if bytes > SHORT_BYTES {
+            listing.detach();
+        }
+        (bytes, listing)
+    };
+    let (bytes, listing) = call.convert(size, measure).await?;
     let response = match bytes {
         0 if !may_be_empty => StatusCode::NOT_FOUND.into_response(),
         // Folding and filtering scan many keys even for a short response.
@@ -186,5 +209,31 @@ async fn write(call: &Call<'_>, op: ConsulOp<'_>, session: &str) -> Result<Respo
         Some(ConsulError::OtherIndex(_) | ConsulError::OtherSession(_) | ConsulError::Delayed)
         | None => Ok(call.respond(&false)),
         Some(error) => Err(Error::internal(txn::describe(&op, session, error))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockkeeper_core::{Command, ConsulCommand, FeatureLevel, Stamp, StateMachine};
+
+    use super::*;
+
+    #[test]
+    fn detached_listing_keeps_its_entries_but_no_other_value() {
+        let mut state = StateMachine::default();
+        let set = |key| ConsulOp { verb: ConsulVerb::Set, key, value: b"v", ..ConsulOp::default() };
+        let write = ConsulCommand::Transaction(["a/1", "a/2", "b"].map(set).into());
+        let raise = Command::RaiseFeatureLevel { to: FeatureLevel::CONSUL };
+        for command in [raise, Command::Consul(write)] {
+            state.apply(Stamp(1), &command, &mut Vec::new());
+        }
+        let other = Arc::downgrade(&state.consul().get("b").unwrap().value);
+        let (store, prefix) = (Some(state.consul().clone()), "a/".into());
+        let mut listing =
+            Listing { store, detached: Vec::new(), prefix, filter: None, separator: None };
+        drop(state);
+        listing.detach();
+        assert!(listing.names("").eq(["a/1", "a/2"]));
+        assert!(other.upgrade().is_none());
     }
 }
