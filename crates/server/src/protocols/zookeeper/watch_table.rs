@@ -61,6 +61,8 @@ pub(super) mod mode {
 pub(super) struct WatchTable {
     tables: Mutex<Tables>,
     pub(super) children_cache: ChildrenCache,
+    /// The lists of long reads. They are not updated, but rebuilt after a change.
+    pub(super) long_children_cache: ChildrenCache,
     counters: Arc<Counters>,
     /// A generation counter. Its value is odd while the table is subscribed to node events, and
     /// watches are set only during that time.
@@ -314,6 +316,7 @@ impl WatchTable {
         Self {
             tables: Mutex::new(Tables { memory, ..Tables::default() }),
             children_cache: ChildrenCache::default(),
+            long_children_cache: ChildrenCache::default(),
             counters,
             subscription: AtomicU64::new(0),
         }

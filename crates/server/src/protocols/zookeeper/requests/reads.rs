@@ -11,8 +11,11 @@ use lockkeeper_wire::jute::{
     decode_request, encode_reply,
 };
 
+use super::children_cache::ChildrenCache;
 use crate::auth::identity::Identity;
-use crate::net::limits::{REPLY_BYTES_MAX, SHORT_REPLY_BYTES_MAX, WATCHED_PATHS_MAX};
+use crate::net::limits::{
+    REPLY_BYTES_MAX, SHORT_REPLY_BYTES_MAX, UPDATED_LIST_BYTES_MAX, WATCHED_PATHS_MAX,
+};
 use crate::protocols::zookeeper::Shared;
 use crate::protocols::zookeeper::auth::identities::masked;
 use crate::protocols::zookeeper::watch_table::{Table, WatcherId, mode, notification};
@@ -45,9 +48,10 @@ impl Reader<'_> {
         }
         let zxid = self.machine.revision().0.cast_signed();
         let ok = ReplyHeader { xid: header.xid, zxid, err: ErrorCode::OK };
+        let cache = &self.shared.watch_table.children_cache;
         let replied_to = match &request {
-            Request::GetChildren(read) => self.get_children(*read, &ok, false, out),
-            Request::GetChildren2(read) => self.get_children(*read, &ok, true, out),
+            Request::GetChildren(read) => self.get_children(*read, &ok, false, cache, out),
+            Request::GetChildren2(read) => self.get_children(*read, &ok, true, cache, out),
             Request::MultiRead(parts) => {
                 let Some((err, results)) = self.multi_read(parts) else { return false };
                 send(&ReplyHeader { err, ..ok }, &Reply::Multi(Multi::of(results)), out)
@@ -85,22 +89,27 @@ impl Reader<'_> {
         true
     }
 
-    /// Like [`Self::respond`] for a long read. It uses neither the watches nor the cache, so it may
-    /// run on a copy of the state.
+    /// Like [`Self::respond`] for a long read. It sets no watches and has its own cache, so it may
+    /// run on a copy of the state without blocking the node's thread.
     pub(crate) fn respond_long(&self, frame: &[u8], out: &mut BytesMut) -> bool {
         let Ok((header, request)) = decode_request(frame) else { return false };
         let zxid = self.machine.revision().0.cast_signed();
         let ok = ReplyHeader { xid: header.xid, zxid, err: ErrorCode::OK };
-        let reply = match request {
-            Request::GetData(read) => self.get_data(Read { watch: false, ..read }),
-            Request::GetChildren(read) => self.children(read.path).map(|it| Reply::Strings(it.0)),
-            Request::GetChildren2(read) => {
-                self.children(read.path).map(|(names, stat)| Reply::StringsStat(names, stat))
+        let cache = &self.shared.watch_table.long_children_cache;
+        let unwatched = |read| Read { watch: false, ..read };
+        let sent = match request {
+            Request::GetData(read) => {
+                self.get_data(unwatched(read)).and_then(|reply| send(&ok, &reply, out))
             }
-            // A `multiRead` sets no watches.
+            Request::GetChildren(read) => {
+                self.get_children(unwatched(read), &ok, false, cache, out)
+            }
+            Request::GetChildren2(read) => {
+                self.get_children(unwatched(read), &ok, true, cache, out)
+            }
+            // `multiRead` and `getEphemerals` set no watches.
             _ => return self.respond(frame, out),
         };
-        let sent = reply.and_then(|reply| send(&ok, &reply, out));
         sent.or_else(|err| send(&ReplyHeader { err, ..ok }, &Reply::Empty, out)).is_ok()
     }
 
@@ -199,6 +208,7 @@ impl Reader<'_> {
         read: Read<'_>,
         header: &ReplyHeader,
         with_stat: bool,
+        cache: &ChildrenCache,
         out: &mut BytesMut,
     ) -> Result<(), Failed> {
         let path = read.path.ok_or(NULL_PATH)?;
@@ -210,7 +220,7 @@ impl Reader<'_> {
         let start = out.len();
         out.put_i32(0);
         header.write(out);
-        self.shared.watch_table.children_cache.write(or_root(path), stat.pzxid, self.machine, out);
+        cache.write(or_root(path), stat.pzxid, self.machine, out);
         if with_stat {
             stat.write(out);
         }
@@ -425,17 +435,48 @@ impl Reader<'_> {
 /// The estimated size of an encoded child name, including its length prefix.
 const NAME_BYTES: usize = 16;
 
+/// The size of a `multiRead` request with several thousand operations.
+const SHORT_MULTI_READ_BYTES_MAX: usize = 64 << 10;
+
+/// The most ephemeral znodes that are listed on the node's thread.
+const SHORT_EPHEMERALS_MAX: usize = 10_000;
+
 /// Whether the reply to the read in `frame` is too large to be built on the node's thread.
-pub(crate) fn is_long(op: OpCode, frame: &[u8], machine: &StateMachine) -> bool {
+pub(crate) fn is_long(
+    op: OpCode,
+    frame: &[u8],
+    session: Option<SessionId>,
+    machine: &StateMachine,
+) -> bool {
+    let (tree, is_large) = (machine.tree(), || reply_bytes(frame, machine) > SHORT_REPLY_BYTES_MAX);
     // The size of the tree usually saves decoding the request twice.
-    let may_be_long = match op {
-        OpCode::GET_DATA => machine.tree().data_bytes() > SHORT_REPLY_BYTES_MAX as u64,
+    match op {
+        OpCode::GET_DATA => tree.data_bytes() > SHORT_REPLY_BYTES_MAX as u64 && is_large(),
         OpCode::GET_CHILDREN | OpCode::GET_CHILDREN2 => {
-            machine.tree().len() * NAME_BYTES > SHORT_REPLY_BYTES_MAX
+            (tree.len() * NAME_BYTES > SHORT_REPLY_BYTES_MAX && is_large())
+                || (tree.data_bytes() > UPDATED_LIST_BYTES_MAX as u64
+                    && has_long_names(frame, tree))
         }
-        _ => op == OpCode::MULTI_READ,
+        OpCode::MULTI_READ => frame.len() > SHORT_MULTI_READ_BYTES_MAX || is_large(),
+        OpCode::GET_EPHEMERALS => {
+            session.is_some_and(|session| tree.ephemeral_count_of(session) > SHORT_EPHEMERALS_MAX)
+        }
+        _ => false,
+    }
+}
+
+/// Whether the first names suggest a child list that is too long to be updated in the cache.
+fn has_long_names(frame: &[u8], tree: &Tree) -> bool {
+    const SAMPLE: usize = 8;
+
+    let Ok((_, Request::GetChildren(read) | Request::GetChildren2(read))) = decode_request(frame)
+    else {
+        return false;
     };
-    may_be_long && reply_bytes(frame, machine) > SHORT_REPLY_BYTES_MAX
+    let Some(node) = read.path.and_then(|path| tree.node(or_root(path))) else { return false };
+    let count = usize::try_from(node.stat.num_children).unwrap_or(0);
+    let sample = || tree.children(node.path).take(SAMPLE).map(str::len).sum::<usize>();
+    count > SAMPLE && sample() / SAMPLE * count > UPDATED_LIST_BYTES_MAX
 }
 
 /// Estimates the length of the reply to the read in `frame`.

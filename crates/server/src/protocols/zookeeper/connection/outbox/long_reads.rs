@@ -44,7 +44,8 @@ impl State {
     pub(super) fn defer_long_read(&mut self, machine: &StateMachine) -> bool {
         let Some(slot) = self.slots.front_mut() else { return false };
         let Waiting::Read { frame, .. } = &slot.waiting else { return false };
-        slot.is_task = slot.is_task || reads::is_long(slot.op, frame, machine);
+        slot.is_task =
+            slot.is_task || reads::is_long(slot.op, frame, self.session.map(|it| it.id), machine);
         slot.is_task
     }
 

@@ -5,6 +5,7 @@ use lockkeeper_wire::jute::{self, Multi, ReadOp, decode_reply, xids};
 
 use super::resume::{DELETE, read_header};
 use super::*;
+use crate::protocols::zookeeper::requests::reads;
 
 const CHILDREN: usize = 140_000;
 
@@ -22,6 +23,30 @@ fn long_read_delays_no_other_client_and_does_not_see_a_later_write() {
         drop(busy);
         assert!(frame(&mut stream).await > 8 * LONG);
         assert_eq!(read_header(&mut stream).await.err, ErrorCode::OK);
+        node.stop().await;
+    });
+}
+
+#[test]
+fn long_names_and_many_operations_make_a_read_long() {
+    run(async |data_dir| {
+        let (node, _zookeeper) = front_end(data_dir, &Arc::default()).await;
+        let paths: Vec<_> = (0..5_000).map(|number| format!("/long/{number:01000}")).collect();
+        for batch in paths.chunks(500) {
+            change(&node, batch.iter().map(|path| create(path, None)).collect()).await;
+        }
+        let is_long = |op, request: Request<'_>| {
+            let mut frame = BytesMut::new();
+            encode_request(7, &request, &mut frame).unwrap();
+            node.query(|state, _| reads::is_long(op, &frame[4..], None, state))
+        };
+        let read = |path| Read { path: Some(path), watch: false };
+        assert!(is_long(OpCode::GET_CHILDREN, Request::GetChildren(read("/long"))));
+        assert!(!is_long(OpCode::GET_CHILDREN, Request::GetChildren(read("/"))));
+        for (count, expected) in [(100, false), (10_000, true)] {
+            let parts = Multi::of((0..count).map(|_| ReadOp::GetData(read("/"))));
+            assert_eq!(is_long(OpCode::MULTI_READ, Request::MultiRead(parts)), expected);
+        }
         node.stop().await;
     });
 }
