@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use lockkeeper::{Client, ClientBuilder, Guard, Owner};
 use lockkeeper_core::{Mode, Token};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::{Attempt, ClientId, Entry, GiveUp, History, Nanos, Observation, Rng};
 
@@ -137,7 +137,8 @@ impl Canary {
         let Ok(client) = builder.connect().await else { return };
         let session = Session { host, client, id: host.client() };
         host.record(Observation::Opened { client: session.id, session: None });
-        if let Some((attempt, guard)) = session.acquire(&holder.prefix(self.number)).await {
+        // The library retries in a new session, which may queue behind its own earlier grant.
+        if let Some((attempt, guard)) = session.acquire(&holder.prefix(self.number), ttl).await {
             tokio::select! {
                 biased;
                 _ = guard.lost() => {}
@@ -181,12 +182,13 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    async fn acquire(&self, prefix: &str) -> Option<(Attempt, Guard)> {
+    async fn acquire(&self, prefix: &str, limit: Duration) -> Option<(Attempt, Guard)> {
         let (attempt, client, mode) = (self.host.attempt(), self.id, Mode::Exclusive);
         let lock = format!("{prefix}{}", attempt.0);
         let request = self.client.lock(&lock);
         self.host.record(Observation::Requested { attempt, client, lock, mode, wait: true });
-        let guard = request.acquire().await.ok().filter(|guard| guard.state().is_held());
+        let guard = timeout(limit, request.acquire()).await.ok().and_then(Result::ok);
+        let guard = guard.filter(|guard| guard.state().is_held());
         self.host.record(match &guard {
             Some(guard) => Observation::Held { attempt, token: Token(guard.token()) },
             None => Observation::GaveUp { attempt, why: GiveUp::Unknown },
@@ -202,7 +204,7 @@ impl Session<'_> {
         loop {
             let next = async {
                 sleep(canary.probe_interval).await;
-                self.acquire(&prefix).await
+                self.acquire(&prefix, Duration::MAX).await
             };
             ((), held) = join(self.release(held), next).await;
         }
