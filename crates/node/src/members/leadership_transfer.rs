@@ -45,7 +45,7 @@ pub(crate) async fn transfer(
     Err(ChangeError::Refused(rejection.unwrap_or_else(none)))
 }
 
-/// Like [`transfer`], for a voter that has just shown that it reaches a majority with working disks.
+/// Like [`transfer`], for a voter that has just reached a majority with working disks.
 pub(crate) async fn transfer_to_tested(
     admin: &ClusterAdmin,
     to: NodeId,
