@@ -113,10 +113,14 @@ impl ControlPool {
         let idle = self.idle.lock().take().filter(|_| kind == Kind::Repeatable);
         let mut next = idle;
         let mut round = 0;
+        // An attempt that the deadline cuts short says less than the error before it.
+        let mut earlier_error = None;
         loop {
             let mut connection = match next.take() {
                 Some(connection) => connection,
-                None => ControlConnection::open(settings, Handshake::Plain, until).await?,
+                None => ControlConnection::open(settings, Handshake::Plain, until)
+                    .await
+                    .map_err(|error| earlier_error.take().unwrap_or(error))?,
             };
             // Connecting has measured the round-trip time.
             let allowance = settings.slow_link_allowance();
@@ -132,6 +136,7 @@ impl ControlPool {
                     if again >= until {
                         return Err(diagnose_timeout(settings).await.unwrap_or(error));
                     }
+                    earlier_error = (again + Duration::from_secs(1) > base).then_some(error);
                     settings.servers.failed(&connection.server);
                     sleep_until(again).await;
                 }

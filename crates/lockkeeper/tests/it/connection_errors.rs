@@ -342,3 +342,34 @@ async fn malformed_frame_closes_the_connection_but_the_session_survives() {
     assert!(matches!(request.body, Some(request::Body::ResumeSession(_))));
     assert!(guard.state().is_held());
 }
+
+#[tokio::test]
+async fn last_attempt_that_runs_out_of_time_keeps_the_report_of_the_server() {
+    let peer = Peer::listen().await;
+    let builder = Peer::builder(&[&peer]).connect_timeout(Duration::from_secs(5));
+    let client = builder.connect_lazy().unwrap();
+    let server = async {
+        let mut until = None;
+        loop {
+            let mut link = peer.accept_without_handshake().await;
+            let now = tokio::time::Instant::now();
+            if now > *until.get_or_insert(now + Duration::from_millis(4_500)) {
+                std::future::pending::<()>().await;
+            }
+            link.send_handshake().await;
+            let Some(request) = link.try_next().await else { continue };
+            let outcome = unavailable::Outcome::NotDone.into();
+            let message = "still running".to_owned();
+            let body = native::Unavailable { outcome, message, ..Default::default() };
+            link.send(request.id, response::Body::Unavailable(body)).await;
+        }
+    };
+    let admin = client.admin();
+    tokio::select! {
+        result = admin.end_silence() => {
+            let error = result.unwrap_err().to_string();
+            assert!(error.contains("still running"), "{error}");
+        }
+        () = server => {}
+    }
+}
