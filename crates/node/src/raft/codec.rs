@@ -311,6 +311,11 @@ impl From<VoteRequest<Types>> for VoteCall {
 }
 
 impl VoteCall {
+    /// Returns the term in which the candidate wants to lead.
+    pub(crate) fn term(&self) -> u64 {
+        self.vote.term
+    }
+
     /// Converts the call for a voter whose vote is `own`. A transfer overrides only the lease of
     /// the leader that authorized it, which is the leader of the preceding term.
     pub(crate) fn into_request(self, own: VoteOf) -> VoteRequest<Types> {

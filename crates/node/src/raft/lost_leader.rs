@@ -100,8 +100,9 @@ async fn campaign(consensus: &Consensus, leader: NodeId, turn: Duration, pause: 
     }
 }
 
-/// Called before handling a vote request. Returns `false` if this node's leader is still active.
-pub(crate) async fn may_vote(consensus: &Consensus) -> bool {
+/// Called before handling a request from `candidate` for a vote in `term`. Returns `false` if this
+/// node's leader is still active.
+pub(crate) async fn may_vote(consensus: &Consensus, candidate: NodeId, term: u64) -> bool {
     let own = consensus.context.config.id;
     let leader = consensus.leadership().leader.filter(|&leader| leader != own);
     let last_contact =
@@ -110,8 +111,11 @@ pub(crate) async fn may_vote(consensus: &Consensus) -> bool {
     let gap = consensus.context.now().since(last_contact);
     // After a busy period, the leader's heartbeats may still be unread.
     let was_busy = *consensus.no_election_until.lock() > consensus.context.now();
-    if gap >= consensus.leader_failure_timeout() / 2 && !was_busy {
-        // The candidate has been without heartbeats for even longer.
+    // The candidate has been without heartbeats for even longer.
+    let is_overdue = gap >= consensus.leader_failure_timeout() / 2 && !was_busy;
+    // A leader campaigns only after it has stepped down, for example after a failed transfer.
+    let has_resigned = candidate == leader && term > consensus.leadership().term;
+    if is_overdue || has_resigned {
         consensus.end_lease(leader).await;
         return true;
     }

@@ -34,3 +34,8 @@ fn multi_site_cluster_makes_progress_without_one_server() {
     assert_progress(LastingFault::SilentFollower, WAN);
     assert_progress(LastingFault::TransferToDead, WAN);
 }
+
+#[test]
+fn old_leader_is_elected_again_if_the_transfer_target_dies() {
+    assert_progress(LastingFault::TransferTargetDies, 3_000_228_412_056);
+}

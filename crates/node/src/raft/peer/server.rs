@@ -299,7 +299,8 @@ async fn handle_rpc(consensus: &Consensus, caller: Caller, call: Call) -> io::Re
     if let Call::Vote(vote_call) | Call::PreVote(vote_call) = &call
         && (withholds_votes(consensus)
             || !consensus.storage.may_vote_for(caller.cluster)
-            || !(vote_call.is_transfer || lost_leader::may_vote(consensus).await))
+            || !(vote_call.is_transfer
+                || lost_leader::may_vote(consensus, caller.node, vote_call.term()).await))
     {
         return Ok(CallResponse::Silent);
     }
