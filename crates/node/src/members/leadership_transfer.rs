@@ -45,7 +45,8 @@ pub(crate) async fn transfer(
     Err(ChangeError::Refused(rejection.unwrap_or_else(none)))
 }
 
-/// Like [`transfer`], for a voter that has just reached a majority with working disks.
+/// Like [`transfer`], for a voter that has just reached a majority with working disks. The voter
+/// may be a witness.
 pub(crate) async fn transfer_to_tested(
     admin: &ClusterAdmin,
     to: NodeId,
@@ -63,7 +64,7 @@ async fn check_target(admin: &ClusterAdmin, to: NodeId, is_tested: bool) -> Resu
     if !consensus.other_voters().contains(&to) {
         return Err(format!("server {to} is not a voter"));
     }
-    if admin.priorities.lock().get(&to) == Some(&0) {
+    if !is_tested && admin.priorities.lock().get(&to) == Some(&0) {
         return Err(reject("its leader_priority is 0"));
     }
     let mut metrics = consensus.raft().metrics();
@@ -136,11 +137,17 @@ async fn hand_over(admin: &ClusterAdmin, to: NodeId, term: u64) -> Result<NodeId
 
 /// Returns the reachable voters other than witnesses, with the best successor first.
 pub(crate) fn successors(admin: &ClusterAdmin) -> Vec<NodeId> {
+    let mut ranked = ranked_voters(admin);
+    ranked.retain(|voter| admin.priorities.lock().get(voter) != Some(&0));
+    ranked
+}
+
+/// Returns the other reachable voters, with the best successor first and witnesses last.
+pub(crate) fn ranked_voters(admin: &ClusterAdmin) -> Vec<NodeId> {
     let mut ranked = Vec::new();
     while let Some(next) = successor(admin, |voter| !ranked.contains(&voter)) {
         ranked.push(next);
     }
-    ranked.retain(|voter| admin.priorities.lock().get(voter) != Some(&0));
     ranked
 }
 

@@ -177,7 +177,8 @@ impl Monitor {
             *node.admin.leader_problem.lock() = Some(NOT_REPLICATING);
             self.warn(now, NOT_REPLICATING);
         }
-        for voter in leadership_transfer::successors(&node.admin) {
+        // A witness that leads is better than an outage, and passes leadership on when it can.
+        for voter in leadership_transfer::ranked_voters(&node.admin) {
             if fitness::can_take_over(consensus, voter).await {
                 let has_recovered = match is_unreachable {
                     true => has_linked_quorum(node, node.context.now(), limit),

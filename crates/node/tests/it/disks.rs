@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use lockkeeper_core::{Command, EndReason, Number, Reply};
 use lockkeeper_node::{
-    DirectoryGuard, Disk, DiskFile, Fault, NodeId, StartError, Timers, Unavailable,
+    DirectoryGuard, Disk, DiskFile, Fault, NodeConfig, NodeId, StartError, Timers, Unavailable,
 };
 use parking_lot::{Condvar, Mutex};
 
@@ -207,6 +207,25 @@ fn leader_with_a_stuck_disk_steps_down_although_it_cannot_reach_one_follower() {
     cluster.network.disk_faults(leader).set(Kind::Stuck);
     client.acquire_free("during the fault");
     assert_ne!(cluster.node(linked).status().leader, Some(leader));
+    cluster.network.disk_faults(leader).set(Kind::None);
+}
+
+#[test]
+fn leader_with_a_stuck_disk_steps_down_although_it_reaches_only_a_witness() {
+    let mut cluster = Cluster::with_timers(&[Timers::LAN; 3]);
+    let [witness, cut] = cluster.followers()[..] else { panic!("expected two followers") };
+    cluster.stop(witness);
+    cluster
+        .start_with(cluster.config(witness), |config| NodeConfig { leader_priority: 0, ..config });
+    let leader = cluster.leader();
+    eventually("the leader knows the witness's priority", || {
+        cluster.node(leader).status().members.iter().any(|it| it.leader_priority == Some(0))
+    });
+    let mut client = Client::open(cluster.node(witness));
+    cluster.network.partition(leader, cut);
+    cluster.network.disk_faults(leader).set(Kind::Stuck);
+    client.acquire_free("during the fault");
+    eventually("the healthy server leads", || cluster.node(witness).status().leader == Some(cut));
     cluster.network.disk_faults(leader).set(Kind::None);
 }
 
