@@ -36,6 +36,7 @@ mod members;
 pub mod mutation;
 mod node;
 mod raft;
+mod resolver;
 mod restore;
 mod sessions;
 mod sink;

@@ -13,6 +13,7 @@ use rustix::net::sockopt;
 use rustix::time::{ClockId, Timespec, clock_gettime};
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::resolver::Resolver;
 use crate::{
     BoxFuture, Clock, DirectoryGuard, Disk, DiskFile, Environment, Monotonic, PeerStream, Random,
     StartError, Threads, Transport, TransportListener,
@@ -26,7 +27,7 @@ impl Environment {
             clock: Arc::new(SystemClock),
             random: Arc::new(SystemRandom),
             disk: Arc::new(SystemDisk),
-            transport: Arc::new(SystemTransport),
+            transport: Arc::new(SystemTransport::default()),
             threads: Threads::Own,
             observer: None,
         }
@@ -192,11 +193,17 @@ impl DiskFile for SystemFile {
     }
 }
 
-struct SystemTransport;
+#[derive(Default)]
+struct SystemTransport {
+    resolver: Resolver,
+}
 
 impl Transport for SystemTransport {
     fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn PeerStream>>> {
-        Box::pin(async move { peer_stream(TcpStream::connect(address).await?) })
+        Box::pin(async move {
+            let addresses = self.resolver.resolve(address).await?;
+            peer_stream(TcpStream::connect(addresses.as_slice()).await?)
+        })
     }
 
     fn listen<'a>(
