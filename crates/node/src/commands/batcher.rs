@@ -41,6 +41,10 @@ use crate::{Monotonic, NodeId, Sink, Unavailable};
 /// Commands that free resources may exceed the queue limit by 1/`RESERVE_SHARE` of that limit.
 const RESERVE_SHARE: usize = 8;
 
+/// A request behind a burst of expensive commands waits longer than one in a stalled queue. It will
+/// succeed, whereas a timeout may leave its outcome unknown.
+const BACKLOG_FACTOR: u32 = 4;
+
 /// The command queue of one node.
 pub(crate) struct Batcher {
     queue: Mutex<Queue>,
@@ -60,6 +64,8 @@ struct Queue {
     /// Batches that were proposed, or must be proposed again, and are not yet applied. Oldest
     /// first.
     in_flight: VecDeque<InFlight>,
+    /// When the latest of these batches was applied.
+    applied_at: Option<Monotonic>,
     bytes: usize,
 }
 
@@ -87,6 +93,7 @@ impl Batcher {
             applied_term: 0,
             queued: FairQueue::default(),
             in_flight: VecDeque::new(),
+            applied_at: None,
             bytes: 0,
         };
         Self { queue: Mutex::new(queue), ready: Notify::new(), bytes_max }
@@ -198,6 +205,7 @@ impl Batcher {
             return None;
         }
         let batch = queue.finish(id.number, &self.ready)?;
+        queue.applied_at = Some(now);
         queue.queued.set_commit_latency(now.since(batch.proposed_at));
         Some((batch.waiters, batch.since))
     }
@@ -212,14 +220,17 @@ impl Batcher {
         self.queue.lock().in_flight.iter().map(|batch| batch.since).min()
     }
 
-    /// Removes requests older than `max_age`. Returns the requests that were never proposed and the
-    /// requests whose outcome is unknown, in that order.
+    /// Removes requests older than `max_age`, or [`BACKLOG_FACTOR`] times that while the queue is
+    /// advancing. Returns the requests that were never proposed and the requests whose outcome is
+    /// unknown, in that order.
     pub(crate) fn take_late(
         &self,
         now: Monotonic,
         max_age: Duration,
     ) -> (Vec<Waiters>, Vec<Waiters>) {
         let queue = &mut *self.queue.lock();
+        let is_advancing = queue.applied_at.is_some_and(|at| now.since(at) < max_age / 5);
+        let max_age = if is_advancing { BACKLOG_FACTOR * max_age } else { max_age };
         let is_late = |since: Monotonic| now.since(since) > max_age;
         let (unproposed, bytes) = queue.queued.remove(is_late);
         queue.bytes -= bytes;

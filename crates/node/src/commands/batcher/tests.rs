@@ -375,6 +375,23 @@ fn only_timed_out_commands_are_removed_from_the_queue() {
 }
 
 #[test]
+fn requests_wait_longer_while_the_queue_advances() {
+    let at = |ms: u64| Monotonic(ms * 1_000_000);
+    for (applied_ms, now_ms, expected) in
+        [(5_900, 6_000, 0), (4_000, 6_000, 1), (20_900, 21_000, 1)]
+    {
+        let batcher = Batcher::new(1, 1, 1 << 20);
+        let [sink] = sinks();
+        batcher.push(&release(1), 1, &sink, at(0), true).unwrap();
+        batcher.take(1, |_| 1, at(0)).unwrap();
+        batcher.push(&release(2), 2, &sink, at(0), true).unwrap();
+        batcher.applied(BatchId { origin: 1, incarnation: 1, number: 1 }, at(applied_ms)).unwrap();
+        let (unproposed, _) = batcher.take_late(at(now_ms), Duration::from_secs(5));
+        assert_eq!(unproposed.len(), expected);
+    }
+}
+
+#[test]
 fn timed_out_batch_frees_queue_capacity_after_a_leader_change() {
     let batcher = Batcher::new(1, 1, 1 << 20);
     let [sink] = sinks();
