@@ -99,6 +99,7 @@ async fn prefer(admin: &Arc<ClusterAdmin>, delay: &mut TransferDelay) {
     let mut stable: Option<(NodeId, u64, Monotonic)> = None;
     // A witness transfers leadership as early as possible.
     let is_witness = admin.context.config.leader_priority == 0;
+    let mut avoided = None;
     loop {
         let election_max = admin.context.config.timers.election_max;
         let stable_min = if is_witness { election_max } else { delay.now };
@@ -106,7 +107,7 @@ async fn prefer(admin: &Arc<ClusterAdmin>, delay: &mut TransferDelay) {
         let (_, members_at) = admin.consensus.members();
         query_priorities(admin).await;
         let now = admin.context.now();
-        let preferred = preferred(admin);
+        let preferred = preferred(admin, avoided);
         stable = preferred.map(|voter| {
             let count = admin.consensus.presence.reconnects(voter);
             stable
@@ -138,6 +139,8 @@ async fn prefer(admin: &Arc<ClusterAdmin>, delay: &mut TransferDelay) {
         }
         // The voter lags or has failed, so its stability period starts again.
         stable = None;
+        // Any other server is a better leader than a witness.
+        avoided = is_witness.then_some(voter);
     }
 }
 
@@ -163,7 +166,8 @@ async fn transfer_to(
 }
 
 /// Returns the reachable voter with the highest priority, if it exceeds this node's priority.
-fn preferred(admin: &ClusterAdmin) -> Option<NodeId> {
+/// `avoided` is the last choice.
+fn preferred(admin: &ClusterAdmin, avoided: Option<NodeId>) -> Option<NodeId> {
     let own = admin.context.config.leader_priority;
     let priorities = admin.priorities.lock();
     let others = priorities
@@ -171,7 +175,9 @@ fn preferred(admin: &ClusterAdmin) -> Option<NodeId> {
         .filter(|&(&voter, &priority)| priority > own && admin.consensus.is_reachable(voter));
     // Break ties by the lowest ID, so that the choice is stable.
     others
-        .max_by_key(|&(&voter, &priority)| (priority, std::cmp::Reverse(voter)))
+        .max_by_key(|&(&voter, &priority)| {
+            (Some(voter) != avoided, priority, std::cmp::Reverse(voter))
+        })
         .map(|(id, _)| *id)
 }
 
