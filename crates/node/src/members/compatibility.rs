@@ -80,7 +80,7 @@ fn membership_id(admin: &ClusterAdmin) -> Option<LogId> {
 
 /// Waits until the membership's log ID differs from `known`.
 async fn await_change(admin: &ClusterAdmin, known: Option<LogId>) {
-    let mut metrics = admin.consensus.raft().server_metrics();
+    let mut metrics = admin.consensus.roles();
     while membership_id(admin) == known {
         if metrics.changed().await.is_err() {
             return std::future::pending().await;

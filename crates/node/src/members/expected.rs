@@ -39,7 +39,7 @@ pub(super) async fn add(
 
 /// Promotes pending learners to voters while this node is the leader.
 pub(crate) async fn promote_pending(admin: Arc<ClusterAdmin>) {
-    let mut changes = admin.consensus.raft().server_metrics();
+    let mut changes = admin.consensus.roles();
     let mut logged = None;
     while changes.changed().await.is_ok() {
         while admin.consensus.leading().is_some() && !awaited(&admin).is_empty() {

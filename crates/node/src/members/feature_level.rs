@@ -48,7 +48,7 @@ fn current(admin: &ClusterAdmin) -> FeatureLevel {
 pub(crate) async fn raise(admin: Arc<ClusterAdmin>, term: u64) {
     let consensus = &admin.consensus;
     let mut reconnects = consensus.presence.subscribe_reconnects();
-    let mut metrics = consensus.raft().server_metrics();
+    let mut metrics = consensus.roles();
     let mut logged = None;
     while consensus.leading() == Some(term) && current(&admin) < FeatureLevel::SUPPORTED {
         let (members, seen_at) = consensus.members();

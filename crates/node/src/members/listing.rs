@@ -54,7 +54,7 @@ pub(crate) async fn list(admin: &Arc<ClusterAdmin>, id: NodeId, listing: &str) -
 /// Keeps the addresses that ZooKeeper clients see for this node consistent with the settings in
 /// `own`. Runs until the node stops.
 pub(crate) async fn keep_listed(admin: Arc<ClusterAdmin>, own: OwnListing) {
-    let mut metrics = admin.consensus.raft().server_metrics();
+    let mut metrics = admin.consensus.roles();
     loop {
         // Mark the metrics as seen before checking, so that no change is missed.
         let wanted_listing = {

@@ -68,7 +68,7 @@ impl TransferDelay {
 /// Transfers leadership to a preferred server whenever this node is the leader.
 pub(crate) async fn run(admin: Arc<ClusterAdmin>) {
     let mut delay = TransferDelay::new(admin.context.config.timers.election_max);
-    let mut metrics = admin.consensus.raft().server_metrics();
+    let mut metrics = admin.consensus.roles();
     loop {
         let leading = admin.consensus.leading();
         let changed = async {
@@ -95,7 +95,7 @@ pub(crate) async fn run(admin: Arc<ClusterAdmin>) {
 /// Transfers leadership to the highest-priority server once that server is stable.
 async fn prefer(admin: &Arc<ClusterAdmin>, delay: &mut TransferDelay) {
     let mut reconnects = admin.consensus.presence.subscribe_reconnects();
-    let mut members = admin.consensus.raft().server_metrics();
+    let mut members = admin.consensus.roles();
     let mut stable: Option<(NodeId, u64, Monotonic)> = None;
     // A witness transfers leadership as early as possible.
     let is_witness = admin.context.config.leader_priority == 0;

@@ -53,7 +53,7 @@ pub(super) async fn check_never_contacted(admin: &ClusterAdmin) -> Result<(), St
 
 /// Logs a warning as soon as the cluster has another member.
 pub(super) async fn warn_when_grown(admin: Arc<ClusterAdmin>) {
-    let mut metrics = admin.consensus.raft().server_metrics();
+    let mut metrics = admin.consensus.roles();
     while metrics.borrow_watched().membership_config.membership().nodes().count() < 2 {
         if metrics.changed().await.is_err() {
             return;

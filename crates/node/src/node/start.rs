@@ -211,6 +211,7 @@ async fn run_raft(node: &Arc<Node>, mut store: LogStore) -> Result<KnownMembers,
         node.storage.cause(|| Fault::Corrupted { what: "the log".to_owned(), detail })
     })?;
     let _ = node.consensus.raft.set(raft);
+    crate::raft::roles::forward(&node.consensus);
     node.consensus.raft().run();
     let known = KnownMembers::of(&node.admin).await;
     known.ok_or_else(|| {

@@ -17,7 +17,7 @@ use crate::raft::{entry, lost_leader};
 
 /// Sends this node's batches, heartbeats and requests to the leader, until the node stops.
 pub(crate) async fn run(node: Arc<Node>) {
-    let mut metrics = node.consensus.raft().server_metrics();
+    let mut metrics = node.consensus.roles();
     loop {
         let leadership = node.consensus.leadership();
         let changed = async {

@@ -19,6 +19,7 @@ use crate::raft::peer::presence::Presence;
 use crate::raft::peer::spares::Spares;
 use crate::raft::quorum::Acknowledgements;
 use crate::raft::replica::Replica;
+use crate::raft::roles::Roles;
 use crate::raft::{LogId, Membership, Raft, Types, VoteOf};
 use crate::sink::Waiters;
 use crate::storage::Storage;
@@ -37,6 +38,8 @@ pub(crate) struct Consensus {
     pub(crate) replica: Mutex<Replica>,
     /// Set once during startup, before any task uses it.
     pub(crate) raft: OnceLock<Raft>,
+    /// Set together with `raft`.
+    pub(super) roles: OnceLock<Roles>,
     pub(crate) contacts: Contacts,
     pub(crate) presence: Presence,
     pub(crate) spares: Spares,
@@ -80,6 +83,7 @@ impl Consensus {
             storage,
             replica: Mutex::new(replica),
             raft: OnceLock::new(),
+            roles: OnceLock::new(),
             contacts: Contacts::new(),
             presence: Presence::default(),
             spares: Spares::default(),

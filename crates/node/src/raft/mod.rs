@@ -13,6 +13,7 @@ pub(crate) mod member;
 pub(crate) mod peer;
 pub(crate) mod quorum;
 pub(crate) mod replica;
+pub(crate) mod roles;
 pub(crate) mod runtime;
 pub(crate) mod timer_advice;
 

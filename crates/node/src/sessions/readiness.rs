@@ -26,7 +26,7 @@ pub struct Readiness {
 
 /// Updates the channel until the node stops.
 pub(crate) async fn run(tracker: Arc<SessionTracker>) {
-    let mut metrics = tracker.consensus.raft().server_metrics();
+    let mut metrics = tracker.consensus.roles();
     let mut route = tracker.proposer.route.subscribe();
     let mut cut_off = tracker.cut_off.subscribe();
     loop {

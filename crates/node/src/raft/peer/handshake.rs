@@ -360,7 +360,7 @@ fn log_rejection(consensus: &Consensus, peer: NodeId, error: &io::Error) {
 /// Contacts each member once to store its directory ID, and deletes the directory IDs of former
 /// members.
 pub(crate) async fn remember_members(consensus: Arc<Consensus>) {
-    let mut metrics = consensus.raft().server_metrics();
+    let mut metrics = consensus.roles();
     loop {
         let members: Vec<(NodeId, String)> = {
             let metrics = metrics.borrow_watched();
