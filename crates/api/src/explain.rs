@@ -25,8 +25,8 @@ pub struct Explanation {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Problem {
     /// One of `no_quorum`, `restore_grace`, `disk_full`, `restore_gap`, `deadlock`, `long_hold`,
-    /// `blocked`, `name_collision`, `interrupted`, `overdue`, `unresponsive`, `revoked` and
-    /// `writes_stalled`.
+    /// `blocked`, `name_collision`, `interrupted`, `overdue`, `unresponsive`, `revoked`,
+    /// `writes_stalled` and `store_filling`.
     pub cause: String,
     /// False if the problem will end by itself.
     pub needs_action: bool,

@@ -445,20 +445,32 @@ pub struct Cluster {
     pub members: Vec<Member>,
     /// Null if the responding server does not serve the etcd API.
     pub key_space: Option<KeySpace>,
+    /// The usage of the run-once store. Null if the responding server does not report it.
+    pub once_store: Option<KeySpace>,
+    /// The usage of the Consul store. Null if it is empty or not reported.
+    pub consul_store: Option<KeySpace>,
 }
 
-/// The usage of the etcd key space.
+/// The usage of the etcd key space or of another store.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct KeySpace {
-    /// The total size of all key versions.
+    /// The size of the contents. For etcd, it includes all key versions.
     pub bytes: u64,
     /// The capacity.
     pub bytes_max: u64,
     /// Whether at least 80% is used.
     pub is_filling: bool,
-    /// Whether puts are rejected.
+    /// Whether new keys may be rejected.
     pub is_full: bool,
+}
+
+impl From<views::KeySpace> for KeySpace {
+    fn from(
+        views::KeySpace { bytes, bytes_max, is_filling, is_full, .. }: views::KeySpace,
+    ) -> Self {
+        Self { bytes, bytes_max, is_filling, is_full }
+    }
 }
 
 /// A member of the cluster.
@@ -652,10 +664,9 @@ impl From<&views::ClusterInfo> for Cluster {
             is_silent: cluster.is_silent,
             silent_until: grace.and_then(|grace| grace.until_stamp_ms).map(rfc3339),
             members: cluster.servers.iter().map(Into::into).collect(),
-            key_space: cluster.key_space.map(|space| {
-                let views::KeySpace { bytes, bytes_max, is_filling, is_full, .. } = space;
-                KeySpace { bytes, bytes_max, is_filling, is_full }
-            }),
+            key_space: cluster.key_space.map(Into::into),
+            once_store: cluster.once_store.map(Into::into),
+            consul_store: cluster.consul_store.map(Into::into),
         }
     }
 }

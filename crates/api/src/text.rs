@@ -119,6 +119,16 @@ pub fn count(number: u64, one: &str) -> String {
     if number == 1 { format!("1 {one}") } else { format!("{number} {one}s") }
 }
 
+/// Formats the usage of a store, such as `850 MiB of 1024 MiB (83%)`.
+pub fn usage(bytes: u64, bytes_max: u64) -> String {
+    let size = |bytes: u64| match bytes < 10 << 20 {
+        true => format!("{} KiB", bytes >> 10),
+        false => format!("{} MiB", bytes >> 20),
+    };
+    let percent = bytes.saturating_mul(100) / bytes_max.max(1);
+    format!("{} of {} ({percent}%)", size(bytes), size(bytes_max))
+}
+
 /// Like [`clock`], for a duration in milliseconds.
 pub fn clock_ms(ms: u64) -> String {
     clock(Duration::from_millis(ms))

@@ -51,8 +51,8 @@ pub use model::*;
 #[cfg(feature = "mutations")]
 pub use mutation::Mutation;
 pub use once::{
-    Again, Begin, Begun, Calendar, End, OnceCounts, OnceStatus, OnceView, Output, PastRun, RunKind,
-    RunOutcome, Schedule, ScheduleCheck, ScheduledTimes,
+    Again, Begin, Begun, Calendar, End, OnceCounts, OnceSpace, OnceStatus, OnceView, Origin,
+    Output, PastRun, Resolution, RunKind, RunOutcome, Schedule, ScheduleCheck, ScheduledTimes,
 };
 pub use sessions::{Lease, Owner, SessionView, ZOOKEEPER_PROGRAM};
 pub use znodes::{

@@ -243,22 +243,29 @@ fn job_that_stopped_because_of_close_stays_interrupted() {
 
 #[test]
 fn close_rolls_back_an_attempt_that_the_caller_never_received() {
-    let test = Fixture::start(LONG_TTL);
-    let mut begin = pin!(test.client.once("x").begin::<u8>());
-    let mut send_one_request = || {
-        test.relay.freeze(true);
-        test.assert_pending(begin.as_mut());
-        test.relay.freeze(false);
-    };
-    send_one_request();
-    // A later response proves that the grant was delivered.
-    drop(test.acquire("y"));
-    send_one_request();
-    let _rival = test.rival(&["once"]);
-    let closing = test.start_closing();
-    assert!(matches!(test.run(begin), Err(Error::Closed)));
-    test.run(closing).unwrap();
-    test.wait_until_rival_starts();
+    // Only a one-time job starts with its acquire request.
+    for is_periodic in [false, true] {
+        let test = Fixture::start(LONG_TTL);
+        let once = test.client.once("x");
+        let once = if is_periodic { once.every(Duration::from_secs(3_600)) } else { once };
+        let mut begin = pin!(once.begin::<u8>());
+        let mut send_one_request = || {
+            test.relay.freeze(true);
+            test.assert_pending(begin.as_mut());
+            test.relay.freeze(false);
+        };
+        send_one_request();
+        // A later response proves that the grant was delivered.
+        drop(test.acquire("y"));
+        if is_periodic {
+            send_one_request();
+        }
+        let _rival = test.rival(&["once"]);
+        let closing = test.start_closing();
+        assert!(matches!(test.run(begin), Err(Error::Closed)));
+        test.run(closing).unwrap();
+        test.wait_until_rival_starts();
+    }
 }
 
 #[test]

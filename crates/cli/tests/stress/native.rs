@@ -93,7 +93,9 @@ async fn cancelled_requests(load: &Load) -> Result<()> {
         let mut session = Connection::with_session(load, LONG_TTL_MS).await?;
         let (first, count) = (session.next_id, load.between(100, 200));
         let waits = (0..count).map(|index| acquire(long_name("stored", index)));
-        let cancels = (first..).take(count).map(|acquire| Body::Cancel(wire::Cancel { acquire }));
+        let cancels = (first..)
+            .take(count)
+            .map(|acquire| Body::Cancel(wire::Cancel { acquire, undo: false }));
         let is_expected = |reply: &Reply| matches!(reply, Reply::Queued(_) | Reply::Done(_));
         session.expect(waits.chain(cancels), is_expected).await?;
         let batch = (0..20).flat_map(|_| [acquire("cancelled".to_owned()), list("stored/", "")]);
@@ -183,7 +185,7 @@ async fn scraped_periodic_keys(load: &Load) -> Result<()> {
             [
                 acquire(format!("daily/{id}")),
                 Body::BeginOnce(begin),
-                Body::EndOnce(wire::EndOnce { acquire: id, end }),
+                Body::EndOnce(wire::EndOnce { acquire: id, end, release: false }),
                 Body::Release(wire::Release { acquire: id }),
             ]
         };

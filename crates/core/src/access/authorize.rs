@@ -101,9 +101,9 @@ impl StateMachine {
             return Ok(());
         }
         match *request {
-            Request::Acquire { lock, .. } | Request::Reenter { lock, .. } => {
-                self.access.require(ids, Right::Write, lock)
-            }
+            Request::Acquire { lock, .. }
+            | Request::AcquireAndBegin { lock, .. }
+            | Request::Reenter { lock, .. } => self.access.require(ids, Right::Write, lock),
             Request::BeginOnce { acquire, .. } | Request::BeginRun { acquire, .. } => {
                 match self.lock_of(session, acquire) {
                     Some(lock) => self.access.require(ids, Right::Write, &lock),
@@ -112,7 +112,11 @@ impl StateMachine {
                 }
             }
             // Releasing a lock and recording the outcome of an authorized run require no right.
-            Request::Release { .. } | Request::Cancel { .. } | Request::EndOnce { .. } => Ok(()),
+            Request::Release { .. }
+            | Request::Cancel { .. }
+            | Request::UndoAndCancel { .. }
+            | Request::EndOnce { .. }
+            | Request::EndAndRelease { .. } => Ok(()),
         }
     }
 }
@@ -148,10 +152,13 @@ fn requirement<'a>(command: &Command<'a>) -> Requirement<'a> {
         }
         Command::RevokeHold { lock, .. } => Requirement::On(Right::Operate, lock),
         Command::Revoke { revocation, .. } => requirement(&revocation.into()),
-        Command::ForgetOnce { name, .. } => Requirement::On(Right::Operate, name),
+        Command::ForgetOnce { name, .. } | Command::ResolveOnce { name, .. } => {
+            Requirement::On(Right::Operate, name)
+        }
         Command::TrustOnce | Command::CompactKeys { .. } => Requirement::Everywhere(Right::Operate),
         Command::EndSilence
         | Command::SetAccess { .. }
+        | Command::SetOnceLimit { .. }
         | Command::ChangeKeyUsers(_)
         | Command::SetKeyServer { .. }
         | Command::SetKeyAlarm { .. } => Requirement::Everywhere(Right::Admin),

@@ -1,7 +1,9 @@
 //! Copy-on-write ordered maps, which make the state cheap to clone for snapshots and queries.
 
+mod packed;
 mod pages;
 mod shards;
 
+pub(crate) use packed::PackedMap;
 pub(crate) use pages::Pages;
 pub(crate) use shards::Shards;

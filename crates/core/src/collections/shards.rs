@@ -99,9 +99,14 @@ impl<K: ShardKey, V: Clone, const N: usize> Shards<K, V, N> {
     }
 
     fn index(key: &K::Lookup) -> usize {
-        // The top bits of a multiplicative hash are the best mixed.
-        (K::shard_hash(key) >> (u64::BITS - N.trailing_zeros())) as usize
+        shard_index::<K, N>(key)
     }
+}
+
+/// Returns which of `N` shards contains `key`.
+pub(super) fn shard_index<K: ShardKey, const N: usize>(key: &K::Lookup) -> usize {
+    // The top bits of a multiplicative hash are the best mixed.
+    (K::shard_hash(key) >> (u64::BITS - N.trailing_zeros())) as usize
 }
 
 impl<K, V, const N: usize> Default for Shards<K, V, N> {

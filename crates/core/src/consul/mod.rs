@@ -108,6 +108,12 @@ impl ConsulStore {
         &self.changes
     }
 
+    /// Returns the size that counts towards [`CONSUL_BYTES_MAX`].
+    #[must_use]
+    pub const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Returns the entry of a key.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&ConsulEntry> {

@@ -354,6 +354,7 @@ impl StateMachine {
         let lock = self.locks.get_mut(name).expect("a handle's lock exists");
         let hold = lock.leave(token).expect("a handle's hold exists");
         self.hold_count -= 1;
+        self.once.end_hold(name, token, Some((hold.session, hold.number())));
         if !hold.purpose().is_empty() {
             self.departed.holds.insert(token, hold.purpose().into());
         }

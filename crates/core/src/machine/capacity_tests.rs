@@ -88,7 +88,7 @@ fn has_begun(reply: &Reply) -> bool {
 }
 
 #[test]
-fn full_run_once_table_rejects_new_keys_and_evicts_nothing() {
+fn full_run_once_table_at_level_1_rejects_new_keys_and_evicts_nothing() {
     let mut state = started();
     let done = Some(End::Done(Output { result: b"receipt", errors: b"" }));
     assert!(has_begun(&attempt(&mut state, "paid", Again::Ask, done)));

@@ -113,6 +113,10 @@ impl StateMachine {
                 Ok(Reply::Done)
             }
             Command::ForgetOnce { name, if_token } => self.forget_once(name, if_token),
+            Command::ResolveOnce { name, if_token, resolution } => {
+                self.resolve_once(name, if_token, resolution, context.at)
+            }
+            Command::SetOnceLimit { bytes_max } => self.set_once_limit(bytes_max),
             Command::TrustOnce => {
                 self.trust_once();
                 Ok(Reply::Done)
@@ -122,7 +126,7 @@ impl StateMachine {
                 Ok(Reply::Done)
             }
             Command::RaiseFeatureLevel { to } => {
-                self.feature_level = self.feature_level.max(to);
+                self.raise_feature_level(to);
                 Ok(Reply::Done)
             }
             Command::SetAccess { ref by, ref ops, if_version } => {

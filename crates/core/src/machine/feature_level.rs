@@ -54,8 +54,12 @@ impl FeatureLevel {
     /// The level from which the run-once records of `etcd://` clients remain when an operator ends
     /// their leases.
     pub const KEPT_RECORDS: Self = Self(1);
+    /// The level from which only running attempts reserve space, existing run-once keys have
+    /// headroom in a full store, operators can set its limit and resolve interrupted runs, and one
+    /// request can change both a job and its lock.
+    pub const ONCE_CAPACITY: Self = Self(2);
     /// The highest level that this program supports.
-    pub const SUPPORTED: Self = Self(1);
+    pub const SUPPORTED: Self = Self(2);
 
     /// Returns the level as a number.
     #[must_use]
@@ -90,6 +94,11 @@ impl StateMachine {
     pub fn feature_level(&self) -> FeatureLevel {
         self.feature_level
     }
+
+    pub(super) fn raise_feature_level(&mut self, to: FeatureLevel) {
+        self.feature_level = self.feature_level.max(to);
+        self.once.set_level(self.feature_level);
+    }
 }
 
 #[cfg(test)]
@@ -121,7 +130,7 @@ mod tests {
     #[test]
     fn feature_level_survives_snapshot_and_restore() {
         for (level, has_had_parts, version) in
-            [(0, false, 2), (0, true, 4), (1, false, 5), (1, true, 5)]
+            [(0, false, 2), (0, true, 4), (1, false, 5), (1, true, 5), (2, false, 6), (2, true, 6)]
         {
             let mut state = raised(FeatureLevel(level));
             state.uploads.were_used = has_had_parts;

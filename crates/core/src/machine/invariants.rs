@@ -28,7 +28,7 @@ impl StateMachine {
                 .map_err(|violation| format!("session {id}: {violation}"))?;
             counted.sessions += 1;
         }
-        self.once.check()?;
+        self.once.check(&self.locks, self.feature_level)?;
         self.tree.check(self.revision, self.timestamp)?;
         self.keys.check()?;
         self.check_consul()?;

@@ -303,6 +303,26 @@ pub enum Command<'a> {
         /// The operator's reason. It does not affect the state.
         reason: &'a str,
     },
+    /// Marks an interrupted run as completed, or deletes its record. The command is rejected while
+    /// the key's lock is held.
+    ///
+    /// Requires [`FeatureLevel::ONCE_CAPACITY`].
+    ResolveOnce {
+        /// The run-once key.
+        name: &'a str,
+        /// The fencing token of the key's latest attempt, which must be interrupted.
+        if_token: Token,
+        /// Whether the work was done.
+        #[serde(borrow)]
+        resolution: crate::Resolution<'a>,
+    },
+    /// Sets the size from which the run-once store rejects new keys.
+    ///
+    /// Requires [`FeatureLevel::ONCE_CAPACITY`].
+    SetOnceLimit {
+        /// The limit in bytes.
+        bytes_max: u64,
+    },
 }
 
 /// An operator's request to take a hold or a session away from its client.
@@ -406,6 +426,40 @@ pub enum Request<'a> {
         begin: Begin<'a>,
         /// The kind of run.
         kind: crate::RunKind,
+    },
+    /// Acquires the lock of a run-once key exclusively and, if the lock is granted immediately,
+    /// starts the job. A completed one-time key is reported with [`Begun::Done`](crate::Begun),
+    /// without the lock. Otherwise, and for retries, the request acts as [`Request::Acquire`].
+    ///
+    /// Requires [`FeatureLevel::ONCE_CAPACITY`].
+    AcquireAndBegin {
+        /// The run-once key.
+        lock: &'a str,
+        /// Whether to queue if the lock is unavailable.
+        wait: bool,
+        /// The purpose of the hold.
+        purpose: &'a str,
+        /// The parameters of the run.
+        #[serde(borrow)]
+        begin: Begin<'a>,
+    },
+    /// Executes [`Request::EndOnce`] and, if that succeeds, [`Request::Release`].
+    ///
+    /// Requires [`FeatureLevel::ONCE_CAPACITY`].
+    EndAndRelease {
+        /// The sequence number of the request that acquired the job's lock.
+        acquire: Number,
+        /// The outcome of the attempt.
+        #[serde(borrow)]
+        end: End<'a>,
+    },
+    /// Like [`Request::Cancel`], but first records that the attempt under that hold, if there is
+    /// one, had no effect.
+    ///
+    /// Requires [`FeatureLevel::ONCE_CAPACITY`].
+    UndoAndCancel {
+        /// The sequence number of the acquire request to cancel.
+        acquire: Number,
     },
 }
 

@@ -84,8 +84,14 @@ pub const ONCE_RESULT_BYTES_MAX: usize = 32 << 10;
 /// Maximum number of attempts with an unknown outcome that a single run of a run-once job can have.
 pub const ONCE_ATTEMPTS_MAX: usize = 100;
 
-/// Maximum total size in bytes of all run-once records, which every replica keeps in memory.
+/// The default limit in bytes of the run-once store, which every replica keeps in memory.
 pub const ONCE_BYTES_MAX: usize = 1 << 30;
+
+/// The lowest limit of the run-once store that an operator can set.
+pub const ONCE_LIMIT_BYTES_MIN: u64 = 1 << 20;
+
+/// The highest limit of the run-once store that an operator can set.
+pub const ONCE_LIMIT_BYTES_MAX: u64 = 1 << 40;
 
 /// Minimum interval of a periodic run-once job in milliseconds. Clocks may differ by 10% of the
 /// interval, and that tolerance must be longer than the time that a command takes to reach the log.
@@ -178,7 +184,7 @@ pub enum Limit {
     OnceResultBytes,
     /// The request violates [`ONCE_ATTEMPTS_MAX`].
     OnceAttempts,
-    /// The request violates [`ONCE_BYTES_MAX`].
+    /// The run-once store is full. Its default limit is [`ONCE_BYTES_MAX`].
     OnceBytes,
     /// The request violates [`ONCE_INTERVAL_MS_MIN`].
     OnceIntervalMin,
@@ -198,12 +204,16 @@ pub enum Limit {
     SessionQuota,
     /// The request violates the byte quota of one of the client's identities.
     ByteQuota,
+    /// The new limit of the run-once store is below its usage or [`ONCE_LIMIT_BYTES_MIN`].
+    OnceLimitMin,
+    /// The request violates [`ONCE_LIMIT_BYTES_MAX`].
+    OnceLimitMax,
 }
 
 impl Limit {
-    /// Returns the value of the limit in its own unit. For [`Limit::TtlMin`] and
-    /// [`Limit::OnceIntervalMin`], the value is a minimum. For a quota, it is the limit without a
-    /// quota, and the rejection contains the actual quota.
+    /// Returns the value of the limit in its own unit. If the name ends in `Min`, the value is a
+    /// minimum. For a limit that an operator can set, it is the default, and the rejection contains
+    /// the actual limit.
     #[must_use]
     pub fn max(self) -> u64 {
         match self {
@@ -233,6 +243,8 @@ impl Limit {
             Self::LeaseSeconds => LEASE_S_MAX,
             Self::AccessQuotas => ACCESS_QUOTAS_MAX as u64,
             Self::ByteQuota => u64::MAX,
+            Self::OnceLimitMin => ONCE_LIMIT_BYTES_MIN,
+            Self::OnceLimitMax => ONCE_LIMIT_BYTES_MAX,
         }
     }
 }

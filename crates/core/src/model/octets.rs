@@ -28,3 +28,21 @@ pub(crate) fn deserialize<'de: 'a, 'a, D: Deserializer<'de>>(
 ) -> Result<Option<&'a [u8]>, D::Error> {
     Option::deserialize(deserializer)
 }
+
+/// The same helpers for a byte slice that owns its contents.
+pub(crate) mod owned {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(
+        octets: &[u8],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(octets)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>, T: From<&'de [u8]>>(
+        deserializer: D,
+    ) -> Result<T, D::Error> {
+        <&[u8]>::deserialize(deserializer).map(T::from)
+    }
+}

@@ -34,6 +34,13 @@ pub enum Reply {
     Refused(Refusal),
     /// The reply to a request to start a run-once job.
     Begun(Begun),
+    /// A lock was granted, and the request to start its job was executed.
+    GrantedAndBegun {
+        /// The fencing token.
+        token: Token,
+        /// The state of the job.
+        begun: Begun,
+    },
     /// The results of znode operations, in request order. This reply is never cached for retries.
     #[serde(skip)]
     Tree(Vec<TreeReply>),
@@ -131,6 +138,10 @@ pub enum Refusal {
     OtherSchedule,
     /// The run-once key already has a run for a later scheduled time.
     Superseded,
+    /// The run-once key has completed, or has a later attempt than the one that was named.
+    NotInterrupted,
+    /// The command requires a higher feature level.
+    FeatureLevelTooLow,
 }
 
 impl Refusal {

@@ -3,18 +3,22 @@
 
 use std::ops::Bound;
 
-use super::{DoneRun, OnceRecord, Run, UNCOUNTED};
-use crate::{LockName, ONCE_KEPT_MS, ONCE_OUTPUT_KEPT_MS, StateMachine};
+use super::{OnceRecord, Run, UNCOUNTED};
+use crate::{FeatureLevel, LockName, ONCE_KEPT_MS, ONCE_OUTPUT_KEPT_MS, StateMachine};
 
-/// The maximum number of records that one command examines. A batch of this size takes about 1 ms.
+/// The maximum number of records that one command examines, which takes about 1 ms.
 const SWEPT_MAX: usize = 10_000;
+
+/// The maximum number of records that one command changes from [`FeatureLevel::ONCE_CAPACITY`],
+/// which takes about 10 ms.
+const CHANGED_MAX: usize = 2_000;
 
 impl StateMachine {
     /// Returns whether any run-once records exist. If so, the leader must advance the retention
     /// clock.
     #[must_use]
     pub fn has_once_records(&self) -> bool {
-        self.once.records.len() > 0
+        self.once.len() > 0
     }
 
     /// Returns whether the latest check for expired records stopped before the last record.
@@ -26,42 +30,51 @@ impl StateMachine {
     /// Advances the retention clock by `passed_ms`, and checks one batch of records for expiry. The
     /// next call continues with the following batch.
     pub(crate) fn pass_time(&mut self, passed_ms: u64) {
-        let once = &mut self.once;
+        let (once, is_limited) =
+            (&mut self.once, self.feature_level >= FeatureLevel::ONCE_CAPACITY);
         once.head.time_ms = once.head.time_ms.saturating_add(passed_ms);
         let start = once.head.swept.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let batch: Vec<_> = once.records.iter_from(start).take(SWEPT_MAX).collect();
-        let swept = (batch.len() == SWEPT_MAX).then(|| batch[SWEPT_MAX - 1].0.clone());
-        let changed = |(name, record): &(&LockName, &OnceRecord)| {
-            let kept = record.kept(once.head.time_ms)?;
-            Some(((*name).clone(), kept))
-        };
-        let changed: Vec<_> = batch.iter().filter_map(changed).collect();
+        let (time_ms, mut swept, mut due) = (once.head.time_ms, None, Vec::new());
+        for (count, (name, stored)) in (1..=SWEPT_MAX).zip(once.iter_from(start)) {
+            due.extend(stored.is_due(time_ms).then(|| LockName::from(name)));
+            if count == SWEPT_MAX || (is_limited && due.len() == CHANGED_MAX) {
+                swept = Some(name.into());
+                break;
+            }
+        }
         once.head.swept = swept;
-        for (name, record) in changed {
-            once.put(&name, record);
+        for name in due {
+            once.put(&name, &once.get(&name).unwrap_or_default().kept(time_ms));
         }
     }
 }
 
 impl OnceRecord {
-    /// Applies the retention rules as of `time_ms` on the retention clock. Returns the updated
-    /// record, or `None` if the record does not change.
-    fn kept(&self, time_ms: u64) -> Option<Self> {
+    /// Returns the earliest time on the retention clock at which [`Self::kept`] changes the record.
+    pub(super) fn next_change_ms(&self) -> Option<u64> {
         let done = self.done.as_ref()?;
         if done.at_ms == UNCOUNTED {
-            let done = Some(DoneRun { at_ms: time_ms, ..done.clone() });
-            return Some(Self { done, ..self.clone() });
+            return Some(0);
         }
-        if !self.open.is_empty() {
-            return None;
-        }
+        let age_ms = match done.output {
+            Some(_) => done.run.output_kept_ms(),
+            None => done.run.kept_ms(),
+        };
+        self.open.is_empty().then_some(done.at_ms.saturating_add(age_ms))
+    }
+
+    /// Applies the retention rules as of `time_ms` on the retention clock.
+    fn kept(mut self, time_ms: u64) -> Self {
+        let Some(done) = &mut self.done else { return self };
         let age_ms = time_ms.saturating_sub(done.at_ms);
-        if age_ms >= done.run.kept_ms() {
-            return Some(Self::default());
+        if done.at_ms == UNCOUNTED {
+            done.at_ms = time_ms;
+        } else if self.open.is_empty() && age_ms >= done.run.kept_ms() {
+            return Self::default();
+        } else if self.open.is_empty() && age_ms >= done.run.output_kept_ms() {
+            done.output = None;
         }
-        let is_output_over = done.output.is_some() && age_ms >= done.run.output_kept_ms();
-        is_output_over
-            .then(|| Self { done: Some(DoneRun { output: None, ..done.clone() }), ..self.clone() })
+        self
     }
 }
 

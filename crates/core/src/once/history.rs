@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::capacity::Priority;
 use super::{Begun, Calendar, End, OnceRecord, Run, tokens_of};
 use crate::access::Payer;
 use crate::model::Outcome;
@@ -120,16 +121,20 @@ impl OnceRecord {
 
     /// Adds details from a snapshot. Returns `None` if they do not fit the record.
     pub(crate) fn with_details(mut self, details: OnceDetails) -> Option<Self> {
-        let OnceDetails { calendars, history } = details;
+        let OnceDetails { calendars, history } = &details;
         let is_valid = calendars.len() == self.runs().count()
             && calendars.iter().flatten().all(|calendar| calendar.is_valid())
             && history.len() <= HISTORY_MAX
             && history.is_sorted_by_key(|run| run.token);
+        self.set_details(details);
+        is_valid.then_some(self)
+    }
+
+    pub(super) fn set_details(&mut self, OnceDetails { calendars, history }: OnceDetails) {
         let done = self.done.iter_mut().map(|done| &mut done.run);
         let runs = done.chain(self.open.iter_mut().map(|open| &mut open.run));
         runs.zip(calendars).for_each(|(run, calendar)| run.calendar = calendar);
         self.history = history;
-        is_valid.then_some(self)
     }
 }
 
@@ -143,11 +148,11 @@ impl StateMachine {
         payer: Option<&Payer>,
     ) -> Outcome {
         let mut interrupted = Vec::new();
-        if let Some(mut record) = self.once.get(&name).cloned() {
+        if let Some(mut record) = self.once.get(&name) {
             interrupted = tokens_of(&record.open);
             let run = PastRun { is_extra: true, ..PastRun::new(run, token, RunOutcome::Unknown) };
             add(&mut record.history, run);
-            self.once.put_begun(&name, record, payer)?;
+            self.once.put_begun((&name, token), &record, Priority::of(&record), payer)?;
         }
         Ok(Reply::Begun(Begun::Now { interrupted }))
     }

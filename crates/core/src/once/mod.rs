@@ -25,8 +25,11 @@
 //!   `schedule.rs` for intervals and `calendar.rs` for calendar schedules.
 
 mod calendar;
+mod capacity;
+mod combined;
 mod expiry;
 mod history;
+mod operator;
 mod schedule;
 mod table;
 mod view;
@@ -36,22 +39,25 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use calendar::{Calendar, RunKind, ScheduleCheck, ScheduledTimes};
+pub use capacity::OnceSpace;
+pub use combined::Origin;
 pub(crate) use history::OnceDetails;
 pub use history::{PastRun, RunOutcome};
+pub use operator::Resolution;
 pub use schedule::Schedule;
 pub(crate) use table::{OnceHead, OnceTable};
 pub use view::{OnceCounts, OnceStatus, OnceView};
 
-use self::table::{RestoreGap, forgotten_size_bytes};
+use self::capacity::Priority;
+use self::table::RestoreGap;
 use crate::access::Payer;
 use crate::locks::Hold;
 use crate::model::{ApplyContext, Outcome, octets};
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
 use crate::{
-    FeatureLevel, Limit, LockName, Mode, Number, ONCE_ATTEMPTS_MAX, ONCE_BYTES_MAX,
-    ONCE_INPUT_BYTES_MAX, ONCE_RESULT_BYTES_MAX, Refusal, Reply, SessionId, Stamp, StateMachine,
-    Token, check_lock_name,
+    FeatureLevel, Limit, LockName, Mode, Number, ONCE_ATTEMPTS_MAX, ONCE_INPUT_BYTES_MAX,
+    ONCE_RESULT_BYTES_MAX, Refusal, Reply, SessionId, Stamp, StateMachine, Token,
 };
 
 /// The parameters for starting a run-once job.
@@ -153,6 +159,7 @@ struct Run {
     /// The interval in milliseconds, or 0 for a one-time job.
     every_ms: u64,
     keep_ms: u64,
+    #[serde(with = "octets::owned")]
     input: Box<[u8]>,
     /// The host that ran the latest attempt.
     host: Box<str>,
@@ -186,8 +193,10 @@ struct Failure {
 /// The stored output of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct StoredOutput {
-    result: Arc<[u8]>,
-    errors: Arc<[u8]>,
+    #[serde(with = "octets::owned")]
+    result: Box<[u8]>,
+    #[serde(with = "octets::owned")]
+    errors: Box<[u8]>,
 }
 
 /// The latest completed run of a key.
@@ -216,20 +225,9 @@ impl OnceRecord {
         self.done.iter().map(|done| &done.run).chain(self.open.iter().map(|open| &open.run))
     }
 
-    /// Returns an upper estimate of the record's size in bytes, including space reserved for
-    /// pending results.
-    fn size_bytes(&self, name: &str) -> usize {
-        let of_run = |run: &Run| {
-            let calendar = run.calendar.as_deref().map_or(0, Calendar::size_bytes);
-            run.input.len() + run.host.len() + calendar + RECORD_BYTES
-        };
-        let done = self.done.iter().map(|done| {
-            let output = done.output.as_ref();
-            of_run(&done.run) + output.map_or(0, StoredOutput::len)
-        });
-        let open = self.open.iter().map(|open| of_run(&open.run) + ONCE_RESULT_BYTES_MAX);
-        let history = self.history.iter().map(PastRun::size_bytes);
-        name.len() + done.chain(open).chain(history).sum::<usize>()
+    /// Returns the fencing token of the latest attempt, if that attempt has reported no outcome.
+    fn pending_token(&self) -> Option<Token> {
+        self.open.last().filter(|open| open.failure.is_none())?.attempts.last().copied()
     }
 
     /// Returns whether the list of unfinished runs is well formed. Only the newest run may be a
@@ -239,6 +237,10 @@ impl OnceRecord {
         let is_newest =
             self.open.last().is_none_or(|open| usize::from(open.is_repeated) == repeated);
         is_newest && (repeated..=OPEN_RUNS_MAX).contains(&(self.open.len() - repeated))
+    }
+
+    fn is_unresolved(&self, token: Token) -> bool {
+        self.open.iter().any(|open| open.attempts.contains(&token))
     }
 
     fn is_monitored(&self) -> bool {
@@ -291,8 +293,8 @@ impl StateMachine {
         (begin, check): (&Begin<'_>, ScheduleCheck),
         payer: Option<&Payer>,
     ) -> Outcome {
-        let mut record = self.once.get(&name).cloned().unwrap_or_default();
-        let newest = record.newest();
+        let mut record = self.once.get(&name).unwrap_or_default();
+        let (newest, priority) = (record.newest(), Priority::of(&record));
         let is_other = newest.is_some_and(|run| run.conflicts_with_input(begin.input));
         if let Some((open, earlier)) = record.open.split_last()
             && open.is_running_under(token)
@@ -330,7 +332,7 @@ impl StateMachine {
         }
         if !is_due && let Some(reply) = record.reply_without_retry(begin.again)? {
             if record.adopt_schedule(run, check) {
-                self.once.put_begun(&name, record, payer)?;
+                self.once.put_begun((&name, token), &record, priority, payer)?;
             }
             return Ok(Reply::Begun(reply));
         }
@@ -345,7 +347,7 @@ impl StateMachine {
         if mutated(Mutation::BeginUnrecorded) {
             return Ok(Reply::Begun(Begun::Now { interrupted }));
         }
-        self.once.put_begun(&name, record, payer)?;
+        self.once.put_begun((&name, token), &record, priority, payer)?;
         Ok(Reply::Begun(Begun::Now { interrupted }))
     }
 
@@ -359,9 +361,9 @@ impl StateMachine {
     ) -> Outcome {
         end.check()?;
         let (name, token) = self.exclusive_hold(session, acquire)?;
-        let mut record = self.once.get(&name).cloned().unwrap_or_default();
+        let mut record = self.once.get(&name).unwrap_or_default();
         if record.end_extra(token, end, context.at) {
-            self.once.put(&name, record);
+            self.once.put(&name, &record);
             return Ok(Reply::Done);
         }
         // An attempt has one outcome, so a failed attempt cannot later be reported as having no
@@ -388,56 +390,8 @@ impl StateMachine {
                 record.open.push(open);
             }
         }
-        self.once.put(&name, record);
+        self.once.put(&name, &record);
         Ok(Reply::Done)
-    }
-
-    /// Deletes the record of a key, so that the next client runs the job. `token` must be the
-    /// fencing token of the key's latest attempt.
-    ///
-    /// In a restored cluster, this also declares that the job did not run between the backup and
-    /// the restore. To make that declaration for a key that has no record, `token` must be 0.
-    pub(crate) fn forget_once(&mut self, name: &str, token: Token) -> Outcome {
-        let has_restore_gap = self.once.head.doubt.is_some();
-        let name = match self.once.records.get_key_value(name) {
-            Some((name, record)) => {
-                let current = record.token();
-                if current != Some(token) {
-                    return Err(Refusal::StaleToken { current });
-                }
-                if self.is_running(name, record) {
-                    return Err(Refusal::Busy);
-                }
-                name.clone()
-            }
-            None if has_restore_gap && token == Token(0) => {
-                check_lock_name(name)?;
-                if self.once.bytes + forgotten_size_bytes(name) > ONCE_BYTES_MAX {
-                    return Err(Refusal::limit(Limit::OnceBytes));
-                }
-                name.into()
-            }
-            None => return Err(Refusal::NotBegun),
-        };
-        self.once.put(&name, OnceRecord::default());
-        if has_restore_gap {
-            self.once.add_forgotten(&name);
-        }
-        Ok(Reply::Done)
-    }
-
-    /// Records an operator's declaration that no job ran between the backup and the restore.
-    pub(crate) fn trust_once(&mut self) {
-        self.once.head.doubt = None;
-        self.once.clear_forgotten();
-    }
-
-    /// Returns whether the key's latest attempt still holds its lock and has not failed.
-    fn is_running(&self, name: &str, record: &OnceRecord) -> bool {
-        let open = record.open.last().filter(|open| open.failure.is_none());
-        let token = open.and_then(|open| open.attempts.last());
-        let lock = self.locks.get(name);
-        token.is_some_and(|token| lock.is_some_and(|lock| lock.hold(*token).is_some()))
     }
 
     /// Returns the lock name and fencing token of the exclusive lock that was granted to request
@@ -641,6 +595,3 @@ const UNCOUNTED: u64 = u64::MAX;
 
 /// The number of unfinished runs kept per key: the latest and its predecessor.
 const OPEN_RUNS_MAX: usize = 2;
-
-/// The fixed overhead of a run in bytes, including its map entries.
-const RECORD_BYTES: usize = 256;

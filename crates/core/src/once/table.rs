@@ -1,28 +1,77 @@
-//! The table of all run-once records, with its index and its size.
+//! The table of all run-once records, with its indexes and its size.
+//!
+//! Records are stored in encoded form, because a store can have millions of them.
+
+use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 
-use super::{OnceRecord, RECORD_BYTES};
+use super::capacity::{Priority, Reservation, forgotten_size_bytes};
+use super::{OnceDetails, OnceRecord, Origin};
 use crate::access::{Charges, OverQuota, Payer};
-use crate::collections::Shards;
-use crate::{Limit, LockName, ONCE_BYTES_MAX, Refusal, Stamp};
+use crate::collections::{PackedMap, Shards};
+use crate::machine::Locks;
+use crate::{
+    FeatureLevel, Limit, LockName, Number, ONCE_BYTES_MAX, ONCE_LIMIT_BYTES_MAX,
+    ONCE_LIMIT_BYTES_MIN, Refusal, SessionId, Stamp, Token,
+};
 
 /// The records of all run-once keys.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OnceTable {
-    pub(super) records: Shards<LockName, OnceRecord, 1_024>,
+    /// Each value is a [`Summary`], an [`OnceRecord`] and its optional [`OnceDetails`].
+    records: PackedMap,
     /// An index of the keys that operators monitor. A key is included if it has an unfinished run
-    /// or if its job is periodic.
-    pub(super) monitored: Shards<LockName, (), 256>,
+    /// or if its job is periodic. The value is whether it has an unfinished run.
+    pub(super) monitored: Shards<LockName, bool, 256>,
+    /// The fencing tokens of the attempts that hold their lock and have reported no outcome.
+    running: Shards<LockName, Token, 64>,
+    /// For each key, the latest unresolved attempt that lost its lock without an outcome.
+    pub(crate) origins: Shards<LockName, Origin, 256>,
     /// The keys whose records an operator has deleted since the last restore. Their jobs are
     /// assumed not to have run between the backup and the restore.
     pub(super) forgotten: Shards<LockName, (), 256>,
-    /// The estimated size in bytes of the records and of the keys in `forgotten`. It includes space
-    /// that is reserved for the results of unfinished runs.
-    pub(super) bytes: usize,
+    /// The estimated size in bytes of the records and of the keys in `forgotten`.
+    bytes: u64,
+    /// The limit that an operator has set, if any.
+    pub(crate) limit: Option<u64>,
+    /// Whether the rules of [`FeatureLevel::ONCE_CAPACITY`] apply.
+    has_headroom: bool,
     /// The records that count towards byte quotas.
     pub(crate) charges: Charges<LockName>,
     pub(crate) head: OnceHead,
+}
+
+/// What a write or the expiry sweep needs to know about a record without decoding it.
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Summary {
+    bytes: u64,
+    /// See [`OnceRecord::next_change_ms`].
+    next_change_ms: Option<u64>,
+}
+
+/// An encoded record.
+#[derive(Clone, Copy)]
+pub(super) struct Stored<'a>(&'a [u8]);
+
+impl Stored<'_> {
+    fn summary(self) -> Summary {
+        postcard::from_bytes(self.0).expect("the table encoded the summary")
+    }
+
+    /// Returns whether the retention rules may change the record at `time_ms`.
+    pub(super) fn is_due(self, time_ms: u64) -> bool {
+        self.summary().next_change_ms.is_some_and(|at| at <= time_ms)
+    }
+
+    pub(super) fn decode(self) -> OnceRecord {
+        let (_, mut record, details): (Summary, OnceRecord, Option<OnceDetails>) =
+            postcard::from_bytes(self.0).expect("the table encoded the record");
+        if let Some(details) = details {
+            record.set_details(details);
+        }
+        record
+    }
 }
 
 /// The state shared by all run-once keys.
@@ -48,55 +97,188 @@ pub(super) struct RestoreGap {
 }
 
 impl OnceTable {
-    pub(crate) fn get(&self, name: &str) -> Option<&OnceRecord> {
-        self.records.get(name)
+    pub(super) fn len(&self) -> usize {
+        self.records.len()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&LockName, &OnceRecord)> {
-        self.records.iter()
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn bytes_max(&self) -> u64 {
+        self.limit.unwrap_or(ONCE_BYTES_MAX as u64)
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<OnceRecord> {
+        self.stored(name).map(Stored::decode)
+    }
+
+    fn stored(&self, name: &str) -> Option<Stored<'_>> {
+        self.records.get(name).map(Stored)
+    }
+
+    fn size_of(&self, name: &str) -> u64 {
+        self.stored(name).map_or(0, |stored| stored.summary().bytes)
+    }
+
+    /// Iterates over the records in the order of a snapshot.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, OnceRecord)> {
+        self.records.iter().map(|(name, bytes)| (name, Stored(bytes).decode()))
+    }
+
+    /// Iterates over the records in name order.
+    pub(super) fn iter_from<'a>(
+        &'a self,
+        start: Bound<&str>,
+    ) -> impl Iterator<Item = (&'a str, Stored<'a>)> + use<'a> {
+        self.records.iter_from(start).map(|(name, bytes)| (name, Stored(bytes)))
     }
 
     pub(crate) fn is_unused(&self) -> bool {
-        self.records.len() == 0 && self.head == OnceHead::default()
+        self.len() == 0 && self.head == OnceHead::default()
+    }
+
+    /// Returns whether the key's latest attempt still holds its lock and has not failed.
+    pub(super) fn is_running(&self, name: &str) -> bool {
+        self.running.get(name).is_some()
+    }
+
+    fn reservation(&self, is_running: bool) -> Reservation {
+        match (self.has_headroom, is_running) {
+            (false, _) => Reservation::EachOpenRun,
+            (true, true) => Reservation::Running,
+            (true, false) => Reservation::None,
+        }
+    }
+
+    fn summary(&self, name: &str, record: &OnceRecord) -> Summary {
+        let bytes = record.size_bytes(name, self.reservation(self.is_running(name)));
+        Summary { bytes, next_change_ms: record.next_change_ms() }
     }
 
     /// Replaces the record of a key. An empty record deletes the key.
-    pub(crate) fn put(&mut self, name: &LockName, record: OnceRecord) {
-        self.bytes -= self.records.get(name).map_or(0, |record| record.size_bytes(name));
-        let is_kept = record.newest().is_some();
-        if is_kept && record.is_monitored() {
-            self.monitored.insert(name.clone(), ());
-        } else {
-            self.monitored.remove(name);
+    pub(crate) fn put(&mut self, name: &LockName, record: &OnceRecord) {
+        if self.running.get(name).is_some_and(|token| record.pending_token() != Some(*token)) {
+            self.running.remove(name);
         }
-        if is_kept {
-            self.bytes += record.size_bytes(name);
-            self.charges.resize(name, record.size_bytes(name) as u64);
-            self.records.insert(name.clone(), record);
-        } else {
+        if self.origins.get(name).is_some_and(|origin| !record.is_unresolved(origin.token)) {
+            self.origins.remove(name);
+        }
+        let monitored = record.is_monitored().then_some(!record.open.is_empty());
+        if self.monitored.get(name).copied() != monitored {
+            match monitored {
+                Some(is_open) => _ = self.monitored.insert(name.clone(), is_open),
+                None => _ = self.monitored.remove(name),
+            }
+        }
+        self.bytes -= self.size_of(name);
+        if record.newest().is_none() {
             self.charges.remove(name);
-            self.records.remove(name);
+            return self.records.set(name, None);
+        }
+        let summary = self.summary(name, record);
+        self.bytes += summary.bytes;
+        self.charges.resize(name, summary.bytes);
+        let value = (summary, record, record.details());
+        let encoded = postcard::to_extend(&value, Vec::with_capacity(256));
+        self.records.set(name, Some(&encoded.expect("a vector can grow")));
+    }
+
+    /// Stores a record that the holder of `token` has changed, if there is space for it and for the
+    /// result of the holder's attempt.
+    pub(super) fn put_begun(
+        &mut self,
+        (name, token): (&LockName, Token),
+        record: &OnceRecord,
+        priority: Priority,
+        payer: Option<&Payer>,
+    ) -> Result<(), Refusal> {
+        let is_running = record.pending_token() == Some(token);
+        let bytes = record.size_bytes(name, self.reservation(is_running));
+        self.admit(self.size_of(name), bytes, priority)?;
+        let headroom = |max| self.headroom(max, priority);
+        let admitted = self.charges.admit_with_headroom(name, bytes, payer, headroom);
+        admitted
+            .map_err(|OverQuota { max }| Refusal::LimitReached { limit: Limit::ByteQuota, max })?;
+        if is_running {
+            self.running.insert(name.clone(), token);
+        }
+        self.put(name, record);
+        self.charges.set(name, bytes, payer);
+        Ok(())
+    }
+
+    /// Stores a record that an operator has changed, if the store has space for it.
+    pub(super) fn put_resolved(
+        &mut self,
+        name: &LockName,
+        record: &OnceRecord,
+    ) -> Result<(), Refusal> {
+        let bytes = record.size_bytes(name, self.reservation(false));
+        self.admit(self.size_of(name), bytes, Priority::of(record))?;
+        self.put(name, record);
+        Ok(())
+    }
+
+    /// Checks that an item of the store may change its size from `before` to `after` bytes.
+    pub(super) fn admit(&self, before: u64, after: u64, priority: Priority) -> Result<(), Refusal> {
+        let max = self.bytes_max();
+        let fits = self.bytes - before + after <= max + self.headroom(max, priority);
+        if fits || (self.has_headroom && after <= before) {
+            return Ok(());
+        }
+        Err(Refusal::LimitReached { limit: Limit::OnceBytes, max })
+    }
+
+    fn headroom(&self, limit: u64, priority: Priority) -> u64 {
+        if self.has_headroom { priority.headroom(limit) } else { 0 }
+    }
+
+    /// Frees the reservation of the attempt that ran under a hold that has ended, if there is one.
+    /// `request` is the session and the sequence number of the hold's acquire request.
+    pub(crate) fn end_hold(
+        &mut self,
+        name: &str,
+        token: Token,
+        request: Option<(SessionId, Number)>,
+    ) {
+        // Most holds have no job, so avoid hashing their names.
+        if self.running.len() > 0 && self.running.get(name) == Some(&token) {
+            let name = LockName::from(name);
+            self.running.remove(&name);
+            self.recount(&name);
+            if let Some((session, acquire)) = request.filter(|_| self.has_headroom) {
+                self.origins.insert(name, Origin { token, session, acquire });
+            }
         }
     }
 
-    /// Stores a record in which an attempt has begun, if there is space for it and its result.
-    pub(super) fn put_begun(
-        &mut self,
-        name: &LockName,
-        record: OnceRecord,
-        payer: Option<&Payer>,
-    ) -> Result<(), Refusal> {
-        let before = self.get(name).map_or(0, |record| record.size_bytes(name));
-        let bytes = record.size_bytes(name);
-        if self.bytes - before + bytes > ONCE_BYTES_MAX {
-            return Err(Refusal::limit(Limit::OnceBytes));
+    /// Applies the rules of a new feature level. At lower levels, at most 32,768 keys can have an
+    /// unfinished run.
+    pub(crate) fn set_level(&mut self, level: FeatureLevel) {
+        let has_headroom = level >= FeatureLevel::ONCE_CAPACITY;
+        if std::mem::replace(&mut self.has_headroom, has_headroom) != has_headroom {
+            self.unfinished().iter().for_each(|name| self.recount(name));
         }
-        let admitted = self.charges.admit(name, bytes as u64, payer);
-        admitted
-            .map_err(|OverQuota { max }| Refusal::LimitReached { limit: Limit::ByteQuota, max })?;
-        self.put(name, record);
-        self.charges.set(name, bytes as u64, payer);
-        Ok(())
+    }
+
+    /// Finds the running attempts after a snapshot has been read.
+    pub(crate) fn find_running(&mut self, locks: &Locks) {
+        for name in self.unfinished() {
+            if let Some(token) = self.get(&name).and_then(|it| running_token(&name, &it, locks)) {
+                self.running.insert(name.clone(), token);
+                self.recount(&name);
+            }
+        }
+    }
+
+    fn unfinished(&self) -> Vec<LockName> {
+        let open = self.monitored.iter().filter(|(_, is_open)| **is_open);
+        open.map(|(name, _)| name.clone()).collect()
+    }
+
+    fn recount(&mut self, name: &LockName) {
+        self.put(name, &self.get(name).unwrap_or_default());
     }
 
     /// Iterates over the keys whose records an operator has deleted since the last restore.
@@ -115,7 +297,7 @@ impl OnceTable {
     /// Clears the set of forgotten keys. This is called when an operator declares that no job ran
     /// between the backup and the restore, or when there is another restore.
     pub(super) fn clear_forgotten(&mut self) {
-        self.bytes -= self.iter_forgotten().map(|name| forgotten_size_bytes(name)).sum::<usize>();
+        self.bytes -= self.iter_forgotten().map(|name| forgotten_size_bytes(name)).sum::<u64>();
         self.forgotten = Shards::default();
     }
 
@@ -124,6 +306,7 @@ impl OnceTable {
     pub(crate) fn restored(&self, since: Stamp, now: Stamp) -> Self {
         let mut restored = self.clone();
         restored.clear_forgotten();
+        self.running.iter().for_each(|(name, token)| restored.end_hold(name, *token, None));
         let since = self.head.doubt.map_or(since, |doubt| doubt.since.min(since));
         restored.head.doubt = Some(RestoreGap { since, until: now });
         restored
@@ -134,41 +317,59 @@ impl OnceTable {
     /// # Errors
     ///
     /// Returns a description of the first violated invariant.
-    pub(crate) fn check(&self) -> Result<(), String> {
-        let (mut bytes, mut monitored) = (0, 0);
-        for (name, record) in self.records.iter() {
+    pub(crate) fn check(&self, locks: &Locks, level: FeatureLevel) -> Result<(), String> {
+        let (mut bytes, mut monitored, mut running) = (0, 0, 0);
+        for (name, stored) in self.records.iter() {
+            let (record, summary) = (Stored(stored).decode(), Stored(stored).summary());
+            let token = running_token(name, &record, locks);
+            let is_open = record.is_monitored().then_some(!record.open.is_empty());
             let is_valid = record.newest().is_some()
                 && record.is_in_order()
                 && record.open.iter().all(|open| {
                     let attempts = &open.attempts;
                     !attempts.is_empty() && attempts.is_sorted_by(|one, next| one < next)
-                });
-            if !is_valid || self.monitored.get(name).is_some() != record.is_monitored() {
+                })
+                && self.monitored.get(name).copied() == is_open
+                && self.running.get(name).copied() == token
+                && summary == self.summary(name, &record);
+            if !is_valid {
                 return Err(format!("the run-once record of {name:?} is inconsistent"));
             }
-            bytes += record.size_bytes(name);
-            monitored += usize::from(record.is_monitored());
+            bytes += summary.bytes;
+            monitored += usize::from(is_open.is_some());
+            running += usize::from(token.is_some());
         }
-        bytes += self.iter_forgotten().map(|name| forgotten_size_bytes(name)).sum::<usize>();
+        bytes += self.iter_forgotten().map(|name| forgotten_size_bytes(name)).sum::<u64>();
         if self.head.doubt.is_none() && self.forgotten.len() > 0 {
             return Err(
                 "run-once keys are exempt from a restore gap that does not exist".to_owned()
             );
         }
-        let has_size = |name: &LockName, bytes| {
-            self.get(name).is_some_and(|record| record.size_bytes(name) as u64 == bytes)
-        };
-        if !self.charges.is_consistent(has_size) {
+        if !self.charges.is_consistent(|name, bytes| self.size_of(name) == bytes) {
             return Err("a charge for a run-once record is wrong".to_owned());
         }
-        if (bytes, monitored) != (self.bytes, self.monitored.len()) {
+        if (bytes, monitored, running) != (self.bytes, self.monitored.len(), self.running.len()) {
             return Err("the size or index of the run-once records is wrong".to_owned());
+        }
+        let is_origin = |(name, origin): (&LockName, &Origin)| {
+            self.has_headroom && self.get(name).is_some_and(|it| it.is_unresolved(origin.token))
+        };
+        if !self.origins.iter().all(is_origin) {
+            return Err("an origin belongs to no unresolved run-once attempt".to_owned());
+        }
+        let is_limit = |max| (ONCE_LIMIT_BYTES_MIN..=ONCE_LIMIT_BYTES_MAX).contains(&max);
+        if self.has_headroom != (level >= FeatureLevel::ONCE_CAPACITY)
+            || self.limit.is_some_and(|max| !self.has_headroom || !is_limit(max))
+        {
+            return Err("the limit of the run-once store is invalid".to_owned());
         }
         Ok(())
     }
 }
 
-/// Returns the estimated number of bytes needed to store `name` in the set of forgotten keys.
-pub(super) fn forgotten_size_bytes(name: &str) -> usize {
-    name.len() + RECORD_BYTES
+/// Returns the fencing token of the key's latest attempt, if that attempt is running.
+fn running_token(name: &str, record: &OnceRecord, locks: &Locks) -> Option<Token> {
+    record
+        .pending_token()
+        .filter(|token| locks.get(name).is_some_and(|it| it.hold(*token).is_some()))
 }

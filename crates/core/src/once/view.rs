@@ -59,7 +59,7 @@ pub struct OnceCounts {
     /// The number of keys that have a record.
     pub keys: usize,
     /// The estimated size of the records in bytes.
-    pub bytes: usize,
+    pub bytes: u64,
     /// The number of keys whose latest run is interrupted.
     pub interrupted: usize,
     /// The number of periodic jobs whose next run is overdue.
@@ -87,14 +87,13 @@ impl StateMachine {
     /// Returns the record of a run-once key, including its output, or `None` if it has no record.
     #[must_use]
     pub fn once(&self, name: &str) -> Option<OnceView> {
-        let (name, record) = self.once.records.get_key_value(name)?;
-        self.view_once(name, record, true)
+        self.view_once(name, &self.once.get(name)?, true)
     }
 
     /// Returns the last 20 attempts of a run-once key, oldest first.
     #[must_use]
     pub fn once_history(&self, name: &str) -> Vec<PastRun> {
-        let mut runs = self.once.get(name).map(OnceRecord::recent_attempts).unwrap_or_default();
+        let mut runs = self.once.get(name).map(|it| it.recent_attempts()).unwrap_or_default();
         let lock = self.locks.get(name);
         for run in runs.iter_mut().filter(|run| run.outcome == RunOutcome::Unknown) {
             if lock.is_some_and(|lock| lock.hold(run.token).is_some()) {
@@ -132,36 +131,24 @@ impl StateMachine {
             Some(after) if after >= prefix => Bound::Excluded(after),
             _ => Bound::Included(prefix),
         };
-        let is_below = |name: &LockName| name.starts_with(prefix);
-        let mut is_shown = |name: &&LockName| is_shown(name);
-        let view = |name: &LockName| {
-            let (name, record) = self.once.records.get_key_value(name)?;
-            self.view_once(name, record, false)
+        let names: Box<dyn Iterator<Item = &str>> = match noted {
+            true => Box::new(self.once.monitored.iter_from(start).map(|(name, _)| &**name)),
+            false => Box::new(self.once.iter_from(start).map(|(name, _)| name)),
         };
-        if noted {
-            let names = self.once.monitored.iter_from(start).map(|(name, ())| name);
-            let shown = names.take_while(|name| is_below(name)).filter(|name| is_shown(name));
-            shown.filter_map(view).take(count_max).collect()
-        } else {
-            let names = self.once.records.iter_from(start).map(|(name, _)| name);
-            let shown = names.take_while(|name| is_below(name)).filter(|name| is_shown(name));
-            shown.filter_map(view).take(count_max).collect()
-        }
+        let shown = names.take_while(|name| name.starts_with(prefix)).filter(|name| is_shown(name));
+        let view = |name| self.view_once(name, &self.once.get(name)?, false);
+        shown.filter_map(view).take(count_max).collect()
     }
 
     /// Returns statistics about run-once jobs at time `now`. The cost is linear in the number of
     /// jobs that are periodic or have an unfinished run.
     #[must_use]
     pub fn once_counts(&self, now: Stamp) -> OnceCounts {
-        let mut counts = OnceCounts {
-            keys: self.once.records.len(),
-            bytes: self.once.bytes,
-            ..OnceCounts::default()
-        };
-        for (name, ()) in self.once.monitored.iter() {
-            let Some(record) = self.once.records.get(name) else { continue };
-            let is_interrupted = !record.open.is_empty() && !self.is_running(name, record);
-            counts.interrupted += usize::from(is_interrupted);
+        let mut counts =
+            OnceCounts { keys: self.once.len(), bytes: self.once.bytes(), ..OnceCounts::default() };
+        for (name, &is_open) in self.once.monitored.iter() {
+            let Some(record) = self.once.get(name) else { continue };
+            counts.interrupted += usize::from(is_open && !self.once.is_running(name));
             let is_late =
                 |run: &Run| is_overdue(run.calendar.as_deref(), run.every_ms, run.asked, now);
             counts.overdue += usize::from(record.newest().is_some_and(is_late));
@@ -176,18 +163,13 @@ impl StateMachine {
         self.once.head.doubt.map(|doubt| (doubt.since, doubt.until))
     }
 
-    fn view_once(
-        &self,
-        name: &LockName,
-        record: &OnceRecord,
-        has_output: bool,
-    ) -> Option<OnceView> {
+    fn view_once(&self, name: &str, record: &OnceRecord, has_output: bool) -> Option<OnceView> {
         let run = record.newest()?;
         let open = record.open.last();
         let done = record.done.as_ref().filter(|_| open.is_none());
         let status = match open {
             None => OnceStatus::Done,
-            Some(_) if self.is_running(name, record) => OnceStatus::Running,
+            Some(_) if self.once.is_running(name) => OnceStatus::Running,
             Some(_) => OnceStatus::Interrupted,
         };
         let failure = open.and_then(|open| open.failure.as_ref());
@@ -198,7 +180,7 @@ impl StateMachine {
         };
         let age_ms = |at_ms| self.once.head.time_ms.saturating_sub(at_ms);
         Some(OnceView {
-            name: name.clone(),
+            name: name.into(),
             status,
             asked: run.asked,
             begun: run.begun,

@@ -123,13 +123,19 @@ pub(crate) enum RequestKind {
 impl From<&Request<'_>> for RequestKind {
     fn from(request: &Request<'_>) -> Self {
         match *request {
-            Request::Acquire { .. } | Request::Reenter { .. } => Self::Entry,
+            Request::Acquire { .. } | Request::AcquireAndBegin { .. } | Request::Reenter { .. } => {
+                Self::Entry
+            }
             Request::Release { acquire } => Self::Release(acquire),
-            Request::Cancel { acquire } => Self::Cancel(acquire),
+            Request::Cancel { acquire } | Request::UndoAndCancel { acquire } => {
+                Self::Cancel(acquire)
+            }
             Request::BeginOnce { acquire, .. } | Request::BeginRun { acquire, .. } => {
                 Self::BeginOnce(acquire)
             }
-            Request::EndOnce { acquire, .. } => Self::EndOnce(acquire),
+            Request::EndOnce { acquire, .. } | Request::EndAndRelease { acquire, .. } => {
+                Self::EndOnce(acquire)
+            }
         }
     }
 }

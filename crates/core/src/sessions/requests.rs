@@ -1,9 +1,10 @@
 //! At-most-once execution of a session's numbered requests.
 
 use super::{Handle, Live, QueueEntry, RequestKind};
+use crate::access::Payer;
 use crate::locks::Acquire;
 use crate::model::{ApplyContext, Outcome};
-use crate::{IdRef, Number, Refusal, Reply, Request, SessionId, StateMachine};
+use crate::{FeatureLevel, IdRef, Mode, Number, Refusal, Reply, Request, SessionId, StateMachine};
 
 impl StateMachine {
     /// Executes a numbered request at most once. A retry is answered from the reply cache, or from
@@ -45,7 +46,8 @@ impl StateMachine {
         let reply = outcome.unwrap_or_else(Reply::Refused);
         // A granted or queued acquire request needs no cached reply, because retries are answered
         // from its hold or queue entry. See `dedup.rs`.
-        let is_live = kind == RequestKind::Entry && !matches!(reply, Reply::Refused(_));
+        let is_live =
+            kind == RequestKind::Entry && !matches!(reply, Reply::Refused(_) | Reply::Begun(_));
         if !is_live {
             self.client(session).replies.insert(number, kind, reply.clone());
         }
@@ -62,12 +64,33 @@ impl StateMachine {
         context: &mut ApplyContext<'_>,
     ) -> Outcome {
         match *request {
+            Request::AcquireAndBegin { .. }
+            | Request::EndAndRelease { .. }
+            | Request::UndoAndCancel { .. }
+                if self.feature_level < FeatureLevel::ONCE_CAPACITY =>
+            {
+                Err(Refusal::FeatureLevelTooLow)
+            }
+            Request::AcquireAndBegin { lock, wait, purpose, ref begin } => {
+                let acquire =
+                    Acquire { session, number, lock, mode: Mode::Exclusive, wait, purpose };
+                let payer = self.once_payer(session, ids);
+                self.acquire_and_begin(&acquire, begin, payer.as_ref(), context)
+            }
+            Request::EndAndRelease { acquire, ref end } => {
+                self.end_once(session, acquire, end, context)?;
+                self.release(session, acquire, context)
+            }
             Request::Acquire { lock, mode, wait, purpose } => {
                 let acquire = Acquire { session, number, lock, mode, wait, purpose };
                 self.acquire(&acquire, context)
             }
             Request::Reenter { lock, token } => self.reenter(session, number, lock, token),
-            Request::Release { acquire } | Request::Cancel { acquire } if acquire == number => {
+            Request::Release { acquire }
+            | Request::Cancel { acquire }
+            | Request::UndoAndCancel { acquire }
+                if acquire == number =>
+            {
                 Err(Refusal::NumberReused)
             }
             Request::BeginOnce { acquire, ref begin }
@@ -76,16 +99,23 @@ impl StateMachine {
                     Request::BeginRun { kind, .. } => Some(kind),
                     _ => None,
                 };
-                let own = self.sessions.get(&session).and_then(|client| client.ids.as_ref());
-                let payer = match ids {
-                    Some(ids) => self.payer(ids.iter().copied(), &self.once.charges),
-                    None => own.and_then(|own| self.payer(own.iter(), &self.once.charges)),
-                };
+                let payer = self.once_payer(session, ids);
                 self.begin_once((session, acquire), (begin, kind), payer.as_ref(), context)
             }
             Request::EndOnce { acquire, ref end } => self.end_once(session, acquire, end, context),
             Request::Release { acquire } => self.release(session, acquire, context),
             Request::Cancel { acquire } => self.cancel(session, acquire, context),
+            Request::UndoAndCancel { acquire } => self.undo_and_cancel(session, acquire, context),
+        }
+    }
+
+    /// Returns the identities whose quotas a run-once record of this session counts towards.
+    fn once_payer(&self, session: SessionId, ids: Option<&[IdRef<'_>]>) -> Option<Payer> {
+        match ids {
+            Some(ids) => self.payer(ids.iter().copied(), &self.once.charges),
+            None => {
+                self.payer(self.sessions.get(&session)?.ids.as_ref()?.iter(), &self.once.charges)
+            }
         }
     }
 
@@ -93,7 +123,9 @@ impl StateMachine {
     fn reply_to_retry(&self, live: &Live, request: &Request<'_>) -> Outcome {
         let (Live::Holds(Handle { lock, .. }) | Live::Waits(QueueEntry { lock, .. })) = live;
         match *request {
-            Request::Acquire { lock: named, .. } | Request::Reenter { lock: named, .. }
+            Request::Acquire { lock: named, .. }
+            | Request::AcquireAndBegin { lock: named, .. }
+            | Request::Reenter { lock: named, .. }
                 if named == &**lock => {}
             _ => return Err(Refusal::NumberReused),
         }

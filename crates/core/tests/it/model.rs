@@ -4,9 +4,9 @@
 //! scans. After every random command, both must agree on the reply, the events and all queries.
 
 use lockkeeper_core::{
-    AclRef, Again, Begin, Command, End, EndReason, Event, IdRef, Mode, NodeAcl, NodeKind, Number,
-    Output, OwnerRef, Request, Revision, Schedule, Secret, SessionId, Silence, Stamp, StateMachine,
-    Token, TreeError, TreeOp,
+    AclRef, Again, Begin, Command, End, EndReason, Event, FeatureLevel, IdRef, Mode, NodeAcl,
+    NodeKind, Number, Output, OwnerRef, Request, Resolution, Revision, Schedule, Secret, SessionId,
+    Silence, Stamp, StateMachine, Token, TreeError, TreeOp,
 };
 use proptest::prelude::*;
 
@@ -94,6 +94,16 @@ impl Harness {
         self.apply(&Command::NoteSilence { passed_ms: ms, left_ms: 100 - ms });
     }
 
+    /// Resolves a key's latest run. Without a resolution, deletes its record in any state.
+    fn resolve(&mut self, name: &str, is_stale: bool, resolution: Option<Resolution<'_>>) {
+        let newest = self.machine.once(name).and_then(|view| view.attempts.last().copied());
+        let if_token = if is_stale { Token(4) } else { newest.unwrap_or(Token(0)) };
+        self.apply(&match resolution {
+            Some(resolution) => Command::ResolveOnce { name, if_token, resolution },
+            None => Command::ForgetOnce { name, if_token },
+        });
+    }
+
     fn take(&mut self, step: &Step) {
         self.now_ms += 7;
         match step {
@@ -137,11 +147,11 @@ impl Harness {
             Step::PassTime(passed_ms) => {
                 self.apply(&Command::PassTime { passed_ms: *passed_ms });
             }
-            Step::Forget { lock, is_stale } => {
-                let view = self.machine.once(LOCKS[*lock]);
-                let newest = view.and_then(|view| view.attempts.last().copied());
-                let if_token = if *is_stale { Token(4) } else { newest.unwrap_or(Token(0)) };
-                self.apply(&Command::ForgetOnce { name: LOCKS[*lock], if_token });
+            Step::Resolve { lock, is_stale, resolution } => {
+                self.resolve(LOCKS[*lock], *is_stale, *resolution);
+            }
+            Step::RaiseLevel => {
+                self.apply(&Command::RaiseFeatureLevel { to: FeatureLevel::ONCE_CAPACITY });
             }
             Step::Trust => self.apply(&Command::TrustOnce),
             Step::Freeze => self.frozen.push((self.machine.clone(), snapshot_bytes(&self.machine))),
@@ -243,6 +253,14 @@ impl Harness {
     /// Starts or ends a run-once attempt as the lock's holder. If the lock is free, `session`
     /// acquires it first.
     fn work(&mut self, session: usize, lock: usize, work: &Work) {
+        if let Work::AcquireAndBegin { plan, wait } = *work {
+            let (lock, begin) = (LOCKS[lock], plan.begin(self.now_ms));
+            self.send_next(
+                session,
+                Request::AcquireAndBegin { lock, wait, purpose: "test", begin },
+            );
+            return;
+        }
         let hold = self.machine.lock(LOCKS[lock], 1).and_then(|view| view.holds.first().cloned());
         let (session, acquire) = match hold {
             Some(hold) => {
@@ -258,6 +276,9 @@ impl Harness {
         let request = match *work {
             Work::Begin(plan) => Request::BeginOnce { acquire, begin: plan.begin(self.now_ms) },
             Work::End(end) => Request::EndOnce { acquire, end },
+            Work::EndAndRelease(end) => Request::EndAndRelease { acquire, end },
+            Work::UndoAndCancel => Request::UndoAndCancel { acquire },
+            Work::AcquireAndBegin { .. } => unreachable!("it needs no lock"),
         };
         self.send_next(session, request);
     }
@@ -361,10 +382,12 @@ enum Step {
     /// Advances the clocks by this many milliseconds.
     Later(u64),
     PassTime(u64),
-    Forget {
+    Resolve {
         lock: usize,
         is_stale: bool,
+        resolution: Option<Resolution<'static>>,
     },
+    RaiseLevel,
     Trust,
     Freeze,
     Reload,
@@ -374,6 +397,9 @@ enum Step {
 enum Work {
     Begin(Plan),
     End(End<'static>),
+    AcquireAndBegin { plan: Plan, wait: bool },
+    EndAndRelease(End<'static>),
+    UndoAndCancel,
 }
 
 /// The parameters for starting a run-once attempt.
@@ -420,8 +446,11 @@ enum RequestStep {
 fn once_step() -> impl Strategy<Value = Step> {
     let (session, lock) = (0..SESSIONS.len(), 0..LOCKS.len());
     let work = prop_oneof![
-        2 => plan().prop_map(Work::Begin),
-        1 => prop::sample::select(&ENDS[..]).prop_map(Work::End),
+        6 => plan().prop_map(Work::Begin),
+        3 => prop::sample::select(&ENDS[..]).prop_map(Work::End),
+        3 => (plan(), any::<bool>()).prop_map(|(plan, wait)| Work::AcquireAndBegin { plan, wait }),
+        2 => prop::sample::select(&ENDS[..]).prop_map(Work::EndAndRelease),
+        1 => Just(Work::UndoAndCancel),
     ];
     let work = (session.clone(), lock.clone(), work).prop_map(|(session, lock, work)| Step::Work {
         session,
@@ -436,7 +465,15 @@ fn once_step() -> impl Strategy<Value = Step> {
         nth,
         now: true,
     });
-    let forget = (lock, prop::bool::weighted(0.2));
+    let output = Output { result: b"null", errors: b"" };
+    let resolutions = [
+        Resolution::Forgotten,
+        Resolution::Completed(Output::default()),
+        Resolution::Completed(output),
+    ];
+    let resolution = prop::option::weighted(0.7, prop::sample::select(resolutions.to_vec()));
+    let resolve = (lock, prop::bool::weighted(0.2), resolution)
+        .prop_map(|(lock, is_stale, resolution)| Step::Resolve { lock, is_stale, resolution });
     let days = [1_000, 60_000, 43_200_000, 86_400_000, 15 * 86_400_000];
     prop_oneof![
         40 => work,
@@ -445,7 +482,8 @@ fn once_step() -> impl Strategy<Value = Step> {
         2 => revoke,
         6 => prop::sample::select(&[50, 100, 800, 900, 1_000, 1_700][..]).prop_map(Step::Later),
         3 => prop::sample::select(days.to_vec()).prop_map(Step::PassTime),
-        2 => forget.prop_map(|(lock, is_stale)| Step::Forget { lock, is_stale }),
+        7 => resolve,
+        3 => Just(Step::RaiseLevel),
         1 => Just(Step::Trust),
         1 => Just(Step::Freeze),
         2 => Just(Step::Reload),

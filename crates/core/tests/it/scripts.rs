@@ -568,6 +568,7 @@ fn format_reply(reply: &Reply) -> String {
     match reply {
         Reply::Done => "done".to_owned(),
         Reply::Granted { token } => format!("granted token={token}"),
+        Reply::GrantedAndBegun { token, begun } => format!("granted token={token}, {begun:?}"),
         Reply::Queued { place: position } => format!("queued place={position}"),
         Reply::Released { token, remaining: 0 } => format!("released token={token}"),
         Reply::Released { token, remaining } => {

@@ -9,6 +9,7 @@ pub(crate) mod http;
 use std::fmt;
 use std::sync::Arc;
 
+use lockkeeper_wire::native::resolve_once::Resolution;
 use lockkeeper_wire::native::{self, request, response};
 use tokio::time::Instant;
 
@@ -16,8 +17,8 @@ use crate::error::{Error, RefusedCode};
 use crate::settings::Settings;
 use crate::transport::control::{ControlConnection, ControlPool, Failed, Kind};
 use crate::views::{
-    Cluster, ClusterInfo, Lock, LockChange, LockEvent, LockInfo, Once, OnceState, Onces, Session,
-    SessionDetails, SessionId, Silence,
+    Cluster, ClusterInfo, Lock, LockChange, LockEvent, LockInfo, Once, OnceState, Onces, Output,
+    Session, SessionDetails, SessionId, Silence,
 };
 
 /// The administrative API, returned by [`Client::admin`](crate::Client::admin).
@@ -337,6 +338,53 @@ impl<'a> Admin<'a> {
     pub async fn forget_once(&self, name: &str, if_token: u64) -> Result<(), Error> {
         let name = name.to_owned();
         self.change(request::Body::ForgetOnce(native::ForgetOnce { name, if_token })).await
+    }
+
+    /// Records that an interrupted run did complete, without running anything. Later calls replay
+    /// `output`. `if_token` is the fencing token of the run's latest attempt.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Busy`] while a client holds the key's lock.
+    /// - [`Error::Refused`] with [`RefusedCode::StaleToken`] if that attempt has completed or is
+    ///   not the latest, [`RefusedCode::NotBegun`] if the key has no record, or
+    ///   [`RefusedCode::Unsupported`] if any server runs release 0.2.0 or earlier.
+    /// - [`Error::Unknown`] if the response was lost.
+    pub async fn complete_interrupted(
+        &self,
+        name: &str,
+        if_token: u64,
+        output: Output,
+    ) -> Result<(), Error> {
+        self.resolve(name, if_token, Resolution::Completed(output.into())).await
+    }
+
+    /// Like [`Admin::forget_once`], but only if the attempt `if_token` is still interrupted. A key
+    /// that has been marked as completed in the meantime keeps its record.
+    ///
+    /// # Errors
+    ///
+    /// The same errors as [`Admin::complete_interrupted`].
+    pub async fn forget_interrupted(&self, name: &str, if_token: u64) -> Result<(), Error> {
+        self.resolve(name, if_token, Resolution::Forgotten(true)).await
+    }
+
+    async fn resolve(&self, name: &str, if_token: u64, how: Resolution) -> Result<(), Error> {
+        let resolve =
+            native::ResolveOnce { name: name.to_owned(), if_token, resolution: Some(how) };
+        self.change(request::Body::ResolveOnce(resolve)).await
+    }
+
+    /// Sets the size from which the run-once store rejects new keys. Every server keeps the whole
+    /// store in memory.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Refused`] with [`RefusedCode::LimitReached`] if the limit is below 1 MiB or the
+    ///   current usage, or above 1 TiB.
+    /// - [`Error::Unknown`] if the response was lost. The call is safe to retry.
+    pub async fn set_once_limit(&self, bytes_max: u64) -> Result<(), Error> {
+        self.change(request::Body::SetOnceLimit(native::SetOnceLimit { bytes_max })).await
     }
 
     /// Declares that no run-once job ran between the time of the backup and the time of the

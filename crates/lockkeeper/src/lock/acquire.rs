@@ -68,15 +68,41 @@ impl Listeners {
     }
 }
 
-/// Sends an acquire or re-entry request, and waits for the grant until the deadline.
+/// The result of an acquire request.
+pub(crate) enum Acquired {
+    /// The lock was granted. The second value is the state of a job that the request has started.
+    Lock(Guard, Option<native::Begun>),
+    /// See [`Outcome::Replayed`].
+    Replay(Arc<Session>, Option<Box<native::Once>>),
+}
+
+impl Acquired {
+    /// Returns the guard of a request that started no job.
+    pub(crate) fn into_guard(self) -> Result<Guard, Error> {
+        match self {
+            Self::Lock(guard, _) => Ok(guard),
+            Self::Replay(..) => Err(unexpected_response()),
+        }
+    }
+}
+
+fn unexpected_response() -> Error {
+    Error::Unknown { message: "unexpected response to an acquire request".to_owned() }
+}
+
+/// Sends an acquire or re-entry request, and waits for the grant until the deadline. `number`
+/// receives the request's sequence number, even if the request then fails.
 pub(crate) async fn request(
     session: Arc<Session>,
     request: Box<Request>,
     listeners: Listeners,
     limit: Limit,
-) -> Result<Guard, Error> {
+    number: &mut u64,
+) -> Result<Acquired, Error> {
     let Some(until) = limit.until else {
-        return Pending::send(session, request, listeners).await?.granted().await;
+        let mut pending = Pending::send(session, request, listeners).await?;
+        *number = pending.number;
+        return pending.granted().await;
     };
     let background = session.settings.background.clone();
     let sent = Pending::send(Arc::clone(&session), request, listeners);
@@ -85,6 +111,7 @@ pub(crate) async fn request(
         return Err(session.connection_error().unwrap_or(Error::Unavailable { message }));
     };
     let mut pending = pending?;
+    *number = pending.number;
     match pending.granted_by(until, limit.begun).await {
         Some(outcome) => outcome,
         None => pending.late(background.now() - limit.begun),
@@ -150,7 +177,7 @@ impl Pending {
     }
 
     /// Waits for the grant, and invokes the caller's callbacks in the meantime. Cancel-safe.
-    async fn granted(&mut self) -> Result<Guard, Error> {
+    async fn granted(&mut self) -> Result<Acquired, Error> {
         let response = loop {
             let has_listener = self.listeners.on_notice.is_some();
             tokio::select! {
@@ -176,7 +203,11 @@ impl Pending {
 
     /// Waits for the lock to be granted, up to the deadline `until`. Shortly before the deadline,
     /// queries the request's queue position and the lock's holder.
-    async fn granted_by(&mut self, until: Instant, begun: Instant) -> Option<Result<Guard, Error>> {
+    async fn granted_by(
+        &mut self,
+        until: Instant,
+        begun: Instant,
+    ) -> Option<Result<Acquired, Error>> {
         let background = self.session.settings.background.clone();
         let limit = until - begun;
         let (left, is_enough) = if limit < 2 * FINAL_QUERY_LEAD {
@@ -214,28 +245,31 @@ impl Pending {
     }
 
     /// Converts the response to an acquire request into a guard or an error.
-    fn take(&mut self, response: Result<Outcome, Error>) -> Result<Guard, Error> {
+    fn take(&mut self, response: Result<Outcome, Error>) -> Result<Acquired, Error> {
         let response = response.map_err(map_not_held);
         if matches!(response, Err(Error::Lost(_))) {
             // The lock may have been granted and lost while the client was disconnected.
             self.session.acknowledge_loss(self.number);
         }
         match response? {
-            Outcome::Granted { token, lock } => {
+            Outcome::Granted { token, lock, begun } => {
                 self.is_settled = true;
                 let guard = Guard::new(Arc::clone(&self.session), self.number, token, lock);
-                guard.check_grant().map(|()| guard)
+                guard.check_grant().map(|()| Acquired::Lock(guard, begun))
+            }
+            Outcome::Replayed(record) => {
+                self.is_settled = true;
+                Ok(Acquired::Replay(Arc::clone(&self.session), record))
             }
             Outcome::Released { .. } | Outcome::Begun(_) | Outcome::Done => {
-                let message = "unexpected response to an acquire request".to_owned();
-                Err(Error::Unknown { message })
+                Err(unexpected_response())
             }
         }
     }
 
     /// Builds the error for an expired deadline, and cancels the request in the background. If the
     /// lock has just been granted, the cancellation releases it.
-    fn late(mut self, waited: Duration) -> Result<Guard, Error> {
+    fn late(mut self, waited: Duration) -> Result<Acquired, Error> {
         if let Ok(response) = self.reply.try_recv() {
             return self.take(response);
         }

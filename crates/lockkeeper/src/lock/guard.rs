@@ -254,7 +254,8 @@ impl Guard {
         let request = unsent(request::Body::Reenter(native::Reenter { lock: name, token }));
         let background = &self.session.settings.background;
         let limit = Limit { begun: background.now(), until: None };
-        acquire::request(Arc::clone(&self.session), request, Listeners::default(), limit).await
+        let session = Arc::clone(&self.session);
+        acquire::request(session, request, Listeners::default(), limit, &mut 0).await?.into_guard()
     }
 
     /// Releases the lock and waits for the cluster's confirmation. The lock is released even if the
@@ -272,7 +273,7 @@ impl Guard {
             Ok(Ok(Outcome::Released { remaining })) => {
                 Ok(Released { token: self.token, remaining })
             }
-            Ok(Ok(Outcome::Granted { .. } | Outcome::Begun(_) | Outcome::Done)) => {
+            Ok(Ok(_)) => {
                 let message = "unexpected response to a release request".to_owned();
                 Err(Error::Unknown { message })
             }

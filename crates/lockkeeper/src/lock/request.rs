@@ -10,7 +10,7 @@ use lockkeeper_wire::native::{self, request};
 
 use crate::client::Client;
 use crate::error::{Error, is_outage, is_session_timeout};
-use crate::lock::acquire::{self, Limit, Listeners, Notice};
+use crate::lock::acquire::{self, Acquired, Limit, Listeners, Notice};
 use crate::lock::guard::Guard;
 use crate::session::requests::unsent;
 use crate::transport::socket::check_length;
@@ -31,6 +31,15 @@ pub struct LockRequest {
     purpose: String,
     wait_at_most: Option<Duration>,
     listeners: Listeners,
+}
+
+/// The start of a run-once job that travels with an acquire request. It is sent in only one
+/// session, so at most one attempt can start without the caller's knowledge.
+#[derive(Default)]
+pub(crate) struct JobStart {
+    pub(crate) begin: Option<native::BeginOnce>,
+    /// The session and the sequence number of the request that carried `begin`.
+    pub(crate) sent: Option<(u64, u64)>,
 }
 
 impl fmt::Debug for LockRequest {
@@ -119,13 +128,20 @@ impl LockRequest {
     /// - [`Error::Refused`] if the cluster rejected the request.
     /// - [`Error::Config`], [`Error::Protocol`] or [`Error::Closed`].
     pub async fn acquire(self) -> Result<Guard, Error> {
-        if self.wait_at_most == Some(Duration::ZERO) {
-            return self.try_acquire().await;
-        }
-        let begun = self.client.background().now();
-        // Treat a timeout that overflows the clock as no timeout.
-        let until = self.wait_at_most.and_then(|limit| begun.checked_add(limit));
-        self.call(true, Limit { begun, until }).await
+        self.acquire_with(&mut JobStart::default()).await?.into_guard()
+    }
+
+    /// Like [`Self::acquire`], but the first request also carries the start of a job.
+    pub(crate) async fn acquire_with(self, job: &mut JobStart) -> Result<Acquired, Error> {
+        let (begun, wait) =
+            (self.client.background().now(), self.wait_at_most != Some(Duration::ZERO));
+        let until = match (wait, self.client.acquire_connect_timeout()) {
+            // Treat a timeout that overflows the clock as no timeout.
+            (true, _) => self.wait_at_most.and_then(|limit| begun.checked_add(limit)),
+            (false, Some(timeout)) => Some(begun + timeout),
+            (false, None) => Some(self.try_deadline(begun).await?),
+        };
+        self.call(wait, Limit { begun, until }, job).await
     }
 
     /// Acquires the lock if it is available without queueing.
@@ -137,12 +153,7 @@ impl LockRequest {
     ///   for [`connect_timeout`](crate::ClientBuilder::connect_timeout) if that is set. On an
     ///   external backend, the default grows by 12 round-trip times, up to 30 s.
     pub async fn try_acquire(self) -> Result<Guard, Error> {
-        let begun = self.client.background().now();
-        let until = match self.client.acquire_connect_timeout() {
-            Some(timeout) => begun + timeout,
-            None => self.try_deadline(begun).await?,
-        };
-        self.call(false, Limit { begun, until: Some(until) }).await
+        self.wait_at_most(Duration::ZERO).acquire().await
     }
 
     /// Returns the default deadline of `try_acquire`. On an external backend, this connects first,
@@ -168,18 +179,24 @@ impl LockRequest {
         check_length("the purpose", self.purpose.len())
     }
 
-    async fn call(self, wait: bool, limit: Limit) -> Result<Guard, Error> {
+    async fn call(self, wait: bool, limit: Limit, job: &mut JobStart) -> Result<Acquired, Error> {
         self.check_lengths()?;
         loop {
             let session = self.client.session_for(limit, &self.listeners).await?;
+            let (begin, id) = (job.begin.take(), session.id.0);
+            let number = match begin {
+                Some(_) => &mut job.sent.insert((id, 0)).1,
+                None => &mut 0,
+            };
             let acquire = unsent(request::Body::Acquire(native::Acquire {
                 lock: self.name.clone(),
                 mode: (self.mode != Mode::Exclusive).then(|| self.mode.into()),
                 wait,
                 purpose: self.purpose.clone(),
+                begin,
             }));
             let listeners = self.listeners.clone();
-            match acquire::request(session, acquire, listeners, limit).await {
+            match acquire::request(session, acquire, listeners, limit, number).await {
                 // The queue entry ended with the old session, so retry in a new session.
                 Err(Error::Lost(reason)) if is_session_timeout(reason) => {
                     tracing::info!(lock = self.name, %reason, "queue position lost; retrying");

@@ -222,15 +222,16 @@ impl Undecided {
     }
 }
 
-/// Records the outcome of an attempt, and releases the lock after the servers respond.
+/// Records the outcome of an attempt, and releases the lock in the same commit or afterwards.
 async fn end(attempt: Attempt, end: end_once::End) -> Result<(), Error> {
     let Attempt { guard, is_extra, .. } = attempt;
     guard.retain(Worker::Thread)?;
     let settings = &guard.shared_session().settings;
     let (background, timeouts) = (settings.background.clone(), settings.connect_timeout);
-    let body = native::EndOnce { acquire: guard.number(), end: Some(end) };
+    let release = settings.sessions.is_none();
+    let body = native::EndOnce { acquire: guard.number(), end: Some(end), release };
     let response = background.spawn(async move {
-        // This task holds the lock until the response arrives, even if the caller stops waiting.
+        // This task keeps the guard until the response arrives, even if the caller stops waiting.
         let response = guard.number_request(request::Body::EndOnce(body)).await;
         #[cfg(feature = "mutations")]
         let response = match response {
@@ -248,7 +249,11 @@ async fn end(attempt: Attempt, end: end_once::End) -> Result<(), Error> {
         };
         response.map_err(|error| match error {
             Error::Refused(rejection) if rejection.code == RefusedCode::NotHeld => {
-                Error::Lost(guard.why_lost())
+                Error::Lost(match guard.why_lost() {
+                    // The loss event has not arrived, so the client knows only of its own release.
+                    LossReason::Released if release => LossReason::Forced,
+                    reason => reason,
+                })
             }
             // The request was in flight, and may have arrived before the lock was lost.
             Error::Lost(reason) => Error::Unknown {
@@ -261,7 +266,7 @@ async fn end(attempt: Attempt, end: end_once::End) -> Result<(), Error> {
         })
     });
     match background.timeout_at(background.now() + timeouts, response).await {
-        Ok(Ok(Ok(Outcome::Done))) => Ok(()),
+        Ok(Ok(Ok(Outcome::Done | Outcome::Released { .. }))) => Ok(()),
         Ok(Ok(Ok(other))) => Err(Error::Unknown {
             message: format!("unexpected response from the server: {other:?}"),
         }),
@@ -278,7 +283,8 @@ async fn end(attempt: Attempt, end: end_once::End) -> Result<(), Error> {
 /// release the lock afterwards.
 pub(super) fn roll_back(guard: &Guard) {
     let end = Some(end_once::End::Undone(true));
-    guard.post(request::Body::EndOnce(native::EndOnce { acquire: guard.number(), end }));
+    let end = native::EndOnce { acquire: guard.number(), end, release: false };
+    guard.post(request::Body::EndOnce(end));
 }
 
 impl Deref for Attempt {

@@ -2,6 +2,10 @@
 //!
 //! A request acquires the lock named after the key, records the start of the run, and only then
 //! returns an [`Attempt`]. A concurrent caller queues for the lock and then receives the result.
+//!
+//! For a one-time key, the acquire request also carries the start of the run, and the server
+//! replays a completed key without the lock. If the server does neither, for example because the
+//! request was queued or the server is older, the client sends the start separately.
 
 mod attempt;
 #[cfg(feature = "schedule")]
@@ -20,13 +24,14 @@ use tokio::time::Instant;
 use crate::client::Client;
 use crate::clock::Boottime;
 use crate::error::{Error, RefusedCode, is_session_timeout, lost_before_grant};
-use crate::lock::acquire::Notice;
+use crate::lock::acquire::{Acquired, Notice};
 use crate::lock::guard::Guard;
-use crate::lock::request::LockRequest;
+use crate::lock::request::{JobStart, LockRequest};
+use crate::session::Shared;
 use crate::session::requests::Outcome;
 use crate::session::shutdown::Worker;
 use crate::settings::Settings;
-use crate::views::{Once, QueueView};
+use crate::views::{Once, OnceState, QueueView};
 
 pub use attempt::{Attempt, Undecided};
 #[cfg(feature = "schedule")]
@@ -61,7 +66,7 @@ struct Begin {
     check: begin_once::ScheduleCheck,
 }
 
-/// The state of a run-once key after this client has acquired its lock.
+/// The state of a run-once key. Unless the run has completed, this client holds the key's lock.
 #[derive(Debug)]
 #[must_use = "an attempt that is dropped leaves its key interrupted"]
 pub enum Begun<T> {
@@ -168,7 +173,8 @@ impl OnceRequest {
     }
 
     /// Acquires the key's lock and returns the state of the key. If the result is [`Begun::Now`], a
-    /// majority of the servers has recorded the start of the run.
+    /// majority of the servers has recorded the start of the run. A completed one-time key is
+    /// returned without its lock, except by servers of release 0.2.0 or earlier and by backends.
     ///
     /// # Errors
     ///
@@ -210,14 +216,34 @@ impl OnceRequest {
         // The fencing tokens of attempts that this call may have started but never returned to the
         // caller.
         let mut own = Vec::new();
+        let settings = self.lock.client().settings();
+        let is_combined = begin.every_ms == 0 && !begin.is_extra && settings.sessions.is_none();
+        let first = || begin.message(settings, requested_at, begin.first_again(), begin.check);
+        let mut job = JobStart { begin: is_combined.then(first), sent: None };
         loop {
             let lock = match until {
                 Some(until) => self.lock.clone().wait_at_most(until - background.now()),
                 None => self.lock.clone(),
             };
-            let guard = lock.acquire().await?;
+            let (guard, begun) = match lock.acquire_with(&mut job).await? {
+                Acquired::Lock(guard, begun) => (guard, begun),
+                Acquired::Replay(_, Some(record)) => return Ok(Begun::Done((*record).into())),
+                Acquired::Replay(session, None) => {
+                    match begin.replay(&session, self.lock.name(), until).await {
+                        Some(record) => return Ok(Begun::Done(record)),
+                        None => continue,
+                    }
+                }
+            };
             let token = guard.token();
-            match begin.under(guard, requested_at, &own, until).await {
+            let outcome = async {
+                let request = (guard.shared_session().id.0, guard.number());
+                if let Some(earlier) = job.sent.filter(|sent| *sent != request) {
+                    own.extend(attempt_of(&guard, earlier, until).await?);
+                }
+                begin.under(guard, begun, requested_at, &own, until).await
+            };
+            match outcome.await {
                 // The caller never received that attempt, so no work ran under it.
                 Err(Error::Lost(reason)) if is_session_timeout(reason) => own.push(token),
                 outcome => return outcome,
@@ -227,16 +253,60 @@ impl OnceRequest {
 }
 
 impl Begin {
-    /// Starts a run, or reads the key's state, while `guard` holds the key's lock.
+    const fn first_again(&self) -> begin_once::Again {
+        if self.repeats { begin_once::Again::Repeat } else { begin_once::Again::Ask }
+    }
+
+    /// Builds the request, without the reference to its lock.
+    fn message(
+        &self,
+        settings: &Settings,
+        requested_at: Boottime,
+        again: begin_once::Again,
+        check: begin_once::ScheduleCheck,
+    ) -> native::BeginOnce {
+        // Derive the request time from the current wall clock, which may have been adjusted since.
+        let (now, age) = (settings.wall_ms(), settings.clock.boottime().since(requested_at));
+        native::BeginOnce {
+            acquire: 0,
+            input: self.input.clone(),
+            asked_stamp_ms: now.saturating_sub(millis(age)),
+            now_stamp_ms: now,
+            every_ms: self.every_ms,
+            keep_ms: self.keep_ms,
+            again: again.into(),
+            schedule: self.times.clone(),
+            schedule_check: check.into(),
+            extra: self.is_extra,
+        }
+    }
+
+    /// Reads the record of a key that a server has reported as completed. Returns `None` if that
+    /// fails or the key has changed since. The call must then acquire the lock.
+    async fn replay(&self, session: &Shared, name: &str, until: Option<Instant>) -> Option<Once> {
+        let record = read(session, name, until).await.ok()?;
+        let is_same =
+            self.input.is_empty() || record.input.is_empty() || record.input == self.input;
+        Some(Once::from(record)).filter(|record| is_same && record.state == OnceState::Done)
+    }
+
+    /// Starts a run, or reads the key's state, while `guard` holds the key's lock. `begun` is the
+    /// key's state if the acquire request has returned it.
     async fn under(
         &self,
         guard: Guard,
+        begun: Option<native::Begun>,
         requested_at: Boottime,
         own: &[u64],
         until: Option<Instant>,
     ) -> Result<Begun<Once>, Error> {
-        let again = if self.repeats { begin_once::Again::Repeat } else { begin_once::Again::Ask };
-        let begun = self.call(&guard, requested_at, again, until).await?;
+        let begun = match begun {
+            Some(begun) => {
+                guard.retain(Worker::current_task().await).map_err(lost_before_grant)?;
+                begun
+            }
+            None => self.call(&guard, requested_at, self.first_again(), until).await?,
+        };
         let is_own = |token: &u64| own.contains(token);
         let is_interrupted = begun.state() == begun::State::Interrupted;
         let begun = match &begun.attempts[..] {
@@ -279,41 +349,20 @@ impl Begin {
         until: Option<Instant>,
     ) -> Result<native::Begun, Error> {
         let session = guard.shared_session();
-        let Settings { background, clock, .. } = &*session.settings;
+        let background = &session.settings.background;
         guard.retain(Worker::current_task().await).map_err(lost_before_grant)?;
         let rollback = RollbackOnDrop(guard);
         #[cfg_attr(not(feature = "schedule"), expect(unused_mut, reason = "no schedule to check"))]
         let mut check = self.check;
         loop {
-            let now = session.settings.wall_ms();
-            // Derive the request time from the current wall clock, which may have been adjusted
-            // since.
-            let requested_at = now.saturating_sub(millis(clock.boottime().since(requested_at)));
             let sent = background.now();
-            let begin = native::BeginOnce {
-                acquire: guard.number(),
-                input: self.input.clone(),
-                asked_stamp_ms: requested_at,
-                now_stamp_ms: now,
-                every_ms: self.every_ms,
-                keep_ms: self.keep_ms,
-                again: again.into(),
-                schedule: self.times.clone(),
-                schedule_check: check.into(),
-                extra: self.is_extra,
-            };
+            let begin = self.message(&session.settings, requested_at, again, check);
+            let begin = native::BeginOnce { acquire: guard.number(), ..begin };
             let response = guard.number_request(match self.times.is_some() || self.is_extra {
                 true => request::Body::BeginRun(begin),
                 false => request::Body::BeginOnce(begin),
             });
-            let response = match until {
-                None => response.await,
-                Some(until) => background.timeout_at(until, response).await.unwrap_or_else(|_| {
-                    let message = "timed out while recording the start of the run".to_owned();
-                    Err(session.connection_error().unwrap_or(Error::Unavailable { message }))
-                }),
-            };
-            match response {
+            match by_deadline(session, until, "recording the start of the run", response).await {
                 Ok(Outcome::Begun(begun)) => {
                     std::mem::forget(rollback);
                     return Ok(begun);
@@ -355,16 +404,47 @@ impl Drop for RollbackOnDrop<'_> {
 
 /// Reads the record of a run-once key. `guard` must hold the key's lock.
 async fn record(guard: &Guard) -> Result<Once, Error> {
-    let name = guard.name().to_owned();
-    let query = request::Body::GetOnce(native::GetOnce { name: name.clone() });
-    match guard.shared_session().call(query).await? {
-        response::Body::Once(once) => Ok(once.into()),
+    read(guard.shared_session(), guard.name(), None).await.map(Into::into)
+}
+
+/// Returns the fencing token of the interrupted attempt, if any, that an acquire request of an
+/// ended session has started. `request` is that session and the request's sequence number.
+async fn attempt_of(
+    guard: &Guard,
+    request: (u64, u64),
+    until: Option<Instant>,
+) -> Result<Option<u64>, Error> {
+    let origin = match read(guard.shared_session(), guard.name(), until).await {
+        Err(Error::Refused(rejection)) if rejection.code == RefusedCode::NotFound => None,
+        record => record?.origin,
+    };
+    Ok(origin.filter(|it| (it.session, it.acquire) == request).map(|origin| origin.token))
+}
+
+async fn read(session: &Shared, name: &str, until: Option<Instant>) -> Result<native::Once, Error> {
+    let response = session.call(request::Body::GetOnce(native::GetOnce { name: name.to_owned() }));
+    match by_deadline(session, until, "reading the key's record", response).await? {
+        response::Body::Once(once) => Ok(once),
         response::Body::Unavailable(why) => Err(responses::unavailable(&why)),
-        response::Body::Refused(rejection) => Err(responses::refused(rejection, name)),
+        response::Body::Refused(rejection) => Err(responses::refused(rejection, name.to_owned())),
         other => Err(Error::Unknown {
             message: format!("unexpected response from the server: {other:?}"),
         }),
     }
+}
+
+/// Waits for a response until the call's deadline. `activity` appears in the error.
+async fn by_deadline<T>(
+    session: &Shared,
+    until: Option<Instant>,
+    activity: &str,
+    response: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let Some(until) = until else { return response.await };
+    session.settings.background.timeout_at(until, response).await.unwrap_or_else(|_| {
+        let message = format!("timed out while {activity}");
+        Err(session.connection_error().unwrap_or(Error::Unavailable { message }))
+    })
 }
 
 impl fmt::Debug for OnceRequest {

@@ -372,7 +372,7 @@ impl Shared {
     /// remove what remains of the queue entry. Lockkeeper servers keep no state for a lost lock.
     pub(crate) fn acknowledge_loss(&self, acquire: u64) {
         if self.settings.sessions.is_some() {
-            self.post(request::Body::Cancel(Cancel { acquire }));
+            self.post(request::Body::Cancel(Cancel { acquire, undo: false }));
         }
     }
 

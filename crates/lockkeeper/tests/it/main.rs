@@ -18,6 +18,7 @@ mod kazoo;
 mod lease;
 mod limits;
 mod once;
+mod once_combined;
 #[cfg(feature = "zookeeper")]
 #[path = "../common/partition.rs"]
 mod partition;

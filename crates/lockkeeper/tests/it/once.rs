@@ -11,14 +11,14 @@ use crate::peer::{Link, Peer, soon};
 use crate::real_servers::{Node, SHORT_TTL};
 
 /// Begins a run, and panics unless this client is told to run the job.
-async fn begin(request: OnceRequest) -> Attempt {
+pub(crate) async fn begin(request: OnceRequest) -> Attempt {
     match soon("the run begins", request.begin::<String>()).await.unwrap() {
         Begun::Now(attempt) => attempt,
         other => panic!("{other:?}"),
     }
 }
 
-async fn done<T: DeserializeOwned + std::fmt::Debug>(request: OnceRequest) -> T {
+pub(crate) async fn done<T: DeserializeOwned + std::fmt::Debug>(request: OnceRequest) -> T {
     match soon("a result", request.begin::<T>()).await.unwrap() {
         Begun::Done(result) => result,
         other => panic!("{other:?}"),
@@ -204,6 +204,15 @@ async fn grant(peer: &Peer, token: u64) -> Link {
     link
 }
 
+/// Like [`grant`], for a call that has lost its first session and therefore reads the record.
+async fn grant_again(peer: &Peer, token: u64) -> Link {
+    let mut link = grant(peer, token).await;
+    let query = link.next().await;
+    assert!(matches!(query.body, Some(request::Body::GetOnce(_))), "{query:?}");
+    link.send(query.id, response::Body::Once(native::Once::default())).await;
+    link
+}
+
 #[tokio::test]
 async fn cancelling_a_once_begin_call_rolls_back_the_recorded_start() {
     let peer = Peer::listen().await;
@@ -226,10 +235,10 @@ async fn once_attempt_whose_begin_response_was_lost_is_not_reported_as_interrupt
     let pending = tokio::spawn(client.once("x").begin::<String>());
     // The start is recorded but the response is lost. The same happens to the retry.
     respond_to_begin(&mut grant(&peer, 10).await, None).await;
-    let mut link = grant(&peer, 20).await;
+    let mut link = grant_again(&peer, 20).await;
     respond_to_begin(&mut link, Some((begun::State::Interrupted, &[10]))).await;
     assert_eq!(respond_to_begin(&mut link, None).await, begin_once::Again::Settled);
-    let mut link = grant(&peer, 30).await;
+    let mut link = grant_again(&peer, 30).await;
     respond_to_begin(&mut link, Some((begun::State::Interrupted, &[20]))).await;
     // Attempt 3 belongs to another run, so it is reported as interrupted.
     respond_to_begin(&mut link, Some((begun::State::Now, &[3, 10]))).await;

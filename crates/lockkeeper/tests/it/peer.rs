@@ -213,7 +213,7 @@ impl Link {
     }
 
     pub(crate) async fn send_granted(&mut self, id: u64, token: u64) {
-        self.send(id, response::Body::Granted(native::Granted { token })).await;
+        self.send(id, response::Body::Granted(native::Granted { token, begun: None })).await;
     }
 
     pub(crate) async fn send_queued(&mut self, id: u64, position: u32) {

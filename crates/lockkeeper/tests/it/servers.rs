@@ -171,7 +171,7 @@ async fn first_connection_pipelines_a_status_query_and_is_reused_for_the_session
     link.send(query.id, cluster_status(true)).await;
     link.confirm_session(native::SessionState::default()).await;
     let (acquire, _) = link.acquire().await;
-    link.send(acquire, response::Body::Granted(native::Granted { token: 7 })).await;
+    link.send(acquire, response::Body::Granted(native::Granted { token: 7, begun: None })).await;
     soon("the lock", locking).await.unwrap().unwrap().check().unwrap();
 }
 

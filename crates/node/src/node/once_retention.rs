@@ -19,7 +19,7 @@ const TICK_MIN: Duration = Duration::from_secs(2);
 const TICK_MAX: Duration = Duration::from_secs(60);
 
 /// The pause between the log entries of one sweep, in which client requests are served.
-const SWEEP_PAUSE: Duration = Duration::from_millis(50);
+const SWEEP_PAUSE: Duration = Duration::from_millis(25);
 
 /// Periodically writes the elapsed time to the Raft log, for as long as this node is the leader of
 /// `term`. Each entry examines a limited number of records, so a tick continues with further

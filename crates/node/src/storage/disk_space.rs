@@ -182,8 +182,13 @@ pub(crate) type Voters<'a> = &'a dyn Fn() -> Option<Vec<NodeId>>;
 pub(crate) fn frees(command: &Command<'_>) -> bool {
     match command {
         Command::Request { request, .. } => match request {
-            Request::Release { .. } | Request::Cancel { .. } | Request::EndOnce { .. } => true,
+            Request::Release { .. }
+            | Request::Cancel { .. }
+            | Request::UndoAndCancel { .. }
+            | Request::EndOnce { .. }
+            | Request::EndAndRelease { .. } => true,
             Request::Acquire { .. }
+            | Request::AcquireAndBegin { .. }
             | Request::Reenter { .. }
             | Request::BeginOnce { .. }
             | Request::BeginRun { .. } => false,
@@ -201,6 +206,8 @@ pub(crate) fn frees(command: &Command<'_>) -> bool {
         | Command::GrantPending
         | Command::PassTime { .. }
         | Command::ForgetOnce { .. }
+        | Command::ResolveOnce { .. }
+        | Command::SetOnceLimit { .. }
         | Command::TrustOnce
         | Command::SetAccess { .. }
         | Command::CompactKeys { .. }

@@ -3,6 +3,7 @@
 
 use lockkeeper_core::{Right, SessionId};
 use lockkeeper_wire::native::request::Body;
+use lockkeeper_wire::native::resolve_once::Resolution;
 
 use super::Need;
 
@@ -27,6 +28,11 @@ pub(crate) fn operator_action(body: &Body) -> Option<String> {
         Body::RevokeSessionsOf(revoke) if !revoke.dry_run && revoke.after.is_none() => {
             format!("session end --identity {:?}", revoke.id)
         }
+        Body::ResolveOnce(resolve) => match resolve.resolution {
+            Some(Resolution::Completed(_)) => format!("once mark-completed {:?}", resolve.name),
+            _ => format!("once forget {:?}", resolve.name),
+        },
+        Body::SetOnceLimit(limit) => format!("cluster once-limit {}", limit.bytes_max),
         Body::TrustOnces(_) => "once trust".to_owned(),
         Body::EndSilence(_) => "cluster end-silence".to_owned(),
         Body::AddMember(_) | Body::AddMembers(_) => "cluster add".to_owned(),
@@ -68,9 +74,12 @@ pub(crate) fn need(body: &Body) -> (Need<'_>, AuthorizationPoint) {
 
         Body::Revoke(revoke) => (Need::On(Right::Operate, &revoke.lock), InLog),
         Body::ForgetOnce(forget) => (Need::On(Right::Operate, &forget.name), InLog),
+        Body::ResolveOnce(resolve) => (Need::On(Right::Operate, &resolve.name), InLog),
         Body::RevokeSession(_) | Body::TrustOnces(_) => (Need::Everywhere(Right::Operate), InLog),
         Body::RevokeSessionsOf(_) => (Need::Everywhere(Right::Operate), AfterRead),
-        Body::EndSilence(_) | Body::SetAccess(_) => (Need::Everywhere(Right::Admin), InLog),
+        Body::EndSilence(_) | Body::SetAccess(_) | Body::SetOnceLimit(_) => {
+            (Need::Everywhere(Right::Admin), InLog)
+        }
         Body::AddMember(_)
         | Body::AddMembers(_)
         | Body::RemoveMember(_)

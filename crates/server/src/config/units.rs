@@ -29,7 +29,8 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 ///
 /// Returns a description of the expected format.
 pub fn bytes(text: &str) -> Result<u64, String> {
-    const UNITS: [(&str, u32); 5] = [("", 0), ("B", 0), ("KiB", 10), ("MiB", 20), ("GiB", 30)];
+    const UNITS: [(&str, u32); 6] =
+        [("", 0), ("B", 0), ("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
 
     let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
     let unit = text[digits.len()..].trim();

@@ -85,7 +85,9 @@ impl Scope {
         let cluster = problems::of_cluster(&self.inspector.node, self.is_current);
         // A key without a record may also have run, so a restore concerns every name.
         let restore = facts.restore.map(|it| (Cause::RestoreGap, problems::of_restore(it)));
-        let cluster = cluster.into_iter().chain(restore);
+        let stores = problems::of_stores(&self.inspector.node).filter(|_| self.may_see_all());
+        let stores = stores.map(|problem| (Cause::StoreFilling, problem));
+        let cluster = cluster.into_iter().chain(stores).chain(restore);
         let cluster = cluster.map(|(cause, problem)| Found::Cluster(cause, Box::new(problem)));
         let groups = facts.collisions.iter();
         let groups = groups.map(|group| group.iter().filter(|it| is_shown(&it.name)).collect());

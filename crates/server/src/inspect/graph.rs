@@ -28,6 +28,7 @@ pub(super) enum Cause {
     RestoreGrace,
     DiskFull,
     WritesStalled,
+    StoreFilling,
     RestoreGap,
     Deadlock,
     LongHold,
@@ -40,11 +41,12 @@ pub(super) enum Cause {
 }
 
 impl Cause {
-    pub(super) const ALL: [(Self, &str); 13] = [
+    pub(super) const ALL: [(Self, &str); 14] = [
         (Self::NoQuorum, "no_quorum"),
         (Self::RestoreGrace, "restore_grace"),
         (Self::DiskFull, "disk_full"),
         (Self::WritesStalled, "writes_stalled"),
+        (Self::StoreFilling, "store_filling"),
         (Self::RestoreGap, "restore_gap"),
         (Self::Deadlock, "deadlock"),
         (Self::LongHold, "long_hold"),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lockkeeper_api::text::{Printable, clock_ms, count, rfc3339, seconds, with_name};
+use lockkeeper_api::text::{Printable, clock_ms, count, rfc3339, seconds, usage, with_name};
 use lockkeeper_api::{Holder, Kind, Link, Problem, RestorePeriod};
 use lockkeeper_node::{NodeHandle, Unavailable};
 use lockkeeper_types::views::{HolderInfo, LockInfo, WaiterInfo};
@@ -11,6 +11,7 @@ use lockkeeper_wire::native::{self as wire, once::State};
 use super::facts::{Examined, WAITERS_SHOWN};
 use super::graph::{Cause, DEADLOCK_MS, Finding, has_no_lease, is_semaphore};
 use crate::lock_view::same_name::backend_name;
+use crate::status::stores;
 
 /// The maximum number of locks in a chain, and of the locks that it blocks, that are shown.
 const LINKS_MAX: usize = 10;
@@ -306,6 +307,28 @@ pub(super) fn of_job(job: &wire::Once, restore: Option<RestorePeriod>) -> Proble
         command: command(&["once", "show"], &job.name, &[]),
         ..problem(cause_of_job(job), title)
     }
+}
+
+/// Describes the stores that are at least 80% full.
+pub(super) fn of_stores(node: &NodeHandle) -> impl Iterator<Item = Problem> + use<> {
+    let (once, consul) = node.query(|state, _| (stores::once(state), stores::consul(state)));
+    let raise = "Raise the limit with `lockkeeper cluster once-limit` if the servers have the \
+                 memory, or shorten the retention of new keys. Interrupted keys never expire: \
+                 list them with `lockkeeper once ls --interrupted`, and resolve them with `once \
+                 mark-completed` or `once forget --prefix`.";
+    let all = [("run-once", once, raise), ("Consul", consul, "Delete keys that are not needed.")];
+    all.into_iter().filter(|(_, store, _)| store.is_filling).map(|(name, store, advice)| {
+        let (state, effect) = match store.is_full {
+            true => ("full", "New keys are rejected."),
+            false => ("nearly full", "At the limit, new keys are rejected."),
+        };
+        Problem {
+            why: vec![format!("It uses {}. {effect}", usage(store.bytes, store.bytes_max))],
+            advice: advice.to_owned(),
+            command: ["cluster", "status"].map(str::to_owned).into(),
+            ..problem(Cause::StoreFilling, format!("The {name} store is {state}"))
+        }
+    })
 }
 
 /// A write that has taken this long is a problem.

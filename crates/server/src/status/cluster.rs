@@ -5,6 +5,7 @@ use lockkeeper_node::{NodeHandle, Unavailable};
 use lockkeeper_wire::native as wire;
 
 use super::key_space::KeySpace;
+use super::stores;
 use crate::auth::Caller;
 
 /// Returns the cluster status as this node sees it. This is the only query that works without a
@@ -80,6 +81,8 @@ fn whole_cluster_status(node: &NodeHandle) -> wire::Cluster {
             is_ready: status.is_ready,
             feature_level: state.feature_level().get(),
             supported_feature_level: FeatureLevel::SUPPORTED.get(),
+            once_store: Some(stores::once(state)),
+            consul_store: Some(stores::consul(state)).filter(|store| store.bytes > 0),
             is_silent: state.is_silent(),
             silent_until_stamp_ms: grace_until.map_or(0, |until| until.0),
             ..wire::Cluster::default()

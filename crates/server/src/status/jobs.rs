@@ -10,7 +10,12 @@ use crate::net::limits::{PAGE_DEFAULT, PAGE_MAX};
 /// Looks up the run-once record of a key.
 pub(crate) fn one(state: &StateMachine, name: &str, now: Stamp) -> Option<wire::Once> {
     let history = state.once_history(name).into_iter().map(past_run).collect();
-    Some(wire::Once { history, ..once(state.once(name)?, now) })
+    let origin = state.once_origin(name).map(|origin| wire::Origin {
+        token: origin.token.0,
+        session: origin.session.0,
+        acquire: origin.acquire.0,
+    });
+    Some(wire::Once { history, origin, ..once(state.once(name)?, now) })
 }
 
 pub(crate) fn page(
@@ -78,6 +83,7 @@ pub(crate) fn once(view: OnceView, now: Stamp) -> wire::Once {
             after_next_stamp_ms: times.after_next.0,
         }),
         history: Vec::new(),
+        origin: None,
     }
 }
 

@@ -3,3 +3,4 @@
 pub(crate) mod cluster;
 pub(crate) mod jobs;
 pub(crate) mod key_space;
+pub(crate) mod stores;

@@ -27,6 +27,7 @@ use super::histogram::seconds;
 use super::lock_metrics::{ClassQueues, LockMetrics};
 use crate::inspect::ProblemMetrics;
 use crate::net::connections::Connections;
+use crate::status::stores;
 
 /// All metrics of a server.
 pub(crate) struct Metrics {
@@ -127,7 +128,11 @@ impl NodeCollector {
         let now = Stamp(self.clock.wall_ms());
         let once = state.once_counts(state.stamp().max(now));
         writer.gauge("once_keys", "Number of run-once records", once.keys as u64)?;
-        writer.gauge("once_bytes", "Size of the run-once records in bytes", once.bytes as u64)?;
+        let (jobs, consul) = (stores::once(&state), stores::consul(&state));
+        writer.gauge("once_bytes", "Size of the run-once records in bytes", jobs.bytes)?;
+        writer.gauge("once_bytes_max", "Limit of the run-once store in bytes", jobs.bytes_max)?;
+        writer.gauge("consul_bytes", "Size of the Consul store in bytes", consul.bytes)?;
+        writer.gauge("consul_bytes_max", "Limit of the Consul store in bytes", consul.bytes_max)?;
         let help = "Run-once keys whose latest run was interrupted";
         writer.gauge("once_interrupted", help, once.interrupted as u64)?;
         let help = "Periodic run-once keys whose next run is overdue";

@@ -282,7 +282,10 @@ fn invalid_request_numbers_and_low_watermarks_are_rejected() {
 
     // A repeated request gets the same response and does not acquire twice.
     client.send(&request(10, 1, acquire("a")));
-    assert_eq!(client.response(10), wire::response::Body::Granted(wire::Granted { token }));
+    assert_eq!(
+        client.response(10),
+        wire::response::Body::Granted(wire::Granted { token, begun: None })
+    );
     // The request number was already used for a different request.
     client.send(&request(10, 1, acquire("b")));
     assert_eq!(client.rejection(10).code(), Code::NumberReused);
@@ -297,7 +300,7 @@ fn invalid_request_numbers_and_low_watermarks_are_rejected() {
     client.send(&request(14, 14, acquire("b")));
     assert_eq!(client.rejection(14).code(), Code::TooOld);
     // The acquire was cancelled before it arrived.
-    client.send(&request(31, 15, RequestBody::Cancel(Cancel { acquire: 30 })));
+    client.send(&request(31, 15, RequestBody::Cancel(Cancel { acquire: 30, undo: false })));
     assert_eq!(client.response(31), wire::response::Body::Done(wire::Done {}));
     client.send(&request(30, 15, acquire("c")));
     assert_eq!(client.rejection(30).code(), Code::AlreadyCancelled);

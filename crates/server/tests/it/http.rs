@@ -131,7 +131,7 @@ fn metrics_count_acquires_by_outcome() {
     holder.acquire(2, "a/b");
     waiter.request(2, acquire("a/b"));
     assert!(matches!(waiter.response(2), Body::Queued(_)));
-    waiter.request(3, RequestBody::Cancel(Cancel { acquire: 2 }));
+    waiter.request(3, RequestBody::Cancel(Cancel { acquire: 2, undo: false }));
     waiter.response(3);
     let try_it = Acquire { lock: "a/b".to_owned(), wait: false, ..Acquire::default() };
     waiter.request(4, RequestBody::Acquire(try_it));
@@ -254,7 +254,7 @@ fn queue_metrics_survive_a_restart() {
     waiter.request(2, acquire("a/1"));
     assert!(matches!(waiter.response(2), Body::Queued(_)));
     wait_for_metric(&server, "queue_length", class, 4.0);
-    waiter.request(3, RequestBody::Cancel(Cancel { acquire: 2 }));
+    waiter.request(3, RequestBody::Cancel(Cancel { acquire: 2, undo: false }));
     waiter.response(3);
     wait_for_metric(&server, "queue_length", class, 3.0);
 }

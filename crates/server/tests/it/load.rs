@@ -250,7 +250,7 @@ fn full_command_queue_rejects_acquires_and_accepts_releases() {
     };
     let acquires = 10..50;
     acquires.clone().for_each(|id| encode(id, acquire(&format!("{}/{id}", "x".repeat(1_000)))));
-    encode(50, RequestBody::Cancel(wire::Cancel { acquire: 3 }));
+    encode(50, RequestBody::Cancel(wire::Cancel { acquire: 3, undo: false }));
     encode(51, RequestBody::Release(Release { acquire: 2 }));
     client.stream.write_all(&burst).unwrap();
 

@@ -166,7 +166,7 @@ fn a_waiting_acquire_can_be_cancelled() {
     waiter.open(fresh_id());
     waiter.request(2, acquire("a"));
     waiter.response(2);
-    waiter.request(3, RequestBody::Cancel(Cancel { acquire: 2 }));
+    waiter.request(3, RequestBody::Cancel(Cancel { acquire: 2, undo: false }));
     assert_eq!(waiter.response(3), Body::Done(wire::Done {}));
     let lock = get_lock(&mut waiter, 4, "a");
     assert_eq!((lock.hold_count, lock.waiter_count), (1, 0));

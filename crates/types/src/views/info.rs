@@ -95,19 +95,23 @@ pub struct ClusterInfo {
     pub supported_feature_level: u32,
     /// The usage of the etcd key space, or `None` if the responding server does not report it.
     pub key_space: Option<KeySpace>,
+    /// The usage of the run-once store, or `None` if the responding server does not report it.
+    pub once_store: Option<KeySpace>,
+    /// The usage of the Consul store, or `None` if it is empty or not reported.
+    pub consul_store: Option<KeySpace>,
 }
 
-/// The usage of the etcd key space.
+/// The usage of the etcd key space or of another store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeySpace {
-    /// The total size of all key versions.
+    /// The size of the contents. For etcd, it includes all key versions.
     pub bytes: u64,
-    /// The responding server's quota, or the fixed limit if it has none.
+    /// The limit. For etcd, it is the responding server's quota if it has one.
     pub bytes_max: u64,
     /// Whether at least 80% is used.
     pub is_filling: bool,
-    /// Whether puts are rejected for lack of space.
+    /// Whether new keys may be rejected for lack of space.
     pub is_full: bool,
 }
 
@@ -235,9 +239,10 @@ impl From<native::Cluster> for ClusterInfo {
             is_down: member.is_down,
         };
         let servers = cluster.members.iter().map(server).collect();
-        let key_space = cluster.key_space.map(|space| {
-            let native::KeySpace { bytes, bytes_max, is_filling, is_full } = space;
-            KeySpace { bytes, bytes_max, is_filling, is_full }
+        let stores = [cluster.key_space, cluster.once_store, cluster.consul_store];
+        let [key_space, once_store, consul_store] = stores.map(|space| {
+            let native::KeySpace { bytes, bytes_max, is_filling, is_full } = space?;
+            Some(KeySpace { bytes, bytes_max, is_filling, is_full })
         });
         let cluster = Cluster::from(cluster);
         Self {
@@ -249,6 +254,8 @@ impl From<native::Cluster> for ClusterInfo {
             feature_level,
             supported_feature_level,
             key_space,
+            once_store,
+            consul_store,
         }
     }
 }

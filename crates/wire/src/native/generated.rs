@@ -11,7 +11,7 @@ pub struct Request {
     pub floor: u64,
     #[prost(
         oneof = "request::Body",
-        tags = "10, 11, 12, 13, 14, 20, 21, 22, 23, 24, 25, 26, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53"
+        tags = "10, 11, 12, 13, 14, 20, 21, 22, 23, 24, 25, 26, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55"
     )]
     pub body: ::core::option::Option<request::Body>,
 }
@@ -99,6 +99,10 @@ pub mod request {
         RevokeSessionsOf(super::RevokeSessionsOf),
         #[prost(message, tag = "53")]
         Http(super::HttpRequest),
+        #[prost(message, tag = "54")]
+        ResolveOnce(super::ResolveOnce),
+        #[prost(message, tag = "55")]
+        SetOnceLimit(super::SetOnceLimit),
     }
 }
 /// A message from server to client. A reply has the ID of its request. Session events have ID 0, and
@@ -494,6 +498,12 @@ pub struct Acquire {
     pub wait: bool,
     #[prost(string, tag = "4")]
     pub purpose: ::prost::alloc::string::String,
+    /// Also starts the job of a one-time `once` key, if the lock is granted immediately. The mode must
+    /// be exclusive. `acquire`, `every_ms`, `schedule` and `extra` must be unset. If the key has
+    /// completed, the response may be Once or Begun(DONE), without the lock. Older servers ignore this
+    /// field.
+    #[prost(message, optional, tag = "5")]
+    pub begin: ::core::option::Option<BeginOnce>,
 }
 /// Adds a handle to an existing hold. The response is Granted, with the same fencing token.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -515,6 +525,9 @@ pub struct Release {
 pub struct Cancel {
     #[prost(uint64, tag = "1")]
     pub acquire: u64,
+    /// No work has run under the hold, so an attempt that `Acquire.begin` started is undone.
+    #[prost(bool, tag = "2")]
+    pub undo: bool,
 }
 /// Checks a hold. The response is Granted if the session still holds the lock, or Refused.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -524,10 +537,14 @@ pub struct Confirm {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Done {}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Granted {
     #[prost(uint64, tag = "1")]
     pub token: u64,
+    /// The result of `Acquire.begin`. If it is absent, the job may or may not have started, and the
+    /// client must send BeginOnce.
+    #[prost(message, optional, tag = "2")]
+    pub begun: ::core::option::Option<Begun>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Queued {
@@ -781,6 +798,10 @@ pub mod begun {
 pub struct EndOnce {
     #[prost(uint64, tag = "1")]
     pub acquire: u64,
+    /// Also releases the lock, and responds with Released. After Done or Refused, the client must send
+    /// Release, because a cluster below feature level 2 ignores this field.
+    #[prost(bool, tag = "5")]
+    pub release: bool,
     #[prost(oneof = "end_once::End", tags = "2, 3, 4")]
     pub end: ::core::option::Option<end_once::End>,
 }
@@ -871,6 +892,9 @@ pub struct Once {
     /// The last 20 attempts, oldest first. Absent in list responses.
     #[prost(message, repeated, tag = "18")]
     pub history: ::prost::alloc::vec::Vec<PastRun>,
+    /// The latest unresolved attempt that lost its lock without an outcome. Absent in list responses.
+    #[prost(message, optional, tag = "19")]
+    pub origin: ::core::option::Option<Origin>,
 }
 /// Nested message and enum types in `Once`.
 pub mod once {
@@ -916,6 +940,17 @@ pub mod once {
             }
         }
     }
+}
+/// Identifies the Acquire of an attempt, so that a client can recognize an attempt whose fencing
+/// token it never received.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Origin {
+    #[prost(uint64, tag = "1")]
+    pub token: u64,
+    #[prost(fixed64, tag = "2")]
+    pub session: u64,
+    #[prost(uint64, tag = "3")]
+    pub acquire: u64,
 }
 /// One attempt in the history of a `once` key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -978,6 +1013,36 @@ pub struct ForgetOnce {
     /// because of a restore.
     #[prost(uint64, tag = "2")]
     pub if_token: u64,
+}
+/// Resolves an interrupted run. The response is Done. The request is rejected with BUSY while the
+/// key's lock is held, and with STALE_TOKEN unless `if_token` is the latest attempt and is
+/// interrupted. Requires feature level 2.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResolveOnce {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub if_token: u64,
+    #[prost(oneof = "resolve_once::Resolution", tags = "3, 4")]
+    pub resolution: ::core::option::Option<resolve_once::Resolution>,
+}
+/// Nested message and enum types in `ResolveOnce`.
+pub mod resolve_once {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Resolution {
+        #[prost(message, tag = "3")]
+        Completed(super::Output),
+        /// Deletes the key's record. Always true.
+        #[prost(bool, tag = "4")]
+        Forgotten(bool),
+    }
+}
+/// Sets the size from which the run-once store rejects new keys. The response is Done. Requires
+/// feature level 2.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetOnceLimit {
+    #[prost(uint64, tag = "1")]
+    pub bytes_max: u64,
 }
 /// Declares that the restore lost no runs, so that keys without a record are treated as new.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1487,20 +1552,25 @@ pub struct Cluster {
     /// Absent if the responding node does not serve the etcd API.
     #[prost(message, optional, tag = "21")]
     pub key_space: ::core::option::Option<KeySpace>,
+    #[prost(message, optional, tag = "22")]
+    pub once_store: ::core::option::Option<KeySpace>,
+    /// Absent if the store is empty.
+    #[prost(message, optional, tag = "23")]
+    pub consul_store: ::core::option::Option<KeySpace>,
 }
-/// The usage of the etcd key space.
+/// The usage of the etcd key space, the run-once store or the Consul store.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeySpace {
-    /// The total size of all key versions.
+    /// For etcd, the total size of all key versions.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
-    /// The responding node's quota, or the fixed limit if it has none.
+    /// For etcd, the responding node's quota if it has one.
     #[prost(uint64, tag = "2")]
     pub bytes_max: u64,
     /// At least 80% is used.
     #[prost(bool, tag = "3")]
     pub is_filling: bool,
-    /// Puts are rejected for lack of space.
+    /// New keys may be rejected for lack of space.
     #[prost(bool, tag = "4")]
     pub is_full: bool,
 }

@@ -234,7 +234,10 @@ fn example_responses() -> Vec<(&'static str, Response)> {
             "response heartbeat_confirmed",
             response(2, response::Body::HeartbeatConfirmed(HeartbeatConfirmed::default())),
         ),
-        ("response granted", response(3, response::Body::Granted(Granted { token: 42 }))),
+        (
+            "response granted",
+            response(3, response::Body::Granted(Granted { token: 42, begun: None })),
+        ),
         ("response queued", response(3, response::Body::Queued(queued()))),
         (
             "response granted_event",
@@ -312,7 +315,7 @@ fn any_request() -> impl Strategy<Value = Request> {
     let body = prop_oneof![
         (any::<String>(), option::of(any_mode()), any::<bool>(), any::<String>()).prop_map(
             |(lock, mode, wait, purpose)| {
-                request::Body::Acquire(Acquire { lock, mode, wait, purpose })
+                request::Body::Acquire(Acquire { lock, mode, wait, purpose, begin: None })
             }
         ),
         any::<u64>().prop_map(|acquire| request::Body::Release(Release { acquire })),
@@ -332,7 +335,7 @@ fn any_request() -> impl Strategy<Value = Request> {
 
 fn any_response() -> impl Strategy<Value = Response> {
     let body = prop_oneof![
-        any::<u64>().prop_map(|token| response::Body::Granted(Granted { token })),
+        any::<u64>().prop_map(|token| response::Body::Granted(Granted { token, begun: None })),
         (any::<u32>(), option::of(any_hold()), any::<u32>()).prop_map(
             |(place, holder, hold_count)| {
                 response::Body::Queued(Queued { place, holder, hold_count })

@@ -9,8 +9,8 @@
 //! Records are written in a fixed order, so equal states produce identical bytes:
 //!
 //! ```text
-//! Head · Features? · Silence? · OldCluster* · PendingGrant* · OnceHead?
-//!      · (Once · OnceDetails?)* · ForgottenOnce* · Access*
+//! Head · Features? · Silence? · OldCluster* · PendingGrant* · OnceHead? · OnceLimit?
+//!      · (Once · OnceDetails?)* · OnceOrigin* · ForgottenOnce* · Access*
 //!      · (Session · Connection? · Lease? · Ids? · Answer*)*
 //!      · (Lock · (Hold · Handle*)* · Waiter*)* · (Data* · Znode)+ · (Data* · Upload)*
 //!      · KeyUsers? · Key* · Consul* · Charge* · End
@@ -33,6 +33,7 @@
 //!   MiB is split into `Data` records, which precede the record that holds the end of the data.
 //! - Version 5 adds `Features`, `OnceDetails`, `Consul` and quotas. It is written once the
 //!   [feature level](FeatureLevel) is raised.
+//! - Version 6 adds `OnceLimit` and `OnceOrigin`, and is written from feature level 2.
 //!
 //! The reader treats its input as untrusted. Records are limited to 4 MiB, memory grows only with
 //! the records read, inconsistencies are errors, and the result must pass [`StateMachine::check`].
@@ -95,18 +96,7 @@ impl StateMachine {
         for name in &self.pending_grants {
             writer.write(&Record::PendingGrant(name))?;
         }
-        if !self.once.is_unused() {
-            writer.write(&Record::OnceHead(self.once.head.clone()))?;
-        }
-        for (name, record) in self.once.iter() {
-            writer.write(&Record::Once(name, record.clone()))?;
-            if let Some(details) = record.details() {
-                writer.write(&Record::OnceDetails(name, details))?;
-            }
-        }
-        for name in self.once.iter_forgotten() {
-            writer.write(&Record::ForgottenOnce(name))?;
-        }
+        self.write_once_records(&mut writer)?;
         for part in self.access.parts() {
             writer.write(&Record::Access(part))?;
         }
@@ -138,6 +128,29 @@ impl StateMachine {
         writer.flush()
     }
 
+    fn write_once_records(&self, writer: &mut RecordWriter<'_, impl Write>) -> io::Result<()> {
+        if !self.once.is_unused() {
+            writer.write(&Record::OnceHead(self.once.head.clone()))?;
+        }
+        if let Some(bytes_max) = self.once.limit {
+            writer.write(&Record::OnceLimit(bytes_max))?;
+        }
+        for (name, record) in self.once.iter() {
+            let details = record.details();
+            writer.write(&Record::Once(name, record))?;
+            if let Some(details) = details {
+                writer.write(&Record::OnceDetails(name, details))?;
+            }
+        }
+        for (name, origin) in self.once.origins.iter() {
+            writer.write(&Record::OnceOrigin(name, *origin))?;
+        }
+        for name in self.once.iter_forgotten() {
+            writer.write(&Record::ForgottenOnce(name))?;
+        }
+        Ok(())
+    }
+
     /// Returns the oldest snapshot version that can represent this state. `has_grace_record` is
     /// true if the grace period needs a separate record.
     fn snapshot_version(&self, has_grace_record: bool) -> u8 {
@@ -149,6 +162,7 @@ impl StateMachine {
             && self.keys.is_unused()
             && self.key_users.is_unused();
         match (self.uploads.were_used, is_old) {
+            _ if self.feature_level >= FeatureLevel::ONCE_CAPACITY => 6,
             _ if self.feature_level > FeatureLevel::BASE => 5,
             (true, _) => 4,
             (false, true) => 2,
@@ -303,6 +317,10 @@ enum Record<'a> {
     /// A part of the Consul store.
     #[serde(borrow)]
     Consul(ConsulRecord<'a>),
+    /// The limit of the run-once store in bytes, if an operator has set one.
+    OnceLimit(u64),
+    /// The origin of a run-once key's interrupted attempt.
+    OnceOrigin(&'a str, crate::Origin),
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -470,7 +488,7 @@ fn invalid(what: impl Into<String>) -> io::Error {
 
 const MAGIC: &[u8; 8] = b"LKSTATE\n";
 
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
 
 /// A marker in a record's 16-bit length field, which means that a 32-bit length follows.
 const LONG: u16 = u16::MAX;
@@ -623,11 +641,11 @@ mod tests {
     #[test]
     fn unknown_version_and_wrong_magic_are_reported() {
         let mut bytes = snapshot_bytes(&StateMachine::default());
-        bytes[MAGIC.len()] = 6;
+        bytes[MAGIC.len()] = 7;
         let error = StateMachine::read_snapshot(&mut &bytes[..]).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "unsupported snapshot version 6; this release supports versions up to 5"
+            "unsupported snapshot version 7; this release supports versions up to 6"
         );
         let error = StateMachine::read_snapshot(&mut &b"<!doctype html>"[..]).unwrap_err();
         assert_eq!(error.to_string(), "the data is not a Lockkeeper state snapshot");

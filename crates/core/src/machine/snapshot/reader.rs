@@ -8,8 +8,8 @@ use crate::once::OnceDetails;
 use crate::sessions::{CachedReply, Handle, QueueEntry, ReplyCache, Session};
 use crate::znodes::{Kind, ZnodeRecord};
 use crate::{
-    FeatureLevel, KeyUsers, LEASE_S_MAX, LONG_COMMAND_BYTES_MAX, LockName, Number, SessionId,
-    Silence, StateMachine, Token, Tree, check_lock_name,
+    KeyUsers, LEASE_S_MAX, LONG_COMMAND_BYTES_MAX, LockName, Number, SessionId, Silence,
+    StateMachine, Token, Tree, check_lock_name,
 };
 
 /// Rebuilds the state from snapshot records. Each error describes an inconsistency.
@@ -63,9 +63,17 @@ impl Reader {
                 self.state.once.head = head;
                 Ok(())
             }
+            Record::OnceLimit(bytes_max) => {
+                self.state.once.limit = Some(bytes_max);
+                Ok(())
+            }
+            Record::OnceOrigin(name, origin) => {
+                self.state.once.origins.insert(name.into(), origin);
+                Ok(())
+            }
             Record::Once(name, record) => {
                 check_lock_name(name).map_err(|_| "a run-once key has an invalid name")?;
-                self.state.once.put(&name.into(), record);
+                self.state.once.put(&name.into(), &record);
                 Ok(())
             }
             Record::Consul(record) if self.version > 4 => self.state.add_consul_record(record),
@@ -98,7 +106,7 @@ impl Reader {
                 Ok(())
             }
             Record::Features { level, has_had_parts } => {
-                self.state.feature_level = level.try_into()?;
+                self.state.raise_feature_level(level.try_into()?);
                 self.state.uploads.were_used = has_had_parts;
                 Ok(())
             }
@@ -255,9 +263,9 @@ impl Reader {
     }
 
     fn add_once_details(&mut self, name: &str, details: OnceDetails) -> Result<(), String> {
-        let record = self.state.once.get(name).filter(|_| self.version > 4).cloned();
+        let record = self.state.once.get(name).filter(|_| self.version > 4);
         let record = record.and_then(|record| record.with_details(details));
-        self.state.once.put(&name.into(), record.ok_or("run-once details do not fit their key")?);
+        self.state.once.put(&name.into(), &record.ok_or("run-once details do not fit their key")?);
         Ok(())
     }
 
@@ -271,9 +279,11 @@ impl Reader {
                 "the znode tree is missing or does not match the snapshot version".to_owned()
             );
         }
-        if (self.version > 4) != (self.state.feature_level > FeatureLevel::BASE) {
+        // Versions 5 and 6 belong to levels 1 and 2.
+        if u32::from(self.version.saturating_sub(4)) != self.state.feature_level.get() {
             return Err("the feature level doesn't match the snapshot version".to_owned());
         }
+        self.state.once.find_running(&self.state.locks);
         self.state.session_counts = self.state.count_sessions();
         self.state.check()?;
         Ok(self.state)

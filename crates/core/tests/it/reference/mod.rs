@@ -4,9 +4,9 @@ mod once;
 mod znodes;
 
 use lockkeeper_core::{
-    Command, Counts, EndReason, Event, HoldView, Lease, LockView, LossReason, Mode, NodeKind,
-    Number, OnceView, Owner, Refusal, Reply, Request, Secret, SessionId, SessionView, Stamp, Token,
-    TreeError, TreeOp, WaiterView,
+    Begun, Command, Counts, End, EndReason, Event, FeatureLevel, HoldView, Lease, LockView,
+    LossReason, Mode, NodeKind, Number, OnceView, Owner, Refusal, Reply, Request, Secret,
+    SessionId, SessionView, Stamp, Token, TreeError, TreeOp, WaiterView,
 };
 
 use self::once::{Held, OnceModel};
@@ -126,12 +126,12 @@ impl Model {
             | Command::ChangeKeyUsers(_)
             | Command::SetKeyServer { .. }
             | Command::SetKeyAlarm { .. }
+            | Command::SetOnceLimit { .. }
             | Command::AsKeyUser { .. }
             | Command::RevokeLease { .. } => unreachable!("the test generates no such command"),
-            Command::RaiseFeatureLevel { .. }
-            | Command::FoundCluster { .. }
-            | Command::NoteSilence { .. }
-            | Command::GrantPending => Reply::Done,
+            Command::FoundCluster { .. } | Command::NoteSilence { .. } | Command::GrantPending => {
+                Reply::Done
+            }
             Command::RenewSilence { .. } => {
                 self.is_silent = true;
                 Reply::Done
@@ -171,9 +171,11 @@ impl Model {
                 self.revision = self.revision.max(to.0);
                 Reply::Done
             }
-            Command::PassTime { .. } | Command::ForgetOnce { .. } | Command::TrustOnce => {
-                self.change_once(command)
-            }
+            Command::PassTime { .. }
+            | Command::ForgetOnce { .. }
+            | Command::ResolveOnce { .. }
+            | Command::RaiseFeatureLevel { .. }
+            | Command::TrustOnce => self.change_once(command),
         };
         (reply, std::mem::take(&mut self.events))
     }
@@ -182,6 +184,12 @@ impl Model {
         match command {
             Command::PassTime { passed_ms } => self.once.pass_time(*passed_ms),
             Command::TrustOnce => self.once.trust(),
+            Command::RaiseFeatureLevel { to } => self.once.level = *to,
+            Command::ResolveOnce { name, if_token, resolution } => {
+                let (held, holders) =
+                    (Held { key: (*name).to_owned(), token: if_token.0 }, self.holders(name));
+                return done(self.once.resolve(&held, *resolution, &holders, self.now));
+            }
             Command::ForgetOnce { name, if_token } => {
                 return done(self.once.forget(name, if_token.0, &self.holders(name)));
             }
@@ -252,13 +260,17 @@ impl Model {
             return Reply::Refused(Refusal::TooOld);
         }
         let (kind, named) = match request {
-            Request::Acquire { lock, .. } | Request::Reenter { lock, .. } => {
-                (RequestKind::Entry, *lock)
-            }
+            Request::Acquire { lock, .. }
+            | Request::AcquireAndBegin { lock, .. }
+            | Request::Reenter { lock, .. } => (RequestKind::Entry, *lock),
             Request::Release { acquire } => (RequestKind::Release(acquire.0), ""),
-            Request::Cancel { acquire } => (RequestKind::Cancel(acquire.0), ""),
+            Request::Cancel { acquire } | Request::UndoAndCancel { acquire } => {
+                (RequestKind::Cancel(acquire.0), "")
+            }
             Request::BeginOnce { acquire, .. } => (RequestKind::BeginOnce(acquire.0), ""),
-            Request::EndOnce { acquire, .. } => (RequestKind::EndOnce(acquire.0), ""),
+            Request::EndOnce { acquire, .. } | Request::EndAndRelease { acquire, .. } => {
+                (RequestKind::EndOnce(acquire.0), "")
+            }
             Request::BeginRun { .. } => unreachable!("the client crate has the model of schedules"),
         };
         if let Some((_, was, reply)) = session.replies.iter().find(|(n, ..)| *n == number) {
@@ -274,16 +286,66 @@ impl Model {
         if let Some((lock, reply)) = live {
             return if lock == named { reply } else { Reply::Refused(Refusal::NumberReused) };
         }
-        let reply = match *request {
+        let reply = self.execute_request(id, number, request);
+        if kind != RequestKind::Entry || matches!(reply, Reply::Refused(_) | Reply::Begun(_)) {
+            self.keep(id, number, kind, reply.clone());
+        }
+        reply
+    }
+
+    fn execute_request(&mut self, id: SessionId, number: u64, request: &Request<'_>) -> Reply {
+        match *request {
+            Request::AcquireAndBegin { .. }
+            | Request::EndAndRelease { .. }
+            | Request::UndoAndCancel { .. }
+                if self.once.level < FeatureLevel::ONCE_CAPACITY =>
+            {
+                Reply::Refused(Refusal::FeatureLevelTooLow)
+            }
+            Request::AcquireAndBegin { lock, ref begin, .. }
+                if self.once.is_replay(lock, begin) =>
+            {
+                Reply::Begun(Begun::Done)
+            }
+            Request::AcquireAndBegin { lock, wait, purpose, ref begin } => {
+                match self.acquire(id, number, lock, Mode::Exclusive, wait, purpose) {
+                    Reply::Granted { token } => {
+                        let held = Held { key: lock.to_owned(), token: token.0 };
+                        let begun = self.once.begin(&held, begin, self.now, self.now);
+                        begun.map_or(Reply::Granted { token }, |begun| Reply::GrantedAndBegun {
+                            token,
+                            begun,
+                        })
+                    }
+                    reply => reply,
+                }
+            }
+            Request::EndAndRelease { acquire, ref end } => {
+                let held = self.exclusive_hold(id, acquire);
+                match held.and_then(|held| self.once.end(&held, end, self.now)) {
+                    Ok(()) => self.release(id, acquire.0, Refusal::NotHeld),
+                    Err(refusal) => Reply::Refused(refusal),
+                }
+            }
             Request::Acquire { lock, mode, wait, purpose } => {
                 self.acquire(id, number, lock, mode, wait, purpose)
             }
             Request::Reenter { lock, token } => self.reenter(id, number, lock, token.0),
-            Request::Release { acquire } | Request::Cancel { acquire } if acquire.0 == number => {
+            Request::Release { acquire }
+            | Request::Cancel { acquire }
+            | Request::UndoAndCancel { acquire }
+                if acquire.0 == number =>
+            {
                 Reply::Refused(Refusal::NumberReused)
             }
             Request::Release { acquire } => self.release(id, acquire.0, Refusal::NotHeld),
             Request::Cancel { acquire } => self.cancel(id, acquire.0),
+            Request::UndoAndCancel { acquire } => {
+                if let Ok(held) = self.exclusive_hold(id, acquire) {
+                    let _ = self.once.end(&held, &End::Undone, self.now);
+                }
+                self.cancel(id, acquire.0)
+            }
             Request::BeginOnce { acquire, ref begin } => {
                 let held = self.exclusive_hold(id, acquire);
                 let begun = held.and_then(|held| self.once.begin(&held, begin, self.now, self.now));
@@ -294,11 +356,7 @@ impl Model {
                 done(held.and_then(|held| self.once.end(&held, end, self.now)))
             }
             Request::BeginRun { .. } => unreachable!(),
-        };
-        if kind != RequestKind::Entry || matches!(reply, Reply::Refused(_)) {
-            self.keep(id, number, kind, reply.clone());
         }
-        reply
     }
 
     /// Returns the exclusive hold that was granted to request number `acquire` of a session.

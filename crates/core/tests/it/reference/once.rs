@@ -4,8 +4,8 @@
 //! attempts in the list, and an attempt that had no effect is removed from it.
 
 use lockkeeper_core::{
-    Again, Begin, Begun, End, Limit, ONCE_ATTEMPTS_MAX, OnceStatus, OnceView, Output, Refusal,
-    Stamp, Token,
+    Again, Begin, Begun, End, FeatureLevel, Limit, ONCE_ATTEMPTS_MAX, OnceStatus, OnceView, Output,
+    Refusal, Resolution, Stamp, Token,
 };
 
 #[derive(Default)]
@@ -19,6 +19,7 @@ pub(crate) struct OnceModel {
     /// The keys whose jobs are assumed not to have run between the backup and the restore.
     decided: Vec<String>,
     runs: u64,
+    pub(crate) level: FeatureLevel,
 }
 
 #[derive(Clone)]
@@ -131,6 +132,16 @@ impl OnceModel {
         Ok(Begun::Now { interrupted })
     }
 
+    pub(crate) fn is_replay(&self, key: &str, begin: &Begin<'_>) -> bool {
+        self.newest(key).is_some_and(|newest| {
+            matches!(newest.outcome, Outcome::Done { .. })
+                && (newest.every_ms, begin.schedule.every_ms) == (0, 0)
+                && (newest.input.is_empty()
+                    || begin.input.is_empty()
+                    || newest.input == begin.input)
+        })
+    }
+
     pub(crate) fn trust(&mut self) {
         self.restore_gap = None;
     }
@@ -179,6 +190,32 @@ impl OnceModel {
         }
         self.decided.push(key.to_owned());
         self.attempts.retain(|attempt| attempt.key != key);
+        Ok(())
+    }
+
+    pub(crate) fn resolve(
+        &mut self,
+        Held { key, token }: &Held,
+        resolution: Resolution<'_>,
+        holders: &[u64],
+        at: Stamp,
+    ) -> Result<(), Refusal> {
+        if self.level < FeatureLevel::ONCE_CAPACITY {
+            return Err(Refusal::FeatureLevelTooLow);
+        }
+        let newest = self.newest(key).ok_or(Refusal::NotBegun)?.clone();
+        if newest.token != *token || matches!(newest.outcome, Outcome::Done { .. }) {
+            return Err(Refusal::NotInterrupted);
+        }
+        if !holders.is_empty() {
+            return Err(Refusal::Busy);
+        }
+        let Resolution::Completed(output) = resolution else {
+            return self.forget(key, *token, holders);
+        };
+        self.attempts.retain(|attempt| attempt.key != *key);
+        let outcome = Outcome::Done { at, counted_ms: None, output: Some(texts(output)) };
+        self.attempts.push(Attempt { outcome, ..newest });
         Ok(())
     }
 

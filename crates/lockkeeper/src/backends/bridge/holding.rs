@@ -70,7 +70,7 @@ impl<E: Backend> Shared<E> {
         let not_held = || rejection(Code::NotHeld, "the session no longer holds the lock");
         let Some((spec, token)) = held else { return not_held() };
         match self.retry_for(self.ttl / 3, || self.backend.is_held(&spec, token)).await {
-            Ok(true) => Body::Granted(native::Granted { token }),
+            Ok(true) => Body::Granted(native::Granted { token, begun: None }),
             Ok(false) => not_held(),
             Err(why) => error_response(why),
         }

@@ -157,7 +157,9 @@ impl State {
             (None, Some(Phase::Waiting { position })) => {
                 Body::Queued(native::Queued { place: position, ..Default::default() })
             }
-            (None, Some(Phase::Holding { token })) => Body::Granted(native::Granted { token }),
+            (None, Some(Phase::Holding { token })) => {
+                Body::Granted(native::Granted { token, begun: None })
+            }
             (None, Some(Phase::Lost)) => {
                 rejection(Code::NotHeld, "the request's queue entry was deleted")
             }
@@ -387,7 +389,7 @@ impl<E: Backend> Handler<E> {
             RequestBody::Acquire(acquire) => self.acquire(session, id, acquire),
             RequestBody::Reenter(reenter) => session.reenter(id, &reenter),
             RequestBody::Release(native::Release { acquire })
-            | RequestBody::Cancel(native::Cancel { acquire }) => {
+            | RequestBody::Cancel(native::Cancel { acquire, .. }) => {
                 self.shared.release(session, id, acquire);
                 None
             }
@@ -505,7 +507,7 @@ impl Session {
         let again = item.clone();
         state.items.entry(id).or_insert(again);
         // Sent under the lock, so that a loss event cannot overtake the grant.
-        state.send(id, Body::Granted(native::Granted { token: reenter.token }));
+        state.send(id, Body::Granted(native::Granted { token: reenter.token, begun: None }));
         None
     }
 }

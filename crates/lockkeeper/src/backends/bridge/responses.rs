@@ -97,6 +97,8 @@ pub(super) fn unsupported<E: Backend>(body: &RequestBody) -> Body {
         | RequestBody::GetOnce(_)
         | RequestBody::ListOnces(_)
         | RequestBody::ForgetOnce(_) => "run-once jobs",
+        RequestBody::ResolveOnce(_) => "resolving runs as an operator",
+        RequestBody::SetOnceLimit(_) => "`cluster once-limit`",
         RequestBody::TrustOnces(_) => "`once trust`",
         RequestBody::ListLocks(_) => "listing locks",
         RequestBody::Http(_) => "`explain`, `history` and the console",

@@ -166,7 +166,9 @@ fn grant(session: &Session, number: u64, token: u64) {
     let mut state = session.state.lock();
     let Some(item) = state.items.get_mut(&number) else { return };
     match std::mem::replace(&mut item.phase, Phase::Holding { token }) {
-        Phase::Requested => state.send(number, Body::Granted(native::Granted { token })),
+        Phase::Requested => {
+            state.send(number, Body::Granted(native::Granted { token, begun: None }))
+        }
         _ => state.send(0, Body::GrantedEvent(native::GrantedEvent { acquire: number, token })),
     }
 }

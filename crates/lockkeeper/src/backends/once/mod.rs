@@ -378,6 +378,7 @@ impl Record {
             now_stamp_ms: now_ms,
             schedule: run.calendar.clone().map(Into::into),
             history: self.history_view(is_running),
+            origin: None,
         })
     }
 }

@@ -1,5 +1,6 @@
 //! The operations on a session's requests and locks that a shutdown needs.
 
+use lockkeeper_wire::native::Cancel;
 use lockkeeper_wire::native::request::Body;
 
 use super::window::Open;
@@ -13,7 +14,8 @@ impl Requests {
     /// Records whether work uses a lock. If so, only its guard releases it.
     pub(crate) fn set_worker(&mut self, acquire: u64, worker: Option<Worker>) {
         if let Some(hold) = self.holds.get_mut(&acquire) {
-            hold.worker = worker;
+            // A worker takes over the duty to undo an attempt that it does not run.
+            (hold.worker, hold.is_unclaimed) = (worker, false);
         }
     }
 
@@ -53,7 +55,8 @@ impl Requests {
 
     /// Checks that the session holds a lock on the servers, even if its work was told to stop.
     pub(crate) fn check_owned(&self, acquire: u64, lease: State) -> Result<(), LossReason> {
-        let is_owned = || self.holds.get(&acquire).is_some_and(|hold| hold.state(lease).is_held());
+        let is_kept = || self.holds.get(&acquire).is_some_and(|hold| hold.lost.is_none());
+        let is_owned = || lease.is_held() && is_kept();
         match self.state_of(acquire, lease) {
             State::Lost(reason) if !is_owned() => Err(reason),
             State::Lost(_) | State::Held | State::Suspended { .. } => Ok(()),
@@ -64,9 +67,13 @@ impl Requests {
         !self.holds.is_empty()
     }
 
-    /// Whether the outcome or the rollback of a run-once attempt is still unconfirmed.
+    /// Whether ending the session could interrupt an attempt that has an outcome or did no work.
     pub(crate) fn has_pending_outcomes(&self) -> bool {
-        self.window.iter().any(|open| matches!(open.request.body, Some(Body::EndOnce(_))))
+        let affects_job = |open: &Open| match open.request.body {
+            Some(Body::EndOnce(_) | Body::Cancel(Cancel { undo: true, .. })) => true,
+            _ => open.begins_job(),
+        };
+        self.window.iter().any(affects_job) || self.holds.values().any(|hold| hold.is_unclaimed)
     }
 
     /// Whether the session has no held locks, no queued requests and no requests in flight.
@@ -85,7 +92,10 @@ impl Requests {
     pub(crate) fn has_pending_releases(&self, before: u64) -> bool {
         let is_backlogged = !self.backlog.is_empty() && self.window.end() < before;
         let mut earlier = self.window.iter().take_while(|open| open.request.id < before);
-        is_backlogged
-            || earlier.any(|it| matches!(it.request.body, Some(Body::Release(_) | Body::Cancel(_))))
+        let releases = |open: &Open| match &open.request.body {
+            Some(Body::EndOnce(end)) => end.release,
+            body => matches!(body, Some(Body::Release(_) | Body::Cancel(_))),
+        };
+        is_backlogged || earlier.any(releases)
     }
 }

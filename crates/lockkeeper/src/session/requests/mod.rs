@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use lockkeeper_types::responses;
-use lockkeeper_wire::native::{self, Request, refused, request, response};
+use lockkeeper_wire::native::{self, Request, begun, refused, request, response};
 use tokio::sync::{oneshot, watch};
 
 use crate::clock::Boottime;
@@ -44,8 +44,18 @@ const WINDOW_MAX: usize = 4_096;
 /// The result of a successful request.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    Granted { token: u64, lock: String },
-    Released { remaining: u32 },
+    /// `begun` is the state of the job, if the same request has started it.
+    Granted {
+        token: u64,
+        lock: String,
+        begun: Option<native::Begun>,
+    },
+    /// The job of an acquire request has already completed, so no lock was acquired. The record is
+    /// absent if the server did not send it.
+    Replayed(Option<Box<native::Once>>),
+    Released {
+        remaining: u32,
+    },
     Begun(native::Begun),
     Done,
 }
@@ -125,6 +135,11 @@ struct Hold {
     watch: Option<watch::Sender<State>>,
     /// What runs work under the lock, or `None` for a plain guard.
     worker: Option<Worker>,
+    /// Whether the acquire request may have started an attempt that no caller has taken over yet.
+    /// Releasing the lock then undoes the attempt.
+    is_unclaimed: bool,
+    /// Whether a request in flight may release the lock, together with recording its job's outcome.
+    is_ending: bool,
 }
 
 /// Creates a request without a sequence number. [`Requests::submit`] assigns the number.
@@ -148,6 +163,13 @@ impl Requests {
         position_updates: Option<PositionSender>,
         since: Boottime,
     ) -> u64 {
+        if let Some(request::Body::EndOnce(end @ native::EndOnce { release: true, .. })) =
+            &request.body
+            && let Some(hold) = self.holds.get_mut(&end.acquire)
+        {
+            hold.is_ending = true;
+            hold.publish(State::Held);
+        }
         self.window.push(request, reply, position_updates, since)
     }
 
@@ -159,6 +181,7 @@ impl Requests {
             self.window.take(acquire);
             return;
         }
+        let undo = self.may_have_begun(acquire);
         let was_item =
             self.waits.remove(&acquire).is_some() | self.forget(acquire, LossReason::Released);
         let was_open = self.window.get_mut(acquire).is_some_and(|open| {
@@ -166,14 +189,24 @@ impl Requests {
             !mem::replace(&mut open.is_abandoned, true)
         });
         if was_item || was_open {
-            self.post(request::Body::Cancel(native::Cancel { acquire }), reply, now);
+            self.post(request::Body::Cancel(native::Cancel { acquire, undo }), reply, now);
         }
+    }
+
+    /// Whether an acquire request may have started an attempt that no caller has taken over.
+    fn may_have_begun(&mut self, acquire: u64) -> bool {
+        self.holds.get(&acquire).is_some_and(|hold| hold.is_unclaimed)
+            || self.window.get_mut(acquire).is_some_and(|open| open.begins_job())
     }
 
     /// Releases a held lock. `reply` receives the outcome.
     pub(crate) fn release(&mut self, acquire: u64, reply: Option<ReplyTo>, now: Boottime) {
+        let body = match self.may_have_begun(acquire) {
+            true => request::Body::Cancel(native::Cancel { acquire, undo: true }),
+            false => request::Body::Release(native::Release { acquire }),
+        };
         self.forget(acquire, LossReason::Released);
-        self.post(request::Body::Release(native::Release { acquire }), reply, now);
+        self.post(body, reply, now);
     }
 
     /// Discards the local state of a held lock, and notifies its watchers with `reason`. Returns
@@ -293,11 +326,20 @@ impl Requests {
 
 impl Hold {
     const fn new(token: u64) -> Self {
-        Self { token, is_revoked: false, lost: None, watch: None, worker: None }
+        Self {
+            token,
+            is_revoked: false,
+            lost: None,
+            watch: None,
+            worker: None,
+            is_unclaimed: false,
+            is_ending: false,
+        }
     }
 
     fn state(&self, lease: State) -> State {
-        self.lost.map_or(lease, State::Lost)
+        let reason = self.lost.or_else(|| self.is_ending.then_some(LossReason::Released));
+        reason.map_or(lease, State::Lost)
     }
 
     /// Publishes the state to watchers, unless a loss has already been published.
@@ -430,10 +472,21 @@ impl Requests {
     ) {
         let response = match body {
             response::Body::Granted(granted) => {
-                return self.granted(number, granted.token, open, out);
+                return self.granted(number, mem::take(granted), open, out);
+            }
+            response::Body::Once(once) if open.begins_job() => {
+                Ok(self.replayed(number, &open, Some(Box::new(mem::take(once)))))
+            }
+            response::Body::Begun(begun)
+                if open.begins_job() && begun.state() == begun::State::Done =>
+            {
+                Ok(self.replayed(number, &open, None))
             }
             response::Body::Queued(queued) => return self.queued(number, mem::take(queued), open),
             response::Body::Released(released) => {
+                if let Some(request::Body::EndOnce(end)) = &open.request.body {
+                    self.forget(end.acquire, LossReason::Released);
+                }
                 Ok(Outcome::Released { remaining: released.remaining })
             }
             response::Body::Done(_) => Ok(Outcome::Done),
@@ -451,13 +504,23 @@ impl Requests {
         out.extend(open.reply.map(|to| Delivery { to, response }));
     }
 
+    /// Handles a replay. The server may not have consulted the session, so an earlier copy of the
+    /// request may have joined the lock's queue.
+    fn replayed(&mut self, number: u64, open: &Open, record: Option<Box<native::Once>>) -> Outcome {
+        if open.copies > 1 && !open.is_abandoned {
+            let cancel = native::Cancel { acquire: number, undo: true };
+            self.post(request::Body::Cancel(cancel), None, open.since);
+        }
+        Outcome::Replayed(record)
+    }
+
     /// Handles a rejection that applies to only one copy of a request, and returns the caller's
     /// error. An earlier copy may have been executed.
     fn reject_copy(&mut self, number: u64, open: &mut Open, rejection: native::Refused) -> Error {
         match open.request.body {
             Some(request::Body::Acquire(_) | request::Body::Reenter(_)) if !open.is_abandoned => {
-                let cancel = request::Body::Cancel(native::Cancel { acquire: number });
-                self.post(cancel, None, open.since);
+                let cancel = native::Cancel { acquire: number, undo: open.begins_job() };
+                self.post(request::Body::Cancel(cancel), None, open.since);
             }
             Some(request::Body::Release(_) | request::Body::EndOnce(_)) => {
                 let message = format!("a retry was rejected: {}", rejection.message);
@@ -472,10 +535,12 @@ impl Requests {
     /// Handles the event that grants the lock to a queued request.
     pub(crate) fn granted_event(&mut self, acquire: u64, token: u64, out: &mut Vec<Delivery>) {
         if let Some(wait) = self.waits.remove(&acquire) {
-            self.hold(acquire, token, wait.view.lock, wait.reply, out);
+            self.holds.insert(acquire, Hold::new(token));
+            let granted = Outcome::Granted { token, lock: wait.view.lock, begun: None };
+            out.extend(wait.reply.map(|to| Delivery { to, response: Ok(granted) }));
         } else if let Some(open) = self.window.take(acquire) {
             // The `Queued` response was lost with an earlier connection.
-            self.granted(acquire, token, open, out);
+            self.granted(acquire, native::Granted { token, begun: None }, open, out);
         }
     }
 
@@ -519,8 +584,9 @@ impl Requests {
         let held: NumberMap<_> = session.holds.iter().map(|item| (item.acquire, item)).collect();
         let waiting: NumberMap<_> = session.waits.iter().map(|item| (item.acquire, item)).collect();
 
-        let is_gone = |number: &u64| !held.contains_key(number);
-        let lost: Vec<_> = self.holds.keys().copied().filter(is_gone).collect();
+        // The response to the pending request tells why an ending hold is gone.
+        let kept = self.holds.iter().filter(|(_, hold)| !hold.is_ending).map(|(number, _)| *number);
+        let lost: Vec<_> = kept.filter(|number| !held.contains_key(number)).collect();
         for acquire in lost {
             self.lost_event(acquire, LossReason::Forced, out);
         }
@@ -616,7 +682,13 @@ impl Requests {
         next
     }
 
-    fn granted(&mut self, number: u64, token: u64, mut open: Open, out: &mut Vec<Delivery>) {
+    fn granted(
+        &mut self,
+        number: u64,
+        native::Granted { token, begun }: native::Granted,
+        mut open: Open,
+        out: &mut Vec<Delivery>,
+    ) {
         // The cancellation that follows an abandoned acquire releases the grant.
         if open.is_abandoned {
             return;
@@ -626,23 +698,12 @@ impl Requests {
             let others: Vec<u64> = self.holds.iter().filter_map(is_same).collect();
             self.reentered.extend(others.into_iter().chain([number]).map(|handle| (handle, token)));
         }
-        let lock = open.take_lock();
-        self.hold(number, token, lock, open.reply, out);
+        self.holds.insert(number, Hold { is_unclaimed: open.begins_job(), ..Hold::new(token) });
+        let granted = Outcome::Granted { token, lock: open.take_lock(), begun };
+        out.extend(open.reply.map(|to| Delivery { to, response: Ok(granted) }));
         if open.is_revoked {
             self.revoked_event(number);
         }
-    }
-
-    fn hold(
-        &mut self,
-        number: u64,
-        token: u64,
-        lock: String,
-        reply: Option<ReplyTo>,
-        out: &mut Vec<Delivery>,
-    ) {
-        self.holds.insert(number, Hold::new(token));
-        out.extend(reply.map(|to| Delivery { to, response: Ok(Outcome::Granted { token, lock }) }));
     }
 
     fn queued(&mut self, number: u64, queued: native::Queued, mut open: Open) {

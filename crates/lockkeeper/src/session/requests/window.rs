@@ -127,6 +127,11 @@ pub(super) struct Open {
 }
 
 impl Open {
+    /// Whether this is an acquire request that also starts a run-once job.
+    pub(super) fn begins_job(&self) -> bool {
+        matches!(&self.request.body, Some(request::Body::Acquire(it)) if it.begin.is_some())
+    }
+
     /// Consumes the request body and returns its lock name. The request cannot be sent afterwards.
     pub(super) fn take_lock(&mut self) -> String {
         match self.request.body.take() {

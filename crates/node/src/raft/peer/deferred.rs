@@ -119,7 +119,12 @@ impl Notices {
 fn only_acquires_and_releases(mut commands: &[u8]) -> bool {
     while let Some(decoded) = Command::decode(commands)
         && let Command::Request {
-            request: Request::Acquire { .. } | Request::Release { .. }, ..
+            request:
+                Request::Acquire { .. }
+                | Request::AcquireAndBegin { .. }
+                | Request::Release { .. }
+                | Request::EndAndRelease { .. },
+            ..
         } = decoded.command.inner().as_ref().unwrap_or(&decoded.command)
     {
         commands = decoded.rest;

@@ -147,6 +147,14 @@ fn code_and_text(refusal: &Refusal) -> (Code, String) {
         Refusal::Superseded => {
             (Code::Superseded, "the key already has a run for a later scheduled time")
         }
+        Refusal::NotInterrupted => (
+            Code::StaleToken,
+            "the attempt with that fencing token has completed, or a later attempt has started; \
+             see `once show`",
+        ),
+        Refusal::FeatureLevelTooLow => {
+            (Code::Unsupported, "the cluster's feature level is too low; upgrade all servers")
+        }
         Refusal::NotBegun => (
             Code::NotBegun,
             "this session has no run in progress for the key, or the key has no record; see `once \
@@ -230,10 +238,15 @@ fn beyond(limit: Limit, max: u64) -> String {
         }
         Limit::OnceBytes => {
             format!(
-                "run-once records have reached the limit of {max} bytes; shorten their \
-                     retention, or delete some with `lockkeeper once forget`"
+                "the run-once store has reached its limit of {max} bytes; raise the limit with \
+                 `lockkeeper cluster once-limit`, shorten the retention of new keys, or resolve the \
+                 keys in `lockkeeper once ls --interrupted`, which never expire"
             )
         }
+        Limit::OnceLimitMin => {
+            format!("the limit must be at least 1 MiB and cover the usage: at least {max} bytes")
+        }
+        Limit::OnceLimitMax => format!("the limit can be at most {max} bytes"),
         Limit::OnceIntervalMin => format!("the minimum interval is {max} ms"),
         Limit::OnceIntervalMax => format!("the maximum interval is {} days", max / 86_400_000),
         Limit::OnceKeep => format!("the maximum retention is {} days", max / 86_400_000),
@@ -272,6 +285,8 @@ fn limit_name(limit: Limit) -> &'static str {
         Limit::OnceResultBytes => "once_result_bytes",
         Limit::OnceAttempts => "once_attempts",
         Limit::OnceBytes => "once_bytes",
+        Limit::OnceLimitMin => "once_limit_min",
+        Limit::OnceLimitMax => "once_limit_max",
         Limit::OnceIntervalMin => "once_interval_min",
         Limit::OnceIntervalMax => "once_interval_max",
         Limit::OnceKeep => "once_keep",

@@ -50,6 +50,7 @@ mod once;
 mod operators;
 mod outbox;
 mod queries;
+mod replays;
 mod requests;
 mod server_list;
 

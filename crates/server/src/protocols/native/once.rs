@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockkeeper_core::{
-    self as core, Again, Begin, Begun, Calendar, Command, End, FeatureLevel, Number, RunKind,
-    Schedule, ScheduleCheck, ScheduledTimes, Stamp, Token,
+    self as core, Again, Begin, Begun, Calendar, Command, End, FeatureLevel, Number, Resolution,
+    RunKind, Schedule, ScheduleCheck, ScheduledTimes, Stamp, Token,
 };
-use lockkeeper_wire::native::{self as wire, begin_once, begun, response::Body};
+use lockkeeper_wire::native::{self as wire, begin_once, begun, resolve_once};
 use tokio::time::timeout;
 
 use super::error::{self, ErrorBody, Subject};
@@ -30,18 +30,11 @@ impl Requests {
         let kind = run_kind(&begin);
         let needs_level = kind.is_some();
         let propose = move |this: &Self| {
-            let again = match begin.again() {
-                begin_once::Again::Ask => Again::Ask,
-                begin_once::Again::Repeat => Again::Repeat,
-                begin_once::Again::Settled => Again::Settled,
-            };
-            let schedule = Schedule {
-                asked: Stamp(begin.asked_stamp_ms),
-                now: Stamp(begin.now_stamp_ms),
-                every_ms: if needs_level { 0 } else { begin.every_ms },
-            };
             let acquire = Number(begin.acquire);
-            let begin = Begin { input: &begin.input, schedule, keep_ms: begin.keep_ms, again };
+            let mut begin = parameters(&begin);
+            if needs_level {
+                begin.schedule.every_ms = 0;
+            }
             let request = match kind {
                 Some(kind) => core::Request::BeginRun { acquire, begin, kind },
                 None => core::Request::BeginOnce { acquire, begin },
@@ -51,15 +44,31 @@ impl Requests {
         if !needs_level {
             return self.when_supported(id, ONCE, propose);
         }
-        if self.node.query(|state, _| state.feature_level() >= FeatureLevel::SCHEDULES) {
+        self.at_level(id, FeatureLevel::SCHEDULES, "schedules and forced runs", propose)
+    }
+
+    /// Returns whether one command can change both a job and its lock.
+    pub(super) fn may_combine(&self) -> bool {
+        self.node.query(|state, _| state.feature_level() >= FeatureLevel::ONCE_CAPACITY)
+    }
+
+    /// Runs `propose` once the cluster has the feature level that `what` requires.
+    fn at_level(
+        &self,
+        id: u64,
+        level: FeatureLevel,
+        what: &'static str,
+        propose: impl FnOnce(&Self) -> Result<(), ErrorBody> + Send + 'static,
+    ) -> Result<(), ErrorBody> {
+        if self.node.query(|state, _| state.feature_level() >= level) {
             return propose(self);
         }
         let this = self.clone();
         self.spawn_responder(id, async move {
             let mut news = this.node.key_news();
-            let raised = news.wait_for(|news| news.feature_level >= FeatureLevel::SCHEDULES);
+            let raised = news.wait_for(|news| news.feature_level >= level);
             if !matches!(timeout(LEVEL_TIMEOUT, raised).await, Ok(Ok(_))) {
-                return Err(error::not_supported_by_all("schedules and forced runs"));
+                return Err(error::not_supported_by_all(what));
             }
             propose(&this)
         })
@@ -73,6 +82,7 @@ impl Requests {
     ) -> Result<(), ErrorBody> {
         self.when_supported(id, ONCE, move |this| {
             let (acquire, empty) = (Number(end.acquire), wire::Output::default());
+            let releases = end.release && this.may_combine();
             let end = match &end.end {
                 Some(wire::end_once::End::Done(output)) => End::Done(to_core(output)),
                 Some(wire::end_once::End::Undone(_)) => End::Undone,
@@ -86,12 +96,11 @@ impl Requests {
                     return Err(error::bad_request(what));
                 }
             };
-            this.numbered_request_in_lock(
-                id,
-                floor,
-                acquire,
-                core::Request::EndOnce { acquire, end },
-            )
+            let request = match releases {
+                true => core::Request::EndAndRelease { acquire, end },
+                false => core::Request::EndOnce { acquire, end },
+            };
+            this.numbered_request_in_lock(id, floor, acquire, request)
         })
     }
 
@@ -101,6 +110,30 @@ impl Requests {
             let if_token = Token(forget.if_token);
             let command = Command::ForgetOnce { name: &forget.name, if_token };
             this.propose(id, Target::Lock(forget.name.clone()), &command)
+        })
+    }
+
+    pub(super) fn resolve_once(
+        &self,
+        id: u64,
+        resolve: wire::ResolveOnce,
+    ) -> Result<(), ErrorBody> {
+        check_name(&resolve.name)?;
+        self.at_level(id, FeatureLevel::ONCE_CAPACITY, "resolving runs", move |this| {
+            let resolution = match &resolve.resolution {
+                Some(resolve_once::Resolution::Completed(it)) => Resolution::Completed(to_core(it)),
+                Some(resolve_once::Resolution::Forgotten(true)) => Resolution::Forgotten,
+                _ => return Err(error::bad_request("the run must be completed or forgotten")),
+            };
+            let if_token = Token(resolve.if_token);
+            let command = Command::ResolveOnce { name: &resolve.name, if_token, resolution };
+            this.propose(id, Target::Lock(resolve.name.clone()), &command)
+        })
+    }
+
+    pub(super) fn set_once_limit(&self, id: u64, bytes_max: u64) -> Result<(), ErrorBody> {
+        self.at_level(id, FeatureLevel::ONCE_CAPACITY, "a run-once store limit", move |this| {
+            this.propose(id, Target::Cluster, &Command::SetOnceLimit { bytes_max })
         })
     }
 
@@ -149,6 +182,20 @@ impl Requests {
     }
 }
 
+pub(super) fn parameters(begin: &wire::BeginOnce) -> Begin<'_> {
+    let again = match begin.again() {
+        begin_once::Again::Ask => Again::Ask,
+        begin_once::Again::Repeat => Again::Repeat,
+        begin_once::Again::Settled => Again::Settled,
+    };
+    let schedule = Schedule {
+        asked: Stamp(begin.asked_stamp_ms),
+        now: Stamp(begin.now_stamp_ms),
+        every_ms: begin.every_ms,
+    };
+    Begin { input: &begin.input, schedule, keep_ms: begin.keep_ms, again }
+}
+
 fn run_kind(begin: &wire::BeginOnce) -> Option<RunKind> {
     if begin.extra {
         return Some(RunKind::Extra);
@@ -174,7 +221,7 @@ fn to_core(output: &wire::Output) -> core::Output<'_> {
 }
 
 /// Converts the state machine's reply to a `BeginOnce` request.
-pub(super) fn begun(begun: &Begun) -> Body {
+pub(super) fn begun(begun: &Begun) -> wire::Begun {
     let (state, attempts, since) = match begun {
         Begun::Done => (begun::State::Done, &[][..], Stamp(0)),
         Begun::Now { interrupted } => (begun::State::Now, &interrupted[..], Stamp(0)),
@@ -182,11 +229,11 @@ pub(super) fn begun(begun: &Begun) -> Body {
             (begun::State::Interrupted, &attempts[..], *since)
         }
     };
-    Body::Begun(wire::Begun {
+    wire::Begun {
         state: state.into(),
         attempts: attempts.iter().map(|token| token.0).collect(),
         since_stamp_ms: since.0,
-    })
+    }
 }
 
 /// Builds the error for a key that has no run-once record.

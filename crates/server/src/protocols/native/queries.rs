@@ -38,7 +38,7 @@ pub(super) async fn confirm(
     acquire: Number,
 ) -> ResponseResult {
     match read(node, |state, _| state.token(session, acquire)).await? {
-        Some(token) => Ok(Body::Granted(wire::Granted { token: token.0 })),
+        Some(token) => Ok(Body::Granted(wire::Granted { token: token.0, begun: None })),
         None => {
             let subject =
                 Subject { session: Some(session), number: acquire.0, ..Subject::default() };
@@ -138,7 +138,7 @@ impl Queries {
 
     /// Returns the current time for computing durations. `newest` is the latest log entry's
     /// timestamp.
-    fn now(&self, newest: Stamp) -> Stamp {
+    pub(super) fn now(&self, newest: Stamp) -> Stamp {
         self.clock.as_ref().map_or(newest, |clock| newest.max(Stamp(clock.wall_ms())))
     }
 

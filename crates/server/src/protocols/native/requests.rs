@@ -14,7 +14,8 @@ use tokio::sync::oneshot;
 use super::error::{self, ErrorBody, Subject};
 use super::outbox::{Outbox, Target};
 use super::queries::{self, Queries};
-use super::{Invitation, Native, messages, operators};
+use super::replays::Replays;
+use super::{Invitation, Native, messages, once, operators};
 use crate::auth::{self, AuthorizationPoint, Need};
 use crate::inspect::revocation;
 use crate::net::limits::WATCHES_MAX;
@@ -36,6 +37,7 @@ pub(super) struct Requests {
     /// The connection's outbox, as the sink to which the node delivers replies and events.
     sink: Arc<dyn Sink>,
     pub(super) queries: Queries,
+    pub(super) replays: Arc<Mutex<Replays>>,
     ttl_ms_max: u32,
     key_bytes_max: Option<u64>,
     defers_to_etcd_auth: bool,
@@ -55,6 +57,7 @@ impl Requests {
             outbox: Arc::clone(outbox),
             sink: Arc::clone(outbox) as Arc<dyn Sink>,
             queries: Queries::new(native, outbox),
+            replays: Arc::default(),
             defers_to_etcd_auth: native.defers_to_etcd_auth && outbox.caller().is_remote(),
             ttl_ms_max: native.ttl_ms_max,
             key_bytes_max: native.key_bytes_max,
@@ -169,7 +172,7 @@ impl Requests {
         }
         // A table.
         match body {
-            RequestBody::Acquire(acquire) => self.acquire(id, floor, &acquire),
+            RequestBody::Acquire(acquire) => self.acquire(id, floor, acquire),
             RequestBody::Release(wire::Release { acquire }) => {
                 self.number(id, floor, core::Request::Release { acquire: Number(acquire) })
             }
@@ -179,7 +182,10 @@ impl Requests {
                 let request = core::Request::Reenter { lock: &lock, token: Token(token) };
                 self.numbered_lock_request(id, floor, &lock, request)
             }
-            RequestBody::Cancel(wire::Cancel { acquire }) => {
+            RequestBody::Cancel(wire::Cancel { acquire, undo: true }) if self.may_combine() => {
+                self.number(id, floor, core::Request::UndoAndCancel { acquire: Number(acquire) })
+            }
+            RequestBody::Cancel(wire::Cancel { acquire, .. }) => {
                 self.number(id, floor, core::Request::Cancel { acquire: Number(acquire) })
             }
             RequestBody::BeginOnce(begin) | RequestBody::BeginRun(begin) => {
@@ -231,6 +237,8 @@ impl Requests {
             RequestBody::RevokeSession(revoke) => self.revoke_session(id, &revoke),
             RequestBody::RevokeSessionsOf(revoke) => self.revoke_sessions_of(id, revoke),
             RequestBody::ForgetOnce(forget) => self.forget_once(id, forget),
+            RequestBody::ResolveOnce(resolve) => self.resolve_once(id, resolve),
+            RequestBody::SetOnceLimit(limit) => self.set_once_limit(id, limit.bytes_max),
             RequestBody::TrustOnces(_) => self.trust_onces(id),
             RequestBody::AddMember(add) => {
                 self.spawn_query(id, |node| operators::add_member(node, add))
@@ -262,16 +270,33 @@ impl Requests {
 
     // ------------------------------------------------------------ numbered requests
 
-    fn acquire(&self, id: u64, floor: u64, acquire: &wire::Acquire) -> Result<(), ErrorBody> {
-        let wire::Acquire { lock, mode, wait, purpose } = acquire;
-        check_name(lock)?;
-        let subject = Subject { lock: Some(lock), number: id, ..Subject::default() };
-        check_bytes(purpose, PURPOSE_BYTES_MAX, Limit::PurposeBytes, subject)?;
+    fn acquire(&self, id: u64, floor: u64, acquire: wire::Acquire) -> Result<(), ErrorBody> {
+        check_name(&acquire.lock)?;
+        let subject = Subject { lock: Some(&acquire.lock), number: id, ..Subject::default() };
+        check_bytes(&acquire.purpose, PURPOSE_BYTES_MAX, Limit::PurposeBytes, subject)?;
+        match acquire.begin {
+            Some(_) => self.acquire_for_job(id, floor, acquire),
+            None => self.propose_acquire(id, floor, &acquire),
+        }
+    }
+
+    pub(super) fn propose_acquire(
+        &self,
+        id: u64,
+        floor: u64,
+        acquire: &wire::Acquire,
+    ) -> Result<(), ErrorBody> {
+        let wire::Acquire { ref lock, ref mode, wait, ref purpose, ref begin } = *acquire;
         if !wait && let Some(why) = self.node.silence() {
+            let subject = Subject { lock: Some(lock), number: id, ..Subject::default() };
             return Err(error::in_grace_period(subject, &why));
         }
-        let mode = messages::mode(mode.as_ref());
-        let request = core::Request::Acquire { lock, mode, wait: *wait, purpose };
+        let request = match begin.as_ref().filter(|_| self.may_combine()).map(once::parameters) {
+            Some(begin) => core::Request::AcquireAndBegin { lock, wait, purpose, begin },
+            None => {
+                core::Request::Acquire { lock, mode: messages::mode(mode.as_ref()), wait, purpose }
+            }
+        };
         self.numbered_lock_request(id, floor, lock, request)
     }
 

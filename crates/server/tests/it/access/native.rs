@@ -134,7 +134,7 @@ fn example(request: &str, secured: &SecuredServer, own: &HeldLock) -> RequestBod
         "Acquire" => acquire("a/b"),
         "Reenter" => RequestBody::Reenter(wire::Reenter { lock, token: 1 }),
         "Release" => RequestBody::Release(wire::Release { acquire: UNKNOWN }),
-        "Cancel" => RequestBody::Cancel(wire::Cancel { acquire: UNKNOWN }),
+        "Cancel" => RequestBody::Cancel(wire::Cancel { acquire: UNKNOWN, undo: false }),
         "BeginOnce" => RequestBody::BeginOnce(wire::BeginOnce {
             acquire: acquire_id,
             ..wire::BeginOnce::default()
@@ -144,7 +144,9 @@ fn example(request: &str, secured: &SecuredServer, own: &HeldLock) -> RequestBod
             extra: true,
             ..wire::BeginOnce::default()
         }),
-        "EndOnce" => RequestBody::EndOnce(wire::EndOnce { acquire: UNKNOWN, end: None }),
+        "EndOnce" => {
+            RequestBody::EndOnce(wire::EndOnce { acquire: UNKNOWN, end: None, release: false })
+        }
         "GetLock" => {
             RequestBody::GetLock(wire::GetLock { lock, list_max: 0, with_same_name: false })
         }
@@ -177,6 +179,11 @@ fn example(request: &str, secured: &SecuredServer, own: &HeldLock) -> RequestBod
         "AddMembers" => RequestBody::AddMembers(wire::AddMembers::default()),
         "EndSilence" => RequestBody::EndSilence(wire::EndSilence {}),
         "ForgetOnce" => RequestBody::ForgetOnce(wire::ForgetOnce { name: lock, if_token: 1 }),
+        "ResolveOnce" => {
+            let resolution = Some(wire::resolve_once::Resolution::Forgotten(true));
+            RequestBody::ResolveOnce(wire::ResolveOnce { name: lock, if_token: 1, resolution })
+        }
+        "SetOnceLimit" => RequestBody::SetOnceLimit(wire::SetOnceLimit { bytes_max: 1 << 30 }),
         "TrustOnces" => RequestBody::TrustOnces(wire::TrustOnces {}),
         "SetAccess" => {
             let change = Change::RemoveTokens("nobody".to_owned());

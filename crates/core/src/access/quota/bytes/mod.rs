@@ -87,12 +87,31 @@ impl<K: Clone + Ord> Charges<K> {
     where
         K: Borrow<Q>,
     {
+        self.admit_with_headroom(item, bytes, payer, |_| 0)
+    }
+
+    /// Like [`Self::admit`], but the usage may exceed a quota of `max` bytes by `headroom(max)`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`OverQuota`] if an identity's usage would grow beyond that headroom.
+    pub(crate) fn admit_with_headroom<Q: Ord + ?Sized>(
+        &self,
+        item: &Q,
+        bytes: u64,
+        payer: Option<&Payer>,
+        headroom: impl Fn(u64) -> u64,
+    ) -> Result<(), OverQuota>
+    where
+        K: Borrow<Q>,
+    {
         let Some(payer) = payer else { return Ok(()) };
         let current = self.get(item);
         for (id, &(max, elsewhere)) in payer.ids.iter().zip(&payer.quotas) {
             let own = current.filter(|charge| charge.ids.iter().any(|own| own == id));
             let growth = bytes.saturating_sub(own.map_or(0, |charge| charge.bytes));
-            if growth > 0 && elsewhere + self.total(id) + growth > max {
+            if growth > 0 && elsewhere + self.total(id) + growth > max.saturating_add(headroom(max))
+            {
                 return Err(OverQuota { max });
             }
         }

@@ -162,6 +162,11 @@ impl Outbox {
         Ok(reserved.flatten())
     }
 
+    /// Reserves memory for a request that waits for a shared query.
+    pub(super) fn reserve(&self, bytes: usize) -> Option<QueryReservation> {
+        self.metrics.memory.reserve_query(bytes)
+    }
+
     /// Adds `servers` to the next heartbeat confirmation, unless the client already has that list.
     pub(super) fn announce(&self, servers: Arc<wire::ServerList>) {
         let mut state = self.state.lock();
@@ -269,8 +274,13 @@ impl Sink for Outbox {
                 Some(Target::Open(session)) => return own.opened(id, session, state),
                 _ => Body::Done(wire::Done {}),
             },
-            Ok(Reply::Begun(begun)) => once::begun(begun),
-            Ok(Reply::Granted { token }) => Body::Granted(wire::Granted { token: token.0 }),
+            Ok(Reply::Begun(begun)) => Body::Begun(once::begun(begun)),
+            Ok(Reply::Granted { token }) => {
+                Body::Granted(wire::Granted { token: token.0, begun: None })
+            }
+            Ok(Reply::GrantedAndBegun { token, begun }) => {
+                Body::Granted(wire::Granted { token: token.0, begun: Some(once::begun(begun)) })
+            }
             Ok(&Reply::Queued { place }) => {
                 let mut queued = messages::queued(place, lock, state, now);
                 // Omit the holder for slow readers, because 1,000 responses with large owner fields

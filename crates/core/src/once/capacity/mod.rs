@@ -1,0 +1,121 @@
+//! The size of run-once records, and the space that a request may use.
+//!
+//! From [`FeatureLevel::ONCE_CAPACITY`], a full store or quota rejects only new keys. Existing keys
+//! may use a bounded headroom above the limit, half of which is reserved for recurring jobs.
+
+use super::{Calendar, OnceRecord, PastRun, Run, StoredOutput};
+use crate::model::Outcome;
+use crate::{
+    FeatureLevel, Limit, ONCE_LIMIT_BYTES_MAX, ONCE_LIMIT_BYTES_MIN, ONCE_RESULT_BYTES_MAX,
+    Refusal, Reply, StateMachine, Token,
+};
+
+/// The fixed overhead of a run in bytes. It includes the index entry and the quota charge.
+pub(super) const RECORD_BYTES: usize = 256;
+
+/// The headroom of a small limit, which allows several concurrent runs.
+const HEADROOM_BYTES_MIN: u64 = 256 << 10;
+
+/// The space that a record reserves for results.
+#[derive(Clone, Copy)]
+pub(super) enum Reservation {
+    /// Below [`FeatureLevel::ONCE_CAPACITY`], each unfinished run reserves the largest result.
+    EachOpenRun,
+    /// The latest attempt is running, and reserves the largest result.
+    Running,
+    None,
+}
+
+/// Decides how far a request may exceed a limit.
+#[derive(Clone, Copy)]
+pub(super) enum Priority {
+    NewKey,
+    ExistingKey,
+    RecurringJob,
+}
+
+impl Priority {
+    /// Returns the priority of a request for a key that has `record`.
+    pub(super) fn of(record: &OnceRecord) -> Self {
+        match record.newest() {
+            None => Self::NewKey,
+            Some(run) if run.every_ms == 0 => Self::ExistingKey,
+            Some(_) => Self::RecurringJob,
+        }
+    }
+
+    /// Returns the number of bytes by which the usage may exceed `limit`.
+    pub(super) fn headroom(self, limit: u64) -> u64 {
+        let all = (limit / 8).max(HEADROOM_BYTES_MIN);
+        match self {
+            Self::NewKey => 0,
+            Self::ExistingKey => all / 2,
+            Self::RecurringJob => all,
+        }
+    }
+}
+
+impl OnceRecord {
+    /// Returns an upper estimate of the record's size in bytes, including reserved space.
+    pub(super) fn size_bytes(&self, name: &str, reservation: Reservation) -> u64 {
+        let of_run = |run: &Run| {
+            let calendar = run.calendar.as_deref().map_or(0, Calendar::size_bytes);
+            run.input.len() + run.host.len() + calendar + RECORD_BYTES
+        };
+        let result = self.done.iter().filter_map(|done| done.output.as_ref());
+        let open = self.open.iter().map(|open| {
+            let output = open.failure.as_ref().map_or(0, |failure| failure.output.len());
+            output + open.attempts.len() * size_of::<Token>()
+        });
+        let open = match reservation {
+            Reservation::EachOpenRun => self.open.len() * ONCE_RESULT_BYTES_MAX,
+            Reservation::Running => open.sum::<usize>() + ONCE_RESULT_BYTES_MAX,
+            Reservation::None => open.sum(),
+        };
+        let history = self.history.iter().map(PastRun::size_bytes);
+        let parts = self.runs().map(of_run).chain(result.map(StoredOutput::len)).chain(history);
+        (name.len() + parts.sum::<usize>() + open) as u64
+    }
+}
+
+/// Returns the estimated number of bytes needed to store `name` in the set of forgotten keys.
+pub(super) fn forgotten_size_bytes(name: &str) -> u64 {
+    (name.len() + RECORD_BYTES) as u64
+}
+
+/// The usage of the run-once store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OnceSpace {
+    /// The estimated size of the records, including the space that attempts have reserved.
+    pub bytes: u64,
+    /// The limit for new keys.
+    pub bytes_max: u64,
+}
+
+impl StateMachine {
+    /// Returns the usage of the run-once store, in constant time.
+    #[must_use]
+    pub fn once_space(&self) -> OnceSpace {
+        OnceSpace { bytes: self.once.bytes(), bytes_max: self.once.bytes_max() }
+    }
+
+    /// Sets the limit of the store. A limit below the usage could leave no headroom for existing
+    /// jobs, so it is rejected.
+    pub(crate) fn set_once_limit(&mut self, bytes_max: u64) -> Outcome {
+        if self.feature_level < FeatureLevel::ONCE_CAPACITY {
+            return Err(Refusal::FeatureLevelTooLow);
+        }
+        let least = self.once.bytes().min(self.once.bytes_max()).max(ONCE_LIMIT_BYTES_MIN);
+        if bytes_max < least {
+            return Err(Refusal::LimitReached { limit: Limit::OnceLimitMin, max: least });
+        }
+        if bytes_max > ONCE_LIMIT_BYTES_MAX {
+            return Err(Refusal::limit(Limit::OnceLimitMax));
+        }
+        self.once.limit = Some(bytes_max);
+        Ok(Reply::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,88 @@
+//! The commands with which an operator resolves, forgets and trusts run-once keys.
+
+use serde::{Deserialize, Serialize};
+
+use super::capacity::{Priority, forgotten_size_bytes};
+use super::{DoneRun, End, OnceRecord, Output, UNCOUNTED};
+use crate::model::Outcome;
+use crate::{FeatureLevel, LockName, Refusal, Reply, Stamp, StateMachine, Token, check_lock_name};
+
+/// What an operator has found out about an interrupted run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Resolution<'a> {
+    /// The work was done. Later calls replay this output.
+    Completed(#[serde(borrow)] Output<'a>),
+    /// The work was not done. The key's record is deleted.
+    Forgotten,
+}
+
+impl StateMachine {
+    /// Resolves the interrupted run whose latest attempt has the fencing token `token`.
+    pub(crate) fn resolve_once(
+        &mut self,
+        name: &str,
+        token: Token,
+        resolution: Resolution<'_>,
+        at: Stamp,
+    ) -> Outcome {
+        if self.feature_level < FeatureLevel::ONCE_CAPACITY {
+            return Err(Refusal::FeatureLevelTooLow);
+        }
+        let mut record = self.once.get(name).ok_or(Refusal::NotBegun)?;
+        let open = record.open.pop_if(|open| open.attempts.last() == Some(&token));
+        let open = open.ok_or(Refusal::NotInterrupted)?;
+        // Even if the attempt has ended, a holder may be about to retry or resolve the run.
+        if self.locks.get(name).is_some_and(|lock| lock.hold_count() > 0) {
+            return Err(Refusal::Busy);
+        }
+        let Resolution::Completed(output) = resolution else {
+            self.delete_once(&name.into());
+            return Ok(Reply::Done);
+        };
+        End::Done(output).check()?;
+        let output = Some(output.into());
+        record.open.clear();
+        record.done = Some(DoneRun { run: open.run, token, at, at_ms: UNCOUNTED, output });
+        self.once.put_resolved(&name.into(), &record)?;
+        Ok(Reply::Done)
+    }
+
+    /// Deletes the record of a key, so that the next client runs the job. `token` must be the
+    /// fencing token of the key's latest attempt.
+    ///
+    /// In a restored cluster, this also declares that the job did not run between the backup and
+    /// the restore. To make that declaration for a key that has no record, `token` must be 0.
+    pub(crate) fn forget_once(&mut self, name: &str, token: Token) -> Outcome {
+        match self.once.get(name) {
+            Some(record) => {
+                let current = record.token();
+                if current != Some(token) {
+                    return Err(Refusal::StaleToken { current });
+                }
+                if self.once.is_running(name) {
+                    return Err(Refusal::Busy);
+                }
+            }
+            None if self.once.head.doubt.is_some() && token == Token(0) => {
+                check_lock_name(name)?;
+                self.once.admit(0, forgotten_size_bytes(name), Priority::ExistingKey)?;
+            }
+            None => return Err(Refusal::NotBegun),
+        }
+        self.delete_once(&name.into());
+        Ok(Reply::Done)
+    }
+
+    fn delete_once(&mut self, name: &LockName) {
+        self.once.put(name, &OnceRecord::default());
+        if self.once.head.doubt.is_some() {
+            self.once.add_forgotten(name);
+        }
+    }
+
+    /// Records an operator's declaration that no job ran between the backup and the restore.
+    pub(crate) fn trust_once(&mut self) {
+        self.once.head.doubt = None;
+        self.once.clear_forgotten();
+    }
+}
