@@ -22,6 +22,9 @@ final class Acquisition {
     private final Consumer<Response.Queued> onQueued;
     private final CompletableFuture<Response> result = new CompletableFuture<>();
     private volatile Submitted current;
+    /** The job that the first request starts, and that request's body. Both may be null. */
+    private volatile JobStart job;
+    private volatile byte[] jobBody;
     /** The thread of a blocking call, or null. */
     private volatile Thread caller;
     /** The locks of that thread, or null. */
@@ -39,8 +42,20 @@ final class Acquisition {
             new QueuePosition(name, queued.position(), Optional.ofNullable(queued.holder()))));
     }
 
+    /** Sends {@code combined} instead of the plain request in the first session. */
+    void begin(JobStart start, byte[] combined) {
+        job = start;
+        jobBody = combined;
+    }
+
     /** Blocks until the lock is granted, or throws. */
     Hold await(long timeout, OpenLocks locks, boolean isRetry) throws InterruptedException {
+        return unwrap(awaitOrReplay(timeout, locks, isRetry));
+    }
+
+    /** Returns the {@link Hold}, or the server's report that the job has already completed. */
+    Response awaitOrReplay(long timeout, OpenLocks locks, boolean isRetry)
+            throws InterruptedException {
         StackProbe.requireSpace();
         if (Thread.interrupted()) {
             throw new InterruptedException();
@@ -52,7 +67,11 @@ final class Acquisition {
             if (Waits.get(result, timeout) == null) {
                 timeOut(timeout);
             }
-            Hold hold = unwrap(result.join());
+            Response response = result.join();
+            if (response instanceof Response.Once || response instanceof Response.Begun) {
+                return response;
+            }
+            Hold hold = unwrap(response);
             if (locks != null) {
                 locks.add(hold);
             }
@@ -107,8 +126,14 @@ final class Acquisition {
             result.complete(Failure.lost(outerLoss));
             return;
         }
-        Call call = new Call(parent == null ? Call.Kind.ACQUIRE : Call.Kind.REENTER, body,
-            this::receive);
+        byte[] combined = jobBody;
+        jobBody = null;
+        Call call = new Call(parent == null ? Call.Kind.ACQUIRE : Call.Kind.REENTER,
+            combined != null ? combined : body, this::receive);
+        if (combined != null) {
+            call.beginsJob = true;
+            job.sentAs(session, call);
+        }
         call.lock = name;
         call.hold = parent;
         call.caller = caller;

@@ -57,7 +57,7 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
 
     /** Records that this attempt had no effect, which restores the key's previous state. */
     public void undone() {
-        end(Requests.endOnceUndone(hold.number));
+        end(Requests.endOnceUndone(hold.number, true));
     }
 
     /** Records that the job failed and may be partly done. The key is then interrupted. */
@@ -117,6 +117,7 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
             hold.session.release(hold, null);
             result.complete(loss != null ? Failure.lost(loss) : interpret(response));
         });
+        call.hold = hold;
         if (hasEnded.getAndSet(true)) {
             throw new IllegalStateException("the attempt has already ended");
         }
@@ -125,10 +126,10 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
             if (!hold.session.isGranted(hold)) {
                 check();
             }
-            // The lock stays held until the response arrives, even if the caller stops waiting or
-            // closes the client.
+            // Nothing else releases the lock until the response arrives, even if the caller stops
+            // waiting or closes the client.
             hold.isShared = true;
-            hold.session.submit(call);
+            hold.session.submitEnding(call);
         } catch (Error error) {
             hold.session.releaseLater(hold);
             throw error;
@@ -152,14 +153,15 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
         // An extra run is not stored if its key has no record.
         boolean isUnrecordedExtra =
             job.isExtra() && Failure.isRefusal(response, Response.Refused.NOT_BEGUN);
-        return isUnrecordedExtra ? new Response.Done() : response;
+        return isUnrecordedExtra || response instanceof Response.Released ? new Response.Done()
+            : response;
     }
 
     void recordFailure(Throwable error, boolean hasStarted) {
         try {
             // Only the class is stored, because a message may contain secrets.
             end(hasStarted ? Requests.endOnceFailed(hold.number, error.getClass().getName() + "\n")
-                : Requests.endOnceUndone(hold.number));
+                : Requests.endOnceUndone(hold.number, true));
         } catch (LockkeeperException unrecorded) {
             if (!(error instanceof LockLostException)) {
                 error.addSuppressed(unrecorded);

@@ -17,7 +17,9 @@ final class Call {
     String lock;
     /** Receives the queue position with the session's lock. It must not block. May be null. */
     Consumer<Response.Queued> onQueued;
-    /** The handle that a REENTER extends or a RELEASE ends. */
+    /** Whether this ACQUIRE also starts a run-once job. */
+    boolean beginsJob;
+    /** The handle that a REENTER extends, a RELEASE ends or a ONCE may end. */
     Hold hold;
     /** The thread that blocks in an ACQUIRE or a REENTER, or null. */
     Thread caller;

@@ -159,13 +159,21 @@ final class Calls {
         postponed.remove(call);
         if (call.kind == Call.Kind.RELEASE) {
             holds.released(call.hold);
+        } else if (call.kind == Call.Kind.ONCE && response instanceof Response.Released) {
+            holds.end(call.hold, LossReason.RELEASED);
+            holds.released(call.hold);
         }
         if (call.isAbandoned) {
             // The Cancel that follows removes the waiter or releases the grant.
             return;
         }
         if (call.seeksGrant() && response instanceof Response.Granted granted) {
-            grant(call, granted.token());
+            grant(call, granted);
+        } else if (call.beginsJob && call.copies > 1
+                && (response instanceof Response.Once || response instanceof Response.Begun)) {
+            // A replay may bypass the session, in which an earlier copy may be waiting.
+            deliver(call, response);
+            cancel(call);
         } else if (call.seeksGrant() && response instanceof Response.Queued queued) {
             waits.put(number, call);
             move(call, queued);
@@ -180,10 +188,10 @@ final class Calls {
     void granted(long number, long token) {
         Call call = waits.remove(number);
         if (call != null) {
-            grant(call, token);
+            grant(call, new Response.Granted(token, null));
         } else if (window.containsKey(number)) {
             // The Queued response was lost with an earlier connection.
-            answer(number, new Response.Granted(token));
+            answer(number, new Response.Granted(token, null));
         }
     }
 
@@ -287,15 +295,17 @@ final class Calls {
 
     private void cancel(Call call) {
         call.isAbandoned = true;
-        backlog.add(new Call(Call.Kind.CANCEL, Requests.cancel(call.id), null));
+        backlog.add(new Call(Call.Kind.CANCEL, Requests.cancel(call.id, call.beginsJob), null));
     }
 
-    private void grant(Call call, long token) {
+    private void grant(Call call, Response.Granted granted) {
         if (call.receiver == null) {
             // The caller gave up just before the request was submitted.
             cancel(call);
         } else {
-            deliver(call, holds.add(call, token));
+            Hold hold = holds.add(call, granted.token());
+            hold.begun = granted.begun();
+            deliver(call, hold);
         }
     }
 

@@ -53,6 +53,12 @@ final class Hold implements Response {
     volatile boolean isLossObservable;
     /** Whether this is the lock of a run-once job. */
     volatile boolean isOnce;
+    /** The state of the job, if the acquire request has returned it. */
+    volatile Response.Begun begun;
+    /** Whether a release must undo an attempt that no caller has received. */
+    volatile boolean isUnclaimed;
+    /** Whether a request in flight may release the lock, together with recording an outcome. */
+    volatile boolean isEnding;
     /** Whether a closing client reports the handle as lost, but has not released it. */
     volatile boolean isStopped;
     /** Whether the application has closed the handle, and the session must still release it. */
@@ -65,6 +71,7 @@ final class Hold implements Response {
         name = call.lock;
         number = call.id;
         owner = call.caller;
+        isUnclaimed = call.beginsJob && call.queued == null;
     }
 
     /** Records that the current thread works under the lock. */

@@ -91,9 +91,19 @@ final class Holds {
         }
     }
 
-    /** Ends the grants with a handle that the server no longer lists. */
+    /** Reports a handle as released, before a request is sent that may release it. */
+    void beginEnding(Hold hold) {
+        hold.isEnding = true;
+        publish(hold);
+        hold.watchers.clear();
+    }
+
+    /**
+     * Ends the grants with a handle that the server no longer lists. The response to its request
+     * tells why an ending handle is gone.
+     */
     void retain(Set<Long> listed) {
-        handles().stream().filter(hold -> !listed.contains(hold.number))
+        handles().stream().filter(hold -> !hold.isEnding && !listed.contains(hold.number))
             .forEach(hold -> lose(hold.number, LossReason.FORCED));
     }
 

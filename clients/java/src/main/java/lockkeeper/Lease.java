@@ -88,7 +88,7 @@ public class Lease {
      */
     public final void confirm() throws InterruptedException {
         check();
-        Response response = hold.session.query(Requests.confirm(hold.number));
+        Response response = Queries.send(hold.session, Requests.confirm(hold.number));
         if (Failure.isRefusal(response, Response.Refused.NOT_HELD)) {
             throw new LockLostException(hold.session.notHeld(hold));
         }

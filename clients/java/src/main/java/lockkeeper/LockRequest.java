@@ -152,12 +152,17 @@ public final class LockRequest {
     }
 
     /** {@code isRetry} means that the same call has already lost a session. */
-    Hold await(long timeout, boolean isRetry) throws InterruptedException {
-        return acquisition(timeout > 0).await(effective(timeout), client.openLocks.get(), isRetry);
+    Response await(long timeout, boolean isRetry, JobStart job) throws InterruptedException {
+        Acquisition acquisition = acquisition(timeout > 0);
+        ProtoWriter begin = job.take();
+        if (begin != null) {
+            acquisition.begin(job, Requests.acquire(name, mode, timeout > 0, purpose, begin));
+        }
+        return acquisition.awaitOrReplay(effective(timeout), client.openLocks.get(), isRetry);
     }
 
     private Hold await(long timeout) throws InterruptedException {
-        return await(timeout, false);
+        return acquisition(timeout > 0).await(effective(timeout), client.openLocks.get(), false);
     }
 
     private HeldLock acquireWithRetries() throws InterruptedException {
@@ -185,7 +190,7 @@ public final class LockRequest {
     }
 
     private Acquisition acquisition(boolean waits) {
-        byte[] body = Requests.acquire(name, mode, waits, purpose);
+        byte[] body = Requests.acquire(name, mode, waits, purpose, null);
         return new Acquisition(client::session, name, body, null, onWait);
     }
 }

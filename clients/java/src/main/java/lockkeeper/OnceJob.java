@@ -33,6 +33,13 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
         }
     }
 
+    /** Returns the start that the acquire request carries, which only a one-time job has. */
+    JobStart start(BootClock clock, Again again) {
+        long nowMs = clock.wallMillis();
+        return new JobStart(everyMs > 0 || isExtra ? null
+            : Requests.beginMessage(0, this, askedMs(clock, nowMs), nowMs, again, check));
+    }
+
     /** Returns a new attempt's scheduled time, or null. A retry keeps the interrupted run's. */
     Instant scheduledAt(Hold hold, boolean isRetry) throws InterruptedException {
         if (times != null) {
@@ -52,7 +59,7 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
 
     /** Reads the record of the key whose lock is held. */
     static Response.Once read(Hold hold) throws InterruptedException {
-        Response response = hold.session.query(Requests.getOnce(hold.name));
+        Response response = Queries.send(hold.session, Requests.getOnce(hold.name));
         if (response instanceof Response.Once once) {
             return once;
         }
@@ -89,15 +96,19 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
     private Response send(Hold hold, Again again, ScheduleCheck current, long timeout)
             throws InterruptedException {
         BootClock clock = hold.session.settings.clock();
-        // Derive the request time from the current wall clock, which may have been adjusted.
         long nowMs = clock.wallMillis();
-        long askedMs = Math.max(0, nowMs - (clock.now() - requestedAt) / 1_000_000);
-        byte[] body = Requests.beginOnce(hold.number, this, askedMs, nowMs, again, current);
+        byte[] body =
+            Requests.beginOnce(hold.number, this, askedMs(clock, nowMs), nowMs, again, current);
         CompletableFuture<Response> result = new CompletableFuture<>();
         Call call = new Call(Call.Kind.ONCE, body, result::complete);
         hold.session.submit(call);
         Response response = Waits.get(result, timeout);
         return response != null ? response : hold.session.whyUnanswered(call);
+    }
+
+    /** Derives the request time from the current wall clock, which may have been adjusted. */
+    private long askedMs(BootClock clock, long nowMs) {
+        return Math.max(0, nowMs - (clock.now() - requestedAt) / 1_000_000);
     }
 
     /** Returns only if the key's schedule is written differently but has the same times. */
@@ -121,6 +132,7 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
     }
 
     private static void rollBack(Hold hold) {
-        hold.session.submit(new Call(Call.Kind.ONCE, Requests.endOnceUndone(hold.number), null));
+        hold.session.submit(
+            new Call(Call.Kind.ONCE, Requests.endOnceUndone(hold.number, false), null));
     }
 }

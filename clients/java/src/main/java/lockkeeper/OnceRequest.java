@@ -211,14 +211,24 @@ public final class OnceRequest {
         long start = System.nanoTime();
         // The attempts that this call may have started but never returned to the caller.
         Set<Long> own = new HashSet<>();
+        JobStart first = job.start(clock, again());
         while (true) {
-            Hold hold = options.lock.await(options.timeout == 0 ? 0 : timeLeft(start),
-                !own.isEmpty());
+            Response response = options.lock.await(options.timeout == 0 ? 0 : timeLeft(start),
+                !own.isEmpty(), first);
+            if (!(response instanceof Hold hold)) {
+                Response.Once done = first.replay(response, options.input, timeLeft(start));
+                if (done == null) {
+                    continue;
+                }
+                return new Begun.Done<>(json.<T>decode(options.lock.name(), done.result(), type));
+            }
             hold.isOnce = true;
             boolean keepsLock = false;
             try {
+                first.lostAttempt(hold, timeLeft(start)).ifPresent(own::add);
                 Begun<T> begun = under(hold, job, type, own, start);
                 refuseIfClosing(hold, begun);
+                hold.isUnclaimed = false;
                 keepsLock = !(begun instanceof Begun.Done);
                 return begun;
             } catch (LockLostException lost) {
@@ -247,8 +257,12 @@ public final class OnceRequest {
 
     private <T> Begun<T> under(Hold hold, OnceJob job, Type type, Set<Long> own,
             long start) throws InterruptedException {
-        OnceJob.Again again = options.repeats ? OnceJob.Again.REPEAT : OnceJob.Again.ASK;
-        Response.Begun begun = job.begin(hold, again, timeLeft(start));
+        Response.Begun begun = hold.begun;
+        if (begun == null) {
+            begun = job.begin(hold, again(), timeLeft(start));
+        } else if (!hold.session.isGranted(hold)) {
+            throw new LockLostException(hold.session.loss(hold));
+        }
         if (begun.state() == Response.Begun.INTERRUPTED && !begun.attempts().isEmpty()
                 && own.containsAll(begun.attempts())) {
             // All unresolved attempts came from this call, and did no work.
@@ -267,6 +281,10 @@ public final class OnceRequest {
                     Instant.ofEpochMilli(begun.sinceMs()))));
             default -> throw Failure.of(begun).exception();
         };
+    }
+
+    private OnceJob.Again again() {
+        return options.repeats ? OnceJob.Again.REPEAT : OnceJob.Again.ASK;
     }
 
     /** A timeout of zero skips the queue, but the call must still wait for the servers. */

@@ -65,9 +65,12 @@ final class Requests {
         return body(3, new ProtoWriter().number(1, take).number(2, of));
     }
 
-    static byte[] acquire(String lock, byte[] mode, boolean wait, String purpose) {
-        return body(20,
-            new ProtoWriter().string(1, lock).bytes(2, mode).flag(3, wait).string(4, purpose));
+    /** {@code begin} is the start of a job, from {@link #beginMessage}, or null. */
+    static byte[] acquire(String lock, byte[] mode, boolean wait, String purpose,
+            ProtoWriter begin) {
+        ProtoWriter message =
+            new ProtoWriter().string(1, lock).bytes(2, mode).flag(3, wait).string(4, purpose);
+        return body(20, begin == null ? message : message.message(5, begin));
     }
 
     static byte[] reenter(String lock, long token) {
@@ -78,8 +81,8 @@ final class Requests {
         return body(22, about(acquire));
     }
 
-    static byte[] cancel(long acquire) {
-        return body(23, about(acquire));
+    static byte[] cancel(long acquire, boolean undo) {
+        return body(23, about(acquire).flag(2, undo));
     }
 
     static byte[] confirm(long acquire) {
@@ -92,6 +95,13 @@ final class Requests {
 
     static byte[] beginOnce(long acquire, OnceJob job, long askedMs, long nowMs,
             OnceJob.Again again, OnceJob.ScheduleCheck check) {
+        // A server without schedules rejects field 26. In field 24, it would ignore the schedule.
+        return body(job.times() != null || job.isExtra() ? 26 : 24,
+            beginMessage(acquire, job, askedMs, nowMs, again, check));
+    }
+
+    static ProtoWriter beginMessage(long acquire, OnceJob job, long askedMs, long nowMs,
+            OnceJob.Again again, OnceJob.ScheduleCheck check) {
         ProtoWriter message = about(acquire).bytes(2, job.input()).number(3, askedMs)
             .number(4, nowMs).number(5, job.everyMs()).number(6, job.keepMs())
             .number(7, again.ordinal());
@@ -101,29 +111,31 @@ final class Requests {
                 .string(2, job.schedule().zoneName()).number(3, times.previousMs())
                 .number(4, times.atMs()).number(5, times.nextMs()).number(6, times.afterNextMs()));
         }
-        message.number(9, check.ordinal()).flag(10, job.isExtra());
-        // A server without schedules rejects field 26. In field 24, it would ignore the schedule.
-        return body(times != null || job.isExtra() ? 26 : 24, message);
+        return message.number(9, check.ordinal()).flag(10, job.isExtra());
     }
 
     static byte[] endOnceDone(long acquire, byte[] result) {
-        return body(25, about(acquire).message(2, new ProtoWriter().bytes(1, result)));
+        return endOnce(about(acquire).message(2, new ProtoWriter().bytes(1, result)), true);
     }
 
     static byte[] endOnceNotStored(long acquire) {
         ProtoWriter output = new ProtoWriter().string(2, "lockkeeper: the output was not stored\n");
-        return body(25, about(acquire).message(2, output));
+        return endOnce(about(acquire).message(2, output), true);
     }
 
-    static byte[] endOnceUndone(long acquire) {
-        return body(25, about(acquire).flag(3, true));
+    static byte[] endOnceUndone(long acquire, boolean release) {
+        return endOnce(about(acquire).flag(3, true), release);
     }
 
     static byte[] endOnceFailed(long acquire, String errors) {
         ProtoWriter output = new ProtoWriter().string(2, errors);
         // 1 is the exit code of a JVM after an uncaught exception.
         ProtoWriter failed = new ProtoWriter().number(1, 1).message(2, output);
-        return body(25, about(acquire).message(4, failed));
+        return endOnce(about(acquire).message(4, failed), true);
+    }
+
+    private static byte[] endOnce(ProtoWriter outcome, boolean release) {
+        return body(25, outcome.flag(5, release));
     }
 
     private static ProtoWriter about(long acquire) {

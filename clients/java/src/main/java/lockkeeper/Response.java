@@ -10,7 +10,8 @@ interface Response {
 
     record Done() implements Response { }
 
-    record Granted(long token) implements Response { }
+    /** {@code begun} is null unless the same request has started a job. */
+    record Granted(long token, Begun begun) implements Response { }
 
     /** {@code holder} is null if the server did not report a holder. */
     record Queued(int position, Holder holder) implements Response { }
@@ -25,6 +26,7 @@ interface Response {
         static final int CLOCKS_DIFFER = 16;
         static final int NOT_BEGUN = 17;
         static final int NOT_ALLOWED = 18;
+        static final int NOT_FOUND = 21;
         static final int OVERLOADED = 22;
         static final int OTHER_SCHEDULE = 26;
         static final int SUPERSEDED = 27;
@@ -65,8 +67,11 @@ interface Response {
     record Cluster(String id, int voters, boolean isReady) implements Response { }
 
     /** {@code result} is null if it has expired. {@code expression} is empty without a schedule. */
-    record Once(long askedMs, byte[] result, String expression, String zone, long scheduledMs)
-        implements Response { }
+    record Once(long askedMs, byte[] result, String expression, String zone, long scheduledMs,
+            boolean isDone, byte[] input, Origin origin) implements Response { }
+
+    /** The acquire request of an attempt that lost its lock. All fields are 0 if there is none. */
+    record Origin(long token, long session, long acquire) { }
 
     record GrantedEvent(long acquire, long token) implements Response { }
 

@@ -22,7 +22,8 @@ final class Responses {
     private static Response body(int field, ProtoMessage body) throws ProtoMessage.Malformed {
         return switch (field) {
             case 10 -> new Response.Done();
-            case 11 -> new Response.Granted(body.number(1));
+            case 11 -> new Response.Granted(body.number(1),
+                body.has(2) ? begun(body.message(2)) : null);
             case 12 -> new Response.Queued(body.integer(1), holder(body, 2));
             case 13 -> new Response.Released(body.number(1), body.integer(2));
             case 14 -> new Response.Refused(
@@ -30,11 +31,9 @@ final class Responses {
             case 15 -> new Response.Unavailable(body.string(2), body.integer(3), body.integer(4));
             case 16 -> sessionState(body);
             case 17 -> new Response.HeartbeatConfirmed(serverList(body, 1));
-            case 18 -> new Response.Begun(body.integer(1), body.numbers(2), body.number(3));
+            case 18 -> begun(body);
             case 24 -> cluster(body);
-            case 26 -> new Response.Once(body.number(3),
-                body.has(11) ? body.message(11).bytes(1) : null,
-                body.message(17).string(1), body.message(17).string(2), body.message(17).number(4));
+            case 26 -> once(body);
             case 30 -> new Response.GrantedEvent(body.number(1), body.number(2));
             case 31 -> new Response.RevokedEvent(body.number(1));
             case 32 -> new Response.LostEvent(body.number(1), body.string(2));
@@ -42,6 +41,19 @@ final class Responses {
             case 50 -> new Response.Goodbye(body.string(1));
             default -> new Response.Unrecognized();
         };
+    }
+
+    private static Response.Begun begun(ProtoMessage body) throws ProtoMessage.Malformed {
+        return new Response.Begun(body.integer(1), body.numbers(2), body.number(3));
+    }
+
+    private static Response once(ProtoMessage body) throws ProtoMessage.Malformed {
+        ProtoMessage schedule = body.message(17);
+        ProtoMessage origin = body.message(19);
+        return new Response.Once(body.number(3), body.has(11) ? body.message(11).bytes(1) : null,
+            schedule.string(1), schedule.string(2), schedule.number(4), body.integer(2) == 2,
+            body.bytes(10),
+            new Response.Origin(origin.number(1), origin.number(2), origin.number(3)));
     }
 
     private static Response sessionState(ProtoMessage body) throws ProtoMessage.Malformed {

@@ -167,24 +167,16 @@ final class Session {
         update(() -> add(call));
     }
 
-    void abandon(Call call) {
-        update(() -> calls.abandon(call));
+    /** Submits a request that records a job's outcome and may release its lock. */
+    void submitEnding(Call call) {
+        update(() -> {
+            holds.beginEnding(call.hold);
+            add(call);
+        });
     }
 
-    /** Sends a query, and returns its response or a failure. */
-    Response query(byte[] body) throws InterruptedException {
-        CompletableFuture<Response> result = new CompletableFuture<>();
-        Call call = new Call(Call.Kind.QUERY, body, result::complete);
-        submit(call);
-        try {
-            long timeout = Math.max(settings.connectTimeout(), settings.ttl());
-            Response response = Waits.get(result, timeout);
-            return response != null ? response : whyUnanswered(call);
-        } finally {
-            if (!result.isDone()) {
-                abandon(call);
-            }
-        }
+    void abandon(Call call) {
+        update(() -> calls.abandon(call));
     }
 
     /** Releases a handle. Returns null, or the reason why the handle had already ended. */
@@ -226,7 +218,7 @@ final class Session {
     void watch(Hold hold, Hold.Watcher watcher) {
         update(() -> {
             watcher.changed(snapshot(hold));
-            if (hold.loss == null) {
+            if (hold.loss == null && !hold.isEnding) {
                 hold.watchers.add(watcher);
             }
         });
@@ -349,7 +341,10 @@ final class Session {
 
     void sendRelease(Hold hold, Consumer<Response> receiver) {
         holds.end(hold, LossReason.RELEASED);
-        Call call = new Call(Call.Kind.RELEASE, Requests.release(hold.number), receiver);
+        // A caller claims the hold before it checks for a loss, so no work can have started.
+        byte[] body =
+            hold.isUnclaimed ? Requests.cancel(hold.number, true) : Requests.release(hold.number);
+        Call call = new Call(Call.Kind.RELEASE, body, receiver);
         call.hold = hold;
         add(call);
     }
@@ -387,6 +382,9 @@ final class Session {
 
     private LossReason lossAt(Hold hold, long time) {
         LossReason loss = hold.isStopped ? LossReason.RELEASED : hold.loss;
+        if (loss == null && hold.isEnding) {
+            return LossReason.RELEASED;
+        }
         return loss != null ? loss : watchdog.lossAt(time);
     }
 

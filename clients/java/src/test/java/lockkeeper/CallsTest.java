@@ -15,13 +15,13 @@ class CallsTest {
     private final Holds holds = new Holds(null);
     private final Calls calls = new Calls(holds, Runnable::run);
     private final List<Response> results = new ArrayList<>();
-    private final byte[] body = Requests.acquire("a", Requests.exclusiveMode(), true, "");
+    private final byte[] body = Requests.acquire("a", Requests.exclusiveMode(), true, "", null);
 
     @Test
     void theLowWatermarkNeverPassesAnUnansweredRequest() {
         send(Call.Kind.ACQUIRE);
         send(Call.Kind.ACQUIRE);
-        calls.answer(2, new Response.Granted(7));
+        calls.answer(2, new Response.Granted(7, null));
         assertArrayEquals(frame(3, 1, body), send(Call.Kind.ACQUIRE));
         calls.answer(1, new Response.Queued(1, null));
         assertArrayEquals(frame(4, 3, body), send(Call.Kind.ACQUIRE));
@@ -41,7 +41,7 @@ class CallsTest {
         written(calls::writeUnanswered);
         calls.answer(1, new Response.Refused(Response.Refused.SILENT, "", "", null));
         assertEquals("LK-SILENT", Failure.of(results.get(0)).exception().code());
-        assertArrayEquals(frame(2, 2, Requests.cancel(1)), written(calls::writeNew));
+        assertArrayEquals(frame(2, 2, Requests.cancel(1, false)), written(calls::writeNew));
     }
 
     @Test
@@ -57,7 +57,7 @@ class CallsTest {
         send(Call.Kind.ACQUIRE);
         calls.reconcile(new Response.SessionState(1_000,
             Map.of(1L, new Response.HeldItem(1, 7, true)), Map.of(), false, false));
-        calls.answer(1, new Response.Granted(7));
+        calls.answer(1, new Response.Granted(7, null));
         assertTrue(holds.isRevoked((Hold) results.get(0)));
     }
 

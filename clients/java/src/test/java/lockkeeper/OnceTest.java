@@ -331,6 +331,30 @@ class OnceTest extends ServerFixture {
     }
 
     @Test
+    void aCallThatTimesOutUndoesTheAttemptThatItsAcquireStarted() throws Exception {
+        try (var proxy = new FaultProxy(server); var cut = proxy.client(PATIENT).connect()) {
+            cut.lock(name).acquire().release();
+            proxy.holdReplies();
+            assertThrows(UnavailableException.class, () -> cut.once(name)
+                .timeout(Duration.ofMillis(300)).run(String.class, OnceTest::unexpected));
+            assertEquals("a", other.once(name).run(String.class, lease -> "a"));
+            proxy.heal();
+        }
+    }
+
+    @Test
+    void aCompletedKeyIsReplayedWithoutItsLock() throws Exception {
+        for (String result : List.of("a", "a".repeat(30_000))) {
+            String key = name + "/" + result.length();
+            assertEquals(result, client.once(key).run(String.class, lease -> result));
+            try (HeldLock held = other.lock(key).acquire()) {
+                assertEquals(result, client.once(held.name()).timeout(Duration.ZERO)
+                    .run(String.class, OnceTest::unexpected));
+            }
+        }
+    }
+
+    @Test
     void aStartThatWasLostWithItsSessionIsSettledByTheSameCall() throws Exception {
         assertEquals("a", runWithLostStart(false));
     }

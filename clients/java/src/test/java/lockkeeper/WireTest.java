@@ -45,7 +45,7 @@ class WireTest {
             Requests.openSession(0x0123456789abcdefL, secret, 10_000, owner));
         expect("heartbeat", 2, 0, Requests.HEARTBEAT);
         expect("acquire", 3, 3,
-            Requests.acquire("deploy/prod", Requests.exclusiveMode(), true, ""));
+            Requests.acquire("deploy/prod", Requests.exclusiveMode(), true, "", null));
         expect("release", 4, 4, Requests.release(3));
     }
 
@@ -54,7 +54,7 @@ class WireTest {
         expect("session_state", 1,
             new Response.SessionState(10_000, Map.of(), Map.of(), false, false));
         expect("heartbeat_confirmed", 2, new Response.HeartbeatConfirmed(null));
-        expect("granted", 3, new Response.Granted(42));
+        expect("granted", 3, new Response.Granted(42, null));
         expect("queued", 3, new Response.Queued(2,
             new Holder(7, 40, "", new Owner("", 0, "", "", "", Map.of()))));
         expect("granted_event", 0, new Response.GrantedEvent(3, 43));
@@ -75,7 +75,7 @@ class WireTest {
     @Test
     void unknownFieldsAndBodiesAreSkipped() throws IOException {
         ProtoWriter granted = new ProtoWriter().fixed64(9, 1).number(1, -1).string(77, "new");
-        assertEquals(new Response.Frame(5, new Response.Granted(-1)),
+        assertEquals(new Response.Frame(5, new Response.Granted(-1, null)),
             decode(new ProtoWriter().number(1, 5).message(11, granted).number(3, 1).toBytes()));
         assertEquals(new Response.Unrecognized(),
             decode(new ProtoWriter().message(99, granted).toBytes()).body());
