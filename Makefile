@@ -361,8 +361,8 @@ overload: server-bin
 
 # --- Benchmarks without pass criteria -------------------------------------------------------------
 
-.PHONY: bench bench-faults costs instructions
-bench bench-faults costs instructions: PROFILE := dist
+.PHONY: bench bench-faults costs instructions once-capacity
+bench bench-faults costs instructions once-capacity: PROFILE := dist
 
 ## Compares Lockkeeper with etcd, ZooKeeper, Consul and Redis, and updates the tables and the chart
 ## in docs/reference/performance.md unless --rows is given. Requires an idle machine. The row
@@ -380,6 +380,11 @@ bench-faults: server-bin
 	TMPDIR=$(or $(DATA),$(TARGET_DIR)) python3 -B bench/compare/availability.py --publish \
 		--lockkeeper $(SERVER_BIN) --etcd $(or $(ETCD),$(ENGINES)/bin/etcd) \
 		--etcd-client $(TARGET_DIR)/bench/bin/etcd-load $(LOAD)
+
+## Measures memory, restart, catch-up, backup, snapshots and expiry with many run-once records.
+## Usage: make once-capacity [LOAD="--records 10000000"] [DATA=DIR]
+once-capacity: server-bin
+	TMPDIR=$(or $(DATA),$(TARGET_DIR)) python3 -B bench/compare/once_capacity.py $(SERVER_BIN) $(LOAD)
 
 ## Shows the CPU shares, wake-ups and TCP segments of each native workload. Requires an idle machine.
 costs: server-bin

@@ -1,7 +1,9 @@
 package bench;
 
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.UUID;
 import java.util.concurrent.Callable;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
@@ -19,6 +21,10 @@ final class Load {
             new Workload(1, 1, 1), new Workload(64, 1, 64),
             new Workload(64, 64, 64), new Workload(16, 16, 1));
 
+    /** The workloads in which run-once jobs are compared with lock pairs. */
+    private static final List<Workload> JOB_WORKLOADS =
+            List.of(new Workload(1, 1, 1), new Workload(64, 64, 64));
+
     private record Workload(int threads, int clients, int locks) {}
 
     /** Acquires and releases one lock. */
@@ -34,14 +40,20 @@ final class Load {
     public static void main(String[] args) throws Exception {
         Callable<Client> ours = () -> lockkeeper(args[0]);
         Callable<Client> theirs = () -> curator(args[1]);
+        Callable<Client> jobs = () -> jobs(args[0]);
         double seconds = Double.parseDouble(args[3]);
         double warmUp = Double.parseDouble(args[4]);
         measure(theirs, new Workload(64, 8, 48), warmUp);
         measure(ours, new Workload(64, 8, 48), warmUp / 5);
+        measure(jobs, new Workload(64, 8, 48), warmUp / 5);
         for (int run = 0; run < Integer.parseInt(args[2]); run++) {
             for (Workload load : WORKLOADS) {
                 System.out.printf("Java %d %d %d %d %d%n", load.threads, load.clients, load.locks,
                         measure(ours, load, seconds), measure(theirs, load, seconds));
+            }
+            for (Workload load : JOB_WORKLOADS) {
+                System.out.printf("once Java %d %d %d %d %d%n", load.threads, load.clients,
+                        load.locks, measure(jobs, load, seconds), measure(ours, load, seconds));
             }
         }
     }
@@ -49,6 +61,12 @@ final class Load {
     private static Client lockkeeper(String url) throws InterruptedException {
         var client = Lockkeeper.connect(url);
         return new Client(name -> () -> client.lock(name).acquire().release(), client::close);
+    }
+
+    private static Client jobs(String url) throws InterruptedException {
+        var client = Lockkeeper.connect(url);
+        return new Client(name -> () -> client.once("java/" + UUID.randomUUID())
+                .keep(Duration.ofSeconds(10)).run(String.class, lease -> ""), client::close);
     }
 
     private static Client curator(String hosts) {

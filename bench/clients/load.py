@@ -2,6 +2,7 @@
 
 import sys
 import time
+import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -11,6 +12,8 @@ from kazoo.client import KazooClient
 
 # The numbers of threads, clients and locks.
 WORKLOADS = [(1, 1, 1), (16, 1, 16), (16, 16, 16), (16, 16, 1)]
+# The workloads in which run-once jobs are compared with lock pairs.
+JOB_WORKLOADS = [(1, 1, 1), (64, 64, 64)]
 
 # Acquires and releases one lock.
 Pair = Callable[[], None]
@@ -30,6 +33,15 @@ def connect_lockkeeper(url: str) -> Iterator[Client]:
 
     with lockkeeper.connect(url) as client:
         yield prepare
+
+
+@contextmanager
+def connect_for_jobs(url: str) -> Iterator[Client]:
+    def job() -> None:
+        client.once(f"python/{uuid.uuid4()}", keep=10).run(lambda _: None)
+
+    with lockkeeper.connect(url) as client:
+        yield lambda _: job
 
 
 @contextmanager
@@ -81,6 +93,10 @@ def main() -> None:
             ours = measure(connect_lockkeeper, url, workload, float(seconds))
             theirs = measure(connect_kazoo, hosts, workload, float(seconds))
             print("Python", *workload, round(ours), round(theirs), flush=True)
+        for workload in JOB_WORKLOADS:
+            jobs = measure(connect_for_jobs, url, workload, float(seconds))
+            pairs = measure(connect_lockkeeper, url, workload, float(seconds))
+            print("once Python", *workload, round(jobs), round(pairs), flush=True)
 
 
 if __name__ == "__main__":

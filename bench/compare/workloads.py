@@ -62,8 +62,10 @@ def pairs(workers: int, connections: int, target: Target, contended: bool = Fals
     return float(target.bench(workload, workers=workers, sessions=connections)["pairs_per_s"])
 
 
-def once(target: Target) -> float:
-    return float(target.bench("once", workers=64, sessions=64)["jobs_per_s"])
+def once(workers: int, target: Target) -> float:
+    if target.generator:
+        return float(target.generate(workers=workers, connections=workers, once=1))
+    return float(target.bench("once", workers=workers, sessions=workers)["jobs_per_s"])
 
 
 def latency(target: Target) -> float:
@@ -115,7 +117,15 @@ ROWS = [
         (NATIVE, "etcd", COMPATIBLE["etcd"], "ZooKeeper", COMPATIBLE["ZooKeeper"]),
     ),
     Row("p99", f"Acquire p99 at {RATE}/s (ms) †", latency, (NATIVE, *PEERS), is_lower_better=True),
-    Row("once", "`once` jobs/s, 64 / 64 †", once, (NATIVE, "etcd", "ZooKeeper")),
+    *(
+        Row(
+            f"once-{count}-{count}",
+            f"`once` jobs/s, {count} / {count}",
+            partial(once, count),
+            (NATIVE, "etcd", "ZooKeeper"),
+        )
+        for count in (1, 64)
+    ),
     Row(
         "memory",
         "Memory per lock (bytes)",

@@ -20,6 +20,8 @@ type Options struct {
 	Workers, Connections int
 	// IsContended makes all workers use the same lock.
 	IsContended bool
+	// IsOnce selects run-once jobs, each with a new name, instead of locks.
+	IsOnce bool
 
 	duration time.Duration
 	hold     int
@@ -40,6 +42,7 @@ func Parse(arguments []string) (o Options) {
 	flags.IntVar(&o.Workers, "workers", 1, "the number of workers")
 	flags.IntVar(&o.Connections, "connections", 1, "the number of connections, if workers can share them")
 	contended := flags.Int("contended", 0, "1 if all workers use the same lock")
+	once := flags.Int("once", 0, "1 to measure run-once jobs instead of locks")
 	seconds := flags.Int("seconds", 3, "the measured time")
 	flags.IntVar(&o.hold, "hold", 0, "only acquire this many locks, and leave them held")
 	Check(flags.Parse(arguments))
@@ -50,6 +53,7 @@ func Parse(arguments []string) (o Options) {
 		o.Endpoints = append(o.Endpoints, "127.0.0.1:"+port)
 	}
 	o.IsContended, o.duration = *contended == 1, time.Duration(*seconds)*time.Second
+	o.IsOnce = *once == 1
 	return o
 }
 
@@ -77,7 +81,10 @@ func (o Options) Run(open func(worker int) Worker) {
 		if o.IsContended {
 			name = "bench/shared"
 		}
-		for time.Since(begin) < o.duration {
+		for job := 0; time.Since(begin) < o.duration; job++ {
+			if o.IsOnce {
+				name = fmt.Sprintf("bench/once/%016x%04x%012x", begin.UnixNano(), i, job)
+			}
 			release := Must(workers[i].Acquire(name))
 			Check(release())
 			if elapsed := time.Since(begin); elapsed >= 0 && elapsed < o.duration {

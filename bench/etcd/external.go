@@ -1,6 +1,8 @@
 package main
 
 import (
+	"fmt"
+
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.uber.org/zap"
@@ -8,7 +10,7 @@ import (
 	"lockkeeper/bench/driver"
 )
 
-// external measures concurrency.Mutex for `make bench`.
+// external measures concurrency.Mutex or run-once jobs for `make bench`.
 func external(options driver.Options) {
 	clients := make([]*clientv3.Client, options.Connections)
 	for i := range clients {
@@ -16,6 +18,9 @@ func external(options driver.Options) {
 		clients[i] = must(clientv3.New(config))
 	}
 	options.Run(func(worker int) driver.Worker {
+		if options.IsOnce {
+			return onceWorker(clients[worker%len(clients)])
+		}
 		session := must(concurrency.NewSession(clients[worker%len(clients)]))
 		return driver.Worker{
 			Acquire: func(name string) (func() error, error) {
@@ -25,4 +30,30 @@ func external(options driver.Options) {
 			Close: session.Close,
 		}
 	})
+}
+
+// onceWorker runs a job with the two transactions that a user would write: one claims the key, and
+// one records the completion.
+func onceWorker(client *clientv3.Client) driver.Worker {
+	putIf := func(key, value string, revision int64) (int64, error) {
+		unchanged := clientv3.Compare(clientv3.ModRevision(key), "=", revision)
+		response, err := client.Txn(ctx).If(unchanged).Then(clientv3.OpPut(key, value)).Commit()
+		if err != nil {
+			return 0, err
+		}
+		if !response.Succeeded {
+			return 0, fmt.Errorf("another worker has changed %s", key)
+		}
+		return response.Header.Revision, nil
+	}
+	return driver.Worker{
+		Acquire: func(key string) (func() error, error) {
+			revision, err := putIf(key, "running", 0)
+			return func() error {
+				_, err := putIf(key, "done", revision)
+				return err
+			}, err
+		},
+		Close: func() error { return nil },
+	}
 }

@@ -33,11 +33,16 @@ pub fn run(flags: &Flags) -> Result<bool, String> {
     }
 
     let workers = flags.number("workers", 1)? as usize;
+    let duration = Duration::from_secs(flags.number("seconds", 3)?);
+    if flags.number("once", 0)? == 1 {
+        let _ = client.ask(CLOSE_SESSION, &[]);
+        println!("{}", crate::once::jobs_per_second(&ports, workers, duration)?);
+        return Ok(true);
+    }
     let locks = if flags.number("contended", 0)? == 1 { 1 } else { workers };
     create(&mut client, &(0..locks).map(directory).collect::<Vec<_>>(), PERSISTENT)?;
     let _ = client.ask(CLOSE_SESSION, &[]);
     let connections = flags.number("connections", 1)? as usize;
-    let duration = Duration::from_secs(flags.number("seconds", 3)?);
     let (pairs, errors) = measure(&ports, connections, workers, locks, duration)?;
     if errors > 0 {
         return Err(format!("{errors} requests failed"));

@@ -17,6 +17,7 @@ mod jute;
 mod load;
 #[cfg(feature = "library")]
 mod load_library;
+mod once;
 mod servers;
 mod stalls;
 

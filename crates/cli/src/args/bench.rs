@@ -41,6 +41,18 @@ pub(crate) struct Bench {
     #[arg(long, default_value_t = 100_000)]
     pub(crate) locks: usize,
 
+    /// Number of records that the `once-fill` workload stores
+    #[arg(long, default_value_t = 100_000)]
+    pub(crate) records: usize,
+
+    /// Retention of the records in the `once` and `once-fill` workloads
+    #[arg(long, default_value = "10s", value_parser = duration)]
+    pub(crate) keep: Duration,
+
+    /// Size of each result in the `once` and `once-fill` workloads
+    #[arg(long, default_value_t = 0)]
+    pub(crate) result_bytes: usize,
+
     /// TTL of each session
     #[arg(long, default_value = "10s", value_parser = duration)]
     pub(crate) ttl: Duration,
@@ -69,6 +81,8 @@ pub(crate) enum Workload {
     Paced,
     /// Throughput of run-once jobs, each with a new key
     Once,
+    /// Like `once`, but stops after a number of jobs
+    OnceFill,
     /// Server memory per held lock
     Hold,
     /// Server CPU use for sessions that only renew their leases

@@ -1,56 +1,79 @@
-//! The `once` workload: each worker repeatedly runs an empty job under a new key.
+//! The `once` workloads: each worker repeatedly runs an empty job under a new key.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use hdrhistogram::Histogram;
+use lockkeeper::views::Output;
 use lockkeeper::{Begun, Client};
 use tokio::task::JoinSet;
 
 use super::report::{Report, merge, new_histogram, record};
 use crate::args::Bench;
 
-/// The retention of the records. The default would fill the cluster's storage for days.
-const KEEP: Duration = Duration::from_secs(10);
-
 pub(crate) async fn run(bench: &Bench, url: &str) -> Result<Report> {
     let clients = bench.connect(url).await?;
-    let run = SystemTime::UNIX_EPOCH.elapsed()?.as_nanos();
     let begin = Instant::now() + bench.warm_up;
+    let jobs = run_workers(bench, clients, usize::MAX, begin..begin + bench.duration).await?;
+    Ok(report(bench, &jobs, bench.duration))
+}
+
+pub(crate) async fn fill(bench: &Bench, url: &str) -> Result<Report> {
+    let clients = bench.connect(url).await?;
+    let (begin, week) = (Instant::now(), Duration::from_secs(7 * 86_400));
+    let jobs = run_workers(bench, clients, bench.records, begin..begin + week).await?;
+    Ok(report(bench, &jobs, begin.elapsed()))
+}
+
+fn report(bench: &Bench, jobs: &Histogram<u64>, duration: Duration) -> Report {
+    let mut report = bench.report();
+    report.fraction("jobs_per_s", jobs.len() as f64 / duration.as_secs_f64());
+    report.latency("", jobs);
+    report.figure("errors", 0);
+    report
+}
+
+/// Runs up to `count` jobs, and returns the latencies of those that complete within `period`.
+async fn run_workers(
+    bench: &Bench,
+    clients: Vec<Client>,
+    count: usize,
+    period: Range<Instant>,
+) -> Result<Histogram<u64>> {
     let mut workers = JoinSet::new();
     for (worker, client) in (0..bench.workers).zip(clients.iter().cycle()) {
-        let prefix = format!("bench/once/{run:x}-{worker}");
-        workers.spawn(work(client.clone(), prefix, begin, begin + bench.duration));
+        let numbers = (worker..count).step_by(bench.workers);
+        workers.spawn(work(client.clone(), bench.clone(), numbers, period.clone()));
     }
     let jobs = merge(workers).await;
     for client in clients {
         client.close().await;
     }
-    let (jobs, mut report) = (jobs?, bench.report());
-    report.fraction("jobs_per_s", jobs.len() as f64 / bench.duration.as_secs_f64());
-    report.latency("", &jobs);
-    report.figure("errors", 0);
-    Ok(report)
+    jobs
 }
 
-/// Returns the latencies of the jobs that complete between `begin` and `end`.
 async fn work(
     client: Client,
-    prefix: String,
-    begin: Instant,
-    end: Instant,
+    bench: Bench,
+    numbers: impl Iterator<Item = usize>,
+    period: Range<Instant>,
 ) -> Result<Histogram<u64>> {
-    let mut jobs = new_histogram();
-    for number in 0_u64.. {
-        let (key, sent) = (format!("{prefix}-{number}"), Instant::now());
-        let begun = client.once(&key).keep(KEEP).begin_record().await;
+    let (mut jobs, high, low) = (new_histogram(), RandomState::new(), RandomState::new());
+    for number in numbers {
+        // 43 bytes in random order, like a payment's UUID with a prefix.
+        let key = format!("bench/once/{:016x}{:016x}", high.hash_one(number), low.hash_one(number));
+        let sent = Instant::now();
+        let begun = client.once(&key).input(&number).keep(bench.keep).begin_record().await;
         let Begun::Now(attempt) = begun.with_context(|| format!("cannot start job {key}"))? else {
             bail!("the new key {key} already has a record");
         };
-        attempt.done(&number).await.with_context(|| format!("cannot complete job {key}"))?;
+        let output = Output { result: vec![b'0'; bench.result_bytes], errors: Vec::new() };
+        attempt.done_with(output).await.with_context(|| format!("cannot complete job {key}"))?;
         match Instant::now() {
-            now if now > end => break,
-            now if now >= begin => record(&mut jobs, now - sent),
+            now if now > period.end => break,
+            now if now >= period.start => record(&mut jobs, now - sent),
             _ => {}
         }
     }
