@@ -39,6 +39,14 @@ pub(crate) enum ClusterCommand {
         /// ID of the new leader [default: chosen automatically]
         id: Option<u64>,
     },
+    /// Set the size from which the run-once store rejects new keys
+    ///
+    /// Every server keeps the whole store in memory. `cluster status` shows its usage and limit.
+    OnceLimit {
+        /// New limit, such as 4GiB
+        #[arg(value_parser = lockkeeper_server::parse_size)]
+        size: u64,
+    },
     /// Save a point-in-time backup
     Snapshot {
         /// Output file, which must not exist; `-` writes to stdout

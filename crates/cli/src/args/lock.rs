@@ -256,6 +256,11 @@ pub(crate) enum OnceCommand {
         /// Include completed jobs
         #[arg(long)]
         all: bool,
+        /// Show only interrupted jobs, which includes failed ones
+        #[arg(long, conflicts_with = "all")]
+        interrupted: bool,
+        #[command(flatten)]
+        age: Age,
         /// Maximum number of jobs to list
         #[arg(long, value_name = "N", default_value_t = 10_000)]
         max: usize,
@@ -265,13 +270,35 @@ pub(crate) enum OnceCommand {
         /// Key name
         name: String,
     },
+    /// Record interrupted runs as completed, without running anything. Requires the `operate`
+    /// permission
+    MarkCompleted {
+        /// Key names
+        #[arg(required_unless_present = "prefix", conflicts_with_all = ["prefix", "older_than", "before"])]
+        names: Vec<String>,
+        /// Change the key only if its latest attempt has this fencing token, as shown by `once
+        /// show`. Requires a single key
+        #[arg(long, value_name = "T", conflicts_with = "prefix")]
+        if_token: Option<u64>,
+        /// The result that later calls receive: a command's output, or JSON for a library
+        /// [default: no result]
+        #[arg(long, value_name = "TEXT")]
+        result: Option<String>,
+        #[command(flatten)]
+        bulk: Bulk,
+    },
     /// Delete a job's record, so that the job can run again. Requires the `operate` permission
+    ///
+    /// With --prefix or --interrupted, only interrupted one-time keys are deleted.
     Forget {
-        /// Key name
-        name: String,
-        /// Skip the confirmation prompt
-        #[arg(short, long)]
-        yes: bool,
+        /// Key name, or several with --interrupted
+        #[arg(required_unless_present = "prefix", conflicts_with_all = ["prefix", "older_than", "before"])]
+        names: Vec<String>,
+        /// Delete the named keys only if they are interrupted
+        #[arg(long)]
+        interrupted: bool,
+        #[command(flatten)]
+        bulk: Bulk,
     },
     /// After a restore, confirm that no job has run since the backup
     Trust {
@@ -279,4 +306,32 @@ pub(crate) enum OnceCommand {
         #[arg(short, long)]
         yes: bool,
     },
+}
+
+/// Options of the commands that resolve interrupted runs.
+#[derive(Args, Debug)]
+pub(crate) struct Bulk {
+    /// Select all interrupted keys with this prefix
+    #[arg(long)]
+    pub(crate) prefix: Option<String>,
+    #[command(flatten)]
+    pub(crate) age: Age,
+    /// Skip the confirmation prompt
+    #[arg(short, long)]
+    pub(crate) yes: bool,
+    /// List the selected keys without changing anything
+    #[arg(long, conflicts_with = "yes")]
+    pub(crate) dry_run: bool,
+}
+
+/// Selects run-once keys by the start of their latest attempt.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct Age {
+    /// Select only keys whose latest attempt started at least this long ago
+    #[arg(long, value_name = "DUR", value_parser = duration)]
+    pub(crate) older_than: Option<Duration>,
+    /// Select only keys whose latest attempt started before this time, such as
+    /// 2026-03-01T14:00:00Z
+    #[arg(long, value_name = "TIME", conflicts_with = "older_than")]
+    pub(crate) before: Option<jiff::Timestamp>,
 }

@@ -27,7 +27,7 @@ pub(crate) use self::inspect::{
     Confirmation, Explain, History, Ls, SessionCommand, Ui, Unlock, Watch, Who,
 };
 pub(crate) use self::lock::{
-    HoldOptions, Lock, Once, OnceCommand, ProgressFormat, Rw, Sem, Try, WaitFor,
+    Age, Bulk, HoldOptions, Lock, Once, OnceCommand, ProgressFormat, Rw, Sem, Try, WaitFor,
 };
 pub(crate) use self::server::{Dev, Server};
 pub(crate) use self::values::{OnLost, Ttl, duration};

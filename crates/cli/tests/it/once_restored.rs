@@ -12,6 +12,7 @@ fn once_jobs_are_blocked_after_a_restore_until_an_operator_resolves_them() {
     let old = Server::start(&home, "old");
     old.run(&home, &["once", "known", "--", "true"]).assert(0, &[]);
     old.run(&home, &["once", "yearly", "--every", "400d", "--", "true"]).assert(0, &[]);
+    old.run(&home, &["once", "failed", "--", "false"]).assert(1, &[]);
     let trust = old.run(&home, &["once", "trust"]);
     trust.assert(0, &[]);
     assert!(trust.stdout.contains("nothing to confirm"), "{trust:?}");
@@ -25,6 +26,10 @@ fn once_jobs_are_blocked_after_a_restore_until_an_operator_resolves_them() {
     let server = Server::start(&home, "new");
     let pay = |key| server.run(&home, &["once", key, "--", "echo", "paid"]);
     pay("known").assert(0, &[]);
+    // The failed job may have been retried since the backup.
+    let forget = server.run(&home, &["once", "forget", "--prefix", "failed", "--yes"]);
+    assert!(forget.stdout.contains("skipping 1 unknown key"), "{forget:?}");
+    server.run(&home, &["once", "forget", "failed", "--yes"]).assert(0, &[]);
     for key in ["pay/1", "pay/2"] {
         pay(key).assert(65, &["restored from a backup", "[LK-ONCE-INTERRUPTED]"]);
     }

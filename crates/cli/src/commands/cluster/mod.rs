@@ -1,6 +1,7 @@
 //! The `cluster` and `status` commands, which show cluster health and manage members and backups.
 
 mod restore;
+mod stores;
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
@@ -8,7 +9,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
-use lockkeeper::views::{Cluster, ClusterInfo, KeySpace, Member};
+use lockkeeper::views::{Cluster, ClusterInfo, Member};
 use lockkeeper::{Admin, printable_url};
 use tokio::time::{sleep, timeout};
 
@@ -52,6 +53,12 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Result<u8, 
                      leader yet",
                 )?,
             }
+        }
+        ClusterCommand::OnceLimit { size } => {
+            admin.set_once_limit(size).await?;
+            let used = admin.cluster().await.ok().and_then(|it| it.once_store);
+            let usage = used.map(|it| format!("; it uses {}", json::text::usage(it.bytes, size)));
+            output::line(format!("the store's limit is set{}", usage.unwrap_or_default()))?;
         }
         ClusterCommand::Snapshot { file } if file.as_os_str() == "-" => {
             if io::stdout().is_terminal() {
@@ -254,9 +261,7 @@ fn summary(cluster: &ClusterInfo) -> Result<(), Failure> {
         count(cluster.lock_count, "name"),
         count(cluster.session_count, "session"),
     ))?;
-    if let Some(space) = cluster.key_space {
-        output::line(describe_key_space(space))?;
-    }
+    stores::describe(cluster).try_for_each(output::line)?;
     if let Some(grace) = &cluster.silence {
         let sentence = restore_grace::describe(grace);
         match grace.old_cluster {
@@ -273,27 +278,6 @@ fn summary(cluster: &ClusterInfo) -> Result<(), Failure> {
         Printable(&cluster.version),
         cluster.revision
     ))
-}
-
-fn describe_key_space(space: KeySpace) -> String {
-    let percent = space.bytes.saturating_mul(100) / space.bytes_max.max(1);
-    let advice = if space.is_full {
-        "; FULL: puts and etcd locks fail. Run `etcdctl compact REVISION`, then `etcdctl alarm \
-         disarm`"
-    } else if space.is_filling {
-        "; WARNING: nearly full. Run `etcdctl compact REVISION`, or set `etcd_retention`"
-    } else {
-        ""
-    };
-    let size = |bytes: u64| match bytes < 10 << 20 {
-        true => format!("{} KiB", bytes >> 10),
-        false => format!("{} MiB", bytes >> 20),
-    };
-    format!(
-        "etcd key space: {} of {} ({percent}%){advice}",
-        size(space.bytes),
-        size(space.bytes_max)
-    )
 }
 
 fn feature_level(cluster: &ClusterInfo) -> Result<(), Failure> {

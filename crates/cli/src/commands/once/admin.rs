@@ -4,9 +4,11 @@ use std::io;
 use std::time::Duration;
 
 use lockkeeper::Client;
-use lockkeeper::views::{Once, OnceSchedule, OnceState, PastRun};
+use lockkeeper::views::{Once, OnceSchedule, OnceState, Onces, PastRun};
 
-use crate::args::{Confirmation, Global, OnceCommand, Output};
+use super::listing::{self, Filter};
+use super::resolve;
+use crate::args::{Bulk, Confirmation, Global, OnceCommand, Output};
 use crate::commands::once::run::STOPPED;
 use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
@@ -16,32 +18,29 @@ use crate::output::prompt::confirm;
 use crate::output::text::{Printable, duration, local_time, rounded};
 use crate::output::{self, Rows};
 
-/// The number of keys fetched per request.
-const PAGE: usize = 1_000;
-
 pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Failure> {
     match command {
-        OnceCommand::Ls { prefix, all, max } => ls(global, &prefix, all, max).await?,
+        OnceCommand::Ls { prefix, all, interrupted, age, max } => {
+            let before_ms = listing::cutoff_ms(age);
+            ls(global, &Filter { prefix: &prefix, all, interrupted, before_ms }, max).await?;
+        }
         OnceCommand::Show { name } => show(global, &name).await?,
-        OnceCommand::Forget { name, yes } => forget(global, &name, yes).await?,
+        OnceCommand::MarkCompleted { names, if_token, result, bulk } => {
+            resolve::mark_completed(global, &names, if_token, result, &bulk).await?;
+        }
+        OnceCommand::Forget { names, interrupted, bulk } => match &names[..] {
+            _ if interrupted || names.is_empty() => resolve::forget(global, &names, &bulk).await?,
+            [name] => forget(global, name, &bulk).await?,
+            _ => return Err(Failure::new(Reason::Usage, "several keys require --interrupted")),
+        },
         OnceCommand::Trust { yes } => trust(global, yes).await?,
     }
     Ok(0)
 }
 
-async fn ls(global: &Global, prefix: &str, all: bool, max: usize) -> Result<(), Failure> {
+async fn ls(global: &Global, filter: &Filter<'_>, max: usize) -> Result<(), Failure> {
     let client = Target::of(global)?.connect_for_query(global).await?;
-    let (mut keys, mut more, mut doubt) = (Vec::new(), true, None);
-    let mut after: Option<String> = None;
-    while more && keys.len() < max {
-        let page = client.admin().list_onces(prefix, after.as_deref(), !all, PAGE as u32).await?;
-        after = page.items.last().map(|key| key.name.clone());
-        more = page.more && after.is_some();
-        doubt = page.doubt;
-        keys.extend(page.items);
-    }
-    more |= keys.len() > max;
-    keys.truncate(max);
+    let Onces { items: keys, more, doubt, .. } = listing::list(&client, filter, max).await?;
     let restore = doubt.map(RestorePeriod::from);
     if global.output == Output::Json {
         let onces = keys.iter().map(|key| json::Once::new(key, restore)).collect();
@@ -58,7 +57,8 @@ async fn ls(global: &Global, prefix: &str, all: bool, max: usize) -> Result<(), 
         ))?;
     }
     if keys.is_empty() && !global.quiet {
-        return output::line(match (all, doubt) {
+        return output::line(match (filter.all, doubt) {
+            _ if filter.interrupted || filter.before_ms.is_some() => "no keys match",
             (true, None) => "no keys are recorded",
             (false, None) => "no keys are running or interrupted",
             (true, Some(_)) => "no keys are recorded in the restored cluster",
@@ -88,7 +88,7 @@ async fn ls(global: &Global, prefix: &str, all: bool, max: usize) -> Result<(), 
 }
 
 /// Formats a key's state for a table cell.
-fn state(key: &Once, restore: Option<RestorePeriod>) -> String {
+pub(super) fn state(key: &Once, restore: Option<RestorePeriod>) -> String {
     let state = run_state(key.state, key.failed);
     if restore.is_some_and(|restore| restore.may_hide_run_of(key)) {
         return format!("UNKNOWN, {state} in the backup");
@@ -186,7 +186,7 @@ async fn show(global: &Global, name: &str) -> Result<(), Failure> {
     Ok(output::stored(io::stdout().lock(), &[output.result, output.errors].concat())?)
 }
 
-async fn forget(global: &Global, name: &str, yes: bool) -> Result<(), Failure> {
+async fn forget(global: &Global, name: &str, bulk: &Bulk) -> Result<(), Failure> {
     let client = Target::of(global)?.connect_for_query(global).await?;
     let shown = Printable(name);
     let restore = restore_period(global, &client, name).await?;
@@ -211,7 +211,8 @@ async fn forget(global: &Global, name: &str, yes: bool) -> Result<(), Failure> {
         }
     };
     output::line("  After the record is deleted, the next call will run the command.")?;
-    if !confirm(Confirmation { yes, dry_run: false, now: false }, "Forget this key?")? {
+    let Bulk { yes, dry_run, .. } = *bulk;
+    if !confirm(Confirmation { yes, dry_run, now: false }, "Forget this key?")? {
         return Ok(());
     }
     client.admin().forget_once(name, token).await?;

@@ -1,7 +1,9 @@
 //! The `once` command, which runs a job once per key, and its administrative subcommands.
 
 pub(crate) mod admin;
+mod listing;
 mod mark_done;
 pub(crate) mod options;
 mod replay;
+mod resolve;
 pub(crate) mod run;

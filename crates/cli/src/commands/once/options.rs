@@ -18,7 +18,7 @@ use crate::output::text::{self, Printable};
 pub(super) const LATE: Duration = Duration::from_secs(300);
 
 /// The words that `once` reads as a subcommand if they are its first argument.
-const SUBCOMMANDS: [&str; 5] = ["ls", "show", "forget", "trust", "help"];
+const SUBCOMMANDS: [&str; 6] = ["ls", "show", "mark-completed", "forget", "trust", "help"];
 
 /// The `once` options that determine whether a command runs and what is recorded.
 #[derive(Clone, Debug)]

@@ -85,9 +85,21 @@ fn upgrade(release: Release) {
         } else if (program, id) == (new, 2) {
             assert_schedules_are_rejected(&servers, id);
         }
+        if release.has_records() && (program, id) == (new, 2) {
+            // Below feature level 2, a failed run reserves space that the upgrade must free.
+            cli(new, &url, &format!("once failed/{step} -- false")).assert(1, &[]);
+            let limit = cli(new, &servers.url_of(&[id]), "cluster once-limit 2GiB");
+            limit.assert(64, &["[LK-UNSUPPORTED]"]);
+        }
         replicas::assert_identical(&servers);
     }
     assert_new_features_enabled(&servers);
+    if release.has_records() {
+        let marked = stdout(&cli(new, &url, "once mark-completed --prefix failed/ --yes"));
+        assert!(marked.contains("2 of 2 interrupted keys"), "{marked}");
+        cli(old, &url, "once failed/1 -- false").assert(0, &[]);
+        cli(old, &url, "once by-old-client -- true").assert(0, &[]);
+    }
     znode_lock.release();
     replicas::assert_identical(&servers);
 }
@@ -172,6 +184,10 @@ fn assert_schedules_are_rejected(servers: &Cluster, id: u64) {
 fn assert_new_features_enabled(servers: &Cluster) {
     wait_for("clock-based revisions", || {
         (leader_status(servers, "revision") > CLOCK_REVISION_MIN).then_some(())
+    });
+    wait_for("the current feature level", || {
+        let supported = u64::from(FeatureLevel::SUPPORTED.get());
+        (leader_status(servers, "feature_level") == supported).then_some(())
     });
     cli(LOCKKEEPER, &servers.url(), "once x -- true").assert(0, &[]);
     cli(LOCKKEEPER, &servers.url(), "once scheduled --schedule @daily -- true").assert(0, &[]);

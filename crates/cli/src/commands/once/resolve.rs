@@ -1,0 +1,255 @@
+//! `once mark-completed` and the bulk forms of `once forget`, which resolve interrupted runs.
+//!
+//! Each change names the attempt that was listed, so it cannot affect a later one.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use lockkeeper::views::{self, Once, OnceState};
+use lockkeeper::{Client, Error, RefusedCode};
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::task::JoinSet;
+
+use super::admin::{restore_period, state};
+use super::listing::{self, Filter};
+use crate::args::{Bulk, Confirmation, Global, Output};
+use crate::connect::target::Target;
+use crate::output::exit::{Failure, Reason};
+use crate::output::json::RestorePeriod;
+use crate::output::prompt::confirm;
+use crate::output::text::{Printable, count, local_time, rfc3339};
+use crate::output::{self, Rows};
+
+/// The maximum number of keys that one command changes.
+const KEYS_MAX: usize = 1_000_000;
+
+/// The number of keys that are listed before a prompt. A dry run lists all keys.
+const SHOWN_MAX: usize = 20;
+
+/// Each connection handles one request at a time, so a long list uses several.
+const CONNECTIONS_MAX: usize = 16;
+const KEYS_PER_CONNECTION_MIN: usize = 100;
+
+#[derive(Clone)]
+enum Action {
+    Complete(views::Output),
+    Forget,
+}
+
+/// The state that the connections share.
+#[derive(Default)]
+struct Progress {
+    /// The keys that have not been sent yet, with the next one last.
+    pending: Vec<Once>,
+    changed: Vec<String>,
+    /// The keys that have changed since they were listed, and how.
+    rejected: Vec<(String, &'static str)>,
+    /// The error that stopped the command.
+    failure: Option<Failure>,
+}
+
+/// The interrupted keys that a command will change.
+struct Selection {
+    keys: Vec<Once>,
+    /// The named keys that cannot be changed, and why.
+    rejected: Vec<(String, &'static str)>,
+    before_ms: Option<u64>,
+    restore: Option<RestorePeriod>,
+}
+
+pub(super) async fn mark_completed(
+    global: &Global,
+    names: &[String],
+    if_token: Option<u64>,
+    result: Option<String>,
+    bulk: &Bulk,
+) -> Result<(), Failure> {
+    if if_token.is_some() && names.len() != 1 {
+        return Err(Failure::new(Reason::Usage, "--if-token requires a single key"));
+    }
+    let client = Target::of(global)?.connect_for_query(global).await?;
+    let mut selection = select(global, &client, names, bulk).await?;
+    let is_other = |key: &mut Once| if_token.is_some_and(|if_token| if_token != token(key));
+    let others = selection.keys.extract_if(.., is_other);
+    selection.rejected.extend(others.map(|key| (key.name, "its latest attempt has another token")));
+    // An empty output never makes a record larger, so it also fits in a full store.
+    let output = views::Output { result: result.unwrap_or_default().into(), errors: Vec::new() };
+    apply(global, client, selection, Action::Complete(output), bulk).await
+}
+
+pub(super) async fn forget(global: &Global, names: &[String], bulk: &Bulk) -> Result<(), Failure> {
+    let client = Target::of(global)?.connect_for_query(global).await?;
+    let mut selection = select(global, &client, names, bulk).await?;
+    let restore = selection.restore;
+    let mut skip = |kind: &str, is_skipped: &dyn Fn(&Once) -> bool| match selection
+        .keys
+        .extract_if(.., |key| is_skipped(key))
+        .count() as u64
+    {
+        0 => Ok(()),
+        skipped => note(global, format!("skipping {}", count(skipped, kind))),
+    };
+    // Without its record, a recurring job could repeat a run and is never reported as overdue.
+    skip("recurring key", &|key| key.every.is_some() || key.schedule.is_some())?;
+    // Such a run may have been completed after the backup.
+    skip("unknown key", &|key| restore.is_some_and(|restore| restore.may_hide_run_of(key)))?;
+    apply(global, client, selection, Action::Forget, bulk).await
+}
+
+/// Prints a line unless the output is JSON.
+fn note(global: &Global, text: String) -> Result<(), Failure> {
+    if global.output == Output::Json { Ok(()) } else { output::line(text) }
+}
+
+/// Selects the interrupted keys among `names`, or under `--prefix`.
+async fn select(
+    global: &Global,
+    client: &Client,
+    names: &[String],
+    bulk: &Bulk,
+) -> Result<Selection, Failure> {
+    let (before_ms, restore) =
+        (listing::cutoff_ms(bulk.age), restore_period(global, client, "").await?);
+    if let Some(restore) = restore {
+        note(global, restore.describe(local_time))?;
+    }
+    let (mut keys, mut rejected) = (Vec::new(), Vec::new());
+    if let Some(prefix) = &bulk.prefix {
+        let filter = Filter { prefix, all: false, interrupted: true, before_ms };
+        let found = listing::list(client, &filter, KEYS_MAX).await?;
+        if found.more {
+            return Err(Failure::new(Reason::Limit, format!("more than {KEYS_MAX} keys match"))
+                .advise("Nothing was changed. Use a longer --prefix, or --before."));
+        }
+        keys = found.items;
+    }
+    // A list that was saved on Windows has a carriage return after each key.
+    for name in names.iter().map(|name| name.trim_end_matches('\r')).collect::<BTreeSet<_>>() {
+        match client.admin().get_once(name).await? {
+            None => rejected.push((name.to_owned(), "it has no record")),
+            Some(key) => match key.state {
+                OnceState::Running => rejected.push((key.name, "its job is running")),
+                OnceState::Done => note(global, format!("{}: already completed", Printable(name)))?,
+                _ => keys.push(key),
+            },
+        }
+    }
+    Ok(Selection { keys, rejected, before_ms, restore })
+}
+
+fn token(key: &Once) -> u64 {
+    key.attempts.last().copied().unwrap_or(0)
+}
+
+/// Lists the keys, asks for confirmation and changes them.
+async fn apply(
+    global: &Global,
+    client: Client,
+    Selection { keys, mut rejected, before_ms, restore }: Selection,
+    action: Action,
+    &Bulk { yes, dry_run, age, .. }: &Bulk,
+) -> Result<(), Failure> {
+    let (is_json, total) = (global.output == Output::Json, keys.len());
+    let selected: Vec<_> = keys.iter().map(|key| key.name.clone()).collect();
+    let (done, effect) = match action {
+        Action::Complete(_) => ("marked as completed", "Their work will not be repeated."),
+        Action::Forget => ("forgotten", "The next call for each key will run its job again."),
+    };
+    let describe = |number: usize| count(number as u64, "interrupted key");
+    if !is_json && total > 0 {
+        preview(&keys, restore, if dry_run { total } else { SHOWN_MAX })?;
+        output::line(format!("  {} will be {done}. {effect}", describe(total)))?;
+        if let Some(before_ms) = before_ms.filter(|_| dry_run && age.older_than.is_some()) {
+            let time = rfc3339(before_ms);
+            output::line(format!("  Later, --older-than selects more keys. Use --before {time}."))?;
+        }
+    }
+    let mut progress = Progress::default();
+    let is_decided = total == 0 || (is_json && dry_run);
+    if !is_decided && confirm(Confirmation { yes, dry_run, now: false }, "Continue?")? {
+        progress = change(global, client, keys, action).await;
+        rejected.append(&mut progress.rejected);
+        note(global, format!("{done}: {} of {}", progress.changed.len(), describe(total)))?;
+    } else if total == 0 {
+        note(global, "no interrupted keys match".to_owned())?;
+    }
+    for (name, why) in &rejected {
+        note(global, format!("{}: not changed: {why}", Printable(name)))?;
+    }
+    let Progress { changed, failure, .. } = progress;
+    if is_json {
+        let rejected: Vec<_> = rejected.iter().map(|(name, _)| name).collect();
+        output::document(
+            &json!({ "selected": selected, "changed": changed, "rejected": rejected }),
+        )?;
+    }
+    match (failure, rejected.len() as u64) {
+        (Some(failure), _) => Err(failure),
+        (None, 0) => Ok(()),
+        (None, rejected) => {
+            let what = format!("cannot change {}", count(rejected, "key"));
+            Err(Failure::new(Reason::StaleToken, what).advise("Check them with `once show`."))
+        }
+    }
+}
+
+fn preview(keys: &[Once], restore: Option<RestorePeriod>, shown_max: usize) -> Result<(), Failure> {
+    let mut rows = Rows::new(&["KEY", "STATE", "BEGUN", "BY", ">TOKEN"]);
+    for key in keys.iter().take(shown_max) {
+        rows.add(vec![
+            Printable(&key.name).to_string(),
+            state(key, restore),
+            local_time(key.begun_stamp_ms),
+            Printable(&key.host).to_string(),
+            token(key).to_string(),
+        ]);
+    }
+    rows.print("")?;
+    match keys.len().saturating_sub(shown_max) {
+        0 => Ok(()),
+        more => output::line(format!("… and {more} more; --dry-run lists all keys")),
+    }
+}
+
+async fn change(global: &Global, client: Client, mut keys: Vec<Once>, action: Action) -> Progress {
+    let mut clients = vec![client];
+    while clients.len() < (keys.len() / KEYS_PER_CONNECTION_MIN).min(CONNECTIONS_MAX) {
+        let connect = async { Target::of(global)?.connect_for_query(global).await };
+        // Further connections only save time.
+        let Ok(client) = connect.await else { break };
+        clients.push(client);
+    }
+    keys.reverse();
+    let progress = Arc::new(Mutex::new(Progress { pending: keys, ..Progress::default() }));
+    let work = |client| work(client, action.clone(), Arc::clone(&progress));
+    clients.into_iter().map(work).collect::<JoinSet<_>>().join_all().await;
+    std::mem::take(&mut *progress.lock())
+}
+
+async fn work(client: Client, action: Action, progress: Arc<Mutex<Progress>>) {
+    let next = || progress.lock().pending.pop();
+    while let Some(key) = next() {
+        let (admin, if_token, name) = (client.admin(), token(&key), key.name);
+        let result = match &action {
+            Action::Complete(output) => {
+                admin.complete_interrupted(&name, if_token, output.clone()).await
+            }
+            Action::Forget => admin.forget_interrupted(&name, if_token).await,
+        };
+        let progress = &mut *progress.lock();
+        match result {
+            Ok(()) => progress.changed.push(name),
+            Err(Error::Busy { .. }) => progress.rejected.push((name, "a client holds its lock")),
+            Err(Error::Refused(it))
+                if matches!(it.code, RefusedCode::StaleToken | RefusedCode::NotBegun) =>
+            {
+                progress.rejected.push((name, "it has been retried or resolved"));
+            }
+            Err(error) => {
+                progress.pending.clear();
+                progress.failure.get_or_insert_with(|| Failure::from(error).about(&name));
+            }
+        }
+    }
+}

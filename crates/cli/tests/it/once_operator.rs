@@ -1,0 +1,148 @@
+//! Tests how an operator handles a full run-once store and many interrupted keys.
+
+use lockkeeper::views::Output;
+use lockkeeper::{Begun, Client};
+use lockkeeper_test_support::cluster::Cluster;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+
+use crate::home::{Finished, LOCKKEEPER, wait_for};
+
+struct Store(Cluster);
+
+impl Store {
+    /// Starts a server whose run-once store is limited to 1 MiB.
+    fn start() -> Self {
+        let mut cluster = Cluster::new(LOCKKEEPER);
+        cluster.start(1, &[]);
+        let store = Self(cluster);
+        wait_for("the limit is set", || {
+            (store.run("cluster once-limit 1MiB").code == Some(0)).then_some(())
+        });
+        store
+    }
+
+    fn run(&self, command: &str) -> Finished {
+        self.0.run_at(&self.0.url_of(&[1]), &command.split(' ').collect::<Vec<_>>())
+    }
+
+    #[track_caller]
+    fn expect(&self, command: &str, parts: &[&str]) -> String {
+        let finished = self.run(command);
+        finished.assert(0, &[]);
+        for part in parts {
+            assert!(finished.stdout.contains(part), "{part:?} is not in {finished:?}");
+        }
+        finished.stdout
+    }
+
+    fn json(&self, command: &str) -> Value {
+        serde_json::from_str(&self.expect(&format!("{command} -o json"), &[])).unwrap()
+    }
+
+    fn count(&self, command: &str, list: &str) -> usize {
+        self.json(command)[list].as_array().unwrap().len()
+    }
+
+    /// Fails jobs named `pay/WORKER/N` until the store is full.
+    fn fill_with_failures(&self) {
+        let work = async |client: Client, worker| {
+            for number in 0.. {
+                let begun = client.once(format!("pay/{worker}/{number}")).begin_record().await;
+                let Ok(Begun::Now(attempt)) = begun else { return };
+                let output = Output { result: Vec::new(), errors: b"gateway timeout".to_vec() };
+                attempt.failed(1, output).await.unwrap();
+            }
+        };
+        tokio::runtime::Runtime::new().unwrap().block_on(async {
+            let client = Client::builder().url(self.0.url_of(&[1])).connect().await.unwrap();
+            let workers = (0..8).map(|worker| work(client.clone(), worker));
+            workers.collect::<JoinSet<_>>().join_all().await;
+            client.close().await;
+        });
+    }
+}
+
+#[test]
+fn store_that_is_full_of_failures_is_reported_and_resolved_in_bulk() {
+    let store = Store::start();
+    store.run("once pay/nightly --every 1h -- false").assert(1, &[]);
+    store.expect("once report --every 1s -- echo ran", &["ran"]);
+    store.expect("once paid -- echo receipt", &[]);
+    assert!(!store.run("explain").stdout.contains("run-once store"));
+    store.fill_with_failures();
+    let failed = store.count("once ls pay/ --interrupted", "onces") - 1;
+    assert!(failed > 2_500, "only {failed} failures fit");
+
+    store.run("once new -- true").assert(69, &["cluster once-limit", "LK-FULL"]);
+    store.expect("cluster status", &["run-once store: ", "FULL: new keys are rejected"]);
+    assert!(store.run("explain").stdout.contains("The run-once store is full"));
+    let metrics = store.0.get(1, "/metrics").unwrap();
+    assert!(metrics.contains("\nlockkeeper_once_bytes_max 1048576\n"), "{metrics}");
+    store.expect("once paid -- echo again", &["receipt"]);
+    wait_for("the next run", || {
+        (store.expect("once report --every 1s -- echo next", &[]) == "next\n").then_some(())
+    });
+
+    let first = store.count("once ls pay/0/ --interrupted", "onces");
+    assert_eq!(store.count("once ls pay/ --interrupted --older-than 1h", "onces"), 0);
+    store.expect("once forget --prefix pay/ --older-than 1h", &["no interrupted keys match"]);
+    store.run("once mark-completed --prefix pay/0/").assert(64, &["--yes"]);
+    assert_eq!(store.count("once mark-completed --prefix pay/0/ --dry-run", "selected"), first);
+    let marked = store.count("once mark-completed --prefix pay/0/ --result paid --yes", "changed");
+    assert_eq!(marked, first);
+    assert_eq!(store.expect("once pay/0/1 -- echo again", &[]), "paid");
+
+    let forgotten = format!("forgotten: {0} of {0} interrupted keys", failed - first);
+    store.expect("once forget --prefix pay/ --yes", &["skipping 1 recurring key", &forgotten]);
+    assert_eq!(store.json("once ls pay/")["onces"][0]["key"], "pay/nightly");
+    assert_eq!(store.expect("once pay/1/1 -- echo again", &[]), "again\n");
+    assert_eq!(store.expect("once pay/0/1 -- echo again", &[]), "paid");
+}
+
+#[test]
+fn limit_changes_online_and_survives_a_restart() {
+    let mut store = Store::start();
+    store.run("cluster once-limit 1KiB").assert(64, &["at least 1 MiB"]);
+    store.expect("cluster once-limit 1TiB", &[]);
+    store.expect("cluster once-limit 4GiB", &["of 4096 MiB"]);
+    store.0.stop(1);
+    store.0.start(1, &[]);
+    store.expect("once x -- true", &[]);
+    assert_eq!(store.json("cluster status")["once_store"]["bytes_max"], 4_u64 << 30);
+}
+
+#[test]
+fn named_key_is_marked_only_for_its_latest_attempt() {
+    let store = Store::start();
+    store.run("once x -- false").assert(1, &[]);
+    let token = store.json("once show x")["attempts"][0].to_string();
+    store.run("once x --again -- false").assert(1, &[]);
+    let stale = store.run(&format!("once mark-completed x --if-token {token} --yes"));
+    assert!(stale.stderr.contains("LK-STALE-TOKEN"), "{stale:?}");
+    store.expect("once mark-completed x --dry-run", &["Nothing was changed"]);
+    let partial = store.run("once mark-completed typo x\r --yes");
+    partial.assert(75, &["cannot change 1 key"]);
+    assert!(partial.stdout.contains("marked as completed: 1 of 1"), "{partial:?}");
+    assert!(partial.stdout.contains("typo: not changed: it has no record"), "{partial:?}");
+    store.expect("once mark-completed x --yes", &["x: already completed"]);
+    assert_eq!(store.expect("once x -- echo again", &[]), "");
+}
+
+#[test]
+fn dry_run_prints_a_cutoff_that_excludes_later_failures() {
+    let store = Store::start();
+    store.run("once pay/old -- false").assert(1, &[]);
+    let plan = wait_for("the key is old enough", || {
+        let plan = store.expect("once forget --prefix pay/ --older-than 1s --dry-run", &[]);
+        Some(plan.split_once("Use --before ")?.1.lines().next()?.trim_end_matches('.').to_owned())
+    });
+    store.run("once pay/new -- false").assert(1, &[]);
+    let forgotten = store.json(&format!("once forget --prefix pay/ --before {plan} --yes"));
+    assert_eq!(forgotten["changed"], json!(["pay/old"]));
+
+    store.expect("once pay/done -- true", &[]);
+    store.run("once forget pay/new pay/done --yes").assert(64, &["--interrupted"]);
+    let forgotten = store.json("once forget --interrupted pay/new pay/done --yes");
+    assert_eq!(forgotten["changed"], json!(["pay/new"]));
+}
