@@ -73,6 +73,26 @@ groups:
             When the key space is full, puts and new etcd locks fail. Run `etcdctl compact`, or set
             etcd_retention.
 
+      - alert: LockkeeperOnceStoreFilling
+        expr: max by (job) (lockkeeper_once_bytes / lockkeeper_once_bytes_max) >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: At least 80% of the run-once store is used
+          description: >-
+            When the store is full, jobs with new keys are rejected. Raise the limit with
+            `lockkeeper cluster once-limit`, or shorten the retention of new keys.
+
+      - alert: LockkeeperConsulStoreFilling
+        expr: max by (job) (lockkeeper_consul_bytes / lockkeeper_consul_bytes_max) >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: At least 80% of the Consul store is used
+          description: >-
+            When the store is full, new Consul keys and locks are rejected. Delete keys that are not
+            needed.
+
       - alert: LockkeeperHistoryDropped
         expr: increase(lockkeeper_history_dropped_total[10m]) > 0
         labels: {severity: warning}

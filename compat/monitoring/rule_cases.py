@@ -155,6 +155,26 @@ CASES = [
         metric("key_space_filling", "0x20") | metric("key_space_full", "0x20"),
     ),
     fires(
+        "OnceStoreFilling",
+        "at 80%",
+        metric("once_bytes", "80x20") | metric("once_bytes_max", "100x20"),
+    ),
+    quiet(
+        "OnceStoreFilling",
+        "below 80%",
+        metric("once_bytes", "79x20") | metric("once_bytes_max", "100x20"),
+    ),
+    fires(
+        "ConsulStoreFilling",
+        "at 80%",
+        metric("consul_bytes", "80x20") | metric("consul_bytes_max", "100x20"),
+    ),
+    quiet(
+        "ConsulStoreFilling",
+        "below 80%",
+        metric("consul_bytes", "79x20") | metric("consul_bytes_max", "100x20"),
+    ),
+    fires(
         "HistoryDropped",
         "after a dropped record",
         metric("history_dropped_total", "0x14 1x5", servers="b"),
