@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 use std::future::{Future, pending};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, mpsc};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::Duration;
 use std::{io, mem, ptr, thread};
 
@@ -22,10 +22,16 @@ const EXIT_DELAY_MAX: Duration = Duration::from_millis(500);
 const STOP_DELAY_MAX: Duration = Duration::from_secs(1);
 /// How long `fork` waits for the background thread to finish its current task.
 const FORK_DELAY_MAX: Duration = Duration::from_secs(5);
+/// How long `fork` waits for DNS lookups. A slower lookup is waiting for the network, and then
+/// holds none of the C library's locks.
+const LOOKUP_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// The number of forks between the process that imported the module and this process.
 static GENERATION: AtomicU64 = AtomicU64::new(0);
 static BACKGROUND: Mutex<Option<Background>> = Mutex::new(None);
+/// The number of the runtime's blocking threads, which run DNS lookups and then exit.
+static LOOKUPS: Mutex<usize> = Mutex::new(0);
+static LOOKUP_ENDED: Condvar = Condvar::new();
 
 thread_local! {
     static FORK: RefCell<Option<Fork>> = const { RefCell::new(None) };
@@ -72,7 +78,15 @@ impl Background {
         if let Some(background) = &*current {
             return Ok(background.clone());
         }
-        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .thread_keep_alive(Duration::ZERO)
+            .on_thread_start(|| *lock(&LOOKUPS) += 1)
+            .on_thread_stop(|| {
+                *lock(&LOOKUPS) -= 1;
+                LOOKUP_ENDED.notify_all();
+            })
+            .build()?;
         let background =
             Self { runtime: runtime.handle().clone(), exit: watch::Sender::new(false) };
         let run = move || runtime.block_on(pending::<()>());
@@ -148,6 +162,8 @@ fn without_signals<T>(spawn: impl FnOnce() -> T) -> T {
 struct Fork {
     background: MutexGuard<'static, Option<Background>>,
     resume: Option<mpsc::Sender<()>>,
+    /// Keeps new lookups from starting.
+    lookups: MutexGuard<'static, usize>,
 }
 
 /// Registers the handlers for `fork` and for interpreter exit.
@@ -171,11 +187,14 @@ pub(crate) fn install_hooks() -> io::Result<()> {
 }
 
 /// Pauses the background thread, so that the child inherits no process-wide mutex or lazy
-/// initialization that the thread was in the middle of.
+/// initialization that the thread was in the middle of. Also waits for DNS lookups, because a child
+/// that inherits one of `getaddrinfo`'s locks can never resolve a name.
 extern "C" fn before_fork() {
     let background = lock(&BACKGROUND);
     let resume = background.as_ref().map(Background::pause);
-    FORK.set(Some(Fork { background, resume }));
+    let idle = LOOKUP_ENDED.wait_timeout_while(lock(&LOOKUPS), LOOKUP_DELAY_MAX, |all| *all > 0);
+    let (lookups, _) = idle.unwrap_or_else(PoisonError::into_inner);
+    FORK.set(Some(Fork { background, resume, lookups }));
 }
 
 extern "C" fn in_parent() {
@@ -184,7 +203,8 @@ extern "C" fn in_parent() {
 
 extern "C" fn in_child() {
     GENERATION.fetch_add(1, Ordering::Relaxed);
-    if let Some(Fork { mut background, resume }) = FORK.take() {
+    if let Some(Fork { mut background, resume, mut lookups }) = FORK.take() {
+        *lookups = 0;
         mem::forget((background.take(), resume));
     }
 }

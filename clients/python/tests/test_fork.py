@@ -130,7 +130,8 @@ def test_forks_under_load(script, server):
                         finally:
                             __import__("traceback").print_exc()
                             os._exit(1)
-                    assert os.wait()[1] == 0, index
+                    status = os.wait()[1]
+                    assert status == 0, f"child {index} ended with the wait status {status}"
             finally:
                 stop.cancel()
                 for thread in threads:
