@@ -41,6 +41,8 @@ pub(super) struct Store {
     pub(super) working: Option<Lease>,
     pub(super) violations: Vec<&'static str>,
     pub(super) extra_delay: Duration,
+    /// The additional time that opening a session takes.
+    pub(super) open_delay: Duration,
     /// Whether the renewals that start now never complete.
     pub(super) is_renewal_hanging: bool,
     deadlines: BTreeMap<u64, Instant>,
@@ -149,6 +151,8 @@ impl Backend for MockBackend {
     }
 
     async fn open(&self, session: u64, ttl: Duration) -> Result<(), BackendError> {
+        let delay = self.store().open_delay;
+        sleep(delay).await;
         self.call("open", |store| {
             store.deadlines.insert(session, Instant::now() + ttl);
             Ok(())

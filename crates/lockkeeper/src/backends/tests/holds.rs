@@ -58,6 +58,16 @@ async fn default_timeouts_of_try_and_queries_grow_with_the_round_trip_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn client_keeps_its_connection_while_a_session_opens_over_a_slow_link() {
+    let backend = MockBackend::default();
+    backend.store().extra_delay = TTL / 10;
+    backend.store().open_delay = 3 * TTL / 10;
+    let client = client(&backend);
+    let _guard = client.lock("x").try_acquire().await.unwrap();
+    assert_eq!(count(&backend, "check"), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn client_reconnects_before_its_lease_ends_if_a_renewal_hangs() {
     let (backend, _client, guard) = hold().await;
     backend.store().is_renewal_hanging = true;

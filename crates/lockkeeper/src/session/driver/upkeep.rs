@@ -117,7 +117,10 @@ impl Driver {
         let limit = grown.min(OPENING_MAX.max(self.response_timeout()));
         match state.phase {
             Phase::Opening if self.shared.settings.servers.count() > 1 => limit,
-            Phase::Opening => limit.max(self.response_timeout()),
+            // A backend needs several round trips, which a new connection would only repeat.
+            Phase::Opening => {
+                limit.max(self.response_timeout()) + self.shared.settings.slow_link_allowance()
+            }
             Phase::Open | Phase::Closing { .. } | Phase::Over(_) => {
                 self.response_timeout().min(limit)
             }
