@@ -274,7 +274,8 @@ pub(crate) enum OnceCommand {
     /// permission
     MarkCompleted {
         /// Key names
-        #[arg(required_unless_present = "prefix", conflicts_with_all = ["prefix", "older_than", "before"])]
+        #[arg(required_unless_present = "prefix")]
+        #[arg(conflicts_with_all = ["prefix", "older_than", "before"])]
         names: Vec<String>,
         /// Change the key only if its latest attempt has this fencing token, as shown by `once
         /// show`. Requires a single key
@@ -292,7 +293,8 @@ pub(crate) enum OnceCommand {
     /// With --prefix or --interrupted, only interrupted one-time keys are deleted.
     Forget {
         /// Key name, or several with --interrupted
-        #[arg(required_unless_present = "prefix", conflicts_with_all = ["prefix", "older_than", "before"])]
+        #[arg(required_unless_present = "prefix")]
+        #[arg(conflicts_with_all = ["prefix", "older_than", "before"])]
         names: Vec<String>,
         /// Delete the named keys only if they are interrupted
         #[arg(long)]
