@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use lockkeeper::{Begun, Client, Error, Guard, RefusedCode};
+use lockkeeper::{Begun, Client, Error, Guard, LossReason, RefusedCode};
 use lockkeeper_test_support::faulty_proxy::FaultyProxy;
 use lockkeeper_test_support::pki::CertSpec;
 use lockkeeper_test_support::process::raise_file_limit;
@@ -143,10 +143,20 @@ impl Hold {
 
     /// Releases the lock, and waits until the waiter has received it.
     async fn finish(self) {
+        self.finish_unless_ended(false).await;
+    }
+
+    /// With `may_end`, the release may be the first to report that the service ended the session.
+    async fn finish_unless_ended(self, may_end: bool) {
         let is_held = self.guard.check().is_ok();
         self.is_released.store(true, Ordering::SeqCst);
         let released = soon("the release", self.guard.release()).await;
-        assert!(released.is_ok() || !is_held, "{}: {released:?}", self.name);
+        let has_ended = matches!(released, Err(Error::Lost(LossReason::SessionEnded { .. })));
+        assert!(
+            released.is_ok() || !is_held || (may_end && has_ended),
+            "{}: {released:?}",
+            self.name
+        );
         soon("the waiter's grant", self.waiter).await.unwrap();
         tokio::join!(self.client.close(), self.other.close());
     }
@@ -262,11 +272,13 @@ async fn server_loss(service: &dyn Service, server: usize) {
     service.servers().cluster().kill(server as u64 + 1);
     sleep(OUTLAST).await;
     soon("the release", guard.release()).await.unwrap();
-    hold.check(hold.client.promises().survives_server_loss, peer).await;
+    let must_keep = hold.client.promises().survives_server_loss;
+    hold.check(must_keep, peer).await;
     // A client that starts during the outage also finds the other servers.
     let client = connect(&service.url("holder", &ports)).await;
     drop(soon("a lock", client.lock(format!("suite/{name}-new")).acquire()).await.unwrap());
-    tokio::join!(hold.finish(), client.close(), resilient.close());
+    // Consul ends the sessions of a dead agent when it deregisters the agent, at about this time.
+    tokio::join!(hold.finish_unless_ended(!must_keep), client.close(), resilient.close());
     service.servers().cluster().respawn(server as u64 + 1);
     wait_until_all_serve(service).await;
     service.wait_for_voters();
