@@ -239,8 +239,8 @@ fn beyond(limit: Limit, max: u64) -> String {
         Limit::OnceBytes => {
             format!(
                 "the run-once store has reached its limit of {max} bytes; raise the limit with \
-                 `lockkeeper cluster once-limit`, shorten the retention of new keys, or resolve the \
-                 keys in `lockkeeper once ls --interrupted`, which never expire"
+                 `lockkeeper cluster once-limit`, shorten the retention of new keys, or resolve \
+                 the keys in `lockkeeper once ls --interrupted`, which never expire"
             )
         }
         Limit::OnceLimitMin => {
