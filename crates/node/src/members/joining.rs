@@ -23,14 +23,12 @@ use crate::members::{
 use crate::raft::member::{MemberRecord, Role};
 use crate::raft::peer::handshake::{self, Purpose};
 use crate::raft::peer::message::{ChangeError, LeaderRequest};
+use crate::storage::snapshots::{SnapshotProgress, install_timeout};
 use crate::{Ensemble, Member, MembershipError, NodeId, ReconfigureError};
 
 /// Replication to a new server is considered stalled if no entry or snapshot chunk is transferred
 /// for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The stall timeout while the new server installs a snapshot.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// How long a starting server may take to respond to its peers.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -219,6 +217,7 @@ pub(crate) async fn catch_up(admin: &ClusterAdmin, id: NodeId) -> Result<(), Cha
 
 async fn store_up_to(admin: &ClusterAdmin, id: NodeId, end: u64) -> Result<(), ChangeStop> {
     let (mut best, mut since) = (Progress::default(), admin.context.now());
+    let mut limit = STALL_TIMEOUT;
     loop {
         if admin.consensus.leading().is_none() {
             return Err(ChangeStop::NotLeading);
@@ -228,10 +227,7 @@ async fn store_up_to(admin: &ClusterAdmin, id: NodeId, end: u64) -> Result<(), C
             return Ok(());
         }
         let sending = admin.storage.snapshots.progress(id);
-        let is_installing = sending
-            .as_ref()
-            .is_some_and(|sending| sending.sent == sending.len && sending.failure.is_none());
-        let limit = if is_installing { INSTALL_TIMEOUT } else { STALL_TIMEOUT };
+        limit = stall_timeout(if now > best { STALL_TIMEOUT } else { limit }, sending.as_ref());
         if now > best {
             (best, since) = (now, admin.context.now());
         } else if admin.context.now().since(since) >= limit {
@@ -246,6 +242,18 @@ async fn store_up_to(admin: &ClusterAdmin, id: NodeId, end: u64) -> Result<(), C
             .into());
         }
         sleep(admin.context.config.timers.heartbeat).await;
+    }
+}
+
+/// Returns how long a server may make no progress. The time for an installation still applies after
+/// the transfer has ended, because the leader learns the server's new position only afterwards.
+fn stall_timeout(previous: Duration, sending: Option<&SnapshotProgress>) -> Duration {
+    match sending {
+        Some(SnapshotProgress { failure: Some(_), .. }) => STALL_TIMEOUT,
+        Some(&SnapshotProgress { sent, len, .. }) if sent == len => {
+            STALL_TIMEOUT + install_timeout(len)
+        }
+        _ => previous,
     }
 }
 
@@ -277,5 +285,20 @@ async fn forget(admin: &Arc<ClusterAdmin>, id: NodeId) {
             "failed to add the server, which remains a learner: remove it with `lockkeeper cluster \
              remove`"
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_installation_is_no_stall_when_its_transfer_ends() {
+        let mut sending = SnapshotProgress { sent: 4 << 30, len: 4 << 30, failure: None };
+        let installing = stall_timeout(STALL_TIMEOUT, Some(&sending));
+        assert!(installing > Duration::from_secs(1_000));
+        assert_eq!(stall_timeout(installing, None), installing);
+        sending.failure = Some("timed out".to_owned());
+        assert_eq!(stall_timeout(installing, Some(&sending)), STALL_TIMEOUT);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -89,6 +90,12 @@ impl Snapshots {
             self.due.notify_one();
         }
     }
+}
+
+/// Returns the time limit for a peer to validate and install a snapshot of `len` bytes. A slow core
+/// loads about 12 MiB of small records per second.
+pub(crate) const fn install_timeout(len: u64) -> Duration {
+    Duration::from_secs(120 + len / (4 << 20))
 }
 
 /// Returns how much log triggers a snapshot. With a fixed amount, the snapshot writes for each

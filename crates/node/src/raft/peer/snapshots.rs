@@ -16,16 +16,13 @@ use super::message::{SnapshotHeader, SnapshotResult};
 use crate::raft::consensus::Consensus;
 use crate::raft::{VoteOf, codec};
 use crate::storage::snapshot::{FileReader, SnapshotFile, read_image};
-use crate::storage::snapshots::SnapshotProgress;
+use crate::storage::snapshots::{SnapshotProgress, install_timeout};
 use crate::{DiskFile, NodeId};
 
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The time limit for transferring one snapshot chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The time limit for the receiver to validate and install the snapshot.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Sends a snapshot, and returns the receiver's vote.
 pub(super) async fn send(
@@ -67,7 +64,7 @@ async fn send_chunks(
         let sending = SnapshotProgress { sent: offset, len: *len, failure: None };
         consensus.storage.snapshots.record_progress(peer, Some(sending));
     }
-    let result = within(INSTALL_TIMEOUT, connection.reader.next()).await?;
+    let result = within(install_timeout(*len), connection.reader.next()).await?;
     consensus.record_contact(peer);
     match codec::decode(&result).ok_or_else(|| invalid("malformed snapshot response"))? {
         SnapshotResult::Vote(vote) => Ok(vote.into()),
