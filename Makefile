@@ -138,7 +138,7 @@ client-suites:
 
 clients: ## Tests the Python and Java clients, their guides and their examples
 	@$(STAGES) build python-build java-build
-	@$(STAGES) --jobs 3 $(filter-out zookeeper-short etcd-examples console,$(CLIENT_SUITES))
+	@$(STAGES) --jobs 3 $(filter-out zookeeper-short etcd-examples console kubernetes-schedules,$(CLIENT_SUITES))
 	@clients/conformance/run.sh locks outages once
 
 # --- Long-running tests ---------------------------------------------------------------------------

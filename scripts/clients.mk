@@ -5,14 +5,14 @@
 
 # Longest first.
 CLIENT_SUITES := zookeeper-short java-client python-client spring-example python-versions console \
-	etcd-examples java-quick-start released-clients
+	etcd-examples java-quick-start released-clients kubernetes-schedules
 CLIENT_BUILDS := python-build java-build etcd-examples-build zookeeper-build
 .PHONY: client-builds $(CLIENT_BUILDS) $(CLIENT_SUITES)
 
 CLIENT_SERVER = $(abspath $(or $(LOCKKEEPER_BIN),$(TARGET_DIR)/debug/lockkeeper))
 
 # check.mk defines these flags.
-etcd-examples-build etcd-examples zookeeper-build zookeeper-short: \
+etcd-examples-build etcd-examples zookeeper-build zookeeper-short kubernetes-schedules: \
 	export GOFLAGS := $(GOFLAGS) $(QUICK_GOFLAGS)
 
 # Downloads and compiles what the suites and the conformance tests need, except the server.
@@ -59,6 +59,10 @@ etcd-examples:
 
 java-quick-start:
 	@clients/java/quickstart.sh $(CLIENT_SERVER)
+
+# Compares the test vectors of Kubernetes schedules with robfig/cron.
+kubernetes-schedules:
+	@go test -C compat/cron/robfig -vet=all -count=1 .
 
 # Runs the programs written for released clients on the current clients.
 released-clients:

@@ -270,6 +270,7 @@ impl Refused {
             Code::ClocksDiffer => "LK-CLOCKS-DIFFER",
             Code::OtherSchedule => "LK-OTHER-SCHEDULE",
             Code::Superseded => "LK-SUPERSEDED",
+            Code::NotMissed => "LK-NOT-MISSED",
             Code::Other => "LK-INTERNAL",
         }
     }
@@ -339,6 +340,8 @@ pub enum RefusedCode {
     OtherSchedule,
     /// The run-once key already has a run for a later scheduled time.
     Superseded,
+    /// The scheduled time to catch up has completed, or it is unknown whether it has run.
+    NotMissed,
 }
 
 impl RefusedCode {

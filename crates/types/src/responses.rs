@@ -34,6 +34,7 @@ pub fn refused(mut refused: native::Refused, lock: String) -> Error {
         refused::Code::Silent => RefusedCode::Silent,
         refused::Code::OtherInput => RefusedCode::OtherInput,
         refused::Code::ClocksDiffer => RefusedCode::ClocksDiffer,
+        refused::Code::NotMissed => RefusedCode::NotMissed,
         refused::Code::OtherSchedule => RefusedCode::OtherSchedule,
         refused::Code::Superseded => RefusedCode::Superseded,
         refused::Code::NotBegun => RefusedCode::NotBegun,

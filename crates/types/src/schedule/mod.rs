@@ -1,9 +1,7 @@
 //! Calendar schedules in crontab syntax, and the scheduled times that they describe.
-//!
-//! `croner` parses the fields. Its rules for combining the two day fields and for daylight saving
-//! changes differ from those of Debian's cron, so this module applies both itself.
 
 mod cron_tz;
+mod fields;
 #[cfg(test)]
 mod tests;
 
@@ -12,13 +10,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use croner::CronComponent;
-use croner::parser::{CronParser, Seconds, Year};
 use jiff::civil::Date;
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Span, Timestamp};
 use lockkeeper_wire::native;
 
+pub use self::fields::Dialect;
+use self::fields::{Fields, split_prefixes};
 use crate::error::Error;
 use crate::once::{earliest_ms, millis};
 
@@ -50,6 +48,8 @@ const DAY_MS: u64 = 86_400_000;
 /// the gap, and a fixed time that is repeated means its first occurrence. If the minute or the hour
 /// starts with `*`, the schedule follows the clock, so it also matches in the repeated hour.
 ///
+/// An expression that starts with `kubernetes:` follows the [rules of a CronJob](Dialect) instead.
+///
 /// ```
 /// # use lockkeeper_types::schedule::Schedule;
 /// # use std::time::{Duration, SystemTime};
@@ -64,19 +64,7 @@ pub struct Schedule {
     zone_name: String,
     zone: TimeZone,
     fields: Arc<Fields>,
-}
-
-/// The values that each field of an expression matches.
-struct Fields {
-    minutes: Vec<i8>,
-    hours: Vec<i8>,
-    days: Vec<i8>,
-    months: Vec<i8>,
-    weekdays: Vec<i8>,
-    /// Whether a day must match both day fields, because one of them starts with `*`.
-    needs_both_days: bool,
-    /// Whether the minute or the hour starts with `*`.
-    follows_clock: bool,
+    start_delay: Duration,
 }
 
 impl Schedule {
@@ -88,6 +76,9 @@ impl Schedule {
     /// `CRON_TZ` names a zone that is unknown or gives the schedule different times. Only some
     /// schedulers obey `CRON_TZ`, so use [`Schedule::in_zone`] in that case.
     pub fn new(expression: &str) -> Result<Self, Error> {
+        if let (_, Some(zone), _) = split_prefixes(expression) {
+            return Self::in_zone(expression, zone);
+        }
         let variable = std::env::var("TZ").ok().filter(|name| !name.is_empty());
         let zone = match (TimeZone::try_system(), &variable) {
             (Ok(zone), _) => zone,
@@ -109,10 +100,17 @@ impl Schedule {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] if the expression is invalid or never matches, or if the zone is unknown.
+    /// [`Error::Config`] if the expression is invalid or never matches, if the zone is unknown, or
+    /// if the expression starts with a `CRON_TZ=` that names another zone.
     pub fn in_zone(expression: &str, zone: &str) -> Result<Self, Error> {
         let name = zone.trim();
         let zone = zone_named(name)?;
+        if let (_, Some(own), _) = split_prefixes(expression)
+            && !own.eq_ignore_ascii_case(name)
+        {
+            let what = format!("the schedule names the zone {own:?}, but {name:?} was specified");
+            return Err(Error::Config(what));
+        }
         Self::with_zone(expression, zone.iana_name().unwrap_or(name).to_owned(), zone)
     }
 
@@ -121,16 +119,64 @@ impl Schedule {
             let what = format!("a schedule can be at most {EXPRESSION_BYTES_MAX} bytes");
             return Err(Error::Config(what));
         }
-        let expression = expression.split_whitespace().collect::<Vec<_>>().join(" ");
-        let fields = Fields::parse(&expression)
-            .map_err(|why| Error::Config(format!("invalid schedule {expression:?}: {why}")))?;
-        Ok(Self { expression, zone_name, zone, fields: Arc::new(fields) })
+        let (named, _, text) = split_prefixes(expression);
+        let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        let fields = Fields::parse(&text, named)
+            .map_err(|why| Error::Config(format!("invalid schedule {text:?}: {why}")))?;
+        let expression = match named {
+            Some(Dialect::Kubernetes) => format!("{}: {text}", Dialect::Kubernetes),
+            _ => text,
+        };
+        let (fields, start_delay) = (Arc::new(fields), Duration::ZERO);
+        Ok(Self { expression, zone_name, zone, fields, start_delay })
     }
 
-    /// Returns the schedule in crontab syntax.
+    /// Declares that the scheduler starts each call up to `delay` after its scheduled time, for
+    /// example after a random sleep. The job then becomes overdue that much later. The delay must
+    /// end before the next scheduled time.
+    #[must_use]
+    pub const fn with_start_delay(mut self, delay: Duration) -> Self {
+        self.start_delay = delay;
+        self
+    }
+
+    /// Returns the declared start delay.
+    #[must_use]
+    pub const fn start_delay(&self) -> Duration {
+        self.start_delay
+    }
+
+    /// Returns the schedule in crontab syntax, with the prefix `kubernetes:` if it was given.
     #[must_use]
     pub fn expression(&self) -> &str {
         &self.expression
+    }
+
+    /// Returns the rules by which the times are computed.
+    #[must_use]
+    pub fn dialect(&self) -> Dialect {
+        self.fields.dialect
+    }
+
+    /// Returns the same expression under the rules of another scheduler, if it is valid there.
+    #[must_use]
+    pub fn in_dialect(&self, dialect: Dialect) -> Option<Self> {
+        let expression = format!("{dialect}: {}", split_prefixes(&self.expression).2);
+        let other = Self::with_zone(&expression, self.zone_name.clone(), self.zone.clone());
+        Some(other.ok()?.with_start_delay(self.start_delay))
+    }
+
+    /// Returns the first scheduled time after `time`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] if the schedule has no times around `time`.
+    pub fn time_after(&self, time: SystemTime) -> Result<SystemTime, Error> {
+        let time_ms = millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
+        let times = times_around(self, time_ms)?;
+        let is_early = times.at_stamp_ms > time_ms;
+        let next_ms = if is_early { times.at_stamp_ms } else { times.next_stamp_ms };
+        Ok(SystemTime::UNIX_EPOCH + Duration::from_millis(next_ms))
     }
 
     /// Returns the name of the time zone, or `local` if the system's zone has no name.
@@ -230,9 +276,23 @@ pub fn times_around(schedule: &Schedule, started_ms: u64) -> Result<native::Sche
             at_stamp_ms: times[1],
             next_stamp_ms: times[2],
             after_next_stamp_ms: times[3],
+            start_delay_ms: millis(schedule.start_delay),
         });
     }
     Err(Error::Config(format!("the schedule {schedule} has no times around the current date")))
+}
+
+/// Returns the last `count` scheduled times from `start_ms` to `end_ms`, oldest first.
+pub fn last_times(schedule: &Schedule, (start_ms, end_ms): (u64, u64), count: usize) -> Vec<u64> {
+    let mut times = Vec::new();
+    for span_ms in (0..=SEARCH_DAYS_MAX.ilog2()).map(|power| DAY_MS << power) {
+        times = schedule.between(start_ms.max(end_ms.saturating_sub(span_ms)).min(end_ms), end_ms);
+        if times.len() >= count || start_ms.saturating_add(span_ms) >= end_ms {
+            break;
+        }
+    }
+    times.retain(|time| *time >= start_ms);
+    times.split_off(times.len().saturating_sub(count))
 }
 
 /// Returns whether a stored schedule has the same times as `schedule` from `from_ms` on. A zone
@@ -242,83 +302,6 @@ pub fn is_equivalent(schedule: &Schedule, expression: &str, zone: &str, from_ms:
     let zone = zone_named(zone).unwrap_or_else(|_| schedule.zone.clone());
     let other = Schedule::with_zone(expression, String::new(), zone);
     other.is_ok_and(|other| schedule.has_times_of(&other, from_ms))
-}
-
-/// Describes the first field that is invalid on its own, because the parser's errors name no field.
-fn invalid_field(parser: &CronParser, expression: &str) -> Option<String> {
-    let kinds = [
-        ("minute", "0-59"),
-        ("hour", "0-23"),
-        ("day of month", "1-31"),
-        ("month", "1-12"),
-        ("day of week", "0-7"),
-    ];
-    expression.split(' ').zip(kinds).enumerate().find_map(|(index, (field, (name, range)))| {
-        let mut alone = ["*"; 5];
-        alone[index] = field;
-        parser.parse(&alone.join(" ")).err()?;
-        Some(format!(
-            "the {name} field ({range}) is {field:?}: use *, values in that range, ascending \
-             ranges such as 1-5, or steps such as */2 and 1-5/2"
-        ))
-    })
-}
-
-impl Fields {
-    fn parse(expression: &str) -> Result<Self, String> {
-        let count = expression.split(' ').count();
-        if count != 5 && !(count == 1 && expression.starts_with('@')) {
-            return Err("expected five fields (minute, hour, day of month, month, day of week), \
-                        or a name such as @daily"
-                .to_owned());
-        }
-        let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
-        let parser = parser.build();
-        let pattern = match parser.parse(expression) {
-            Ok(cron) => cron.pattern,
-            Err(_) if count == 1 => {
-                return Err(
-                    "the names are @hourly, @daily, @midnight, @weekly, @monthly, @yearly \
-                            and @annually"
-                        .to_owned(),
-                );
-            }
-            Err(error) => {
-                return Err(invalid_field(&parser, expression).unwrap_or_else(|| error.to_string()));
-            }
-        };
-        // The parser has replaced all names with numbers.
-        let text = pattern.as_str();
-        if let Some(other) = text.chars().find(|c| !c.is_ascii_digit() && !" *,-/".contains(*c)) {
-            return Err(format!("cron does not support {other:?}"));
-        }
-        let is_star = |index| text.split(' ').nth(index).is_some_and(|it| it.starts_with('*'));
-        let values = |field: &CronComponent| -> Vec<i8> {
-            field.values().into_iter().filter_map(|value| i8::try_from(value).ok()).collect()
-        };
-        let fields = Self {
-            minutes: values(&pattern.minutes),
-            hours: values(&pattern.hours),
-            days: values(&pattern.days),
-            months: values(&pattern.months),
-            weekdays: values(&pattern.days_of_week),
-            needs_both_days: is_star(2) || is_star(4),
-            follows_clock: is_star(0) || is_star(1),
-        };
-        let exists =
-            |month: &i8| fields.days.iter().any(|day| Date::new(2000, *month, *day).is_ok());
-        if fields.needs_both_days && !fields.months.iter().any(exists) {
-            return Err("none of its months has such a day".to_owned());
-        }
-        Ok(fields)
-    }
-
-    fn matches(&self, date: Date) -> bool {
-        let is_day = self.days.contains(&date.day());
-        let is_weekday = self.weekdays.contains(&date.weekday().to_sunday_zero_offset());
-        self.months.contains(&date.month())
-            && if self.needs_both_days { is_day && is_weekday } else { is_day || is_weekday }
-    }
 }
 
 /// Looks up a zone by its IANA name, or parses a POSIX rule such as `CET-1CEST,M3.5.0,M10.5.0/3`.

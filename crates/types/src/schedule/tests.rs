@@ -35,6 +35,23 @@ fn day_fields_follow_crontab() {
 }
 
 #[test]
+fn syntax_of_each_scheduler_is_accepted() {
+    assert_eq!(days("0 3 * * 5-0"), days("0 3 * * fri-sun"));
+    assert_eq!(days("0 3 * * 1,fri-0"), days("0 3 * * 0,1,5,6"));
+    assert_eq!(days("'0 3 1 * *'"), "01");
+    assert_eq!(days("CRON_TZ=UTC 0 3 1 * *"), "01");
+    assert_eq!(days("0 3 ? * 1"), "01 08 15 22");
+    assert_eq!(days("0 3 5/10 * *"), "05 15 25");
+    assert_eq!(days("Kubernetes:0 3 */10 * 2"), "01 02 09 11 16 21 23");
+    assert_eq!(days("cronie: 0 3 */10 * 1"), "01");
+    let tokyo = Schedule::new("TZ=Asia/Tokyo @daily").unwrap();
+    assert_eq!((tokyo.expression(), tokyo.zone()), ("@daily", "Asia/Tokyo"));
+    let other = tokyo.in_dialect(Dialect::Kubernetes).unwrap();
+    assert_eq!(other.expression(), "kubernetes: @daily");
+    assert_eq!(other.in_dialect(Dialect::Cron).unwrap().expression(), "@daily");
+}
+
+#[test]
 fn invalid_schedules_are_rejected_with_their_cause() {
     for (expression, cause) in [
         ("", "five fields"),
@@ -51,7 +68,11 @@ fn invalid_schedules_are_rejected_with_their_cause() {
             "the hour field (0-23) is \"22-2\": use *, values in that range, ascending",
         ),
         ("0 3 L * *", "'L'"),
-        ("0 3 ? * 1", "'?'"),
+        ("cron: 0 3 ? * 1", "'?'"),
+        ("0~30 3 * * *", "--start-delay"),
+        ("@every 1h", "--every"),
+        ("kubernetes: 0 3 30 2 ?", "such a day"),
+        ("CRON_TZ=Asia/Tokyo 0 3 * * *", "names the zone"),
         ("0 3 * * 1#2", "'#'"),
         ("0 3 30 2 *", "such a day"),
         (&"0,".repeat(500), "at most 400 bytes"),
@@ -164,11 +185,12 @@ fn schedules_are_equivalent_if_their_times_are_equal() {
     }
 }
 
-/// The Java client has its own implementation, and is tested with the same file.
+/// The Java client has its own implementation, and is tested with the same files.
 #[test]
 fn times_match_the_shared_test_vectors() {
-    let vectors = include_str!("../../testdata/schedules.txt");
-    for line in vectors.lines().filter(|line| !line.starts_with('#')) {
+    let cron = include_str!("../../testdata/schedules.txt");
+    let kubernetes = include_str!("../../testdata/schedules-kubernetes.txt");
+    for line in cron.lines().chain(kubernetes.lines()).filter(|line| !line.starts_with('#')) {
         let [expression, zone, started_ms, expected] = line.split('|').collect::<Vec<_>>()[..]
         else {
             panic!("expected four columns: {line}");

@@ -99,6 +99,8 @@ pub struct ClusterInfo {
     pub once_store: Option<KeySpace>,
     /// The usage of the Consul store, or `None` if it is empty or not reported.
     pub consul_store: Option<KeySpace>,
+    /// A description of the responding server's certificate, if it has expired.
+    pub expired_certificate: Option<String>,
 }
 
 /// The usage of the etcd key space or of another store.
@@ -229,6 +231,8 @@ impl From<native::Cluster> for ClusterInfo {
         });
         let waits_for = Some(cluster.waits_for.clone()).filter(|what| !what.is_empty());
         let is_partial = cluster.hidden;
+        let expired_certificate =
+            Some(cluster.expired_certificate.clone()).filter(|what| !what.is_empty());
         let native::Cluster { feature_level, supported_feature_level, .. } = cluster;
         let server = |member: &native::Member| ServerInfo {
             member: member.clone().into(),
@@ -256,6 +260,7 @@ impl From<native::Cluster> for ClusterInfo {
             key_space,
             once_store,
             consul_store,
+            expired_certificate,
         }
     }
 }

@@ -58,6 +58,11 @@ pub struct OnceSchedule {
     pub at_stamp_ms: u64,
     /// The scheduled time that follows it.
     pub next_stamp_ms: u64,
+    /// How long after a scheduled time its call may start.
+    pub start_delay: Duration,
+    /// The moment from which the history has the runs of every scheduled time. It is `None` if
+    /// there is no such moment, and if the record is returned as part of a list.
+    pub history_start_stamp_ms: Option<u64>,
 }
 
 /// One attempt in the history of a run-once key. Times are in milliseconds since the Unix epoch.
@@ -80,6 +85,8 @@ pub struct PastRun {
     pub failed: Option<i32>,
     /// Whether the run was forced with `OnceRequest::force`.
     pub is_forced: bool,
+    /// Whether the run was made later for a missed time, with `OnceRequest::catch_up`.
+    pub is_catch_up: bool,
 }
 
 /// The state of one run of a job.
@@ -92,6 +99,9 @@ pub enum OnceState {
     Done,
     /// The run started, and its outcome is unknown.
     Interrupted,
+    /// The job has a schedule, but has not run yet. The record's times and host are those of the
+    /// request that stored the schedule.
+    Registered,
 }
 
 /// The stored output of a run. Both fields together can have at most 32 KiB.
@@ -130,6 +140,7 @@ impl From<once::State> for OnceState {
         match state {
             once::State::Running => Self::Running,
             once::State::Done => Self::Done,
+            once::State::Registered => Self::Registered,
             // Treat an unrecognized state as an unknown outcome.
             once::State::Interrupted | once::State::Unspecified => Self::Interrupted,
         }
@@ -147,7 +158,8 @@ impl From<native::PastRun> for PastRun {
             done_stamp_ms: (state == OnceState::Done).then_some(run.done_stamp_ms),
             host: run.host,
             failed: run.failed,
-            is_forced: run.extra,
+            is_forced: run.extra && run.scheduled_stamp_ms == 0,
+            is_catch_up: run.extra && run.scheduled_stamp_ms > 0,
         }
     }
 }
@@ -178,6 +190,8 @@ impl From<native::Once> for Once {
                 // After a change of the schedule, its own times differ from the time that ran.
                 at_stamp_ms: once.asked_stamp_ms,
                 next_stamp_ms: schedule.next_stamp_ms,
+                start_delay: Duration::from_millis(schedule.start_delay_ms),
+                history_start_stamp_ms: Some(once.history_start_stamp_ms).filter(|at| *at > 0),
             }),
             history: once.history.into_iter().map(Into::into).collect(),
         }

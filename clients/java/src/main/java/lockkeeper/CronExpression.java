@@ -7,36 +7,54 @@ import java.util.ArrayList;
 import java.util.BitSet;
 import java.util.List;
 import java.util.Locale;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
+import java.util.stream.Stream;
 
 /** The dates and wall-clock times that a crontab expression matches, without a time zone. */
 final class CronExpression {
+    private static final Pattern DIALECT = Pattern.compile("^(KUBERNETES|CRON|CRONIE|DEBIAN): ?");
+
     private final List<LocalTime> times = new ArrayList<>();
     private final BitSet days;
     private final BitSet months;
     private final BitSet weekdays;
-    /** Whether a date must match both day fields, because one of them starts with a star. */
+    /** Whether a date must match both day fields, because one of them is unrestricted. */
     private final boolean needsBothDays;
     private final boolean followsClock;
 
     /** Parses an expression whose fields are separated by single spaces. */
     CronExpression(String expression) {
-        String[] fields = expand(expression.toUpperCase(Locale.ROOT)).split(" ");
+        Matcher prefix = DIALECT.matcher(expression.toUpperCase(Locale.ROOT));
+        String dialect = prefix.lookingAt() ? prefix.group(1) : null;
+        String text = expand(prefix.replaceFirst(""));
+        boolean isKubernetes = dialect == null
+                ? Stream.of(text.split("[ ,]", -1)).anyMatch(CronField::isOfKubernetes)
+                : "KUBERNETES".equals(dialect);
+        String[] fields = text.split(" ");
         if (fields.length != CronField.values().length) {
             throw new IllegalArgumentException("expected five fields (minute, hour, day of month, "
                     + "month, day of week) without a seconds field, or a name such as @daily");
         }
-        BitSet minutes = CronField.MINUTE.parse(fields[0]);
-        CronField.HOUR.parse(fields[1]).stream().forEach(
+        BitSet minutes = CronField.MINUTE.parse(fields[0], isKubernetes);
+        CronField.HOUR.parse(fields[1], isKubernetes).stream().forEach(
                 hour -> minutes.stream().forEach(minute -> times.add(LocalTime.of(hour, minute))));
-        days = CronField.DAY.parse(fields[2]);
-        months = CronField.MONTH.parse(fields[3]);
-        weekdays = CronField.WEEKDAY.parse(fields[4]);
-        needsBothDays = fields[2].startsWith("*") || fields[4].startsWith("*");
-        followsClock = fields[0].startsWith("*") || fields[1].startsWith("*");
+        days = CronField.DAY.parse(fields[2], isKubernetes);
+        months = CronField.MONTH.parse(fields[3], isKubernetes);
+        weekdays = CronField.WEEKDAY.parse(fields[4], isKubernetes);
+        needsBothDays = isStar(fields[2], isKubernetes) || isStar(fields[4], isKubernetes);
+        followsClock = isKubernetes || fields[0].startsWith("*") || fields[1].startsWith("*");
         int firstDay = days.nextSetBit(0);
         if (needsBothDays && months.stream().allMatch(it -> Month.of(it).maxLength() < firstDay)) {
             throw new IllegalArgumentException("none of its months has such a day");
         }
+    }
+
+    /** Returns whether a day field counts as unrestricted. */
+    private static boolean isStar(String field, boolean isKubernetes) {
+        return isKubernetes
+                ? Stream.of(field.split(",")).anyMatch(entry -> entry.matches("[*?](/0*1)?"))
+                : field.startsWith("*");
     }
 
     private static String expand(String expression) {
@@ -62,7 +80,7 @@ final class CronExpression {
         return matches && months.get(date.getMonthValue()) ? times : List.of();
     }
 
-    /** Returns whether the minute or the hour starts with a star. */
+    /** Returns whether the times follow the wall clock through a daylight saving change. */
     boolean followsClock() {
         return followsClock;
     }

@@ -31,11 +31,25 @@ enum CronField {
         this.names = List.of(names);
     }
 
+    /** Returns whether a list entry is one that cron rejects and Kubernetes accepts. */
+    static boolean isOfKubernetes(String entry) {
+        return entry.matches("|\\?.*|[^*/-]+/.*");
+    }
+
     /** Returns the values that a field in upper case matches. Sunday is always returned as 0. */
-    BitSet parse(String text) {
+    BitSet parse(String text, boolean isKubernetes) {
         BitSet values = new BitSet();
         for (String entry : text.split(",", -1)) {
-            add(entry, values);
+            if (!isKubernetes || !isOfKubernetes(entry)) {
+                add(entry, values);
+            } else if (entry.startsWith("?")) {
+                add("*" + entry.substring(1), values);
+            } else if (!entry.isEmpty()) {
+                add(entry.replaceFirst("/", "-" + (this == WEEKDAY ? max - 1 : max) + "/"), values);
+            }
+        }
+        if (values.isEmpty()) {
+            throw invalid(text, "expected *, a value or a range");
         }
         if (this == WEEKDAY && values.get(max)) {
             values.clear(max);
@@ -56,8 +70,9 @@ enum CronField {
         int last = max;
         if (lastText != null) {
             // A range such as FRI-SUN ends at the second number for Sunday.
-            boolean endsOnSunday = this == WEEKDAY && "SUN".equals(lastText);
-            last = endsOnSunday && !"SUN".equals(firstText) ? max : value(lastText);
+            boolean endsOnSunday = "SUN".equals(lastText) && !"SUN".equals(firstText)
+                    || "0".equals(lastText) && stepText == null && first > 0;
+            last = this == WEEKDAY && endsOnSunday ? max : value(lastText);
         } else if (firstText != null) {
             if (stepText != null) {
                 throw invalid(entry, "a step must follow * or a range");

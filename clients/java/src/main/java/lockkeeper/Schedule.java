@@ -28,6 +28,9 @@ import java.util.stream.LongStream;
  * <p>At a daylight saving change, a fixed time that does not exist becomes the first instant after
  * the gap, and a fixed time that is repeated means its first occurrence. If the minute or the hour
  * starts with {@code *}, the schedule follows the clock, so it also matches in the repeated hour.
+ *
+ * <p>An expression that starts with {@code kubernetes:}, or that only Kubernetes accepts, follows
+ * the rules of a CronJob instead.
  */
 public final class Schedule {
     // These limits and the algorithms below must match the Rust client. If two clients compute

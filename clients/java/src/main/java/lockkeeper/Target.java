@@ -1,5 +1,6 @@
 package lockkeeper;
 
+import java.nio.file.Files;
 import java.nio.file.InvalidPathException;
 import java.nio.file.Path;
 import java.util.List;
@@ -18,6 +19,7 @@ record Target(List<Endpoint> endpoints, AccessToken token, Path tls, boolean dis
     static final int ENDPOINTS_MAX = 64;
 
     private static final String SCHEME = "lockkeeper://";
+    private static final Pattern HOME = Pattern.compile("(?:~|\\$HOME|\\$\\{HOME})/(.*)");
     private static final Pattern ASSIGNMENT =
         Pattern.compile("^(?:export\\s+)?(?:LOCKKEEPER_URL=)?[\"']*|[\"']+$");
 
@@ -34,11 +36,11 @@ record Target(List<Endpoint> endpoints, AccessToken token, Path tls, boolean dis
             return read(path(withoutSlashes(url.substring("file:".length()))));
         }
         if (url.startsWith("unix:")) {
-            String path = withoutSlashes(url.substring("unix:".length()));
-            if (!path(path).isAbsolute()) {
+            Path path = path(withoutSlashes(url.substring("unix:".length())));
+            if (!path.isAbsolute()) {
                 throw invalid("the path of the socket must be absolute");
             }
-            return new Target(List.of(new Endpoint(path, 0)), null, null, false);
+            return new Target(List.of(new Endpoint(path.toString(), 0)), null, null, false);
         }
         if (url.startsWith(SCHEME)) {
             return parseServers(url.substring(SCHEME.length()));
@@ -105,7 +107,11 @@ record Target(List<Endpoint> endpoints, AccessToken token, Path tls, boolean dis
             throw invalid("a path is missing");
         }
         try {
-            return Path.of(text);
+            // No shell has expanded a path inside a URL.
+            Matcher home = HOME.matcher(text);
+            return home.matches() && !Files.exists(Path.of(text))
+                ? Path.of(System.getProperty("user.home"), home.group(1))
+                : Path.of(text);
         } catch (InvalidPathException error) {
             throw invalid("a path is invalid: " + error.getReason());
         }

@@ -19,14 +19,16 @@ import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 
 class ScheduleTest {
-    private static final Path VECTORS = Path.of("../../crates/types/testdata/schedules.txt");
+    private static final Path VECTORS = Path.of("../../crates/types/testdata");
     private static final long MONDAY_MS = Instant.parse("2023-01-02T02:00:00Z").toEpochMilli();
 
     @Test
     void timesMatchTheRustClient() throws IOException {
-        List<String> lines =
-                Files.readAllLines(VECTORS).stream().filter(it -> !it.startsWith("#")).toList();
-        assertTrue(lines.size() > 200);
+        List<String> lines = Stream.of(
+                        Files.readAllLines(VECTORS.resolve("schedules.txt")),
+                        Files.readAllLines(VECTORS.resolve("schedules-kubernetes.txt")))
+                .flatMap(List::stream).filter(it -> !it.startsWith("#")).toList();
+        assertTrue(lines.size() > 500);
         for (String line : lines) {
             String[] parts = line.split("\\|");
             ZoneId zone = ZoneId.of(parts[1]);
@@ -63,9 +65,9 @@ class ScheduleTest {
                 "@reboot", "@daily",
                 "60 3 * * *", "minute cannot be \"60\"",
                 "*/0 3 * * *", "step",
-                "5/15 3 * * *", "a step must follow",
+                "cron: 5/15 3 * * *", "a step must follow",
                 "0 22-2 * * *", "ends before it starts",
-                "0 3 ? * 1", "day of month cannot be \"?\"",
+                "cron: 0 3 ? * 1", "day of month cannot be \"?\"",
                 "0 3 30 2 *", "such a day",
                 "0,".repeat(500), "at most 400 bytes").forEach((expression, cause) -> {
                     String message = assertThrows(IllegalArgumentException.class,

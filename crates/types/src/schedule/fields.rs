@@ -1,0 +1,199 @@
+//! Parses the five fields of an expression in the dialect of a scheduler.
+//!
+//! `croner` parses the values. This module first rewrites the syntax that only some schedulers
+//! have, and applies the rules in which they differ itself.
+
+use std::fmt;
+
+use croner::CronComponent;
+use croner::parser::{CronParser, Seconds, Year};
+use jiff::civil::Date;
+
+/// The name and the range of each field. The last value is where `5/15` ends in Kubernetes.
+const KINDS: [(&str, &str, u8); 5] = [
+    ("minute", "0-59", 59),
+    ("hour", "0-23", 23),
+    ("day of month", "1-31", 31),
+    ("month", "1-12", 12),
+    ("day of week", "0-7", 6),
+];
+
+/// The rules by which a scheduler computes the times of an expression.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Dialect {
+    /// Debian's cron and cronie. This is the default.
+    Cron,
+    /// A Kubernetes CronJob, which uses robfig/cron. A day field such as `*/2` counts as
+    /// restricted, so a day matches if either day field does. At a daylight saving change, a time
+    /// that does not exist is skipped, and a repeated time matches twice.
+    ///
+    /// An expression that only Kubernetes accepts, such as `0 3 ? * 1` or `5/15 * * * *`, has this
+    /// dialect without a prefix.
+    Kubernetes,
+}
+
+impl fmt::Display for Dialect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Cron => "cron",
+            Self::Kubernetes => "kubernetes",
+        })
+    }
+}
+
+/// The values that each field of an expression matches.
+pub(super) struct Fields {
+    pub(super) dialect: Dialect,
+    pub(super) minutes: Vec<i8>,
+    pub(super) hours: Vec<i8>,
+    days: Vec<i8>,
+    months: Vec<i8>,
+    weekdays: Vec<i8>,
+    /// Whether a day must match both day fields, because one of them counts as unrestricted.
+    needs_both_days: bool,
+    /// Whether the times follow the wall clock through a daylight saving change.
+    pub(super) follows_clock: bool,
+}
+
+/// Splits an expression into the dialect and the zone that its prefixes name, and the rest. Quotes
+/// are dropped, because they remain in the arguments of a container.
+pub(super) fn split_prefixes(expression: &str) -> (Option<Dialect>, Option<&str>, &str) {
+    fn bare(text: &str) -> &str {
+        text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '"' | '\''))
+    }
+    let named = expression.split_once(':').and_then(|(name, rest)| {
+        match &*bare(name).to_ascii_lowercase() {
+            "kubernetes" => Some((Dialect::Kubernetes, rest)),
+            "cron" | "cronie" | "debian" => Some((Dialect::Cron, rest)),
+            _ => None,
+        }
+    });
+    let (dialect, rest) = (named.map(|it| it.0), bare(named.map_or(expression, |it| it.1)));
+    let zoned = rest.strip_prefix("CRON_TZ=").or_else(|| rest.strip_prefix("TZ="));
+    match zoned.and_then(|text| text.split_once(char::is_whitespace)) {
+        Some((zone, rest)) => (dialect, Some(zone), rest),
+        None => (dialect, None, rest),
+    }
+}
+
+/// Returns whether a list entry is one that cron rejects and Kubernetes accepts.
+fn is_of_kubernetes(entry: &str) -> bool {
+    let start = entry.split_once('/').map(|(start, _)| start);
+    entry.is_empty()
+        || entry.starts_with('?')
+        || start.is_some_and(|start| !start.is_empty() && !start.contains(['*', '-']))
+}
+
+/// Rewrites the field at `index` in the syntax that `croner` accepts.
+fn rewrite(index: usize, field: &str, dialect: Dialect) -> String {
+    let entries = field.split(',').filter(|entry| dialect == Dialect::Cron || !entry.is_empty());
+    let rewritten = entries.map(|entry| {
+        if dialect == Dialect::Kubernetes && is_of_kubernetes(entry) {
+            return match entry.strip_prefix('?') {
+                Some(step) => format!("*{step}"),
+                None => entry.replacen('/', &format!("-{}/", KINDS[index].2), 1),
+            };
+        }
+        // In cronie, a range of weekdays can end at the first number for Sunday.
+        let is_sunday =
+            |day: &str| day.trim_start_matches('0').is_empty() || day.eq_ignore_ascii_case("sun");
+        match entry.strip_suffix("-0").filter(|start| index == 4 && !is_sunday(start)) {
+            Some(start) => format!("{start}-7"),
+            None => entry.to_owned(),
+        }
+    });
+    rewritten.collect::<Vec<_>>().join(",")
+}
+
+/// Rejects the forms of an expression that have no fixed times or the wrong number of fields.
+fn check_form(expression: &str) -> Result<(), &'static str> {
+    let count = expression.split(' ').count();
+    if expression.starts_with("@every") {
+        Err("an interval has no fixed times; use --every instead")
+    } else if expression.contains('~') {
+        Err("cronie picks a random value for ~, so the times are unknown; specify the start of \
+             that range, and its length with --start-delay")
+    } else if count != 5 && !(count == 1 && expression.starts_with('@')) {
+        Err("expected five fields (minute, hour, day of month, month, day of week), or a name \
+             such as @daily")
+    } else {
+        Ok(())
+    }
+}
+
+/// Describes the first field that is invalid on its own, because the parser's errors name no field.
+fn invalid_field(parser: &CronParser, expression: &str, dialect: Dialect) -> Option<String> {
+    if !expression.contains(' ') {
+        let names = "@hourly, @daily, @midnight, @weekly, @monthly, @yearly and @annually";
+        return Some(format!("the names are {names}"));
+    }
+    expression.split(' ').zip(KINDS).enumerate().find_map(|(index, (field, (name, range, _)))| {
+        let (mut alone, rewritten) = (["*"; 5], rewrite(index, field, dialect));
+        alone[index] = &rewritten;
+        parser.parse(&alone.join(" ")).err()?;
+        Some(format!(
+            "the {name} field ({range}) is {field:?}: use *, values in that range, ascending \
+             ranges such as 1-5, or steps such as */2 and 1-5/2"
+        ))
+    })
+}
+
+impl Fields {
+    /// Parses an expression whose fields are separated by single spaces.
+    pub(super) fn parse(expression: &str, named: Option<Dialect>) -> Result<Self, String> {
+        check_form(expression)?;
+        let dialect =
+            named.unwrap_or_else(|| match expression.split([' ', ',']).any(is_of_kubernetes) {
+                true => Dialect::Kubernetes,
+                false => Dialect::Cron,
+            });
+        let fields = expression.split(' ').enumerate().map(|(at, it)| rewrite(at, it, dialect));
+        let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
+        let parser = parser.build();
+        let pattern = parser.parse(&fields.collect::<Vec<_>>().join(" ")).map_err(|error| {
+            invalid_field(&parser, expression, dialect).unwrap_or_else(|| error.to_string())
+        });
+        let pattern = pattern?.pattern;
+        // The parser has replaced all names with numbers.
+        let text = pattern.as_str();
+        if let Some(other) = text.chars().find(|c| !c.is_ascii_digit() && !" *,-/".contains(*c)) {
+            return Err(format!("cron does not support {other:?}"));
+        }
+        let is_star = |index| {
+            let field = text.split(' ').nth(index).unwrap_or_default();
+            let is_one = |step: &str| step.trim_start_matches('0') == "1";
+            let is_all = |entry: &str| entry == "*" || entry.strip_prefix("*/").is_some_and(is_one);
+            match dialect {
+                Dialect::Cron => field.starts_with('*'),
+                Dialect::Kubernetes => field.split(',').any(is_all),
+            }
+        };
+        let values = |field: &CronComponent| -> Vec<i8> {
+            field.values().into_iter().filter_map(|value| i8::try_from(value).ok()).collect()
+        };
+        let fields = Self {
+            dialect,
+            minutes: values(&pattern.minutes),
+            hours: values(&pattern.hours),
+            days: values(&pattern.days),
+            months: values(&pattern.months),
+            weekdays: values(&pattern.days_of_week),
+            needs_both_days: is_star(2) || is_star(4),
+            follows_clock: dialect == Dialect::Kubernetes || is_star(0) || is_star(1),
+        };
+        let exists =
+            |month: &i8| fields.days.iter().any(|day| Date::new(2000, *month, *day).is_ok());
+        if fields.needs_both_days && !fields.months.iter().any(exists) {
+            return Err("none of its months has such a day".to_owned());
+        }
+        Ok(fields)
+    }
+
+    pub(super) fn matches(&self, date: Date) -> bool {
+        let is_day = self.days.contains(&date.day());
+        let is_weekday = self.weekdays.contains(&date.weekday().to_sunday_zero_offset());
+        self.months.contains(&date.month())
+            && if self.needs_both_days { is_day && is_weekday } else { is_day || is_weekday }
+    }
+}
