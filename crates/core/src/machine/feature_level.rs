@@ -58,6 +58,9 @@ impl FeatureLevel {
     /// headroom in a full store, operators can set its limit and resolve interrupted runs, and one
     /// request can change both a job and its lock.
     pub const ONCE_CAPACITY: Self = Self(2);
+    /// The level from which a schedule can be stored without a run, missed times can be caught up,
+    /// and a job can declare a start delay.
+    pub const SCHEDULE_TRACKING: Self = Self(2);
     /// The highest level that this program supports.
     pub const SUPPORTED: Self = Self(2);
 

@@ -415,7 +415,7 @@ pub enum Request<'a> {
         #[serde(borrow)]
         end: End<'a>,
     },
-    /// Like [`Request::BeginOnce`], but for a scheduled time or an extra run.
+    /// Like [`Request::BeginOnce`], but for a job that has a schedule, or for an extra run.
     ///
     /// Requires [`FeatureLevel::SCHEDULES`].
     BeginRun {

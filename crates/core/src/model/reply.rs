@@ -142,6 +142,10 @@ pub enum Refusal {
     NotInterrupted,
     /// The command requires a higher feature level.
     FeatureLevelTooLow,
+    /// The scheduled time to catch up already has a completed run.
+    TimeCompleted,
+    /// The key's history cannot show whether the scheduled time to catch up has run.
+    TimeObscured,
 }
 
 impl Refusal {

@@ -12,11 +12,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::tracking::CallOptions;
 use super::{RestoreGap, Run, Schedule};
 use crate::{Refusal, Stamp};
 
 /// How early a call may start and still belong to a scheduled time.
-const EARLY_MS_MAX: u64 = 30_000;
+pub(super) const EARLY_MS_MAX: u64 = 30_000;
 
 /// How late a run may be requested before its job is overdue.
 const LATE_MS_MAX: u64 = 3_600_000;
@@ -77,6 +78,43 @@ pub enum RunKind {
     Scheduled(Arc<Calendar>, ScheduleCheck),
     /// A run that is always due. It appears in the key's history, and does not change its state.
     Extra,
+    /// Like [`Self::Scheduled`], for a job whose scheduler starts it late on purpose. This and the
+    /// following kinds require [`FeatureLevel::SCHEDULE_TRACKING`](crate::FeatureLevel).
+    Delayed {
+        /// The call's schedule.
+        calendar: Arc<Calendar>,
+        /// How it is compared with the stored schedule.
+        check: ScheduleCheck,
+        /// The longest delay in milliseconds.
+        start_delay_ms: u64,
+    },
+    /// The run for a scheduled time that was missed or did not complete.
+    CatchUp(Arc<Calendar>, ScheduleCheck),
+    /// No run. The schedule is stored, and its next time becomes due.
+    SetSchedule {
+        /// The new schedule.
+        calendar: Arc<Calendar>,
+        /// Only [`ScheduleCheck::Replace`] changes an existing schedule.
+        check: ScheduleCheck,
+        /// The longest start delay in milliseconds.
+        start_delay_ms: u64,
+    },
+}
+
+impl RunKind {
+    /// Returns the schedule of the call and its options, unless the run is an extra run.
+    pub(super) fn schedule(&self) -> Option<(&Arc<Calendar>, CallOptions)> {
+        let (calendar, check, start_delay_ms) = match self {
+            Self::Extra => return None,
+            Self::Scheduled(calendar, check) => (calendar, *check, Some(0)),
+            Self::CatchUp(calendar, check) => (calendar, *check, None),
+            Self::Delayed { calendar, check, start_delay_ms }
+            | Self::SetSchedule { calendar, check, start_delay_ms } => {
+                (calendar, *check, Some(*start_delay_ms))
+            }
+        };
+        Some((calendar, CallOptions { check, start_delay_ms }))
+    }
 }
 
 impl ScheduledTimes {
@@ -86,7 +124,7 @@ impl ScheduledTimes {
     }
 
     /// Returns the earliest request time that belongs to the next scheduled time.
-    fn end(&self) -> Stamp {
+    pub(super) fn end(&self) -> Stamp {
         earliest(self.at, self.next)
     }
 
@@ -108,8 +146,9 @@ impl ScheduledTimes {
     }
 
     /// Returns the time after which the next run is overdue.
-    pub(super) fn overdue_after(&self) -> Stamp {
-        Stamp(self.next.0.saturating_add(LATE_MS_MAX.min(self.gap_ms() / 10)))
+    pub(super) fn overdue_after(&self, start_delay_ms: u64) -> Stamp {
+        let delay_ms = start_delay_ms.min(self.after_next.0.saturating_sub(self.next.0));
+        Stamp(self.next.0.saturating_add(delay_ms + LATE_MS_MAX.min(self.gap_ms() / 10)))
     }
 
     /// Returns the minimum retention of a run's record, which outlives two further scheduled times.
@@ -200,10 +239,13 @@ impl Calendar {
         is_manual_change || run.asked.max(stored.at) >= self.times.start()
     }
 
-    fn agrees_with(&self, stored: &Self, check: ScheduleCheck) -> bool {
-        let is_same = (&self.expression, &self.zone) == (&stored.expression, &stored.zone);
+    pub(super) fn has_labels_of(&self, other: &Self) -> bool {
+        (&self.expression, &self.zone) == (&other.expression, &other.zone)
+    }
+
+    pub(super) fn agrees_with(&self, stored: &Self, check: ScheduleCheck) -> bool {
         match check {
-            ScheduleCheck::Same => is_same && self.times.follows(&stored.times),
+            ScheduleCheck::Same => self.has_labels_of(stored) && self.times.follows(&stored.times),
             ScheduleCheck::Equivalent => self.times.follows(&stored.times),
             ScheduleCheck::Replace => true,
         }

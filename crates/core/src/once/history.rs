@@ -1,4 +1,4 @@
-//! The recent attempts of a run-once key, and extra runs, which exist only in that history.
+//! The recent attempts of a run-once key. Extra runs and catch-up runs exist only in that history.
 //!
 //! The latest attempt is stored in the record itself, and is copied to the history when another
 //! attempt starts. A key that runs only once therefore uses no memory for its history.
@@ -32,7 +32,8 @@ pub struct PastRun {
     pub host: Box<str>,
     /// How the attempt ended.
     pub outcome: RunOutcome,
-    /// Whether this was an [extra run](crate::RunKind::Extra).
+    /// Whether the run exists only in the history. It is a [catch-up run](crate::RunKind::CatchUp)
+    /// if it has a scheduled time, and otherwise an [extra run](crate::RunKind::Extra).
     pub is_extra: bool,
 }
 
@@ -58,7 +59,7 @@ pub(crate) struct OnceDetails {
 }
 
 impl PastRun {
-    fn new(run: &Run, token: Token, outcome: RunOutcome) -> Self {
+    pub(super) fn new(run: &Run, token: Token, outcome: RunOutcome) -> Self {
         let is_scheduled = run.calendar.as_ref().is_some_and(|it| it.is_scheduled_time(run.asked));
         let scheduled = is_scheduled.then_some(run.asked);
         let (begun, host) = (run.begun, run.host.clone());
@@ -70,15 +71,23 @@ impl PastRun {
     }
 }
 
-/// Adds an attempt to a history, or updates it, and drops the oldest attempts beyond the limit.
-fn add(history: &mut Vec<PastRun>, run: PastRun) {
-    history.retain(|past| (past.token, past.is_extra) != (run.token, run.is_extra));
-    history.insert(history.partition_point(|past| past.token <= run.token), run);
-    history.drain(..history.len().saturating_sub(HISTORY_MAX));
-}
-
 impl OnceRecord {
-    fn latest_attempt(&self) -> Option<PastRun> {
+    /// Adds an attempt to the history, or updates it. The oldest attempts beyond the limit are
+    /// dropped, and their scheduled times become unknown.
+    pub(super) fn add_to_history(&mut self, run: PastRun) {
+        let history = &mut self.history;
+        let is_same = |past: &mut PastRun| (past.token, past.is_extra) == (run.token, run.is_extra);
+        let mut dropped: Vec<_> = history.extract_if(.., is_same).collect();
+        // One hold can make several extra runs, but only the last is listed.
+        dropped.retain(|past| past.is_extra);
+        history.insert(history.partition_point(|past| past.token <= run.token), run);
+        dropped.extend(history.drain(..history.len().saturating_sub(HISTORY_MAX)));
+        if let Some(tracking) = &mut self.tracking {
+            dropped.iter().filter_map(|past| past.scheduled).for_each(|at| tracking.obscure(at));
+        }
+    }
+
+    pub(super) fn latest_attempt(&self) -> Option<PastRun> {
         let Some(open) = self.open.last() else {
             let done = self.done.as_ref()?;
             return Some(PastRun::new(&done.run, done.token, RunOutcome::Done(done.at)));
@@ -87,13 +96,11 @@ impl OnceRecord {
         Some(PastRun::new(&open.run, *open.attempts.last()?, failed.unwrap_or(RunOutcome::Unknown)))
     }
 
-    /// Returns the recent attempts, including the latest one, oldest first.
-    pub(super) fn recent_attempts(&self) -> Vec<PastRun> {
-        let mut history = self.history.clone();
+    /// Copies the latest attempt to the history.
+    pub(super) fn archive_latest(&mut self) {
         if let Some(latest) = self.latest_attempt() {
-            add(&mut history, latest);
+            self.add_to_history(latest);
         }
-        history
     }
 
     /// Records the outcome of an extra run. Returns `false` if `token` has no unfinished extra run.
@@ -103,7 +110,12 @@ impl OnceRecord {
         };
         let Some(index) = self.history.iter().position(is_own) else { return false };
         match *end {
-            End::Done(_) => self.history[index].outcome = RunOutcome::Done(at),
+            End::Done(_) => {
+                self.history[index].outcome = RunOutcome::Done(at);
+                // A catch-up run resolves the interrupted run of its scheduled time.
+                let scheduled = self.history[index].scheduled;
+                self.open.retain(|open| Some(open.run.asked) != scheduled);
+            }
             End::Failed { code, .. } => self.history[index].outcome = RunOutcome::Failed(code),
             End::Undone => drop(self.history.remove(index)),
         }
@@ -151,7 +163,7 @@ impl StateMachine {
         if let Some(mut record) = self.once.get(&name) {
             interrupted = tokens_of(&record.open);
             let run = PastRun { is_extra: true, ..PastRun::new(run, token, RunOutcome::Unknown) };
-            add(&mut record.history, run);
+            record.add_to_history(run);
             self.once.put_begun((&name, token), &record, Priority::of(&record), payer)?;
         }
         Ok(Reply::Begun(Begun::Now { interrupted }))

@@ -22,7 +22,8 @@
 //! - **Retention uses a logical clock.** The leader advances it from its monotonic clock with
 //!   [`Command::PassTime`](crate::Command::PassTime), so records never expire early.
 //! - **Only scheduling uses wall clocks.** They determine whether a periodic run is due. See
-//!   `schedule.rs` for intervals and `calendar.rs` for calendar schedules.
+//!   `schedule.rs` for intervals, `calendar.rs` for calendar schedules and `tracking.rs` for missed
+//!   times.
 
 mod calendar;
 mod capacity;
@@ -32,6 +33,7 @@ mod history;
 mod operator;
 mod schedule;
 mod table;
+mod tracking;
 mod view;
 
 use std::sync::Arc;
@@ -46,10 +48,12 @@ pub use history::{PastRun, RunOutcome};
 pub use operator::Resolution;
 pub use schedule::Schedule;
 pub(crate) use table::{OnceHead, OnceTable};
+pub(crate) use tracking::Tracking;
 pub use view::{OnceCounts, OnceStatus, OnceView};
 
 use self::capacity::Priority;
 use self::table::RestoreGap;
+use self::tracking::CallOptions;
 use crate::access::Payer;
 use crate::locks::Hold;
 use crate::model::{ApplyContext, Outcome, octets};
@@ -149,6 +153,9 @@ pub(crate) struct OnceRecord {
     /// Earlier attempts and extra runs, oldest first. Snapshots store them as [`OnceDetails`].
     #[serde(skip)]
     history: Vec<PastRun>,
+    /// Snapshots store this in a separate record.
+    #[serde(skip)]
+    tracking: Option<Tracking>,
 }
 
 /// The fields common to completed and unfinished runs.
@@ -244,7 +251,7 @@ impl OnceRecord {
     }
 
     fn is_monitored(&self) -> bool {
-        !self.open.is_empty() || self.newest().is_some_and(|run| run.every_ms > 0)
+        !self.open.is_empty() || self.current().is_some_and(|run| run.every_ms > 0)
     }
 }
 
@@ -259,16 +266,16 @@ impl StateMachine {
         context: &ApplyContext<'_>,
     ) -> Outcome {
         begin.check()?;
-        let scheduled = match kind {
-            Some(_) if self.feature_level < FeatureLevel::SCHEDULES => {
-                return Err(Refusal::BadSchedule);
-            }
-            Some(RunKind::Scheduled(calendar, check)) if calendar.is_valid() => {
-                Some((calendar, *check))
-            }
-            Some(RunKind::Scheduled(..)) => return Err(Refusal::BadSchedule),
-            Some(RunKind::Extra) | None => None,
-        };
+        let scheduled = kind.and_then(RunKind::schedule);
+        if (kind.is_some() && self.feature_level < FeatureLevel::SCHEDULES)
+            || scheduled.is_some_and(|(calendar, _)| !calendar.is_valid())
+        {
+            return Err(Refusal::BadSchedule);
+        }
+        let needs_tracking = !matches!(kind, None | Some(RunKind::Scheduled(..) | RunKind::Extra));
+        if needs_tracking && !self.tracks_schedules() {
+            return Err(Refusal::FeatureLevelTooLow);
+        }
         let hold = self.exclusive_hold(session, acquire)?;
         let mut run = Run::new(begin, self, session, context.at);
         if kind == Some(&RunKind::Extra) {
@@ -282,15 +289,19 @@ impl StateMachine {
         }
         let every_ms = scheduled.map_or(schedule.every_ms, |(it, _)| it.times.shorter_gap_ms());
         Schedule { every_ms, ..schedule }.check_clock(context.leader_time)?;
-        let check = scheduled.map(|(_, check)| check).unwrap_or_default();
-        self.begin_if_due(hold, run, (begin, check), payer)
+        let call = (begin, scheduled.map(|(_, options)| options).unwrap_or_default());
+        match kind {
+            Some(RunKind::SetSchedule { .. }) => self.set_schedule(hold, run, call, payer),
+            Some(RunKind::CatchUp(..)) => self.catch_up(hold, run, call, payer),
+            _ => self.begin_if_due(hold, run, call, payer),
+        }
     }
 
     fn begin_if_due(
         &mut self,
         (name, token): (LockName, Token),
         run: Run,
-        (begin, check): (&Begin<'_>, ScheduleCheck),
+        (begin, options): (&Begin<'_>, CallOptions),
         payer: Option<&Payer>,
     ) -> Outcome {
         let mut record = self.once.get(&name).unwrap_or_default();
@@ -307,10 +318,7 @@ impl StateMachine {
             };
         }
 
-        let is_due = match &run.calendar {
-            Some(calendar) => calendar.is_due(check, newest, &begin.schedule)?,
-            None => begin.schedule.is_due(newest)?,
-        };
+        let is_due = record.is_due(&run, options.check, &begin.schedule)?;
         let gap = self.once.head.doubt.filter(|gap| {
             self.once.forgotten.get(&name).is_none()
                 && match &run.calendar {
@@ -330,14 +338,17 @@ impl StateMachine {
         if !is_due && record.would_move_open_run(&run) {
             return Err(Refusal::OtherSchedule);
         }
+        if self.tracks_schedules() {
+            record.track(&run, options, begin.schedule.now, is_due);
+        }
         if !is_due && let Some(reply) = record.reply_without_retry(begin.again)? {
-            if record.adopt_schedule(run, check) {
+            if record.adopt_schedule(run, options.check) {
                 self.once.put_begun((&name, token), &record, priority, payer)?;
             }
             return Ok(Reply::Begun(reply));
         }
         if self.feature_level >= FeatureLevel::SCHEDULES {
-            record.history = record.recent_attempts();
+            record.archive_latest();
         }
         let interrupted = match is_due {
             true => record.begin_run(run, token),
@@ -413,6 +424,14 @@ impl StateMachine {
 }
 
 impl OnceRecord {
+    /// Returns whether `call` starts a new run. `clock` has the times on the caller's clock.
+    fn is_due(&self, call: &Run, check: ScheduleCheck, clock: &Schedule) -> Result<bool, Refusal> {
+        let Some(calendar) = &call.calendar else { return clock.is_due(self.newest()) };
+        let is_due = calendar.is_due(check, self.newest(), clock)?;
+        self.check_schedule(calendar, check)?;
+        if is_due && self.is_caught_up(calendar) { Err(Refusal::Superseded) } else { Ok(is_due) }
+    }
+
     /// Returns the reply to a call for which no new run is due, or `None` if the call retries the
     /// interrupted run.
     fn reply_without_retry(&self, again: Again) -> Result<Option<Begun>, Refusal> {

@@ -48,7 +48,7 @@ impl StateMachine {
     }
 
     /// Deletes the record of a key, so that the next client runs the job. `token` must be the
-    /// fencing token of the key's latest attempt.
+    /// fencing token of the key's latest attempt, or 0 if it has only a registered schedule.
     ///
     /// In a restored cluster, this also declares that the job did not run between the backup and
     /// the restore. To make that declaration for a key that has no record, `token` must be 0.
@@ -56,7 +56,7 @@ impl StateMachine {
         match self.once.get(name) {
             Some(record) => {
                 let current = record.token();
-                if current != Some(token) {
+                if current.unwrap_or(Token(0)) != token {
                     return Err(Refusal::StaleToken { current });
                 }
                 if self.once.is_running(name) {

@@ -7,7 +7,7 @@ use std::ops::Bound;
 use serde::{Deserialize, Serialize};
 
 use super::capacity::{Priority, Reservation, forgotten_size_bytes};
-use super::{OnceDetails, OnceRecord, Origin};
+use super::{OnceDetails, OnceRecord, Origin, Tracking};
 use crate::access::{Charges, OverQuota, Payer};
 use crate::collections::{PackedMap, Shards};
 use crate::machine::Locks;
@@ -19,7 +19,7 @@ use crate::{
 /// The records of all run-once keys.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OnceTable {
-    /// Each value is a [`Summary`], an [`OnceRecord`] and its optional [`OnceDetails`].
+    /// Each value is a [`Summary`], an [`OnceRecord`] and its optional [`Extras`].
     records: PackedMap,
     /// An index of the keys that operators monitor. A key is included if it has an unfinished run
     /// or if its job is periodic. The value is whether it has an unfinished run.
@@ -50,6 +50,9 @@ struct Summary {
     next_change_ms: Option<u64>,
 }
 
+/// The parts of a record that only recurring keys and retried keys have.
+type Extras = (Option<OnceDetails>, Option<Tracking>);
+
 /// An encoded record.
 #[derive(Clone, Copy)]
 pub(super) struct Stored<'a>(&'a [u8]);
@@ -65,8 +68,10 @@ impl Stored<'_> {
     }
 
     pub(super) fn decode(self) -> OnceRecord {
-        let (_, mut record, details): (Summary, OnceRecord, Option<OnceDetails>) =
+        let (_, mut record, extras): (Summary, OnceRecord, Option<Extras>) =
             postcard::from_bytes(self.0).expect("the table encoded the record");
+        let (details, tracking) = extras.unwrap_or_default();
+        record.tracking = tracking;
         if let Some(details) = details {
             record.set_details(details);
         }
@@ -172,14 +177,15 @@ impl OnceTable {
             }
         }
         self.bytes -= self.size_of(name);
-        if record.newest().is_none() {
+        if record.current().is_none() {
             self.charges.remove(name);
             return self.records.set(name, None);
         }
         let summary = self.summary(name, record);
         self.bytes += summary.bytes;
         self.charges.resize(name, summary.bytes);
-        let value = (summary, record, record.details());
+        let extras = (record.details(), record.tracking());
+        let value = (summary, record, (!matches!(extras, (None, None))).then_some(extras));
         let encoded = postcard::to_extend(&value, Vec::with_capacity(256));
         self.records.set(name, Some(&encoded.expect("a vector can grow")));
     }
@@ -307,6 +313,14 @@ impl OnceTable {
         let mut restored = self.clone();
         restored.clear_forgotten();
         self.running.iter().for_each(|(name, token)| restored.end_hold(name, *token, None));
+        for (name, _) in self.monitored.iter() {
+            if let Some(mut record) = restored.get(name)
+                && let Some(tracking) = &mut record.tracking
+            {
+                tracking.restore(now);
+                restored.put(name, &record);
+            }
+        }
         let since = self.head.doubt.map_or(since, |doubt| doubt.since.min(since));
         restored.head.doubt = Some(RestoreGap { since, until: now });
         restored
@@ -323,7 +337,8 @@ impl OnceTable {
             let (record, summary) = (Stored(stored).decode(), Stored(stored).summary());
             let token = running_token(name, &record, locks);
             let is_open = record.is_monitored().then_some(!record.open.is_empty());
-            let is_valid = record.newest().is_some()
+            let is_valid = record.current().is_some()
+                && (self.has_headroom || record.tracking.is_none())
                 && record.is_in_order()
                 && record.open.iter().all(|open| {
                     let attempts = &open.attempts;

@@ -14,6 +14,8 @@ pub enum OnceStatus {
     Done,
     /// The job was started, and its outcome is unknown.
     Interrupted,
+    /// The job has a schedule, but has not run yet.
+    Registered,
 }
 
 /// The record of a run-once key, as returned by a query.
@@ -51,6 +53,8 @@ pub struct OnceView {
     pub kept_ms: Option<u64>,
     /// The schedule of the latest run, if it has one.
     pub calendar: Option<Calendar>,
+    /// How long after a scheduled time its call may start, in milliseconds.
+    pub start_delay_ms: u64,
 }
 
 /// Statistics about run-once keys.
@@ -68,16 +72,23 @@ pub struct OnceCounts {
 
 impl OnceView {
     /// Returns whether the next run is overdue at time `now`, which means that it is late by more
-    /// than 10% of the interval. With a schedule, the tolerance is at most one hour.
+    /// than 10% of the interval. With a schedule, the tolerance is at most one hour plus the
+    /// start delay.
     #[must_use]
     pub fn is_overdue(&self, now: Stamp) -> bool {
-        is_overdue(self.calendar.as_ref(), self.every_ms, self.asked, now)
+        let calendar = self.calendar.as_ref().map(|calendar| (calendar, self.start_delay_ms));
+        is_overdue(calendar, self.every_ms, self.asked, now)
     }
 }
 
-fn is_overdue(calendar: Option<&Calendar>, every_ms: u64, requested_at: Stamp, now: Stamp) -> bool {
-    if let Some(calendar) = calendar {
-        return now > calendar.times.overdue_after();
+fn is_overdue(
+    calendar: Option<(&Calendar, u64)>,
+    every_ms: u64,
+    requested_at: Stamp,
+    now: Stamp,
+) -> bool {
+    if let Some((calendar, start_delay_ms)) = calendar {
+        return now > calendar.times.overdue_after(start_delay_ms);
     }
     let latest = requested_at.0.saturating_add(every_ms).saturating_add(every_ms / 10);
     every_ms > 0 && now.0 > latest
@@ -93,7 +104,7 @@ impl StateMachine {
     /// Returns the last 20 attempts of a run-once key, oldest first.
     #[must_use]
     pub fn once_history(&self, name: &str) -> Vec<PastRun> {
-        let mut runs = self.once.get(name).map(|it| it.recent_attempts()).unwrap_or_default();
+        let mut runs = self.once_with_history(name).history;
         let lock = self.locks.get(name);
         for run in runs.iter_mut().filter(|run| run.outcome == RunOutcome::Unknown) {
             if lock.is_some_and(|lock| lock.hold(run.token).is_some()) {
@@ -101,6 +112,30 @@ impl StateMachine {
             }
         }
         runs
+    }
+
+    /// Returns the time from which [`StateMachine::once_history`] lists the runs of every scheduled
+    /// time, if there is such a time.
+    #[must_use]
+    pub fn once_history_start(&self, name: &str) -> Option<Stamp> {
+        let record = self.once_with_history(name);
+        record
+            .tracking()
+            .filter(|_| record.calendar().is_some())
+            .map(|tracking| tracking.known_since)
+    }
+
+    fn once_with_history(&self, name: &str) -> OnceRecord {
+        let mut record = self.once.get(name).unwrap_or_default();
+        record.archive_latest();
+        record
+    }
+
+    /// Iterates over the keys that have an unfinished run or are periodic, in name order and
+    /// without their output. The iteration starts after the key `after`.
+    pub fn monitored_onces(&self, after: Option<&str>) -> impl Iterator<Item = OnceView> {
+        let names = self.once.monitored.iter_from(after.map_or(Bound::Unbounded, Bound::Excluded));
+        names.filter_map(|(name, _)| self.view_once(name, &self.once.get(name)?, false))
     }
 
     /// Lists up to `count_max` run-once keys that start with `prefix` and sort after `after`. The
@@ -149,9 +184,9 @@ impl StateMachine {
         for (name, &is_open) in self.once.monitored.iter() {
             let Some(record) = self.once.get(name) else { continue };
             counts.interrupted += usize::from(is_open && !self.once.is_running(name));
-            let is_late =
-                |run: &Run| is_overdue(run.calendar.as_deref(), run.every_ms, run.asked, now);
-            counts.overdue += usize::from(record.newest().is_some_and(is_late));
+            let calendar = record.calendar().map(|it| (&**it, record.start_delay_ms()));
+            let is_late = |run: &Run| is_overdue(calendar, run.every_ms, run.asked, now);
+            counts.overdue += usize::from(record.current().is_some_and(is_late));
         }
         counts
     }
@@ -164,10 +199,11 @@ impl StateMachine {
     }
 
     fn view_once(&self, name: &str, record: &OnceRecord, has_output: bool) -> Option<OnceView> {
-        let run = record.newest()?;
+        let run = record.current()?;
         let open = record.open.last();
         let done = record.done.as_ref().filter(|_| open.is_none());
         let status = match open {
+            None if done.is_none() => OnceStatus::Registered,
             None => OnceStatus::Done,
             Some(_) if self.once.is_running(name) => OnceStatus::Running,
             Some(_) => OnceStatus::Interrupted,
@@ -199,7 +235,8 @@ impl StateMachine {
                 .map(|output| (output.result.to_vec(), output.errors.to_vec())),
             failed: failure.map(|failure| failure.code),
             kept_ms: done.map(|done| done.run.kept_ms().saturating_sub(age_ms(done.at_ms))),
-            calendar: run.calendar.as_deref().cloned(),
+            calendar: record.calendar().map(|calendar| Calendar::clone(calendar)),
+            start_delay_ms: record.start_delay_ms(),
         })
     }
 }

@@ -11,7 +11,7 @@ pub struct Request {
     pub floor: u64,
     #[prost(
         oneof = "request::Body",
-        tags = "10, 11, 12, 13, 14, 20, 21, 22, 23, 24, 25, 26, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55"
+        tags = "10, 11, 12, 13, 14, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55"
     )]
     pub body: ::core::option::Option<request::Body>,
 }
@@ -48,6 +48,16 @@ pub mod request {
         /// without schedules rejects it, instead of ignoring those fields.
         #[prost(message, tag = "26")]
         BeginRun(super::BeginOnce),
+        /// Starts a run for `schedule.at_stamp_ms`, which may be long past. It is rejected with
+        /// NOT_MISSED unless the key's history shows that this time has no completed run. Requires
+        /// feature level 2.
+        #[prost(message, tag = "27")]
+        CatchUp(super::BeginOnce),
+        /// Stores `schedule` without starting a run, and responds with Begun(DONE). If the key has no
+        /// schedule or the check is REPLACE, `schedule.next_stamp_ms` is the next time that is due.
+        /// Otherwise, only the start delay changes. Requires feature level 2.
+        #[prost(message, tag = "28")]
+        SetSchedule(super::BeginOnce),
         /// Queries, which are linearizable and need no session.
         #[prost(message, tag = "30")]
         GetLock(super::GetLock),
@@ -732,6 +742,10 @@ pub struct Schedule {
     pub next_stamp_ms: u64,
     #[prost(uint64, tag = "6")]
     pub after_next_stamp_ms: u64,
+    /// How long after a scheduled time its call may start. It postpones the moment at which the job is
+    /// overdue, and is ignored below feature level 2.
+    #[prost(uint64, tag = "7")]
+    pub start_delay_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Begun {
@@ -895,6 +909,10 @@ pub struct Once {
     /// The latest unresolved attempt that lost its lock without an outcome. Absent in list responses.
     #[prost(message, optional, tag = "19")]
     pub origin: ::core::option::Option<Origin>,
+    /// `history` has the runs of every scheduled time from this moment on. 0 if there is no such
+    /// moment, and in list responses.
+    #[prost(uint64, tag = "20")]
+    pub history_start_stamp_ms: u64,
 }
 /// Nested message and enum types in `Once`.
 pub mod once {
@@ -915,6 +933,8 @@ pub mod once {
         Running = 1,
         Done = 2,
         Interrupted = 3,
+        /// The key has a schedule, but no run. The other fields describe that request.
+        Registered = 4,
     }
     impl State {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -927,6 +947,7 @@ pub mod once {
                 Self::Running => "RUNNING",
                 Self::Done => "DONE",
                 Self::Interrupted => "INTERRUPTED",
+                Self::Registered => "REGISTERED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -936,6 +957,7 @@ pub mod once {
                 "RUNNING" => Some(Self::Running),
                 "DONE" => Some(Self::Done),
                 "INTERRUPTED" => Some(Self::Interrupted),
+                "REGISTERED" => Some(Self::Registered),
                 _ => None,
             }
         }
@@ -971,6 +993,7 @@ pub struct PastRun {
     /// The exit code of a failed attempt.
     #[prost(int32, optional, tag = "7")]
     pub failed: ::core::option::Option<i32>,
+    /// A forced run, or a catch-up run if it has a scheduled time.
     #[prost(bool, tag = "8")]
     pub extra: bool,
 }
@@ -1047,7 +1070,7 @@ pub struct SetOnceLimit {
 /// Declares that the restore lost no runs, so that keys without a record are treated as new.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TrustOnces {}
-/// The request was rejected. Codes 1 to 13, 15 to 19 and 25 to 27 come from the replicated state
+/// The request was rejected. Codes 1 to 13, 15 to 19 and 25 to 28 come from the replicated state
 /// machine: every node reaches the same result, and nothing was changed. Other codes come from the
 /// responding node and apply only to this copy, so an earlier copy may still be executed.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1119,6 +1142,8 @@ pub mod refused {
         OtherSchedule = 26,
         /// The key already has a run for a later scheduled time.
         Superseded = 27,
+        /// The scheduled time to catch up has completed, or may have run.
+        NotMissed = 28,
         /// The responding node returns the following codes before it proposes the request.
         ///
         /// The request is malformed, or the connection has no session.
@@ -1162,6 +1187,7 @@ pub mod refused {
                 Self::AccessChanged => "ACCESS_CHANGED",
                 Self::OtherSchedule => "OTHER_SCHEDULE",
                 Self::Superseded => "SUPERSEDED",
+                Self::NotMissed => "NOT_MISSED",
                 Self::BadRequest => "BAD_REQUEST",
                 Self::NotFound => "NOT_FOUND",
                 Self::Overloaded => "OVERLOADED",
@@ -1195,6 +1221,7 @@ pub mod refused {
                 "ACCESS_CHANGED" => Some(Self::AccessChanged),
                 "OTHER_SCHEDULE" => Some(Self::OtherSchedule),
                 "SUPERSEDED" => Some(Self::Superseded),
+                "NOT_MISSED" => Some(Self::NotMissed),
                 "BAD_REQUEST" => Some(Self::BadRequest),
                 "NOT_FOUND" => Some(Self::NotFound),
                 "OVERLOADED" => Some(Self::Overloaded),
@@ -1557,6 +1584,9 @@ pub struct Cluster {
     /// Absent if the store is empty.
     #[prost(message, optional, tag = "23")]
     pub consul_store: ::core::option::Option<KeySpace>,
+    /// A human-readable description of the responding node's certificate, if it has expired.
+    #[prost(string, tag = "24")]
+    pub expired_certificate: ::prost::alloc::string::String,
 }
 /// The usage of the etcd key space, the run-once store or the Consul store.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -10,7 +10,7 @@
 //!
 //! ```text
 //! Head · Features? · Silence? · OldCluster* · PendingGrant* · OnceHead? · OnceLimit?
-//!      · (Once · OnceDetails?)* · OnceOrigin* · ForgottenOnce* · Access*
+//!      · (Once · OnceDetails? · OnceTracking?)* · OnceOrigin* · ForgottenOnce* · Access*
 //!      · (Session · Connection? · Lease? · Ids? · Answer*)*
 //!      · (Lock · (Hold · Handle*)* · Waiter*)* · (Data* · Znode)+ · (Data* · Upload)*
 //!      · KeyUsers? · Key* · Consul* · Charge* · End
@@ -33,7 +33,8 @@
 //!   MiB is split into `Data` records, which precede the record that holds the end of the data.
 //! - Version 5 adds `Features`, `OnceDetails`, `Consul` and quotas. It is written once the
 //!   [feature level](FeatureLevel) is raised.
-//! - Version 6 adds `OnceLimit` and `OnceOrigin`, and is written from feature level 2.
+//! - Version 6 adds `OnceLimit`, `OnceOrigin` and `OnceTracking`. It is written from feature level
+//!   2. A key that has only a registered schedule has its `OnceTracking` record first.
 //!
 //! The reader treats its input as untrusted. Records are limited to 4 MiB, memory grows only with
 //! the records read, inconsistencies are errors, and the result must pass [`StateMachine::check`].
@@ -56,7 +57,7 @@ use crate::locks::{Lock, Ticket, Waiter};
 use crate::model::octets;
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
-use crate::once::{OnceDetails, OnceHead, OnceRecord};
+use crate::once::{OnceDetails, OnceHead, OnceRecord, Tracking};
 use crate::sessions::{CachedReply, Owner, Session};
 use crate::znodes::ZnodeRecord;
 use crate::{
@@ -136,11 +137,13 @@ impl StateMachine {
             writer.write(&Record::OnceLimit(bytes_max))?;
         }
         for (name, record) in self.once.iter() {
-            let details = record.details();
-            writer.write(&Record::Once(name, record))?;
-            if let Some(details) = details {
-                writer.write(&Record::OnceDetails(name, details))?;
-            }
+            let details = record.details().map(|details| Record::OnceDetails(name, details));
+            let tracking = record.tracking().map(|it| Record::OnceTracking(name, it.clone()));
+            let records = match record.has_runs() {
+                true => [Some(Record::Once(name, record)), details, tracking],
+                false => [tracking, details, None],
+            };
+            records.iter().flatten().try_for_each(|record| writer.write(record))?;
         }
         for (name, origin) in self.once.origins.iter() {
             writer.write(&Record::OnceOrigin(name, *origin))?;
@@ -321,6 +324,8 @@ enum Record<'a> {
     OnceLimit(u64),
     /// The origin of a run-once key's interrupted attempt.
     OnceOrigin(&'a str, crate::Origin),
+    /// What a run-once key knows about its schedule.
+    OnceTracking(&'a str, Tracking),
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use super::{Head, HoldRecord, REVISION_MAX, Record, SessionRecord, WaiterRecord}
 use crate::access::Ids;
 use crate::locks::{Hold, Lock, Ticket, Waiter};
 use crate::machine::upload::{Upload, Uploads};
-use crate::once::OnceDetails;
+use crate::once::{OnceDetails, Tracking};
 use crate::sessions::{CachedReply, Handle, QueueEntry, ReplyCache, Session};
 use crate::znodes::{Kind, ZnodeRecord};
 use crate::{
@@ -79,6 +79,7 @@ impl Reader {
             Record::Consul(record) if self.version > 4 => self.state.add_consul_record(record),
             Record::Consul(_) => Err("a Consul record requires version 5".to_owned()),
             Record::OnceDetails(name, details) => self.add_once_details(name, details),
+            Record::OnceTracking(name, tracking) => self.add_once_tracking(name, tracking),
             Record::ForgottenOnce(name) => {
                 check_lock_name(name).map_err(|_| "a run-once key has an invalid name")?;
                 self.state.once.add_forgotten(&name.into());
@@ -266,6 +267,13 @@ impl Reader {
         let record = self.state.once.get(name).filter(|_| self.version > 4);
         let record = record.and_then(|record| record.with_details(details));
         self.state.once.put(&name.into(), &record.ok_or("run-once details do not fit their key")?);
+        Ok(())
+    }
+
+    fn add_once_tracking(&mut self, name: &str, tracking: Tracking) -> Result<(), String> {
+        check_lock_name(name).map_err(|_| "a run-once key has an invalid name")?;
+        let record = self.state.once.get(name).unwrap_or_default().with_tracking(tracking);
+        self.state.once.put(&name.into(), &record.ok_or("a schedule does not fit its key")?);
         Ok(())
     }
 

@@ -37,7 +37,7 @@ pub(super) enum Priority {
 impl Priority {
     /// Returns the priority of a request for a key that has `record`.
     pub(super) fn of(record: &OnceRecord) -> Self {
-        match record.newest() {
+        match record.current() {
             None => Self::NewKey,
             Some(run) if run.every_ms == 0 => Self::ExistingKey,
             Some(_) => Self::RecurringJob,
@@ -74,7 +74,10 @@ impl OnceRecord {
         };
         let history = self.history.iter().map(PastRun::size_bytes);
         let parts = self.runs().map(of_run).chain(result.map(StoredOutput::len)).chain(history);
-        (name.len() + parts.sum::<usize>() + open) as u64
+        let registration = self.tracking.as_ref().and_then(|tracking| {
+            Some(of_run(tracking.registered_run()?) + tracking.registered_calendar()?.size_bytes())
+        });
+        (name.len() + parts.sum::<usize>() + open + registration.unwrap_or(0)) as u64
     }
 }
 

@@ -256,6 +256,7 @@ impl OnceModel {
         };
         Some(OnceView {
             calendar: None,
+            start_delay_ms: 0,
             name: key.into(),
             status: match newest.outcome {
                 Outcome::Done { .. } => OnceStatus::Done,
