@@ -192,15 +192,17 @@ pub use lock::request::LockRequest;
 pub use lock::run::Interrupted;
 #[doc(inline)]
 pub use lockkeeper_types::views;
+pub use once::{Attempt, Begun, OnceRequest, Undecided};
 #[cfg(feature = "schedule")]
 #[doc(inline)]
-pub use once::Schedule;
-pub use once::{Attempt, Begun, OnceRequest, Undecided};
+pub use once::{Dialect, Schedule};
 pub use session::SessionInfo;
 pub use session::clock;
 pub use session::lease::State;
 pub use stats::Stats;
 pub use transport::embedded::Starter;
+#[doc(hidden)]
+pub use transport::path::typed_path;
 pub use transport::url::printable_url;
 pub use transport::{embedded, network};
 #[doc(inline)]

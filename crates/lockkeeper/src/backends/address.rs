@@ -7,6 +7,7 @@ use std::path::Path;
 
 #[cfg(any(feature = "etcd", feature = "zookeeper"))]
 use super::credentials::{Reloading, read_secret};
+use crate::transport::path::typed_path;
 use crate::transport::url::parse_tcp;
 
 /// The maximum number of servers in a URL.
@@ -57,7 +58,9 @@ impl Address {
                     supported.join(", ")
                 ));
             }
-            options.insert(name.to_owned(), value.to_owned());
+            let is_path = name == "tls" || name.ends_with("_file");
+            let value = if is_path { typed_path(value)? } else { value.to_owned() };
+            options.insert(name.to_owned(), value);
         }
         if servers.len() > SERVERS_MAX {
             return Err(format!("the URL lists more than {SERVERS_MAX} servers"));

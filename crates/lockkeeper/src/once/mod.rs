@@ -35,7 +35,7 @@ use crate::views::{Once, OnceState, QueueView};
 
 pub use attempt::{Attempt, Undecided};
 #[cfg(feature = "schedule")]
-pub use lockkeeper_types::schedule::Schedule;
+pub use lockkeeper_types::schedule::{Dialect, Schedule};
 
 /// A request to run a job once, created by [`Client::once`]. Call [`OnceRequest::begin`] to send
 /// it.
@@ -57,6 +57,7 @@ struct Begin {
     keep_ms: u64,
     repeats: bool,
     is_extra: bool,
+    is_catch_up: bool,
     #[cfg(feature = "schedule")]
     schedule: Option<Schedule>,
     #[cfg(feature = "schedule")]
@@ -359,6 +360,7 @@ impl Begin {
             let begin = self.message(&session.settings, requested_at, again, check);
             let begin = native::BeginOnce { acquire: guard.number(), ..begin };
             let response = guard.number_request(match self.times.is_some() || self.is_extra {
+                true if self.is_catch_up => request::Body::CatchUp(begin),
                 true => request::Body::BeginRun(begin),
                 false => request::Body::BeginOnce(begin),
             });

@@ -1,14 +1,20 @@
 //! Run-once requests with a calendar schedule.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use lockkeeper_types::schedule::{is_equivalent, times_around};
-use lockkeeper_wire::native::begin_once::ScheduleCheck;
+use lockkeeper_wire::native::begin_once::{Again, ScheduleCheck};
+use lockkeeper_wire::native::{self, request};
 
-use super::{Begin, OnceRequest, Schedule, millis, record};
+use super::{Begin, OnceRequest, Schedule, by_deadline, millis, read, record};
 use crate::error::{Error, Refused, RefusedCode};
 use crate::lock::guard::Guard;
+use crate::views::{Once, OnceState};
+
+/// A scheduled time that has passed this recently stays due when its schedule is stored, because
+/// its call may be about to arrive.
+const RECENT: Duration = Duration::from_secs(300);
 
 impl OnceRequest {
     /// Runs the job once for each time of `schedule`, instead of once per key or per interval.
@@ -43,16 +49,117 @@ impl OnceRequest {
         self.begin.started_ms = Some(millis(since_epoch));
         self
     }
+
+    /// Runs the job for `time`, a past time of the [schedule](OnceRequest::schedule) that has no
+    /// completed run. If an attempt for that time failed or was interrupted, the call returns
+    /// [`Begun::Interrupted`](super::Begun::Interrupted).
+    ///
+    /// Once the next scheduled time has arrived, the run is recorded only in the key's history. It
+    /// stores no result, and changes neither the latest run nor what is due.
+    ///
+    /// [`OnceRequest::begin`] fails with [`RefusedCode::NotMissed`] if the time has completed or if
+    /// the history cannot show whether it has run. It fails with [`RefusedCode::Unsupported`] on
+    /// external backends and if any server runs release 0.2.0 or earlier.
+    pub fn catch_up(mut self, time: SystemTime) -> Self {
+        self.begin.is_catch_up = true;
+        self.started_at(time)
+    }
+
+    /// Stores the [schedule](OnceRequest::schedule) of this request under the key's lock, and runs
+    /// nothing. Returns the key's new record.
+    ///
+    /// A key without a record is registered, so that it becomes overdue if its job never starts.
+    /// If the key already has a schedule with the same times, only its start delay changes.
+    ///
+    /// # Errors
+    ///
+    /// - The errors of [`LockRequest::acquire`](crate::LockRequest::acquire).
+    /// - [`RefusedCode::OtherSchedule`] if the times change while the latest run is interrupted.
+    /// - [`RefusedCode::Unsupported`] on external backends, and if any server runs release 0.2.0 or
+    ///   earlier.
+    pub async fn set_schedule(self) -> Result<Once, Error> {
+        let missing = || Error::Config("the request has no schedule".to_owned());
+        let schedule = self.begin.schedule.as_ref().ok_or_else(missing)?;
+        let (name, client) = (self.lock.name(), self.lock.client());
+        let guard = self.lock.clone().acquire().await?;
+        let session = guard.shared_session();
+        let until = session.settings.background.now().checked_add(session.settings.connect_timeout);
+        let stored = match read(session, name, until).await {
+            Err(Error::Refused(rejection)) if rejection.code == RefusedCode::NotFound => None,
+            record => Some(Once::from(record?)),
+        };
+        let (times, check) = times_to_store(schedule, stored.as_ref(), client.wall_ms())?;
+        let begin = Begin { times: Some(times), ..self.begin.clone() };
+        let begin = begin.message(&session.settings, client.boottime(), Again::Ask, check);
+        let begin = native::BeginOnce { acquire: guard.number(), ..begin };
+        let response = guard.number_request(request::Body::SetSchedule(begin));
+        match (by_deadline(session, until, "storing the schedule", response).await, stored) {
+            (Err(Error::Refused(mut rejection)), Some(stored))
+                if rejection.code == RefusedCode::OtherSchedule
+                    && stored.state == OnceState::Interrupted =>
+            {
+                rejection.message = unresolved(name, &stored);
+                Err(Error::Refused(rejection))
+            }
+            (Err(error), _) => Err(error),
+            (Ok(_), _) => read(session, name, until).await.map(Into::into),
+        }
+    }
+}
+
+/// Returns the times under which a schedule is stored, and whether it replaces the key's schedule.
+fn times_to_store(
+    schedule: &Schedule,
+    record: Option<&Once>,
+    now_ms: u64,
+) -> Result<(native::Schedule, ScheduleCheck), Error> {
+    let (times, stored) =
+        (times_around(schedule, now_ms)?, record.and_then(|it| it.schedule.as_ref()));
+    if stored.is_some_and(|it| is_equivalent(schedule, &it.expression, &it.zone, now_ms)) {
+        return Ok((times, ScheduleCheck::Equivalent));
+    }
+    let recent_ms = millis(RECENT.saturating_add(schedule.start_delay()));
+    let is_due = now_ms <= times.at_stamp_ms.saturating_add(recent_ms)
+        || stored.is_some_and(|stored| stored.next_stamp_ms == times.at_stamp_ms);
+    let handled_ms = if is_due { times.previous_stamp_ms } else { times.at_stamp_ms };
+    let latest_run = record.filter(|record| record.state != OnceState::Registered);
+    let handled_ms = handled_ms.max(latest_run.map_or(0, |run| run.asked_stamp_ms));
+    Ok((times_around(schedule, handled_ms)?, ScheduleCheck::Replace))
+}
+
+fn unresolved(name: &str, record: &Once) -> String {
+    format!(
+        "lock {name:?}: the run for {} was interrupted; resolve it with the old schedule before \
+         you change the schedule",
+        utc(record.asked_stamp_ms)
+    )
 }
 
 impl Begin {
     /// Determines the scheduled time of a call that starts at `now_ms`.
     pub(super) fn fix_scheduled_time(&mut self, now_ms: u64) -> Result<(), Error> {
+        let is_plain = !self.is_extra && self.check == ScheduleCheck::Same;
+        if self.is_catch_up && !(is_plain && self.schedule.is_some()) {
+            let what = "a catch-up run needs a schedule, and cannot be forced or change it";
+            return Err(Error::Config(what.to_owned()));
+        }
         let Some(schedule) = &self.schedule else { return Ok(()) };
         if self.every_ms > 0 {
             return Err(Error::Config("a job cannot have both an interval and a schedule".into()));
         }
-        let times = times_around(schedule, self.started_ms.unwrap_or(now_ms))?;
+        let started_ms = self.started_ms.unwrap_or(now_ms);
+        let times = times_around(schedule, started_ms)?;
+        if self.is_catch_up && started_ms > now_ms {
+            return Err(Error::Config(format!("the time {} is in the future", utc(started_ms))));
+        }
+        if self.is_catch_up && started_ms != times.at_stamp_ms {
+            return Err(Error::Config(format!(
+                "{} is not a time of the schedule {schedule}; the nearest are {} and {}",
+                utc(started_ms),
+                utc(times.at_stamp_ms),
+                utc(times.next_stamp_ms)
+            )));
+        }
         self.every_ms = times.next_stamp_ms - times.at_stamp_ms;
         self.times = Some(times);
         Ok(())
@@ -71,18 +178,19 @@ impl Begin {
             return Err(Error::Refused(rejection));
         };
         let (record, name, at) = (record(guard).await?, guard.name(), utc(times.at_stamp_ms));
-        if rejection.code == RefusedCode::Superseded {
+        if rejection.code == RefusedCode::Superseded && record.asked_stamp_ms < times.at_stamp_ms {
+            rejection.message = format!(
+                "lock {name:?}: this call belongs to the scheduled time {at}, but that time or a \
+                 later one has already been caught up"
+            );
+        } else if rejection.code == RefusedCode::Superseded {
             rejection.message = format!(
                 "lock {name:?}: this call belongs to the scheduled time {at}, but the job has \
                  already started for the later time {}",
                 utc(record.asked_stamp_ms)
             );
         } else if check == ScheduleCheck::Replace {
-            rejection.message = format!(
-                "lock {name:?}: the run for {} was interrupted; resolve it with the old schedule \
-                 before you change the schedule",
-                utc(record.asked_stamp_ms)
-            );
+            rejection.message = unresolved(name, &record);
         } else if let Some(stored) = record.schedule {
             if check == ScheduleCheck::Same
                 && is_equivalent(own, &stored.expression, &stored.zone, times.at_stamp_ms)
@@ -90,11 +198,11 @@ impl Begin {
                 return Ok(());
             }
             rejection.message = format!(
-                "lock {name:?}: the key has the schedule {:?} ({}), which last ran for {}, but \
+                "lock {name:?}: the key has the schedule {:?} ({}), which is next due at {}, but \
                  this call has the schedule {own} and belongs to {at}",
                 stored.expression,
                 stored.zone.escape_debug(),
-                utc(stored.at_stamp_ms)
+                utc(stored.next_stamp_ms)
             );
         }
         Err(Error::Refused(rejection))

@@ -5,6 +5,7 @@ pub(crate) mod control;
 pub(crate) mod discovery;
 pub mod embedded;
 pub mod network;
+pub(crate) mod path;
 pub(crate) mod servers;
 pub(crate) mod socket;
 mod tls;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::embedded;
 use crate::error::Error;
+use crate::transport::path::typed_path;
 use crate::transport::tls::{self, Credentials};
 
 /// The default port of the native protocol.
@@ -122,10 +123,11 @@ impl Target {
             return Ok(Self { is_embedded: true, ..Self::of(endpoints) });
         }
         if let Some(path) = url.strip_prefix("file:") {
-            return Self::read(path.strip_prefix("//").unwrap_or(path).as_ref()).map_err(wrong);
+            let path = typed_path(path).map_err(wrong)?;
+            return Self::read(path.as_ref()).map_err(wrong);
         }
         if let Some(path) = url.strip_prefix("unix:") {
-            let path = path.strip_prefix("//").unwrap_or(path);
+            let path = typed_path(path).map_err(wrong)?;
             if !path.starts_with('/') {
                 return Err(wrong("the path of the socket must be absolute".to_owned()));
             }
@@ -135,6 +137,11 @@ impl Target {
             return Err(wrong(match url.split_once("://") {
                 Some((scheme, _)) => format!("the scheme {scheme:?} is unknown"),
                 None if url.is_empty() => "the URL is empty".to_owned(),
+                None if url.starts_with(['/', '~', '.']) => {
+                    "this is a path; write unix:PATH for a socket, or file:PATH for a file that \
+                     contains a URL"
+                        .to_owned()
+                }
                 None => {
                     format!(
                         "the URL has no scheme (did you mean lockkeeper://{} ?)",
@@ -245,7 +252,7 @@ fn parse_query(query: &str) -> Result<(Option<Credentials>, bool), String> {
     let (mut found, mut discovers) = (None, true);
     for part in query.split('&').filter(|part| !part.is_empty()) {
         match part.split_once('=') {
-            Some(("tls", path)) => found = Some(tls::files(path)?),
+            Some(("tls", path)) => found = Some(tls::files(&typed_path(path)?)?),
             Some(("discover", value)) => {
                 discovers = value.parse().map_err(|_| "`discover=` must be true or false")?;
             }

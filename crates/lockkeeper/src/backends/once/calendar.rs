@@ -21,6 +21,8 @@ pub(super) struct Calendar {
     pub(super) at_ms: u64,
     next_ms: u64,
     after_next_ms: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    start_delay_ms: Option<u64>,
 }
 
 impl Calendar {
@@ -34,7 +36,9 @@ impl Calendar {
     }
 
     pub(super) fn is_overdue(&self, now_ms: u64) -> bool {
-        now_ms > self.next_ms.saturating_add(LATE_MS_MAX.min(self.gap_ms() / 10))
+        let gap_after_ms = self.after_next_ms.saturating_sub(self.next_ms);
+        let due_ms = self.next_ms + self.start_delay_ms.unwrap_or(0).min(gap_after_ms);
+        now_ms > due_ms.saturating_add(LATE_MS_MAX.min(self.gap_ms() / 10))
     }
 
     /// Returns the minimum retention of a run's record, which outlives two further scheduled times.
@@ -104,6 +108,7 @@ impl From<native::Schedule> for Calendar {
             at_ms: schedule.at_stamp_ms,
             next_ms: schedule.next_stamp_ms,
             after_next_ms: schedule.after_next_stamp_ms,
+            start_delay_ms: Some(schedule.start_delay_ms).filter(|ms| *ms > 0),
         }
     }
 }
@@ -117,6 +122,7 @@ impl From<Calendar> for native::Schedule {
             at_stamp_ms: calendar.at_ms,
             next_stamp_ms: calendar.next_ms,
             after_next_stamp_ms: calendar.after_next_ms,
+            start_delay_ms: calendar.start_delay_ms.unwrap_or(0),
         }
     }
 }

@@ -379,6 +379,7 @@ impl Record {
             schedule: run.calendar.clone().map(Into::into),
             history: self.history_view(is_running),
             origin: None,
+            history_start_stamp_ms: 0,
         })
     }
 }

@@ -661,6 +661,8 @@ impl Requests {
                 Some(
                     request::Body::BeginOnce(_)
                         | request::Body::BeginRun(_)
+                        | request::Body::CatchUp(_)
+                        | request::Body::SetSchedule(_)
                         | request::Body::EndOnce(_)
                 )
             );
