@@ -8,11 +8,11 @@
 set -euo pipefail
 # shellcheck source=compat/console/lib.sh
 . "$(dirname "$0")/lib.sh"
-supervise "$([ -n "${2:-}" ] && echo 1 || echo 15)" 600 "$@"
+supervise "$([ -n "${2:-}" ] && echo 1 || echo 16)" 600 "$@"
 
 usage() { echo "usage: $0 PROGRAM [--scale | --image]" >&2; exit 2; }
 program=$(command -v "${1:-}") || usage
-for tool in node npm ip unshare "${CHROMIUM:=chromium}"; do
+for tool in node npm ip unshare faketime "${CHROMIUM:=chromium}"; do
   command -v "$tool" > /dev/null || { echo "$tool is missing: install it" >&2; exit 1; }
 done
 CHROMIUM=$(command -v "$CHROMIUM")

@@ -49,3 +49,12 @@ export async function interruptJob(server, name, host) {
   const words = ["lockkeeper", "once", name, "--", "sh", "-c", "kill -KILL $$"];
   await server.spawn([...onHost(host), ...words]).exited;
 }
+
+/** Creates recurring jobs: one with completed and failed runs, and one that has never run. */
+export async function nightlyJobs(server, output) {
+  const job = ["once", "nightly/billing", "--schedule", "0 3 * * *", "--tz", "UTC"];
+  await server.run(...job, "--", "false").catch(() => {});
+  await server.run(...job, "--force", "--", "sleep", "0.2");
+  await server.run(...job, "--again", "--", "printf", "17 trucks\n%s\n", output);
+  await server.run("once", "set-schedule", "nightly/report", "--schedule", "@yearly", "--tz", "UTC");
+}

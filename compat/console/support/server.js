@@ -12,15 +12,15 @@ export class Server {
   tokens = {};
 
   /** Starts a server that stops, with all its clients, when the test `t` ends. */
-  static async start(t, flags = []) {
+  static async start(t, flags = [], env = {}) {
     const server = new Server();
-    await server.#start(t, flags);
+    await server.#start(t, flags, env);
     return server;
   }
 
-  async #start(t, flags) {
+  async #start(t, flags, env) {
     this.directory = await mkdtemp(`${tmpdir()}/server-`);
-    this.env = { ...process.env };
+    this.env = { ...process.env, ...env };
     t.after(() => this.#stop());
     await this.run("cert", "new", "cluster.pem");
     this.process = this.spawn(["lockkeeper", "server", "--data-dir", this.directory + "/data",

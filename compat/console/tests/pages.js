@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import axe from "axe-core";
 import { DESKTOP, PHONE, checkPage, newPage, sees, submitToken } from "../support/browser.js";
-import { HOSTILE, deadlock, interruptJob, lock, lockPage, shown } from "../support/scenes.js";
+import { HOSTILE, deadlock, interruptJob, lock, nightlyJobs, lockPage, shown } from "../support/scenes.js";
 import { Server } from "../support/server.js";
 
 async function accessibilityViolations(page) {
@@ -19,6 +19,7 @@ test("every page is complete and accessible", async (t) => {
   await lock(server, long, "first");
   await lock(server, long, purpose);
   await interruptJob(server, `job/${name}`);
+  await nightlyJobs(server, purpose);
   const [{ token, session }] = (await server.who(name)).holders;
   const revoke = `revoke?${new URLSearchParams({ name, token })}`;
   const pages = [
@@ -30,6 +31,8 @@ test("every page is complete and accessible", async (t) => {
     ["release", `${revoke}&now=true`, "to confirm"],
     ["jobs", "jobs", `job/${name}`],
     ["job", lockPage(`job/${name}`), "exit code 137"],
+    ["recurring-job", lockPage("nightly/billing"), shown(purpose)],
+    ["idle-job-search", "locks?q=BILL", "nightly/billing"],
     ["sessions", "sessions", shown(purpose)],
     ["session", `session?id=${session}`, `Holds ${name}`],
     ["cluster", "cluster", "leader"],

@@ -16,8 +16,14 @@ pub struct Explanation {
     pub problems: Vec<Problem>,
     /// The number of problems, including those that are not listed.
     pub problem_count: usize,
+    /// The number of those problems that need action.
+    #[serde(default)]
+    pub action_count: usize,
     /// Whether access rules or the size of the state may hide other problems.
     pub is_partial: bool,
+    /// Whether the size of the state may hide other problems.
+    #[serde(default)]
+    pub is_truncated: bool,
 }
 
 /// One root cause. The text is for people, has no control characters and may change.
@@ -26,12 +32,15 @@ pub struct Explanation {
 pub struct Problem {
     /// One of `no_quorum`, `restore_grace`, `disk_full`, `restore_gap`, `deadlock`, `long_hold`,
     /// `blocked`, `name_collision`, `interrupted`, `overdue`, `unresponsive`, `revoked`,
-    /// `writes_stalled` and `store_filling`.
+    /// `writes_stalled`, `store_filling`, `server_down`, `certificate_expired`,
+    /// `certificate_expiring`, `no_member_list`, `long_run` and `long_wait`.
     pub cause: String,
     /// False if the problem will end by itself.
     pub needs_action: bool,
     /// The lock or run-once key at the root of the problem. Null for a problem of the cluster.
     pub lock: Option<String>,
+    /// The server that has the problem, if no other server can report it.
+    pub server: Option<u64>,
     /// The problem in a few words.
     pub title: String,
     /// The evidence, one sentence or two for each step.
@@ -66,4 +75,19 @@ pub struct Link {
     pub waiters: Vec<Waiter>,
     /// The number of waiters.
     pub waiter_count: u32,
+}
+
+impl Explanation {
+    /// Returns the summary for a whole cluster in which `count` problems need action.
+    #[must_use]
+    pub fn summarize(count: usize, is_truncated: bool) -> String {
+        match (count, is_truncated) {
+            (0, false) => "Nothing needs attention".to_owned(),
+            (0, true) => "No problem was found, but the analysis is partial".to_owned(),
+            (1, false) => "1 problem needs attention".to_owned(),
+            (1, true) => "At least 1 problem needs attention".to_owned(),
+            (many, false) => format!("{many} problems need attention"),
+            (many, true) => format!("At least {many} problems need attention"),
+        }
+    }
 }

@@ -116,6 +116,9 @@ pub struct HistoryEntry {
     pub revoked_by: Option<String>,
     /// The reason that the operator gave, if any.
     pub revocation_reason: String,
+    /// What a run-once job did under this hold, such as `completed`, `failed (exit code 3)` or `no
+    /// run`. Null if the lock has no job, or if the job's last 20 runs are all later.
+    pub run: Option<String>,
 }
 
 impl HistoryEntry {
@@ -141,6 +144,9 @@ impl HistoryEntry {
         }
         if !self.revocation_reason.is_empty() {
             outcome += &format!(": \"{}\"", Printable(&self.revocation_reason));
+        }
+        if let Some(run) = &self.run {
+            outcome += &format!("; job: {}", Printable(run));
         }
         outcome
     }

@@ -9,6 +9,7 @@
 mod action;
 mod explain;
 mod history;
+mod job_times;
 #[cfg(test)]
 mod openapi;
 mod restore;
@@ -18,6 +19,7 @@ pub mod text;
 pub use action::{EndSession, Error, ErrorDetails, Preview, Unlock};
 pub use explain::{Explanation, Link, Problem};
 pub use history::{Gap, History, HistoryEntry, Time};
+pub use job_times::{RecentTime, recent_times};
 pub use restore::RestorePeriod;
 pub use state::*;
 

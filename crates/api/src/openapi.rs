@@ -79,6 +79,7 @@ fn content(schema: &Value) -> Value {
 
 fn paths(types: &mut SchemaGenerator) -> Value {
     let name = ("name", "string", "A lock name. Omit it for all locks.");
+    let own = ("scope", "string", "`server` lists only what no other server can report.");
     let locks = [
         PREFIX,
         ("contains", "string", "Text in the name, or in a holder's description, in any case."),
@@ -97,7 +98,7 @@ fn paths(types: &mut SchemaGenerator) -> Value {
     let session = [("id!", "string", "The session ID.")];
     let jobs = "List run-once jobs that are scheduled, running or interrupted";
     json!({
-        "/explain": get::<Explanation>(types, "Find the root causes of problems", &[name]),
+        "/explain": get::<Explanation>(types, "Find the root causes of problems", &[name, own]),
         "/locks": get::<Locks>(types, "List the locks in use", &locks),
         "/lock": get::<Lock>(types, "Show the holders and waiters of a lock", &lock),
         "/history": get::<History>(types, "List past holds", &history),

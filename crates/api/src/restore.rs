@@ -33,7 +33,9 @@ impl RestorePeriod {
         };
         let could_run = match key.state {
             OnceState::Running => false,
-            OnceState::Done => next_ms.is_some_and(|next_ms| next_ms <= self.until_ms),
+            OnceState::Done | OnceState::Registered => {
+                next_ms.is_some_and(|next_ms| next_ms <= self.until_ms)
+            }
             _ => true,
         };
         could_run && key.begun_stamp_ms <= self.until_ms.max(self.since_ms)

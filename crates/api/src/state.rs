@@ -6,7 +6,8 @@ use std::time::Duration;
 use lockkeeper_types::views::{self, Mode};
 use serde::{Deserialize, Serialize};
 
-use crate::text::rfc3339;
+use crate::RecentTime;
+use crate::text::{rfc3339, run_state};
 
 /// Converts a duration to whole milliseconds, rounding down.
 pub fn ms(duration: Duration) -> u64 {
@@ -216,7 +217,8 @@ pub struct Sessions {
 pub struct Once {
     /// The key, which is also the name of its lock.
     pub key: String,
-    /// The key's state: `running`, `done` or `interrupted`.
+    /// The key's state: `running`, `done`, `interrupted`, which includes a failed run, or
+    /// `registered` if the key has a schedule but no run.
     pub state: &'static str,
     /// Whether the next run should already have started.
     pub is_overdue: bool,
@@ -244,6 +246,8 @@ pub struct Once {
     pub schedule: Option<Schedule>,
     /// The last 20 runs, oldest first. Empty in `once ls`.
     pub runs: Vec<PastRun>,
+    /// What became of the recent scheduled times, oldest first. Empty in `once ls`.
+    pub recent_times: Vec<RecentTime>,
     /// Set if the state comes from a backup and the job may have run again before the restore.
     pub doubt: Option<RestoreGap>,
 }
@@ -282,6 +286,22 @@ pub struct PastRun {
     pub exit_code: Option<i32>,
     /// Whether the run was started with `--force`.
     pub is_forced: bool,
+    /// Whether the run was made later for a missed time, with `--at`.
+    pub is_catch_up: bool,
+}
+
+impl Once {
+    /// Formats the state of the latest run.
+    pub fn describe(&self) -> String {
+        run_state(parse_state(self.state), self.exit_code)
+    }
+}
+
+impl PastRun {
+    /// Formats the state of the run.
+    pub fn describe(&self) -> String {
+        run_state(parse_state(self.state), self.exit_code)
+    }
 }
 
 /// A command's recorded output. Invalid UTF-8 is replaced with U+FFFD.
@@ -348,6 +368,7 @@ impl From<&views::Once> for Once {
                 next: rfc3339(schedule.next_stamp_ms),
             }),
             runs: once.history.iter().map(Into::into).collect(),
+            recent_times: Vec::new(),
             doubt: None,
         }
     }
@@ -364,6 +385,7 @@ impl From<&views::PastRun> for PastRun {
             host: run.host.clone(),
             exit_code: run.failed,
             is_forced: run.is_forced,
+            is_catch_up: run.is_catch_up,
         }
     }
 }
@@ -372,8 +394,17 @@ const fn once_state(state: views::OnceState) -> &'static str {
     match state {
         views::OnceState::Running => "running",
         views::OnceState::Done => "done",
+        views::OnceState::Registered => "registered",
         _ => "interrupted",
     }
+}
+
+fn parse_state(text: &str) -> views::OnceState {
+    use views::OnceState::{Done, Interrupted, Registered, Running};
+    [Running, Done, Registered]
+        .into_iter()
+        .find(|it| once_state(*it) == text)
+        .unwrap_or(Interrupted)
 }
 
 /// One line of `watch` output.
@@ -449,6 +480,8 @@ pub struct Cluster {
     pub once_store: Option<KeySpace>,
     /// The usage of the Consul store. Null if it is empty or not reported.
     pub consul_store: Option<KeySpace>,
+    /// A description of the responding server's certificate if it has expired, and otherwise null.
+    pub expired_certificate: Option<String>,
 }
 
 /// The usage of the etcd key space or of another store.
@@ -667,6 +700,7 @@ impl From<&views::ClusterInfo> for Cluster {
             key_space: cluster.key_space.map(Into::into),
             once_store: cluster.once_store.map(Into::into),
             consul_store: cluster.consul_store.map(Into::into),
+            expired_certificate: cluster.expired_certificate.clone(),
         }
     }
 }

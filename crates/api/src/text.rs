@@ -4,6 +4,7 @@ use std::fmt::{self, Write as _};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use lockkeeper_types::views::OnceState;
 
 use crate::{HistoryEntry, Holder, Owner, Session, Waiter};
 
@@ -117,6 +118,27 @@ pub fn timestamp(unix_ms: u64) -> Timestamp {
 /// Formats a count with a singular or plural noun: `1 lock`, `2 locks`.
 pub fn count(number: u64, one: &str) -> String {
     if number == 1 { format!("1 {one}") } else { format!("{number} {one}s") }
+}
+
+/// Returns the word for the state of a run. `exit_code` is negative if the run was stopped.
+pub const fn run_word(state: OnceState, exit_code: Option<i32>) -> &'static str {
+    match (state, exit_code) {
+        (OnceState::Running, _) => "running",
+        (OnceState::Done, _) => "completed",
+        (OnceState::Registered, _) => "registered",
+        (_, Some(0..)) => "failed",
+        _ => "interrupted",
+    }
+}
+
+/// Formats the state of a run, such as `completed` or `failed (exit code 3)`.
+pub fn run_state(state: OnceState, exit_code: Option<i32>) -> String {
+    let word = run_word(state, exit_code);
+    match exit_code {
+        Some(..0) => format!("{word} (stopped)"),
+        Some(code) => format!("{word} (exit code {code})"),
+        None => word.to_owned(),
+    }
 }
 
 /// Formats the usage of a store, such as `850 MiB of 1024 MiB (83%)`.

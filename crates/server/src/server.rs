@@ -97,7 +97,7 @@ impl Server {
             has_tls.then(|| start_tls_thread(tls.as_ref(), &tls_handshakes)).transpose()?;
         let environment = with_peer_tls(environment, peer_tls.zip(tls_thread.clone()), &config);
         let metrics = Arc::new(LockMetrics::new(config.client_bytes_max));
-        let (node, inspector, history) = start_node(&config, environment, &metrics).await?;
+        let (node, inspector, history) = start_node(&config, environment, &metrics, &tls).await?;
         listeners::bind_admin(&mut listeners).await?;
         if config.ends_sessions_of_earlier_boots {
             end_earlier_sessions(&node, &config.node.data_dir).await?;
@@ -266,14 +266,15 @@ async fn start_node(
     config: &ServerConfig,
     environment: Environment,
     metrics: &Arc<LockMetrics>,
+    tls: &Option<Arc<ClusterTls>>,
 ) -> Result<(NodeHandle, Arc<Inspector>, Option<Arc<History>>), StartError> {
     let (directory, bytes_max) = (config.node.data_dir.join("history"), config.history_bytes_max);
     let history = (bytes_max > 0).then(|| Arc::new(History::new(directory, bytes_max)));
     let (queues, clock) = (Arc::default(), Arc::clone(&environment.clock));
     let stream = Box::new(LockStream::new(&queues, history.as_ref(), metrics, clock.wall_ms()));
     let node = NodeHandle::start_with_listener(config.node.clone(), environment, stream).await?;
-    let inspector = Arc::new(Inspector::new(&node, &clock, (queues, history.clone()), config));
-    Ok((node, inspector, history))
+    let inspector = Inspector::new(&node, &clock, (queues, history.clone(), tls.clone()), config);
+    Ok((node, Arc::new(inspector), history))
 }
 
 /// Wraps the environment's peer transport in TLS, if `tls` is given.

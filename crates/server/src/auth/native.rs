@@ -58,7 +58,9 @@ pub(crate) fn need(body: &Body) -> (Need<'_>, AuthorizationPoint) {
         | Body::EndOnce(_)
         | Body::StopWatch(_) => (Need::Nothing, Now),
         // Only the state machine knows which lock the request refers to.
-        Body::BeginOnce(_) | Body::BeginRun(_) => (Need::Nothing, InLog),
+        Body::BeginOnce(_) | Body::BeginRun(_) | Body::CatchUp(_) | Body::SetSchedule(_) => {
+            (Need::Nothing, InLog)
+        }
         Body::OpenSession(_) => (Need::AnyRight, InLog),
         Body::Acquire(acquire) => (Need::On(Right::Write, &acquire.lock), InLog),
         Body::Reenter(reenter) => (Need::On(Right::Write, &reenter.lock), InLog),

@@ -372,7 +372,14 @@ impl ServerConfig {
         let ZooKeeperSettings { listen, advertise, .. } = &self.zookeeper;
         let listeners =
             [&self.listen, &self.advertise, listen, advertise, &self.consul.listen].into_iter();
-        let own = listeners.flatten().filter_map(|it| host_and_port(it)).map(|(host, _)| host);
+        let members = match &self.node.start {
+            Start::Together(members) => &members[..],
+            Start::Single | Start::Join => &[],
+        };
+        // Access tokens name the servers by the hosts of their peer addresses.
+        let listed = members.iter().filter(|it| it.id == self.node.id).map(|it| &it.peer_address);
+        let addresses = listeners.flatten().chain(listed).chain(&self.node.advertise_peer);
+        let own = addresses.filter_map(|it| host_and_port(it)).map(|(host, _)| host);
         let machine = rustix::system::uname();
         let machine = machine.nodename().to_string_lossy();
         let always = [&*machine, "localhost", "127.0.0.1", "::1"];

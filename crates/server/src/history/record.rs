@@ -121,6 +121,7 @@ impl From<Record> for HistoryEntry {
             waited_ms: record.waited_ms,
             held_ms: record.held_ms,
             reason: record.reason,
+            run: None,
             revoked_by: record.revoked.as_ref().map(|it| it.by.clone()),
             revocation_reason: record.revoked.map(|it| it.reason.clone()).unwrap_or_default(),
         }

@@ -35,6 +35,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use crate::auth::identity::Identity;
+use crate::inspect::Inspector;
 use crate::net::call_memory::{CallMemory, ConnectionMemory, Exhausted, Urgency};
 use crate::net::client_memory::ClientMemory;
 use crate::net::connections::Admission;
@@ -322,12 +323,15 @@ fn ok(query: Option<&str>, checks: &[&str]) -> String {
 
 /// Handles `/readyz`: reports whether clients can be served, and the reason if not.
 async fn readyz(State(state): State<AppState>, RawQuery(query): RawQuery) -> (StatusCode, String) {
-    readiness(&state.node, query.as_deref())
+    readiness(state.metrics.problems.inspector(), query.as_deref())
 }
 
 /// Returns the status and body of a `/readyz` response.
-pub(crate) fn readiness(node: &NodeHandle, query: Option<&str>) -> (StatusCode, String) {
-    let status = node.status();
+pub(crate) fn readiness(inspector: &Inspector, query: Option<&str>) -> (StatusCode, String) {
+    let (node, status) = (inspector.node(), inspector.node().status());
+    if let Some(what) = inspector.expired_certificate() {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("{what}\n"));
+    }
     if status.takes_locks() {
         return (StatusCode::OK, ok(query, &["linearizable_read"]));
     }

@@ -1,6 +1,7 @@
 //! `explain`: the problems of one lock, or of the whole cluster.
 
 use std::cmp::Reverse;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use lockkeeper_api::text::{Printable, count};
@@ -9,6 +10,7 @@ use lockkeeper_wire::native::{self as wire, lock::Kind};
 
 use super::facts::{Examined, Facts, HOLDERS_MAX};
 use super::graph::{Cause, Finding, Graph};
+use super::jobs::{self, JobProblem};
 use super::{Result, Scan, Scope, problems};
 use crate::lock_view::same_name::base;
 
@@ -23,7 +25,8 @@ enum Found<'a> {
     Cluster(Cause, Box<Problem>),
     Chain(Finding<'a>),
     Collision(Vec<&'a wire::Lock>),
-    Job(&'a wire::Once),
+    Job(&'a JobProblem),
+    LongWait(&'a Examined),
 }
 
 impl Found<'_> {
@@ -32,7 +35,8 @@ impl Found<'_> {
             Self::Cluster(cause, _) => *cause,
             Self::Chain(finding) => finding.cause,
             Self::Collision(_) => Cause::NameCollision,
-            Self::Job(job) => problems::cause_of_job(job),
+            Self::Job(job) => job.cause,
+            Self::LongWait(_) => Cause::LongWait,
         }
     }
 
@@ -40,18 +44,33 @@ impl Found<'_> {
     fn rank(&self) -> impl Ord + use<> {
         let blocked = if let Self::Chain(finding) = self { finding.blocked_count() } else { 0 };
         let cause = self.cause();
-        let ends = matches!(cause, Cause::Blocked | Cause::Unresponsive | Cause::Revoked);
-        (!matches!(self, Self::Cluster(..)), ends, Reverse(blocked), cause)
+        (!matches!(self, Self::Cluster(..)), !cause.needs_action(), Reverse(blocked), cause)
     }
 
-    fn describe(self, facts: &Facts) -> Problem {
+    fn describe(self) -> Problem {
         match self {
             Self::Cluster(_, problem) => *problem,
             Self::Chain(finding) => problems::of_finding(&finding),
             Self::Collision(locks) => problems::of_collision(&locks),
-            Self::Job(job) => problems::of_job(job, facts.restore),
+            Self::Job(job) => job.describe(),
+            Self::LongWait(examined) => problems::of_long_wait(examined),
         }
     }
+}
+
+impl From<(Cause, Problem)> for Found<'_> {
+    fn from((cause, problem): (Cause, Problem)) -> Self {
+        Self::Cluster(cause, Box::new(problem))
+    }
+}
+
+/// The problems of a cluster, as the metrics report them.
+#[derive(Clone, Default)]
+pub(super) struct Tally {
+    pub(super) causes: Vec<Cause>,
+    /// The jobs that need attention, with the recurring jobs first.
+    pub(super) jobs: Vec<(String, Cause)>,
+    pub(super) is_truncated: bool,
 }
 
 impl Scope {
@@ -75,7 +94,7 @@ impl Scope {
         Graph::new(facts, further, |name| self.may_see(name), expected)
     }
 
-    /// Returns the problems that are not wait chains, for the names that `is_wanted` selects.
+    /// Returns the cluster's problems, and the collisions of the names that `is_wanted` selects.
     fn other_problems<'a>(
         &self,
         facts: &'a Facts,
@@ -85,55 +104,95 @@ impl Scope {
         let cluster = problems::of_cluster(&self.inspector.node, self.is_current);
         // A key without a record may also have run, so a restore concerns every name.
         let restore = facts.restore.map(|it| (Cause::RestoreGap, problems::of_restore(it)));
-        let stores = problems::of_stores(&self.inspector.node).filter(|_| self.may_see_all());
-        let stores = stores.map(|problem| (Cause::StoreFilling, problem));
-        let cluster = cluster.into_iter().chain(stores).chain(restore);
-        let cluster = cluster.map(|(cause, problem)| Found::Cluster(cause, Box::new(problem)));
+        let stores = problems::of_stores(&self.inspector.node, self.inspector.key_bytes_max);
+        let stores =
+            stores.filter(|_| self.may_see_all()).map(|problem| (Cause::StoreFilling, problem));
+        let cluster = cluster.into_iter().chain(stores).chain(restore).map(Found::from);
         let groups = facts.collisions.iter();
         let groups = groups.map(|group| group.iter().filter(|it| is_shown(&it.name)).collect());
         let collides = |group: &Vec<&wire::Lock>| group.iter().any(|it| it.kind != group[0].kind);
-        let jobs = facts.jobs.iter().filter(|job| is_shown(&job.name)).map(Found::Job);
-        cluster.chain(groups.filter(collides).map(Found::Collision)).chain(jobs).collect()
+        cluster.chain(groups.filter(collides).map(Found::Collision)).collect()
     }
 
-    fn all_problems<'a>(&'a self, facts: &'a Facts) -> Vec<Found<'a>> {
-        let mut found = self.other_problems(facts, |_| true);
-        found.extend(self.graph(facts, &[]).findings().into_iter().map(Found::Chain));
+    /// Returns whether the client may see a job's problem, and no setting declares it normal.
+    fn is_reported(&self, JobProblem { job, cause, .. }: &JobProblem) -> bool {
+        let mut expected = self.inspector.long_holds_expected.iter();
+        self.may_see(&job.name)
+            && !(*cause == Cause::LongRun && expected.any(|prefix| job.name.starts_with(prefix)))
+    }
+
+    /// Adds the problems of jobs. A long run with waiters is already reported as a long hold.
+    fn add_jobs<'a>(&self, found: &mut Vec<Found<'a>>, jobs: &'a [JobProblem]) {
+        let roots = found.iter().filter_map(|it| match it {
+            Found::Chain(it) if it.cause == Cause::LongHold => it.chain.last(),
+            _ => None,
+        });
+        let roots: HashSet<_> = roots.map(|(examined, _)| examined.lock.name.clone()).collect();
+        let is_new = |it: &&JobProblem| it.cause != Cause::LongRun || !roots.contains(&it.job.name);
+        found.extend(jobs.iter().filter(|it| self.is_reported(it)).filter(is_new).map(Found::Job));
+    }
+
+    fn all_problems<'a>(
+        &'a self,
+        facts: &'a Facts,
+        of_servers: Vec<(Cause, Problem)>,
+    ) -> Vec<Found<'a>> {
+        let (mut found, graph) = (self.other_problems(facts, |_| true), self.graph(facts, &[]));
+        let findings = graph.findings();
+        found.extend(of_servers.into_iter().map(Found::from));
+        found.extend(graph.long_waits(&findings).into_iter().map(Found::LongWait));
+        found.extend(findings.into_iter().map(Found::Chain));
+        self.add_jobs(&mut found, &facts.jobs);
         found
     }
 
-    fn explanation(&self, facts: &Facts, mut found: Vec<Found<'_>>) -> Explanation {
+    fn explanation(&self, is_truncated: bool, mut found: Vec<Found<'_>>) -> Explanation {
         found.sort_by_cached_key(Found::rank);
-        let ending = [Cause::Blocked, Cause::Unresponsive, Cause::Revoked];
-        let summary = match found.iter().filter(|it| !ending.contains(&it.cause())).count() {
-            0 => "Nothing needs attention".to_owned(),
-            1 => "1 problem needs attention".to_owned(),
-            many => format!("{many} problems need attention"),
-        };
+        let action_count = found.iter().filter(|it| it.cause().needs_action()).count();
         let (problem_count, mut bytes) = (found.len(), 0);
-        let mut all = found.into_iter().take(PROBLEMS_MAX).map(|it| it.describe(facts));
+        let mut all = found.into_iter().take(PROBLEMS_MAX).map(Found::describe);
         let fits = |problem: &Problem| {
             bytes += serde_json::to_vec(problem).map_or(0, |json| json.len());
             bytes <= PROBLEMS_BYTES_MAX
         };
         Explanation {
             lock: None,
-            summary,
+            summary: Explanation::summarize(action_count, is_truncated),
             problem_count,
+            action_count,
             problems: all.next().into_iter().chain(all.take_while(fits)).collect(),
-            is_partial: facts.is_truncated || !self.may_see_all(),
+            is_partial: is_truncated || !self.may_see_all(),
+            is_truncated,
         }
     }
 
     /// Lists all problems.
     pub(crate) async fn explain_all(&self) -> Result<Explanation> {
-        self.diagnose(|this, facts| this.explanation(facts, this.all_problems(facts))).await
+        let of_servers = self.server_problems(true).await;
+        self.diagnose(|this, facts| {
+            this.explanation(facts.is_truncated, this.all_problems(facts, of_servers))
+        })
+        .await
     }
 
-    /// Returns the cause of each problem.
-    pub(super) async fn causes(&self) -> Result<Vec<Cause>> {
-        self.diagnose(|this, facts| this.all_problems(facts).iter().map(Found::cause).collect())
-            .await
+    /// Lists the problems that only this server can know.
+    pub(crate) fn explain_server(&self) -> Explanation {
+        let own = self.inspector.own_problems().into_iter().filter(|_| self.may_see_all());
+        self.explanation(false, own.map(Found::from).collect())
+    }
+
+    /// Counts the problems, without connecting to other servers.
+    pub(super) async fn tally(&self) -> Result<Tally> {
+        let of_servers = self.server_problems(false).await;
+        self.diagnose(|this, facts| {
+            let jobs = facts.jobs.iter().filter(|it| this.is_reported(it));
+            Tally {
+                causes: this.all_problems(facts, of_servers).iter().map(Found::cause).collect(),
+                jobs: jobs.map(|it| (it.job.name.clone(), it.cause)).collect(),
+                is_truncated: facts.is_truncated,
+            }
+        })
+        .await
     }
 
     /// Returns the `count_max` locks with the most waiters.
@@ -172,6 +231,7 @@ impl Scope {
             is_delayed && self.may_see(&it.1)
         };
         let is_delayed = crate::lock_view::same_name::candidates(name).iter().any(is_delayed);
+        let (job, problem) = self.job_named(name).await?;
         let (this, name) = (self.clone(), name.to_owned());
         let explain = move || {
             let graph = this.graph(&facts, &own);
@@ -184,8 +244,17 @@ impl Scope {
                 let known = known.filter(|at| token(&facts.locks[**at].lock) == token(lock));
                 found.extend(graph.follow(known.copied().unwrap_or(further)).map(Found::Chain));
             }
-            let summary = summary(&name, &own, is_delayed);
-            Explanation { summary, lock: Some(name), ..this.explanation(&facts, found) }
+            let is_explained =
+                found.iter().any(|it| matches!(it, Found::Chain(it) if it.cause.needs_action()));
+            let waits = own.iter().filter(|it| !is_explained && graph.has_long_wait(it));
+            found.extend(waits.map(Found::LongWait));
+            this.add_jobs(&mut found, problem.as_slice());
+            let summary = match job.filter(|_| own.is_empty()) {
+                Some(job) => jobs::summary(&job, facts.restore),
+                None => summary(&name, &own, is_delayed),
+            };
+            let is_truncated = facts.is_truncated && !own.is_empty();
+            Explanation { summary, lock: Some(name), ..this.explanation(is_truncated, found) }
         };
         let turn = self.inspector.state_scans[Scan::Diagnosis as usize].turn().await;
         Ok(self.inspector.node.run_blocking(move || (explain(), drop(turn)).0).await?)
@@ -201,7 +270,7 @@ fn summary(name: &str, locks: &[Examined], is_delayed: bool) -> String {
     let Some(examined) = locks.first() else {
         let state = match is_delayed {
             true => "is in the lock-delay that follows the end of a Consul session",
-            false => "is free and has no waiters",
+            false => "is free and has no waiters, and no job is recorded under this name",
         };
         return format!("{} {state}", Printable(name));
     };

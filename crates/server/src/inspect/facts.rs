@@ -1,20 +1,20 @@
 //! Collects what a diagnosis needs. The facts do not depend on the client, so requests share them.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use lockkeeper_api::RestorePeriod;
-use lockkeeper_core::{SessionId, Stamp, StateMachine};
-use lockkeeper_wire::native::{self as wire, lock::Kind, once::State};
+use lockkeeper_core::{RunOutcome, SessionId, Stamp, StateMachine};
+use lockkeeper_wire::native::{self as wire, lock::Kind};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use super::jobs::JobProblem;
 use super::{Inspector, LEADER_TIMEOUT, Result, Scan};
 use crate::lock_stream::Queues;
 use crate::lock_view::convert::saturated;
 use crate::lock_view::same_name::{base, candidates};
 use crate::lock_view::{KINDS, Locks, keys};
-use crate::status::jobs;
 
 /// The maximum number of locks with waiters, of run-once keys and of name collisions to examine.
 const ITEMS_MAX: usize = 10_000;
@@ -41,8 +41,10 @@ pub(super) struct Facts {
     pub(super) index: HashMap<(Kind, String), usize>,
     /// What each session waits for, itself or through a nested command.
     pub(super) waits: HashMap<SessionId, Vec<Wait>>,
-    /// The run-once keys that are interrupted or overdue, or whose runs `restore` may hide.
-    pub(super) jobs: Vec<wire::Once>,
+    /// The run-once keys that need attention, with the recurring jobs first.
+    pub(super) jobs: Vec<JobProblem>,
+    /// The names of `locks` whose holder is running a recurring job.
+    pub(super) running_jobs: HashSet<String>,
     pub(super) restore: Option<RestorePeriod>,
     /// The groups of held locks that have one name in different protocols.
     pub(super) collisions: Vec<Vec<wire::Lock>>,
@@ -125,23 +127,33 @@ impl Facts {
             for (session, since) in locks.waiters(kind, name) {
                 facts.add_wait(locks, session, since);
             }
+            if kind == Kind::Native && runs_recurring_job(state, name) {
+                facts.running_jobs.insert(name.to_owned());
+            }
             facts.index.insert((kind, name.to_owned()), facts.locks.len());
             facts.locks.push(Examined { lock, usual_ms: None });
         }
-        let jobs = state.onces("", None, true, 10 * ITEMS_MAX).into_iter();
         facts.restore = restore_period(state);
-        let jobs = jobs.map(|job| jobs::once(job, locks.now)).filter(|job| {
-            job.state() == State::Interrupted
-                || job.is_overdue
-                || facts.restore.is_some_and(|it| it.may_hide_run_of(&job.clone().into()))
-        });
-        facts.jobs = jobs.take(ITEMS_MAX).collect();
+        facts.add_jobs(locks);
         facts.collisions = collisions(locks);
         for lock in facts.collisions.iter_mut().flatten() {
             queues.lock().add_times(lock, locks.now);
         }
-        facts.is_truncated |= facts.jobs.len().max(facts.collisions.len()) == ITEMS_MAX;
+        facts.is_truncated |= facts.collisions.len() == ITEMS_MAX;
         facts
+    }
+
+    /// Examines every monitored key. Failed one-time keys never displace a recurring job.
+    fn add_jobs(&mut self, locks: Locks<'_>) {
+        let mut one_time = Vec::new();
+        for view in locks.state.monitored_onces(None) {
+            let list = if view.every_ms > 0 { &mut self.jobs } else { &mut one_time };
+            match JobProblem::of(locks, view) {
+                Some(_) if list.len() == ITEMS_MAX => self.is_truncated = true,
+                found => list.extend(found),
+            }
+        }
+        self.jobs.append(&mut one_time);
     }
 
     /// Notes that a session, and thereby each command that encloses it, waits for the next lock.
@@ -167,6 +179,12 @@ impl Facts {
 /// Returns the period that a restore has lost, until an operator runs `once trust`.
 pub(super) fn restore_period(state: &StateMachine) -> Option<RestorePeriod> {
     state.once_doubt().map(|(since, until)| (since.0, until.0).into())
+}
+
+/// Returns whether a lock's holder is making a run of a recurring job, including a catch-up run.
+fn runs_recurring_job(state: &StateMachine, name: &str) -> bool {
+    state.once(name).is_some_and(|job| job.every_ms > 0)
+        && state.once_history(name).iter().any(|run| run.outcome == RunOutcome::Running)
 }
 
 /// Returns the session of the enclosing command. A client cannot claim another identity's session.

@@ -17,6 +17,9 @@ pub(super) const LONG_MS_MIN: u64 = 60_000;
 /// A hold of a lock without a history is long after this many milliseconds.
 const LONG_MS_DEFAULT: u64 = 600_000;
 
+/// A wait is long after this many milliseconds, unless such holds are usual for its lock.
+const LONG_WAIT_MS: u64 = 1_800_000;
+
 /// A cycle is a deadlock once all its holds and waits have lasted this many milliseconds. A session
 /// that serves several tasks is often part of a brief, harmless cycle.
 pub(super) const DEADLOCK_MS: u64 = 3_000;
@@ -28,32 +31,44 @@ pub(super) enum Cause {
     RestoreGrace,
     DiskFull,
     WritesStalled,
+    CertificateExpired,
+    ServerDown,
     StoreFilling,
+    CertificateExpiring,
+    NoMemberList,
     RestoreGap,
     Deadlock,
     LongHold,
+    LongWait,
     Blocked,
     NameCollision,
     Interrupted,
     Overdue,
+    LongRun,
     Unresponsive,
     Revoked,
 }
 
 impl Cause {
-    pub(super) const ALL: [(Self, &str); 14] = [
+    pub(super) const ALL: [(Self, &str); 20] = [
         (Self::NoQuorum, "no_quorum"),
         (Self::RestoreGrace, "restore_grace"),
         (Self::DiskFull, "disk_full"),
         (Self::WritesStalled, "writes_stalled"),
+        (Self::CertificateExpired, "certificate_expired"),
+        (Self::ServerDown, "server_down"),
         (Self::StoreFilling, "store_filling"),
+        (Self::CertificateExpiring, "certificate_expiring"),
+        (Self::NoMemberList, "no_member_list"),
         (Self::RestoreGap, "restore_gap"),
         (Self::Deadlock, "deadlock"),
         (Self::LongHold, "long_hold"),
+        (Self::LongWait, "long_wait"),
         (Self::Blocked, "blocked"),
         (Self::NameCollision, "name_collision"),
         (Self::Interrupted, "interrupted"),
         (Self::Overdue, "overdue"),
+        (Self::LongRun, "long_run"),
         (Self::Unresponsive, "unresponsive"),
         (Self::Revoked, "revoked"),
     ];
@@ -61,6 +76,16 @@ impl Cause {
     pub(super) const fn name(self) -> &'static str {
         Self::ALL[self as usize].1
     }
+
+    /// Returns whether the problem lasts until somebody acts.
+    pub(super) const fn needs_action(self) -> bool {
+        !matches!(self, Self::Blocked | Self::Unresponsive | Self::Revoked)
+    }
+}
+
+/// Returns the duration from which a hold or a run is long.
+pub(super) fn long_ms(usual_ms: u64) -> u64 {
+    LONG_MS_MIN.max(LONG_FACTOR.saturating_mul(usual_ms))
 }
 
 /// The dependency of a lock on another.
@@ -82,8 +107,7 @@ pub(super) struct Graph<'a> {
     /// Whether a lock leads to a deadlock.
     is_stuck: Vec<bool>,
     long_holds_expected: &'a [String],
-    /// The minimum duration of a hold whose start is unknown.
-    unknown_hold_ms: u64,
+    facts: &'a Facts,
 }
 
 /// A wait chain and its root cause.
@@ -180,8 +204,8 @@ impl<'a> Graph<'a> {
             let visible = || edges.iter().find(|edge| edge.to.is_some());
             edges.iter().find(into_deadlock).or_else(visible).or_else(|| edges.first()).copied()
         };
-        let (next, unknown_hold_ms) = (edges.iter().map(choose).collect(), facts.unknown_hold_ms);
-        Self { locks, next, is_stuck, long_holds_expected, unknown_hold_ms }
+        let next = edges.iter().map(choose).collect();
+        Self { locks, next, is_stuck, long_holds_expected, facts }
     }
 
     fn successor(&self, lock: usize) -> Option<usize> {
@@ -189,11 +213,36 @@ impl<'a> Graph<'a> {
     }
 
     fn is_long(&self, examined: &Examined, hold: &wire::Hold) -> bool {
-        let usual = examined.usual_ms.flatten();
-        let long_ms = usual.map_or(LONG_MS_DEFAULT, |ms| LONG_MS_MIN.max(LONG_FACTOR * ms));
-        let held_ms = if hold.since_stamp_ms == 0 { self.unknown_hold_ms } else { hold.held_ms };
+        // The first run of a recurring job may take any time until the next run is overdue.
+        let default_ms = if self.runs_recurring_job(examined) { u64::MAX } else { LONG_MS_DEFAULT };
+        let long_ms = examined.usual_ms.flatten().map_or(default_ms, long_ms);
+        let held_ms =
+            if hold.since_stamp_ms == 0 { self.facts.unknown_hold_ms } else { hold.held_ms };
         has_no_lease(&examined.lock, hold)
             || held_ms >= long_ms && !expects_long_holds(&examined.lock, self.long_holds_expected)
+    }
+
+    fn runs_recurring_job(&self, Examined { lock, .. }: &Examined) -> bool {
+        lock.kind() == Kind::Native && self.facts.running_jobs.contains(&lock.name)
+    }
+
+    /// Returns whether the first waiter has waited unusually long. The other hosts of a recurring
+    /// job wait for its whole run.
+    pub(super) fn has_long_wait(&self, examined: &Examined) -> bool {
+        let long_ms = examined.usual_ms.flatten().map_or(0, long_ms).max(LONG_WAIT_MS);
+        examined.lock.waiters.first().is_some_and(|first| first.waited_ms >= long_ms)
+            && !self.runs_recurring_job(examined)
+            && !expects_long_holds(&examined.lock, self.long_holds_expected)
+    }
+
+    /// Returns the locks with a long wait that none of `findings` explains.
+    pub(super) fn long_waits(&self, findings: &[Finding<'a>]) -> Vec<&'a Examined> {
+        let explained = findings.iter().filter(|finding| finding.cause.needs_action());
+        let explained = explained.flat_map(|finding| finding.chain.iter().chain(&finding.blocked));
+        let explained: std::collections::HashSet<_> =
+            explained.map(|(it, _)| std::ptr::from_ref(*it)).collect();
+        let locks = self.locks.iter().flatten().copied().filter(|it| self.has_long_wait(it));
+        locks.filter(|it| !explained.contains(&std::ptr::from_ref(*it))).collect()
     }
 
     /// Returns a lock with the holder that matters, and the problem of that holder if it waits for

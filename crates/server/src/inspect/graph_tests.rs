@@ -133,3 +133,57 @@ fn long_cycle_is_found_and_shown_in_part() {
     let graph = Graph::new(&facts, &[], |_| true, &[]);
     assert!(of_finding(&graph.follow(7).unwrap()).chain.len() <= 10);
 }
+
+#[test]
+fn long_wait_is_reported_only_if_no_chain_explains_it() {
+    let expected = ["leader".to_owned()];
+    for (requests, usual_ms, is_young, count) in [
+        ("1:a 2:a", None, true, 1),
+        ("1:a 2:a", None, false, 0),
+        ("1:a 2:a", Some(20 * MINUTE), true, 0),
+        ("1:leader 2:leader", None, true, 0),
+    ] {
+        let mut facts = facts(requests, 31 * MINUTE);
+        facts.locks[0].usual_ms = Some(usual_ms);
+        facts.locks[0].lock.holds[0].held_ms *= u64::from(!is_young);
+        let graph = Graph::new(&facts, &[], |_| true, &expected);
+        assert_eq!(graph.long_waits(&graph.findings()).len(), count, "{requests} {usual_ms:?}");
+    }
+}
+
+#[test]
+fn failed_recurring_job_is_found_among_more_failed_keys_than_the_analysis_lists() {
+    use lockkeeper_core::{Again, Begin, Schedule};
+
+    let (mut state, session, now) = (StateMachine::default(), SessionId(1), Stamp(MINUTE));
+    let mut apply = |command| drop(state.apply(now, &command, &mut Vec::new()));
+    let (owner, secret) = (OwnerRef::default(), Secret([1; 16]));
+    apply(Command::OpenSession { session, secret, ttl_ms: 10_000, owner });
+    let keys: Vec<_> = (0..10_001).map(|key| key.to_string()).chain(["nightly".into()]).collect();
+    for (first, lock) in (1..).step_by(3).zip(&keys) {
+        let every_ms = if lock == "nightly" { MINUTE } else { 0 };
+        let schedule = Schedule { asked: now, now, every_ms };
+        let begin = Begin { input: b"", schedule, keep_ms: 0, again: Again::Ask };
+        let requests = [
+            Request::Acquire { lock, mode: Mode::Exclusive, wait: false, purpose: "" },
+            Request::BeginOnce { acquire: Number(first), begin },
+            Request::Release { acquire: Number(first) },
+        ];
+        for (number, request) in (first..).map(Number).zip(requests) {
+            apply(Command::Request { session, number, floor: number, request });
+        }
+    }
+    let facts = Facts::of(Locks { state: &state, now }, &Default::default());
+    assert_eq!((&*facts.jobs[0].job.name, facts.is_truncated), ("nightly", true));
+}
+
+#[test]
+fn every_cause_that_needs_action_has_an_alert() {
+    let reference = include_str!("../../../../docs/reference/metrics.md");
+    let rules = include_str!("../../../../monitoring/alerts.yml");
+    for (_, name) in Cause::ALL.into_iter().filter(|(cause, _)| cause.needs_action()) {
+        let mut rows = reference.lines().filter(|row| row.contains(&format!("` | `{name}` | ")));
+        let alert = rows.next().and_then(|row| row.split('`').nth(1)).expect(name);
+        assert!(rules.contains(&format!("- alert: Lockkeeper{alert}\n")), "{name}");
+    }
+}

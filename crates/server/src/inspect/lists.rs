@@ -7,7 +7,6 @@ use lockkeeper_core::{Right, SessionId, StateMachine};
 use lockkeeper_types::views;
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 
-use super::facts::restore_period;
 use super::{Error, Result, Scan, Scope};
 use crate::auth::Need;
 use crate::lock_view::{KINDS, Locks, convert};
@@ -31,7 +30,7 @@ impl Filter {
         if is_short { Scan::ShortList } else { Scan::LongList }
     }
 
-    fn after(&self) -> Option<&str> {
+    pub(super) fn after(&self) -> Option<&str> {
         Some(&*self.after).filter(|after| !after.is_empty())
     }
 }
@@ -92,15 +91,6 @@ impl Scope {
         Ok(api::Onces { onces, more, doubt: doubt.map(Into::into) })
     }
 
-    /// Returns the record of a run-once key that the client may read, without its output.
-    pub(crate) fn job(&self, name: &str) -> Option<api::Once> {
-        let now = self.inspector.now();
-        let job = self.inspector.node.query(|state, _| jobs::one(state, name, now));
-        let job = wire::Once { output: None, ..job.filter(|_| self.may_see(name))? };
-        let restore = self.inspector.node.query(|state, _| restore_period(state));
-        Some(api::Once::new(&job.into(), restore))
-    }
-
     /// Lists sessions in ID order.
     pub(crate) async fn sessions(&self, filter: Filter) -> Result<api::Sessions> {
         self.require(Need::Everywhere(Right::Read))?;
@@ -134,8 +124,8 @@ impl Scope {
 
     /// Returns the cluster status. With `probe`, this server connects to all other members.
     pub(crate) async fn cluster(&self, probe: bool) -> api::Cluster {
-        let (node, key_bytes_max) = (&self.inspector.node, self.inspector.key_bytes_max);
-        let status = cluster::status(node, &self.caller, key_bytes_max, probe).await;
+        let local = (self.inspector.key_bytes_max, self.inspector.expired_certificate());
+        let status = cluster::status(&self.inspector.node, &self.caller, local, probe).await;
         (&views::ClusterInfo::from(status)).into()
     }
 }

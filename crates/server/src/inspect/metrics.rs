@@ -1,5 +1,6 @@
 //! Exports the number of problems, and the state of the history.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,24 +8,43 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
+use prometheus_client::metrics::MetricType;
+use tokio::time::Instant;
 
 use super::graph::Cause;
 use super::{Inspector, Scope};
-use crate::telemetry::metrics::Writer;
+use crate::telemetry::metrics::{Writer, encode_gauge};
 
 /// How old the analysis behind a scrape may be.
 const AGE_MAX: Duration = Duration::from_secs(5);
+
+/// The maximum number of jobs that get their own series.
+const JOBS_MAX: usize = 100;
 
 /// The metrics that come from the inspector. Clones share their values.
 #[derive(Clone)]
 pub(crate) struct ProblemMetrics {
     inspector: Arc<Inspector>,
-    counts: Arc<Mutex<[u64; Cause::ALL.len()]>>,
+    latest: Arc<Mutex<Counts>>,
+}
+
+/// The result of the latest analysis.
+#[derive(Clone, Default)]
+struct Counts {
+    causes: [u64; Cause::ALL.len()],
+    /// The jobs with each problem. The empty key stands for those beyond [`JOBS_MAX`].
+    jobs: BTreeMap<(String, Cause), u64>,
+    /// When the analysis ended, unless it was truncated.
+    complete_at: Option<Instant>,
 }
 
 impl ProblemMetrics {
     pub(crate) fn new(inspector: &Arc<Inspector>) -> Self {
-        Self { inspector: Arc::clone(inspector), counts: Arc::default() }
+        Self { inspector: Arc::clone(inspector), latest: Arc::default() }
+    }
+
+    pub(crate) fn inspector(&self) -> &Inspector {
+        &self.inspector
     }
 
     /// Counts the problems for the next scrape.
@@ -32,10 +52,15 @@ impl ProblemMetrics {
         let is_ready = self.inspector.node.status().is_ready;
         let scope =
             Scope { age_max: AGE_MAX, ..self.inspector.local_scope(Arc::default(), is_ready) };
-        let Ok(causes) = scope.causes().await else { return };
-        let mut counts = [0; Cause::ALL.len()];
-        causes.into_iter().for_each(|cause| counts[cause as usize] += 1);
-        *self.counts.lock() = counts;
+        let Ok(tally) = scope.tally().await else { return };
+        let complete_at = (!tally.is_truncated).then(Instant::now);
+        let mut counts = Counts { complete_at, ..Counts::default() };
+        tally.causes.into_iter().for_each(|cause| counts.causes[cause as usize] += 1);
+        for (index, (key, cause)) in tally.jobs.into_iter().enumerate() {
+            let key = if index < JOBS_MAX { key } else { String::new() };
+            *counts.jobs.entry((key, cause)).or_default() += 1;
+        }
+        *self.latest.lock() = counts;
     }
 }
 
@@ -47,10 +72,18 @@ impl fmt::Debug for ProblemMetrics {
 
 impl Collector for ProblemMetrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (mut writer, counts) = (Writer(encoder), *self.counts.lock());
+        let (mut writer, counts) = (Writer(encoder), self.latest.lock().clone());
         let causes = Cause::ALL.iter().map(|(_, name)| (*name).to_owned());
         let help = "Problems that `lockkeeper explain` reports";
-        writer.gauges("problems", help, "cause", causes.zip(counts))?;
+        writer.gauges("problems", help, "cause", causes.zip(counts.causes))?;
+        let is_partial = counts.complete_at.is_none_or(|at| at.elapsed() > AGE_MAX);
+        let help = "1 if the analysis behind the problem counts is incomplete or out of date";
+        encode_gauge(&mut writer.0, "problems_partial", help, u64::from(is_partial))?;
+        let help = "Run-once jobs that need attention, by key";
+        let mut jobs = writer.0.encode_descriptor("job_problems", help, None, MetricType::Gauge)?;
+        for ((key, cause), count) in &counts.jobs {
+            jobs.encode_family(&[("key", &**key), ("cause", cause.name())])?.encode_gauge(count)?;
+        }
         let dropped = self.inspector.history.as_ref().map_or(0, |history| history.dropped());
         writer.counter("history_dropped", "History records that could not be written", dropped)
     }

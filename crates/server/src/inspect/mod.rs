@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockkeeper_core::{Access, EVERY_NAME, Right, Stamp};
-use lockkeeper_node::{Clock, NodeHandle};
+use lockkeeper_node::{Clock, NodeHandle, Start};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -21,11 +21,12 @@ use self::facts::Facts;
 use self::history_queues::HistoryQueues;
 pub(crate) use self::lists::Filter;
 pub(crate) use self::metrics::ProblemMetrics;
-use crate::auth::{Caller, Need, Principal};
+use crate::auth::{Caller, Enforcement, Need, Principal};
 use crate::config::ServerConfig;
 use crate::history::{History, Record};
 use crate::lock_stream::Queues;
 use crate::lock_view::Locks;
+use crate::net::tls::ClusterTls;
 use crate::scans::ScanQueue;
 
 mod actions;
@@ -35,10 +36,12 @@ mod explain;
 mod facts;
 mod graph;
 mod history_queues;
+mod jobs;
 mod lists;
 mod metrics;
 mod past;
 mod problems;
+mod servers;
 
 /// How long a request waits for the leader before it uses the local state.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -57,7 +60,17 @@ pub(crate) struct Inspector {
     history_scans: HistoryQueues,
     facts: Cache<Facts>,
     incidents: Cache<Vec<Record>>,
+    /// The members to which this server could not connect.
+    unreachable: Cache<Vec<u64>>,
+    tls: Option<Arc<ClusterTls>>,
+    /// Whether clients on other machines must use TLS.
+    requires_tls: bool,
+    /// Whether this server would start a new cluster if its data directory were empty.
+    bootstraps_alone: bool,
 }
+
+/// The lock queues, the history and the certificates of a server.
+type Sources = (Arc<Mutex<Queues>>, Option<Arc<History>>, Option<Arc<ClusterTls>>);
 
 /// A kind of search of the state. A search waits only for others of its kind.
 #[derive(Clone, Copy)]
@@ -88,7 +101,7 @@ impl Inspector {
     pub(crate) fn new(
         node: &NodeHandle,
         clock: &Arc<dyn Clock>,
-        (queues, history): (Arc<Mutex<Queues>>, Option<Arc<History>>),
+        (queues, history, tls): Sources,
         config: &ServerConfig,
     ) -> Self {
         Self {
@@ -102,6 +115,10 @@ impl Inspector {
             history_scans: HistoryQueues::default(),
             facts: Cache::default(),
             incidents: Cache::default(),
+            unreachable: Cache::default(),
+            tls,
+            requires_tls: config.enforcement() == Enforcement::On,
+            bootstraps_alone: config.node.id == 1 && matches!(config.node.start, Start::Single),
         }
     }
 

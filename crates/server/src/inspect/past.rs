@@ -6,17 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
+use lockkeeper_api::text::run_state;
 use lockkeeper_api::{History, HistoryEntry, Holder, Kind, Lock, Time};
 use lockkeeper_core::{RunOutcome, StateMachine};
-use lockkeeper_types::views::LockInfo;
+use lockkeeper_types::views::{self, LockInfo};
 use lockkeeper_wire::native as wire;
 use tokio::time::timeout;
 
 use super::facts::{Examined, restore_period};
 use super::history_queues::Searcher;
-use super::{Error, Inspector, Result, Scope};
+use super::jobs::{median, run_durations};
+use super::{Error, Inspector, Result, Scan, Scope};
 use crate::history::{self, Query, Record};
+use crate::lock_view::Locks;
 use crate::lock_view::same_name::candidates;
+use crate::status::jobs;
 
 /// The number of recent holds whose median is a lock's usual duration.
 const USUAL_HOLDS: usize = 20;
@@ -59,7 +63,7 @@ impl Inspector {
         locks.sort_by_key(|it| Reverse(held_ms(it)));
         for examined in locks.into_iter().take(USUAL_LOOKUPS_MAX) {
             if let Some(durations) =
-                self.node.query(|state, _| run_durations(state, &examined.lock))
+                self.node.query(|state, _| job_durations(state, &examined.lock))
             {
                 examined.usual_ms = Some(median(durations));
                 continue;
@@ -81,19 +85,26 @@ impl Inspector {
 
 /// Returns the durations of a run-once key's completed runs, if the lock's holder is running its
 /// job. The lock's holds are no measure, because most of them only replay a result.
-fn run_durations(state: &StateMachine, lock: &wire::Lock) -> Option<Vec<u64>> {
+fn job_durations(state: &StateMachine, lock: &wire::Lock) -> Option<Vec<u64>> {
     let runs = state.once_history(&lock.name);
     let is_running = runs.iter().any(|run| run.outcome == RunOutcome::Running);
-    let durations = runs.iter().filter_map(|run| match run.outcome {
-        RunOutcome::Done(at) => Some(at.0.saturating_sub(run.begun.0)),
-        _ => None,
-    });
-    (is_running && lock.kind() == wire::lock::Kind::Native).then(|| durations.collect())
+    (is_running && lock.kind() == wire::lock::Kind::Native)
+        .then(|| run_durations(state, &lock.name))
 }
 
-fn median(mut durations: Vec<u64>) -> Option<u64> {
-    durations.sort_unstable();
-    durations.get(durations.len() / 2).copied()
+/// Adds to each hold what its job did, as far as the job's own history reaches.
+fn add_runs(Locks { state, now }: Locks<'_>, entries: &mut [HistoryEntry]) {
+    for entry in entries.iter_mut().filter(|entry| entry.kind == Kind::Native) {
+        let job = jobs::one(state, &entry.lock, now).map(views::Once::from);
+        let (Some(job), Some(token)) = (job, entry.token) else { continue };
+        let run = job.history.iter().rfind(|run| run.token == token);
+        let is_covered = match job.history.first() {
+            Some(oldest) => oldest.token < token,
+            None => entry.since > Some(Time(job.begun_stamp_ms)),
+        };
+        let state = run.map(|run| run_state(run.state, run.failed));
+        entry.run = state.or_else(|| is_covered.then(|| "no run".to_owned()));
+    }
 }
 
 impl Scope {
@@ -129,6 +140,11 @@ impl Scope {
         let ended: HashSet<_> = found.records.iter().map(|it| (it.kind, it.token)).collect();
         entries.retain(|entry| !ended.contains(&(entry.kind, entry.token)));
         entries.extend(found.records.into_iter().map(Into::into));
+        let annotate = move |locks: Locks<'_>| {
+            add_runs(locks, &mut entries);
+            entries
+        };
+        let entries = self.inspector.scan(Scan::Lookup, annotate).await?;
         let mut history = History { entries, gaps: found.gaps, next };
         if let Some(restore) = restore {
             history.add_restore_gap(Time(restore.until_ms));
@@ -177,5 +193,6 @@ fn current(holder: Holder, kind: Kind) -> HistoryEntry {
         reason: String::new(),
         revoked_by: holder.is_revoked.then(String::new),
         revocation_reason: String::new(),
+        run: None,
     }
 }

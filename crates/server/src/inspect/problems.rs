@@ -6,28 +6,28 @@ use lockkeeper_api::text::{Printable, clock_ms, count, rfc3339, seconds, usage, 
 use lockkeeper_api::{Holder, Kind, Link, Problem, RestorePeriod};
 use lockkeeper_node::{NodeHandle, Unavailable};
 use lockkeeper_types::views::{HolderInfo, LockInfo, WaiterInfo};
-use lockkeeper_wire::native::{self as wire, once::State};
+use lockkeeper_wire::native as wire;
 
 use super::facts::{Examined, WAITERS_SHOWN};
 use super::graph::{Cause, DEADLOCK_MS, Finding, has_no_lease, is_semaphore};
 use crate::lock_view::same_name::backend_name;
+use crate::status::key_space::KeySpace;
 use crate::status::stores;
 
 /// The maximum number of locks in a chain, and of the locks that it blocks, that are shown.
 const LINKS_MAX: usize = 10;
 
-fn problem(cause: Cause, title: impl Into<String>) -> Problem {
-    let needs_action = !matches!(cause, Cause::Blocked | Cause::Unresponsive | Cause::Revoked);
+pub(super) fn problem(cause: Cause, title: impl Into<String>) -> Problem {
     Problem {
         cause: cause.name().to_owned(),
-        needs_action,
+        needs_action: cause.needs_action(),
         title: title.into(),
         ..Problem::default()
     }
 }
 
 /// Builds a command whose last argument is a name, which may start with a hyphen.
-fn command(words: &[&str], name: &str, options: &[&str]) -> Vec<String> {
+pub(super) fn command(words: &[&str], name: &str, options: &[&str]) -> Vec<String> {
     with_name(words, name, options).into_iter().map(str::to_owned).collect()
 }
 
@@ -225,14 +225,24 @@ pub(super) fn of_collision(locks: &[&wire::Lock]) -> Problem {
     }
 }
 
-/// A completed job that is not overdue is a problem only after a restore, when calls treat its next
-/// run as interrupted.
-pub(super) fn cause_of_job(job: &wire::Once) -> Cause {
-    let is_late = job.is_overdue && job.state() != State::Interrupted;
-    if is_late { Cause::Overdue } else { Cause::Interrupted }
+/// Describes a queue that is slow although no hold is unusually long.
+pub(super) fn of_long_wait(Examined { lock, usual_ms }: &Examined) -> Problem {
+    let waited = clock_ms(lock.waiters.first().map_or(0, |first| first.waited_ms));
+    let waiters = count(lock.waiter_count.into(), "waiter");
+    let advice = "Check whether the work arrives faster than it is done. If such waits are normal, \
+                  add the lock's prefix to the setting long_holds_expected.";
+    Problem {
+        lock: Some(lock.name.clone()),
+        why: vec![format!("The queue has {waiters}, and no hold is unusually long.")],
+        advice: advice.to_owned(),
+        command: command(&["who"], &lock.name, &[]),
+        blocked_count: lock.waiter_count,
+        chain: Vec::from_iter(lock.holds.first().map(|it| link(lock, it, usual_ms.flatten()))),
+        ..problem(Cause::LongWait, format!("a request has waited for {waited}"))
+    }
 }
 
-fn time(ms: u64) -> String {
+pub(super) fn time(ms: u64) -> String {
     rfc3339(ms - ms % 1_000)
 }
 
@@ -248,76 +258,21 @@ pub(super) fn of_restore(restore: RestorePeriod) -> Problem {
     }
 }
 
-/// Describes a run-once key that is interrupted or overdue, or whose runs a restore may have lost.
-pub(super) fn of_job(job: &wire::Once, restore: Option<RestorePeriod>) -> Problem {
-    let host = if job.host.is_empty() { "an unknown host" } else { &job.host };
-    let started =
-        format!("The last run started on {} at {}", Printable(host), time(job.begun_stamp_ms));
-    let due = job.schedule.as_ref().map(|schedule| schedule.next_stamp_ms);
-    let due = time(due.unwrap_or_else(|| job.asked_stamp_ms.saturating_add(job.every_ms)));
-    let retry = match job.every_ms {
-        0 => "Find out whether the run took effect. To repeat it, run the job with --again.",
-        _ => {
-            "Find out whether the run took effect. To repeat it, run the job with --again, and \
-             without --schedule or --every, which could start the next run instead."
-        }
-    };
-    let is_unknown = restore.is_some_and(|it| it.may_hide_run_of(&job.clone().into()));
-    let (title, why, advice) = match (job.state(), job.failed) {
-        (state, _) if is_unknown => (
-            "the job's state is unknown after a restore",
-            format!(
-                "The last run in the backup started on {} at {}. It is unknown whether {} before \
-                 the restore. No regular run is recorded since the restore.",
-                Printable(host),
-                time(job.begun_stamp_ms),
-                match state {
-                    State::Done => format!("the run that was due at {due} took place"),
-                    _ => "that run or a later one was completed".to_owned(),
-                }
-            ),
-            "Check the job's own logs or effects before you repeat it or use `once trust`.",
-        ),
-        (State::Interrupted, Some(..0)) => (
-            "the job was stopped",
-            format!("{started}, and was stopped before it finished."),
-            retry,
-        ),
-        (State::Interrupted, Some(code)) => {
-            ("the job failed", format!("{started}, and failed with exit code {code}."), retry)
-        }
-        (State::Interrupted, None) => {
-            ("the job was interrupted", format!("{started}, and its outcome is unknown."), retry)
-        }
-        (State::Running, _) => (
-            "the job is overdue",
-            format!("{started}, and is still running. The next run was due at {due}."),
-            "Check whether the running job is stuck.",
-        ),
-        _ => (
-            "the job is overdue",
-            format!("{started}. No start is recorded for the run that was due at {due}."),
-            "Check the scheduler on the job's hosts. If the job is retired, use `once forget`.",
-        ),
-    };
-    Problem {
-        lock: Some(job.name.clone()),
-        why: vec![why],
-        advice: advice.to_owned(),
-        command: command(&["once", "show"], &job.name, &[]),
-        ..problem(cause_of_job(job), title)
-    }
-}
-
 /// Describes the stores that are at least 80% full.
-pub(super) fn of_stores(node: &NodeHandle) -> impl Iterator<Item = Problem> + use<> {
+pub(super) fn of_stores(
+    node: &NodeHandle,
+    key_bytes_max: Option<u64>,
+) -> impl Iterator<Item = Problem> + use<> {
+    let etcd = key_bytes_max.map(|max| node.query(|state, _| KeySpace::of(state.keys(), max)));
+    let etcd = etcd.map(|it| ("etcd", it.into(), "Run `etcdctl compact`, or set etcd_retention."));
     let (once, consul) = node.query(|state, _| (stores::once(state), stores::consul(state)));
     let raise = "Raise the limit with `lockkeeper cluster once-limit` if the servers have the \
                  memory, or shorten the retention of new keys. Interrupted keys never expire: \
                  list them with `lockkeeper once ls --interrupted`, and resolve them with `once \
                  mark-completed` or `once forget --prefix`.";
     let all = [("run-once", once, raise), ("Consul", consul, "Delete keys that are not needed.")];
-    all.into_iter().filter(|(_, store, _)| store.is_filling).map(|(name, store, advice)| {
+    let all = all.into_iter().chain(etcd);
+    all.filter(|(_, store, _)| store.is_filling || store.is_full).map(|(name, store, advice)| {
         let (state, effect) = match store.is_full {
             true => ("full", "New keys are rejected."),
             false => ("nearly full", "At the limit, new keys are rejected."),

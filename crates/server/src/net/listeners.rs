@@ -1,14 +1,17 @@
 //! Describes each listener (address, protocol, TLS and limits) and binds its sockets.
 
 use std::fmt;
+use std::fs::Permissions;
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::connections::AddressLimit;
 use super::socket::Listener;
 use super::tls::{ClusterTls, Source, TlsSettings, Versions, self_signed};
+use crate::auth::Enforcement;
 use crate::config::ServerConfig;
 use crate::protocols::PROTOCOLS;
 use crate::start_error::StartError;
@@ -151,6 +154,15 @@ pub(crate) async fn bind(
     }
     for listener in listeners.iter_mut().filter(|listener| !listener.spec.is_admin) {
         listener.sockets = listener.spec.bind().await?;
+        // The access rules decide what a local user may do, as they do on the loopback interface.
+        // Without them, the umask is the only protection.
+        if let ListenAddress::Unix(path) = &listener.spec.address
+            && config.enforcement() == Enforcement::On
+            && config.as_etcd.is_none()
+        {
+            let opened = std::fs::set_permissions(path, Permissions::from_mode(0o666));
+            opened.map_err(|reason| listener.spec.error(reason))?;
+        }
     }
     Ok(listeners)
 }

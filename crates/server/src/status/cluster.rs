@@ -16,16 +16,18 @@ use crate::auth::Caller;
 pub(crate) async fn status(
     node: &NodeHandle,
     caller: &Caller,
-    key_bytes_max: Option<u64>,
+    (key_bytes_max, expired_certificate): (Option<u64>, Option<String>),
     probe: bool,
 ) -> wire::Cluster {
     let mut cluster = whole_cluster_status(node);
     if node.query(|state, _| caller.may_see_all(state)) {
-        if probe {
+        // With an expired certificate, this server cannot connect to any member.
+        if probe && expired_certificate.is_none() {
             let down = node.unreachable_members().await;
             cluster.members.iter_mut().for_each(|it| it.is_down = Some(down.contains(&it.node)));
         }
         let measure = |max| node.query(|state, _| KeySpace::of(state.keys(), max).into());
+        cluster.expired_certificate = expired_certificate.unwrap_or_default();
         return wire::Cluster { key_space: key_bytes_max.map(measure), ..cluster };
     }
     let voter = |member: wire::Member| wire::Member {

@@ -15,7 +15,8 @@ pub(crate) fn one(state: &StateMachine, name: &str, now: Stamp) -> Option<wire::
         session: origin.session.0,
         acquire: origin.acquire.0,
     });
-    Some(wire::Once { history, origin, ..once(state.once(name)?, now) })
+    let history_start_stamp_ms = state.once_history_start(name).map_or(0, |start| start.0);
+    Some(wire::Once { history, origin, history_start_stamp_ms, ..once(state.once(name)?, now) })
 }
 
 pub(crate) fn page(
@@ -56,6 +57,7 @@ pub(crate) fn once(view: OnceView, now: Stamp) -> wire::Once {
         OnceStatus::Running => once::State::Running,
         OnceStatus::Done => once::State::Done,
         OnceStatus::Interrupted => once::State::Interrupted,
+        OnceStatus::Registered => once::State::Registered,
     };
     wire::Once {
         name: view.name.to_string(),
@@ -81,9 +83,11 @@ pub(crate) fn once(view: OnceView, now: Stamp) -> wire::Once {
             at_stamp_ms: times.at.0,
             next_stamp_ms: times.next.0,
             after_next_stamp_ms: times.after_next.0,
+            start_delay_ms: view.start_delay_ms,
         }),
         history: Vec::new(),
         origin: None,
+        history_start_stamp_ms: 0,
     }
 }
 

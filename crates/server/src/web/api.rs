@@ -1,7 +1,7 @@
 //! The routes of `/api/v1`, which `docs/reference/openapi.json` describes.
 
 use hyper::StatusCode;
-use lockkeeper_api::{Lock, Time};
+use lockkeeper_api::{Explanation, Lock, Time};
 use lockkeeper_types::views::LockInfo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -22,10 +22,7 @@ pub(super) async fn respond(scope: &Scope, route: &str, request: &Request) -> Re
     }
     let fields = |known: &[&str]| Fields::parse(&request.query).only(known);
     let mut body = match route {
-        "explain" => match fields(&["name"])?.get("name") {
-            Some(name) => json!(scope.explain(name).await?),
-            None => json!(scope.explain_all().await?),
-        },
+        "explain" => json!(explain(scope, &fields(&["name", "scope"])?).await?),
         "lock" => {
             let fields = fields(&["name"])?;
             let name = fields.required("name")?;
@@ -62,6 +59,15 @@ pub(super) async fn respond(scope: &Scope, route: &str, request: &Request) -> Re
         body["revision"] = scope.revision.into();
     }
     Ok(document(StatusCode::OK, &body))
+}
+
+async fn explain(scope: &Scope, fields: &Fields) -> Result<Explanation> {
+    match (fields.get("name"), fields.get("scope")) {
+        (Some(name), None) => scope.explain(name).await,
+        (None, None) => scope.explain_all().await,
+        (None, Some("server")) => Ok(scope.explain_server()),
+        _ => Err(Error::bad_request("the parameter scope must be server, without a name")),
+    }
 }
 
 pub(super) fn is_action(route: &str) -> bool {

@@ -10,10 +10,11 @@ use jiff::tz::TimeZone;
 use lockkeeper_api::text::{self, Printable};
 use lockkeeper_api::{
     Cluster, EndSession, ErrorDetails, Explanation, History, HistoryEntry, Holder, Kind, Link,
-    Lock, Locks, Once, Onces, Preview, Problem, Session, Sessions, Time, Unlock,
+    Lock, Locks, Once, Onces, PastRun, Preview, Problem, Session, Sessions, Time, Unlock,
 };
 use lockkeeper_types::views::LockInfo;
 
+use super::durations::{Durations, duration_ms};
 use super::html::{self, link};
 use super::timeline::Timeline;
 use super::{Fields, Request, Response, wrong_method};
@@ -90,6 +91,8 @@ struct OverviewPage {
 struct LocksPage {
     frame: Frame,
     page: Locks,
+    /// The recurring jobs that match the search.
+    jobs: Option<Onces>,
     queues: Vec<Link>,
     next: Option<String>,
 }
@@ -101,8 +104,16 @@ struct LockPage {
     lock: Lock,
     explanation: Explanation,
     job: Option<Once>,
+    durations: Option<Durations>,
+    now_ms: u64,
     /// `None` in a refresh, which replaces only the rest of the page.
     past: Option<Past>,
+}
+
+impl LockPage {
+    fn took(&self, run: &PastRun) -> String {
+        html::span(&duration_ms(run, self.now_ms))
+    }
 }
 
 /// The history section of a lock's page.
@@ -118,8 +129,11 @@ struct Past {
 #[template(path = "jobs.html")]
 struct JobsPage {
     frame: Frame,
-    page: Onces,
+    /// `None` on the further pages of one-time jobs.
+    recurring: Option<Onces>,
     next: Option<String>,
+    others: Onces,
+    more_others: Option<String>,
 }
 
 #[derive(Template)]
@@ -209,11 +223,7 @@ pub(super) async fn respond(mut scope: Scope, request: &Request) -> Result<Respo
             locks(scope, Frame { search, live: String::new(), ..frame("locks") }, filter).await
         }
         ("lock", _) => lock(scope, frame("locks"), &fields, is_refresh).await,
-        ("jobs", _) => {
-            let page = scope.jobs(filter).await?;
-            let next = next(page.onces.last().filter(|_| page.more).map(|job| &job.key));
-            render(StatusCode::OK, &JobsPage { frame: frame("jobs"), page, next })
-        }
+        ("jobs", _) => jobs(scope, frame("jobs"), &fields, filter).await,
         ("sessions", _) => {
             let page = scope.sessions(filter).await?;
             let next = next(page.sessions.last().filter(|_| page.more).map(|it| &it.session));
@@ -251,10 +261,39 @@ async fn overview(scope: &Scope, frame: Frame) -> Result<Response> {
 async fn locks(scope: &Scope, frame: Frame, filter: Filter) -> Result<Response> {
     let is_start = frame.search.is_empty() && filter.after.is_empty();
     let queues = if is_start { scope.longest_queues(SHORT_ROWS).await? } else { Vec::new() };
-    let page = scope.locks(Filter { contains: frame.search.clone(), ..filter }).await?;
+    let filter = Filter { contains: frame.search.clone(), ..filter };
+    let jobs = match !frame.search.is_empty() && filter.after.is_empty() {
+        true => {
+            Some(scope.job_rows(Filter { count_max: SHORT_ROWS, ..filter.clone() }, true).await?)
+        }
+        false => None,
+    };
+    let page = scope.locks(filter).await?;
     let last = page.locks.last().filter(|_| page.more);
     let next = last.map(|last| link("locks", &[("q", &frame.search), ("after", &last.lock)]));
-    render(StatusCode::OK, &LocksPage { frame, page, queues, next })
+    render(StatusCode::OK, &LocksPage { frame, page, jobs, queues, next })
+}
+
+async fn jobs(scope: &Scope, frame: Frame, fields: &Fields, filter: Filter) -> Result<Response> {
+    let [search, kind, after] = ["q", "kind", "after"].map(|field| fields.text(field));
+    let live = link("jobs", &[("q", &search), ("kind", &kind), ("after", &after), ("live", "1")]);
+    let filter = Filter { contains: search.clone(), ..filter };
+    let (recurring, others) = match kind.is_empty() {
+        true => {
+            let first = Filter { after: String::new(), count_max: SHORT_ROWS, ..filter.clone() };
+            (Some(scope.job_rows(filter, true).await?), first)
+        }
+        false => (None, filter),
+    };
+    let others = scope.job_rows(others, false).await?;
+    let next = |page: &Onces, kind| {
+        let last = page.onces.last().filter(|_| page.more)?;
+        Some(link("jobs", &[("q", &search), ("kind", kind), ("after", &last.key)]))
+    };
+    let (next, more_others) =
+        (recurring.as_ref().and_then(|it| next(it, "")), next(&others, "once"));
+    let frame = Frame { live, search, ..frame };
+    render(StatusCode::OK, &JobsPage { frame, recurring, next, others, more_others })
 }
 
 async fn lock(scope: &Scope, frame: Frame, fields: &Fields, is_refresh: bool) -> Result<Response> {
@@ -263,7 +302,9 @@ async fn lock(scope: &Scope, frame: Frame, fields: &Fields, is_refresh: bool) ->
     let lock = Lock::named(name, &locks.iter().cloned().map(LockInfo::from).collect::<Vec<_>>());
     let explanation = scope.explain_locks(name, locks).await?;
     let past = if is_refresh { None } else { Some(past(scope, name, fields).await?) };
-    render(StatusCode::OK, &LockPage { frame, lock, explanation, job: scope.job(name), past })
+    let (job, now_ms) = (scope.job(name).await?, scope.now_ms());
+    let durations = job.as_ref().and_then(|job| Durations::new(job, now_ms));
+    render(StatusCode::OK, &LockPage { frame, lock, explanation, job, durations, now_ms, past })
 }
 
 async fn past(scope: &Scope, name: &str, fields: &Fields) -> Result<Past> {

@@ -4,7 +4,7 @@ use std::fmt;
 
 use askama::filters::{Escaper, Html};
 use lockkeeper_api::text::{Printable, seconds, span_ms, timestamp};
-use lockkeeper_api::{Gap, Holder, Kind, LockMode, Time};
+use lockkeeper_api::{Gap, Holder, Kind, LockMode, RecentTime, Time};
 
 /// The escaper for every value in a template (see `askama.toml`). It also spells out control and
 /// bidirectional characters, which could disguise a name.
@@ -26,6 +26,10 @@ pub(super) fn link(page: &str, fields: &[(&str, &str)]) -> String {
 
 pub(super) fn lock_link(name: &str) -> String {
     link("lock", &[("name", name)])
+}
+
+pub(super) fn jobs_link(search: &str) -> String {
+    link("jobs", &[("q", search)])
 }
 
 pub(super) fn session_link(id: &str) -> String {
@@ -54,6 +58,28 @@ pub(super) fn time(time: &Option<Time>) -> String {
 /// Like [`time`], for a time in RFC 3339.
 pub(super) fn time_text(text: &str) -> String {
     time(&text.parse().ok())
+}
+
+/// Describes a scheduled time, such as `Jan 31 03:00: missed`.
+pub(super) fn recent_time(time: &RecentTime) -> String {
+    format!("{}: {}", timestamp(time.at.0).strftime("%b %-d %H:%M"), time.state)
+}
+
+/// Returns a symbol for the state of a scheduled time, so that colour is not the only sign.
+pub(super) fn symbol(time: &RecentTime) -> &'static str {
+    match time.state {
+        "completed" => "✓",
+        "failed" => "✕",
+        "interrupted" => "!",
+        "missed" => "–",
+        "running" | "due" => "…",
+        _ => "?",
+    }
+}
+
+/// Splits stored output into lines, because the escaper spells out line breaks and tabs.
+pub(super) fn lines(output: &str) -> Vec<String> {
+    output.lines().map(|line| line.replace('\t', "    ")).collect()
 }
 
 pub(super) fn gap(gap: &Gap) -> String {

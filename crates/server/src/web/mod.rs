@@ -24,6 +24,7 @@ use crate::inspect::{Error, Inspector, Result};
 
 mod api;
 mod console;
+mod durations;
 pub(crate) mod html;
 pub(crate) mod http;
 mod timeline;
@@ -70,6 +71,10 @@ impl Web {
         Self { inspector, runtime: OnceLock::new() }
     }
 
+    pub(crate) fn inspector(&self) -> &Inspector {
+        &self.inspector
+    }
+
     pub(crate) fn set_runtime(&self, runtime: Handle) {
         self.runtime.get_or_init(|| runtime);
     }
@@ -80,7 +85,7 @@ impl Web {
             return file;
         }
         if request.path == "readyz" {
-            let (status, text) = crate::http::readiness(self.inspector.node(), None);
+            let (status, text) = crate::http::readiness(&self.inspector, None);
             return Response::new(status, "text/plain; charset=utf-8", text.into_bytes());
         }
         let inspector = Arc::clone(&self.inspector);

@@ -338,6 +338,27 @@ impl Setup {
         ending
     }
 
+    /// Describes this server's own certificate if it has expired.
+    pub(crate) fn expired(&self, now: SystemTime) -> Option<String> {
+        let own = self.certificates.first().filter(|own| own.not_after < NEVER_EXPIRES)?;
+        let end = SystemTime::UNIX_EPOCH + Duration::from_secs(own.not_after);
+        let time = humantime::format_rfc3339_seconds(end);
+        (end < now).then(|| format!("the server's certificate {} expired at {time}", own.title()))
+    }
+
+    /// Describes the first certificate to expire, if at most 30 days and a fifth of its lifetime
+    /// remain. Automatic renewal usually happens when a third remains.
+    pub(crate) fn expiring(&self, now: SystemTime) -> Option<String> {
+        let is_near = |(it, left): &(&Certificate, i64)| {
+            *left < (it.not_after.saturating_sub(it.not_before) / 5).min(30 * 86_400).cast_signed()
+        };
+        let (first, left) = self.ends(now).into_iter().filter(is_near).min_by_key(|it| it.1)?;
+        let end = SystemTime::UNIX_EPOCH + Duration::from_secs(first.not_after);
+        let (verb, time) =
+            (if left < 0 { "expired" } else { "expires" }, humantime::format_rfc3339_seconds(end));
+        Some(format!("certificate {} {verb} at {time}", first.title()))
+    }
+
     /// Warns about certificates with less than a third of their lifetime remaining.
     fn warn_about_expiry(&self, now: SystemTime) {
         for (certificate, seconds_left) in self.ends(now) {

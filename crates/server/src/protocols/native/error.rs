@@ -147,6 +147,14 @@ fn code_and_text(refusal: &Refusal) -> (Code, String) {
         Refusal::Superseded => {
             (Code::Superseded, "the key already has a run for a later scheduled time")
         }
+        Refusal::TimeCompleted => {
+            (Code::NotMissed, "the run for that scheduled time has already completed")
+        }
+        Refusal::TimeObscured => (
+            Code::NotMissed,
+            "it is unknown whether that scheduled time has run, because it precedes the key's \
+             record, a restore, a schedule change or the last 20 runs",
+        ),
         Refusal::NotInterrupted => (
             Code::StaleToken,
             "the attempt with that fencing token has completed, or a later attempt has started; \

@@ -17,6 +17,8 @@ use super::requests::{Requests, check_name};
 /// The name of this feature, as shown in the error when some cluster members do not support it.
 const ONCE: &str = "run-once jobs";
 
+const NO_SCHEDULE: &str = "the request needs a schedule";
+
 /// How long a request waits for the feature level, which a new cluster raises after its election.
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -27,24 +29,65 @@ impl Requests {
         floor: u64,
         begin: wire::BeginOnce,
     ) -> Result<(), ErrorBody> {
-        let kind = run_kind(&begin);
-        let needs_level = kind.is_some();
-        let propose = move |this: &Self| {
-            let acquire = Number(begin.acquire);
-            let mut begin = parameters(&begin);
-            if needs_level {
-                begin.schedule.every_ms = 0;
+        let delay_ms = begin.schedule.as_ref().map(|it| it.start_delay_ms).filter(|ms| *ms > 0);
+        let is_tracked =
+            || self.node.query(|state, _| state.feature_level() >= FeatureLevel::SCHEDULE_TRACKING);
+        let kind = match (calendar(&begin), delay_ms) {
+            _ if begin.extra => RunKind::Extra,
+            (Some((calendar, check)), Some(start_delay_ms)) if is_tracked() => {
+                RunKind::Delayed { calendar, check, start_delay_ms }
             }
-            let request = match kind {
-                Some(kind) => core::Request::BeginRun { acquire, begin, kind },
-                None => core::Request::BeginOnce { acquire, begin },
-            };
-            this.numbered_request_in_lock(id, floor, acquire, request)
+            (Some((calendar, check)), _) => RunKind::Scheduled(calendar, check),
+            (None, _) => {
+                return self.when_supported(id, ONCE, move |this| {
+                    let (acquire, begin) = (Number(begin.acquire), parameters(&begin));
+                    let request = core::Request::BeginOnce { acquire, begin };
+                    this.numbered_request_in_lock(id, floor, acquire, request)
+                });
+            }
         };
-        if !needs_level {
-            return self.when_supported(id, ONCE, propose);
-        }
-        self.at_level(id, FeatureLevel::SCHEDULES, "schedules and forced runs", propose)
+        self.at_level(id, FeatureLevel::SCHEDULES, "schedules and forced runs", move |this| {
+            this.begin_run(id, floor, &begin, kind)
+        })
+    }
+
+    pub(super) fn catch_up(
+        &self,
+        id: u64,
+        floor: u64,
+        begin: wire::BeginOnce,
+    ) -> Result<(), ErrorBody> {
+        let (calendar, check) = calendar(&begin).ok_or_else(|| error::bad_request(NO_SCHEDULE))?;
+        self.at_level(id, FeatureLevel::SCHEDULE_TRACKING, "running missed times", move |this| {
+            this.begin_run(id, floor, &begin, RunKind::CatchUp(calendar, check))
+        })
+    }
+
+    pub(super) fn set_schedule(
+        &self,
+        id: u64,
+        floor: u64,
+        begin: wire::BeginOnce,
+    ) -> Result<(), ErrorBody> {
+        let (calendar, check) = calendar(&begin).ok_or_else(|| error::bad_request(NO_SCHEDULE))?;
+        let start_delay_ms = begin.schedule.as_ref().map_or(0, |it| it.start_delay_ms);
+        let kind = RunKind::SetSchedule { calendar, check, start_delay_ms };
+        self.at_level(id, FeatureLevel::SCHEDULE_TRACKING, "storing a schedule", move |this| {
+            this.begin_run(id, floor, &begin, kind)
+        })
+    }
+
+    fn begin_run(
+        &self,
+        id: u64,
+        floor: u64,
+        begin: &wire::BeginOnce,
+        kind: RunKind,
+    ) -> Result<(), ErrorBody> {
+        let (acquire, mut begin) = (Number(begin.acquire), parameters(begin));
+        begin.schedule.every_ms = 0;
+        let request = core::Request::BeginRun { acquire, begin, kind };
+        self.numbered_request_in_lock(id, floor, acquire, request)
     }
 
     /// Returns whether one command can change both a job and its lock.
@@ -196,10 +239,7 @@ pub(super) fn parameters(begin: &wire::BeginOnce) -> Begin<'_> {
     Begin { input: &begin.input, schedule, keep_ms: begin.keep_ms, again }
 }
 
-fn run_kind(begin: &wire::BeginOnce) -> Option<RunKind> {
-    if begin.extra {
-        return Some(RunKind::Extra);
-    }
+fn calendar(begin: &wire::BeginOnce) -> Option<(Arc<Calendar>, ScheduleCheck)> {
     let schedule = begin.schedule.as_ref()?;
     let times = ScheduledTimes {
         previous: Stamp(schedule.previous_stamp_ms),
@@ -213,7 +253,7 @@ fn run_kind(begin: &wire::BeginOnce) -> Option<RunKind> {
         begin_once::ScheduleCheck::Equivalent => ScheduleCheck::Equivalent,
         begin_once::ScheduleCheck::Replace => ScheduleCheck::Replace,
     };
-    Some(RunKind::Scheduled(Arc::new(Calendar { expression, zone, times }), check))
+    Some((Arc::new(Calendar { expression, zone, times }), check))
 }
 
 fn to_core(output: &wire::Output) -> core::Output<'_> {

@@ -257,6 +257,10 @@ impl Queries {
         self.respond(id, permit, move || Body::Once(found)).await
     }
 
+    pub(super) fn expired_certificate(&self) -> Option<String> {
+        self.web.as_ref()?.inspector().expired_certificate()
+    }
+
     pub(super) async fn list_onces(self, id: u64, list: wire::ListOnces) -> Result<(), ErrorBody> {
         let caller = Arc::clone(self.outbox.caller());
         let query = move |state: &StateMachine, now| jobs::page(state, &list, now, &caller);

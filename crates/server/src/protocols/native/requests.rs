@@ -191,6 +191,8 @@ impl Requests {
             RequestBody::BeginOnce(begin) | RequestBody::BeginRun(begin) => {
                 self.begin_once(id, floor, begin)
             }
+            RequestBody::CatchUp(begin) => self.catch_up(id, floor, begin),
+            RequestBody::SetSchedule(begin) => self.set_schedule(id, floor, begin),
             RequestBody::EndOnce(end) => self.end_once(id, floor, end),
             RequestBody::Authenticate(shown) => self.authenticate(id, &shown),
             RequestBody::OpenSession(open) => self.open(id, &open),
@@ -222,9 +224,10 @@ impl Requests {
                 self.spawn_responder(id, self.queries.clone().list_onces(id, list))
             }
             RequestBody::ClusterStatus(wire::ClusterStatus { probe }) => {
-                let (caller, max) = (Arc::clone(self.outbox.caller()), self.key_bytes_max);
+                let caller = Arc::clone(self.outbox.caller());
+                let local = (self.key_bytes_max, self.queries.expired_certificate());
                 self.spawn_query(id, move |node| async move {
-                    Ok(Body::Cluster(cluster::status(&node, &caller, max, probe).await))
+                    Ok(Body::Cluster(cluster::status(&node, &caller, local, probe).await))
                 })
             }
             RequestBody::Http(http) => {

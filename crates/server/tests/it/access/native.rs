@@ -144,6 +144,14 @@ fn example(request: &str, secured: &SecuredServer, own: &HeldLock) -> RequestBod
             extra: true,
             ..wire::BeginOnce::default()
         }),
+        "CatchUp" | "SetSchedule" => {
+            let schedule = Some(wire::Schedule::default());
+            let begin = wire::BeginOnce { acquire: acquire_id, schedule, ..Default::default() };
+            match request {
+                "CatchUp" => RequestBody::CatchUp(begin),
+                _ => RequestBody::SetSchedule(begin),
+            }
+        }
         "EndOnce" => {
             RequestBody::EndOnce(wire::EndOnce { acquire: UNKNOWN, end: None, release: false })
         }

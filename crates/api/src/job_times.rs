@@ -1,0 +1,99 @@
+//! What became of a recurring job's recent scheduled times, including those that have no run.
+
+use std::collections::BTreeMap;
+
+use lockkeeper_types::once::EARLY_MS_MAX;
+use lockkeeper_types::schedule::{Schedule, last_times};
+use lockkeeper_types::views::{self, OnceSchedule, OnceState, PastRun};
+use serde::Serialize;
+
+use crate::text::run_word;
+use crate::{RestorePeriod, Time, ms};
+
+/// How late a run may start before its time counts as missed, at most.
+const LATE_MS_MAX: u64 = 3_600_000;
+
+/// One scheduled time of a job, or one run of a job with an interval.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct RecentTime {
+    /// The scheduled time, or the start of the run if the job has an interval.
+    pub at: Time,
+    /// One of `completed`, `running`, `failed`, `interrupted`, `due`, `missed` and `unknown`.
+    pub state: &'static str,
+}
+
+/// Returns up to `count` times of a recurring key, oldest first. `key` must have its history.
+#[must_use]
+pub fn recent_times(
+    key: &views::Once,
+    restore: Option<RestorePeriod>,
+    now_ms: u64,
+    count: usize,
+) -> Vec<RecentTime> {
+    let restored_ms = restore.map(|restore| restore.until_ms);
+    let state_of = |run: &PastRun| match run.state {
+        OnceState::Interrupted if Some(run.begun_stamp_ms) <= restored_ms => "unknown",
+        state => run_word(state, run.failed),
+    };
+    let mut times = BTreeMap::new();
+    for run in key.history.iter().filter(|run| !run.is_forced) {
+        let at = run.scheduled_stamp_ms.unwrap_or(run.begun_stamp_ms);
+        if times.get(&at) != Some(&"completed") {
+            times.insert(at, state_of(run));
+        }
+    }
+    let unrecorded = match (&key.schedule, key.every) {
+        (Some(schedule), _) => without_run(key, schedule, restored_ms, (now_ms, count)),
+        (None, Some(every)) if key.is_overdue => {
+            let is_unknown = restore.is_some_and(|restore| restore.may_hide_run_of(key));
+            vec![(key.asked_stamp_ms + ms(every), if is_unknown { "unknown" } else { "missed" })]
+        }
+        (None, _) => Vec::new(),
+    };
+    for (at, state) in unrecorded {
+        times.entry(at).or_insert(state);
+    }
+    let skipped = times.len().saturating_sub(count);
+    times.into_iter().skip(skipped).map(|(at, state)| RecentTime { at: Time(at), state }).collect()
+}
+
+/// Returns the recent times of a schedule, each with the state that it has if the history lists no
+/// run for it.
+fn without_run(
+    key: &views::Once,
+    stored: &OnceSchedule,
+    restored_ms: Option<u64>,
+    (now_ms, count): (u64, usize),
+) -> Vec<(u64, &'static str)> {
+    let next_ms = stored.next_stamp_ms;
+    let has_time = |schedule: &Schedule, at: u64| !last_times(schedule, (at, at), 1).is_empty();
+    // This host may lack the zone, or have other rules for it.
+    let schedule = Schedule::in_zone(&stored.expression, &stored.zone).ok();
+    let Some(schedule) = schedule.filter(|schedule| has_time(schedule, next_ms)) else {
+        let is_missed = key.is_overdue && restored_ms.is_none();
+        let state = if is_missed { "missed" } else { "unknown" };
+        return Vec::from_iter((next_ms <= now_ms).then_some((next_ms, state)));
+    };
+    let recorded = || key.history.iter().filter_map(|run| run.scheduled_stamp_ms);
+    let known_ms = stored.history_start_stamp_ms.unwrap_or(next_ms);
+    // The times before a change of the schedule were never due.
+    let was_changed = recorded().any(|at| !has_time(&schedule, at));
+    let oldest_ms = recorded().min().filter(|_| !was_changed).unwrap_or(known_ms);
+    let times = last_times(&schedule, (oldest_ms.min(known_ms).min(next_ms), now_ms), count + 1);
+    let previous_ms = times.len().checked_sub(2).map_or(key.asked_stamp_ms, |at| times[at]);
+    let state = |at: u64| {
+        let tolerance_ms = LATE_MS_MAX.min(at.saturating_sub(previous_ms) / 10);
+        let is_in_time = now_ms <= at + tolerance_ms + ms(stored.start_delay);
+        let is_due = at >= next_ms && times.last() == Some(&at) && (is_in_time || !key.is_overdue);
+        match restored_ms.is_some_and(|restored_ms| at <= restored_ms + EARLY_MS_MAX) {
+            _ if key.state != OnceState::Registered && at == key.asked_stamp_ms => {
+                run_word(key.state, key.failed)
+            }
+            false if is_due => "due",
+            false if at >= known_ms => "missed",
+            _ => "unknown",
+        }
+    };
+    times.iter().map(|at| (*at, state(*at))).collect()
+}
