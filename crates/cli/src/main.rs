@@ -25,8 +25,8 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::{env, fs};
 
+use clap::CommandFactory;
 use clap::error::{ContextKind, ErrorKind};
-use clap::{CommandFactory, Parser};
 
 use crate::args::{Cli, Command};
 use crate::commands::inspect::{explain, history, ls, session, watch, who};
@@ -56,7 +56,7 @@ fn main() -> ExitCode {
         ));
         return ExitCode::from(Reason::Internal.exit_code());
     }
-    let cli = match Cli::try_parse() {
+    let cli = match Cli::parse_words(&env::args_os().collect::<Vec<_>>()) {
         Ok(cli) => cli,
         Err(error) => return report_parse_error(error),
     };

@@ -186,24 +186,24 @@ pub(crate) struct Once {
     #[arg(required = true)]
     pub(crate) name: Option<String>,
 
-    /// Run once for each time of this schedule, in crontab syntax, such as '0 3 * * *' or @daily. A
-    /// call belongs to the latest scheduled time, which the child process receives in
-    /// LOCKKEEPER_SCHEDULED_AT [default: run only once]
-    #[arg(long, value_name = "CRON", conflicts_with = "every")]
-    pub(crate) schedule: Option<String>,
+    #[command(flatten)]
+    pub(crate) timing: ScheduleOptions,
 
-    /// Time zone of the scheduler that starts the job, such as Europe/Berlin. Required if CRON_TZ
-    /// gives the schedule other times than the system's zone [default: the system's zone]
-    #[arg(long, value_name = "ZONE", requires = "schedule", conflicts_with = "every")]
-    pub(crate) tz: Option<String>,
+    /// Run the job for this missed time of --schedule, such as "2027-01-12 03:00" in the schedule's
+    /// zone. If an attempt for that time failed, add --again
+    #[arg(long, value_name = "TIME", requires = "schedule")]
+    #[arg(conflicts_with_all = ["force", "change_schedule"])]
+    pub(crate) at: Option<String>,
 
-    /// Replace the key's schedule if it differs from --schedule and --tz
+    /// Replace the key's schedule if it differs from --schedule and --tz. The job may run at once;
+    /// `once set-schedule` never runs it
     #[arg(long, requires = "schedule", conflicts_with_all = ["every", "force"])]
     pub(crate) change_schedule: bool,
 
     /// Minimum interval between runs. The next run is due when 90% of the interval has passed since
     /// the previous run was requested. For a job at fixed times, use --schedule
     #[arg(long, value_name = "DUR", value_parser = duration)]
+    #[arg(conflicts_with_all = ["schedule", "tz", "dialect", "start_delay", "at"])]
     pub(crate) every: Option<Duration>,
 
     /// Make an extra run under the key's lock. It does not count as a scheduled run, and does not
@@ -246,6 +246,58 @@ pub(crate) struct Once {
     pub(crate) holding: HoldOptions,
 }
 
+/// The options that describe when a scheduler starts a job.
+#[derive(Args, Clone, Debug, Default)]
+pub(crate) struct ScheduleOptions {
+    /// Run once for each time of this schedule, in crontab syntax, such as '0 3 * * *' or @daily. A
+    /// call belongs to the latest scheduled time, which the child process receives in
+    /// LOCKKEEPER_SCHEDULED_AT
+    #[arg(long, value_name = "CRON")]
+    pub(crate) schedule: Option<String>,
+
+    /// Time zone of the scheduler that starts the job, such as Europe/Berlin. Required if CRON_TZ
+    /// gives the schedule other times than the system's zone [default: the system's zone]
+    #[arg(long, value_name = "ZONE", requires = "schedule")]
+    pub(crate) tz: Option<String>,
+
+    /// The scheduler whose rules apply: `cron` for Debian's cron and cronie, or `kubernetes`
+    /// [default: cron, unless only Kubernetes accepts the schedule]
+    #[arg(long, value_name = "NAME", requires = "schedule", ignore_case = true)]
+    #[arg(hide_possible_values = true)]
+    pub(crate) dialect: Option<Dialect>,
+
+    /// Longest delay between a scheduled time and the call, such as a random sleep. Later calls
+    /// print a warning, and the job becomes overdue this much later
+    #[arg(long, value_name = "DUR", value_parser = duration, requires = "schedule")]
+    pub(crate) start_delay: Option<Duration>,
+}
+
+/// The schedulers whose rules differ.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Dialect {
+    /// Debian's cron and cronie
+    #[value(alias = "debian", alias = "cronie")]
+    Cron,
+    /// A Kubernetes CronJob
+    #[value(alias = "k8s")]
+    Kubernetes,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct SetSchedule {
+    /// Key name
+    #[arg(requires = "schedule")]
+    pub(crate) name: String,
+    #[command(flatten)]
+    pub(crate) timing: ScheduleOptions,
+    /// Maximum time to wait for a running job
+    #[arg(short, long, value_name = "DUR", value_parser = duration, default_value = "10s")]
+    pub(crate) wait: Duration,
+    /// Show the next times without changing anything
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum OnceCommand {
     /// List interrupted, running and recurring jobs
@@ -270,6 +322,14 @@ pub(crate) enum OnceCommand {
         /// Key name
         name: String,
     },
+    /// Exit with code 65 if a job is missing, overdue, failed or interrupted
+    Check {
+        /// Key names
+        #[arg(required = true)]
+        names: Vec<String>,
+    },
+    /// Register a job or change its schedule, without running it
+    SetSchedule(SetSchedule),
     /// Record interrupted runs as completed, without running anything. Requires the `operate`
     /// permission
     MarkCompleted {

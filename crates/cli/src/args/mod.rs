@@ -13,9 +13,10 @@ mod lock;
 mod server;
 mod values;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 
 pub(crate) use self::access::{AccessCommand, Permission, Quota, Quotas, Right, Token};
 pub(crate) use self::bench::{Bench, Workload};
@@ -27,7 +28,8 @@ pub(crate) use self::inspect::{
     Confirmation, Explain, History, Ls, SessionCommand, Ui, Unlock, Watch, Who,
 };
 pub(crate) use self::lock::{
-    Age, Bulk, HoldOptions, Lock, Once, OnceCommand, ProgressFormat, Rw, Sem, Try, WaitFor,
+    Age, Bulk, Dialect, HoldOptions, Lock, Once, OnceCommand, ProgressFormat, Rw, ScheduleOptions,
+    Sem, SetSchedule, Try, WaitFor,
 };
 pub(crate) use self::server::{Dev, Server};
 pub(crate) use self::values::{OnLost, Ttl, duration};
@@ -63,6 +65,33 @@ pub(crate) struct Cli {
     pub(crate) global: Global,
     #[command(subcommand)]
     pub(crate) command: Command,
+}
+
+/// The subcommands of `once` that earlier releases read as keys, each with a name that no argument
+/// can have.
+const FORMER_KEYS: [(&str, &str); 3] =
+    [("check", "\0a"), ("mark-completed", "\0b"), ("set-schedule", "\0c")];
+
+impl Cli {
+    /// Parses a command line. `once check -- CMD` still runs the job whose key is `check`.
+    pub(crate) fn parse_words(words: &[OsString]) -> Result<Self, clap::Error> {
+        let (own, command) = words.split_at(words.iter().take_while(|it| *it != "--").count());
+        let has_program = command.get(1).is_some_and(|it| !it.as_encoded_bytes().starts_with(b"-"));
+        let is_former_key = |pair: &[OsString]| {
+            pair[0] == "once" && FORMER_KEYS.iter().any(|(key, _)| pair[1] == *key)
+        };
+        if has_program && own.windows(2).any(is_former_key) {
+            let hide = |once: clap::Command, (key, hidden): (&str, &'static str)| {
+                once.mut_subcommand(key, |subcommand| subcommand.name(hidden))
+            };
+            let former = Self::command()
+                .mut_subcommand("once", |once| FORMER_KEYS.into_iter().fold(once, hide));
+            if let Ok(matches) = former.try_get_matches_from(words) {
+                return Self::from_arg_matches(&matches);
+            }
+        }
+        Self::try_parse_from(words)
+    }
 }
 
 /// Options that every command accepts.
@@ -232,13 +261,25 @@ pub(crate) enum Database {
 mod tests {
     use std::time::Duration;
 
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]
     fn clap_definitions_are_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn new_subcommands_of_once_remain_keys_if_a_command_follows() {
+        let parse = |line: &str| {
+            let words: Vec<_> = line.split(' ').map(OsString::from).collect();
+            let Command::Once(once) = Cli::parse_words(&words).unwrap().command else { panic!() };
+            once.name
+        };
+        assert_eq!(parse("lk once check -- ./check.sh").as_deref(), Some("check"));
+        assert_eq!(parse("lk -q once check --every 1d -- true").as_deref(), Some("check"));
+        for line in ["lk once check a", "lk once check -- -a", "lk once mark-completed -y -- a"] {
+            assert_eq!(parse(line), None, "{line}");
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{env, str};
 
+use lockkeeper::typed_path;
 use toml::de::{DeTable, DeValue};
 
 use crate::output::exit::{Failure, Reason};
@@ -37,7 +38,9 @@ pub(crate) fn url() -> Result<Option<String>, Failure> {
 
 fn read_url() -> Result<Option<String>, Failure> {
     if let Some(path) = env::var_os(FILE_VARIABLE).filter(|path| !path.is_empty()) {
-        return url_in(path.as_ref());
+        let Some(text) = path.to_str() else { return url_in(path.as_ref()) };
+        let invalid = |why| Failure::new(Reason::Config, format!("{FILE_VARIABLE}: {why}"));
+        return url_in(typed_path(text).map_err(invalid)?.as_ref());
     }
     let user = env::home_dir().map(|home| home.join(USER_FILE)).filter(|path| exists(path));
     let misplaced = env::var_os("XDG_CONFIG_HOME").map(PathBuf::from);
@@ -77,12 +80,20 @@ fn url_in(path: &Path) -> Result<Option<String>, Failure> {
         return Err(invalid(format!("the file exceeds {} KiB", FILE_BYTES_MAX >> 10)));
     }
     let url = parse(&bytes).map_err(invalid)?;
-    if url
-        .as_deref()
-        .and_then(|url| url.strip_prefix("file:"))
-        .is_some_and(|it| !it.starts_with('/'))
-    {
+    // cron and a terminal have different working directories.
+    let file = url.as_deref().and_then(|url| url.strip_prefix("file:"));
+    if file.map(typed_path).is_some_and(|path| path.is_ok_and(|it| !it.starts_with('/'))) {
         return Err(invalid("the path in a file: URL must be absolute".to_owned()));
+    }
+    let options = url.as_deref().and_then(|url| url.split_once('?')).map_or("", |(_, it)| it);
+    for (name, value) in options.split('&').filter_map(|option| option.split_once('=')) {
+        let is_lost = |path: String| !path.starts_with('/') && !exists(path.as_ref());
+        if (name == "tls" || name.ends_with("_file")) && typed_path(value).is_ok_and(is_lost) {
+            return Err(invalid(format!(
+                "the path in {name}= is relative to the working directory, not to this file, and \
+                 does not exist there; use an absolute path"
+            )));
+        }
     }
     Ok(url)
 }

@@ -13,7 +13,7 @@ const PASSWORD_BYTES_MIN: usize = 6;
 pub(crate) fn of_url(url: &str) -> Vec<String> {
     let mut secrets = vec![credentials(url).to_owned()];
     if let Some(path) = url.strip_prefix("file:") {
-        let text = read(path.strip_prefix("//").unwrap_or(path));
+        let text = read(path);
         secrets.extend(text.lines().map(|line| credentials(line).to_owned()));
     }
     let options = url.split_once('?').map_or("", |(_, options)| options).split('&');
@@ -27,7 +27,7 @@ pub(crate) fn of_url(url: &str) -> Vec<String> {
 
 /// Reads a regular file. A pipe was consumed when the client connected, and could block.
 fn read(path: &str) -> String {
-    let mut text = String::new();
+    let (mut text, path) = (String::new(), &lockkeeper::typed_path(path).unwrap_or_default());
     if std::fs::metadata(path).is_ok_and(|metadata| metadata.is_file()) {
         let _ = File::open(path).and_then(|it| it.take(FILE_BYTES_MAX).read_to_string(&mut text));
     }

@@ -59,6 +59,12 @@ pub(crate) enum Reason {
     OtherSchedule,
     /// The run-once key already has a run for a later scheduled time.
     Superseded,
+    /// The call started at a time that only another scheduler's rules give its schedule.
+    OtherDialect,
+    /// The scheduled time to catch up has completed, or may have run.
+    NotMissed,
+    /// `once check` found a job that needs attention.
+    CheckFailed,
     /// The session was lost while it was waiting for the lock.
     QueueEntryLost,
     /// The request may or may not have taken effect.
@@ -107,10 +113,13 @@ impl Reason {
             Self::Limit => (64, "LK-LIMIT"),
             Self::ModeConflict => (64, "LK-MODE-CONFLICT"),
             Self::Unsupported => (64, "LK-UNSUPPORTED"),
+            Self::OtherDialect => (64, "LK-OTHER-DIALECT"),
             Self::OnceInterrupted => (65, "LK-ONCE-INTERRUPTED"),
             Self::OtherInput => (65, "LK-OTHER-INPUT"),
             Self::OtherSchedule => (65, "LK-OTHER-SCHEDULE"),
             Self::Superseded => (65, "LK-SUPERSEDED"),
+            Self::NotMissed => (65, "LK-NOT-MISSED"),
+            Self::CheckFailed => (65, "LK-CHECK-FAILED"),
             Self::ClocksDiffer => (69, "LK-CLOCKS-DIFFER"),
             Self::Unreachable => (69, "LK-UNREACHABLE"),
             Self::NoQuorum => (69, "LK-NO-QUORUM"),
@@ -291,7 +300,13 @@ impl From<Error> for Failure {
             Error::Refused(refused) if refused.code == RefusedCode::OtherSchedule => {
                 Self::new(reason, error.to_string()).advise(
                     "The command did not run. Use the same --schedule and --tz on all hosts, or \
-                     replace the key's schedule with --change-schedule.",
+                     replace the key's schedule with `once set-schedule`.",
+                )
+            }
+            Error::Refused(refused) if refused.code == RefusedCode::NotMissed => {
+                Self::new(reason, error.to_string()).advise(
+                    "The command did not run. If the job's own records show that the work is \
+                     missing, make an extra run with --force, and pass the date yourself.",
                 )
             }
             Error::NoQuorum { reached, of } => {
@@ -334,6 +349,7 @@ const LIBRARY_REASONS: &[Reason] = &[
     Reason::OtherInput,
     Reason::OtherSchedule,
     Reason::Superseded,
+    Reason::NotMissed,
     Reason::ClocksDiffer,
     Reason::Unreachable,
     Reason::NoQuorum,

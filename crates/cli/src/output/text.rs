@@ -152,10 +152,13 @@ pub(crate) fn local_time(unix_ms: u64) -> String {
 /// Formats a scheduled time in its schedule's zone, such as `2027-01-12 03:00 CET`. The local time
 /// zone is used if this host does not know `zone`.
 pub(crate) fn scheduled_time(time: SystemTime, zone: &str) -> String {
-    let zone = TimeZone::get(zone).or_else(|_| TimeZone::posix(zone));
     let time = Timestamp::try_from(time).unwrap_or(Timestamp::MAX);
-    let time = time.to_zoned(zone.unwrap_or_else(|_| TimeZone::system()));
-    time.strftime("%Y-%m-%d %H:%M %Z").to_string()
+    time.to_zoned(self::zone(zone)).strftime("%Y-%m-%d %H:%M %Z").to_string()
+}
+
+/// Looks up a schedule's zone, or returns the local time zone if this host does not know it.
+pub(crate) fn zone(name: &str) -> TimeZone {
+    TimeZone::get(name).or_else(|_| TimeZone::posix(name)).unwrap_or_else(|_| TimeZone::system())
 }
 
 #[cfg(test)]

@@ -132,3 +132,20 @@ fn backend_warnings_are_printed_when_the_url_is_in_a_configuration_file() {
     lock.envs([("CONSUL_HTTP_SSL", "true"), ("CONSUL_HTTP_SSL_VERIFY", "false")]);
     Finished::run(&mut lock).assert(69, &["certificate is not verified"]);
 }
+
+#[test]
+fn jobs_on_etcd_can_be_checked_and_marked_as_completed() {
+    let (home, etcd) = (Home::new(), Etcd::start());
+    let run = |line: &str| {
+        let words: Vec<_> = line.split(' ').collect();
+        Finished::run(home.command(&words).env("LOCKKEEPER_URL", etcd.url()))
+    };
+    run("once check job").assert(65, &["[LK-CHECK-FAILED]"]);
+    run("once job --schedule @yearly -- false").assert(1, &[]);
+    run("once check job").assert(65, &["[LK-CHECK-FAILED]"]);
+    run("once mark-completed job --yes --if-token 1").assert(75, &[]);
+    run("once mark-completed job --yes").assert(0, &[]);
+    run("once check job").assert(0, &[]);
+    run("once job --schedule @yearly -- false").assert(0, &["completed at"]);
+    run("once set-schedule job --schedule @daily").assert(64, &["--change-schedule"]);
+}

@@ -20,6 +20,7 @@ mod explain;
 mod fence;
 mod flock;
 mod home;
+mod incidents;
 mod locks;
 mod logs;
 mod manual;

@@ -44,7 +44,7 @@ fn second_caller_waits_and_receives_the_output_of_the_first() {
     home.wait_for_waiters(1);
     home.touch("go");
     assert_eq!(first.wait(), Some(0));
-    second.assert(0, &["x: done at ", "this is its output", "out", "err"]);
+    second.assert(0, &["x: completed at ", "this is its output", "out", "err"]);
     assert_eq!(home.read("log"), "ran\n");
 }
 
@@ -70,7 +70,7 @@ fn failed_once_command_is_recorded_as_interrupted() {
         check(&once(&home, &[], "echo never >> log"), 65, &expected);
     }
     let shown = home.run(&["once", "show", "x"]);
-    check(&shown, 0, &["INTERRUPTED (exit code 3)", "half"]);
+    check(&shown, 0, &["FAILED (exit code 3)", "half"]);
     let token = keys(&home)[0]["attempts"][0].to_string();
     let again = once(&home, &["--again"], "echo \"before: $LOCKKEEPER_INTERRUPTED\"");
     assert_eq!(again.stdout, format!("before: {token}\n"));
@@ -105,7 +105,7 @@ fn once_with_a_daily_interval_does_not_run_again_on_the_same_day() {
     let home = Home::new();
     let nightly = ["--every", "1d"];
     check(&once(&home, &nightly, "echo 17 trucks"), 0, &["17 trucks"]);
-    check(&once(&home, &nightly, "echo twice"), 0, &["done at ", "17 trucks"]);
+    check(&once(&home, &nightly, "echo twice"), 0, &["completed at ", "17 trucks"]);
     let [key] = &keys(&home)[..] else { panic!("one key") };
     assert_eq!((&key["state"], &key["every_ms"]), (&"done".into(), &86_400_000.into()));
     check(&once(&home, &["--every", "1ms"], "true"), 64, &["minimum interval", "[LK-LIMIT]"]);
@@ -144,12 +144,12 @@ fn signalled_once_command_is_recorded_as_interrupted_even_with_exit_code_zero() 
     first.signal(Signal::TERM);
     first.assert(65, &["half", "received a stop signal", "[LK-ONCE-INTERRUPTED]"]);
     let expected = once(&home, &["--every", "1d"], "echo never");
-    check(&expected, 65, &["stopped before it finished", "--again --local -- true`"]);
+    check(&expected, 65, &["stopped before it finished", "once mark-completed x --if-token"]);
     let explained = home.run(&["explain", "x"]);
     assert!(explained.stdout.contains("the job was stopped"), "{explained:?}");
     // Follow the hint in the error message to mark the run as done.
     check(&once(&home, &["--every", "1d", "--again"], "true"), 0, &[]);
-    check(&once(&home, &["--every", "1d"], "echo never"), 0, &["done at "]);
+    check(&once(&home, &["--every", "1d"], "echo never"), 0, &["completed at "]);
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn output_write_error_does_not_interrupt_the_command() {
         let printed = String::from_utf8_lossy(&finished.stderr);
         assert_eq!(finished.status.code(), Some(74), "{printed}");
         assert!(printed.contains("its output could not be written: No space left"), "{printed}");
-        check(&home.run(&["once", "show", key]), 0, &["done"]);
+        check(&home.run(&["once", "show", key]), 0, &["completed"]);
     }
     assert_eq!(home.read("log"), "end\n");
 }
@@ -172,7 +172,7 @@ fn once_does_not_wait_for_a_background_process_that_keeps_stdout_open() {
     let home = Home::new();
     let script = format!("({UNTIL_GO}) & echo started");
     check(&once(&home, &[], &script), 0, &["started"]);
-    check(&once(&home, &[], &script), 0, &["done at ", "started"]);
+    check(&once(&home, &[], &script), 0, &["completed at ", "started"]);
     home.touch("go");
 }
 

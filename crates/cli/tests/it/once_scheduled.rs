@@ -58,6 +58,25 @@ impl Site {
         log.trim_end().replace('\n', ", ")
     }
 
+    fn set_schedule(&self, time: &str, options: &[&str]) -> Finished {
+        let set = ["once", "set-schedule", "job", "--schedule", self.schedule];
+        self.run(time, &[&set[..], &["--tz", "Europe/Berlin"], options].concat())
+    }
+
+    fn check(&self, time: &str) -> Value {
+        let checked = self.run(time, &["once", "check", "job", "-o", "json"]);
+        let problem =
+            serde_json::from_str::<Value>(&checked.stdout).unwrap()["jobs"][0]["problem"].take();
+        assert_eq!(checked.code, Some(if problem.is_null() { 0 } else { 65 }));
+        problem
+    }
+
+    /// Returns the states of the recent scheduled times.
+    fn times(&self, time: &str) -> String {
+        let times = self.show(time)["recent_times"].as_array().unwrap().clone();
+        times.iter().map(|it| it["state"].as_str().unwrap()).collect::<Vec<_>>().join(" ")
+    }
+
     fn show(&self, time: &str) -> Value {
         serde_json::from_str(&self.run(time, &["once", "show", "job", "-o", "json"]).stdout)
             .unwrap()
@@ -78,7 +97,7 @@ fn trial_and_extra_runs_do_not_skip_a_night() {
     assert_eq!((&runs[2]["is_forced"], &runs[2]["exit_code"]), (&true.into(), &3.into()));
     assert_eq!(runs[3]["scheduled_at"], "2036-01-09T02:00:00Z");
     let shown = site.run("09 04:00", &["once", "show", "job"]).stdout;
-    for part in ["0 3 * * * (Europe/Berlin)", "forced", "INTERRUPTED (exit code 3)"] {
+    for part in ["0 3 * * * (Europe/Berlin)", "forced", "FAILED (exit code 3)"] {
         assert!(shown.contains(part), "{shown}");
     }
 }
@@ -87,7 +106,7 @@ fn trial_and_extra_runs_do_not_skip_a_night() {
 fn repairs_of_a_failed_run_do_not_skip_a_night() {
     let site = Site::new("0 2 * * *");
     site.call("07 02:00", &[], "false").assert(1, &[]);
-    let hint = "once job --again --url embedded: -- true";
+    let hint = "once mark-completed job --if-token";
     site.call("07 02:01", &[], "").assert(65, &[hint, "due at 2036-01-08 02:00:00"]);
     site.call("08 00:30", &["--again"], "").assert(0, &[]);
     site.call("08 02:00", &[], "false").assert(1, &[]);
@@ -121,7 +140,7 @@ fn other_zone_is_rejected_unless_equivalent_or_changed() {
     let site = Site::new("0 3 * * *");
     site.succeed(&["07 03:00"]);
     site.call("07 03:00", &["--tz", "Europe/Paris"], "").assert(0, &[]);
-    let both = ["(Europe/Berlin)", "(Europe/Kyiv)", "--change-schedule", "[LK-OTHER-SCHEDULE]"];
+    let both = ["(Europe/Berlin)", "(Europe/Kyiv)", "set-schedule", "[LK-OTHER-SCHEDULE]"];
     site.call("08 02:00", &["--tz", "Europe/Kyiv"], "").assert(65, &both);
     site.call("08 02:00", &["--tz", "Europe/Kyiv", "--change-schedule"], "").assert(0, &[]);
     site.call("08 03:00", &[], "").assert(65, &both);
@@ -179,7 +198,7 @@ fn marking_a_run_as_completed_too_late_does_not_skip_the_next_run() {
         let call = |time, rest: &[&str]| site.run(time, &[&["once", "job", timing], rest].concat());
         let mark_done = ["--again", "--", "true"];
         call("07 03:00", &["--", "false"]).assert(1, &[]);
-        let hint = "`lockkeeper once job --again --url embedded: -- true`";
+        let hint = "`lockkeeper once mark-completed job --if-token";
         call("08 03:00", &mark_done).assert(65, &["nothing was recorded", hint]);
         assert_eq!(site.show("08 03:00")["exit_code"], 1);
         call("08 03:00", &["--again", "--", "sh", "-c", "exit 3"]).assert(3, &[]);
@@ -206,9 +225,10 @@ fn schedule_can_be_changed_after_the_suggested_repair() {
     let mut site = Site::new("0 3 * * *");
     site.call("07 03:00", &[], "false").assert(1, &[]);
     site.schedule = "0 5 * * *";
-    let advice = ["was interrupted", "`lockkeeper once job --again"];
+    let advice = ["was interrupted", "`lockkeeper once mark-completed job"];
     site.call("07 04:00", &["--change-schedule"], "").assert(65, &advice);
-    site.run("07 04:00", &["once", "job", "--again", "--", "true"]).assert(0, &[]);
+    site.set_schedule("07 04:00", &[]).assert(65, &advice);
+    site.run("07 04:00", &["once", "mark-completed", "job", "--yes"]).assert(0, &[]);
     site.call("07 04:00", &["--change-schedule"], "").assert(0, &["is now '0 5 * * *'"]);
 }
 
@@ -235,4 +255,82 @@ fn invalid_schedule_options_start_no_server() {
         Finished::run(&mut home.command(&line)).assert(64, &[cause]);
     }
     assert!(home.node_directory().is_none());
+}
+
+#[test]
+fn start_that_matches_only_kubernetes_fails_until_the_dialect_is_named() {
+    let site = Site::new("20 6 */2 * sun");
+    site.succeed(&["13 06:20"]);
+    site.call("14 06:20", &[], "").assert(0, &["not run"]);
+    site.call("15 06:20", &[], "").assert(64, &["--dialect kubernetes", "[LK-OTHER-DIALECT]"]);
+    let dialect = ["--dialect", "kubernetes"];
+    site.set_schedule("15 06:21", &dialect).assert(0, &[]);
+    for time in ["15 06:22", "17 06:20", "20 06:20"] {
+        site.call(time, &dialect, "").assert(0, &[]);
+    }
+    assert_eq!(site.runs(), "13T05:20, 15T05:20, 17T05:20, 20T05:20");
+}
+
+#[test]
+fn changed_schedule_runs_nothing_before_its_next_time() {
+    let mut site = Site::new("0 9 * * mon");
+    site.succeed(&["07 09:00"]);
+    site.schedule = "0 9 * * fri";
+    let preview = site.set_schedule("12 22:00", &["--dry-run"]).stdout;
+    assert!(preview.contains("next times:\n  2036-01-18 09:00 CET\n  2036-01-25"), "{preview}");
+    assert_eq!(site.show("12 22:00")["schedule"]["expression"], "0 9 * * mon");
+    assert_eq!(site.set_schedule("12 22:00", &[]).stdout, preview.replace("would be", "is"));
+    // Kubernetes starts a CronJob at once if its new schedule has a missed time.
+    site.succeed(&["12 22:01"]);
+    assert_eq!(site.check("18 08:00"), Value::Null);
+    site.succeed(&["18 09:00"]);
+    assert_eq!(site.runs(), "07T08:00, 18T08:00");
+    assert_eq!(site.times("18 10:00"), "completed completed");
+}
+
+#[test]
+fn registered_job_becomes_overdue_and_stays_due_when_it_is_registered_again() {
+    let site = Site::new("0 3 * * *");
+    assert_eq!(site.check("07 12:00"), "missing");
+    site.set_schedule("07 12:00", &[]).assert(0, &[]);
+    assert_eq!((site.check("08 03:30"), &*site.times("08 03:30")), (Value::Null, "due"));
+    assert_eq!(site.check("08 05:00"), "overdue");
+    assert!(site.set_schedule("08 05:00", &[]).stdout.contains("03:00 CET (due now)"));
+    assert_eq!((site.check("08 05:00"), &*site.times("08 05:00")), ("overdue".into(), "missed"));
+    site.call("08 05:00", &[], "false").assert(1, &[]);
+    assert_eq!(site.check("08 05:00"), "interrupted");
+}
+
+#[test]
+fn missed_and_failed_times_can_be_run_later_once() {
+    let site = Site::new("0 3 * * *");
+    site.succeed(&["07 03:00"]);
+    site.call("08 03:00", &[], "false").assert(1, &[]);
+    site.succeed(&["10 03:00"]);
+    assert_eq!(site.times("11 09:00"), "completed failed missed completed missed");
+    let catch_up =
+        |at, options: &[&str]| site.call("11 09:00", &[&["--at", at], options].concat(), "");
+    catch_up("2036-01-09 03:00", &[]).assert(0, &[]);
+    catch_up("2036-01-08T02:00:00Z", &[]).assert(65, &["--at 2036-01-08T02:00:00Z", "--again"]);
+    catch_up("2036-01-08T02:00:00Z", &["--again"]).assert(0, &[]);
+    for at in ["2036-01-08 03:00", "2036-01-09 03:00", "2036-01-10 03:00"] {
+        catch_up(at, &["--again"]).assert(65, &["already completed", "[LK-NOT-MISSED]"]);
+    }
+    catch_up("2036-01-06 03:00", &[]).assert(65, &["it is unknown", "[LK-NOT-MISSED]"]);
+    catch_up("2036-01-09 04:00", &[]).assert(64, &["the nearest are 2036-01-09 03:00 CET and"]);
+    catch_up("2036-01-12 03:00", &[]).assert(64, &["future"]);
+    assert_eq!(site.check("11 09:00"), "overdue");
+    site.succeed(&["11 09:00"]);
+    assert_eq!(site.runs(), "07T02:00, 08T02:00, 10T02:00 !, 09T02:00, 08T02:00 !, 11T02:00");
+    assert_eq!(site.times("11 09:00"), ["completed"; 5].join(" "));
+}
+
+#[test]
+fn declared_start_delay_causes_no_warning_and_no_alert() {
+    let site = Site::new("0 */12 * * *");
+    for time in ["07 11:50", "07 11:55"] {
+        let call = site.call(time, &["--start-delay", "12h"], "");
+        assert_eq!((call.code, &*call.stderr), (Some(0), ""));
+    }
+    assert_eq!((site.check("07 23:59"), site.check("08 01:30")), (Value::Null, "overdue".into()));
 }

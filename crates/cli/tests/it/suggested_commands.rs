@@ -20,9 +20,9 @@ fn suggested_commands_pass_the_exact_key() {
             assert!(!home.path("injected").exists(), "{shell}: {explained}");
             assert!(shown.stdout.contains("exit code 1"), "{shell}: {shown:?}");
             let hints = call().stderr;
-            let mark_done = hints.split('`').find(|part| part.ends_with("-- true")).unwrap();
-            paste(&home, shell, mark_done).assert(0, &[]);
-            call().assert(0, &["done at"]);
+            let mark_done = hints.split('`').find(|part| part.contains("mark-completed")).unwrap();
+            paste(&home, shell, &format!("{mark_done} --yes")).assert(0, &[]);
+            call().assert(0, &["completed at"]);
         }
     }
 }

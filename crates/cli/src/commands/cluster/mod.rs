@@ -246,6 +246,12 @@ fn summary(cluster: &ClusterInfo) -> Result<(), Failure> {
     );
     let servers = count(voters as u64, "voting server");
     output::line(format!("cluster {}: {servers}; {leader}", cluster.cluster_id))?;
+    if let Some(what) = &cluster.expired_certificate {
+        let (node, what) = (cluster.node, Printable(what));
+        output::line(format!(
+            "WARNING: new TLS connections to server {node} fail, because {what}"
+        ))?;
+    }
     for server in cluster.servers.iter().filter(|server| server.is_down == Some(true)) {
         output::line(format!(
             "WARNING: server {} is down, or server {} cannot reach it at {}",

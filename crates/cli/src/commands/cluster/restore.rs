@@ -96,15 +96,18 @@ fn print_grace_period(
     let until = now_ms() + u64::try_from(grace_period.as_millis()).unwrap_or(u64::MAX);
     let length = duration(grace_period);
     let (until, known) = (local_time(until), duration(known));
-    let qualifier = match lease {
-        Some(_) => "",
-        None => " (or for the server's `ttl_max`, if configured)",
+    let (qualifier, shorter) = match lease {
+        Some(_) => ("", ""),
+        None => (
+            " (or for the server's `ttl_max`, if configured)",
+            " If no later session had a longer TTL, you can shorten the period by restoring with \
+             --longest-lease.",
+        ),
     };
     output::line(format!(
         "The new cluster grants no locks for {length} after it starts{qualifier}. If you start it \
          now, that is until {until}. Clients of the old cluster may still hold locks during this \
-         restore grace period. The longest TTL in the backup is {known}. If no later session had a \
-         longer TTL, you can shorten the period by restoring with --longest-lease. When all old \
+         restore grace period. The longest TTL in the backup is {known}.{shorter} When all old \
          clients are stopped, end the period with {END_GRACE_COMMAND}."
     ))
 }

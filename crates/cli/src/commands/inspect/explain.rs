@@ -1,7 +1,8 @@
 //! The `explain` command, which shows the root causes of problems.
 
+use lockkeeper::Client;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{api, who};
 use crate::args::{Explain, Global, Output};
@@ -14,23 +15,54 @@ use crate::output::{self, hints};
 pub(crate) async fn run(global: &Global, flags: Explain) -> Result<u8, Failure> {
     flags.name.iter().try_for_each(|name| who::check_name(name))?;
     let client = Target::of(global)?.connect_for_query(global).await?;
-    let document: Value =
+    let mut document: Value =
         api::get(&client, &api::target("explain", &[("name", flags.name)])).await?;
+    let mut explanation = Explanation::deserialize(&document)
+        .map_err(|error| Failure::new(Reason::Protocol, format!("invalid response: {error}")))?;
+    if explanation.lock.is_none() && add_other_servers(&client, &document, &mut explanation).await {
+        let Explanation { summary, problems, problem_count, action_count, .. } = &explanation;
+        [document["summary"], document["problems"]] = [json!(summary), json!(problems)];
+        [document["problem_count"], document["action_count"]] =
+            [json!(problem_count), json!(action_count)];
+    }
     if global.output == Output::Json {
         return output::document(&document).map(|()| 0);
     }
-    let explanation = Explanation::deserialize(document)
-        .map_err(|error| Failure::new(Reason::Protocol, format!("invalid response: {error}")))?;
     output::line(&explanation.summary)?;
     explanation.problems.iter().try_for_each(print)?;
     let omitted = explanation.problem_count.saturating_sub(explanation.problems.len());
     if omitted > 0 {
         output::line(format!("\n… and {omitted} more"))?;
     }
-    if explanation.is_partial && explanation.lock.is_none() && !global.quiet {
+    if explanation.is_truncated {
+        output::line("\nThe analysis is partial, because too many locks or jobs need it.")?;
+    } else if explanation.is_partial && explanation.lock.is_none() && !global.quiet {
         output::line("\nAccess rules or the number of locks may hide other problems.")?;
     }
     Ok(0)
+}
+
+/// Adds the problems that only the other servers in the URL know, such as those of their
+/// certificates. Returns whether there are any.
+async fn add_other_servers(client: &Client, first: &Value, all: &mut Explanation) -> bool {
+    // Earlier releases neither count the problems that need action, nor know such problems.
+    if first["action_count"].is_null() {
+        return false;
+    }
+    let target = api::target("explain", &[("scope", Some("server".to_owned()))]);
+    let (mut asked, mut added) = (vec![first["server"].clone()], Vec::new());
+    for response in client.admin().http_get_from_all(&target).await {
+        let Ok(own) = api::parse::<Value>(&response) else { continue };
+        if !asked.contains(&own["server"]) {
+            asked.push(own["server"].clone());
+            added.extend(Explanation::deserialize(own).into_iter().flat_map(|it| it.problems));
+        }
+    }
+    let (count, at) = (added.len(), all.problems.iter().take_while(|it| it.lock.is_none()).count());
+    all.problems.splice(at..at, added);
+    (all.problem_count, all.action_count) = (all.problem_count + count, all.action_count + count);
+    all.summary = Explanation::summarize(all.action_count, all.is_truncated);
+    count > 0
 }
 
 fn print(problem: &Problem) -> Result<(), Failure> {

@@ -22,6 +22,13 @@ const POLL_INTERVAL_PER_POSITION: Duration = Duration::from_secs(1);
 
 const POLL_POSITIONS_MAX: u32 = 60;
 
+/// Up to this position, a client finds itself in the lock's list of waiters. Further back, it is
+/// cheaper to query its session, but that needs the permission to read all names.
+const LISTED_POSITIONS: u32 = 100;
+
+/// The servers list at most this many waiters.
+const LIST_MAX: u32 = 1_000;
+
 /// The result of a successful wait.
 pub(super) enum WaitOutcome {
     /// The lock was granted.
@@ -128,11 +135,12 @@ async fn track_queue(
     name: &str,
     statuses: &watch::Sender<Option<QueueStatus>>,
 ) -> Result<(), Error> {
-    let _ = statuses.subscribe().wait_for(Option::is_some).await;
+    let first = statuses.subscribe().wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+    let mut queue = Queue { position: first.map_or(1, |it| it.position), may_read_sessions: true };
     let mut changes = client.admin().watch(name).await?;
     let mut last_query = None;
     loop {
-        if let Some(status) = query_queue(client, name).await? {
+        if let Some(status) = queue.query(client, name).await? {
             last_query = Some((status.position, Instant::now()));
             statuses.send_replace(Some(status));
         }
@@ -149,16 +157,36 @@ async fn track_queue(
     }
 }
 
-/// Queries this client's queue position. Returns `None` if the client is no longer waiting.
-async fn query_queue(client: &Client, name: &str) -> Result<Option<QueueStatus>, Error> {
-    let Some(session) = client.session() else { return Ok(None) };
-    let Some(lock) = client.admin().get_lock(name, 1).await? else { return Ok(None) };
-    let Some(session) = client.admin().get_session(session.id).await? else { return Ok(None) };
-    let Some(own) = session.waits.into_iter().find(|wait| wait.lock == name) else {
-        return Ok(None);
-    };
-    let waiters = Some(lock.waiter_count);
-    let (holder, hold_count) = (lock.holds.into_iter().next(), lock.hold_count);
-    let grace_notice = if hold_count == 0 { restore_grace::query(client).await } else { None };
-    Ok(Some(QueueStatus { position: own.place, waiters, holder, hold_count, grace_notice }))
+/// What a waiter knows about its queue.
+struct Queue {
+    position: u32,
+    may_read_sessions: bool,
+}
+
+impl Queue {
+    /// Queries this client's queue position. Returns `None` if the client is no longer waiting.
+    async fn query(&mut self, client: &Client, name: &str) -> Result<Option<QueueStatus>, Error> {
+        let Some(session) = client.session() else { return Ok(None) };
+        let mut waits = None;
+        if self.position > LISTED_POSITIONS && self.may_read_sessions {
+            match client.admin().get_session(session.id).await {
+                Err(Error::Refused(_)) => self.may_read_sessions = false,
+                found => waits = Some(found?.map_or_else(Vec::new, |session| session.waits)),
+            }
+        }
+        let list_max = if waits.is_some() { 1 } else { self.position.clamp(1, LIST_MAX) };
+        let Some(lock) = client.admin().get_lock(name, list_max).await? else { return Ok(None) };
+        let mut known = waits.iter().flatten().chain(&lock.waiters);
+        let own = known.find(|wait| wait.session == session.id && wait.lock == name);
+        self.position = match own {
+            Some(own) => own.place,
+            // The client has rejoined the queue, or is too far back to be listed.
+            None if waits.is_none() && lock.waiter_count > list_max => lock.waiter_count,
+            None => return Ok(None),
+        };
+        let (position, waiters) = (self.position, Some(lock.waiter_count));
+        let (holder, hold_count) = (lock.holds.into_iter().next(), lock.hold_count);
+        let grace_notice = if hold_count == 0 { restore_grace::query(client).await } else { None };
+        Ok(Some(QueueStatus { position, waiters, holder, hold_count, grace_notice }))
+    }
 }

@@ -7,16 +7,18 @@ use lockkeeper::Client;
 use lockkeeper::views::{Once, OnceSchedule, OnceState, Onces, PastRun};
 
 use super::listing::{self, Filter};
-use super::resolve;
+use super::{check, resolve, set_schedule};
 use crate::args::{Bulk, Confirmation, Global, OnceCommand, Output};
-use crate::commands::once::run::STOPPED;
 use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::{line, with_name};
 use crate::output::json::{self, RestorePeriod};
 use crate::output::prompt::confirm;
-use crate::output::text::{Printable, duration, local_time, rounded};
+use crate::output::text::{Printable, duration, local_time, now_ms, rounded};
 use crate::output::{self, Rows};
+
+/// The number of recent scheduled times that `once show` examines.
+const TIMES_SHOWN: usize = 20;
 
 pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Failure> {
     match command {
@@ -25,6 +27,8 @@ pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Fai
             ls(global, &Filter { prefix: &prefix, all, interrupted, before_ms }, max).await?;
         }
         OnceCommand::Show { name } => show(global, &name).await?,
+        OnceCommand::Check { names } => check::run(global, &names).await?,
+        OnceCommand::SetSchedule(flags) => set_schedule::run(global, &flags).await?,
         OnceCommand::MarkCompleted { names, if_token, result, bulk } => {
             resolve::mark_completed(global, &names, if_token, result, &bulk).await?;
         }
@@ -73,7 +77,7 @@ async fn ls(global: &Global, filter: &Filter<'_>, max: usize) -> Result<(), Fail
         rows.add(vec![
             Printable(&key.name).to_string(),
             state(key, restore),
-            local_time(key.begun_stamp_ms),
+            if key.attempts.is_empty() { String::new() } else { local_time(key.begun_stamp_ms) },
             Printable(&key.host).to_string(),
             every,
             key.schedule.as_ref().map_or_else(String::new, schedule),
@@ -96,13 +100,13 @@ pub(super) fn state(key: &Once, restore: Option<RestorePeriod>) -> String {
     if key.is_overdue { format!("{state}, OVERDUE") } else { state }
 }
 
+/// Formats the state of a run. The word is in capitals if the run needs attention.
 fn run_state(state: OnceState, failed: Option<i32>) -> String {
-    match (state, failed) {
-        (OnceState::Running, _) => "running".to_owned(),
-        (OnceState::Done, _) => "done".to_owned(),
-        (_, Some(STOPPED)) => "INTERRUPTED (stopped)".to_owned(),
-        (_, Some(code)) => format!("INTERRUPTED (exit code {code})"),
-        (_, None) => "INTERRUPTED".to_owned(),
+    let (word, text) = (json::text::run_word(state, failed), json::text::run_state(state, failed));
+    if state == OnceState::Interrupted {
+        text.replacen(word, &word.to_uppercase(), 1)
+    } else {
+        text
     }
 }
 
@@ -119,7 +123,10 @@ fn print_history(runs: &[PastRun]) -> Result<(), Failure> {
         rows.add(vec![
             match run.is_forced {
                 true => "forced".to_owned(),
-                false => run.scheduled_stamp_ms.map_or_else(String::new, local_time),
+                false => {
+                    let late = if run.is_catch_up { ", caught up" } else { "" };
+                    run.scheduled_stamp_ms.map_or_else(String::new, |at| local_time(at) + late)
+                }
             },
             local_time(run.begun_stamp_ms),
             run.done_stamp_ms.map_or_else(String::new, |done| duration(rounded(took(done)))),
@@ -145,38 +152,20 @@ async fn show(global: &Global, name: &str) -> Result<(), Failure> {
         Some(restore) => unknown(name).advise(restore.describe(local_time)),
         None => unknown(name),
     })?;
+    let recent_times = json::recent_times(&key, restore, now_ms(), TIMES_SHOWN);
     if global.output == Output::Json {
-        return output::document(&json::Once::new(&key, restore));
+        return output::document(&json::Once { recent_times, ..json::Once::new(&key, restore) });
     }
-    let mut rows = Rows::new(&[]);
-    let mut row = |what: &str, value: String| rows.add(vec![what.to_owned(), value]);
-    row("key", Printable(&key.name).to_string());
-    row("state", state(&key, restore));
-    match &key.schedule {
-        Some(times) => {
-            row("schedule", schedule(times));
-            row("scheduled", local_time(times.at_stamp_ms));
-            row("next", local_time(times.next_stamp_ms));
-        }
-        None => row("asked for", format!("{} (client clock)", local_time(key.asked_stamp_ms))),
-    }
-    let process = if key.pid == 0 { String::new() } else { format!(", process {}", key.pid) };
-    let host = if key.host.is_empty() { "?".to_owned() } else { Printable(&key.host).to_string() };
-    row("begun", format!("{} on {host}{process}", local_time(key.begun_stamp_ms)));
-    if let Some(done) = key.done_stamp_ms {
-        row("done", local_time(done));
-    }
-    let tokens: Vec<_> = key.attempts.iter().map(ToString::to_string).collect();
-    row(if tokens.len() == 1 { "token" } else { "tokens" }, tokens.join(" "));
-    if let Some(every) = key.every {
-        row("every", duration(every));
-    }
-    if let Some(kept) = key.kept {
-        row("kept for", duration(rounded(kept)));
-    }
-    rows.print("")?;
+    print_record(&key, restore)?;
     if let Some(restore) = restore {
         output::line(restore.describe(local_time))?;
+    }
+    for state in ["missed", "unknown"] {
+        let times = recent_times.iter().filter(|time| time.state == state);
+        let times: Vec<_> = times.map(|time| time.at.to_string()).collect();
+        if key.schedule.is_some() && !times.is_empty() {
+            output::line(format!("{state} times: {}", times.join(" ")))?;
+        }
     }
     if key.history.len() > 1 {
         print_history(&key.history)?;
@@ -184,6 +173,45 @@ async fn show(global: &Global, name: &str) -> Result<(), Failure> {
     let Some(output) = key.output.filter(|_| key.output_len > 0) else { return Ok(()) };
     output::line("output:")?;
     Ok(output::stored(io::stdout().lock(), &[output.result, output.errors].concat())?)
+}
+
+fn print_record(key: &Once, restore: Option<RestorePeriod>) -> Result<(), Failure> {
+    let (mut rows, has_run) = (Rows::new(&[]), key.state != OnceState::Registered);
+    let mut row = |what: &str, value: String| rows.add(vec![what.to_owned(), value]);
+    row("key", Printable(&key.name).to_string());
+    row("state", state(key, restore));
+    match &key.schedule {
+        Some(times) => {
+            row("schedule", schedule(times));
+            if !times.start_delay.is_zero() {
+                row("start delay", duration(times.start_delay));
+            }
+            if has_run {
+                row("scheduled", local_time(times.at_stamp_ms));
+            }
+            let label = if times.next_stamp_ms <= now_ms() { "due since" } else { "next" };
+            row(label, local_time(times.next_stamp_ms));
+        }
+        None => row("asked for", format!("{} (client clock)", local_time(key.asked_stamp_ms))),
+    }
+    let process = if key.pid == 0 { String::new() } else { format!(", process {}", key.pid) };
+    let host = if key.host.is_empty() { "?".to_owned() } else { Printable(&key.host).to_string() };
+    let label = if has_run { "begun" } else { "registered" };
+    row(label, format!("{} on {host}{process}", local_time(key.begun_stamp_ms)));
+    if let Some(done) = key.done_stamp_ms {
+        row("completed", local_time(done));
+    }
+    let tokens: Vec<_> = key.attempts.iter().map(ToString::to_string).collect();
+    if has_run {
+        row(if tokens.len() == 1 { "token" } else { "tokens" }, tokens.join(" "));
+    }
+    if let Some(every) = key.every {
+        row("every", duration(every));
+    }
+    if let Some(kept) = key.kept {
+        row("kept for", duration(rounded(kept)));
+    }
+    rows.print("")
 }
 
 async fn forget(global: &Global, name: &str, bulk: &Bulk) -> Result<(), Failure> {

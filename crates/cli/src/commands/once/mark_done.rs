@@ -28,7 +28,7 @@ pub(super) async fn check(
         Some(restore) if restore.may_be_repeated_by(&new_run) => return Ok(()),
         _ if !attempt.interrupted().is_empty() => format!(
             "To record the earlier, interrupted run as completed, use `{}`.",
-            plan.mark_done_command(name)
+            plan.mark_done_command(name, attempt.interrupted().last().copied())
         ),
         Some(_) => "Runs from before the restore are no longer due, so they need no record.".into(),
         None => return Ok(()),

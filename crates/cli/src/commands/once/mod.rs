@@ -1,9 +1,12 @@
 //! The `once` command, which runs a job once per key, and its administrative subcommands.
 
 pub(crate) mod admin;
+mod check;
 mod listing;
 mod mark_done;
 pub(crate) mod options;
 mod replay;
 mod resolve;
 pub(crate) mod run;
+mod set_schedule;
+mod timing;

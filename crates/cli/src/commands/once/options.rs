@@ -1,31 +1,35 @@
 //! The options of `once`, and the requests and suggested command lines that they produce.
 
-use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp};
-use lockkeeper::{Client, Error, OnceRequest, Schedule};
+use lockkeeper::{Client, OnceRequest, Schedule};
 
-use crate::args;
+use super::timing::{self, Start};
+use crate::args::{self, ScheduleOptions};
 use crate::output::exit::{Failure, Reason};
-use crate::output::hints::{line, option};
+use crate::output::hints::{line, option, with_name};
 use crate::output::text::{self, Printable};
 
-/// A call that starts this long after its scheduled time was probably not started by the scheduler,
-/// or the scheduler uses another zone.
-pub(super) const LATE: Duration = Duration::from_secs(300);
-
 /// The words that `once` reads as a subcommand if they are its first argument.
-const SUBCOMMANDS: [&str; 6] = ["ls", "show", "mark-completed", "forget", "trust", "help"];
+const SUBCOMMANDS: [&str; 8] =
+    ["ls", "show", "check", "set-schedule", "mark-completed", "forget", "trust", "help"];
+
+/// Returns the command line that records an interrupted attempt as completed.
+pub(super) fn mark_completed_command(name: &str, token: Option<u64>) -> String {
+    let token = token.map(|token| token.to_string());
+    let options = token.as_deref().map_or_else(Vec::new, |token| vec!["--if-token", token]);
+    line(&with_name(&["once", "mark-completed"], name, &options))
+}
 
 /// The `once` options that determine whether a command runs and what is recorded.
 #[derive(Clone, Debug)]
 pub(crate) struct OnceOptions {
     pub(super) every: Option<Duration>,
     pub(super) schedule: Option<Schedule>,
-    has_default_zone: bool,
+    timing: ScheduleOptions,
+    /// The missed time that this call runs.
+    pub(super) at: Option<SystemTime>,
     pub(super) changes_schedule: bool,
     pub(super) again: bool,
     /// Whether the call is `--again -- true`, which only records a run as completed.
@@ -37,7 +41,7 @@ pub(crate) struct OnceOptions {
     pub(super) replayed_exit_code: u8,
     pub(super) truncated_exit_code: Option<u8>,
     /// When this call started, which determines its scheduled time.
-    pub(super) started: SystemTime,
+    started: SystemTime,
 }
 
 impl TryFrom<&args::Once> for OnceOptions {
@@ -45,22 +49,18 @@ impl TryFrom<&args::Once> for OnceOptions {
 
     fn try_from(once: &args::Once) -> Result<Self, Failure> {
         let started = SystemTime::now();
-        let parse = |expression: &str| match &once.tz {
-            Some(zone) => Schedule::in_zone(expression, zone),
-            None => Schedule::new(expression),
-        };
-        let schedule =
-            once.schedule.as_deref().map(parse).transpose().map_err(|error| match error {
-                Error::Config(what) => Failure::new(Reason::Usage, what),
-                error => error.into(),
-            })?;
+        let schedule = timing::schedule(&once.timing)?;
+        let at = once.at.as_deref().zip(schedule.as_ref());
+        let at = at.map(|(text, schedule)| timing::missed_time(text, schedule)).transpose()?;
         Ok(Self {
             every: once.every,
             schedule,
-            has_default_zone: once.tz.is_none(),
+            timing: once.timing.clone(),
+            at,
             changes_schedule: once.change_schedule,
             again: once.again,
             marks_done: once.again
+                && at.is_none()
                 && matches!(&once.holding.command[..], [only] if Path::new(only).ends_with("true")),
             force: once.force,
             input: once.input.clone(),
@@ -93,6 +93,9 @@ impl OnceOptions {
         if let Some(schedule) = &self.schedule {
             request = request.schedule(schedule.clone()).started_at(self.started);
         }
+        if let Some(time) = self.at {
+            request = request.catch_up(time);
+        }
         if let Some(time) = self.keep {
             request = request.keep(time);
         }
@@ -110,19 +113,10 @@ impl OnceOptions {
         self.schedule.as_ref()?.time_of(self.started).ok()
     }
 
-    /// Returns a warning if this call starts in the last 10% before the next scheduled time. A
-    /// scheduler in another zone would otherwise run every job for the previous time.
-    pub(super) fn lateness_warning(&self) -> Option<String> {
-        let (schedule, at) = (self.schedule.as_ref()?, self.scheduled_time()?);
-        let late = self.started.duration_since(at).ok().filter(|late| *late > LATE)?;
-        let next = schedule.time_of(self.started + late / 9).ok().filter(|next| *next > at)?;
-        Some(format!(
-            "this run is for the scheduled time {}, not yet for {}; check that the scheduler uses \
-             this schedule and the zone {}",
-            text::scheduled_time(at, schedule.zone()),
-            text::scheduled_time(next, schedule.zone()),
-            Printable(schedule.zone())
-        ))
+    /// Returns the start of a call that has a schedule and names no time.
+    pub(super) fn start(&self) -> Option<Start<'_>> {
+        let schedule = self.schedule.as_ref().filter(|_| self.at.is_none())?;
+        Some(Start { schedule, time: self.started })
     }
 
     /// Returns a `lockkeeper once` command line with the same key and options, followed by the
@@ -133,6 +127,11 @@ impl OnceOptions {
             ("--every", self.every.map(text::duration)),
             ("--schedule", self.schedule.as_ref().map(|it| it.expression().to_owned())),
             ("--tz", zone.filter(|zone| *zone != "local").map(str::to_owned)),
+            (
+                "--start-delay",
+                self.timing.start_delay.filter(|_| zone.is_some()).map(text::duration),
+            ),
+            ("--at", self.at.map(text::utc_seconds)),
             ("--input", self.input.clone()),
             ("--keep", self.keep.map(text::duration)),
         ];
@@ -148,14 +147,20 @@ impl OnceOptions {
     }
 
     /// Returns the command line that retries an interrupted run with `command`. It omits the
-    /// schedule and the interval, so that it cannot start a later run if it is used late.
+    /// schedule and the interval, so that it cannot start a later run if it is used late. A call
+    /// for a missed time keeps both that time and its schedule.
     pub(super) fn retry_command(&self, name: &str, command: &str) -> String {
-        Self { schedule: None, every: None, ..self.clone() }.line(name, &["--again", "--", command])
+        let schedule = self.schedule.clone().filter(|_| self.at.is_some());
+        Self { schedule, every: None, ..self.clone() }.line(name, &["--again", "--", command])
     }
 
-    /// Returns the command line that records an interrupted run as completed.
-    pub(super) fn mark_done_command(&self, name: &str) -> String {
-        self.retry_command(name, "true")
+    /// Returns the command line that records the interrupted attempt `token` as completed.
+    /// `mark-completed` applies only to a key's latest run, which a missed time may not be.
+    pub(super) fn mark_done_command(&self, name: &str, token: Option<u64>) -> String {
+        match self.at {
+            Some(_) => self.retry_command(name, "true"),
+            None => mark_completed_command(name, token),
+        }
     }
 
     /// Returns the advice for a rejected `--change-schedule`, if this call has that option. Only an
@@ -166,7 +171,7 @@ impl OnceOptions {
                 "The command did not run. `{}` shows the run and the old schedule. If the run's \
                  work was completed, record that with `{}`. Otherwise, retry with `{}`.",
                 line(&["once", "show", name]),
-                self.mark_done_command(name),
+                self.mark_done_command(name, None),
                 self.retry_command(name, "CMD")
             )
         })
@@ -177,20 +182,8 @@ impl OnceOptions {
         self.line(name, &["--again", "--", "true"])
     }
 
-    /// Returns a warning if the schedule's zone comes from `TZ` and differs from `/etc/localtime`.
-    /// cron passes a crontab's `TZ` to the job, but does not start the job by it.
     pub(crate) fn zone_warning(&self) -> Option<String> {
-        let schedule = self.schedule.as_ref().filter(|_| self.has_default_zone)?;
-        let machine = TimeZone::tzif("local", &fs::read("/etc/localtime").ok()?).ok()?;
-        let (own, now) = (TimeZone::system(), Timestamp::now());
-        let mut months = (0..12).map(|month| now + SignedDuration::from_hours(month * 730));
-        months.any(|time| own.to_offset(time) != machine.to_offset(time)).then(|| {
-            format!(
-                "TZ selects the zone {}, but cron starts jobs by /etc/localtime, which differs; \
-                 name the scheduler's zone with --tz",
-                Printable(schedule.zone())
-            )
-        })
+        timing::zone_warning(&self.timing, self.schedule.as_ref()?)
     }
 
     /// Returns the usage error for running `once KEY` without a command.

@@ -1,15 +1,16 @@
 //! Replays the stored output of a completed run, and tells scripts how complete that output is.
 
 use std::io::{self, Write};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use lockkeeper::views::{Once, Output};
 use lockkeeper_api::text::timestamp;
 use serde_json::json;
 
-use super::options::{LATE, OnceOptions};
+use super::options::OnceOptions;
+use super::timing::Start;
 use crate::args::Global;
-use crate::output::exit::Failure;
+use crate::output::exit::{Failure, Reason};
 use crate::output::progress::Progress;
 use crate::output::stored;
 use crate::output::text::{self, Printable, local_time, rfc3339};
@@ -22,7 +23,11 @@ pub(super) fn replay(
     record: &Once,
     progress: &mut Progress,
 ) -> Result<u8, Failure> {
-    let scheduled = plan.scheduled_time();
+    let (scheduled, start) = (plan.scheduled_time(), plan.start());
+    if let Some(cause) = start.filter(|_| !plan.changes_schedule).and_then(Start::other_dialect) {
+        let what = format!("not run: {cause}");
+        return Err(Failure::new(Reason::OtherDialect, what).about(&record.name));
+    }
     match (&record.schedule, scheduled) {
         (Some(stored), _) if plan.changes_schedule => progress.warn(&format!(
             "the schedule is now '{}' ({}); nothing ran, and the next run is at {}",
@@ -39,8 +44,7 @@ pub(super) fn replay(
             "not run: the key has the schedule '{}', but this call has no --schedule",
             Printable(&stored.expression)
         )),
-        (_, Some(at)) if plan.started > at + LATE => progress.warn(&late_warning(plan, at)),
-        _ => {}
+        _ => start.and_then(late_warning).into_iter().for_each(|it| progress.warn(&it)),
     }
     let Output { result, errors } = record.output.clone().unwrap_or_default();
     let (is_merged, errors) = match errors.strip_suffix(MERGED_NOTICE) {
@@ -66,7 +70,7 @@ pub(super) fn replay(
     if !progress.report("replayed", details) && !global.quiet {
         let (name, when, by) = (Printable(&record.name), local_time(done_ms), by(&record.host));
         // A failed write to stderr cannot be reported.
-        let _ = writeln!(io::stderr(), "lockkeeper: {name}: done at {when}{by}{suffix}.");
+        let _ = writeln!(io::stderr(), "lockkeeper: {name}: completed at {when}{by}{suffix}.");
     }
     let _ = stored(io::stderr().lock(), errors);
     stored(io::stdout().lock(), &result)?;
@@ -74,16 +78,16 @@ pub(super) fn replay(
     Ok(truncated.unwrap_or(plan.replayed_exit_code))
 }
 
-fn late_warning(plan: &OnceOptions, at: SystemTime) -> String {
-    let late = plan.started.duration_since(at).unwrap_or_default();
-    let zone = plan.schedule.as_ref().map_or("", |schedule| schedule.zone());
-    format!(
+fn late_warning(start: Start<'_>) -> Option<String> {
+    let (at, zone) = (start.late_for()?, start.schedule.zone());
+    let late = start.time.duration_since(at).unwrap_or_default();
+    Some(format!(
         "not run: this call started {} after its scheduled time {}, which has already run; use \
          --force for an extra run, or check that the scheduler uses this schedule and the zone {}",
         text::duration(Duration::from_secs(late.as_secs() / 60 * 60)),
         text::scheduled_time(at, zone),
         Printable(zone)
-    )
+    ))
 }
 
 /// Formats a host as ` by HOST`, or as an empty string if it is unknown.

@@ -4,12 +4,14 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lockkeeper::views::{self, Once, OnceState};
-use lockkeeper::{Client, Error, RefusedCode};
+use lockkeeper::{Begun, Client, Error, RefusedCode};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use super::admin::{restore_period, state};
 use super::listing::{self, Filter};
@@ -30,6 +32,8 @@ const SHOWN_MAX: usize = 20;
 /// Each connection handles one request at a time, so a long list uses several.
 const CONNECTIONS_MAX: usize = 16;
 const KEYS_PER_CONNECTION_MIN: usize = 100;
+
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 enum Action {
@@ -130,6 +134,7 @@ async fn select(
             None => rejected.push((name.to_owned(), "it has no record")),
             Some(key) => match key.state {
                 OnceState::Running => rejected.push((key.name, "its job is running")),
+                OnceState::Registered => rejected.push((key.name, "its job has not run")),
                 OnceState::Done => note(global, format!("{}: already completed", Printable(name)))?,
                 _ => keys.push(key),
             },
@@ -233,13 +238,19 @@ async fn work(client: Client, action: Action, progress: Arc<Mutex<Progress>>) {
         let (admin, if_token, name) = (client.admin(), token(&key), key.name);
         let result = match &action {
             Action::Complete(output) => {
-                admin.complete_interrupted(&name, if_token, output.clone()).await
+                match admin.complete_interrupted(&name, if_token, output.clone()).await {
+                    Err(Error::Refused(it)) if it.code == RefusedCode::Unsupported => {
+                        complete_under_lock(&client, &name, if_token, output.clone()).await
+                    }
+                    result => result.map(|()| true),
+                }
             }
-            Action::Forget => admin.forget_interrupted(&name, if_token).await,
+            Action::Forget => admin.forget_interrupted(&name, if_token).await.map(|()| true),
         };
         let progress = &mut *progress.lock();
         match result {
-            Ok(()) => progress.changed.push(name),
+            Ok(true) => progress.changed.push(name),
+            Ok(false) => progress.rejected.push((name, "it has been retried or resolved")),
             Err(Error::Busy { .. }) => progress.rejected.push((name, "a client holds its lock")),
             Err(Error::Refused(it))
                 if matches!(it.code, RefusedCode::StaleToken | RefusedCode::NotBegun) =>
@@ -251,5 +262,25 @@ async fn work(client: Client, action: Action, progress: Arc<Mutex<Progress>>) {
                 progress.failure.get_or_insert_with(|| Failure::from(error).about(&name));
             }
         }
+    }
+    // Without this, the last lock of `complete_under_lock` could stay held for a whole TTL.
+    let _ = timeout(CLOSE_TIMEOUT, client.close()).await;
+}
+
+/// Completes a run with an attempt that does no work, for external backends and older servers.
+/// Returns `false` if `if_token` is no longer the latest, interrupted attempt.
+async fn complete_under_lock(
+    client: &Client,
+    name: &str,
+    if_token: u64,
+    output: views::Output,
+) -> Result<bool, Error> {
+    let request = client.once(name).repeat_interrupted().wait_at_most(Duration::ZERO);
+    match request.begin_record().await? {
+        Begun::Now(attempt) if attempt.interrupted().last() == Some(&if_token) => {
+            attempt.done_with(output).await.map(|()| true)
+        }
+        Begun::Now(attempt) => attempt.undone().await.map(|()| false),
+        Begun::Done(_) | Begun::Interrupted { .. } => Ok(false),
     }
 }

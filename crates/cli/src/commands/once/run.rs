@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use super::mark_done;
 use super::options::OnceOptions;
 use super::replay::{by, replay};
+use super::timing::Start;
 use crate::args::Global;
 use crate::connect::secrets;
 use crate::output::exit::{Failure, Reason};
@@ -31,7 +32,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The value recorded instead of an exit code when the command was stopped or interrupted.
-pub(crate) const STOPPED: i32 = -1;
+const STOPPED: i32 = -1;
 
 /// Decides whether the command should run, and returns the attempt if so. Otherwise, `Err` contains
 /// the program's final result. This happens if the key has already completed, in which case its
@@ -61,17 +62,17 @@ pub(crate) async fn resolve(
         }
         Begun::Interrupted { attempt, token, since } => {
             progress.erase();
-            let name = attempt.name().to_owned();
+            let (name, latest) = (attempt.name().to_owned(), attempt.attempts().last().copied());
             // A missing fencing token means that a restore is the cause, regardless of older
             // records.
             if token.is_none() {
                 Err(possibly_run_before_restore(&name, plan, since))
             } else {
-                let record = match client {
+                let record = match client.filter(|_| plan.at.is_none()) {
                     Some(client) => client.admin().get_once(&name).await.ok().flatten(),
                     None => None,
                 };
-                Err(interrupted(&name, plan, record.as_ref(), since))
+                Err(interrupted(&name, plan, record.as_ref(), (latest, since)))
             }
         }
     };
@@ -85,14 +86,17 @@ pub(crate) async fn resolve(
 /// Reports the start of a run. After an interruption, it names the run's scheduled time.
 fn announce(plan: &OnceOptions, attempt: &Attempt, progress: &mut Progress) {
     progress.acquired(attempt.token());
-    if !attempt.interrupted().is_empty() && !plan.force {
-        let zone = plan.schedule.as_ref().map_or("local", Schedule::zone);
+    let zone = plan.schedule.as_ref().map_or("local", Schedule::zone);
+    if let Some(at) = plan.at {
+        progress.note(&format!("running the command for {}", text::scheduled_time(at, zone)));
+    } else if !attempt.interrupted().is_empty() && !plan.force {
         let which = match attempt.scheduled_at() {
             Some(at) => format!("for the scheduled time {}", text::scheduled_time(at, zone)),
+            None if plan.every.is_some() && !plan.again => "for the next interval".to_owned(),
             None => "again".to_owned(),
         };
         progress.note(&format!("the previous run was interrupted; running the command {which}"));
-    } else if let Some(warning) = plan.lateness_warning().filter(|_| !plan.force) {
+    } else if let Some(warning) = plan.start().filter(|_| !plan.force).and_then(Start::warning) {
         progress.warn(&warning);
     }
 }
@@ -119,12 +123,13 @@ fn interrupted(
     name: &str,
     plan: &OnceOptions,
     record: Option<&Once>,
-    since: SystemTime,
+    (token, since): (Option<u64>, SystemTime),
 ) -> Failure {
     let (shown, since) = (Printable(name), text::time(since));
     let how = match record.and_then(|record| record.failed) {
         Some(STOPPED) => "and was stopped before it finished".to_owned(),
         Some(code) => format!("and failed with exit code {code}"),
+        None if plan.at.is_some() => "and did not complete".to_owned(),
         None => "and its outcome is unknown".to_owned(),
     };
     let by = record.map_or_else(String::new, |record| by(&record.host));
@@ -142,7 +147,7 @@ fn interrupted(
         "Inspect the run with `{}`. If its work was completed, record that with `{}`. Otherwise, \
          retry with `{}`.{next}",
         line(&["once", "show", name]),
-        plan.mark_done_command(name),
+        plan.mark_done_command(name, token),
         plan.retry_command(name, "CMD")
     );
     Failure::new(Reason::OnceInterrupted, what).advise(advice)
@@ -194,7 +199,7 @@ pub(crate) async fn attempt(
             // A command that handles the stop signal may exit with 0 without having finished its
             // work.
             let result = match result {
-                Ok(0) if was_cancelled => Err(cancelled(&name, plan)),
+                Ok(0) if was_cancelled => Err(cancelled(&name, plan, lease.token())),
                 result => result,
             };
             let details = json!({ "exit_code": result.as_ref().ok(), "scheduled_at": scheduled });
@@ -222,7 +227,7 @@ async fn record(
     ended: Result<u8, Failure>,
     output: Output,
 ) -> Result<u8, Failure> {
-    let name = &attempt.name().to_owned();
+    let (name, token) = (&attempt.name().to_owned(), attempt.token());
     match ended {
         Ok(0) => match attempt.done_with(output).await {
             Ok(()) => Ok(0),
@@ -230,7 +235,7 @@ async fn record(
             Err(error) if plan.force => Err(Failure::from(error).about(name).advise(
                 "The command succeeded, but the key's history may list it as interrupted.",
             )),
-            Err(error) => Err(unrecorded(name, plan, &error)),
+            Err(error) => Err(unrecorded(name, plan, token, &error)),
         },
         ended => {
             let code = ended.as_ref().map_or(STOPPED, |code| i32::from(*code));
@@ -242,14 +247,14 @@ async fn record(
 }
 
 /// Returns the error to report if the command exited with code 0 after it was asked to stop.
-fn cancelled(name: &str, plan: &OnceOptions) -> Failure {
+fn cancelled(name: &str, plan: &OnceOptions, token: u64) -> Failure {
     let what = "the command received a stop signal, so its work may be incomplete";
     if plan.force {
         return Failure::new(Reason::OnceInterrupted, what);
     }
     let advice = format!(
         "If the work was completed, record that with `{}`. Otherwise, retry with `{}`.",
-        plan.mark_done_command(name),
+        plan.mark_done_command(name, Some(token)),
         plan.retry_command(name, "CMD")
     );
     Failure::new(Reason::OnceInterrupted, what).advise(advice)
@@ -268,7 +273,7 @@ fn not_written(name: &str, error: &io::Error) -> Failure {
 
 /// Returns the error to report if the command succeeded, but the cluster did not confirm that it
 /// recorded the completion.
-fn unrecorded(name: &str, plan: &OnceOptions, error: &Error) -> Failure {
+fn unrecorded(name: &str, plan: &OnceOptions, token: u64, error: &Error) -> Failure {
     let reason = match error {
         Error::Unknown { .. } => Reason::UnknownOutcome,
         _ => Reason::Lost,
@@ -281,7 +286,7 @@ fn unrecorded(name: &str, plan: &OnceOptions, error: &Error) -> Failure {
         Reason::UnknownOutcome => {
             format!("Check the key's state with `{}`.", line(&["once", "show", name]))
         }
-        _ => format!("Record the completion with `{}`.", plan.mark_done_command(name)),
+        _ => format!("Record the completion with `{}`.", plan.mark_done_command(name, Some(token))),
     };
     Failure::new(reason, what).advise(advice)
 }

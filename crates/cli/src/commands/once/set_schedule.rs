@@ -1,0 +1,93 @@
+//! `once set-schedule`, which registers a job or changes its schedule without running it.
+
+use std::time::{Duration, SystemTime};
+
+use lockkeeper::views::Once;
+use lockkeeper::{Error, RefusedCode, Schedule};
+use lockkeeper_api::text::timestamp;
+use serde_json::json;
+
+use super::options::mark_completed_command;
+use super::timing;
+use crate::args::{Global, Output, SetSchedule};
+use crate::connect::target::Target;
+use crate::output;
+use crate::output::exit::{Failure, Reason};
+use crate::output::text::{self, Printable};
+
+/// The number of times in the preview.
+const PREVIEW: usize = 5;
+
+pub(super) async fn run(global: &Global, flags: &SetSchedule) -> Result<(), Failure> {
+    let missing = || Failure::new(Reason::Usage, "--schedule is required");
+    let (name, schedule) = (&*flags.name, timing::schedule(&flags.timing)?.ok_or_else(missing)?);
+    let client = Target::of(global)?.connect_for_query(global).await?;
+    let before = client.admin().get_once(name).await?;
+    let first = if flags.dry_run {
+        schedule.time_after(SystemTime::now())?
+    } else {
+        let request = client.once(name).schedule(schedule.clone()).purpose("set-schedule");
+        let stored = request.wait_at_most(flags.wait).set_schedule().await;
+        // The session expires if this fails.
+        let _ = tokio::time::timeout(Duration::from_secs(1), client.close()).await;
+        let stored = stored.map_err(|error| explain(error, name, before.as_ref()))?;
+        let next_ms = stored.schedule.map_or(0, |schedule| schedule.next_stamp_ms);
+        // A job that is overdue stays due for its latest time.
+        schedule.time_of(SystemTime::now())?.max(timestamp(next_ms).into())
+    };
+    let times = std::iter::successors(Some(first), |time| schedule.time_after(*time).ok());
+    let times: Vec<_> = times.take(PREVIEW).collect();
+    if global.output == Output::Json {
+        let next: Vec<_> = times.into_iter().map(text::utc_seconds).collect();
+        return output::document(&json!({
+            "key": name, "expression": schedule.expression(), "zone": schedule.zone(),
+            "next": next, "is_stored": !flags.dry_run,
+        }));
+    }
+    if let Some(warning) = timing::zone_warning(&flags.timing, &schedule) {
+        output::line(format!("WARNING: {warning}"))?;
+    }
+    if global.quiet { Ok(()) } else { print(flags, &schedule, before.as_ref(), &times) }
+}
+
+fn explain(error: Error, name: &str, record: Option<&Once>) -> Failure {
+    let token = record.and_then(|record| record.attempts.last().copied());
+    match (&error, token) {
+        (Error::Refused(it), Some(token)) if it.code == RefusedCode::OtherSchedule => {
+            Failure::from(error).advise(format!(
+                "If the run's work was completed, record that with `{}`. Otherwise, retry it with \
+                 --again.",
+                mark_completed_command(name, Some(token))
+            ))
+        }
+        (Error::Busy { .. } | Error::TimedOut { .. }, _) => {
+            Failure::from(error).advise("The job is running. Try again later, or raise --wait.")
+        }
+        _ => error.into(),
+    }
+}
+
+fn print(
+    flags: &SetSchedule,
+    schedule: &Schedule,
+    before: Option<&Once>,
+    times: &[SystemTime],
+) -> Result<(), Failure> {
+    let describe = |expression: &str, zone: &str| format!("'{expression}' ({zone})");
+    let new = describe(schedule.expression(), schedule.zone());
+    let old = before.and_then(|record| record.schedule.as_ref());
+    let old = match old.map(|old| describe(&old.expression, &old.zone)) {
+        Some(old) if old == new => "as before".to_owned(),
+        Some(old) => format!("instead of {old}"),
+        None if before.is_some() => "instead of none".to_owned(),
+        None => "for a key that had no record".to_owned(),
+    };
+    let verb = if flags.dry_run { "would be" } else { "is" };
+    let line = format!("{}: the schedule {verb} {new}, {old}. Nothing ran.", flags.name);
+    output::line(Printable(&line))?;
+    output::line("next times:")?;
+    times.iter().try_for_each(|time| {
+        let due = if *time <= SystemTime::now() { " (due now)" } else { "" };
+        output::line(format!("  {}{due}", text::scheduled_time(*time, schedule.zone())))
+    })
+}

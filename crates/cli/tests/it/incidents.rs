@@ -1,0 +1,193 @@
+//! Stages incidents, and checks that `explain`, the console and the metrics behind the alert rules
+//! all report them.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
+
+use lockkeeper_test_support::cluster::Cluster;
+use lockkeeper_test_support::pki::{CertSpec, Pki};
+use serde_json::Value;
+
+use crate::home::{Home, LOCKKEEPER, wait_for};
+
+const UNTIL_GO: &str = "until [ -e go ]; do sleep 0.02; done";
+
+/// Returns the causes of the problems that need action.
+fn causes(servers: &Cluster, url: &str) -> Vec<String> {
+    let printed = servers.run_at(url, &["explain", "-o", "json"]).stdout;
+    let explanation: Value = serde_json::from_str(&printed).unwrap_or_default();
+    let problems = explanation["problems"].as_array().into_iter().flatten();
+    let problems = problems.filter(|it| it["needs_action"] == true);
+    problems.map(|it| it["cause"].as_str().unwrap().to_owned()).collect()
+}
+
+/// Waits until `explain` through `url`, and the console and the metrics of server `id`, agree.
+fn assert_reported(servers: &Cluster, (url, id): (&str, u64), cause: &str) {
+    wait_for(&format!("explain reports {cause}"), || {
+        (causes(servers, url) == [cause]).then_some(())
+    });
+    let page = servers.get(id, "/").unwrap();
+    assert!(page.contains(&format!("data-cause=\"{cause}\"")), "{page}");
+    let series = format!("lockkeeper_problems{{cause=\"{cause}\"}} 1\n");
+    wait_for(&series, || servers.get(id, "/metrics").filter(|it| it.contains(&series)));
+}
+
+/// Starts a server whose wall clock is ahead by the offset in the file `clock`.
+fn start_with_fake_clock(home: &Home) -> Cluster {
+    let mut servers = Cluster::new(LOCKKEEPER);
+    set_clock(home, "+0");
+    servers.variables.extend([
+        ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1".to_owned()),
+        ("FAKETIME_TIMESTAMP_FILE", home.path("clock").display().to_string()),
+        ("FAKETIME_NO_CACHE", "1".to_owned()),
+        ("DONT_FAKE_MONOTONIC", "1".to_owned()),
+    ]);
+    servers.start(1, &[]);
+    servers.wait_for_leader(1);
+    servers
+}
+
+fn set_clock(home: &Home, offset: &str) {
+    fs::write(home.path("clock.new"), format!("{offset}\n")).unwrap();
+    fs::rename(home.path("clock.new"), home.path("clock")).unwrap();
+}
+
+fn wait_for_run(servers: &Cluster, key: &str) {
+    let show = || servers.run(&["once", "show", key]).stdout;
+    wait_for("the run", || show().contains("running").then_some(()));
+}
+
+#[test]
+fn dead_server_is_reported_by_the_leader_and_by_a_follower() {
+    let mut servers = Cluster::of_three(LOCKKEEPER);
+    let leader = servers.leader();
+    let (dead, follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    assert_eq!(servers.run(&["explain"]).stdout, "Nothing needs attention\n");
+    servers.kill(dead);
+    assert_reported(&servers, (&servers.url_of(&[follower]), leader), "server_down");
+}
+
+#[test]
+fn missing_member_list_of_server_1_is_reported_through_any_server() {
+    let mut servers = Cluster::grown_to(LOCKKEEPER, 3);
+    let url = servers.url_of(&[3, 2, 1]);
+    assert_reported(&servers, (&url, 1), "no_member_list");
+    assert!(servers.run_at(&url, &["explain"]).stdout.contains(&servers.members()));
+    servers.stop(1);
+    servers.start_member(1, &[]);
+    let explain = || servers.run_at(&url, &["explain"]).stdout;
+    wait_for("no problem", || (explain() == "Nothing needs attention\n").then_some(()));
+}
+
+#[test]
+fn certificate_is_reported_before_and_after_it_expires() {
+    let (home, pki, mut servers) = (Home::new(), Pki::new(), Cluster::new(LOCKKEEPER));
+    let (tls, host, socket) = (home.path("tls"), servers.host(1), home.path("socket"));
+    let spec = CertSpec { names: &[&host], ..CertSpec::SERVER };
+    pki.write_expiring(&tls, spec, Duration::from_secs(20 * 86_400));
+    servers.variables.insert("LOCKKEEPER_LISTEN_UNIX", socket.display().to_string());
+    servers.start(1, &["--tls", tls.to_str().unwrap()]);
+    servers.wait_for_readyz(1, "200 OK");
+    servers.allow_anyone();
+    assert_eq!(fs::metadata(socket).unwrap().permissions().mode() & 0o777, 0o666);
+    let url = servers.administrator(1);
+    assert_reported(&servers, (&url, 1), "certificate_expiring");
+
+    pki.write(&tls, CertSpec { years: (2020, 2021), ..spec });
+    assert_reported(&servers, (&url, 1), "certificate_expired");
+    let readyz = servers.get(1, "/readyz").unwrap();
+    assert!(readyz.contains("503") && readyz.contains("expired at 2021-01-01"), "{readyz}");
+    let status = servers.run_at(&url, &["cluster", "status"]).stdout;
+    assert!(status.contains("expired at 2021-01-01"), "{status}");
+}
+
+#[test]
+fn faketime_hung_job_is_reported_by_name_without_a_waiter() {
+    let home = Home::new();
+    let servers = start_with_fake_clock(&home);
+    let (url, key) = (servers.url(), "night \"ly\" \\");
+    let job = ["once", key, "--url", &url, "--schedule", "@yearly", "--tz", "UTC"];
+    servers.run(&[&job[..], &["--", "true"]].concat()).assert(0, &[]);
+    servers.run(&["once", "tick", "--every", "1s", "--", "true"]).assert(0, &[]);
+    let hang = ["once", "tick", "--url", &url, "--every", "1s", "--", "false"];
+    wait_for("a failed run", || (servers.run(&hang).code == Some(1)).then_some(()));
+    // A retry can change the interval, so the job does not become overdue.
+    let retry = ["once", "tick", "--url", &url, "--every", "1d", "--again", "--", "sh", "-c"];
+    let mut running = home.spawn(&[&retry[..], &[UNTIL_GO]].concat());
+    wait_for_run(&servers, "tick");
+    assert_eq!(causes(&servers, &url), [""; 0]);
+    set_clock(&home, "+600");
+    assert_reported(&servers, (&url, 1), "long_run");
+    let metrics = servers.get(1, "/metrics").unwrap();
+    assert!(metrics.contains("job_problems{key=\"tick\",cause=\"long_run\"} 1\n"), "{metrics}");
+    home.touch("go");
+    assert_eq!(running.wait(), Some(0));
+    set_clock(&home, "+400d");
+    let series = r#"job_problems{key="night \"ly\" \\",cause="overdue"} 1"#;
+    wait_for(series, || servers.get(1, "/metrics").filter(|it| it.contains(series)));
+}
+
+#[test]
+fn faketime_second_host_of_a_job_is_no_problem_but_a_stuck_lock_is() {
+    let home = Home::new();
+    let servers = start_with_fake_clock(&home);
+    let url = servers.url();
+    let start = |words: &[&str]| {
+        home.spawn(&[words, &["--url", &url, "--", "sh", "-c", UNTIL_GO]].concat())
+    };
+    let wait_for_waiters = |name: &str, count: &str| {
+        wait_for(count, || servers.run(&["who", name]).stdout.contains(count).then_some(()));
+    };
+    let _hosts = [(); 2].map(|()| start(&["once", "nightly", "--every", "1d"]));
+    wait_for_run(&servers, "nightly");
+    wait_for_waiters("nightly", "1 waiter");
+    set_clock(&home, "+2700");
+    assert_eq!(servers.run(&["explain"]).stdout, "Nothing needs attention\n");
+
+    let _holder = start(&["lock", "slow"]);
+    wait_for_waiters("slow", "pid");
+    let _waiter = start(&["lock", "slow"]);
+    wait_for_waiters("slow", "1 waiter");
+    set_clock(&home, "+5400");
+    assert_reported(&servers, (&url, 1), "long_hold");
+}
+
+#[test]
+fn history_and_explain_say_how_a_job_ended() {
+    let servers = Cluster::grown_to(LOCKKEEPER, 1);
+    let call = |options: &[&str]| servers.run(&[&["once", "job"], options].concat());
+    call(&["--", "sh", "-c", "exit 3"]).assert(3, &[]);
+    call(&["--again", "--", "/missing"]).assert(127, &[]);
+    call(&["--again", "--", "true"]).assert(0, &[]);
+    let ends = wait_for("three holds", || {
+        let history = servers.run(&["history", "job"]).stdout;
+        let ends =
+            history.lines().filter_map(|line| Some(line.split_once("; job: ")?.1.to_owned()));
+        Some(ends.collect::<Vec<_>>()).filter(|ends| ends.len() == 3)
+    });
+    assert_eq!(ends, ["failed (exit code 3)", "no run", "completed"]);
+    assert!(servers.run(&["explain", "job"]).stdout.ends_with(": completed\n"));
+    assert!(servers.run(&["explain", "jbo"]).stdout.contains("no job is recorded"));
+}
+
+#[test]
+fn waiter_that_may_read_only_its_lock_names_the_current_holder() {
+    let (home, mut servers) = (Home::new(), Cluster::new(LOCKKEEPER));
+    home.command(&["cert", "new", "cluster.pem"]).output().unwrap();
+    servers.start(1, &["--tls", home.path("cluster.pem").to_str().unwrap()]);
+    servers.wait_for_readyz(1, "200 OK");
+    let allow = ["access", "allow", "anyone", "write", "x"];
+    servers.run_at(&servers.administrator(1), &allow).assert(0, &[]);
+    let url = servers.url();
+    let clients = ["first", "second", "third"].map(|purpose| {
+        let options = ["--url", &url, "--purpose", purpose, "--progress", "plain"];
+        let client = home.spawn(&[&["lock", "x"], &options[..], &["--", "sleep", "600"]].concat());
+        wait_for(purpose, || servers.run(&["who", "x"]).stdout.contains(purpose).then_some(()));
+        client
+    });
+    clients[0].signal(rustix::process::Signal::TERM);
+    let is_current = |line: &str| line.contains("position 1") && line.contains("\"second\"");
+    wait_for("the new holder", || clients[2].output_text().lines().any(is_current).then_some(()));
+    assert!(!servers.log(1).contains("request denied"), "{}", servers.log(1));
+}
