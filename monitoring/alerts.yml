@@ -46,13 +46,61 @@ groups:
             (lockkeeper_raft_voters - lockkeeper_raft_voters_reached)
               and lockkeeper_raft_is_leader == 1
           ) > 0
+            or max by (job) (lockkeeper_problems{cause="server_down"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The leader cannot reach {{ $value }} of the voters
+          summary: The leader cannot reach {{ $value }} of the servers
           description: >-
             The cluster still has a quorum, but tolerates fewer failures. Run
             `lockkeeper cluster status` to find the unreachable servers.
+
+      - alert: LockkeeperCertificateExpired
+        expr: lockkeeper_problems{cause="certificate_expired"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The certificate of server {{ $labels.instance }} has expired
+          description: >-
+            New TLS connections to this server fail. Replace the certificate's file. The server
+            loads it without a restart.
+
+      - alert: LockkeeperCertificateExpiring
+        expr: lockkeeper_problems{cause="certificate_expiring"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A certificate of server {{ $labels.instance }} needs renewal
+          description: >-
+            Run `lockkeeper explain` to see which certificate it is, and replace its file.
+
+      - alert: LockkeeperNoMemberList
+        expr: lockkeeper_problems{cause="no_member_list"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Server 1 ({{ $labels.instance }}) has no member list
+          description: >-
+            If it loses its disk while the other servers cannot reach it, it starts a second
+            cluster. `lockkeeper explain` prints the value for its `cluster` setting.
+
+      - alert: LockkeeperRestoreGrace
+        expr: max by (job) (lockkeeper_problems{cause="restore_grace"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster grants no locks after a restore
+          description: >-
+            Wait, or run `lockkeeper cluster end-silence` once no old client is running.
+
+      - alert: LockkeeperAnalysisPartial
+        expr: min by (job) (lockkeeper_problems_partial) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: No server can examine all locks and jobs
+          description: >-
+            Other alerts may be missing, because too many locks have waiters or too many jobs have
+            problems. Run `lockkeeper explain`, and resolve the problems that it lists.
 
       - alert: LockkeeperFrequentLeaderChanges
         expr: max by (job) (increase(lockkeeper_raft_leader_changes_total[1h])) > 3
@@ -135,18 +183,17 @@ groups:
 
       - alert: LockkeeperLongWait
         expr: |
-          max by (job, class) (
-            lockkeeper_queue_oldest_seconds
+          max by (job) (
+            lockkeeper_problems{cause="long_wait"}
               and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
-          ) > 1800
+          ) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: >-
-            A job has waited {{ $value | humanizeDuration }} for a lock of class {{ $labels.class }}
+          summary: A request has waited more than 30 minutes for a lock
           description: >-
-            Find the lock with `lockkeeper ls`, then run `lockkeeper explain NAME`. If long waits
-            are normal for this class, such as for standby processes, exclude it from this rule.
+            Run `lockkeeper explain` to find the lock. If long waits are normal for it, such as for
+            standby processes, add its prefix to the long_holds_expected setting.
 
       # increase() is unsuitable here. It misses a series whose first value is 1, and a restarted
       # server counts the losses that it missed as it catches up. The rule therefore compares
@@ -203,35 +250,61 @@ groups:
             with `lockkeeper explain`, or with `lockkeeper history --since 15m` if it has been
             released. Use one protocol for all of its clients.
 
+  # The first 100 jobs with a problem are named in the label `key`, and the others share one alert
+  # without it. The totals cover servers that run an earlier release or have no complete analysis.
   - name: lockkeeper-once
     rules:
       - alert: LockkeeperRunInterrupted
         expr: |
-          max by (job) (
-            lockkeeper_once_interrupted
+          max by (job, key) (
+            lockkeeper_job_problems{cause="interrupted"}
               and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
           ) > 0
+            or on (job) max by (job) (
+              lockkeeper_once_interrupted
+                and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+                unless on (job, instance) lockkeeper_problems_partial == 0
+            ) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: A run-once job failed or was interrupted
+          summary: '{{ or $labels.key "A run-once job" }} failed or was interrupted'
           description: >-
-            Run `lockkeeper explain` to find the key and the next steps, and
-            `lockkeeper history NAME` to see how the run ended.
+            Run `lockkeeper once show KEY` to see how the run ended, and `lockkeeper explain` for
+            the next steps. If the work was done, use `lockkeeper once mark-completed KEY`.
 
       - alert: LockkeeperRunOverdue
         expr: |
-          max by (job) (
-            lockkeeper_once_overdue
+          max by (job, key) (
+            lockkeeper_job_problems{cause="overdue"}
               and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
           ) > 0
+            or on (job) max by (job) (
+              lockkeeper_once_overdue
+                and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+                unless on (job, instance) lockkeeper_problems_partial == 0
+            ) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: A recurring job did not start on time
+          summary: '{{ or $labels.key "A recurring job" }} did not start on time'
           description: >-
-            Run `lockkeeper explain` to find the key, and check the scheduler that starts its job.
-            If the job is no longer needed, delete its record with `lockkeeper once forget`.
+            Run `lockkeeper explain KEY`, and check the scheduler that starts the job. If the job is
+            no longer needed, delete its record with `lockkeeper once forget`.
+
+      - alert: LockkeeperRunTooLong
+        expr: |
+          max by (job, key) (
+            lockkeeper_job_problems{cause="long_run"}
+              and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+          ) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ or $labels.key "A run-once job" }} is running far longer than usual'
+          description: >-
+            Run `lockkeeper explain KEY` to find its host, and check whether it is stuck. If such
+            runs are normal, add the key to the long_holds_expected setting.
 
       - alert: LockkeeperOnceNeedsTrust
         expr: |

@@ -197,10 +197,10 @@ def check_lock_faults() -> None:
         wait_for_query('min(lockkeeper_problems{cause="name_collision"}) == 1')
     with check("a failed run-once job raises RunInterrupted"):
         run(PROGRAM, "once", "jobs/fails", "--", "false", status=1)
-        wait_for_alert("RunInterrupted")
+        assert wait_for_alert("RunInterrupted")["key"] == "jobs/fails"
     with check("a recurring job that does not run raises RunOverdue"):
         run(PROGRAM, "once", "--every", "2s", "jobs/recurring", "--", "true")
-        wait_for_alert("RunOverdue")
+        assert wait_for_alert("RunOverdue")["key"] == "jobs/recurring"
     with check("a killed holder raises LockLost"):
         job = ("sh", "-c", "echo $PPID > guardian.pid; exec sleep infinity")
         supervisor = start("clients", PROGRAM, "lock", "--ttl", "2s", "killed/holder", "--", *job)

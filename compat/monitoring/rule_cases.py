@@ -83,6 +83,25 @@ def gauge_cases(alert: str, name: str, labels: str = "") -> list[Case]:
     ]
 
 
+def server_cases(alert: str, cause: str) -> list[Case]:
+    """Returns the cases for an alert on a problem that only one server reports."""
+    labels = f'cause="{cause}"'
+    return [
+        fires(alert, "for one", metric("problems", "1x20", labels, "a"), f'instance="a",{labels}'),
+        quiet(alert, "while the gauge is 0", metric("problems", "0x20", labels)),
+    ]
+
+
+def job_cases(alert: str, cause: str) -> list[Case]:
+    """Returns the cases for an alert that names a job."""
+    named = metric("job_problems", "1x20", f'key="nightly",cause="{cause}"')
+    other = metric("job_problems", "1x20", 'key="nightly",cause="other"')
+    return [
+        fires(alert, "with the key", named | metric(f"once_{cause}", "1x20"), 'key="nightly"'),
+        quiet(alert, "for other causes", other),
+    ]
+
+
 HEALTHY = (
     metric("up", "1x20")
     | metric("ready", "1x20")
@@ -184,8 +203,19 @@ CASES = [
     *gauge_cases("Deadlock", "problems", 'cause="deadlock"'),
     quiet("Deadlock", "for other causes", metric("problems", "1x20", 'cause="blocked"')),
     *gauge_cases("LongHold", "problems", 'cause="long_hold"'),
-    fires("LongWait", "after 30 minutes", metric("queue_oldest_seconds", "900+60x20", JOBS), JOBS),
-    quiet("LongWait", "after 20 minutes", metric("queue_oldest_seconds", "0+60x20", JOBS)),
+    *gauge_cases("LongWait", "problems", 'cause="long_wait"'),
+    quiet("LongWait", "for a job's other host", metric("queue_oldest_seconds", "2700x20", JOBS)),
+    *server_cases("CertificateExpired", "certificate_expired"),
+    *server_cases("CertificateExpiring", "certificate_expiring"),
+    *server_cases("NoMemberList", "no_member_list"),
+    fires("RestoreGrace", "after a restore", metric("problems", "1x20", 'cause="restore_grace"')),
+    quiet("RestoreGrace", "otherwise", metric("problems", "0x20", 'cause="restore_grace"')),
+    fires("AnalysisPartial", "on all servers", metric("problems_partial", "1x20")),
+    quiet(
+        "AnalysisPartial",
+        "if one server has a complete analysis",
+        metric("problems_partial", "1x20") | metric("problems_partial", "0x20", servers="a"),
+    ),
     fires("LockLost", "after a loss", lost("0x14 1x5"), EXPIRED),
     fires("LockLost", "if a new series starts at 1", lost("_x15 1x5"), EXPIRED),
     fires(
@@ -217,5 +247,8 @@ CASES = [
     quiet("NameCollision", "after a restart", metric("name_collisions_total", "2x14 0x5")),
     *gauge_cases("RunInterrupted", "once_interrupted"),
     *gauge_cases("RunOverdue", "once_overdue"),
+    *job_cases("RunInterrupted", "interrupted"),
+    *job_cases("RunOverdue", "overdue"),
+    *job_cases("RunTooLong", "long_run"),
     *gauge_cases("OnceNeedsTrust", "once_needs_trust"),
 ]
