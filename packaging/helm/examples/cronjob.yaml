@@ -7,13 +7,15 @@ metadata:
   name: nightly
 spec:
   # Repeat both values in --schedule and --tz below. A zone other than UTC requires the time zone
-  # database (/usr/share/zoneinfo) in the job's image.
+  # database (/usr/share/zoneinfo) in the job's image. After a change, store the new values with
+  # `lockkeeper once set-schedule`.
   schedule: "0 3 * * *"
   timeZone: UTC
   jobTemplate:
     spec:
       # A retry helps if the servers were unreachable. Exit code 65 means that the run for this
-      # scheduled time failed or was interrupted, and `once` does not repeat it without --again.
+      # scheduled time failed or was interrupted, or that the stored schedule differs. Retrying
+      # would not help.
       backoffLimit: 3
       podFailurePolicy:
         rules:
@@ -49,6 +51,7 @@ spec:
               args:
                 - --schedule=0 3 * * *
                 - --tz=UTC
+                - --dialect=kubernetes
                 - --wait=1h
                 - --
                 - /bin/sh
