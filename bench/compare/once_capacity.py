@@ -165,7 +165,7 @@ def main() -> None:
     parser.add_argument("--keep", type=int, help="the retention in seconds")
     options = parser.parse_args()
     with Growing(options.program) as cluster:
-        measure(cluster, options.records, options.keep or 60 + options.records // 12_000)
+        measure(cluster, options.records, options.keep or 70 + options.records // 9_000)
 
 
 if __name__ == "__main__":
