@@ -56,5 +56,6 @@ export async function nightlyJobs(server, output) {
   await server.run(...job, "--", "false").catch(() => {});
   await server.run(...job, "--force", "--", "sleep", "0.2");
   await server.run(...job, "--again", "--", "printf", "17 trucks\n%s\n", output);
-  await server.run("once", "set-schedule", "nightly/report", "--schedule", "@yearly", "--tz", "UTC");
+  const yearly = ["--schedule", "@yearly", "--tz", "UTC"];
+  await server.run("once", "set-schedule", "nightly/report", ...yearly);
 }

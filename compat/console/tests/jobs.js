@@ -25,7 +25,8 @@ test("each night of a job is completed, failed or missed", async (t) => {
   const nightly = ["--schedule", "0 3 * * *", "--tz", "UTC"];
   const run = (key, script) => server.run("once", key, ...nightly, "--", "sh", "-c", script);
   await server.run("once", "set-schedule", "never-starts", ...nightly);
-  for (const [day, script] of [["02", "sleep 0.1"], ["03", "exit 3"], ["05", "sleep 0.2; seq 17"]]) {
+  const nights = [["02", "sleep 0.1"], ["03", "exit 3"], ["05", "sleep 0.2; seq 17"]];
+  for (const [day, script] of nights) {
     await clock.set(`${day}T03:00`);
     await run("billing", script).catch(() => {});
     await run("backup", "true");

@@ -3,7 +3,9 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import axe from "axe-core";
 import { DESKTOP, PHONE, checkPage, newPage, sees, submitToken } from "../support/browser.js";
-import { HOSTILE, deadlock, interruptJob, lock, nightlyJobs, lockPage, shown } from "../support/scenes.js";
+import {
+  HOSTILE, deadlock, interruptJob, lock, lockPage, nightlyJobs, shown,
+} from "../support/scenes.js";
 import { Server } from "../support/server.js";
 
 async function accessibilityViolations(page) {

@@ -146,8 +146,7 @@ fn signalled_once_command_is_recorded_as_interrupted_even_with_exit_code_zero() 
     let expected = once(&home, &["--every", "1d"], "echo never");
     check(&expected, 65, &["stopped before it finished", "once mark-completed x --if-token"]);
     let explained = home.run(&["explain", "x"]);
-    assert!(explained.stdout.contains("the job was stopped"), "{explained:?}");
-    // Follow the hint in the error message to mark the run as done.
+    assert!(explained.stdout.contains("was stopped before it finished"), "{explained:?}");
     check(&once(&home, &["--every", "1d", "--again"], "true"), 0, &[]);
     check(&once(&home, &["--every", "1d"], "echo never"), 0, &["completed at "]);
 }

@@ -106,7 +106,7 @@ fn every_restored_server_reports_runs_since_the_backup_as_unknown() {
     for id in [1, 2] {
         let url = group.url_of(&[id]);
         let run = |line: &str| group.run_at(&url, &Vec::from_iter(line.split(' ')));
-        has(&run("once ls").stdout, "UNKNOWN, done in the backup");
+        has(&run("once ls").stdout, "UNKNOWN, completed in the backup");
         has(&run("once show failed").stdout, "UNKNOWN, FAILED");
         assert!(!run("once show yearly").stdout.contains("UNKNOWN"));
         run("once show new").assert(64, &["unknown which jobs ran"]);
@@ -115,7 +115,7 @@ fn every_restored_server_reports_runs_since_the_backup_as_unknown() {
         has(&run("history bill").stdout, "unknown whether there was one");
         has(&group.get(id, &history).unwrap(), "\"restore\"");
         for page in ["/jobs", "/lock?name=bill"] {
-            has(&group.get(id, page).unwrap(), "unknown (done in the backup)");
+            has(&group.get(id, page).unwrap(), "unknown (completed in the backup)");
         }
     }
 

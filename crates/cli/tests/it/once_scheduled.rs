@@ -7,7 +7,7 @@ use std::fs;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::home::{Finished, Home};
+use crate::home::{Finished, Home, LOCKKEEPER};
 
 struct Site {
     home: Home,
@@ -277,6 +277,7 @@ fn changed_schedule_runs_nothing_before_its_next_time() {
     site.succeed(&["07 09:00"]);
     site.schedule = "0 9 * * fri";
     let preview = site.set_schedule("12 22:00", &["--dry-run"]).stdout;
+    assert!(preview.contains("2036-01-11 09:00 CET has passed, and gets no run"), "{preview}");
     assert!(preview.contains("next times:\n  2036-01-18 09:00 CET\n  2036-01-25"), "{preview}");
     assert_eq!(site.show("12 22:00")["schedule"]["expression"], "0 9 * * mon");
     assert_eq!(site.set_schedule("12 22:00", &[]).stdout, preview.replace("would be", "is"));
@@ -310,10 +311,14 @@ fn missed_and_failed_times_can_be_run_later_once() {
     assert_eq!(site.times("11 09:00"), "completed failed missed completed missed");
     let catch_up =
         |at, options: &[&str]| site.call("11 09:00", &[&["--at", at], options].concat(), "");
-    catch_up("2036-01-09 03:00", &[]).assert(0, &[]);
+    catch_up("2036-01-09 03:00 CET", &[]).assert(0, &[]);
+    let failed = site.show("11 09:00")["history"][1]["token"].to_string();
+    let mark = ["once", "mark-completed", "job", "--yes", "--if-token", &failed];
+    let marked = site.run("11 09:00", &mark);
+    assert!(marked.code == Some(75) && marked.stdout.contains("--at TIME"), "{marked:?}");
     catch_up("2036-01-08T02:00:00Z", &[]).assert(65, &["--at 2036-01-08T02:00:00Z", "--again"]);
     catch_up("2036-01-08T02:00:00Z", &["--again"]).assert(0, &[]);
-    for at in ["2036-01-08 03:00", "2036-01-09 03:00", "2036-01-10 03:00"] {
+    for at in ["2036-01-08 03:00", "2036-01-09 02:00 UTC", "2036-01-10 03:00"] {
         catch_up(at, &["--again"]).assert(65, &["already completed", "[LK-NOT-MISSED]"]);
     }
     catch_up("2036-01-06 03:00", &[]).assert(65, &["it is unknown", "[LK-NOT-MISSED]"]);
@@ -333,4 +338,60 @@ fn declared_start_delay_causes_no_warning_and_no_alert() {
         assert_eq!((call.code, &*call.stderr), (Some(0), ""));
     }
     assert_eq!((site.check("07 23:59"), site.check("08 01:30")), (Value::Null, "overdue".into()));
+}
+
+#[test]
+fn storing_a_schedule_neither_drops_a_missed_night_nor_repeats_a_night() {
+    for (schedule, time, expected) in [
+        ("0 5 * * *", "08 09:00", "07T02:00, 08T04:00"),
+        ("0 3 * * 1-5", "09 09:00", "07T02:00, 09T02:00"),
+        ("0 5 * * *", "08 04:00", "07T02:00"),
+    ] {
+        let mut site = Site::new("0 3 * * *");
+        site.succeed(&["07 03:00"]);
+        site.schedule = schedule;
+        let preview = site.set_schedule(time, &["--dry-run"]).stdout;
+        assert_eq!(site.set_schedule(time, &[]).stdout, preview.replace("would be", "is"));
+        assert_eq!(site.check(time) == "overdue", preview.contains("(due now)"));
+        let call = site.call(time, &[], "");
+        assert!(call.code == Some(0) && !call.stderr.contains("has already run"), "{call:?}");
+        assert_eq!(site.runs(), expected);
+    }
+}
+
+#[test]
+fn interval_run_counts_for_a_close_time_of_a_stored_schedule() {
+    let site = Site::new("0 3 * * *");
+    site.run("07 02:00", &["once", "job", "--every", "24h", "--", "true"]).assert(0, &[]);
+    site.set_schedule("07 02:10", &[]).assert(0, &[]);
+    site.succeed(&["07 03:00", "08 03:00"]);
+    assert_eq!(site.runs(), "08T02:00");
+}
+
+#[test]
+fn call_without_a_schedule_does_not_erase_a_registration() {
+    let site = Site::new("0 3 * * *");
+    site.set_schedule("07 12:00", &["--start-delay", "48h"]).assert(64, &["--start-delay"]);
+    site.set_schedule("07 12:00", &[]).assert(0, &[]);
+    for call in [&["once", "job", "--", "true"][..], &["once", "job", "--again", "--", "true"]] {
+        site.run("08 03:00", call).assert(65, &["[LK-OTHER-SCHEDULE]"]);
+    }
+    assert_eq!(site.check("08 05:00"), "overdue");
+}
+
+#[test]
+fn hung_catch_up_run_is_reported() {
+    let site = Site::new("0 3 * * *");
+    site.succeed(&["07 03:00", "09 03:00"]);
+    let explain =
+        format!("echo {:+} > clock; {LOCKKEEPER} explain > report", offset_of("09 20:00"));
+    site.call("09 09:00", &["--at", "2036-01-08 03:00", "--on-lost", "warn"], &explain);
+    let report = site.home.read("report");
+    assert!(report.contains("A catch-up run or an extra run has been running"), "{report}");
+}
+
+/// Returns the offset in seconds from the real clock to a time in January 2036.
+fn offset_of(time: &str) -> i64 {
+    let time: Timestamp = format!("2036-01-{time}+01:00").parse().unwrap();
+    time.as_second() - Timestamp::now().as_second()
 }

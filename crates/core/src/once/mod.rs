@@ -291,7 +291,7 @@ impl StateMachine {
         Schedule { every_ms, ..schedule }.check_clock(context.leader_time)?;
         let call = (begin, scheduled.map(|(_, options)| options).unwrap_or_default());
         match kind {
-            Some(RunKind::SetSchedule { .. }) => self.set_schedule(hold, run, call, payer),
+            Some(RunKind::SetSchedule { .. }) => self.set_schedule(hold, run, call.1, payer),
             Some(RunKind::CatchUp(..)) => self.catch_up(hold, run, call, payer),
             _ => self.begin_if_due(hold, run, call, payer),
         }
@@ -426,7 +426,14 @@ impl StateMachine {
 impl OnceRecord {
     /// Returns whether `call` starts a new run. `clock` has the times on the caller's clock.
     fn is_due(&self, call: &Run, check: ScheduleCheck, clock: &Schedule) -> Result<bool, Refusal> {
-        let Some(calendar) = &call.calendar else { return clock.is_due(self.newest()) };
+        let Some(calendar) = &call.calendar else {
+            // A registered job would become a one-time key, which never runs again.
+            let is_registered = !self.has_runs() && self.calendar().is_some();
+            return match is_registered && call.every_ms == 0 {
+                true => Err(Refusal::OtherSchedule),
+                false => clock.is_due(self.newest()),
+            };
+        };
         let is_due = calendar.is_due(check, self.newest(), clock)?;
         self.check_schedule(calendar, check)?;
         if is_due && self.is_caught_up(calendar) { Err(Refusal::Superseded) } else { Ok(is_due) }
@@ -576,7 +583,12 @@ impl Run {
 }
 
 impl Begin<'_> {
-    fn check(&self) -> Result<(), Refusal> {
+    /// Checks the parameters against their limits.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal::LimitReached`].
+    pub fn check(&self) -> Result<(), Refusal> {
         if self.input.len() > ONCE_INPUT_BYTES_MAX {
             return Err(Refusal::limit(Limit::OnceInputBytes));
         }

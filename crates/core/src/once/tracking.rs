@@ -146,14 +146,14 @@ impl StateMachine {
         self.feature_level >= FeatureLevel::SCHEDULE_TRACKING
     }
 
-    /// Stores the schedule of `call` without starting a run. The call's own scheduled time counts
-    /// as handled, and the next one becomes due. Unless the call replaces the schedule, the key's
-    /// times stay as they are.
+    /// Stores the schedule of `call` without starting a run. The latest run, if there is one,
+    /// counts for the call's own scheduled time, and the next one becomes due. Unless the call
+    /// replaces the schedule, the key's times stay as they are.
     pub(super) fn set_schedule(
         &mut self,
         (name, token): (LockName, Token),
         call: Run,
-        (begin, options): (&Begin<'_>, CallOptions),
+        options: CallOptions,
         payer: Option<&Payer>,
     ) -> Outcome {
         let calendar = call.calendar.clone().ok_or(Refusal::BadSchedule)?;
@@ -168,7 +168,7 @@ impl StateMachine {
         if is_change && record.newest().is_some_and(|run| run.asked >= calendar.times.end()) {
             return Err(Refusal::Superseded);
         }
-        record.track(&call, options, begin.schedule.now, false);
+        record.track(&call, options, call.asked, false);
         if is_change && record.newest().is_some() {
             record.adopt_schedule(call, ScheduleCheck::Replace);
         } else if is_change {

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
+use lockkeeper_types::responses;
 use lockkeeper_types::schedule::{is_equivalent, times_around};
 use lockkeeper_wire::native::begin_once::{Again, ScheduleCheck};
 use lockkeeper_wire::native::{self, request};
@@ -65,6 +66,33 @@ impl OnceRequest {
         self.started_at(time)
     }
 
+    /// Returns the first time that would be due after [`OnceRequest::set_schedule`], for a key that
+    /// has the given record. The time may have passed.
+    ///
+    /// # Errors
+    ///
+    /// [`RefusedCode::OtherSchedule`] if `set_schedule` would fail with that code.
+    pub fn preview_schedule(&self, record: Option<&Once>) -> Result<SystemTime, Error> {
+        let schedule = self.own_schedule()?;
+        let (times, check) = times_to_store(schedule, record, self.lock.client().wall_ms())?;
+        let next_ms = match (record, record.and_then(|record| record.schedule.as_ref())) {
+            (_, Some(stored)) if check == ScheduleCheck::Equivalent => stored.next_stamp_ms,
+            (Some(record), _) if record.state == OnceState::Interrupted => {
+                let message = unresolved(self.lock.name(), record);
+                let mut refused = native::Refused { message, ..Default::default() };
+                refused.set_code(native::refused::Code::OtherSchedule);
+                return Err(responses::refused(refused, String::new()));
+            }
+            _ => times.next_stamp_ms,
+        };
+        Ok(utc(next_ms).into())
+    }
+
+    fn own_schedule(&self) -> Result<&Schedule, Error> {
+        let missing = || Error::Config("the request has no schedule".to_owned());
+        self.begin.schedule.as_ref().ok_or_else(missing)
+    }
+
     /// Stores the [schedule](OnceRequest::schedule) of this request under the key's lock, and runs
     /// nothing. Returns the key's new record.
     ///
@@ -78,8 +106,7 @@ impl OnceRequest {
     /// - [`RefusedCode::Unsupported`] on external backends, and if any server runs release 0.2.0 or
     ///   earlier.
     pub async fn set_schedule(self) -> Result<Once, Error> {
-        let missing = || Error::Config("the request has no schedule".to_owned());
-        let schedule = self.begin.schedule.as_ref().ok_or_else(missing)?;
+        let schedule = self.own_schedule()?;
         let (name, client) = (self.lock.name(), self.lock.client());
         let guard = self.lock.clone().acquire().await?;
         let session = guard.shared_session();
@@ -119,18 +146,29 @@ fn times_to_store(
         return Ok((times, ScheduleCheck::Equivalent));
     }
     let recent_ms = millis(RECENT.saturating_add(schedule.start_delay()));
-    let is_due = now_ms <= times.at_stamp_ms.saturating_add(recent_ms)
-        || stored.is_some_and(|stored| stored.next_stamp_ms == times.at_stamp_ms);
-    let handled_ms = if is_due { times.previous_stamp_ms } else { times.at_stamp_ms };
-    let latest_run = record.filter(|record| record.state != OnceState::Registered);
-    let handled_ms = handled_ms.max(latest_run.map_or(0, |run| run.asked_stamp_ms));
+    // The latest time takes the place of a missed one, unless it is nearer to the last run.
+    let replaces_missed_time = stored.is_some_and(|stored| {
+        stored.next_stamp_ms <= now_ms
+            && times.at_stamp_ms >= stored.at_stamp_ms.midpoint(stored.next_stamp_ms)
+    });
+    let is_due = replaces_missed_time || now_ms <= times.at_stamp_ms.saturating_add(recent_ms);
+    let mut handled_ms = if is_due { times.previous_stamp_ms } else { times.at_stamp_ms };
+    if let Some(run) = record.filter(|record| record.state != OnceState::Registered) {
+        // A run with an interval also counts for a time that follows it closely.
+        let around = times_around(schedule, run.asked_stamp_ms)?;
+        let every_ms = run.every.filter(|_| stored.is_none()).map_or(0, millis);
+        let tolerance_ms = every_ms.min(around.next_stamp_ms - around.at_stamp_ms) / 10;
+        let covers_next = run.asked_stamp_ms + tolerance_ms >= around.next_stamp_ms;
+        handled_ms =
+            handled_ms.max(if covers_next { around.next_stamp_ms } else { run.asked_stamp_ms });
+    }
     Ok((times_around(schedule, handled_ms)?, ScheduleCheck::Replace))
 }
 
 fn unresolved(name: &str, record: &Once) -> String {
     format!(
-        "lock {name:?}: the run for {} was interrupted; resolve it with the old schedule before \
-         you change the schedule",
+        "lock {name:?}: the run for {} failed or was interrupted; resolve it with the old schedule \
+         before you change the schedule",
         utc(record.asked_stamp_ms)
     )
 }

@@ -56,7 +56,10 @@ async fn check_schedules(url: &str) {
     let runs: Vec<_> = key.history.iter().map(|run| (run.is_forced, run.failed)).collect();
     assert_eq!(runs[16..], [(false, None), (false, Some(3)), (true, None), (false, None)]);
     let listed = client.admin().list_onces("", None, true, 0).await.unwrap().items;
-    assert_eq!((&listed[0].schedule, listed[0].every), (&key.schedule, None));
+    // A list has no history.
+    let mut schedule = key.schedule.unwrap();
+    schedule.history_start_stamp_ms = None;
+    assert_eq!((&listed[0].schedule, listed[0].every), (&Some(schedule), None));
 
     let Ok(Begun::Now(extra)) = client.once("new").force().begin::<u64>().await else { panic!() };
     extra.done(&0).await.unwrap();

@@ -23,14 +23,24 @@ pub(super) struct JobProblem {
     long_run: Option<(u64, u64)>,
     /// Whether a restore may have lost a later state.
     is_unknown: bool,
+    /// Whether the first time without a regular run has had a catch-up run.
+    is_caught_up: bool,
 }
 
 impl JobProblem {
     /// Returns the problem of a key, if it has one.
     pub(super) fn of(Locks { state, now }: Locks<'_>, view: OnceView) -> Option<Self> {
-        let running_ms = now.0.saturating_sub(view.begun.0);
-        let usual_ms = (view.status == OnceStatus::Running && running_ms >= LONG_MS_MIN)
-            .then(|| median(run_durations(state, &view.name)));
+        let begun = match view.status {
+            OnceStatus::Running => Some(view.begun),
+            // A catch-up run or an extra run exists only in the history.
+            _ => state.lock(&view.name, 0).and_then(|_| {
+                let mut runs = state.once_history(&view.name).into_iter();
+                Some(runs.find(|run| run.outcome == RunOutcome::Running)?.begun)
+            }),
+        };
+        let running_ms = begun.map_or(0, |begun| now.0.saturating_sub(begun.0));
+        let usual_ms =
+            (running_ms >= LONG_MS_MIN).then(|| median(run_durations(state, &view.name)));
         let long_run = usual_ms.flatten().filter(|usual_ms| running_ms >= long_ms(*usual_ms));
         let job = views::Once::from(jobs::once(view, now));
         let is_unknown = restore_period(state).is_some_and(|it| it.may_hide_run_of(&job));
@@ -42,7 +52,11 @@ impl JobProblem {
             _ => long_run.map(|_| Cause::LongRun)?,
         };
         let long_run = long_run.map(|usual_ms| (running_ms, usual_ms));
-        Some(Self { job, cause, long_run, is_unknown })
+        let next = job.schedule.as_ref().map(|schedule| Stamp(schedule.next_stamp_ms));
+        let is_caught_up = job.is_overdue
+            && next.is_some()
+            && state.once_history(&job.name).iter().any(|run| run.scheduled == next);
+        Some(Self { job, cause, long_run, is_unknown, is_caught_up })
     }
 
     pub(super) fn describe(&self) -> Problem {
@@ -87,6 +101,19 @@ impl JobProblem {
                     "Check whether the running job is stuck.",
                 ),
             },
+            _ if self.cause == Cause::LongRun => (
+                "the job is running far longer than usual",
+                format!(
+                    "A catch-up run or an extra run has been running for {}.",
+                    clock_ms(self.long_run.unwrap_or_default().0)
+                ),
+                "Check whether the job is stuck. `lockkeeper unlock` stops it.",
+            ),
+            _ if self.is_caught_up => (
+                "the job is overdue",
+                format!("{started}. Since {due}, there have been only catch-up runs."),
+                OVERDUE_ADVICE,
+            ),
             _ => (
                 "the job is overdue",
                 format!("{started}. No start is recorded for the run that was due at {due}."),
@@ -170,7 +197,7 @@ pub(super) fn summary(job: &views::Once, restore: Option<RestorePeriod>) -> Stri
         _ if restore.is_some_and(|restore| restore.may_hide_run_of(job)) => {
             return format!("{name}: the job's state is unknown after a restore");
         }
-        OnceState::Registered => "the job is registered, and has not run yet".to_owned(),
+        OnceState::Registered => "the job is registered, and has had no regular run".to_owned(),
         state => {
             format!("the job's last run, started at {begun}: {}", run_state(state, job.failed))
         }

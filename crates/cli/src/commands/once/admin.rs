@@ -114,8 +114,14 @@ fn schedule(schedule: &OnceSchedule) -> String {
     format!("{} ({})", Printable(&schedule.expression), Printable(&schedule.zone))
 }
 
+/// Formats a time with its zone, so that it can be copied to `--at`.
+fn scheduled_time(at_ms: u64, schedule: Option<&OnceSchedule>) -> String {
+    let zone = schedule.map_or("UTC", |schedule| &schedule.zone);
+    output::text::scheduled_time(json::text::timestamp(at_ms).into(), zone)
+}
+
 /// Prints a key's recent runs, newest first.
-fn print_history(runs: &[PastRun]) -> Result<(), Failure> {
+fn print_history(runs: &[PastRun], schedule: Option<&OnceSchedule>) -> Result<(), Failure> {
     output::line("runs:")?;
     let mut rows = Rows::new(&["SCHEDULED", "BEGUN", ">TOOK", "STATE", "BY", ">TOKEN"]);
     for run in runs.iter().rev() {
@@ -125,7 +131,8 @@ fn print_history(runs: &[PastRun]) -> Result<(), Failure> {
                 true => "forced".to_owned(),
                 false => {
                     let late = if run.is_catch_up { ", caught up" } else { "" };
-                    run.scheduled_stamp_ms.map_or_else(String::new, |at| local_time(at) + late)
+                    run.scheduled_stamp_ms
+                        .map_or_else(String::new, |at| scheduled_time(at, schedule) + late)
                 }
             },
             local_time(run.begun_stamp_ms),
@@ -167,8 +174,8 @@ async fn show(global: &Global, name: &str) -> Result<(), Failure> {
             output::line(format!("{state} times: {}", times.join(" ")))?;
         }
     }
-    if key.history.len() > 1 {
-        print_history(&key.history)?;
+    if key.history.len() > 1 || key.history.iter().any(|run| run.is_catch_up) {
+        print_history(&key.history, key.schedule.as_ref())?;
     }
     let Some(output) = key.output.filter(|_| key.output_len > 0) else { return Ok(()) };
     output::line("output:")?;
@@ -187,10 +194,10 @@ fn print_record(key: &Once, restore: Option<RestorePeriod>) -> Result<(), Failur
                 row("start delay", duration(times.start_delay));
             }
             if has_run {
-                row("scheduled", local_time(times.at_stamp_ms));
+                row("scheduled", scheduled_time(times.at_stamp_ms, Some(times)));
             }
             let label = if times.next_stamp_ms <= now_ms() { "due since" } else { "next" };
-            row(label, local_time(times.next_stamp_ms));
+            row(label, scheduled_time(times.next_stamp_ms, Some(times)));
         }
         None => row("asked for", format!("{} (client clock)", local_time(key.asked_stamp_ms))),
     }

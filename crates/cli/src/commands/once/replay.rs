@@ -1,7 +1,7 @@
 //! Replays the stored output of a completed run, and tells scripts how complete that output is.
 
 use std::io::{self, Write};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use lockkeeper::views::{Once, Output};
 use lockkeeper_api::text::timestamp;
@@ -44,7 +44,7 @@ pub(super) fn replay(
             "not run: the key has the schedule '{}', but this call has no --schedule",
             Printable(&stored.expression)
         )),
-        _ => start.and_then(late_warning).into_iter().for_each(|it| progress.warn(&it)),
+        _ => start.and_then(|it| late_warning(it, record)).iter().for_each(|it| progress.warn(it)),
     }
     let Output { result, errors } = record.output.clone().unwrap_or_default();
     let (is_merged, errors) = match errors.strip_suffix(MERGED_NOTICE) {
@@ -78,12 +78,16 @@ pub(super) fn replay(
     Ok(truncated.unwrap_or(plan.replayed_exit_code))
 }
 
-fn late_warning(start: Start<'_>) -> Option<String> {
+fn late_warning(start: Start<'_>, record: &Once) -> Option<String> {
     let (at, zone) = (start.late_for()?, start.schedule.zone());
     let late = start.time.duration_since(at).unwrap_or_default();
+    let why = match SystemTime::from(timestamp(record.asked_stamp_ms)) < at {
+        true => "which is not due after a change of the schedule",
+        false => "which has already run",
+    };
     Some(format!(
-        "not run: this call started {} after its scheduled time {}, which has already run; use \
-         --force for an extra run, or check that the scheduler uses this schedule and the zone {}",
+        "not run: this call started {} after its scheduled time {}, {why}; use --force for an \
+         extra run, or check that the scheduler uses this schedule and the zone {}",
         text::duration(Duration::from_secs(late.as_secs() / 60 * 60)),
         text::scheduled_time(at, zone),
         Printable(zone)

@@ -35,6 +35,9 @@ const KEYS_PER_CONNECTION_MIN: usize = 100;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+const EARLIER_TIME: &str = "its latest run has another token, and has completed; to record an \
+    earlier time, call `once` with the job's --schedule and `--at TIME --again -- true`";
+
 #[derive(Clone)]
 enum Action {
     Complete(views::Output),
@@ -73,7 +76,7 @@ pub(super) async fn mark_completed(
         return Err(Failure::new(Reason::Usage, "--if-token requires a single key"));
     }
     let client = Target::of(global)?.connect_for_query(global).await?;
-    let mut selection = select(global, &client, names, bulk).await?;
+    let mut selection = select(global, &client, names, if_token, bulk).await?;
     let is_other = |key: &mut Once| if_token.is_some_and(|if_token| if_token != token(key));
     let others = selection.keys.extract_if(.., is_other);
     selection.rejected.extend(others.map(|key| (key.name, "its latest attempt has another token")));
@@ -84,7 +87,7 @@ pub(super) async fn mark_completed(
 
 pub(super) async fn forget(global: &Global, names: &[String], bulk: &Bulk) -> Result<(), Failure> {
     let client = Target::of(global)?.connect_for_query(global).await?;
-    let mut selection = select(global, &client, names, bulk).await?;
+    let mut selection = select(global, &client, names, None, bulk).await?;
     let restore = selection.restore;
     let mut skip = |kind: &str, is_skipped: &dyn Fn(&Once) -> bool| match selection
         .keys
@@ -111,6 +114,7 @@ async fn select(
     global: &Global,
     client: &Client,
     names: &[String],
+    if_token: Option<u64>,
     bulk: &Bulk,
 ) -> Result<Selection, Failure> {
     let (before_ms, restore) =
@@ -135,12 +139,23 @@ async fn select(
             Some(key) => match key.state {
                 OnceState::Running => rejected.push((key.name, "its job is running")),
                 OnceState::Registered => rejected.push((key.name, "its job has not run")),
+                OnceState::Done if if_token.is_some_and(|it| !has_completed(&key, it)) => {
+                    let is_scheduled = key.schedule.is_some();
+                    let why =
+                        if is_scheduled { EARLIER_TIME } else { "another attempt completed it" };
+                    rejected.push((key.name, why));
+                }
                 OnceState::Done => note(global, format!("{}: already completed", Printable(name)))?,
                 _ => keys.push(key),
             },
         }
     }
     Ok(Selection { keys, rejected, before_ms, restore })
+}
+
+fn has_completed(key: &Once, attempt: u64) -> bool {
+    let mut completed = key.history.iter().filter(|run| run.state == OnceState::Done);
+    key.attempts.contains(&attempt) || completed.any(|run| run.token == attempt)
 }
 
 fn token(key: &Once) -> u64 {

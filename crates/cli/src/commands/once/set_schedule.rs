@@ -2,9 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use lockkeeper::views::Once;
+use lockkeeper::views::{Once, OnceState};
 use lockkeeper::{Error, RefusedCode, Schedule};
 use lockkeeper_api::text::timestamp;
+use lockkeeper_types::schedule::is_equivalent;
 use serde_json::json;
 
 use super::options::mark_completed_command;
@@ -21,20 +22,26 @@ const PREVIEW: usize = 5;
 pub(super) async fn run(global: &Global, flags: &SetSchedule) -> Result<(), Failure> {
     let missing = || Failure::new(Reason::Usage, "--schedule is required");
     let (name, schedule) = (&*flags.name, timing::schedule(&flags.timing)?.ok_or_else(missing)?);
+    let next = schedule.time_after(SystemTime::now())?;
+    if schedule.time_after(next)?.duration_since(next).is_ok_and(|gap| gap < schedule.start_delay())
+    {
+        let what = "--start-delay is longer than the time between two scheduled times";
+        return Err(Failure::new(Reason::Usage, what));
+    }
     let client = Target::of(global)?.connect_for_query(global).await?;
     let before = client.admin().get_once(name).await?;
-    let first = if flags.dry_run {
-        schedule.time_after(SystemTime::now())?
+    let request = client.once(name).schedule(schedule.clone()).purpose("set-schedule");
+    let next = if flags.dry_run {
+        request.preview_schedule(before.as_ref())
     } else {
-        let request = client.once(name).schedule(schedule.clone()).purpose("set-schedule");
         let stored = request.wait_at_most(flags.wait).set_schedule().await;
         // The session expires if this fails.
         let _ = tokio::time::timeout(Duration::from_secs(1), client.close()).await;
-        let stored = stored.map_err(|error| explain(error, name, before.as_ref()))?;
-        let next_ms = stored.schedule.map_or(0, |schedule| schedule.next_stamp_ms);
-        // A job that is overdue stays due for its latest time.
-        schedule.time_of(SystemTime::now())?.max(timestamp(next_ms).into())
+        stored.map(|stored| timestamp(stored.schedule.map_or(0, |it| it.next_stamp_ms)).into())
     };
+    let next = next.map_err(|error| explain(error, name, before.as_ref()))?;
+    // A job that is overdue stays due for its latest time.
+    let first = schedule.time_of(SystemTime::now())?.max(next);
     let times = std::iter::successors(Some(first), |time| schedule.time_after(*time).ok());
     let times: Vec<_> = times.take(PREVIEW).collect();
     if global.output == Output::Json {
@@ -76,8 +83,12 @@ fn print(
     let describe = |expression: &str, zone: &str| format!("'{expression}' ({zone})");
     let new = describe(schedule.expression(), schedule.zone());
     let old = before.and_then(|record| record.schedule.as_ref());
+    let now_ms = text::now_ms();
+    let is_same =
+        old.is_some_and(|old| is_equivalent(schedule, &old.expression, &old.zone, now_ms));
     let old = match old.map(|old| describe(&old.expression, &old.zone)) {
         Some(old) if old == new => "as before".to_owned(),
+        Some(old) if is_same => format!("with the same times as the stored {old}"),
         Some(old) => format!("instead of {old}"),
         None if before.is_some() => "instead of none".to_owned(),
         None => "for a key that had no record".to_owned(),
@@ -85,6 +96,16 @@ fn print(
     let verb = if flags.dry_run { "would be" } else { "is" };
     let line = format!("{}: the schedule {verb} {new}, {old}. Nothing ran.", flags.name);
     output::line(Printable(&line))?;
+    let latest = schedule.time_of(SystemTime::now())?;
+    let run = before.filter(|record| record.state != OnceState::Registered && !is_same);
+    if run.is_some_and(|run| SystemTime::from(timestamp(run.asked_stamp_ms)) < latest)
+        && times.first() != Some(&latest)
+    {
+        let latest = text::scheduled_time(latest, schedule.zone());
+        output::line(format!(
+            "{latest} has passed, and gets no run. For an extra run, use --force."
+        ))?;
+    }
     output::line("next times:")?;
     times.iter().try_for_each(|time| {
         let due = if *time <= SystemTime::now() { " (due now)" } else { "" };

@@ -42,10 +42,11 @@ fn usage(error: Error) -> Failure {
 pub(super) fn missed_time(text: &str, schedule: &Schedule) -> Result<SystemTime, Failure> {
     let (text, zone) = (text.trim(), schedule.zone());
     let in_zone = |time: civil::DateTime| text::zone(zone).to_timestamp(time);
-    let time = text.parse::<Timestamp>().or_else(|_| in_zone(text.parse()?));
+    let time = text.parse::<Timestamp>().or_else(|_| in_zone(text.parse()?)).ok();
+    let time = time.or_else(|| with_abbreviation(text, &text::zone(zone)));
     let invalid = |why: &str| Failure::new(Reason::Usage, format!("--at {text:?}: {why}"));
     let form = "expected a time such as \"2027-01-12 03:00\" or 2027-01-12T02:00:00Z";
-    let time = SystemTime::from(time.map_err(|_| invalid(form))?);
+    let time = SystemTime::from(time.ok_or_else(|| invalid(form))?);
     let at = schedule.time_of(time).map_err(usage)?;
     if at != time {
         let [at, next] = [at, schedule.time_after(at).map_err(usage)?];
@@ -55,6 +56,16 @@ pub(super) fn missed_time(text: &str, schedule: &Schedule) -> Result<SystemTime,
         )));
     }
     if time > SystemTime::now() { Err(invalid("the time is in the future")) } else { Ok(time) }
+}
+
+/// Parses a time as messages print it, followed by `UTC` or by an abbreviation of `zone`.
+fn with_abbreviation(text: &str, zone: &TimeZone) -> Option<Timestamp> {
+    let (time, abbreviation) = text.rsplit_once(' ')?;
+    let time: civil::DateTime = time.trim().parse().ok()?;
+    let own = zone.to_ambiguous_zoned(time);
+    let candidates = [time.to_zoned(TimeZone::UTC), own.clone().earlier(), own.later()];
+    let mut candidates = candidates.into_iter().flatten();
+    Some(candidates.find(|it| it.strftime("%Z").to_string() == abbreviation)?.timestamp())
 }
 
 /// A call that a scheduler or a person has started.
