@@ -7,6 +7,7 @@
 //! **Invariant.** Fields may be added, but are never renamed or removed.
 
 mod action;
+pub mod detached;
 mod explain;
 mod history;
 mod job_times;
@@ -22,6 +23,12 @@ pub use history::{Gap, History, HistoryEntry, Time};
 pub use job_times::{RecentTime, recent_times};
 pub use restore::RestorePeriod;
 pub use state::*;
+
+/// The key of the label that marks the session of a detached lock.
+pub const DETACHED_LABEL: &str = "detached";
+
+/// The label of a session that needs only one of the locks for which it waits.
+pub const WAITS_FOR_ANY_LABEL: (&str, &str) = ("waits", "any");
 
 /// The OpenAPI description of `/api/v1`. A test generates it from the types in this crate.
 pub const OPENAPI: &str = include_str!("../openapi.json");

@@ -4,6 +4,10 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
 
+use crate::detached::{
+    Acquire, BeginJob, EndJob, Granted, Handle, JobState, Open, Recorded, Rejection, Released,
+    Status,
+};
 use crate::{
     Cluster, EndSession, Error, Explanation, History, Lock, Locks, Onces, Preview, Session,
     Sessions, Unlock,
@@ -73,6 +77,31 @@ fn post<T: JsonSchema>(types: &mut SchemaGenerator, summary: &str) -> Value {
     json!({ "post": post })
 }
 
+/// Describes a route of detached locks.
+fn detached<Body: JsonSchema, Result: JsonSchema>(
+    types: &mut SchemaGenerator,
+    summary: &str,
+) -> Value {
+    let [body, result, error] = [
+        types.subschema_for::<Body>(),
+        types.subschema_for::<Result>(),
+        types.subschema_for::<Rejection>(),
+    ]
+    .map(|schema| content(schema.as_value()));
+    let failed = "409: the lock is busy, or the request conflicts with the job's record. 410: the \
+                  lock is lost or revoked, or the handle has ended. 503: repeat the request, on \
+                  any server. Other statuses: the request is invalid or denied.";
+    json!({ "post": {
+        "summary": summary,
+        "tags": ["Locks and jobs"],
+        "requestBody": { "required": true, "content": body },
+        "responses": {
+            "200": { "description": "The result.", "content": result },
+            "default": { "description": failed, "content": error },
+        },
+    } })
+}
+
 fn content(schema: &Value) -> Value {
     json!({ "application/json": { "schema": schema } })
 }
@@ -108,6 +137,13 @@ fn paths(types: &mut SchemaGenerator) -> Value {
         "/cluster": get::<Cluster>(types, "Show the cluster's status", &[]),
         "/unlock": post::<Unlock>(types, "Revoke a native lock"),
         "/end-session": post::<EndSession>(types, "End a session"),
+        "/open": detached::<Open, Handle>(types, "Create a handle for one acquisition"),
+        "/acquire": detached::<Acquire, Granted>(types, "Acquire a lock"),
+        "/renew": detached::<Handle, Granted>(types, "Hold a lock for another TTL"),
+        "/release": detached::<Handle, Released>(types, "Release a lock, or leave its queue"),
+        "/status": detached::<Handle, Status>(types, "Inspect a handle without renewing it"),
+        "/once/begin": detached::<BeginJob, JobState>(types, "Start a job, or get its result"),
+        "/once/end": detached::<EndJob, Recorded>(types, "Record an outcome, and release"),
     })
 }
 

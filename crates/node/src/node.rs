@@ -151,6 +151,17 @@ impl NodeHandle {
     /// node is cut off, or if the feature level is too low. Use [`NodeHandle::heartbeat`] in those
     /// cases.
     pub async fn renew(&self, session: SessionId) -> bool {
+        self.renew_from(session, 0).await
+    }
+
+    /// Like [`NodeHandle::renew`], but also returns `false` if the leader has applied fewer entries
+    /// than this node. The leader could then still use a TTL that has since been raised.
+    pub async fn renew_with_current_ttl(&self, session: SessionId) -> bool {
+        let applied = self.node.consensus.replica.lock().applied;
+        self.renew_from(session, applied.map_or(0, |applied| applied.index)).await
+    }
+
+    async fn renew_from(&self, session: SessionId, index_min: u64) -> bool {
         let level = self.query(|state, _| state.feature_level());
         if level < lockkeeper_core::FeatureLevel::PROMPT_RENEWALS {
             return false;
@@ -159,7 +170,7 @@ impl NodeHandle {
             let Some(index) = self.node.tracker.renewals.renew(session).await else { return false };
             // Wait here, so that a lagging node does not delay the next round.
             self.node.consensus.applied(index).await;
-            true
+            index >= index_min
         };
         tokio::select! {
             biased;

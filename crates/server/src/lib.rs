@@ -25,6 +25,7 @@ mod lock_view;
 pub mod mutation;
 mod net;
 mod protocols;
+mod refusals;
 mod scans;
 mod server;
 mod start_error;

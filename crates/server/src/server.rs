@@ -38,6 +38,7 @@ use crate::telemetry::lock_events;
 use crate::telemetry::lock_metrics::LockMetrics;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::stalls::Stalls;
+use crate::web::detached::Detached;
 use crate::web::{self, Web};
 use crate::{boot_id, http};
 
@@ -102,7 +103,8 @@ impl Server {
         if config.ends_sessions_of_earlier_boots {
             end_earlier_sessions(&node, &config.node.data_dir).await?;
         }
-        let (problems, web) = (ProblemMetrics::new(&inspector), Arc::new(Web::new(inspector)));
+        let detached = Detached::new(&node, (&clock, &random), &metrics.memory, &config);
+        let (problems, web) = (ProblemMetrics::new(&inspector), Web::new(inspector, detached));
         let stopping = watch::Sender::new(false);
         lock_events::start(&node, &metrics, &clock, stopping.subscribe());
         let access_log = Arc::new(AccessLog::default());

@@ -17,7 +17,7 @@ const RULES: &[(&str, &[&str], &[&str])] = &[
     // Modules that serve every protocol do not depend on the native front end.
     ("server", &["auth", "backups", "config", "frontend", "history", "http", "inspect"], NATIVE),
     ("server", &["lock_stream", "lock_view", "net", "server", "status", "telemetry"], NATIVE),
-    ("server", &["boot_id", "scans", "start_error"], NATIVE),
+    ("server", &["boot_id", "refusals", "scans", "start_error"], NATIVE),
     ("server", &["web", "protocols::consul", "protocols::etcd", "protocols::zookeeper"], NATIVE),
     // The backends are below the client's API.
     ("lockkeeper", &["backends"], &["admin", "client", "lock", "once", "session", "settings"]),

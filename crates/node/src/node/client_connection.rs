@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_util::Stream;
-use lockkeeper_core::{Command, Event, Reply, SessionId, Stamp, StateMachine};
+use lockkeeper_core::{Command, Event, Refusal, Reply, Secret, SessionId, Stamp, StateMachine};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
@@ -58,6 +58,19 @@ impl ClientConnection {
         self.node.propose(command, id, &self.sink);
         // The sender is dropped without a reply only if the node is dropped.
         reply.await.unwrap_or(Err(Unavailable::Stopping))
+    }
+
+    /// Attaches a session to this connection, and detaches it from any other on this node.
+    ///
+    /// # Errors
+    ///
+    /// See [`NodeHandle::attach`].
+    pub async fn attach(
+        &self,
+        session: SessionId,
+        secret: &Secret,
+    ) -> Result<Result<(), Refusal>, Unavailable> {
+        Ok(self.node.attach(session, secret, &self.sink).await?.map(drop))
     }
 
     /// Renews a session's lease and waits for a quorum to confirm it. Never completes for a session

@@ -145,12 +145,12 @@ pub(crate) fn start(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (scrapes, handle) =
         (ScanQueue::default(), Handle { sender, runtime: runtime.handle().clone() });
-    let (api, has_gateway) = (pages.api.clone().merge(pages.web.clone()), pages.api.has_routes());
+    let api = pages.api.clone().merge(pages.web.clone());
     let state =
         AppState { node: rules.node.clone(), metrics, scrapes, runtime: handle.runtime.clone() };
     let without_api = router(state, pages, rules);
     let router = without_api.clone().merge(api).layer(from_fn(same_origin));
-    let routers = Routers { with_api: router.clone(), without_api, has_gateway };
+    let routers = Routers { with_api: router.clone(), without_api };
     thread::Builder::new().name("http".to_owned()).spawn(move || {
         runtime.block_on(async {
             tokio::select! {
@@ -168,8 +168,6 @@ pub(crate) fn start(
 struct Routers {
     with_api: Router,
     without_api: Router,
-    /// Whether a front end has an HTTP API, whose calls a client may cancel.
-    has_gateway: bool,
 }
 
 /// Serves each connection in a task.
@@ -184,9 +182,8 @@ async fn serve(
         // Simple health checkers half-close after sending a GET. For other methods, a half-close
         // means that the client has cancelled the request.
         let may_half_close = handed_over.read.starts_with(b"GET ");
-        let has_gateway = routers.has_gateway && handed_over.has_api;
         // The mode applies to the whole connection, so API calls must not follow such a request.
-        http.half_close(may_half_close).keep_alive(!may_half_close || !has_gateway);
+        http.half_close(may_half_close).keep_alive(!may_half_close || !handed_over.has_api);
         http.max_buf_size(HTTP_HEADER_BYTES_MAX);
         let client = Client(std::mem::take(&mut handed_over.identities).into());
         let router = if handed_over.has_api { &routers.with_api } else { &routers.without_api };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use lockkeeper_api::text::seconds;
-use lockkeeper_api::{EndSession, Preview, Session, Unlock};
+use lockkeeper_api::{DETACHED_LABEL, EndSession, Preview, Session, Unlock};
 use lockkeeper_core::{
     Command, FeatureLevel, PURPOSE_BYTES_MAX, Refusal, Reply, Revocation, Right, SessionId, Token,
 };
@@ -120,8 +120,13 @@ impl Scope {
         others.retain(|it| it.token != hold.token && !request.now && self.may_see(&it.lock));
         others.dedup_by_key(|it| it.token);
         let ttl = seconds(Duration::from_millis(hold.ttl_ms.into()));
+        let holder = lockkeeper_api::Holder::from(&HolderInfo::from(hold.clone()));
         let mut effect = match request.now {
             true => immediate(&ttl),
+            false if holder.owner.labels.contains_key(DETACHED_LABEL) => format!(
+                "The lock is detached, so its holder learns of this only when a renewal fails. \
+                 Unless the holder releases it, it is released after {ttl} at the latest."
+            ),
             false => format!(
                 "The holder is notified to stop and release the lock. If it does not, its session \
                  ends after {ttl} at the latest."
@@ -130,7 +135,6 @@ impl Scope {
         if all.len() > 1 {
             effect += " The lock's other holders keep it, so waiters may still have to wait.";
         }
-        let holder = lockkeeper_api::Holder::from(&HolderInfo::from(hold.clone()));
         Some(Preview {
             is_done: false,
             client: holder.client(),

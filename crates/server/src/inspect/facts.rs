@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use lockkeeper_api::RestorePeriod;
+use lockkeeper_api::{RestorePeriod, WAITS_FOR_ANY_LABEL};
 use lockkeeper_core::{RunOutcome, SessionId, Stamp, StateMachine};
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 use parking_lot::Mutex;
@@ -163,6 +163,11 @@ impl Facts {
         session: SessionId,
         since: Option<Stamp>,
     ) {
+        // The holder of any other lock of the set can end this wait.
+        let mut labels = state.owner(session).into_iter().flat_map(|owner| &owner.labels);
+        if labels.any(|(key, value)| (&**key, &**value) == WAITS_FOR_ANY_LABEL) {
+            return;
+        }
         let waited_ms = since.map_or(u64::MAX, |since| now.0.saturating_sub(since.0));
         let family = std::iter::successors(Some(session), |child| parent(state, *child));
         for member in family.take(NESTING_MAX) {

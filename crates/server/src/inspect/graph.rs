@@ -5,6 +5,7 @@
 //! depends on nothing, because any of them can free a permit. Nothing depends on a lock whose long
 //! holds are expected: a standby of a leader election keeps working while it waits.
 
+use lockkeeper_api::DETACHED_LABEL;
 use lockkeeper_core::SessionId;
 use lockkeeper_wire::native::{self as wire, lock::Kind, mode};
 
@@ -129,9 +130,12 @@ impl Finding<'_> {
     }
 }
 
-/// Returns whether more than half of a holder's lease has passed without a renewal.
+/// Returns whether more than half of a holder's lease has passed without a renewal. A detached
+/// holder need not renew at all.
 pub(super) fn is_unresponsive(hold: &wire::Hold) -> bool {
+    let mut labels = hold.owner.iter().flat_map(|owner| &owner.labels);
     hold.lease_left_ms.is_some_and(|left| left < hold.ttl_ms / 2)
+        && !labels.any(|label| label.key == DETACHED_LABEL)
 }
 
 /// Returns whether a hold will end without its client's help.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lockkeeper_api::text::{Printable, clock_ms, count, rfc3339, seconds, usage, with_name};
-use lockkeeper_api::{Holder, Kind, Link, Problem, RestorePeriod};
+use lockkeeper_api::{DETACHED_LABEL, Holder, Kind, Link, Problem, RestorePeriod};
 use lockkeeper_node::{NodeHandle, Unavailable};
 use lockkeeper_types::views::{HolderInfo, LockInfo, WaiterInfo};
 use lockkeeper_wire::native as wire;
@@ -112,6 +112,7 @@ fn conclude(problem: &mut Problem, finding: &Finding<'_>, root: &Link, cycle_len
     let (action, command) = revoke(root);
     let ends_at_semaphore = finding.chain.last().is_some_and(|(it, _)| is_semaphore(&it.lock));
     let semaphore = "The chain ends at this semaphore, because any holder can free a permit.";
+    // A table.
     let (title, conclusion, advice) = match finding.cause {
         Cause::Deadlock => (
             match cycle_length {
@@ -125,6 +126,11 @@ fn conclude(problem: &mut Problem, finding: &Finding<'_>, root: &Link, cycle_len
                 "{} has been held for the shortest time. Stop its holder, or {action}.",
                 Printable(lock)
             ),
+        ),
+        Cause::LongHold if root.holder.owner.labels.contains_key(DETACHED_LABEL) => (
+            held(root),
+            format!("It is a detached lock, which expires in {left} unless it is renewed."),
+            format!("If its work has ended, release it with its handle, or {action}."),
         ),
         Cause::LongHold => (
             held(root),

@@ -153,6 +153,12 @@ impl ClientMemory {
         Some(Reservation { memory: Arc::clone(self), bytes, is_long })
     }
 
+    /// Reserves memory for a call that waits for a lock. Such calls leave a quarter of the limit
+    /// free, so that holders can still renew and release.
+    pub(crate) fn reserve_wait(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
+        (self.bytes() + bytes <= self.bytes_max / 4 * 3).then(|| self.reserve(bytes, false))?
+    }
+
     /// Reserves memory for a pending query. Queries wait for memory for their responses, so they
     /// may together use only an eighth of the limit. A single query may use more.
     pub(crate) fn reserve_query(self: &Arc<Self>, bytes: usize) -> Option<QueryReservation> {

@@ -88,7 +88,7 @@ fn with_next(page: &impl Serialize, next: Option<&String>) -> Value {
     page
 }
 
-fn body<T: DeserializeOwned>(request: &Request) -> Result<T> {
+pub(super) fn body<T: DeserializeOwned>(request: &Request) -> Result<T> {
     let body = request.body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&request.body);
     serde_json::from_slice(body)
         .map_err(|it| Error::bad_request(format!("invalid JSON body: {it}")))

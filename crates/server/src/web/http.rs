@@ -14,11 +14,11 @@ use axum::routing::any;
 use lockkeeper_tls::Token;
 use tokio::time::timeout;
 
-use super::{BODY_BYTES_MAX, Fields, Request, Response, Web, console, file};
+use super::{Fields, Request, Response, Web, console, file, too_large};
 use crate::auth::{AccessLog, Caller, Enforcement, INVALID_TOKEN, Need};
 use crate::config::ServerConfig;
-use crate::http::Client;
 use crate::http::host_names::{HostNames, host};
+use crate::http::{Client, TimeoutExemptions};
 use crate::inspect::{Error, Result};
 use crate::net::limits::FRAME_TIMEOUT;
 
@@ -68,7 +68,7 @@ async fn serve(
     }
     let caller = Caller::new(site.enforcement, &site.log, client.identities()).fork();
     let admitted = async {
-        request.body = read(body).await?;
+        request.body = read(body, request.body_bytes_max()).await?;
         match (&*request.path, &head.method) {
             ("sign-in", &Method::POST) => site.sign_in(&caller, &request).await.map(Some),
             ("sign-out", &Method::POST) => Ok(Some(with_cookie("", "; Max-Age=0", ""))),
@@ -80,17 +80,19 @@ async fn serve(
     };
     match admitted.await {
         Ok(Some(response)) => response,
-        Ok(None) => site.web.respond(Arc::new(caller), request).await,
+        Ok(None) => {
+            // A call that waits for a lock has its own timeout.
+            let exemptions = head.extensions.get().filter(|_| request.lock_route().is_some());
+            let _exemption = exemptions.map(TimeoutExemptions::wait);
+            site.web.respond(Arc::new(caller), request).await
+        }
         Err(error) => request.failure(error),
     }
 }
 
-async fn read(body: Body) -> Result<Vec<u8>> {
-    let read = timeout(FRAME_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await;
-    read.ok().and_then(|read| read.ok()).map(Into::into).ok_or_else(|| {
-        let message = "the request body is incomplete, or larger than 16 KiB";
-        Error::new(StatusCode::PAYLOAD_TOO_LARGE, "LK-LIMIT", message)
-    })
+async fn read(body: Body, bytes_max: usize) -> Result<Vec<u8>> {
+    let read = timeout(FRAME_TIMEOUT, to_bytes(body, bytes_max)).await;
+    read.ok().and_then(|read| read.ok()).map(Into::into).ok_or_else(|| too_large(bytes_max))
 }
 
 fn with_cookie(value: &str, lifetime: &str, next: &str) -> Response {

@@ -19,11 +19,13 @@ use lockkeeper_wire::native as wire;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
+use self::detached::{Detached, Route};
 use crate::auth::Caller;
 use crate::inspect::{Error, Inspector, Result};
 
 mod api;
 mod console;
+pub(crate) mod detached;
 mod durations;
 pub(crate) mod html;
 pub(crate) mod http;
@@ -41,6 +43,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
 /// Serves the HTTP API and the console.
 pub(crate) struct Web {
     inspector: Arc<Inspector>,
+    detached: Arc<Detached>,
     /// The HTTP thread's runtime. Building a large response must not block the node's thread.
     runtime: OnceLock<Handle>,
 }
@@ -67,8 +70,8 @@ pub(crate) struct Response {
 struct Fields(Vec<(String, String)>);
 
 impl Web {
-    pub(crate) const fn new(inspector: Arc<Inspector>) -> Self {
-        Self { inspector, runtime: OnceLock::new() }
+    pub(crate) fn new(inspector: Arc<Inspector>, detached: Detached) -> Arc<Self> {
+        Arc::new(Self { inspector, detached: Arc::new(detached), runtime: OnceLock::new() })
     }
 
     pub(crate) fn inspector(&self) -> &Inspector {
@@ -88,8 +91,12 @@ impl Web {
             let (status, text) = crate::http::readiness(&self.inspector, None);
             return Response::new(status, "text/plain; charset=utf-8", text.into_bytes());
         }
-        let inspector = Arc::clone(&self.inspector);
+        let (inspector, detached) = (Arc::clone(&self.inspector), Arc::clone(&self.detached));
         let respond = async move {
+            // These routes never use a state that may be stale, as a scope would.
+            if let Some(route) = request.lock_route() {
+                return detached.respond(caller, route, &request).await;
+            }
             let responded = async {
                 let scope = inspector.scope(caller).await?;
                 request.check_encoding()?;
@@ -133,6 +140,15 @@ impl Request {
         Self { method: method.parse().ok(), path, query, body, has_cookie: false }
     }
 
+    fn lock_route(&self) -> Option<Route> {
+        self.path.strip_prefix(api::PREFIX).and_then(Route::of)
+    }
+
+    /// Returns the maximum size of the body, in bytes.
+    fn body_bytes_max(&self) -> usize {
+        self.lock_route().map_or(BODY_BYTES_MAX, Route::body_bytes_max)
+    }
+
     /// Returns whether the method is `POST`. Fails unless it is that, `GET` or `HEAD`.
     fn is_post(&self) -> Result<bool> {
         match self.method {
@@ -165,10 +181,16 @@ impl Request {
         match &*self.path {
             "revoke" => "GET, HEAD, POST",
             "sign-in" | "sign-out" => "POST",
+            _ if self.lock_route().is_some() => "POST",
             path if path.strip_prefix(api::PREFIX).is_some_and(api::is_action) => "POST",
             _ => "GET, HEAD",
         }
     }
+}
+
+fn too_large(bytes_max: usize) -> Error {
+    let message = format!("the request body is incomplete, or larger than {} KiB", bytes_max >> 10);
+    Error::new(StatusCode::PAYLOAD_TOO_LARGE, "LK-LIMIT", message)
 }
 
 fn wrong_method() -> Error {

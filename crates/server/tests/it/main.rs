@@ -6,6 +6,7 @@ mod bad_requests;
 mod base_level;
 mod config;
 mod consul;
+mod detached;
 mod etcd;
 mod fairness;
 mod harness;

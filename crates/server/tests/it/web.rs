@@ -46,6 +46,10 @@ fn every_route_of_the_openapi_description_is_served_with_its_fields() {
     let description = get(&server, "openapi.json");
     for (path, item) in description["paths"].as_object().unwrap() {
         let (method, operation) = item.as_object().unwrap().iter().next().unwrap();
+        // `detached::Api` checks these.
+        if operation.get("tags").is_some() {
+            continue;
+        }
         let (query, body) = match &**path {
             "/lock" => ("?name=a".to_owned(), Value::Null),
             "/session" => (format!("?id={}", id.as_str().unwrap()), Value::Null),

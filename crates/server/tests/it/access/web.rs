@@ -3,6 +3,7 @@
 use lockkeeper_wire::native::{Right, response::Body};
 
 use super::{Scopes, SecuredServer, compare, table};
+use crate::detached::{Api, handle};
 use crate::harness::{acquire, fresh_id, http};
 use crate::web::send;
 
@@ -120,4 +121,27 @@ fn sign_in_sets_a_cookie_that_authenticates_and_redirects_within_the_site() {
     assert!(response.contains("location: .///other.example"), "{response}");
     let (status, page) = send(server, "GET /locks", &format!("Cookie: a=b; {cookie}\r\n"), "");
     assert!(status == 200 && page.contains("Signed in as ci"), "{page}");
+}
+
+#[test]
+fn detached_lock_requires_write_permission_and_the_opening_identity() {
+    let mut secured = SecuredServer::start();
+    let rights = [("own", Right::Write), ("second", Right::Write), ("reader", Right::Read)];
+    let headers = rights.map(|(name, right)| {
+        format!("Authorization: Bearer {}\r\n", secured.add_client(name, right, "a"))
+    });
+    let [own, other, reader] = headers.each_ref().map(|header| Api(&secured.server, header));
+    let denied = (403, "LK-DENIED");
+    Api(&secured.server, "").fails("open", &serde_json::json!({}), (401, "LK-DENIED"));
+    for route in ["acquire", "once/begin"] {
+        reader.fails(route, &reader.request("a/b"), denied);
+        own.fails(route, &own.request("b"), denied);
+        other.fails(route, &own.request("a/b"), denied);
+    }
+    let request = own.request("a/b");
+    own.ok("acquire", &request);
+    for route in ["renew", "release", "status"] {
+        other.fails(route, &handle(&request), denied);
+    }
+    assert_eq!(own.ok("release", &handle(&request))["was_held"], true);
 }

@@ -1,0 +1,229 @@
+//! The requests and responses of detached locks and jobs, whose sessions have no connection.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use crate::{ErrorDetails, Holder};
+
+/// The start of every handle.
+pub const HANDLE_PREFIX: &str = "lkh1_";
+
+/// A request for a handle. The fields describe the client to operators and waiters.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Open {
+    /// The host name.
+    pub host: String,
+    /// The process ID.
+    pub pid: u32,
+    /// The user name.
+    pub user: String,
+    /// The program name.
+    pub program: String,
+    /// Custom labels.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// A handle, which serves one acquisition.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Handle {
+    /// A secret. Keep it out of URLs and logs.
+    pub handle: String,
+}
+
+/// A request for a lock. Repeating it is safe, and keeps its queue position.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Acquire {
+    /// The handle from `open`.
+    pub handle: String,
+    /// The lock name.
+    pub name: String,
+    /// How long the lock stays held without a renewal, from 10,000 to the servers' `ttl_max`.
+    pub ttl_ms: u64,
+    /// How long this call waits in the queue. A call waits for at most 25,000, and 0 never queues.
+    #[serde(default)]
+    pub wait_ms: u64,
+    /// A description of the work, of at most 256 bytes.
+    #[serde(default)]
+    pub purpose: String,
+    /// Default: `exclusive`.
+    #[serde(default)]
+    pub mode: Mode,
+}
+
+/// How a lock is held.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub enum Mode {
+    /// By one client.
+    #[default]
+    Exclusive,
+    /// Together with other readers.
+    Shared,
+    /// As a semaphore.
+    Permits {
+        /// The number of permits to acquire.
+        take: u32,
+        /// The total number of permits.
+        of: u32,
+    },
+}
+
+/// A lock that is held.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Granted {
+    /// The lock name.
+    pub name: String,
+    /// The fencing token.
+    pub token: u64,
+    /// The lock is held until this long after the request was sent.
+    pub valid_ms: u64,
+}
+
+/// The result of a release.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Released {
+    /// False if the lock was never granted, had been lost, or had been released before.
+    pub was_held: bool,
+}
+
+/// What a handle is used for.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Status {
+    /// False if the handle has been released or has expired.
+    pub is_live: bool,
+    /// The lock that the handle holds or waits for.
+    pub name: Option<String>,
+    /// The fencing token, if the lock is held.
+    pub token: Option<u64>,
+}
+
+/// A request to start a run-once job. Repeating it is safe, and keeps its queue position.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct BeginJob {
+    /// The handle from `open`.
+    pub handle: String,
+    /// The job's key, which is also the name of its lock.
+    pub name: String,
+    /// How long the lock stays held without a renewal, from 10,000 to the servers' `ttl_max`.
+    pub ttl_ms: u64,
+    /// How long this call waits in the queue. A call waits for at most 25,000, and 0 never queues.
+    #[serde(default)]
+    pub wait_ms: u64,
+    /// A description of the work, of at most 256 bytes.
+    #[serde(default)]
+    pub purpose: String,
+    /// Any JSON value, including null. A later call with a different input is rejected.
+    #[serde(default, deserialize_with = "present")]
+    pub input: Option<Value>,
+    /// Run the job once per interval.
+    pub every_ms: Option<u64>,
+    /// Run the job once for each time of this crontab schedule. Requires `tz`.
+    pub schedule: Option<String>,
+    /// The schedule's time zone, such as `Europe/Berlin`.
+    pub tz: Option<String>,
+    /// How long to keep the record and the result.
+    pub keep_ms: Option<u64>,
+    /// Run the job even if an earlier attempt was interrupted.
+    #[serde(default)]
+    pub again: bool,
+}
+
+/// Whether the caller must run a job.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct JobState {
+    /// True if the caller must run the job, and then call `once/end`. False if it has completed.
+    pub run: bool,
+    /// The fencing token of the caller's attempt, or of the one that completed the job.
+    pub token: u64,
+    /// If `run`: the lock is held until this long after the request was sent.
+    pub valid_ms: Option<u64>,
+    /// If `run`: the fencing tokens of earlier attempts whose outcome is unknown.
+    pub interrupted: Vec<u64>,
+    /// The scheduled time that the run belongs to.
+    pub scheduled_at: Option<String>,
+    /// Whether `result` is set. It is not if it has expired, was never stored, or is not JSON.
+    pub has_result: bool,
+    /// The stored result.
+    #[cfg_attr(test, schemars(with = "Option<Value>"))]
+    pub result: Option<Box<RawValue>>,
+}
+
+/// The outcome of an attempt. Repeating the request is safe.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct EndJob {
+    /// The handle that started the job.
+    pub handle: String,
+    /// The job's key.
+    pub name: String,
+    /// The fencing token of the attempt.
+    pub token: u64,
+    /// How the attempt ended.
+    pub outcome: Outcome,
+    /// Any JSON value of at most 32 KiB.
+    #[serde(default, deserialize_with = "present")]
+    #[cfg_attr(test, schemars(with = "Option<Value>"))]
+    pub result: Option<Box<RawValue>>,
+}
+
+/// How an attempt ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub enum Outcome {
+    /// The work is done.
+    Completed,
+    /// The work may have had effects. The job runs again only with `again`.
+    Failed,
+    /// The work had no effect, so the next caller runs it.
+    Undone,
+}
+
+/// The confirmation of an attempt's outcome.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Recorded {
+    /// The outcome that the cluster has stored.
+    pub outcome: Outcome,
+}
+
+/// The body of an error response of these routes.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Rejection {
+    /// The error.
+    pub error: ErrorDetails,
+    /// With `LK-BUSY`: the queue position, if the request is queued and can be repeated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub position: Option<u32>,
+    /// With `LK-BUSY`: the oldest holder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub holder: Option<Holder>,
+    /// With `LK-ONCE-INTERRUPTED`: the fencing tokens of the attempts whose outcome is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interrupted: Option<Vec<u64>>,
+}
+
+/// Distinguishes a null value from an absent field.
+fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    value: D,
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(value).map(Some)
+}

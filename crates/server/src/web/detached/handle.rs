@@ -1,0 +1,138 @@
+//! Creates, verifies and ends handles.
+
+use hyper::StatusCode;
+use lockkeeper_api::DETACHED_LABEL;
+use lockkeeper_api::detached::{self as api, HANDLE_PREFIX};
+use lockkeeper_core::{
+    Command, EndReason, Number, OwnerRef, Reply, Request, Secret, SessionId, SessionView,
+    StateMachine,
+};
+
+use super::{ACQUIRE, Call, RELEASE, Result, TTL_MS_MIN};
+use crate::auth::Need;
+use crate::inspect::Error;
+
+/// The credentials of a session. It has no `Debug`, so that it cannot be logged.
+pub(super) struct Handle {
+    /// The low bits of the cluster's ID. Another cluster would take the handle for an ended one.
+    cluster: u32,
+    pub(super) session: SessionId,
+    pub(super) secret: Secret,
+}
+
+impl Handle {
+    pub(super) fn parse(text: &str) -> Result<Self> {
+        let parse = || {
+            let bytes = hex::decode(text.trim().strip_prefix(HANDLE_PREFIX)?).ok()?;
+            let (cluster, rest) = bytes.split_first_chunk()?;
+            let (session, secret) = rest.split_first_chunk()?;
+            let cluster = u32::from_be_bytes(*cluster);
+            let session = SessionId(u64::from_be_bytes(*session));
+            Some(Self { cluster, session, secret: Secret(secret.try_into().ok()?) })
+        };
+        Ok(parse()
+            .ok_or_else(|| Error::bad_request("the handle is not one that `open` returned"))?)
+    }
+
+    fn text(&self) -> String {
+        let Self { cluster, session, secret } = self;
+        format!("{HANDLE_PREFIX}{cluster:08x}{:016x}{}", session.0, hex::encode(secret.0))
+    }
+
+    /// Builds a request. The constant floor keeps all replies for as long as the session lives.
+    pub(super) const fn request<'a>(&self, number: Number, request: Request<'a>) -> Command<'a> {
+        Command::Request { session: self.session, number, floor: ACQUIRE, request }
+    }
+}
+
+/// Returns the name of the lock that a session holds or waits for.
+pub(super) fn lock_of(session: &SessionView) -> Option<&str> {
+    let held = session.holds.first().map(|(_, hold)| &*hold.lock);
+    held.or_else(|| session.waits.first().map(|waiter| &*waiter.lock))
+}
+
+fn cluster_of(state: &StateMachine) -> u32 {
+    state.cluster().map_or(0, |cluster| cluster.0 as u32)
+}
+
+impl Call<'_> {
+    pub(super) async fn open(&self, owner: api::Open) -> Result<api::Handle> {
+        self.authorize(Need::AnyRight).await?;
+        let [id, high, low] = [(); 3].map(|()| self.server.random.next_u64());
+        let secret = Secret((u128::from(high) << 64 | u128::from(low)).to_be_bytes());
+        let (session, ttl_ms) = (SessionId(id.max(1)), TTL_MS_MIN.min(self.server.ttl_ms_max));
+        let api::Open { host, pid, user, program, mut labels } = owner;
+        labels.insert(DETACHED_LABEL.to_owned(), "true".to_owned());
+        let labels = labels.iter().map(|(key, value)| (&**key, &**value)).collect();
+        let owner =
+            OwnerRef { host: &host, pid, user: &user, program: &program, purpose: "", labels };
+        match self.execute_checked(&Command::OpenSession { session, secret, ttl_ms, owner }).await?
+        {
+            Reply::Refused(refusal) => Err(self.refused(&refusal, None)),
+            _ => {
+                let cluster = self.state(cluster_of);
+                Ok(api::Handle { handle: Handle { cluster, session, secret }.text() })
+            }
+        }
+    }
+
+    pub(super) async fn status(&self, request: &api::Handle) -> Result<api::Status> {
+        let session = self.current_session(&Handle::parse(&request.handle)?).await?;
+        Ok(api::Status {
+            is_live: session.is_some(),
+            name: session.as_ref().and_then(lock_of).map(str::to_owned),
+            token: session.and_then(|session| Some(session.holds.first()?.1.token.0)),
+        })
+    }
+
+    pub(super) async fn release(&self, request: &api::Handle) -> Result<api::Released> {
+        let handle = Handle::parse(&request.handle)?;
+        if self.session(&handle).await?.is_none() {
+            return Ok(api::Released { was_held: false });
+        }
+        Ok(api::Released { was_held: self.close(&handle).await? })
+    }
+
+    /// Releases a verified handle's lock and ends its session, usually in one commit. Returns
+    /// whether the lock was held.
+    pub(super) async fn close(&self, handle: &Handle) -> Result<bool> {
+        let release = handle.request(RELEASE, Request::Release { acquire: ACQUIRE });
+        let end = Command::EndSession { session: handle.session, reason: EndReason::Closed };
+        let execute = |command| self.connection.execute(command);
+        let (released, ended) = tokio::join!(biased; execute(&release), execute(&end));
+        Ok(matches!(ended.and(released)?, Reply::Released { .. }))
+    }
+
+    /// Verifies a handle, and returns its session unless it has ended. The view may be stale, but
+    /// the absence of a session is not.
+    pub(super) async fn session(&self, handle: &Handle) -> Result<Option<SessionView>> {
+        match self.state(|state| self.verify(state, handle))? {
+            None => self.current_session(handle).await,
+            found => Ok(found),
+        }
+    }
+
+    /// Like [`Self::session`], with a linearizable read.
+    pub(super) async fn current_session(&self, handle: &Handle) -> Result<Option<SessionView>> {
+        if self.connection.read(|state, _| cluster_of(state)).await? == handle.cluster {
+            return self.state(|state| self.verify(state, handle));
+        }
+        let what = "the handle belongs to another cluster, or to this one before it was restored";
+        let advice = "Use the servers that opened it. If they no longer exist, delete the handle.";
+        Err(Error::bad_request(what).advise(advice).into())
+    }
+
+    fn verify(&self, state: &StateMachine, handle: &Handle) -> Result<Option<SessionView>> {
+        let id = handle.session;
+        let Some(has_secret) = state.authenticate(id, &handle.secret) else { return Ok(None) };
+        let mut labels = state.owner(id).into_iter().flat_map(|owner| &owner.labels);
+        let is_own =
+            !self.caller.is_checked() || state.can_be_client(id, &self.caller.principal().ids());
+        if has_secret && is_own && labels.any(|(key, _)| key == DETACHED_LABEL) {
+            return Ok(state.session(id));
+        }
+        let denial = "the handle is wrong, or was opened with other credentials";
+        self.caller.record_denial(denial);
+        Err(Error::new(StatusCode::FORBIDDEN, "LK-DENIED", denial).into())
+    }
+}

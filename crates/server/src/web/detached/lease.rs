@@ -1,0 +1,71 @@
+//! Starts and renews the lease of a granted lock.
+
+use lockkeeper_api::detached as api;
+use lockkeeper_core::{Command, HoldView, Reply, SessionView};
+use lockkeeper_types::once::millis;
+
+use super::handle::Handle;
+use super::{Call, Failure, Result};
+use crate::inspect::Error;
+
+/// A renewal is not confirmed while the leader lags behind this server, which is brief.
+const RENEWAL_ATTEMPTS: usize = 2;
+
+impl Call<'_> {
+    /// Raises the session's TTL, and confirms a renewal.
+    pub(super) async fn start_lease(&self, handle: &Handle, ttl_ms: u32) -> Result<api::Granted> {
+        let (Handle { session, secret, .. }, view) = (handle, self.local_session(handle)?);
+        // A longer TTL would also postpone the end of a revoked hold.
+        hold_of(&view)?;
+        if view.ttl_ms < ttl_ms {
+            let (session, secret) = (*session, *secret);
+            let raise = Command::ResumeSession { session, secret, ttl_ms, connection: 0 };
+            if let Reply::Refused(refusal) = self.connection.execute(&raise).await? {
+                return Err(self.refused(&refusal, None));
+            }
+        }
+        self.confirm(handle).await
+    }
+
+    pub(super) async fn renew(&self, request: &api::Handle) -> Result<api::Granted> {
+        let handle = Handle::parse(&request.handle)?;
+        if self.session(&handle).await?.is_some_and(|session| session.holds.is_empty()) {
+            // The grant may be recent. Otherwise, a renewal would only prolong an empty session.
+            self.node.read_index().await?;
+            if let Some(waiter) = self.local_session(&handle)?.waits.first() {
+                return Err(Failure::busy(&waiter.lock, Some(waiter.place), None));
+            }
+        }
+        self.confirm(&handle).await
+    }
+
+    async fn confirm(&self, handle: &Handle) -> Result<api::Granted> {
+        for _ in 0..RENEWAL_ATTEMPTS {
+            let session = self.local_session(handle)?;
+            hold_of(&session)?;
+            let (elapsed_ms, ttl_ms) = (millis(self.arrived.elapsed()), u64::from(session.ttl_ms));
+            if self.node.renew_with_current_ttl(handle.session).await {
+                // The session outlives a hold that an operator has force-released.
+                let session = self.local_session(handle)?;
+                let hold = hold_of(&session)?;
+                // The native clients have the same margin for clock drift.
+                let valid_ms = elapsed_ms + ttl_ms - (ttl_ms / 50 + 10);
+                let (name, token) = (hold.lock.to_string(), hold.token.0);
+                return Ok(api::Granted { name, token, valid_ms });
+            }
+            self.node.read_index().await?;
+        }
+        hold_of(&self.local_session(handle)?)?;
+        let error = Error::unavailable("no quorum has confirmed the renewal");
+        Err(error.advise("Repeat the request. The previous deadline still applies.").into())
+    }
+}
+
+/// Returns the session's hold, unless it is lost or revoked.
+fn hold_of(session: &SessionView) -> Result<&HoldView> {
+    match session.holds.first() {
+        Some((_, hold)) if hold.is_revoked || session.is_revoked => Err(Failure::revoked()),
+        Some((_, hold)) => Ok(hold),
+        None => Err(Failure::lost()),
+    }
+}

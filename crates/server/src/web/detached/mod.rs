@@ -1,0 +1,218 @@
+//! Detached locks: native locks whose session has no connection (`docs/guides/ci.md`).
+//!
+//! A handle contains a session's ID and secret, so every server can act on it. The acquisition,
+//! the start of a job, its end and the release have fixed request numbers. The state machine
+//! therefore executes each at most once, however often the call is repeated.
+//!
+//! # Guarantees
+//!
+//! - Only `open` creates a session, so a delayed call cannot acquire a released lock again.
+//! - A session keeps a short TTL until its lock is granted, so an abandoned waiter blocks briefly.
+//! - A validity period is reported only after a quorum has confirmed a renewal.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use lockkeeper_core::{Command, FeatureLevel, Number, Refusal, Reply, StateMachine};
+use lockkeeper_node::{ClientConnection, Clock, NodeHandle, Random, Unavailable};
+use serde::Serialize;
+use tokio::time::{Instant, timeout};
+
+use self::failure::{Failure, Result};
+use super::{BODY_BYTES_MAX, Request, Response, api, too_large, wrong_method};
+use crate::auth::{Caller, Need};
+use crate::config::ServerConfig;
+use crate::inspect::Error;
+use crate::net::client_memory::ClientMemory;
+
+mod failure;
+mod handle;
+mod lease;
+mod once;
+mod queue;
+
+const ACQUIRE: Number = Number(1);
+const BEGIN: Number = Number(2);
+const END: Number = Number(3);
+const RELEASE: Number = Number(4);
+
+/// The TTL of a session until its lock is granted, and the shortest TTL afterwards.
+const TTL_MS_MIN: u32 = 10_000;
+
+/// The longest wait of one call. Many proxies and HTTP clients time out after 30 s.
+const WAIT_MAX: Duration = Duration::from_secs(25);
+
+/// The time after which a call reports that its outcome is unknown.
+const CALL_MAX: Duration = Duration::from_secs(40);
+
+/// How long a call waits for the feature level, which a new cluster raises after its election.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The maximum size of a body that has a job's input or result, in bytes.
+const JOB_BODY_BYTES_MAX: usize = 64 << 10;
+
+/// Serves the routes of detached locks.
+pub(crate) struct Detached {
+    node: NodeHandle,
+    clock: Arc<dyn Clock>,
+    random: Arc<dyn Random>,
+    memory: Arc<ClientMemory>,
+    ttl_ms_max: u32,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Route {
+    Open,
+    Acquire,
+    Renew,
+    Release,
+    Status,
+    Begin,
+    End,
+}
+
+impl Route {
+    pub(super) fn of(route: &str) -> Option<Self> {
+        Some(match route {
+            "open" => Self::Open,
+            "acquire" => Self::Acquire,
+            "renew" => Self::Renew,
+            "release" => Self::Release,
+            "status" => Self::Status,
+            "once/begin" => Self::Begin,
+            "once/end" => Self::End,
+            _ => return None,
+        })
+    }
+
+    pub(super) const fn body_bytes_max(self) -> usize {
+        if matches!(self, Self::Begin | Self::End) { JOB_BODY_BYTES_MAX } else { BODY_BYTES_MAX }
+    }
+}
+
+/// One request.
+struct Call<'a> {
+    server: &'a Detached,
+    node: &'a NodeHandle,
+    caller: Arc<Caller>,
+    connection: ClientConnection,
+    arrived: Instant,
+    body_bytes: usize,
+}
+
+impl Detached {
+    pub(crate) fn new(
+        node: &NodeHandle,
+        (clock, random): (&Arc<dyn Clock>, &Arc<dyn Random>),
+        memory: &Arc<ClientMemory>,
+        config: &ServerConfig,
+    ) -> Self {
+        Self {
+            node: node.clone(),
+            clock: Arc::clone(clock),
+            random: Arc::clone(random),
+            memory: Arc::clone(memory),
+            ttl_ms_max: u32::try_from(config.node.ttl_max.as_millis()).unwrap_or(u32::MAX),
+        }
+    }
+
+    pub(super) async fn respond(
+        &self,
+        caller: Arc<Caller>,
+        route: Route,
+        request: &Request,
+    ) -> Response {
+        let (node, connection) = (&self.node, ClientConnection::new(self.node.clone()));
+        let (arrived, body_bytes) = (Instant::now(), request.body.len());
+        let call = Call { server: self, node, caller, connection, arrived, body_bytes };
+        let response = timeout(CALL_MAX, call.serve(route, request)).await;
+        let response = response.unwrap_or_else(|_| Err(Unavailable::Unknown.into()));
+        response.unwrap_or_else(|failure| failure.into_response(request))
+    }
+}
+
+impl Call<'_> {
+    async fn serve(&self, route: Route, request: &Request) -> Result<Response> {
+        if !request.is_post()? {
+            return Err(wrong_method().into());
+        }
+        if !request.query.is_empty() {
+            return Err(Error::bad_request("this route takes a JSON body, and no query").into());
+        }
+        if request.body.len() > route.body_bytes_max() {
+            return Err(too_large(route.body_bytes_max()).into());
+        }
+        self.require_feature_level().await?;
+        Ok(match route {
+            Route::Open if request.body.is_empty() => ok(&self.open(Default::default()).await?),
+            Route::Open => ok(&self.open(api::body(request)?).await?),
+            Route::Acquire => ok(&self.acquire(&api::body(request)?).await?),
+            Route::Renew => ok(&self.renew(&api::body(request)?).await?),
+            Route::Release => ok(&self.release(&api::body(request)?).await?),
+            Route::Status => ok(&self.status(&api::body(request)?).await?),
+            Route::Begin => ok(&self.begin(&api::body(request)?).await?),
+            Route::End => ok(&self.end(&api::body(request)?).await?),
+        })
+    }
+
+    /// Below this level, a TTL could be lowered, and a renewal cannot be confirmed on demand.
+    async fn require_feature_level(&self) -> Result<()> {
+        let level = FeatureLevel::CONDITIONAL_RESUME.max(FeatureLevel::PROMPT_RENEWALS);
+        if self.state(StateMachine::feature_level) >= level {
+            return Ok(());
+        }
+        self.node.read_index().await?;
+        let mut news = self.node.key_news();
+        let raised = timeout(LEVEL_TIMEOUT, news.wait_for(|news| news.feature_level >= level));
+        if matches!(raised.await, Ok(Ok(_))) {
+            return Ok(());
+        }
+        let message = "detached locks require that no server runs a release before 0.2.0";
+        Err(Error::new(StatusCode::NOT_IMPLEMENTED, "LK-UNSUPPORTED", message).into())
+    }
+
+    /// Reads the local state, which may lag.
+    fn state<T>(&self, read: impl FnOnce(&StateMachine) -> T) -> T {
+        self.node.query(|state, _| read(state))
+    }
+
+    async fn authorize(&self, need: Need<'_>) -> Result<()> {
+        if self.state(|state| self.caller.check(state, need)).is_ok() {
+            return Ok(());
+        }
+        // The rule may have just been added through another server.
+        self.node.read_index().await?;
+        let allowed = self.state(|state| self.caller.authorize(state, need));
+        allowed.map_err(|denial| Error::denied(&self.caller, denial).into())
+    }
+
+    /// Executes a command with the client's current identities.
+    async fn execute_checked(&self, command: &Command<'_>) -> Result<Reply> {
+        if !self.caller.is_checked() {
+            return Ok(self.connection.execute(command).await?);
+        }
+        let (principal, mut inner) = (self.caller.principal(), Vec::new());
+        command.encode(&mut inner);
+        let checked = Command::Checked { ids: principal.ids(), command: &inner };
+        Ok(self.connection.execute(&checked).await?)
+    }
+
+    /// Describes the rejection of a request for the lock `name`.
+    fn refused(&self, refusal: &Refusal, name: Option<&str>) -> Failure {
+        if matches!(refusal, Refusal::NotAllowed { .. }) {
+            self.caller.record_denial("the access rules no longer allow the request");
+        }
+        self.node.query(|state, now| Failure::refused(refusal, name, state, now))
+    }
+}
+
+fn ok(body: &impl Serialize) -> Response {
+    document(StatusCode::OK, body)
+}
+
+fn document(status: StatusCode, body: &impl Serialize) -> Response {
+    let mut text = serde_json::to_vec(body).expect("the API's types have only string keys");
+    text.push(b'\n');
+    Response::new(status, "application/json", text)
+}

@@ -1,0 +1,179 @@
+//! Acquires a lock, and waits in its queue.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use hyper::StatusCode;
+use lockkeeper_api::Holder;
+use lockkeeper_api::detached as api;
+use lockkeeper_core::{
+    Limit, Mode, PERMITS_MAX, PURPOSE_BYTES_MAX, Refusal, Reply, Request, Right, SessionView,
+    Stamp, Token, check_lock_name,
+};
+use lockkeeper_types::views::HolderInfo;
+use tokio::time::{Instant, sleep_until};
+
+use super::handle::{Handle, lock_of};
+use super::{ACQUIRE, Call, Failure, Result, TTL_MS_MIN, WAIT_MAX};
+use crate::auth::Need;
+use crate::inspect::Error;
+use crate::lock_view::convert;
+
+/// The memory that is counted for a waiting call, besides its connection and its body.
+const WAIT_BYTES: usize = 16 << 10;
+
+/// How often a waiting call renews its session.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The lock that a call asks for.
+#[derive(Clone, Copy)]
+pub(super) struct Wanted<'a> {
+    pub(super) name: &'a str,
+    pub(super) mode: Mode,
+    pub(super) purpose: &'a str,
+    pub(super) ttl_ms: u64,
+    pub(super) wait_ms: u64,
+}
+
+impl Call<'_> {
+    pub(super) async fn acquire(&self, request: &api::Acquire) -> Result<api::Granted> {
+        let api::Acquire { ref handle, ref name, ttl_ms, wait_ms, ref purpose, mode } = *request;
+        let mode = match mode {
+            api::Mode::Exclusive => Mode::Exclusive,
+            api::Mode::Shared => Mode::Shared,
+            api::Mode::Permits { take, of } => Mode::Permits { take, of },
+        };
+        let (handle, wanted) =
+            (Handle::parse(handle)?, Wanted { name, mode, purpose, ttl_ms, wait_ms });
+        let ttl_ms = self.admit(&wanted).await?;
+        self.wait_for_grant(&handle, &wanted).await?;
+        self.start_lease(&handle, ttl_ms).await
+    }
+
+    /// Validates and authorizes a request before it can use up its handle. Returns the TTL.
+    pub(super) async fn admit(&self, wanted: &Wanted<'_>) -> Result<u32> {
+        let max = self.server.ttl_ms_max;
+        let ttl_ms = u32::try_from(wanted.ttl_ms).unwrap_or(u32::MAX);
+        let beyond = |limit, max: u64| Err(Refusal::LimitReached { limit, max });
+        let checked = match wanted.mode {
+            _ if ttl_ms > max => beyond(Limit::TtlMax, max.into()),
+            _ if ttl_ms < TTL_MS_MIN.min(max) => beyond(Limit::TtlMin, TTL_MS_MIN.min(max).into()),
+            _ if wanted.purpose.len() > PURPOSE_BYTES_MAX => {
+                beyond(Limit::PurposeBytes, PURPOSE_BYTES_MAX as u64)
+            }
+            Mode::Permits { of, .. } if of > PERMITS_MAX => {
+                beyond(Limit::Permits, PERMITS_MAX.into())
+            }
+            Mode::Permits { take, of } if take == 0 || take > of => Err(Refusal::BadPermits),
+            _ => check_lock_name(wanted.name),
+        };
+        checked.map_err(|refusal| self.refused(&refusal, None))?;
+        self.authorize(Need::On(Right::Write, wanted.name)).await.map(|()| ttl_ms)
+    }
+
+    /// Returns the fencing token once the lock is granted. After a rejection, the handle has ended.
+    pub(super) async fn wait_for_grant(
+        &self,
+        handle: &Handle,
+        wanted: &Wanted<'_>,
+    ) -> Result<Token> {
+        let mut session = self.session(handle).await?.ok_or_else(Failure::lost)?;
+        self.node.heard(handle.session);
+        let memory = self.server.memory.reserve_wait(WAIT_BYTES + 8 * self.body_bytes);
+        if lock_of(&session).is_none() {
+            if memory.is_none() && wanted.wait_ms > 0 && self.holder(wanted.name).is_some() {
+                return Err(out_of_memory());
+            }
+            self.enqueue(handle, wanted).await?;
+            session = self.local_session(handle)?;
+        }
+        if let Ok(token) = progress(&session, wanted)? {
+            return Ok(token);
+        }
+        let mut events = self.connection.session_events();
+        let attached = self.connection.attach(handle.session, &handle.secret).await?;
+        attached.map_err(|refusal| self.refused(&refusal, None))?;
+        let until = self.arrived + Duration::from_millis(wanted.wait_ms).min(WAIT_MAX);
+        let mut is_over = false;
+        loop {
+            // The withdrawal of a rule removes the waiter.
+            self.authorize(Need::On(Right::Write, wanted.name)).await?;
+            let position = match progress(&self.local_session(handle)?, wanted)? {
+                Ok(token) => return Ok(token),
+                Err(position) => position,
+            };
+            self.node.heard(handle.session);
+            if is_over || Instant::now() >= until {
+                return Err(Failure::busy(wanted.name, Some(position), self.holder(wanted.name)));
+            }
+            if memory.is_none() {
+                return Err(out_of_memory());
+            }
+            tokio::select! {
+                // The stream ends if another call with this handle takes over.
+                event = events.next() => is_over = event.is_none(),
+                () = sleep_until(until.min(Instant::now() + RENEWAL_INTERVAL)) => {}
+                () = self.node.await_cut_off() => {
+                    return Err(lockkeeper_node::Unavailable::CutOff.into());
+                }
+            }
+        }
+    }
+
+    async fn enqueue(&self, handle: &Handle, wanted: &Wanted<'_>) -> Result<()> {
+        let (Wanted { name: lock, mode, purpose, .. }, wait) = (*wanted, wanted.wait_ms > 0);
+        if !wait && let Some(why) = self.node.silence() {
+            let status = StatusCode::SERVICE_UNAVAILABLE;
+            return Err(Error::new(status, "LK-SILENT", why.to_string()).into());
+        }
+        let acquire = handle.request(ACQUIRE, Request::Acquire { lock, mode, wait, purpose });
+        let failure = match self.execute_checked(&acquire).await? {
+            // A concurrent call has used the handle for another lock, which it may now hold.
+            Reply::Refused(Refusal::NumberReused) => return Err(Failure::other_use()),
+            Reply::Refused(Refusal::Busy) => Failure::busy(lock, None, self.holder(lock)),
+            Reply::Refused(refusal) => self.refused(&refusal, Some(lock)),
+            _ => return Ok(()),
+        };
+        // A repeated call would receive the stored rejection, even after the lock became free.
+        self.close(handle).await?;
+        Err(failure)
+    }
+
+    /// Returns a session that this server's state has contained before.
+    pub(super) fn local_session(&self, handle: &Handle) -> Result<SessionView> {
+        self.state(|state| state.session(handle.session)).ok_or_else(Failure::lost)
+    }
+
+    fn holder(&self, name: &str) -> Option<Holder> {
+        let wall = Stamp(self.server.clock.wall_ms());
+        let hold = self.node.query(|state, newest| {
+            Some(convert::hold(state.lock(name, 1)?.holds.first()?, state, newest.max(wall)))
+        })?;
+        Some((&HolderInfo::from(hold)).into())
+    }
+}
+
+/// Returns the fencing token of the wanted lock, or else the queue position.
+pub(super) fn progress(
+    session: &SessionView,
+    wanted: &Wanted<'_>,
+) -> Result<std::result::Result<Token, u32>> {
+    let (lock, mode, progress) = match (session.holds.first(), session.waits.first()) {
+        _ if session.is_revoked => return Err(Failure::revoked()),
+        (Some((_, hold)), _) if hold.is_revoked => return Err(Failure::revoked()),
+        (Some((_, hold)), _) => (&hold.lock, hold.mode, Ok(hold.token)),
+        (None, Some(waiter)) => (&waiter.lock, waiter.mode, Err(waiter.place)),
+        (None, None) => return Err(Failure::lost()),
+    };
+    let has_mode = match (mode, wanted.mode) {
+        // A later request can change the total.
+        (Mode::Permits { take, .. }, Mode::Permits { take: wanted, .. }) => take == wanted,
+        (mode, wanted) => mode == wanted,
+    };
+    (has_mode && &**lock == wanted.name).then_some(progress).ok_or_else(Failure::other_use)
+}
+
+fn out_of_memory() -> Failure {
+    let error = Error::unavailable("this server has no memory for another waiting call");
+    error.advise("Repeat the request later or on another server, or raise client_bytes_max.").into()
+}
