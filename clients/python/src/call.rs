@@ -26,8 +26,19 @@ pub(crate) enum Output {
     Flag(bool),
     Event(&'static str),
     Hold(Hold),
+    Holds(Vec<Hold>),
     Done(Box<Once>),
     Record(u8, String),
+}
+
+impl Output {
+    fn holds(&self) -> &[Hold] {
+        match self {
+            Self::Hold(hold) => std::slice::from_ref(hold),
+            Self::Holds(holds) => holds,
+            _ => &[],
+        }
+    }
 }
 
 pub(crate) type Outcome = Result<Output, Details>;
@@ -38,8 +49,8 @@ pub(crate) type Position = Arc<Mutex<Option<QueueView>>>;
 enum Stage {
     Running(Pin<Box<dyn Future<Output = Outcome> + Send>>),
     Finished(Outcome),
-    /// The hold was returned to Python. An exception can still prevent it from reaching the caller.
-    Delivered(Hold),
+    /// The holds were returned to Python. An exception can still keep them from the caller.
+    Delivered(Vec<Hold>),
     Ended,
 }
 
@@ -97,8 +108,8 @@ impl Call {
     fn take_outcome(&self) -> Option<Outcome> {
         let Some(stage) = self.stage.get() else { return Some(Err(Details::forked())) };
         let Stage::Finished(outcome) = self.take() else { return None };
-        if let Ok(Output::Hold(hold)) = &outcome {
-            *lock(stage) = Stage::Delivered(hold.clone());
+        if let Ok(output) = &outcome {
+            *lock(stage) = Stage::Delivered(output.holds().to_vec());
         }
         Some(outcome)
     }
@@ -120,6 +131,7 @@ impl Call {
             Output::Flag(flag) => flag.into_py_any(py),
             Output::Event(event) => event.into_py_any(py),
             Output::Hold(hold) => hold.into_py_any(py),
+            Output::Holds(holds) => holds.into_py_any(py),
             Output::Done(once) => {
                 let result = once.output.as_ref().map(|output| PyBytes::new(py, &output.result));
                 (result, once.attempts.last(), &once.host, once.done_stamp_ms).into_py_any(py)
@@ -137,8 +149,10 @@ impl Call {
 
     /// Cancels the call. If it has already acquired a lock, the lock is released.
     fn abort(&self) {
-        if let Stage::Finished(Ok(Output::Hold(hold))) | Stage::Delivered(hold) = self.take() {
-            hold.roll_back();
+        match self.take() {
+            Stage::Finished(Ok(output)) => output.holds().iter().for_each(Hold::roll_back),
+            Stage::Delivered(holds) => holds.iter().for_each(Hold::roll_back),
+            Stage::Running(_) | Stage::Finished(Err(_)) | Stage::Ended => {}
         }
     }
 

@@ -115,8 +115,20 @@ impl Client {
         let reported = position.clone();
         let call = Call::new(async move {
             let connection = connection?;
-            let guard = options.build(&connection.client, position.as_ref()).acquire().await?;
+            let guard = options.acquire(&connection.client, position.as_ref()).await?;
             Ok(Output::Hold(Hold::of_guard(connection, guard)))
+        });
+        call.reporting(reported)
+    }
+
+    fn acquire_all(&self, options: LockOptions, report_position: bool) -> Call {
+        let (connection, position) = (self.connection(), report_position.then(Position::default));
+        let reported = position.clone();
+        let call = Call::new(async move {
+            let connection = connection?;
+            let guards = options.acquire_all(&connection.client, position.as_ref()).await?;
+            let hold = |guard| Hold::of_guard(Arc::clone(&connection), guard);
+            Ok(Output::Holds(guards.into_iter().map(hold).collect()))
         });
         call.reporting(reported)
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockkeeper::{Client, Error, LockRequest, OnceRequest, QueueView, Schedule};
+use lockkeeper::{Client, Error, Guard, LockRequest, OnceRequest, QueueView, Schedule};
 use pyo3::prelude::*;
 use serde_json::Value;
 
@@ -19,6 +19,8 @@ pub(crate) fn duration(seconds: f64) -> Duration {
 #[pyo3(from_item_all)]
 pub(crate) struct LockOptions {
     name: String,
+    /// The names of a lock set, for which `name` is only a description.
+    names: Vec<String>,
     shared: bool,
     /// The number of permits to acquire, and the semaphore's total.
     permits: Option<(u32, u32)>,
@@ -27,7 +29,35 @@ pub(crate) struct LockOptions {
 }
 
 impl LockOptions {
-    pub(crate) fn build(self, client: &Client, position: Option<&Position>) -> LockRequest {
+    /// Acquires the named lock, or any one of `names`.
+    pub(crate) async fn acquire(
+        self,
+        client: &Client,
+        position: Option<&Position>,
+    ) -> Result<Guard, Error> {
+        if self.names.is_empty() {
+            return self.build(client, position).acquire().await;
+        }
+        let mut request = client.lock_any(self.names).purpose(self.purpose);
+        if let Some(position) = position {
+            request = request.on_wait(store_in(position));
+        }
+        request.wait_at_most(self.timeout.map_or(Duration::MAX, duration)).acquire().await
+    }
+
+    pub(crate) async fn acquire_all(
+        self,
+        client: &Client,
+        position: Option<&Position>,
+    ) -> Result<Vec<Guard>, Error> {
+        let mut request = client.lock_all(self.names).purpose(self.purpose);
+        if let Some(position) = position {
+            request = request.on_wait(store_in(position));
+        }
+        request.wait_at_most(self.timeout.map_or(Duration::MAX, duration)).acquire().await
+    }
+
+    fn build(self, client: &Client, position: Option<&Position>) -> LockRequest {
         let mut request = client.lock(self.name).purpose(self.purpose);
         if self.shared {
             request = request.shared();

@@ -19,6 +19,7 @@ use crate::embedded::Starter;
 use crate::error::{Error, is_outage};
 use crate::lock::acquire::{Limit, Listeners, Notice};
 use crate::lock::all::LockAllRequest;
+use crate::lock::any::LockAnyRequest;
 use crate::lock::request::LockRequest;
 use crate::network::{Network, SystemNetwork};
 use crate::once::OnceRequest;
@@ -172,6 +173,11 @@ impl Client {
     /// use this method cannot deadlock.
     pub fn lock_all<N: Into<String>>(&self, names: impl IntoIterator<Item = N>) -> LockAllRequest {
         LockAllRequest::new(self.clone(), names.into_iter().map(Into::into).collect())
+    }
+
+    /// Creates a request for any one of 1 to 64 locks, such as the resources of a pool.
+    pub fn lock_any<N: Into<String>>(&self, names: impl IntoIterator<Item = N>) -> LockAnyRequest {
+        LockAnyRequest::new(self.clone(), names.into_iter().map(Into::into).collect())
     }
 
     /// Creates a request to run a job once for `key`. The job runs under the lock named `key`.

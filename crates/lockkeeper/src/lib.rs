@@ -187,6 +187,7 @@ pub use client::{Client, ClientBuilder, end_session};
 pub use error::{Error, LossReason, Refused, RefusedCode};
 pub use lock::acquire::Notice;
 pub use lock::all::LockAllRequest;
+pub use lock::any::LockAnyRequest;
 pub use lock::guard::{Guard, Lease, Released};
 pub use lock::request::LockRequest;
 pub use lock::run::Interrupted;

@@ -33,6 +33,7 @@ from ._errors import (
     Unsupported,
 )
 from ._lock import Leader, Lease, Lock, LockRequest
+from ._lock_all import LockAllRequest
 from ._once import Attempt, Interrupted, OnceRequest
 from ._types import AGAIN, Done, Duration, Event, Holder, QueuePosition, Resolution, State, Stats
 from ._wait import Cancellation
@@ -57,6 +58,7 @@ __all__ = [
     "Leader",
     "Lease",
     "Lock",
+    "LockAllRequest",
     "LockBusy",
     "LockLost",
     "LockRequest",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 import warnings
 import weakref
 from collections.abc import Mapping
@@ -120,6 +121,28 @@ class BaseClient:
         return self._native.flush()
 
 
+class BaseLockAll:
+    """A request for several locks, which one block can use at a time."""
+
+    def __init__(self, client: BaseClient, options: dict[str, Any]) -> None:
+        self._client = client
+        self._options = options
+        self._in_use = threading.Lock()
+        self._exit_calls: list[tuple[BaseLock, _native.Call]] = []
+
+    def _claim(self) -> None:
+        if not self._in_use.acquire(blocking=False):
+            raise RuntimeError(f"{self!r} is already used in a block; call lock_all() for each one")
+        self._exit_calls = []
+
+    def _adopt(self, lock: L) -> L:
+        lock._exit_calls = self._exit_calls
+        return lock
+
+    def __repr__(self) -> str:
+        return f"<LockAllRequest {self._options['names']!r}>"
+
+
 class BaseLease:
     def __init__(self, hold: _native.Hold) -> None:
         self._hold = hold
@@ -205,6 +228,10 @@ class Owner:
 
 
 class BaseLock(Owner, BaseLease):
+    # In a set, collects the calls of all exits. Waiting for each in turn during an outage would
+    # let the other locks expire, and report a loss to work that has finished.
+    _exit_calls: list[tuple[BaseLock, _native.Call]] | None = None
+
     def _check_entry(self) -> None:
         """Prevents a block from starting without the lock."""
         if not self.held:
@@ -213,6 +240,13 @@ class BaseLock(Owner, BaseLease):
 
     def _start_exit(self, error: BaseException | None) -> _native.Call | None:
         """Releases the lock at the end of a block. Returns the call to wait for, if any."""
+        call = self._start_release(error)
+        if call is None or self._exit_calls is None:
+            return call
+        self._exit_calls.append((self, call))
+        return None
+
+    def _start_release(self, error: BaseException | None) -> _native.Call | None:
         # After a cancellation or Ctrl-C, the caller waits only briefly for the servers.
         if self.held and (error is None or isinstance(error, Exception)):
             return self._hold.release()

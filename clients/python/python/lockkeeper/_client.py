@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Callable
 
 from ._base import SLOW_CLOSE, BaseClient
 from ._lock import LockRequest
+from ._lock_all import LockAllRequest
 from ._once import OnceRequest
-from ._options import NO_INPUT, lock_options, once_options
+from ._options import NO_INPUT, lock_options, once_options, set_options
 from ._signals import in_gevent_hub, in_signal_handler
 from ._types import Duration, QueuePosition
 from ._users import current_user, uses_of
@@ -43,6 +44,30 @@ class Client(BaseClient):
         queued.
         """
         return LockRequest(self, lock_options(name, timeout, purpose, shared), on_wait, cancel)
+
+    def lock_all(
+        self,
+        names: Iterable[str],
+        *,
+        timeout: Duration | None = None,
+        purpose: str = "",
+        on_wait: Callable[[QueuePosition], object] | None = None,
+        cancel: Cancellation | None = None,
+    ) -> LockAllRequest:
+        """Creates a request for all of 1 to 64 exclusive locks. Such requests cannot deadlock."""
+        return LockAllRequest(self, set_options(names, timeout, purpose), on_wait, cancel)
+
+    def lock_any(
+        self,
+        names: Iterable[str],
+        *,
+        timeout: Duration | None = None,
+        purpose: str = "",
+        on_wait: Callable[[QueuePosition], object] | None = None,
+        cancel: Cancellation | None = None,
+    ) -> LockRequest:
+        """Creates a request for one of 1 to 64 exclusive locks. `Lock.name` identifies it."""
+        return LockRequest(self, set_options(names, timeout, purpose), on_wait, cancel)
 
     def semaphore(
         self,

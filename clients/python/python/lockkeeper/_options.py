@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from asyncio import isfuture
+from collections.abc import Iterable
 from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any, Callable, Final, TypeVar
@@ -13,6 +14,8 @@ from ._json import plain_input
 from ._types import Duration
 
 T = TypeVar("T")
+
+_SET_MAX = 64
 
 
 class _NoInput:
@@ -57,11 +60,21 @@ def lock_options(
         raise InvalidArgument(f"cannot acquire {permits[0]} of {permits[1]} permits")
     return {
         "name": text("the lock name", name),
+        "names": [],
         "shared": bool(shared),
         "permits": permits,
         "timeout": seconds("timeout", timeout),
         "purpose": text("purpose", purpose),
     }
+
+
+def set_options(names: Iterable[str], timeout: Duration | None, purpose: str) -> dict[str, Any]:
+    if isinstance(names, (str, bytes)):
+        raise TypeError("names must be a collection of lock names, not a single string")
+    unique = sorted({text("a lock name", name) for name in names})
+    if not 1 <= len(unique) <= _SET_MAX:
+        raise InvalidArgument(f"a set needs 1 to {_SET_MAX} locks, not {len(unique)}")
+    return {**lock_options(", ".join(unique), timeout, purpose), "names": unique}
 
 
 def once_options(

@@ -55,6 +55,29 @@ impl Admin<'_> {
         convert(self.call(http("POST", target, body), Kind::Change).await?)
     }
 
+    /// Sends a `POST` request that is safe to repeat, and that a healthy server answers within 3 s.
+    /// If the response is lost, the request is repeated on another server. The next request also
+    /// goes to another server if this one is unavailable or does not have the route.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Admin::http_get`].
+    pub async fn http_post_repeatable(
+        &self,
+        target: &str,
+        body: &[u8],
+    ) -> Result<HttpResponse, Error> {
+        let request = http("POST", target, body);
+        let (response, connection) =
+            self.control_pool.call(self.settings, request, Kind::Repeatable).await?;
+        let response = convert(response)?;
+        match response.status {
+            405 | 503 => self.settings.servers.failed(connection.server()),
+            _ => self.control_pool.keep(connection),
+        }
+        Ok(response)
+    }
+
     /// Sends a `GET` request to each server in the URL, and returns the responses that arrive
     /// within 3 s each.
     pub async fn http_get_from_all(&self, target: &str) -> Vec<HttpResponse> {

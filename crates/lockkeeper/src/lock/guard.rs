@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lockkeeper_types::responses;
 use lockkeeper_wire::native::{self, request, response};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
 use crate::clock::Boottime;
 use crate::error::{Error, LossReason, RefusedCode, lost_before_grant};
@@ -94,6 +94,15 @@ impl Lease {
     /// is confirmed.
     pub(crate) fn is_pause_suspected(&self) -> bool {
         self.session.is_pause_suspected()
+    }
+
+    pub(crate) fn is_revoked(&self) -> bool {
+        self.session.is_revoked(self.acquire)
+    }
+
+    /// Returns the signal for the revocation or the loss of any lock of this session.
+    pub(crate) fn revocations(&self) -> &Notify {
+        &self.session.revocations
     }
 
     /// Checks that the lock is still held. Performs no I/O, so it is cheap enough to call in a

@@ -2,6 +2,7 @@
 
 pub(crate) mod acquire;
 pub(crate) mod all;
+pub(crate) mod any;
 pub(crate) mod guard;
 mod leader;
 pub(crate) mod request;

@@ -56,6 +56,11 @@ impl LockRequest {
         Self { client, name, mode, purpose: String::new(), wait_at_most: None, listeners }
     }
 
+    /// Copies this request's options into a request for another lock.
+    pub(crate) fn for_name(&self, name: &str) -> Self {
+        Self { name: name.to_owned(), ..self.clone() }
+    }
+
     pub(crate) fn name(&self) -> &str {
         &self.name
     }

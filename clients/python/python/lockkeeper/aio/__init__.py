@@ -7,6 +7,7 @@ async with lockkeeper.aio.connect(url) as client:
 
 from ._client import Client, connect
 from ._lock import Lease, Lock, LockRequest
+from ._lock_all import LockAllRequest
 from ._once import Attempt, Interrupted, OnceRequest
 
 __all__ = [
@@ -15,6 +16,7 @@ __all__ = [
     "Interrupted",
     "Lease",
     "Lock",
+    "LockAllRequest",
     "LockRequest",
     "OnceRequest",
     "connect",

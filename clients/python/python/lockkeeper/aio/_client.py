@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Iterable, Mapping
 from typing import Any, Callable
 
 from .._base import SLOW_CLOSE, BaseClient, can_wait
-from .._options import NO_INPUT, lock_options, once_options
+from .._options import NO_INPUT, lock_options, once_options, set_options
 from .._signals import in_signal_handler
 from .._types import Duration, QueuePosition
 from .._users import User, current_user
 from ._lock import LockRequest
+from ._lock_all import LockAllRequest
 from ._once import OnceRequest
 from ._wait import Opening, returns_coroutine, wait
 
@@ -34,6 +35,28 @@ class Client(BaseClient):
     ) -> LockRequest:
         """Creates a request for `async with`. See `lockkeeper.Client.lock`."""
         return LockRequest(self, lock_options(name, timeout, purpose, shared), on_wait)
+
+    def lock_all(
+        self,
+        names: Iterable[str],
+        *,
+        timeout: Duration | None = None,
+        purpose: str = "",
+        on_wait: Callable[[QueuePosition], object] | None = None,
+    ) -> LockAllRequest:
+        """Creates a request for all of 1 to 64 exclusive locks. Such requests cannot deadlock."""
+        return LockAllRequest(self, set_options(names, timeout, purpose), on_wait)
+
+    def lock_any(
+        self,
+        names: Iterable[str],
+        *,
+        timeout: Duration | None = None,
+        purpose: str = "",
+        on_wait: Callable[[QueuePosition], object] | None = None,
+    ) -> LockRequest:
+        """Creates a request for one of 1 to 64 exclusive locks. `Lock.name` identifies it."""
+        return LockRequest(self, set_options(names, timeout, purpose), on_wait)
 
     def semaphore(
         self,
