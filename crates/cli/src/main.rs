@@ -32,7 +32,8 @@ use crate::args::{Cli, Command};
 use crate::commands::inspect::{explain, history, ls, session, watch, who};
 use crate::commands::server::{as_etcd, embedded};
 use crate::commands::{
-    access, bench, cert, cluster, demo, etcd, fence, health, import, lock, once, server, ui, unlock,
+    access, bench, cert, cluster, demo, detached, etcd, fence, health, import, lock, once, server,
+    ui, unlock,
 };
 use crate::connect::target::{self, Target};
 use crate::output::exit::{Failure, Reason};
@@ -100,14 +101,17 @@ fn run(cli: Cli, fds: Option<SupervisorFds>) -> Result<u8, Failure> {
             lock::run(&global, request, fds).await
         };
         match command {
-            Command::Lock(flags) => hold(flags.into()).await,
-            Command::Try(flags) => hold(flags.into()).await,
+            Command::Lock(flags) => hold(flags.try_into()?).await,
+            Command::Try(flags) => hold(flags.try_into()?).await,
             Command::Sem(flags) => hold(flags.into()).await,
             Command::Rw(flags) => hold(flags.into()).await,
             Command::Once(flags) => match flags.command {
                 Some(command) => once::admin::run(&global, command).await,
                 None => hold((*flags).try_into()?).await,
             },
+            Command::Acquire(flags) => detached::acquire(&global, &flags).await,
+            Command::Renew(flags) => detached::renew(&global, &flags).await,
+            Command::Release(flags) => detached::release(&global, &flags).await,
             Command::Ls(flags) => ls::run(&global, flags).await,
             Command::Who(flags) => who::run(&global, flags).await,
             Command::Explain(flags) => explain::run(&global, flags).await,

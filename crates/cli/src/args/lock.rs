@@ -106,15 +106,31 @@ impl WaitOptions {
     }
 }
 
+/// The locks of `lock` and `try`.
 #[derive(Args, Debug)]
-pub(crate) struct Lock {
-    /// Lock name, such as deploy/prod
-    pub(crate) name: String,
+pub(crate) struct Names {
+    /// Lock name, such as deploy/prod. Up to 64 names with --all or --any
+    #[arg(required = true, value_name = "NAME")]
+    pub(crate) names: Vec<String>,
 
     /// Acquire a shared (read) lock instead of an exclusive one
     #[arg(short, long)]
     pub(crate) shared: bool,
 
+    /// Acquire all the locks, in an order that cannot deadlock. The child process receives their
+    /// fencing tokens in LOCKKEEPER_TOKENS
+    #[arg(long, conflicts_with_all = ["shared", "any"])]
+    pub(crate) all: bool,
+
+    /// Acquire any one of the locks. The child process receives its name in LOCKKEEPER_LOCK
+    #[arg(long, conflicts_with = "shared")]
+    pub(crate) any: bool,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Lock {
+    #[command(flatten)]
+    pub(crate) names: Names,
     #[command(flatten)]
     pub(crate) waiting: WaitOptions,
     #[command(flatten)]
@@ -123,13 +139,8 @@ pub(crate) struct Lock {
 
 #[derive(Args, Debug)]
 pub(crate) struct Try {
-    /// Lock name, such as deploy/prod
-    pub(crate) name: String,
-
-    /// Acquire a shared (read) lock instead of an exclusive one
-    #[arg(short, long)]
-    pub(crate) shared: bool,
-
+    #[command(flatten)]
+    pub(crate) names: Names,
     #[command(flatten)]
     pub(crate) holding: HoldOptions,
 }

@@ -7,6 +7,7 @@ mod bench;
 mod cluster;
 #[cfg(test)]
 mod command_reference;
+mod detached;
 mod etcd;
 mod inspect;
 mod lock;
@@ -23,13 +24,14 @@ pub(crate) use self::bench::{Bench, Workload};
 pub(crate) use self::cluster::{
     CertCommand, ClusterCommand, Import, NewCert, Restore, ZooKeeperCommand,
 };
+pub(crate) use self::detached::{Acquire, HandleSource};
 pub(crate) use self::etcd::EtcdCommand;
 pub(crate) use self::inspect::{
     Confirmation, Explain, History, Ls, SessionCommand, Ui, Unlock, Watch, Who,
 };
 pub(crate) use self::lock::{
-    Age, Bulk, Dialect, HoldOptions, Lock, Once, OnceCommand, ProgressFormat, Rw, ScheduleOptions,
-    Sem, SetSchedule, Try, WaitFor,
+    Age, Bulk, Dialect, HoldOptions, Lock, Names, Once, OnceCommand, ProgressFormat, Rw,
+    ScheduleOptions, Sem, SetSchedule, Try, WaitFor,
 };
 pub(crate) use self::server::{Dev, Server};
 pub(crate) use self::values::{OnLost, Ttl, duration};
@@ -169,6 +171,15 @@ pub(crate) enum Command {
     /// Run a job only once, or once per scheduled time
     #[command(after_long_help = EXIT_CODES)]
     Once(Box<Once>),
+    /// Acquire a lock that stays held after this command exits, and print its fencing token
+    ///
+    /// Lockkeeper cannot stop your work when the lock expires. If the work is one command, use
+    /// `lock` instead.
+    Acquire(Acquire),
+    /// Hold a lock from `acquire` for another TTL. Exits with code 76 if it was lost
+    Renew(HandleSource),
+    /// Release a lock from `acquire`
+    Release(HandleSource),
     /// List the locks that are in use
     Ls(Ls),
     /// Show the holders and waiters of a lock

@@ -5,6 +5,7 @@ pub(crate) mod bench;
 pub(crate) mod cert;
 pub(crate) mod cluster;
 pub(crate) mod demo;
+pub(crate) mod detached;
 pub(crate) mod etcd;
 pub(crate) mod fence;
 pub(crate) mod health;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lockkeeper::views::{Hold, LockInfo};
 use lockkeeper::{Client, Error};
+use lockkeeper_api::DETACHED_LABEL;
 use tokio::time::timeout;
 
 use crate::args::{Confirmation, Global, Unlock};
@@ -104,6 +105,12 @@ fn preview(lock: Option<&LockInfo>, hold: &Hold, consent: Confirmation) -> Resul
             "  The holder will lose the lock immediately. Mutual exclusion is not guaranteed for \
              up to {ttl}, because the holder may not notice until then."
         )
+    } else if is_detached(hold) {
+        format!(
+            "  The lock is detached, so its holder learns of this only when a renewal fails. \
+             Unless the holder releases it, it is released in {}.",
+            remaining(hold)
+        )
     } else {
         format!(
             "  The holder will be notified to release the lock. If it does not, the lock is \
@@ -127,6 +134,13 @@ async fn revoke(client: &Client, hold: &Hold, flags: &Unlock) -> Result<(), Fail
         .admin()
         .revoke_with_reason(&hold.lock, hold.token, flags.consent.now, &flags.reason)
         .await?;
+    if is_detached(hold) && !flags.consent.now {
+        let (name, left) = (Printable(&hold.lock), remaining(hold));
+        return output::line(format!(
+            "{name}: revoked, and released in {left}, or one TTL after a leader change. If its \
+             work has ended, add --now"
+        ));
+    }
     let released = async {
         loop {
             let event = events.next().await?;
@@ -148,4 +162,12 @@ async fn revoke(client: &Client, hold: &Hold, flags: &Unlock) -> Result<(), Fail
             line(&with_name(&["who"], &hold.lock, &[]))
         )),
     }
+}
+
+fn is_detached(hold: &Hold) -> bool {
+    hold.owner.labels.iter().any(|(key, _)| key == DETACHED_LABEL)
+}
+
+fn remaining(hold: &Hold) -> String {
+    clock(hold.lease_left.unwrap_or(hold.ttl))
 }

@@ -161,6 +161,11 @@ impl Reason {
     pub(crate) const fn exit_code(self) -> u8 {
         self.codes().0
     }
+
+    /// Returns the reason for an error code of the client library or of a server.
+    pub(crate) fn of_code(code: &str) -> Option<Self> {
+        LIBRARY_REASONS.iter().copied().find(|reason| reason.code() == code)
+    }
 }
 
 /// An error for the user, with a description, an optional hint and an exit code.
@@ -191,6 +196,10 @@ impl Failure {
     pub(crate) fn advise(mut self, hint: impl Into<String>) -> Self {
         self.hint = hint.into();
         self
+    }
+
+    pub(crate) fn message(&self) -> &str {
+        &self.message
     }
 
     /// Overrides the exit code, as `-E` does.
@@ -306,7 +315,7 @@ impl From<Error> for Failure {
             Error::Refused(refused) if refused.code == RefusedCode::NotMissed => {
                 Self::new(reason, error.to_string()).advise(
                     "The command did not run. If the job's own records show that the work is \
-                     missing, make an extra run with --force, and pass the date yourself.",
+                     missing, replace --at with `--force -- env LOCKKEEPER_SCHEDULED_AT=TIME CMD`.",
                 )
             }
             Error::NoQuorum { reached, of } => {
@@ -369,8 +378,7 @@ const LIBRARY_REASONS: &[Reason] = &[
 ];
 
 fn reason_of(error: &Error) -> Reason {
-    let mut reasons = LIBRARY_REASONS.iter().copied();
-    reasons.find(|reason| reason.code() == error.code()).unwrap_or(Reason::Internal)
+    Reason::of_code(error.code()).unwrap_or(Reason::Internal)
 }
 
 #[cfg(test)]

@@ -103,6 +103,11 @@ impl Progress {
         }
     }
 
+    /// Sets the lock that further messages name.
+    pub(crate) fn rename(&mut self, lock: &str) {
+        (self.name, self.lock) = (lock.to_owned(), Printable(lock).to_string());
+    }
+
     /// Returns whether progress output is enabled.
     pub(crate) fn is_shown(&self) -> bool {
         self.form != Style::Silent

@@ -38,9 +38,19 @@ pub(crate) enum Control {
         /// Whether the terminal sent the signal to the whole job, including the command.
         is_terminals: bool,
     },
-    /// The lock is no longer needed, because the parent process exited or the stdout pipe was
-    /// closed.
-    LetGo,
+    /// The events that end a hold without a command. This is the response to [`Report::Holds`].
+    Ties(Ties),
+    /// The lock is no longer needed, because these events have occurred.
+    LetGo(Ties),
+}
+
+/// The events that release a lock without a command, besides signals.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Ties {
+    /// The parent process exits.
+    pub(crate) parent: bool,
+    /// The stdout pipe is closed.
+    pub(crate) reader: bool,
 }
 
 /// A message from the guardian to the supervisor.

@@ -27,8 +27,9 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
+use futures_util::future::select_all;
 use lockkeeper::clock::{Alarm, Boottime, Clock, SystemClock};
-use lockkeeper::{Lease, LossReason, State};
+use lockkeeper::{Guard, Lease, LossReason, State};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Signal, getpid, set_child_subreaper, setsid};
 use rustix::time::{Itimerspec, TimerfdTimerFlags, timerfd_settime};
@@ -40,7 +41,7 @@ use crate::output::hints::sudo_hint;
 use crate::output::progress::Progress;
 use crate::output::text;
 use crate::process::channel::{self, Control, Receiver, Report, Reporter};
-use crate::process::process_tree::{ProcessTree, exit_code_of};
+use crate::process::process_tree::{ProcessTree, exit_code_of, set_variables};
 use crate::process::recorder::Recorder;
 use crate::process::signals::Signals;
 
@@ -73,6 +74,8 @@ pub(crate) struct Job<'a> {
     pub(crate) waits_for_all: bool,
     /// The recorder that captures the command's output. Only `once` uses it.
     pub(crate) recorder: Option<&'a Recorder>,
+    /// The further locks of `--all`. They have the same session, and therefore the same deadline.
+    pub(crate) other_locks: &'a [Guard],
 }
 
 /// The outcome of running a command under a lock.
@@ -276,13 +279,14 @@ impl Guardian<'_> {
                 Some(_) => self.processes.request_orphans_stop(self.job.signal),
                 None => self.check_for_other_users(),
             }
+            let revocations = leases(self.guard, self.job).map(|lease| Box::pin(lease.revoked()));
             let (next, alarm) = (self.next_wakeup(), &mut self.alarm);
             tokio::select! {
                 biased;
                 () = poll_fn(|cx| alarm.poll_at(next, cx)) => {}
                 _ = exits.recv() => {}
                 reason = self.guard.lost(), if self.cause.is_none() => self.lose(reason),
-                () = self.guard.revoked(), if self.cause.is_none() => self.revoke(),
+                _ = select_all(revocations), if self.cause.is_none() => self.revoke(),
                 Ok(()) = deadline.changed() => {
                     let deadline = *deadline.borrow_and_update();
                     if self.job.on_lost != OnLost::Warn {
@@ -293,7 +297,7 @@ impl Guardian<'_> {
                     Some(Control::Signal { number, is_terminals }) => {
                         self.handle_signal(number, is_terminals);
                     }
-                    Some(Control::Begin | Control::Alarm | Control::LetGo) => {}
+                    Some(_) => {}
                     None => self.begin_stop(),
                 },
                 signal = signals.next_detached() => {
@@ -333,7 +337,7 @@ impl Guardian<'_> {
             return;
         }
         if self.cause.is_none()
-            && let State::Lost(reason) = self.guard.state()
+            && let State::Lost(reason) = self.state()
         {
             self.lose(reason);
         } else if self.job.on_lost != OnLost::Warn && now >= self.stop_at() {
@@ -344,6 +348,12 @@ impl Guardian<'_> {
             self.cause = Some(Cause::MaxHold);
             self.begin_stop();
         }
+    }
+
+    /// Returns the state of a lost lock, if there is one.
+    fn state(&self) -> State {
+        let mut states = leases(self.guard, self.job).map(Lease::state);
+        states.find(|state| !state.is_held()).unwrap_or_else(|| self.guard.state())
     }
 
     fn stop_at(&self) -> Boottime {
@@ -384,7 +394,7 @@ impl Guardian<'_> {
 
     fn revoke(&mut self) {
         // `Lease::revoked` also completes when the lock is lost.
-        if let State::Lost(reason) = self.guard.state() {
+        if let State::Lost(reason) = self.state() {
             return self.lose(reason);
         }
         self.cause = Some(Cause::Revoked);
@@ -426,9 +436,8 @@ impl Guardian<'_> {
     /// Runs the `CMD` of `--on-lost exec:CMD`. Its process is killed together with the processes of
     /// the main command.
     fn run_stop_command(&self, command: &str) -> io::Result<()> {
-        std::process::Command::new("/bin/sh")
+        set_variables(&mut std::process::Command::new("/bin/sh"), &self.job.variables)
             .args(["-c", command])
-            .envs(self.job.variables.iter().map(|(name, value)| (name, value)))
             .env("LOCKKEEPER_PID", self.processes.leader().as_raw_pid().to_string())
             .stdin(std::process::Stdio::null())
             .spawn()
@@ -503,7 +512,7 @@ impl Guardian<'_> {
     fn cause(&self) -> Option<(Reason, String)> {
         let ttl = text::duration(self.guard.session().ttl);
         // The command may have exited before the loss was detected, for example after a suspend.
-        let cause = match (self.cause, self.guard.state()) {
+        let cause = match (self.cause, self.state()) {
             (Some(Cause::Expiring(_)) | None, State::Lost(reason)) => Some(Cause::Lost(reason)),
             (cause, _) => cause,
         };
@@ -552,6 +561,10 @@ impl Guardian<'_> {
             _ => "stop signal",
         }
     }
+}
+
+fn leases<'a>(guard: &'a Lease, job: &'a Job<'a>) -> impl Iterator<Item = &'a Lease> {
+    std::iter::once(guard).chain(job.other_locks.iter().map(|guard| &**guard))
 }
 
 fn not_started(job: &Job<'_>, error: &io::Error) -> Failure {

@@ -28,6 +28,19 @@ use crate::connect::embedded;
 use crate::process::recorder::Recorder;
 use crate::procfs::process_group;
 
+/// The variables that name a command's locks. A nested command must not inherit any of them.
+pub(crate) const LOCK_VARIABLES: [&str; 3] =
+    ["LOCKKEEPER_LOCK", "LOCKKEEPER_TOKEN", "LOCKKEEPER_TOKENS"];
+
+/// Replaces the variables that a command would inherit from an enclosing `lockkeeper`.
+pub(crate) fn set_variables<'a>(
+    command: &'a mut Command,
+    variables: &[(&'static str, String)],
+) -> &'a mut Command {
+    let command = LOCK_VARIABLES.iter().fold(command, Command::env_remove);
+    command.envs(variables.iter().map(|(name, value)| (name, value)))
+}
+
 /// A command and its descendants. Process exits are detected only by [`ProcessTree::reap`].
 #[derive(Debug)]
 pub(crate) struct ProcessTree {
@@ -54,12 +67,11 @@ impl ProcessTree {
         let (program, arguments) =
             command.split_first().ok_or_else(|| io::Error::from(io::ErrorKind::InvalidInput))?;
         let start = |command: &mut Command| {
-            let variables = variables.iter().map(|(name, value)| (name, value));
             if let Some(recorder) = recorder {
                 let [output, errors] = recorder.ends()?;
                 command.stdout(output).stderr(errors);
             }
-            command.args(arguments).envs(variables).spawn()
+            set_variables(command, variables).args(arguments).spawn()
         };
         let child = match start(&mut Command::new(program)) {
             // The file is a script without a `#!` line. Run it with `sh`, as POSIX specifies and as

@@ -34,7 +34,7 @@ use rustix::time::{TimerfdClockId, TimerfdFlags, timerfd_create};
 
 use crate::args::HoldOptions;
 use crate::output::exit::{Failure, Reason};
-use crate::process::channel::{self, Control, Report};
+use crate::process::channel::{self, Control, Report, Ties};
 use crate::process::process_tree;
 use crate::process::signals::is_ignored;
 
@@ -179,8 +179,9 @@ impl Supervisor {
                 process_tree::kill_descendants(self.guardian_id());
             }
             if is_ready[3..].contains(&true) {
-                (self.has_reader, self.parent) = (false, None);
-                self.send(Control::LetGo);
+                let parent = self.parent.take().is_some_and(|parent| has_ended(&parent));
+                let reader = std::mem::take(&mut self.has_reader) && is_ready[3];
+                self.send(Control::LetGo(Ties { parent, reader }));
             }
         }
     }
@@ -190,6 +191,10 @@ impl Supervisor {
             Report::Asks | Report::Leave(_) => {}
             Report::Holds { url, session, secret } => {
                 self.session = Some((url, SessionId(session), secret));
+                self.send(Control::Ties(Ties {
+                    parent: self.parent.is_some(),
+                    reader: self.has_reader,
+                }));
             }
             Report::Interrupted => self.guardian_is_interrupted = true,
         }

@@ -64,3 +64,51 @@ fn readme_commands_run() {
     assert!(!jobs.is_empty());
     assert_eq!(home.read("ran").lines().collect::<Vec<_>>(), jobs);
 }
+
+/// Runs a script beside a server at the CI guide's address, and returns what it prints.
+fn run_with_server(home: &Home, script: &str) -> String {
+    let start = "lockkeeper dev --listen 127.0.0.1:2379 > server.log 2>&1 &
+        export LOCKKEEPER_URL=lockkeeper://127.0.0.1:2379 API=http://127.0.0.1:2379/api/v1
+        until lockkeeper health > /dev/null 2>&1; do sleep 0.1; done";
+    run_isolated(home, &format!("{start}\n{script}")).stdout
+}
+
+#[test]
+fn ci_guide_recipes_release_their_lock() {
+    let yaml = blocks("docs/guides/ci.md", "yaml");
+    let commands = |recipe: &String| {
+        let lines = recipe.lines().filter_map(|line| line.split_once("lockkeeper "));
+        lines.map(|(_, rest)| format!("lockkeeper {rest} || exit\n")).collect::<String>()
+    };
+    let recipes =
+        yaml.iter().map(commands).chain(blocks("docs/guides/ci.md", "sh").into_iter().take(1));
+    for (recipe, status) in recipes.collect::<Vec<_>>().iter().zip([0, 0, 3]) {
+        let home = Home::new();
+        fs::write(home.path("recipe"), recipe).unwrap();
+        let script = format!(
+            "printf '#!/bin/sh\nlockkeeper try deploy/prod -- true || exit 3' > migrate.sh
+            chmod +x migrate.sh; export LOCKKEEPER_HANDLE_FILE=h
+            sh recipe || test $? = {status}
+            lockkeeper history deploy/prod | grep released > /dev/null
+            lockkeeper try deploy/prod -- echo free"
+        );
+        assert!(run_with_server(&home, &script).ends_with("free\n"), "{recipe}");
+    }
+}
+
+#[test]
+fn ci_guide_http_examples_run() {
+    let (home, page) = (Home::new(), "docs/guides/ci.md");
+    fs::write(home.path("example.sh"), &blocks(page, "sh")[1]).unwrap();
+    fs::write(home.path("example.mjs"), blocks(page, "js").concat()).unwrap();
+    fs::write(home.path("example.go"), blocks(page, "go").concat()).unwrap();
+    let mut build = std::process::Command::new("go");
+    Finished::run(build.args(["build", "example.go"]).current_dir(home.path(""))).assert(0, &[]);
+    let script = "sh example.sh; lockkeeper lock deploy/prod -- sh -c '! sh example.sh'
+        ./example; node example.mjs; node example.mjs
+        lockkeeper once charge/order-42 -- false; lockkeeper try deploy/prod -- echo free";
+    let printed = run_with_server(&home, script);
+    let count = |text| printed.matches(text).count();
+    let counts = ["deploying with token 1", "charging", "receipt-42", "free"].map(count);
+    assert_eq!(counts, [2, 1, 3, 1], "{printed}");
+}

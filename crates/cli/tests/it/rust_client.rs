@@ -318,3 +318,39 @@ fn flush_waits_for_the_release_of_a_dropped_guard() {
     test.run(flush);
     assert_eq!(test.counts("x"), (0, 0));
 }
+
+#[test]
+fn lock_any_cancels_its_other_requests_after_a_reconnection() {
+    let test = Fixture::start(LONG_TTL);
+    let [x, y] = ["x", "y"].map(|name| test.run(test.observer.lock(name).acquire()).unwrap());
+    let mut any = pin!(test.client.lock_any(["x", "y"]).acquire());
+    eventually("both requests are queued", || {
+        test.assert_pending(any.as_mut());
+        test.counts("x") == (1, 1) && test.counts("y") == (1, 1)
+    });
+    drop(x);
+    eventually("the grant arrives", || test.client.stats().held == 1);
+    test.relay.freeze(true);
+    let guard = test.run(any).unwrap();
+    test.run(y.release()).unwrap();
+    test.relay.reset();
+    test.relay.freeze(false);
+    test.wait_for_counts("y", (0, 0));
+    assert_eq!((guard.name(), test.counts("x")), ("x", (1, 0)));
+}
+
+#[test]
+fn lock_any_reports_an_outage_after_one_timeout() {
+    let test = Fixture::start(LONG_TTL);
+    drop(test.acquire("x"));
+    test.relay.freeze(true);
+    // A timeout for each name would exceed the test's own.
+    let pool = test.client.lock_any((0..64).map(|n| n.to_string()));
+    for limit in [Duration::ZERO, Duration::from_secs(2)] {
+        let error = test.run(pool.clone().wait_at_most(limit).acquire()).unwrap_err();
+        assert!(
+            matches!(error, Error::Unavailable { .. } | Error::Unreachable { .. }),
+            "{error:?}"
+        );
+    }
+}

@@ -32,8 +32,8 @@ pub(super) async fn cancelled(receiver: &mut Receiver, signals: &mut Signals) ->
                         return Cancellation::Signal { signal, is_terminals };
                     }
                 }
-                Some(Control::Begin | Control::Alarm) => {}
-                Some(Control::LetGo) | None => return Cancellation::Abandoned,
+                Some(Control::Begin | Control::Alarm | Control::Ties(_)) => {}
+                Some(Control::LetGo(_)) | None => return Cancellation::Abandoned,
             },
             // This process is still in the job's process group, so it receives terminal signals
             // directly.

@@ -3,6 +3,7 @@
 use lockkeeper::{Client, Error, RefusedCode};
 
 use super::request::LockRequest;
+use super::set::LockSet;
 use crate::output::exit::{Failure, Reason};
 use crate::output::{restore_grace, text};
 
@@ -30,7 +31,10 @@ pub(super) async fn explain_failure(
 fn not_acquired(error: Error, request: &LockRequest) -> Failure {
     if let Error::Lost(reason) = error {
         let lock = text::Printable(&request.name);
-        let what = format!("not acquired: the queue position for {lock} was lost: {reason}");
+        let what = match request.set {
+            Some(_) => format!("not acquired: {lock}: one of the locks was lost: {reason}"),
+            None => format!("not acquired: the queue position for {lock} was lost: {reason}"),
+        };
         return Failure::new(Reason::QueueEntryLost, what);
     }
     if matches!(&error, Error::Refused(refused) if refused.code == RefusedCode::OtherSchedule)
@@ -41,7 +45,10 @@ fn not_acquired(error: Error, request: &LockRequest) -> Failure {
     // The cluster's error message already names the lock.
     let is_named = matches!(error, Error::Refused(_));
     let failure = Failure::from(error);
-    if failure.is_conflict() {
+    let is_pool = request.set.as_ref().is_some_and(LockSet::has_alternatives);
+    if failure.is_conflict() && is_pool {
+        failure.about(&request.name).with_exit_code(request.holding.conflict_exit_code)
+    } else if failure.is_conflict() {
         failure.with_exit_code(request.holding.conflict_exit_code)
     } else if is_named {
         failure

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use lockkeeper::{Client, Error, Guard, LossReason, State};
 use rustix::process::Signal;
 use serde_json::json;
@@ -14,12 +15,17 @@ use crate::output;
 use crate::output::exit::{Failure, Reason};
 use crate::output::progress::Progress;
 use crate::output::text;
-use crate::process::channel::{Control, Receiver, Report, Reporter};
+use crate::process::channel::{Control, Receiver, Report, Reporter, Ties};
 use crate::process::guardian::detach_from_terminal;
 use crate::process::signals::Signals;
 
 /// The maximum time that the program waits for a release to complete before it exits.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const SIGNAL: &str = "this process received a signal";
+
+const ACQUIRE_ADVICE: &str =
+    "To hold a lock across the steps of a script or pipeline, use `lockkeeper acquire`.";
 
 /// Prints the fencing token and keeps holding the lock. Returns when a signal arrives, the
 /// supervisor requests a release, `--max-hold` expires, or the lock is lost or revoked.
@@ -27,8 +33,8 @@ pub(crate) async fn until_signal(
     global: &Global,
     holding: &HoldOptions,
     guard: &Guard,
-    receiver: &mut Receiver,
-    signals: &mut Signals,
+    (receiver, signals): (&mut Receiver, &mut Signals),
+    progress: &mut Progress,
 ) -> Result<u8, Failure> {
     detach_from_terminal();
     match global.output {
@@ -51,23 +57,44 @@ pub(crate) async fn until_signal(
                 Some(Control::Signal { number, .. })
                     if [Signal::USR1, Signal::USR2].iter().any(|usr| usr.as_raw() == number) => {}
                 Some(Control::Begin | Control::Alarm) => {}
-                Some(Control::Signal { .. } | Control::LetGo) | None => return,
+                Some(Control::Ties(ties)) => progress.advise(&rule(ties, holding), ACQUIRE_ADVICE),
+                Some(Control::Signal { .. }) => return SIGNAL,
+                Some(Control::LetGo(Ties { parent: true, .. })) => {
+                    return "its parent process exited";
+                }
+                Some(Control::LetGo(_)) => return "its output was closed",
+                None => return "the supervisor process exited",
             }
         }
     };
-    tokio::select! {
-        () = end => Ok(0),
-        _ = signals.next_detached() => Ok(0),
-        reason = guard.lost() => Err(lost(reason)),
-        () = guard.revoked() => Err(match guard.state() {
+    let why = tokio::select! {
+        why = end => why,
+        _ = signals.next_detached() => SIGNAL,
+        reason = guard.lost() => return Err(lost(reason)),
+        () = guard.revoked() => return Err(match guard.state() {
             State::Lost(reason) => lost(reason),
             State::Held | State::Suspended { .. } => {
                 let what = "REVOKED: an operator revoked the lock, and it was released";
                 Failure::new(Reason::Revoked, what)
             }
         }),
-        () = max_hold => Ok(0),
-    }
+        () = max_hold => "--max-hold has passed",
+    };
+    progress.note(&format!("releasing the lock because {why}"));
+    Ok(0)
+}
+
+/// Describes when the lock is released.
+fn rule(ties: Ties, holding: &HoldOptions) -> String {
+    let ends = [
+        (true, "this process receives a signal"),
+        (ties.parent, "its parent process exits"),
+        (ties.reader, "its output is closed"),
+        (holding.max_hold.is_some(), "--max-hold has passed"),
+    ];
+    let ends: Vec<_> =
+        ends.into_iter().filter_map(|(applies, end)| applies.then_some(end)).collect();
+    format!("holding the lock until {}", ends.join(", or "))
 }
 
 fn lost(reason: LossReason) -> Failure {
@@ -75,28 +102,31 @@ fn lost(reason: LossReason) -> Failure {
         .advise("The next holder will receive a greater fencing token.")
 }
 
-/// Releases the lock and closes the session. Returns `ended` unchanged, because a failed release
+/// Releases the locks and closes the session. Returns `ended` unchanged, because a failed release
 /// does not affect the work that the command has already done.
 ///
 /// If no server responds in time, the supervisor exits, and this process keeps retrying in the
 /// background until the lease expires.
 pub(crate) async fn release(
     client: Option<Client>,
-    guard: Guard,
+    guards: Vec<Guard>,
     held: Duration,
     ended: Result<u8, Failure>,
     reporter: &Reporter,
     progress: &mut Progress,
 ) -> Result<u8, Failure> {
-    let left = guard.remaining();
+    let left = guards.iter().map(|guard| guard.remaining()).max().unwrap_or_default();
     let close = async {
         if let Some(client) = client {
             client.close().await;
         }
     };
-    let mut releasing = std::pin::pin!(guard.release());
+    let mut releasing = std::pin::pin!(async {
+        let released = join_all(guards.into_iter().map(Guard::release)).await;
+        released.into_iter().try_for_each(|released| released.map(drop))
+    });
     match timeout(CLOSE_TIMEOUT, &mut releasing).await {
-        Ok(Ok(_)) => progress.released(held),
+        Ok(Ok(())) => progress.released(held),
         Ok(Err(Error::Lost(_))) => {}
         Ok(Err(error)) => {
             progress.note(&format!("cannot release the lock ({error}); {}", describe_expiry(left)))

@@ -6,18 +6,22 @@ mod diagnostics;
 mod hold;
 mod owner;
 mod request;
+mod set;
 mod ttl;
 mod wait;
 
 use std::io;
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use lockkeeper::views::Owner;
-use lockkeeper::{Client, Lease, SessionId};
+use lockkeeper::{Client, Guard, Lease, SessionId};
 use tokio::time::{Instant, timeout};
 
 use self::cancel::{cancelled, interrupted};
 use self::owner::owner;
+pub(crate) use self::owner::truncate;
 use self::request::{LockRequest, check};
 use self::ttl::grace;
 use self::wait::{WaitOutcome, acquire};
@@ -30,6 +34,7 @@ use crate::output::progress::Progress;
 use crate::output::text;
 use crate::process::channel::{Receiver, Report};
 use crate::process::guardian::{self, Ended, Job, SupervisorFds};
+use crate::process::process_tree::LOCK_VARIABLES;
 use crate::process::signals::Signals;
 
 /// The timeout for closing the session after the lock could not be acquired. Closing the session
@@ -52,7 +57,7 @@ pub(crate) async fn run(
     let mut rx = Receiver::new(fds.pipe)?;
     check(&request)?;
     let target = Target::of(global)?;
-    let (options, owner) = (&request.holding, owner(&request.holding));
+    let (options, owner) = (&request.holding, owner(&request));
     let mut progress = Progress::new(options.progress, global, &request.name);
     let (start, mut client, reporter) = (Instant::now(), None, rx.reporter());
     let builder = target.client()?.owner(owner.clone());
@@ -84,8 +89,8 @@ pub(crate) async fn run(
         grace(options, session.ttl)
     };
     let acquired = Acquired { waited: start.elapsed(), at: text::now_rfc3339(), url: target.url() };
-    let guard = match outcome {
-        WaitOutcome::Held(guard) => guard,
+    let guards = match outcome {
+        WaitOutcome::Held(guards) => guards,
         WaitOutcome::Once(begun) => {
             let plan = request.once.ok_or_else(|| io::Error::other("`once` has no options"))?;
             let outcome = once::resolve(global, &plan, *begun, client.as_ref(), &mut progress);
@@ -98,20 +103,44 @@ pub(crate) async fn run(
             return once::attempt(job, &plan, attempt, client, fds, &mut progress).await;
         }
     };
-    let grace = holds(&guard)?;
-    progress.acquired(guard.token());
-    let ended = if options.command.is_empty() {
-        hold::until_signal(global, options, &guard, &mut rx, &mut signals).await
+    let guard = guards.first().ok_or_else(|| io::Error::other("no lock is held"))?;
+    let job = job(options, holds(guard)?, variables(guard, &owner, &acquired));
+    let (events, locks) = ((&mut rx, &mut signals, &fds.alarm), (guard, &guards[1..]));
+    let ended = work(global, &request, job, locks, events, &mut progress).await;
+    let held = start.elapsed() - acquired.waited;
+    hold::release(client, guards, held, ended, &reporter, &mut progress).await
+}
+
+/// Runs the command under the granted locks. Without a command, holds the lock until it should end.
+async fn work<'a>(
+    global: &Global,
+    request: &LockRequest,
+    mut job: Job<'a>,
+    (guard, others): (&Guard, &'a [Guard]),
+    (rx, signals, alarm): (&mut Receiver, &mut Signals, &OwnedFd),
+    progress: &mut Progress,
+) -> Result<u8, Failure> {
+    let needs_all = request.set.as_ref().is_some_and(|set| set.needs_all);
+    let mut guards = std::iter::once(guard).chain(others);
+    if needs_all {
+        job.variables.retain(|(name, _)| !LOCK_VARIABLES.contains(name));
+        job.variables.push(("LOCKKEEPER_TOKENS", set::tokens(guards.clone())));
+        job.other_locks = others;
     } else {
-        let job = job(options, grace, variables(&guard, &owner, &acquired));
-        match guardian::run(&job, &guard, (&mut rx, &fds.alarm), &mut progress).await {
+        progress.rename(guard.name());
+    }
+    progress.acquired(guard.token());
+    let ended = if job.command.is_empty() {
+        hold::until_signal(global, &request.holding, guard, (rx, signals), progress).await
+    } else {
+        match guardian::run(&job, guard, (rx, alarm), progress).await {
             Ended::NotStarted(failure) => Err(failure),
             Ended::Over { result, .. } => result,
         }
     };
-    let ended = ended.map_err(|failure| failure.about(&request.name));
-    let held = start.elapsed() - acquired.waited;
-    hold::release(client, guard, held, ended, &reporter, &mut progress).await
+    // `revoked` also completes for a lost lock.
+    let named = guards.find(|guard| !needs_all || guard.revoked().now_or_never().is_some());
+    ended.map_err(|failure| failure.about(named.map_or(&request.name, |guard| guard.name())))
 }
 
 /// Closes the client after a failed wait. If that times out, the queue entry is removed when the
@@ -138,6 +167,7 @@ fn job<'a>(
         max_hold: holding.max_hold,
         waits_for_all: holding.wait_for == WaitFor::All,
         recorder: None,
+        other_locks: &[],
     }
 }
 

@@ -4,8 +4,10 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use lockkeeper::views::Owner;
+use lockkeeper_api::WAITS_FOR_ANY_LABEL;
 
-use crate::args::HoldOptions;
+use super::request::LockRequest;
+use super::set::LockSet;
 use crate::output::text;
 
 /// The maximum length, in bytes, that the cluster accepts for a program name or a purpose.
@@ -16,7 +18,7 @@ const OWNER_BYTES_MAX: usize = 256;
 ///
 /// The command's arguments are omitted because they may contain passwords. Other clients can read
 /// the description, and servers store it in their logs and backups.
-pub(super) fn owner(holding: &HoldOptions) -> Owner {
+pub(super) fn owner(LockRequest { holding, set, .. }: &LockRequest) -> Owner {
     let mut owner = Owner::of_this_process();
     owner.pid =
         rustix::process::getppid().map_or(owner.pid, |pid| pid.as_raw_pid().cast_unsigned());
@@ -28,6 +30,10 @@ pub(super) fn owner(holding: &HoldOptions) -> Owner {
     };
     // `explain` uses this label to find deadlocks between nested commands.
     owner.labels.extend(text::enclosing_session().map(|id| ("parent".to_owned(), id.to_string())));
+    if set.as_ref().is_some_and(LockSet::has_alternatives) {
+        let (key, value) = WAITS_FOR_ANY_LABEL;
+        owner.labels.push((key.to_owned(), value.to_owned()));
+    }
     owner
 }
 
@@ -38,7 +44,7 @@ fn program_name(program: &OsStr) -> String {
 
 /// Truncates descriptive text to the cluster's length limit, so that a job never fails because its
 /// description is too long.
-pub(super) fn truncate(text: &str) -> String {
+pub(crate) fn truncate(text: &str) -> String {
     let whole = text.char_indices().map(|(at, c)| at + c.len_utf8());
     let end = whole.take_while(|end| *end <= OWNER_BYTES_MAX).last().unwrap_or(0);
     text[..end].to_owned()

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use lockkeeper::Mode;
 
+use super::set::LockSet;
 use super::ttl::{grace, min_ttl};
 use crate::args::{self, HoldOptions};
 use crate::commands::once::options::OnceOptions;
@@ -12,7 +13,9 @@ use crate::output::exit::{Failure, Reason};
 /// A lock request, built from the arguments of `lock`, `try`, `sem`, `rw` or `once`.
 #[derive(Debug)]
 pub(crate) struct LockRequest {
+    /// The lock name, or a description of `set`.
     pub(super) name: String,
+    pub(super) set: Option<LockSet>,
     pub(super) mode: Mode,
     /// How long to wait for the lock, or `None` to wait indefinitely.
     pub(super) wait: Option<Duration>,
@@ -21,19 +24,31 @@ pub(crate) struct LockRequest {
     pub(super) once: Option<OnceOptions>,
 }
 
-impl From<args::Lock> for LockRequest {
-    fn from(lock: args::Lock) -> Self {
-        let wait = lock.waiting.limit();
-        let (name, mode) = (lock.name, shared(lock.shared));
-        Self { name, mode, wait, holding: lock.holding, once: None }
+impl LockRequest {
+    fn of(
+        names: &args::Names,
+        wait: Option<Duration>,
+        holding: HoldOptions,
+    ) -> Result<Self, Failure> {
+        let (mode, set) = (shared(names.shared), LockSet::of(names, &holding)?);
+        let name = set.as_ref().map_or_else(|| names.names.concat(), LockSet::to_string);
+        Ok(Self { name, set, mode, wait, holding, once: None })
     }
 }
 
-impl From<args::Try> for LockRequest {
-    fn from(lock: args::Try) -> Self {
-        let wait = Some(Duration::ZERO);
-        let (name, mode) = (lock.name, shared(lock.shared));
-        Self { name, mode, wait, holding: lock.holding, once: None }
+impl TryFrom<args::Lock> for LockRequest {
+    type Error = Failure;
+
+    fn try_from(lock: args::Lock) -> Result<Self, Failure> {
+        Self::of(&lock.names, lock.waiting.limit(), lock.holding)
+    }
+}
+
+impl TryFrom<args::Try> for LockRequest {
+    type Error = Failure;
+
+    fn try_from(lock: args::Try) -> Result<Self, Failure> {
+        Self::of(&lock.names, Some(Duration::ZERO), lock.holding)
     }
 }
 
@@ -41,14 +56,14 @@ impl From<args::Sem> for LockRequest {
     fn from(sem: args::Sem) -> Self {
         let mode = Mode::Permits { take: sem.take, of: sem.permits };
         let wait = sem.waiting.limit();
-        Self { name: sem.name, mode, wait, holding: sem.holding, once: None }
+        Self { name: sem.name, set: None, mode, wait, holding: sem.holding, once: None }
     }
 }
 
 impl From<args::Rw> for LockRequest {
     fn from(rw: args::Rw) -> Self {
         let (wait, mode) = (rw.waiting.limit(), shared(rw.read));
-        Self { name: rw.name, mode, wait, holding: rw.holding, once: None }
+        Self { name: rw.name, set: None, mode, wait, holding: rw.holding, once: None }
     }
 }
 
@@ -60,6 +75,7 @@ impl TryFrom<args::Once> for LockRequest {
         Ok(Self {
             // clap requires it.
             name: once.name.unwrap_or_default(),
+            set: None,
             mode: Mode::Exclusive,
             wait: once.waiting.limit(),
             holding: once.holding,

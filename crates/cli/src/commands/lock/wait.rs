@@ -31,8 +31,8 @@ const LIST_MAX: u32 = 1_000;
 
 /// The result of a successful wait.
 pub(super) enum WaitOutcome {
-    /// The lock was granted.
-    Held(Guard),
+    /// The locks were granted. There is one, except with `--all`.
+    Held(Vec<Guard>),
     /// The cluster's response to a run-once request.
     Once(Box<Begun<Once>>),
 }
@@ -85,6 +85,10 @@ async fn wait(
             let begun = once.on_wait(on_wait).on_notice(on_notice).begin_record().await?;
             return Ok(WaitOutcome::Once(Box::new(begun)));
         }
+        if let Some(set) = &request.set {
+            let guards = set.acquire(client, (purpose, request.wait), on_wait, on_notice).await;
+            return guards.map(WaitOutcome::Held);
+        }
         let mut lock = client.lock(&request.name).purpose(purpose);
         lock = match request.mode {
             Mode::Exclusive => lock,
@@ -94,11 +98,11 @@ async fn wait(
         if let Some(limit) = request.wait {
             lock = lock.wait_at_most(limit);
         }
-        lock.on_wait(on_wait).on_notice(on_notice).acquire().await.map(WaitOutcome::Held)
+        Ok(WaitOutcome::Held(vec![lock.on_wait(on_wait).on_notice(on_notice).acquire().await?]))
     };
     let mut acquiring = std::pin::pin!(requesting);
     let mut tracking = std::pin::pin!(track_queue(client, &request.name, &status_channel));
-    let mut is_tracking = progress.is_shown();
+    let mut is_tracking = progress.is_shown() && request.set.is_none();
     loop {
         tokio::select! {
             biased;

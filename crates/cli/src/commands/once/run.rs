@@ -95,7 +95,9 @@ fn announce(plan: &OnceOptions, attempt: &Attempt, progress: &mut Progress) {
             None if plan.every.is_some() && !plan.again => "for the next interval".to_owned(),
             None => "again".to_owned(),
         };
-        progress.note(&format!("the previous run was interrupted; running the command {which}"));
+        progress.note(&format!(
+            "the previous run failed or was interrupted; running the command {which}"
+        ));
     } else if let Some(warning) = plan.start().filter(|_| !plan.force).and_then(Start::warning) {
         progress.warn(&warning);
     }
@@ -297,7 +299,7 @@ async fn is_cancelled(receiver: &mut Receiver) {
         match receiver.next().await {
             Some(Control::Signal { number, .. })
                 if [Signal::USR1, Signal::USR2].iter().any(|usr| usr.as_raw() == number) => {}
-            Some(Control::Begin | Control::Alarm | Control::LetGo) => {}
+            Some(Control::Begin | Control::Alarm | Control::Ties(_) | Control::LetGo(_)) => {}
             Some(Control::Signal { .. }) | None => return,
         }
     }

@@ -1,0 +1,218 @@
+//! The `acquire`, `renew` and `release` commands, which use the HTTP API's detached locks.
+
+mod calls;
+mod handle_file;
+
+use std::time::Duration;
+
+use lockkeeper::views::Owner;
+use lockkeeper_api::detached::{Granted, Handle, Mode, Open, Released, Status};
+use serde_json::json;
+use tokio::time::Instant;
+
+use self::calls::{Rejected, Servers};
+use self::handle_file::HandleFile;
+use crate::args::{Acquire, Global, HandleSource, Output, ProgressFormat};
+use crate::commands::lock::truncate;
+use crate::output::exit::{Failure, Reason};
+use crate::output::progress::Progress;
+use crate::output::{self, hints, text};
+use crate::process::signals::Signals;
+
+/// How long one call waits in the queue. A short call detects a silent server while the waiter's
+/// session can still be renewed elsewhere. A grant ends the call immediately.
+const CALL_WAIT: Duration = Duration::from_secs(2);
+
+/// The shortest time for which `acquire` waits for the servers, as `try` does.
+const OUTAGE_MIN: Duration = Duration::from_secs(5);
+
+/// How long `renew` and `release` wait for the servers.
+const OUTAGE_MAX: Duration = Duration::from_secs(15);
+
+/// How long a failed `acquire` tries to leave the queue.
+const WITHDRAW_MAX: Duration = Duration::from_secs(2);
+
+/// A waiter's session cannot expire within this time after a call was sent.
+const WAITER_TTL: Duration = Duration::from_secs(9);
+
+pub(crate) async fn acquire(global: &Global, flags: &Acquire) -> Result<u8, Failure> {
+    let (servers, mut signals) = (Servers::of(global)?, Signals::for_viewer()?);
+    let file = HandleFile::open(&flags.handle_file)?;
+    let mut waiter = Waiter { servers: &servers, flags, file, handle: None, begun: Instant::now() };
+    let mut progress = Progress::new(ProgressFormat::Plain, global, &flags.name);
+    let granted = tokio::select! {
+        granted = waiter.acquire(&mut progress) => granted,
+        signal = signals.next_termination() => {
+            let reason = Reason::Interrupted(u8::try_from(signal.as_raw()).unwrap_or(0));
+            Err(Failure::new(reason, "interrupted while waiting").about(&flags.name))
+        }
+    };
+    let Err(failure) = granted.and_then(|granted| print(global, &granted, true)) else {
+        return Ok(0);
+    };
+    if let Some(handle) = &waiter.handle {
+        let until = Some(Instant::now() + WITHDRAW_MAX);
+        if servers.call::<Released>("release", handle, until).await.is_err() {
+            progress.warn("the request could not be withdrawn, so run `lockkeeper release`");
+        }
+    }
+    Err(match failure.is_conflict() {
+        true if global.quiet => failure.with_exit_code(flags.conflict_exit_code).without_message(),
+        true => failure.with_exit_code(flags.conflict_exit_code),
+        false => failure,
+    })
+}
+
+pub(crate) async fn renew(global: &Global, source: &HandleSource) -> Result<u8, Failure> {
+    let empty = || Failure::new(Reason::Lost, "`acquire` has stored no handle, so no lock is held");
+    let (handle, sent) = (handle_file::read(source)?.ok_or_else(empty)?, Instant::now());
+    let granted = Servers::of(global)?.call("renew", &handle, Some(sent + OUTAGE_MAX)).await?;
+    let granted = from_now(granted, sent);
+    if granted.valid_ms == 0 {
+        let what = "the renewal took longer than the TTL, so the lock may have expired";
+        return Err(Failure::new(Reason::Unavailable, what).advise("Run `renew` again."));
+    }
+    print(global, &granted, false).map(|()| 0)
+}
+
+pub(crate) async fn release(global: &Global, source: &HandleSource) -> Result<u8, Failure> {
+    let until = Some(Instant::now() + OUTAGE_MAX);
+    let released = match handle_file::read(source)? {
+        Some(handle) => Servers::of(global)?.call("release", &handle, until).await?,
+        None => Released { was_held: false },
+    };
+    if global.output == Output::Json {
+        output::line(json!(released))?;
+    } else if !released.was_held {
+        let mut progress = Progress::new(ProgressFormat::Plain, global, "release");
+        progress.note("the lock was not held: it was never granted, was lost, or was released");
+    }
+    Ok(0)
+}
+
+/// Makes `valid_ms` relative to the current time.
+fn from_now(granted: Granted, sent: Instant) -> Granted {
+    Granted { valid_ms: granted.valid_ms.saturating_sub(millis(sent.elapsed())), ..granted }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn print(global: &Global, granted: &Granted, prints_token: bool) -> Result<(), Failure> {
+    let Granted { name, token, valid_ms } = granted;
+    match global.output {
+        Output::Json => output::line(json!({ "lock": name, "token": token, "valid_ms": valid_ms })),
+        Output::Table if prints_token => output::line(token),
+        Output::Table => Ok(()),
+    }
+}
+
+/// The state of `acquire`.
+struct Waiter<'a> {
+    servers: &'a Servers,
+    flags: &'a Acquire,
+    file: HandleFile,
+    /// The handle that this process has opened.
+    handle: Option<Handle>,
+    begun: Instant,
+}
+
+impl Waiter<'_> {
+    async fn acquire(&mut self, progress: &mut Progress) -> Result<Granted, Failure> {
+        self.check_earlier_handle().await?;
+        let (mut handle, mut position) = (self.open().await?, None);
+        let (mut renewed, mut may_retry) = (Instant::now(), true);
+        loop {
+            let sent = Instant::now();
+            match self.request(&handle).await.map(|granted| from_now(granted, sent)) {
+                Ok(granted) if granted.valid_ms > 0 => return Ok(granted),
+                // The response was delayed, so the lock may have expired.
+                Ok(_) => {}
+                Err(Rejected { position: Some(place), failure }) => {
+                    let what = failure.message().trim_start_matches("not acquired: ");
+                    if self.remaining() == Some(Duration::ZERO) {
+                        return Err(self.timed_out(what, place));
+                    }
+                    if position.replace(place) != Some(place) {
+                        progress.note(&format!("waiting at queue position {place}: {what}"));
+                    }
+                    renewed = sent;
+                }
+                Err(Rejected { failure, .. }) if failure.reason == Reason::Lost => {
+                    // A repeated call finds its handle ended if the lost response was a rejection.
+                    let is_repeated = position.is_none() && std::mem::take(&mut may_retry);
+                    if renewed.elapsed() < WAITER_TTL && !is_repeated {
+                        let what = "not acquired: another process has ended the request";
+                        return Err(Failure::new(Reason::QueueEntryLost, what));
+                    }
+                    if position.take().is_some() {
+                        progress.note("the queue position was lost; rejoining the queue");
+                    }
+                    (handle, renewed) = (self.open().await?, Instant::now());
+                }
+                Err(rejected) => return Err(rejected.into()),
+            }
+        }
+    }
+
+    /// Fails if the file has a handle that is still in use, because its lock could then not be
+    /// released.
+    async fn check_earlier_handle(&self) -> Result<(), Failure> {
+        let Some(earlier) = self.file.handle()? else { return Ok(()) };
+        let status: Status = self.servers.call("status", &earlier, self.deadline()).await?;
+        let Some(lock) = status.name else {
+            if status.is_live {
+                // A delayed request could still use the handle.
+                self.servers.call::<Released>("release", &earlier, self.deadline()).await?;
+            }
+            return Ok(());
+        };
+        let (path, lock) = (self.flags.handle_file.to_string_lossy(), text::Printable(&lock));
+        let what = format!("{path} has a handle that is still in use for {lock}");
+        let release = hints::line(&["release", "--handle-file", &path]);
+        let advice = format!("Use another file, or release that lock with `{release}`.");
+        Err(Failure::new(Reason::Usage, what).advise(advice))
+    }
+
+    /// Opens a handle, and stores it before it can hold a lock.
+    async fn open(&mut self) -> Result<Handle, Failure> {
+        let Owner { host, .. } = Owner::of_this_process();
+        let user = text::user_name(rustix::process::geteuid().as_raw());
+        let program = "lockkeeper acquire".to_owned();
+        let owner = Open { host, user, program, ..Open::default() };
+        let handle: Handle = self.servers.call("open", &owner, self.deadline()).await?;
+        self.handle = Some(handle.clone());
+        self.file.write(&handle).map(|()| handle)
+    }
+
+    async fn request(&self, Handle { handle }: &Handle) -> Result<Granted, Rejected> {
+        let Acquire { name, ttl, shared, purpose, waiting, .. } = self.flags;
+        let wait_ms = match waiting.limit() {
+            Some(Duration::ZERO) => 0,
+            _ => millis(self.remaining().unwrap_or(CALL_WAIT).min(CALL_WAIT)).max(1),
+        };
+        let request = json!({
+            "handle": handle, "name": name, "ttl_ms": millis(*ttl), "wait_ms": wait_ms,
+            "mode": if *shared { Mode::Shared } else { Mode::Exclusive },
+            "purpose": truncate(purpose),
+        });
+        self.servers.call("acquire", &request, self.deadline()).await
+    }
+
+    fn remaining(&self) -> Option<Duration> {
+        self.flags.waiting.limit().map(|limit| limit.saturating_sub(self.begun.elapsed()))
+    }
+
+    /// Returns when to stop waiting for the servers. The last call needs time for its response.
+    fn deadline(&self) -> Option<Instant> {
+        self.begun
+            .checked_add(self.flags.waiting.limit()?.saturating_add(CALL_WAIT).max(OUTAGE_MIN))
+    }
+
+    fn timed_out(&self, holder: &str, position: u32) -> Failure {
+        let waited = text::duration(text::rounded(self.begun.elapsed()));
+        let what = format!("not acquired after {waited} (queue position {position}): {holder}");
+        Failure::new(Reason::Timeout, what).advise("Use a longer --wait.")
+    }
+}
