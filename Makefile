@@ -223,7 +223,7 @@ server-bin:
 ## Sends large, parallel, cancelled, unread and expensive requests to 3 servers with limited memory,
 ## while other clients hold locks with 2 s leases. Requires an idle machine. Run after changing a
 ## front end or a limit.
-## Usage: make stress [PROTOCOL=native|zookeeper|etcd_grpc|etcd_json|consul] [STRESS_SEED=…]
+## Usage: make stress [PROTOCOL=native|zookeeper|etcd_grpc|etcd_json|consul|http] [STRESS_SEED=…]
 stress: nextest server-bin ## Overloads servers through each protocol
 	LOCKKEEPER_BIN=$(SERVER_BIN) $(NEXTEST) --test stress --no-capture $(PROTOCOL)
 

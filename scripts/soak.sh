@@ -166,7 +166,7 @@ run_stage() {
         env NEMESIS_SEED="$seed" PAYMENTS="$n" clients/conformance/run.sh payments
       ;;
     stress)
-      check 5 protocols 1 600 '/^[a-z_]+: all checks passed$/ { n++ }' \
+      check 6 protocols 1 600 '/^[a-z_]+: all checks passed$/ { n++ }' \
         env -u STRESS_PHASE -u STRESS_TTL STRESS_SEED="$seed" LOCKKEEPER_BIN="$target/release/lockkeeper" \
         "${cargo_test[@]}" --test stress -- --nocapture --test-threads=1
       ;;

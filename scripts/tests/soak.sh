@@ -39,12 +39,12 @@ expect failure '^soak FAILED \(build\)' env CARGO_STATUS=101 $soak
 expect failure 'unknown stage' env SOAK_STAGES=simm $soak
 expect failure 'positive integer' env SOAK_SIM_SEEDS=0 $soak
 expect failure 'is not an executable' env SOAK_STAGES=upgrades RELEASED_BINARIES="$work/none" $soak
-expect success 'stress 5/5 protocols \(seed 100\)' env SOAK_STAGES=stress PROTOCOLS='a b c d e' $soak
-expect failure '^soak FAILED.* stress 3/5' env SOAK_STAGES=stress PROTOCOLS='a b c' $soak
+expect success 'stress 6/6 protocols \(seed 100\)' env SOAK_STAGES=stress PROTOCOLS='a b c d e f' $soak
+expect failure '^soak FAILED.* stress 3/6' env SOAK_STAGES=stress PROTOCOLS='a b c' $soak
 expect failure 'named twice' env SOAK_STAGES='sim core sim' $soak
 # Seeds follow the order of the stages, even if they run in another order.
 expect success 'protocols \(seed 100\); bootstrap 5/5 seeds \(101-105\)' \
-  env SOAK_STAGES='stress bootstrap' SOAK_BOOTSTRAP_SEEDS=5 PROTOCOLS='a b c d e' $soak
+  env SOAK_STAGES='stress bootstrap' SOAK_BOOTSTRAP_SEEDS=5 PROTOCOLS='a b c d e f' $soak
 expect failure '^soak FAILED \(chaos\).* sim 5/5' env SOAK_STAGES='sim chaos' $soak
 # An interrupt also stops the stages that run in the background.
 expect failure '^soak interrupted' \

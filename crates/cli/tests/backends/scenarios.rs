@@ -40,6 +40,7 @@ pub(crate) fn run(service: &dyn Service) {
         scope.spawn(|| runtime.block_on(credential_rotation(service)));
         scope.spawn(|| runtime.block_on(permission_change(service)));
     });
+    runtime.block_on(lock_sets(service));
     runtime.block_on(hundred_holders(service));
     for server in (0..3).filter(|server| short.is_none_or(|seed| seed % 3 == *server as u64)) {
         runtime.block_on(server_loss(service, server));
@@ -282,4 +283,23 @@ async fn server_loss(service: &dyn Service, server: usize) {
     service.servers().cluster().respawn(server as u64 + 1);
     wait_until_all_serve(service).await;
     service.wait_for_voters();
+}
+
+/// A session with 64 pending requests keeps its other lock, and takes the first free one.
+async fn lock_sets(service: &dyn Service) {
+    let url = service.url("holder", &service.servers().ports);
+    let (holder, waiter) = (connect(&url).await, connect(&url).await);
+    let names: Vec<_> = (0..64).map(|n| format!("suite/pool-{n:02}")).collect();
+    let mut all = soon("all locks", holder.lock_all(&names).acquire()).await.unwrap();
+    let kept = waiter.lock("suite/pool-kept").acquire().await.unwrap();
+    let any = tokio::spawn(waiter.lock_any(&names).acquire());
+    sleep(OUTLAST).await;
+    assert!(!any.is_finished());
+    kept.confirm().await.unwrap();
+    all.swap_remove(40).release().await.unwrap();
+    let one = soon("one lock", any).await.unwrap().unwrap();
+    assert_eq!(one.name(), names[40]);
+    drop((all, one));
+    drop(soon("no request remains", holder.lock_all(&names).acquire()).await.unwrap());
+    tokio::join!(holder.close(), waiter.close());
 }

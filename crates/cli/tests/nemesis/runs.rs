@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockkeeper_sim::Observation;
 use lockkeeper_sim::lasting_fault::LastingFault;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -13,6 +14,7 @@ use crate::checker_test;
 use crate::faults::{Fault, has_strace};
 use crate::harness::{Harness, Layout};
 use crate::lasting_faults::stalls_disks;
+use crate::lock_sets::NAMES;
 use crate::progress;
 use crate::proxy::{Endpoint, WORKERS, ZOOKEEPER_WORKERS};
 use crate::report;
@@ -181,6 +183,13 @@ pub(crate) async fn finish(harness: &Harness, seed: u64) {
     let history = report::check(harness, seed, stalls);
     let recipe_holds = report::Stats::of(&history).zookeeper_acquisitions;
     assert!(recipe_holds > 0, "no ZooKeeper client ever held a lock with NEMESIS_SEED={seed}");
+    let written = history.observed.iter().filter_map(|entry| match &entry.observed {
+        Observation::Wrote { lock, .. } => Some(&**lock),
+        _ => None,
+    });
+    let writes = written.filter(|lock| NAMES.contains(lock)).count();
+    println!("{writes:6} writes under lock sets and detached locks");
+    assert!(writes > 0, "no set or detached lock was ever held with NEMESIS_SEED={seed}");
     checker_test::run(&history);
 }
 

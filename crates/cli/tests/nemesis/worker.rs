@@ -19,10 +19,9 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::clock;
 use crate::history::{mode_text, to_line};
 use crate::rng::TestRng;
-use crate::zookeeper;
+use crate::{clock, detached, lock_sets, zookeeper};
 
 /// The names of the read-write locks.
 pub(crate) const EXCLUSIVE: [&str; 3] = ["work/a", "work/b", "work/c"];
@@ -90,6 +89,14 @@ pub(crate) fn run() {
         for _ in 0..SESSIONS {
             let (worker, rng) = (Arc::clone(&worker), rng.fork());
             sessions.spawn(async move { worker.run_sessions(rng).await });
+        }
+        if let Some(servers) = worker.config.url.strip_prefix("lockkeeper://") {
+            sessions.spawn(detached::run(Arc::clone(&worker), servers.to_owned(), rng.fork()));
+            sessions.spawn(lock_sets::run(
+                Arc::clone(&worker),
+                worker.config.url.clone(),
+                rng.fork(),
+            ));
         }
         let mut ignored = Vec::new();
         // Treat a read error like the end of input.
@@ -470,7 +477,7 @@ pub(crate) fn hold_time(rng: &mut TestRng) -> Duration {
 }
 
 /// Returns the lease's current deadline on the global clock.
-fn deadline(lease: &Lease) -> Nanos {
+pub(crate) fn deadline(lease: &Lease) -> Nanos {
     clock::from_boottime(lease.deadline_boottime_ns())
 }
 

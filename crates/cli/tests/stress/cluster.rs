@@ -9,8 +9,6 @@ use lockkeeper_test_support::cluster::Cluster;
 use rustix::process::{Resource, Rlimit, prlimit};
 use tempfile::TempDir;
 
-const CLIENT_BYTES_MAX: &str = "32MiB";
-
 /// The limit on a server's data segment. An allocation beyond it aborts the server.
 const MEMORY_CAP_BYTES: u64 = 1_536 << 20;
 
@@ -39,7 +37,11 @@ impl Addresses {
 }
 
 /// Starts the servers without waiting for them.
-pub(crate) fn start(binary: &Path, holder_ttl: Duration) -> Result<Cluster> {
+pub(crate) fn start(
+    binary: &Path,
+    holder_ttl: Duration,
+    client_bytes_max: &str,
+) -> Result<Cluster> {
     let mut cluster = Cluster::new_in(binary, TempDir::with_prefix("lockkeeper-stress-")?);
     // With a TTL of 2 s, elections time out after 300 to 600 ms.
     let ttl_ms = holder_ttl.as_millis();
@@ -48,7 +50,7 @@ pub(crate) fn start(binary: &Path, holder_ttl: Duration) -> Result<Cluster> {
         let mut command = cluster.command(id, &["--etcd", "--cluster", &cluster.members()]);
         command
             .env_clear()
-            .env("LOCKKEEPER_CLIENT_BYTES_MAX", CLIENT_BYTES_MAX)
+            .env("LOCKKEEPER_CLIENT_BYTES_MAX", client_bytes_max)
             .env("LOCKKEEPER_HEARTBEAT_INTERVAL", "60ms")
             .env("LOCKKEEPER_ELECTION_TIMEOUT", &election_timeout)
             .env("LOCKKEEPER_ZOOKEEPER_LISTEN", cluster.zookeeper_address(id))

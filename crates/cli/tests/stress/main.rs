@@ -23,6 +23,7 @@ mod consul;
 mod etcd;
 mod etcd_client;
 mod holders;
+mod http;
 mod native;
 mod runner;
 mod sockets;
@@ -54,4 +55,9 @@ fn etcd_json() {
 #[test]
 fn consul() {
     runner::run(&consul::workload());
+}
+
+#[test]
+fn http() {
+    runner::run_with_memory(&http::workload(), http::CLIENT_BYTES_MAX);
 }

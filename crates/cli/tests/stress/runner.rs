@@ -90,6 +90,10 @@ impl Load {
 
 /// Runs a workload on a new cluster, and panics if any check fails.
 pub(crate) fn run(workload: &Workload) {
+    run_with_memory(workload, "32MiB");
+}
+
+pub(crate) fn run_with_memory(workload: &Workload, client_bytes_max: &str) {
     // Concurrent tests would compete for CPU time and cause leases to expire.
     static EXCLUSIVE: Mutex<()> = Mutex::new(());
     let _exclusive = EXCLUSIVE.lock();
@@ -105,7 +109,7 @@ pub(crate) fn run(workload: &Workload) {
     });
     println!("\n{}: STRESS_SEED={seed}", workload.name);
 
-    let cluster = cluster::start(&PathBuf::from(binary), ttl).unwrap();
+    let cluster = cluster::start(&PathBuf::from(binary), ttl, client_bytes_max).unwrap();
     let mut runner =
         Runner { cluster, ttl, holders: None, failures: Vec::new(), stall: Default::default() };
     if let Err(error) = runner.run(workload, &mut Rng::new(seed)) {
