@@ -74,11 +74,16 @@ func runOnce(program string, w workload) (figures []figure, err error) {
 	defer func() { c.Close(err != nil) }()
 	steps := make([]step, w.workers)
 	for worker := range steps {
-		client, err := connect(c.Servers[worker%len(c.Servers)])
+		server, key := c.Servers[worker%len(c.Servers)], fmt.Sprint("locks/", worker)
+		if w.name == detachedWorkload && !c.IsConsul {
+			steps[worker] = detachedLock(server, key)
+			continue
+		}
+		client, err := connect(server)
 		if err != nil {
 			return nil, err
 		}
-		if steps[worker], err = w.prepare(client, fmt.Sprint("locks/", worker)); err != nil {
+		if steps[worker], err = w.prepare(client, key); err != nil {
 			return nil, err
 		}
 	}

@@ -25,6 +25,7 @@ var workloads = []workload{
 	{"lock-kept-session-64", 64, lockWithKeptSession},
 	{"lock-new-session-1", 1, lockWithNewSession},
 	{"lock-new-session-64", 64, lockWithNewSession},
+	{detachedWorkload, 64, sessionPerLock},
 	{"lock-contended-64", 64, contendedLock},
 	{"kv-acquire-64", 64, acquireAndRelease},
 }

@@ -87,6 +87,11 @@ func (c *Cluster) start(program string, size int) error {
 	return c.WaitUntilReady()
 }
 
+// NativeAddress returns the host and port of a Lockkeeper server's own protocol and HTTP API.
+func (s *Server) NativeAddress() string {
+	return loopback(s.extraPort)
+}
+
 func (c *Cluster) lockkeeperArguments(id int, s *Server) ([]string, error) {
 	var members []string
 	for i, member := range c.Servers {
