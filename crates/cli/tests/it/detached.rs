@@ -27,7 +27,7 @@ fn lock_is_held_between_separate_processes_on_the_embedded_server() {
     acquired.assert(0, &[]);
     assert_eq!(acquired.stdout.trim().parse(), Ok(home.wait_for_holder()));
     assert_eq!(fs::metadata(home.path("h")).unwrap().permissions().mode() & 0o777, 0o600);
-    home.lock(&["-n"], &["true"]).assert(75, &["lockkeeper acquire"]);
+    home.lock(&["-n"], &["true"]).assert(75, &["[LK-BUSY]"]);
     acquire(&home, &["other", "-n", "-E", "3"]).assert(3, &["[LK-BUSY]"]);
     acquire(&home, &["other", "--wait", "300ms"]).assert(75, &["position 1", "[LK-TIMEOUT]"]);
     assert_eq!(home.who()["waiter_count"], 0);

@@ -174,7 +174,7 @@ fn without_a_command_the_lock_is_held_until_a_signal() {
     let mut holder = home.spawn(&["lock", "x", "--local"]);
     let token = home.wait_for_holder();
     crate::home::wait_for("the token", || (!holder.output_text().is_empty()).then_some(()));
-    assert_eq!(holder.output_text().trim(), token.to_string());
+    assert_eq!(holder.output_text().lines().next(), Some(&*token.to_string()));
     assert!(!holder.has_exited());
     holder.signal(Signal::TERM);
     assert_eq!(holder.wait(), Some(0));

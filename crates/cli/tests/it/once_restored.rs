@@ -115,7 +115,7 @@ fn every_restored_server_reports_runs_since_the_backup_as_unknown() {
         has(&run("history bill").stdout, "unknown whether there was one");
         has(&group.get(id, &history).unwrap(), "\"restore\"");
         for page in ["/jobs", "/lock?name=bill"] {
-            has(&group.get(id, page).unwrap(), "unknown (completed in the backup)");
+            has(&group.get(id, page).unwrap(), "unknown, completed in the backup");
         }
     }
 

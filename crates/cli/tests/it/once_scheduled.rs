@@ -312,7 +312,8 @@ fn missed_and_failed_times_can_be_run_later_once() {
     let catch_up =
         |at, options: &[&str]| site.call("11 09:00", &[&["--at", at], options].concat(), "");
     catch_up("2036-01-09 03:00 CET", &[]).assert(0, &[]);
-    let failed = site.show("11 09:00")["history"][1]["token"].to_string();
+    let runs = site.show("11 09:00")["runs"].as_array().unwrap().clone();
+    let failed = runs.iter().find(|run| run["exit_code"] == 1).unwrap()["token"].to_string();
     let mark = ["once", "mark-completed", "job", "--yes", "--if-token", &failed];
     let marked = site.run("11 09:00", &mark);
     assert!(marked.code == Some(75) && marked.stdout.contains("--at TIME"), "{marked:?}");

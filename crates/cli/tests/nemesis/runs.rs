@@ -181,7 +181,8 @@ pub(crate) async fn finish(harness: &Harness, seed: u64) {
     let znodes = zookeeper::compare_trees(harness).await;
     println!("{znodes:6} znodes, identical on all servers");
     let history = report::check(harness, seed, stalls);
-    let recipe_holds = report::Stats::of(&history).zookeeper_acquisitions;
+    let stats = report::Stats::of(&history);
+    let recipe_holds = stats.zookeeper_acquisitions;
     assert!(recipe_holds > 0, "no ZooKeeper client ever held a lock with NEMESIS_SEED={seed}");
     let written = history.observed.iter().filter_map(|entry| match &entry.observed {
         Observation::Wrote { lock, .. } => Some(&**lock),
@@ -189,7 +190,9 @@ pub(crate) async fn finish(harness: &Harness, seed: u64) {
     });
     let writes = written.filter(|lock| NAMES.contains(lock)).count();
     println!("{writes:6} writes under lock sets and detached locks");
-    assert!(writes > 0, "no set or detached lock was ever held with NEMESIS_SEED={seed}");
+    // Only the native workers use them.
+    let has_native = stats.acquisitions > recipe_holds;
+    assert!(writes > 0 || !has_native, "no set or detached lock was held with NEMESIS_SEED={seed}");
     checker_test::run(&history);
 }
 
