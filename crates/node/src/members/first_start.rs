@@ -32,8 +32,7 @@ pub(super) async fn join_or_bootstrap(admin: &ClusterAdmin) {
     let mut must_record = admin.context.config.id == BOOTSTRAP_SERVER;
     // `KnownMembers::of` returns `None` when the node stops.
     while KnownMembers::of(admin).await.is_some_and(|known| known.is_empty()) {
-        let has_listened =
-            admin.context.config.listen_peer.is_none() || waiting.time() >= REACHABLE_MIN;
+        let has_listened = !has_known_port(admin) || waiting.time() >= REACHABLE_MIN;
         let step = next_step(admin).await;
         if must_record && check_not_contacted(admin).is_err() {
             // The next round retries a failed write.
@@ -47,6 +46,14 @@ pub(super) async fn join_or_bootstrap(admin: &ClusterAdmin) {
         }
     }
     waiting.end();
+}
+
+/// Returns whether an existing cluster could know this server's peer port. None knows a port that
+/// the operating system has just chosen for a standalone server.
+fn has_known_port(admin: &ClusterAdmin) -> bool {
+    let config = &admin.context.config;
+    let is_single = matches!(config.start, Start::Single);
+    config.listen_peer.as_ref().is_some_and(|address| !(is_single && address.ends_with(":0")))
 }
 
 /// Returns the members to bootstrap with, or the reason why this server must wait.
@@ -218,6 +225,10 @@ async fn follow_bootstrap_server(admin: &ClusterAdmin, members: &[Member]) -> St
             if admin.storage.identity.cluster() != Some(cluster)
                 && let Err(why) = store_cluster(admin, cluster).await
             {
+                return why;
+            }
+            // Server 1 may have lost its data too, and created this ID before it was contacted.
+            if let Err(why) = check_not_contacted(admin) {
                 return why;
             }
             format!(
