@@ -135,6 +135,7 @@ fn run(cli: Cli, fds: Option<SupervisorFds>) -> Result<u8, Failure> {
             Command::Completion { shell } => completion(shell),
             Command::Man { directory } => man_pages(&directory),
             Command::EmbeddedNode => embedded::run().await,
+            Command::StartEmbedded => embedded::start(),
         }
     })
 }

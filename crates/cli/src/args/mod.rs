@@ -245,6 +245,9 @@ pub(crate) enum Command {
     /// Run the current user's embedded server
     #[command(name = "embedded-node", hide = true)]
     EmbeddedNode,
+    /// Start the current user's embedded server for a client library, unless it is running
+    #[command(hide = true)]
+    StartEmbedded,
 }
 
 impl Command {

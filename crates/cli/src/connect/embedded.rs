@@ -47,7 +47,7 @@ impl lockkeeper::Starter for Starter {
 }
 
 /// Starts the embedded server unless it is already listening.
-fn start() -> anyhow::Result<()> {
+pub(crate) fn start() -> anyhow::Result<()> {
     start_locked(&lock_startup()?)
 }
 

@@ -3,5 +3,5 @@
 mod config;
 pub(crate) mod embedded;
 pub(crate) mod secrets;
-mod state_home;
+pub(crate) mod state_home;
 pub(crate) mod target;

@@ -52,6 +52,13 @@ pub(crate) async fn run() -> Result<u8, Failure> {
     Ok(0)
 }
 
+/// Starts the embedded server in the background, and waits until it listens.
+pub(crate) fn start() -> Result<u8, Failure> {
+    crate::connect::state_home::unify()?;
+    let failure = |error| Failure::new(Reason::Config, format!("{error:#}"));
+    crate::connect::embedded::start().map(|()| 0).map_err(failure)
+}
+
 fn idle() -> Result<Duration, Failure> {
     let Ok(text) = std::env::var(IDLE_VARIABLE) else { return Ok(IDLE_TIMEOUT) };
     crate::args::duration(&text)
