@@ -1,6 +1,6 @@
 #!/bin/bash
 # Tests the Python client, its type stubs and its example, and runs the guide's quick start from the
-# wheel. Prints nothing on success. The tests need `etcd` on PATH.
+# wheel. Prints nothing on success. The tests need PostgreSQL, and `etcd` on PATH.
 #
 # Usage: check.sh SERVER_BIN
 set -eu

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Runs the asyncio and shutdown tests on the oldest and newest supported Python. The interpreters
+# Runs the version-sensitive tests on the oldest and newest supported Python. The interpreters
 # come from conda-forge, and are cached in target/python. To use other interpreters, set
 # PYTHON_OLDEST and PYTHON_NEWEST to their paths.
 #
@@ -49,5 +49,5 @@ prepare 3.15 "${PYTHON_NEWEST:-}" "$(pinned pytest)"
 export PYTHONDONTWRITEBYTECODE=1
 for python in "${interpreters[@]}"; do
     quietly "$python" -m pytest -p no:cacheprovider \
-        "$here"/tests/test_aio*.py "$here/tests/test_shutdown.py"
+        "$here"/tests/test_aio*.py "$here"/tests/test_{shutdown,decorators,hold_limit,results}.py
 done

@@ -16,9 +16,6 @@ import provider
 BODY_BYTES_MAX = 4_096
 KEY = re.compile(r"[A-Za-z0-9_-]{1,100}")
 
-# The client connects on first use. With `gunicorn --preload`, each worker opens its own session.
-client = lockkeeper.Client()
-
 
 @dataclass(frozen=True)
 class Payment:
@@ -30,20 +27,18 @@ class NeedsOperator(Exception):
     """An interrupted payment cannot be looked up."""
 
 
-def pay(key: str, payment: Payment) -> Any:
-    """Charges the payment unless the key has been charged, and returns the receipt."""
+def look_up(run: lockkeeper.Interrupted, key: str, payment: Payment) -> lockkeeper.Resolution:
+    if not run.attempts:
+        raise NeedsOperator("the lock service was restored from a backup")
+    # Voiding stops a paused worker from charging after this lookup has found nothing.
+    receipt = provider.find_or_void([f"{key}/{token}" for token in run.attempts])
+    return lockkeeper.AGAIN if receipt is None else lockkeeper.Done(receipt)
 
-    def charge(attempt: lockkeeper.Attempt) -> provider.Receipt:
-        return provider.charge(f"{key}/{attempt.token}", payment.account, payment.cents)
 
-    def resolve(run: lockkeeper.Interrupted) -> lockkeeper.Resolution:
-        if not run.attempts:
-            raise NeedsOperator("the lock service was restored from a backup")
-        # Voiding stops a paused worker from charging after this lookup has found nothing.
-        receipt = provider.find_or_void([f"{key}/{token}" for token in run.attempts])
-        return lockkeeper.AGAIN if receipt is None else lockkeeper.Done(receipt)
-
-    return client.once(f"payment/{key}", input=payment, timeout=10).run(charge, resolve=resolve)
+@lockkeeper.once("payment/{key}", input=lambda key, payment: payment, resolve=look_up, timeout=10)
+def pay(key: str, payment: Payment) -> object:
+    reference = f"{key}/{lockkeeper.current_lock().token}"
+    return provider.charge(reference, payment.account, payment.cents)
 
 
 def parse(environ: dict[str, Any]) -> tuple[str, Payment]:

@@ -1,9 +1,8 @@
-"""Runs the endpoint under gunicorn, against the server binary in LOCKKEEPER_BIN."""
+"""Runs the endpoint under gunicorn, against a real server."""
 
 import http.client
 import json
 import os
-import re
 import signal
 import socket
 import sqlite3
@@ -11,14 +10,13 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
+from lockkeeper.testing import Server
 
 import provider
-
-BINARY = os.environ["LOCKKEEPER_BIN"]
 
 
 def until(condition):
@@ -29,18 +27,9 @@ def until(condition):
     return value
 
 
-@contextmanager
-def running(command, **options):
-    with subprocess.Popen(command, **options) as process:
-        try:
-            yield
-        finally:
-            process.terminate()
-
-
 class Service:
-    def __init__(self, url, port, database):
-        self.url, self.port, self.database = url, port, database
+    def __init__(self, server, port, database):
+        self.server, self.port, self.database = server, port, database
 
     def pay(self, key, **changes):
         body = json.dumps({"account": key, "cents": 1000, **changes})
@@ -53,46 +42,29 @@ class Service:
         with closing(sqlite3.connect(self.database)) as db:
             return db.execute("SELECT id FROM charges WHERE account = ?", [key]).fetchall()
 
-    def cli(self, *args):
-        command = [BINARY, "--url", self.url, "-o", "json", *args]
-        return subprocess.run(command, capture_output=True, timeout=30).stdout
-
     @contextmanager
     def stalled_payment(self, key):
-        """Blocks a payment in the provider. Yields the future response and the job's record."""
+        """Blocks a payment in the provider. Yields the future response and the worker's PID."""
         with ThreadPoolExecutor(1) as pool, closing(sqlite3.connect(self.database)) as db:
             db.execute("BEGIN IMMEDIATE")
             response = pool.submit(self.pay, key)
-            yield response, json.loads(until(lambda: self.cli("once", "show", f"payment/{key}")))
-
-    def take_lock(self, key, record):
-        token = str(record["attempts"][0])
-        assert self.cli("unlock", f"payment/{key}", "--if-token", token, "--now", "--yes")
+            listing = ["-o", "json", "once", "ls", f"payment/{key}"]
+            yield response, until(lambda: json.loads(self.server.run(*listing))["items"])[0]["pid"]
 
 
 @pytest.fixture(scope="module")
 def service(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("payments")
-    log, database = directory / "server.log", directory / "payments.db"
+    database = tmp_path_factory.mktemp("payments") / "payments.db"
     with closing(sqlite3.connect(database)) as db:
         db.executescript(provider.SCHEMA)
-    with ExitStack() as stack:
-        server = [BINARY, "dev", "--listen", "127.0.0.1:0"]
-        output = stack.enter_context(log.open("w"))
-        stack.enter_context(running(server, stdout=output, stderr=output))
-        url = until(lambda: re.search(r"(lockkeeper://\S+)\n", log.read_text()))[1]
-        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        gunicorn = [sys.executable, "-m", "gunicorn", "--preload", "--workers", "4"]
-        gunicorn += [
-            "--bind",
-            f"fd://{listener.fileno()}",
-            "--no-control-socket",
-            "app:application",
-        ]
-        env = {**os.environ, "LOCKKEEPER_URL": url, "PAYMENTS_DB": str(database)}
-        here = Path(__file__).parent
-        stack.enter_context(running(gunicorn, cwd=here, env=env, pass_fds=[listener.fileno()]))
-        yield Service(url, listener.getsockname()[1], database)
+    with Server() as server, socket.create_server(("127.0.0.1", 0)) as listener:
+        fd = listener.fileno()
+        command = [sys.executable, "-m", "gunicorn", "--preload", "--workers", "4"]
+        command += ["--bind", f"fd://{fd}", "--no-control-socket", "app:application"]
+        env = {**os.environ, "LOCKKEEPER_URL": server.url, "PAYMENTS_DB": str(database)}
+        with subprocess.Popen(command, cwd=Path(__file__).parent, env=env, pass_fds=[fd]) as app:
+            yield Service(server, listener.getsockname()[1], database)
+            app.terminate()
 
 
 def test_concurrent_duplicates_are_charged_once(service):
@@ -118,8 +90,8 @@ def test_invalid_request_is_rejected(service, key, changes):
 
 
 def test_charge_of_a_worker_that_lost_its_lock_is_found(service):
-    with service.stalled_payment("lost") as (response, record):
-        service.take_lock("lost", record)
+    with service.stalled_payment("lost") as (response, _):
+        service.server.lose_lock("payment/lost")
     assert response.result()[0] == 503
     [(charge_id,)] = service.charges("lost")
     assert service.pay("lost") == (200, {"id": charge_id, "account": "lost", "cents": 1000})
@@ -127,10 +99,10 @@ def test_charge_of_a_worker_that_lost_its_lock_is_found(service):
 
 
 def test_payment_of_a_killed_worker_is_repeated(service):
-    with service.stalled_payment("killed") as (response, record):
-        os.kill(record["pid"], signal.SIGKILL)
+    with service.stalled_payment("killed") as (response, pid):
+        os.kill(pid, signal.SIGKILL)
         assert isinstance(response.exception(), ConnectionError)
-        service.take_lock("killed", record)  # This saves waiting for the TTL.
+        service.server.lose_lock("payment/killed")  # This saves waiting for the TTL.
     assert service.charges("killed") == []
     assert service.pay("killed")[0] == 200
     assert len(service.charges("killed")) == 1

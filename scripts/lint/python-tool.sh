@@ -14,5 +14,5 @@ install_tools() {
   "$venv/bin/pip" install --quiet --no-compile --constraint "$pins" "$@"
 }
 
-when_changed "$venv/.installed" "$pins" -- install_tools mypy ruff==0.17.8
+when_changed "$venv/.installed" "$pins" -- install_tools mypy ruff==0.17.8 pytest django-stubs
 exec "$venv/bin/$1" "${@:2}"

@@ -1,5 +1,6 @@
 //! A client that has a separate connection and session in each process that uses it.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -8,8 +9,10 @@ use pyo3::prelude::*;
 
 use crate::call::{Call, Output, Position};
 use crate::connection::{Connection, flush_call};
+use crate::embedded::Starter;
 use crate::error::Details;
 use crate::hold::Hold;
+use crate::limit::Limit;
 use crate::lock;
 use crate::process::{Background, Local};
 use crate::request::{LockOptions, OnceOptions, duration};
@@ -79,7 +82,8 @@ impl Client {
 
 #[pymethods]
 impl Client {
-    /// Validates the configuration, without contacting a server.
+    /// Validates the configuration, without contacting a server. `binary` has the path of the
+    /// program that starts the embedded server, or the reason why there is none.
     #[new]
     fn new(
         url: String,
@@ -87,10 +91,12 @@ impl Client {
         connect_timeout: Option<f64>,
         program: String,
         labels: Vec<(String, String)>,
+        binary: (Option<PathBuf>, String),
     ) -> PyResult<Self> {
         let printable_url = lockkeeper::printable_url(&url).to_string();
         let ttl = ttl.map_or(TTL_DEFAULT, duration);
-        let mut builder = lockkeeper::Client::builder().url(url).ttl(ttl);
+        let starter = Arc::new(Starter(binary.0.ok_or(binary.1)));
+        let mut builder = lockkeeper::Client::builder().url(url).ttl(ttl).starter(starter);
         if let Some(limit) = connect_timeout {
             builder = builder.connect_timeout(duration(limit));
         }
@@ -115,8 +121,9 @@ impl Client {
         let reported = position.clone();
         let call = Call::new(async move {
             let connection = connection?;
+            let max_hold = options.max_hold;
             let guard = options.acquire(&connection.client, position.as_ref()).await?;
-            Ok(Output::Hold(Hold::of_guard(connection, guard)))
+            Ok(Output::Hold(Hold::of_guard(connection, guard, Limit::after(max_hold))))
         });
         call.reporting(reported)
     }
@@ -126,8 +133,10 @@ impl Client {
         let reported = position.clone();
         let call = Call::new(async move {
             let connection = connection?;
+            let max_hold = options.max_hold;
             let guards = options.acquire_all(&connection.client, position.as_ref()).await?;
-            let hold = |guard| Hold::of_guard(Arc::clone(&connection), guard);
+            let limit = Limit::after(max_hold);
+            let hold = |guard| Hold::of_guard(Arc::clone(&connection), guard, limit);
             Ok(Output::Holds(guards.into_iter().map(hold).collect()))
         });
         call.reporting(reported)
@@ -138,15 +147,18 @@ impl Client {
         let reported = position.clone();
         let call = Call::new(async move {
             let connection = connection?;
+            let max_hold = options.max_hold;
             let request = options.build(&connection.client, position.as_ref())?;
-            Ok(match request.begin_record().await? {
+            let begun = request.begin_record().await?;
+            let limit = Limit::after(max_hold);
+            Ok(match begun {
                 Begun::Done(record) => {
                     connection.flush().await;
                     Output::Done(Box::new(record))
                 }
-                Begun::Now(attempt) => Output::Hold(Hold::of_attempt(connection, attempt)),
+                Begun::Now(attempt) => Output::Hold(Hold::of_attempt(connection, attempt, limit)),
                 Begun::Interrupted { attempt, since, .. } => {
-                    Output::Hold(Hold::of_interrupted(connection, attempt, since))
+                    Output::Hold(Hold::of_interrupted(connection, attempt, since, limit))
                 }
             })
         });

@@ -74,6 +74,12 @@ impl Details {
         Self { reason: Some(reason), outcome_unknown: true, ..Self::new(code, message) }
     }
 
+    /// Describes a hold that has passed its limit. Its work may be partly or completely done.
+    pub(crate) fn over_limit(message: String) -> Self {
+        let reason = Some("max-hold");
+        Self { reason, outcome_unknown: true, ..Self::new("LK-MAX-HOLD", message) }
+    }
+
     /// Describes an error of an operation on a held lock.
     pub(crate) fn while_holding(lock: &str, error: Error) -> Self {
         match error {

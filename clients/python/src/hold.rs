@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use crate::call::{Call, Output};
 use crate::connection::{Connection, Kept, flush_call};
 use crate::error::Details;
+use crate::limit::Limit;
 use crate::lock;
 use crate::process::Local;
 
@@ -34,8 +35,10 @@ struct Live {
     connection: Arc<Connection>,
     /// Whether the holder sees a loss although the session still holds the lock.
     is_reported_closed: watch::Sender<bool>,
-    /// Whether a check has returned that loss, so that the work may have stopped early.
-    is_close_seen: AtomicBool,
+    /// After this limit, the holder also sees such a loss.
+    limit: Limit,
+    /// Whether a check has returned such a loss, so that the work may have stopped early.
+    is_stop_seen: AtomicBool,
 }
 
 struct Inner {
@@ -61,32 +64,33 @@ struct Run {
 pub(crate) struct Hold(Arc<Inner>);
 
 impl Hold {
-    pub(crate) fn of_guard(connection: Arc<Connection>, guard: Guard) -> Self {
-        Self::new(connection, guard.lease(), Slot::Guard(Arc::new(guard)), Run::default())
+    pub(crate) fn of_guard(connection: Arc<Connection>, guard: Guard, limit: Limit) -> Self {
+        Self::new(connection, guard.lease(), Slot::Guard(Arc::new(guard)), Run::default(), limit)
     }
 
-    pub(crate) fn of_attempt(connection: Arc<Connection>, attempt: Attempt) -> Self {
+    pub(crate) fn of_attempt(connection: Arc<Connection>, attempt: Attempt, limit: Limit) -> Self {
         let (attempts, time) = (attempt.interrupted().to_vec(), attempt.scheduled_at());
         let run = Run { is_interrupted: false, attempts, time };
-        Self::new(connection, attempt.lease(), Slot::Attempt(attempt), run)
+        Self::new(connection, attempt.lease(), Slot::Attempt(attempt), run, limit)
     }
 
     pub(crate) fn of_interrupted(
         connection: Arc<Connection>,
         undecided: Undecided,
         since: SystemTime,
+        limit: Limit,
     ) -> Self {
         let attempts = undecided.attempts().to_vec();
         let run = Run { is_interrupted: true, attempts, time: Some(since) };
-        Self::new(connection, Lease::clone(&undecided), Slot::Interrupted(undecided), run)
+        Self::new(connection, Lease::clone(&undecided), Slot::Interrupted(undecided), run, limit)
     }
 
-    fn new(connection: Arc<Connection>, lease: Lease, slot: Slot, run: Run) -> Self {
+    fn new(connection: Arc<Connection>, lease: Lease, slot: Slot, run: Run, limit: Limit) -> Self {
         let (name, token, session) = (lease.name().to_owned(), lease.token(), lease.session().id);
         let (slot, is_reported_closed) = (Mutex::new(slot), watch::Sender::new(false));
-        let is_close_seen = AtomicBool::new(false);
-        let live = Local::new(Live { slot, lease, connection, is_reported_closed, is_close_seen });
-        Self(Arc::new(Inner { live, name, token, session, run }))
+        let is_stop_seen = AtomicBool::new(false);
+        let live = Live { slot, lease, connection, is_reported_closed, limit, is_stop_seen };
+        Self(Arc::new(Inner { live: Local::new(live), name, token, session, run }))
     }
 
     fn live(&self) -> Result<&Live, Details> {
@@ -108,6 +112,15 @@ impl Hold {
 
     /// Returns whether the lock is suspended, or why it is no longer held.
     fn status(&self) -> Result<bool, Details> {
+        let (is_suspended, live) = (self.status_without_limit()?, self.live()?);
+        if live.limit.has_passed() {
+            live.is_stop_seen.store(true, Ordering::Relaxed);
+            return Err(live.limit.error(&self.0.name));
+        }
+        Ok(is_suspended)
+    }
+
+    fn status_without_limit(&self) -> Result<bool, Details> {
         let live = self.live()?;
         if let Slot::Ended(details) = &*lock(&live.slot) {
             return Err(details.clone());
@@ -115,7 +128,7 @@ impl Hold {
         match live.lease.state() {
             State::Lost(reason) => Err(self.describe(reason.into())),
             _ if *live.is_reported_closed.borrow() => {
-                live.is_close_seen.store(true, Ordering::Relaxed);
+                live.is_stop_seen.store(true, Ordering::Relaxed);
                 Err(self.describe(LossReason::Released.into()))
             }
             State::Held => Ok(false),
@@ -236,15 +249,16 @@ impl Hold {
     fn revoked(&self) -> bool {
         let Ok(live) = self.live() else { return false };
         let revoked = pin!(live.lease.revoked()).poll(&mut Context::from_waker(Waker::noop()));
-        match self.status() {
+        match self.status_without_limit() {
             Ok(_) => revoked.is_ready(),
             Err(details) => details.reason == Some("revoked"),
         }
     }
 
+    /// The rest of the lease, which a hold limit does not end.
     #[getter]
     fn remaining(&self) -> f64 {
-        let live = self.status().and_then(|_| self.live());
+        let live = self.status_without_limit().and_then(|_| self.live());
         live.map_or(0.0, |live| live.lease.remaining().as_secs_f64())
     }
 
@@ -309,7 +323,7 @@ impl Hold {
                 _ => return Err(wrong_kind()),
             };
             let guard = guard.reenter().await.map_err(|error| hold.describe(error))?;
-            Ok(Output::Hold(Self::of_guard(Arc::clone(&live.connection), guard)))
+            Ok(Output::Hold(Self::of_guard(Arc::clone(&live.connection), guard, live.limit)))
         })
     }
 
@@ -358,7 +372,7 @@ impl Hold {
 
     /// Records the completion of a run. Only an attempt can complete without a result.
     fn done(&self, json: Option<String>) -> Call {
-        let is_stopped = self.live().is_ok_and(|live| live.is_close_seen.load(Ordering::Relaxed));
+        let is_stopped = self.live().is_ok_and(|live| live.is_stop_seen.load(Ordering::Relaxed));
         let slot = if is_stopped { self.take() } else { self.take_for_outcome() };
         self.end_with(slot, async move |slot, _| {
             let result = json.map(RawValue::from_string).transpose().ok()?;
@@ -394,10 +408,11 @@ impl Hold {
     }
 
     fn again(&self) -> Call {
-        self.end_with(self.take(), async |slot, connection| {
+        let limit = self.live().map(|live| live.limit).unwrap_or_default();
+        self.end_with(self.take(), async move |slot, connection| {
             let Slot::Interrupted(undecided) = slot else { return None };
             let attempt = undecided.again().await;
-            Some(attempt.map(|attempt| Output::Hold(Self::of_attempt(connection, attempt))))
+            Some(attempt.map(|attempt| Output::Hold(Self::of_attempt(connection, attempt, limit))))
         })
     }
 }
@@ -411,6 +426,7 @@ async fn next_event(live: &Live, suspended: Option<bool>, revocation: bool) -> &
         biased;
         _ = lease.lost() => "lost",
         _ = is_closed.wait_for(|is_closed| *is_closed) => "lost",
+        () = live.limit.passed(&live.connection.background) => "lost",
         () = lease.revoked(), if revocation => "revoked",
         true = changed, if suspended.is_some() => {
             if suspended == Some(true) { "resumed" } else { "suspended" }

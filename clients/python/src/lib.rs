@@ -14,9 +14,11 @@
 mod call;
 mod client;
 mod connection;
+mod embedded;
 mod error;
 mod hold;
 mod input;
+mod limit;
 mod log;
 mod process;
 mod request;

@@ -25,6 +25,7 @@ pub(crate) struct LockOptions {
     /// The number of permits to acquire, and the semaphore's total.
     permits: Option<(u32, u32)>,
     timeout: Option<f64>,
+    pub(crate) max_hold: Option<f64>,
     purpose: String,
 }
 
@@ -90,6 +91,7 @@ pub(crate) struct OnceOptions {
     force: bool,
     repeat_interrupted: bool,
     timeout: Option<f64>,
+    pub(crate) max_hold: Option<f64>,
     purpose: String,
 }
 

@@ -197,3 +197,17 @@ def in_event_loop(test):
 
 async def forever(_=None):
     await asyncio.Event().wait()
+
+
+def example(section):
+    """Returns the code in a section of the frameworks guide."""
+    guide = (REPOSITORY / "docs/guides/python-frameworks.md").read_text("utf-8")
+    text = guide.split(f"\n## {section}\n")[1].split("\n## ")[0]
+    return "\n".join(re.findall(r"```python\n(.*?)```", text, re.DOTALL))
+
+
+def recipe(section, **variables):
+    """Runs that code, and returns its variables."""
+    variables["__name__"] = "guide"
+    exec(compile(example(section), section, "exec", dont_inherit=True), variables)
+    return variables

@@ -1,10 +1,9 @@
 """TLS, access tokens, the embedded server and the external backends."""
 
+import fcntl
 import os
 import signal
 import subprocess
-import tempfile
-from pathlib import Path
 
 import lockkeeper
 import pytest
@@ -57,20 +56,23 @@ def test_tls_with_a_ca_file(secure):
         assert is_free(client, "public/a")
 
 
-def test_embedded_server_works_once_the_command_has_started_it(monkeypatch, name):
-    # pytest's directories are too long for a socket path.
-    with tempfile.TemporaryDirectory() as home:
-        monkeypatch.setenv("HOME", home)
-        monkeypatch.delenv("XDG_STATE_HOME", raising=False)
-        with pytest.raises(lockkeeper.Unreachable, match="command starts it"):
+def test_embedded_server_starts_on_demand_and_can_be_terminated(monkeypatch, tmp_path, name):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("XDG_STATE_HOME", raising=False)
+    with monkeypatch.context() as patch:
+        patch.setenv("LOCKKEEPER_BIN", str(tmp_path / "missing"))
+        with pytest.raises(lockkeeper.Unreachable, match="LOCKKEEPER_BIN is not an executable"):
             lockkeeper.connect("embedded:", connect_timeout=0.5)
-        run_cli("--local", "lock", name, "--", "true")
-        try:
-            with lockkeeper.connect("embedded:") as client:
-                assert is_free(client, name)
-        finally:
-            running = next(Path(home).rglob("running"))
-            os.kill(int(running.read_text().split(":")[0]), signal.SIGKILL)
+    with pytest.raises(lockkeeper.Unreachable):
+        lockkeeper.connect(f"unix:{tmp_path}/socket", connect_timeout=0.1)
+    assert not list(tmp_path.iterdir())
+
+    with lockkeeper.connect("embedded:") as client, client.lock(name):
+        assert "held by" in run_cli("--local", "who", name)
+    with next(tmp_path.rglob("running")).open() as running:
+        os.kill(int(running.read().split(":")[0]), signal.SIGTERM)
+        # The server holds this lock until it exits.
+        fcntl.flock(running, fcntl.LOCK_EX)
 
 
 @pytest.fixture(scope="module")

@@ -3,7 +3,6 @@
 import asyncio
 from collections import UserDict
 from concurrent.futures import Future
-from decimal import Decimal
 
 import lockkeeper
 import pytest
@@ -46,7 +45,7 @@ def assert_completed_without_result(client, name):
 
 
 @pytest.mark.parametrize(
-    "result", [Decimal(1), float("nan"), {1: 2}, "x" * 40_000, BrokenMapping()], ids=type
+    "result", [object(), float("nan"), {1: 2}, "x" * 40_000, BrokenMapping()], ids=type
 )
 def test_unstorable_result_completes_the_job(run, other, name, result):
     with pytest.raises(lockkeeper.NoResult) as error:
@@ -83,5 +82,5 @@ def test_rejected_result_of_an_explicit_attempt_completes_the_job(script, other,
 
 def test_loss_is_reported_instead_of_an_unstorable_result(server, client, name):
     with pytest.raises(lockkeeper.LockLost) as error:
-        client.once(name).run(lambda attempt: server.force_release(attempt) or Decimal(1))
+        client.once(name).run(lambda attempt: server.force_release(attempt) or object())
     assert error.value.result == 1

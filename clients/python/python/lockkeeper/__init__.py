@@ -10,10 +10,13 @@
 
 from . import _native, aio
 from ._client import Client, connect
+from ._decorators import current_attempt, current_lock, locked, once
+from ._default import default_client
 from ._errors import (
     Cancelled,
     ClientClosed,
     ConfigError,
+    HoldLimitExceeded,
     InputMismatch,
     InvalidArgument,
     LockBusy,
@@ -51,6 +54,7 @@ __all__ = [
     "Done",
     "Duration",
     "Event",
+    "HoldLimitExceeded",
     "Holder",
     "InputMismatch",
     "Interrupted",
@@ -82,6 +86,11 @@ __all__ = [
     "Unsupported",
     "aio",
     "connect",
+    "current_attempt",
+    "current_lock",
+    "default_client",
+    "locked",
+    "once",
 ]
 
 # Tracebacks and pickles use the public names.

@@ -12,6 +12,7 @@ from datetime import datetime, timezone
 from typing import Any, Generic, TypeVar
 
 from . import _native
+from ._binary import embedded_starter
 from ._errors import (
     ConfigError,
     LockkeeperError,
@@ -53,6 +54,7 @@ class BaseClient:
                 seconds("connect_timeout", connect_timeout),
                 "python" if script in ("", "-c") else script.encode(errors="replace").decode(),
                 list((labels or {}).items()),
+                embedded_starter(url),
             )
         except _native.Failure as failure:
             raise from_failure(failure) from None
@@ -179,7 +181,7 @@ class BaseLease:
     @property
     def remaining(self) -> float:
         """The seconds for which the lock stays held without another renewal, or 0."""
-        return self._hold.remaining
+        return self._hold.remaining if self.held else 0.0
 
     def check(self) -> None:
         """Raises `LockLost` if the lock is no longer held. Performs no I/O."""

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Iterable, Mapping
 from typing import Callable
+from zoneinfo import ZoneInfo
 
 from ._base import SLOW_CLOSE, BaseClient
 from ._lock import LockRequest
@@ -33,6 +34,7 @@ class Client(BaseClient):
         *,
         shared: bool = False,
         timeout: Duration | None = None,
+        max_hold: Duration | None = None,
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
         cancel: Cancellation | None = None,
@@ -40,34 +42,38 @@ class Client(BaseClient):
         """Creates a request for an exclusive or shared lock. Use it in a `with` statement.
 
         `timeout` covers connecting and queueing. It is unlimited by default, and 0 does not queue.
-        `purpose` is shown to waiters. `on_wait` runs in the waiting thread when the request is
-        queued.
+        After `max_hold`, the lock is reported as lost, and released when its block ends. `purpose`
+        is shown to waiters. `on_wait` runs in the waiting thread when the request is queued.
         """
-        return LockRequest(self, lock_options(name, timeout, purpose, shared), on_wait, cancel)
+        return LockRequest(
+            self, lock_options(name, timeout, purpose, max_hold, shared), on_wait, cancel
+        )
 
     def lock_all(
         self,
         names: Iterable[str],
         *,
         timeout: Duration | None = None,
+        max_hold: Duration | None = None,
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
         cancel: Cancellation | None = None,
     ) -> LockAllRequest:
         """Creates a request for all of 1 to 64 exclusive locks. Such requests cannot deadlock."""
-        return LockAllRequest(self, set_options(names, timeout, purpose), on_wait, cancel)
+        return LockAllRequest(self, set_options(names, timeout, purpose, max_hold), on_wait, cancel)
 
     def lock_any(
         self,
         names: Iterable[str],
         *,
         timeout: Duration | None = None,
+        max_hold: Duration | None = None,
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
         cancel: Cancellation | None = None,
     ) -> LockRequest:
         """Creates a request for one of 1 to 64 exclusive locks. `Lock.name` identifies it."""
-        return LockRequest(self, set_options(names, timeout, purpose), on_wait, cancel)
+        return LockRequest(self, set_options(names, timeout, purpose, max_hold), on_wait, cancel)
 
     def semaphore(
         self,
@@ -76,12 +82,13 @@ class Client(BaseClient):
         *,
         take: int = 1,
         timeout: Duration | None = None,
+        max_hold: Duration | None = None,
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
         cancel: Cancellation | None = None,
     ) -> LockRequest:
         """Creates a request for `take` permits of a semaphore that has `permits` in total."""
-        options = lock_options(name, timeout, purpose, permits=(take, permits))
+        options = lock_options(name, timeout, purpose, max_hold, permits=(take, permits))
         return LockRequest(self, options, on_wait, cancel)
 
     def once(
@@ -92,11 +99,12 @@ class Client(BaseClient):
         every: Duration | None = None,
         keep: Duration | None = None,
         schedule: str | None = None,
-        tz: str | None = None,
+        tz: str | ZoneInfo | None = None,
         change_schedule: bool = False,
         force: bool = False,
         repeat_interrupted: bool = False,
         timeout: Duration | None = None,
+        max_hold: Duration | None = None,
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
         cancel: Cancellation | None = None,
@@ -109,7 +117,7 @@ class Client(BaseClient):
         """
         options = once_options(
             key, input, every, keep, schedule, tz, change_schedule, force, repeat_interrupted,
-            timeout, purpose,
+            timeout, purpose, max_hold,
         )  # fmt: skip
         return OnceRequest(self, options, on_wait, cancel)
 

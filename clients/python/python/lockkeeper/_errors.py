@@ -10,8 +10,9 @@ from ._native import Failure
 from ._types import Holder
 
 LossReason = Literal[
-    "expired", "session-ended", "revoked", "forced", "rebooted", "closed", "released", "forked"
-]
+    "expired", "session-ended", "revoked", "forced", "rebooted", "closed", "released", "forked",
+    "max-hold",
+]  # fmt: skip
 
 
 class LockkeeperError(Exception):
@@ -69,6 +70,13 @@ class LockLost(LockkeeperError):
 
     code = "LK-LOST"
     reason: LossReason = "expired"
+
+
+class HoldLimitExceeded(LockLost):
+    """The work outlasted `max_hold`. The lock stays held until its block ends."""
+
+    code = "LK-MAX-HOLD"
+    reason: LossReason = "max-hold"
 
 
 class Cancelled(LockkeeperError):
@@ -194,5 +202,7 @@ def from_failure(failure: Failure) -> LockkeeperError:
     details = {name: value for name, value in failure.args[0].items() if value is not None}
     if "holder" in details:
         details["holder"] = Holder(**details["holder"])
-    cls = LockLost if "reason" in details else _CLASSES.get(details["code"], Refused)
+    if "reason" in details:
+        return (HoldLimitExceeded if details["reason"] == "max-hold" else LockLost)(**details)
+    cls = _CLASSES.get(details["code"], Refused)
     return cls(**details)

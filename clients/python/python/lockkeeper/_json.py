@@ -6,8 +6,12 @@ import dataclasses
 import enum
 import json
 import math
+import sys
 from collections.abc import Mapping
+from datetime import date, time
+from decimal import Decimal
 from typing import Any, NoReturn
+from uuid import UUID
 
 from ._errors import InvalidArgument, NoResult
 
@@ -20,14 +24,14 @@ _RESULT_BYTES_MAX = 32 << 10
 def plain_input(value: object) -> object:
     """Returns a copy of the input that consists only of JSON types."""
     try:
-        return _plain(value, "input", 0, limit_integers=True)
+        return _plain(value, "input", 0, is_input=True)
     except ValueError as error:
         raise InvalidArgument(str(error)) from None
 
 
 def encode_result(key: str, value: object) -> str:
     try:
-        plain = _plain(value, "result", 0, limit_integers=False)
+        plain = _plain(value, "result", 0, is_input=False)
         encoded = json.dumps(plain, ensure_ascii=False, separators=(",", ":"))
         if (size := len(encoded.encode())) > _RESULT_BYTES_MAX:
             raise ValueError(f"it has {size} bytes as JSON, and the limit is {_RESULT_BYTES_MAX}")
@@ -53,23 +57,42 @@ def _reject_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not a JSON value")
 
 
-def _plain(value: object, path: str, depth: int, limit_integers: bool) -> object:
+def _plain(value: object, path: str, depth: int, is_input: bool) -> object:
     if isinstance(value, enum.Enum):
-        return _plain(value.value, path, depth, limit_integers)
+        return _plain(value.value, path, depth, is_input)
     if value is None or isinstance(value, (bool, int, float, str)):
-        _check_scalar(value, path, limit_integers)
+        _check_scalar(value, path, is_input)
         return value
+    # An input's hash depends on its text, and equal values of these types can have different texts.
+    if not is_input and (converted := _converted(value)) is not value:
+        return _plain(converted, path, depth, is_input)
     if depth == _DEPTH_MAX:
         raise ValueError(f"{path:.40}… contains itself or has more than {_DEPTH_MAX} levels")
     if isinstance(value, (list, tuple)):
         return [
-            _plain(item, f"{path}[{index}]", depth + 1, limit_integers)
+            _plain(item, f"{path}[{index}]", depth + 1, is_input)
             for index, item in enumerate(value)
         ]
     return {
-        _key(name, path): _plain(item, f"{path}[{name!r}]", depth + 1, limit_integers)
+        _key(name, path): _plain(item, f"{path}[{name!r}]", depth + 1, is_input)
         for name, item in _members(value, path).items()
     }
+
+
+def is_model(kind: type) -> bool:
+    """Whether the class is a pydantic model. Does not import pydantic."""
+    pydantic = sys.modules.get("pydantic")
+    return pydantic is not None and issubclass(kind, pydantic.BaseModel)
+
+
+def _converted(value: Any) -> object:
+    if isinstance(value, (Decimal, UUID)):
+        return str(value)
+    if isinstance(value, (date, time)):
+        return value.isoformat()
+    if is_model(type(value)):
+        return value.model_dump(mode="json", by_alias=False, round_trip=True)
+    return value
 
 
 def _members(value: object, path: str) -> Mapping[object, object]:
@@ -90,7 +113,7 @@ def _key(name: object, path: str) -> str:
     return name
 
 
-def _check_scalar(value: object, path: str, limit_integers: bool) -> None:
+def _check_scalar(value: object, path: str, is_input: bool) -> None:
     if isinstance(value, str):
         try:
             value.encode()
@@ -98,5 +121,5 @@ def _check_scalar(value: object, path: str, limit_integers: bool) -> None:
             raise ValueError(f"{path} contains an unpaired surrogate") from None
     elif isinstance(value, float) and not math.isfinite(value):
         raise ValueError(f"{path} is {value}, which JSON cannot represent")
-    elif isinstance(value, int) and limit_integers and not -(2**63) <= value < 2**64:
+    elif isinstance(value, int) and is_input and not -(2**63) <= value < 2**64:
         raise ValueError(f"{path} is outside the range -2^63 to 2^64-1; pass it as a str")

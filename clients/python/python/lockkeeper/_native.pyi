@@ -33,6 +33,7 @@ class Client:
         connect_timeout: float | None,
         program: str,
         labels: list[tuple[str, str]],
+        binary: tuple[str | None, str],
     ) -> Client: ...
     @property
     def printable_url(self) -> str: ...

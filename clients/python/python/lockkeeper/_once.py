@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from typing import Any, Callable
+from typing import Any, Callable, TypeVar, overload
 
 from . import _native
 from ._base import BaseAttempt, BaseClient, BaseInterrupted, can_wait, check_resolution, done_of
@@ -12,9 +12,12 @@ from ._errors import LockkeeperError
 from ._json import encode_result
 from ._lock import Lease
 from ._options import check_callback, check_finished
+from ._results import converter
 from ._types import Done, QueuePosition, Resolution
 from ._users import current_user
 from ._wait import Cancellation, wait
+
+T = TypeVar("T")
 
 
 def _store(hold: _native.Hold, result: object) -> Any:
@@ -118,13 +121,34 @@ class OnceRequest:
         self._on_wait = on_wait
         self._cancel = cancel
 
+    @overload
     def run(
         self,
         work: Callable[[Attempt], object],
         *,
         resolve: Callable[[Interrupted], Resolution] | None = None,
+        result_type: type[T],
+    ) -> T: ...
+
+    @overload
+    def run(
+        self,
+        work: Callable[[Attempt], object],
+        *,
+        resolve: Callable[[Interrupted], Resolution] | None = None,
+        result_type: object = Any,
+    ) -> Any: ...
+
+    def run(
+        self,
+        work: Callable[[Attempt], object],
+        *,
+        resolve: Callable[[Interrupted], Resolution] | None = None,
+        result_type: object = Any,
     ) -> Any:
         """Runs `work(attempt)` unless the job has run, and returns the result decoded from JSON.
+
+        With `result_type`, the result is converted to that type, for the first caller too.
 
         If `work` raises an exception, the key becomes interrupted. For an interrupted key, `run`
         raises `RunInterrupted`, or calls `resolve`, which returns `Done(result)` or `AGAIN`.
@@ -132,19 +156,20 @@ class OnceRequest:
         check_callback("work", work, allow_async=False)
         if resolve is not None:
             check_callback("resolve", resolve, allow_async=False)
+        convert = converter(self._options["key"], result_type)
         begun = self.begin()
         if isinstance(begun, Interrupted):
             begun = _resolve(begun, resolve)
         if isinstance(begun, Done):
-            return begun.result
+            return convert(begun.result)
         begun._is_unscoped = False
         with begun as attempt:
             attempt.check()
             result = check_finished("work", work(attempt))
             if attempt._hold.open or attempt.state != "released":
-                return attempt.done(result)
+                return convert(attempt.done(result))
             # The work has recorded the outcome itself.
-            return attempt._stored[0] if attempt._stored else result
+            return convert(attempt._stored[0]) if attempt._stored else result
 
     def begin(self) -> Done | Attempt | Interrupted:
         """Acquires the key's lock and returns the state of the key."""

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any, Callable, Final, TypeVar
+from zoneinfo import ZoneInfo
 
 from ._errors import InvalidArgument
 from ._json import plain_input
@@ -39,6 +40,12 @@ def seconds(name: str, duration: Duration | None) -> float | None:
     return duration
 
 
+def hold_limit(max_hold: Duration | None) -> float | None:
+    if (limit := seconds("max_hold", max_hold)) == 0:
+        raise InvalidArgument("max_hold must be positive, or None for no limit")
+    return limit
+
+
 def text(name: str, value: str) -> str:
     if not isinstance(value, str):
         raise TypeError(f"{name} must be a str, not {type(value).__name__}")
@@ -53,6 +60,7 @@ def lock_options(
     name: str,
     timeout: Duration | None,
     purpose: str,
+    max_hold: Duration | None,
     shared: bool = False,
     permits: tuple[int, int] | None = None,
 ) -> dict[str, Any]:
@@ -64,17 +72,20 @@ def lock_options(
         "shared": bool(shared),
         "permits": permits,
         "timeout": seconds("timeout", timeout),
+        "max_hold": hold_limit(max_hold),
         "purpose": text("purpose", purpose),
     }
 
 
-def set_options(names: Iterable[str], timeout: Duration | None, purpose: str) -> dict[str, Any]:
+def set_options(
+    names: Iterable[str], timeout: Duration | None, purpose: str, max_hold: Duration | None
+) -> dict[str, Any]:
     if isinstance(names, (str, bytes)):
         raise TypeError("names must be a collection of lock names, not a single string")
     unique = sorted({text("a lock name", name) for name in names})
     if not 1 <= len(unique) <= _SET_MAX:
         raise InvalidArgument(f"a set needs 1 to {_SET_MAX} locks, not {len(unique)}")
-    return {**lock_options(", ".join(unique), timeout, purpose), "names": unique}
+    return {**lock_options(", ".join(unique), timeout, purpose, max_hold), "names": unique}
 
 
 def once_options(
@@ -83,12 +94,13 @@ def once_options(
     every: Duration | None,
     keep: Duration | None,
     schedule: str | None,
-    tz: str | None,
+    tz: str | ZoneInfo | None,
     change_schedule: bool,
     force: bool,
     repeat_interrupted: bool,
     timeout: Duration | None,
     purpose: str,
+    max_hold: Duration | None,
 ) -> dict[str, Any]:
     if schedule is None and (tz is not None or change_schedule):
         raise InvalidArgument("tz and change_schedule require a schedule")
@@ -98,11 +110,12 @@ def once_options(
         "every": seconds("every", every),
         "keep": seconds("keep", keep),
         "schedule": None if schedule is None else text("schedule", schedule),
-        "tz": None if tz is None else text("tz", tz),
+        "tz": None if tz is None else text("tz", tz.key if isinstance(tz, ZoneInfo) else tz),
         "change_schedule": bool(change_schedule),
         "force": bool(force),
         "repeat_interrupted": bool(repeat_interrupted),
         "timeout": seconds("timeout", timeout),
+        "max_hold": hold_limit(max_hold),
         "purpose": text("purpose", purpose),
     }
 

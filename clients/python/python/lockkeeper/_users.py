@@ -169,8 +169,12 @@ def release_orphans(_: object = None, is_finalizing: Any = sys.is_finalizing) ->
             use.end()
 
 
+def open_uses() -> list[Use]:
+    return [use for use in _uses.copy() if use.hold.open]
+
+
 def uses_of(client: _native.Client) -> list[Use]:
-    return [use for use in _uses.copy() if use.hold.open and client.owns(use.hold)]
+    return [use for use in open_uses() if client.owns(use.hold)]
 
 
 @atexit.register

@@ -27,6 +27,8 @@ _LEASE_RESERVE = 0.5
 # The seconds for which a lost block waits for its children. After `close` has reported a loss, the
 # session still holds the lock.
 _WAIT_AFTER_LOSS = 1.0
+# The seconds for cleanup after a hold limit, which does not end the lease.
+_LIMIT_GRACE = 5.0
 _MESSAGE = "the work must stop, because its lock is ending"
 
 # The number of blocks in each task that are being cancelled, so that an inner block does not absorb
@@ -109,6 +111,8 @@ class CancelOnLoss:
         if not self._call.poll(self._dispatcher.wakeup, self._key):
             self._dispatcher.callbacks[self._key] = self._poll
         elif result_of(self._call) != "released":
+            if self._hold.state == "lost":
+                self._cleanup_until = self._loop.time() + _LIMIT_GRACE
             if not _is_cancellation_in_transit(self._task):
                 self._count_at_loss = _cancelling(self._task)
             _cancelled_blocks[self._task] = _cancelled_blocks.get(self._task, 0) + 1

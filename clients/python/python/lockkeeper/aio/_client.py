@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine, Iterable, Mapping
 from typing import Any, Callable
+from zoneinfo import ZoneInfo
 
 from .._base import SLOW_CLOSE, BaseClient, can_wait
 from .._options import NO_INPUT, lock_options, once_options, set_options
@@ -30,33 +31,36 @@ class Client(BaseClient):
         *,
         shared: bool = False,
         timeout: Duration | None = None,
+        max_hold: Duration | None = None,
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
     ) -> LockRequest:
         """Creates a request for `async with`. See `lockkeeper.Client.lock`."""
-        return LockRequest(self, lock_options(name, timeout, purpose, shared), on_wait)
+        return LockRequest(self, lock_options(name, timeout, purpose, max_hold, shared), on_wait)
 
     def lock_all(
         self,
         names: Iterable[str],
         *,
         timeout: Duration | None = None,
+        max_hold: Duration | None = None,
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
     ) -> LockAllRequest:
         """Creates a request for all of 1 to 64 exclusive locks. Such requests cannot deadlock."""
-        return LockAllRequest(self, set_options(names, timeout, purpose), on_wait)
+        return LockAllRequest(self, set_options(names, timeout, purpose, max_hold), on_wait)
 
     def lock_any(
         self,
         names: Iterable[str],
         *,
         timeout: Duration | None = None,
+        max_hold: Duration | None = None,
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
     ) -> LockRequest:
         """Creates a request for one of 1 to 64 exclusive locks. `Lock.name` identifies it."""
-        return LockRequest(self, set_options(names, timeout, purpose), on_wait)
+        return LockRequest(self, set_options(names, timeout, purpose, max_hold), on_wait)
 
     def semaphore(
         self,
@@ -65,11 +69,12 @@ class Client(BaseClient):
         *,
         take: int = 1,
         timeout: Duration | None = None,
+        max_hold: Duration | None = None,
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
     ) -> LockRequest:
         """Creates a request for `take` permits of a semaphore that has `permits` in total."""
-        options = lock_options(name, timeout, purpose, permits=(take, permits))
+        options = lock_options(name, timeout, purpose, max_hold, permits=(take, permits))
         return LockRequest(self, options, on_wait)
 
     def once(
@@ -80,18 +85,19 @@ class Client(BaseClient):
         every: Duration | None = None,
         keep: Duration | None = None,
         schedule: str | None = None,
-        tz: str | None = None,
+        tz: str | ZoneInfo | None = None,
         change_schedule: bool = False,
         force: bool = False,
         repeat_interrupted: bool = False,
         timeout: Duration | None = None,
+        max_hold: Duration | None = None,
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
     ) -> OnceRequest:
         """Creates a request to run a job once. See `lockkeeper.Client.once`."""
         options = once_options(
             key, input, every, keep, schedule, tz, change_schedule, force, repeat_interrupted,
-            timeout, purpose,
+            timeout, purpose, max_hold,
         )  # fmt: skip
         return OnceRequest(self, options, on_wait)
 

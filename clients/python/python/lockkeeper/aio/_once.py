@@ -5,18 +5,21 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Awaitable
-from typing import Any, Callable, Union
+from typing import Any, Callable, TypeVar, Union, overload
 
 from .. import _native
 from .._base import BaseAttempt, BaseClient, BaseInterrupted, can_wait, check_resolution, done_of
 from .._errors import LockkeeperError
 from .._json import encode_result
 from .._options import check_callback, check_finished
+from .._results import converter
 from .._types import Done, QueuePosition, Resolution
 from .._users import current_user
 from ._cancel import CancelOnLoss
 from ._lock import Lease
 from ._wait import resolved, wait
+
+T = TypeVar("T")
 
 
 async def _store(hold: _native.Hold, result: object) -> Any:
@@ -133,10 +136,34 @@ class OnceRequest:
         self._options = options
         self._on_wait = on_wait
 
+    @overload
     async def run(
-        self, work: Callable[[Attempt], object], *, resolve: Resolver | None = None
+        self,
+        work: Callable[[Attempt], object],
+        *,
+        resolve: Resolver | None = None,
+        result_type: type[T],
+    ) -> T: ...
+
+    @overload
+    async def run(
+        self,
+        work: Callable[[Attempt], object],
+        *,
+        resolve: Resolver | None = None,
+        result_type: object = Any,
+    ) -> Any: ...
+
+    async def run(
+        self,
+        work: Callable[[Attempt], object],
+        *,
+        resolve: Resolver | None = None,
+        result_type: object = Any,
     ) -> Any:
         """Runs `work(attempt)` unless the job has run, and returns the result decoded from JSON.
+
+        With `result_type`, the result is converted to that type, for the first caller too.
 
         If `work` raises an exception or is cancelled, the key becomes interrupted. For an
         interrupted key, `run` raises `RunInterrupted`, or calls `resolve`, which returns
@@ -145,19 +172,20 @@ class OnceRequest:
         check_callback("work", work, allow_async=True)
         if resolve is not None:
             check_callback("resolve", resolve, allow_async=True)
+        convert = converter(self._options["key"], result_type)
         begun = await self.begin()
         if isinstance(begun, Interrupted):
             begun = await _resolve(begun, resolve)
         if isinstance(begun, Done):
-            return begun.result
+            return convert(begun.result)
         begun._is_unscoped = False
         async with begun as attempt:
             attempt.check()
             result = check_finished("work", await resolved(work(attempt)))
             if attempt._hold.open or attempt.state != "released":
-                return await attempt.done(result)
+                return convert(await attempt.done(result))
             # The work has recorded the outcome itself.
-            return attempt._stored[0] if attempt._stored else result
+            return convert(attempt._stored[0]) if attempt._stored else result
 
     async def begin(self) -> Done | Attempt | Interrupted:
         """Acquires the key's lock and returns the state of the key."""

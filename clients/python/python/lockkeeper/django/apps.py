@@ -1,0 +1,6 @@
+from django.apps import AppConfig
+
+
+class LockkeeperConfig(AppConfig):
+    name = "lockkeeper.django"
+    label = "lockkeeper"

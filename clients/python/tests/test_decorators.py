@@ -1,0 +1,85 @@
+"""The decorators, tested with the fixtures that the package provides to its users."""
+
+import asyncio
+from types import SimpleNamespace
+
+import lockkeeper
+import pytest
+from support import forever, is_free
+
+
+@lockkeeper.locked("account/{account.id}/{kind}", timeout=30)
+def update(account, action=lambda: None, kind="main"):
+    action()
+    return lockkeeper.current_lock().name
+
+
+def look_up(run, order, cents):
+    return lockkeeper.Done([order, "found"])
+
+
+@lockkeeper.once("charge/{order}", input=lambda order, cents: cents, resolve=look_up)
+def charge(order, cents):
+    return order, 100 // cents, lockkeeper.current_attempt().token
+
+
+def test_call_holds_the_lock_that_its_arguments_name(lockkeeper_client):
+    def check():
+        assert not is_free(lockkeeper_client, "account/7/main")
+
+    assert update(SimpleNamespace(id=7), check) == "account/7/main"
+    assert is_free(lockkeeper_client, "account/7/main")
+    with pytest.raises(RuntimeError, match="outside"):
+        lockkeeper.current_lock()
+
+
+def test_fixture_makes_a_lock_be_lost(lockkeeper_server):
+    with pytest.raises(lockkeeper.LockLost):
+        update(SimpleNamespace(id=7), lambda: lockkeeper_server.lose_lock("account/7/main"))
+    with pytest.raises(RuntimeError, match="not held"):
+        lockkeeper_server.lose_lock("account/7/main")
+
+
+@pytest.mark.parametrize("cents", [1, 2])
+def test_each_test_runs_a_job_once(lockkeeper_server, cents):
+    with pytest.raises(TypeError):
+        charge("a")
+    assert charge("a", cents) == charge(cents=cents, order="a")
+    with pytest.raises(lockkeeper.InputMismatch):
+        charge("a", 3)
+    with pytest.raises(ZeroDivisionError):
+        charge("b", 0)
+    assert charge("b", 0) == ["b", "found"]
+
+
+def test_new_server_accepts_a_schedule_at_once(lockkeeper_client):
+    assert lockkeeper_client.once("a", schedule="@daily", tz="UTC").run(lambda _: 1) == 1
+
+
+def test_coroutine_functions_hold_the_lock_while_they_run(lockkeeper_server, lockkeeper_client):
+    @lockkeeper.locked(lambda name: name, client=lockkeeper_client)
+    async def lose(name):
+        lockkeeper_server.lose_lock(name)
+        await forever()
+
+    @lockkeeper.once("job", result_type=tuple[int])
+    async def job():
+        await asyncio.sleep(0)
+        return [lockkeeper.current_lock().token]
+
+    with pytest.raises(lockkeeper.LockLost):
+        asyncio.run(lose("a"))
+    assert asyncio.run(job()) == asyncio.run(job())
+
+
+def test_uses_that_would_not_exclude_are_rejected(lockkeeper_server):
+    for name, function in [("{missing}", lambda: 1), ("a", lambda: (yield)), ("a", dict)]:
+        with pytest.raises(TypeError):
+            lockkeeper.locked(name)(function)
+    with pytest.raises(TypeError, match="timout"):
+        lockkeeper.locked("a", timout=1)
+    for identity in (None, object()):
+        with pytest.raises(TypeError, match="use an attribute"):
+            update(SimpleNamespace(id=identity))
+    with pytest.raises(TypeError, match="awaitable"):
+        lockkeeper.locked("a")(lambda: forever())()

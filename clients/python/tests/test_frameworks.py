@@ -1,0 +1,74 @@
+"""Runs the examples of docs/guides/python-frameworks.md, except those for Django."""
+
+import signal
+import subprocess
+import sys
+from datetime import datetime, timezone
+from decimal import Decimal
+
+import lockkeeper
+import pydantic
+import pytest
+from celery.contrib.testing.worker import start_worker
+from support import LIMIT, example, never, recipe
+
+
+def test_pytest_example_passes(tmp_path):
+    (tmp_path / "billing.py").write_text(example("Decorators"))
+    (tmp_path / "test_billing.py").write_text(example("pytest"))
+    command = [sys.executable, "-m", "pytest", "-q"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert "2 passed" in done.stdout, done.stdout
+
+
+def test_pydantic_model_round_trips(client, name):
+    class Receipt(pydantic.BaseModel, strict=True):
+        total: Decimal = pydantic.Field(serialization_alias="sum", validation_alias="amount")
+        at: datetime
+
+    receipts = [Receipt(amount=Decimal("1.10"), at=datetime.now(timezone.utc))]
+    for work in (lambda _: receipts, never):
+        assert client.once(name).run(work, result_type=list[Receipt]) == receipts
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_celery_task_is_retried_only_if_it_had_no_effect(lockkeeper_server):
+    errors, sent = [ConnectionRefusedError()], []
+
+    def send_mail(invoice_id):
+        if invoice_id == 1 and errors:
+            raise errors.pop()
+        sent.append(invoice_id)
+        if invoice_id == 2:
+            raise TimeoutError
+        return "id"
+
+    guide = recipe("Celery", send_mail=send_mail)
+    app, task = guide["app"], guide["send_invoice"]
+    app.conf.update(broker_url="memory://", result_backend="cache+memory://")
+    app.conf.broker_transport_options = {"polling_interval": 0.02}
+    with start_worker(app, perform_ping_check=False):
+        assert [it.get(LIMIT) for it in [task.delay(1) for _ in range(3)]] == ["id"] * 3
+        for error in (TimeoutError, lockkeeper.RunInterrupted):
+            with pytest.raises(error):
+                task.delay(2).get(LIMIT)
+    assert sent == [1, 2]
+
+
+def test_fastapi_leader_hands_over_on_sigterm(script, lockkeeper_server):
+    # The TTL exceeds the time limit of `line`, so the handover cannot come from an expiry.
+    source = example("FastAPI").replace("Client()", "Client(ttl=600)")
+    program = f"""
+        import uvicorn
+        async def dispatch_next_batch(token):
+            say("leading")
+            await asyncio.Event().wait()
+        exec({source!r})
+        uvicorn.run(app, host="127.0.0.1", port=0, log_level="error")
+    """
+    first = script(program)
+    assert first.line() == "leading"
+    second = script(program)
+    first.process.terminate()
+    assert second.line() == "leading"
+    first.finish(-signal.SIGTERM)
