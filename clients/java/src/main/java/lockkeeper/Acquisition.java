@@ -22,6 +22,7 @@ final class Acquisition {
     private final Consumer<Response.Queued> onQueued;
     private final CompletableFuture<Response> result = new CompletableFuture<>();
     private volatile Submitted current;
+    private volatile long maxHold = Waits.FOREVER;
     /** The job that the first request starts, and that request's body. Both may be null. */
     private volatile JobStart job;
     private volatile byte[] jobBody;
@@ -40,6 +41,12 @@ final class Acquisition {
         Executor serial = onWait == null ? null : Background.serial();
         onQueued = onWait == null ? null : queued -> serial.execute(() -> onWait.accept(
             new QueuePosition(name, queued.position(), Optional.ofNullable(queued.holder()))));
+    }
+
+    /** Limits the hold to {@code nanos} from the grant. */
+    Acquisition limitedTo(long nanos) {
+        maxHold = nanos;
+        return this;
     }
 
     /** Sends {@code combined} instead of the plain request in the first session. */
@@ -153,7 +160,12 @@ final class Acquisition {
         if (parent == null && response instanceof Failure failure && failure.loss() != null
                 && failure.loss().isSessionTimeout() && !result.isDone()) {
             submit(true);
-        } else if (!result.complete(response) && result.join() != response) {
+            return;
+        }
+        if (response instanceof Hold hold && maxHold < Waits.FOREVER) {
+            HoldLimit.start(hold, maxHold);
+        }
+        if (!result.complete(response) && result.join() != response) {
             release(response);
         }
     }

@@ -91,7 +91,7 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
             done(result);
         } catch (LockLostException lost) {
             // The work ran, so the caller must not treat the error as retryable.
-            throw new WorkInterruptedException(name(), lost.reason(), result, null);
+            throw new WorkInterruptedException(hold, lost.reason(), result, null);
         }
         return result;
     }

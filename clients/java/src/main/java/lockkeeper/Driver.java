@@ -454,6 +454,7 @@ final class Driver {
     private void bind() {
         isBound = true;
         disconnectedAt = NEVER;
+        session.status.update(session, true);
         calls.writeUnanswered(link.out());
         session.wakeBy(session.now());
         if (isOutageLogged) {

@@ -22,6 +22,10 @@ record Failure(String message, LossReason loss, Supplier<LockkeeperException> fa
         return new Failure(reason.description(), reason, () -> new LockLostException(reason));
     }
 
+    static Failure lost(Hold hold, LossReason reason) {
+        return new Failure(reason.description(), reason, () -> new LockLostException(hold, reason));
+    }
+
     static Failure unreachable(String why) {
         return outage("LK-UNREACHABLE", "no server can be reached: " + why);
     }

@@ -96,7 +96,7 @@ public final class HeldLock extends Lease implements AutoCloseable {
         }
         LossReason loss = hold.session.release(hold, receiver);
         if (loss != null) {
-            response.complete(Failure.lost(loss));
+            response.complete(Failure.lost(hold, loss));
         }
         return response;
     }

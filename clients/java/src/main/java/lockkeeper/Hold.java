@@ -23,6 +23,7 @@ final class Hold implements Response {
         final long number;
         final Set<Hold> handles = new HashSet<>(2);
         volatile boolean isRevoked;
+        volatile boolean isOverLimit;
         LossReason loss;
 
         Grant(long number) {
@@ -59,7 +60,7 @@ final class Hold implements Response {
     volatile boolean isUnclaimed;
     /** Whether a request in flight may release the lock, together with recording an outcome. */
     volatile boolean isEnding;
-    /** Whether a closing client reports the handle as lost, but has not released it. */
+    /** Whether a closing client or a hold limit reports a loss, although the lock is held. */
     volatile boolean isStopped;
     /** Whether the application has closed the handle, and the session must still release it. */
     volatile boolean isReleaseDue;

@@ -23,6 +23,7 @@ final class Holds {
         Hold.Grant grant = call.hold == null ? new Hold.Grant(call.id) : call.hold.grant;
         Hold hold = new Hold(session, call, token, grant);
         hold.loss = grant.loss;
+        hold.isStopped = grant.isOverLimit;
         if (grant.loss == null) {
             grant.handles.add(hold);
             grants.put(grant.number, grant);

@@ -66,6 +66,24 @@ final class InterruptScope implements Hold.Watcher {
 
     static <T, E extends Exception> T call(Hold hold, boolean isLeader,
             LockedCallable<T, E> work) throws E, InterruptedException {
+        InterruptScope scope = open(hold, isLeader);
+        T result;
+        try {
+            try {
+                result = work.call(new Lease(hold));
+            } finally {
+                scope.close();
+            }
+        } catch (Exception error) {
+            scope.throwIfLost(null, error);
+            throw error;
+        }
+        scope.throwIfLost(result, null);
+        return result;
+    }
+
+    /** Starts work on the current thread, which must call {@link #close} afterwards. */
+    static InterruptScope open(Hold hold, boolean isLeader) throws InterruptedException {
         hold.noteUse();
         awaitConfirmedLease(hold);
         InterruptScope scope = new InterruptScope(hold, isLeader);
@@ -75,20 +93,12 @@ final class InterruptScope implements Hold.Watcher {
             scope.end();
             throw error;
         }
-        T result;
-        try {
-            try {
-                result = work.call(new Lease(hold));
-            } finally {
-                scope.end();
-                hold.session.endWork(scope);
-            }
-        } catch (Exception error) {
-            scope.throwIfLost(null, error);
-            throw error;
-        }
-        scope.throwIfLost(result, null);
-        return result;
+        return scope;
+    }
+
+    void close() {
+        end();
+        hold.session.endWork(this);
     }
 
     /**
@@ -153,11 +163,11 @@ final class InterruptScope implements Hold.Watcher {
             }
         }
         if (status.loss() != null) {
-            throw new LockLostException(hold.report(status.loss()));
+            throw new LockLostException(hold, hold.report(status.loss()));
         }
     }
 
-    private void throwIfLost(Object result, Exception error) {
+    void throwIfLost(Object result, Exception error) {
         LossReason loss = hold.report(hold.session.loss(hold));
         if (loss == null && !hasFired) {
             return;
@@ -167,7 +177,7 @@ final class InterruptScope implements Hold.Watcher {
             worker.thread.interrupt();
         }
         LossReason reason = loss != null ? loss : LossReason.REVOKED;
-        throw new WorkInterruptedException(hold.name, reason, result, error);
+        throw new WorkInterruptedException(hold, reason, result, error);
     }
 
     private void fire() {

@@ -19,14 +19,12 @@ final class Json {
 
     /** The mapper that the user supplied, or null. */
     private final ObjectMapper custom;
+    /** The codec that the user supplied for results, or null. */
+    private final ResultCodec codec;
 
-    Json(ObjectMapper custom) {
+    Json(ObjectMapper custom, ResultCodec codec) {
         this.custom = custom;
-    }
-
-    private static final class Default {
-        private static final ObjectMapper MAPPER =
-            new ObjectMapper().enable(DeserializationFeature.FAIL_ON_NULL_FOR_PRIMITIVES);
+        this.codec = codec;
     }
 
     /** Skips the properties that Jackson writes for a record's other getters, such as isEmpty. */
@@ -73,7 +71,9 @@ final class Json {
         DeferredWork.checkResult(key, result);
         byte[] bytes;
         try {
-            bytes = FiniteNumbers.write(writer(result, type), result);
+            bytes = type == Void.class ? new byte[] {'n', 'u', 'l', 'l'}
+                : codec != null ? codec.encode(result, type)
+                : FiniteNumbers.write(writer(result, type), result);
         } catch (FinishedValues.Unfinished unfinished) {
             ConfigException rejection = DeferredWork.rejection(key, unfinished.type);
             rejection.initCause(unfinished.getCause());
@@ -92,7 +92,11 @@ final class Json {
         return new Encoded(new byte[0], new NoResultException(key, why, cause));
     }
 
+    @SuppressWarnings("unchecked")
     <T> T decode(String key, byte[] result, Type type) {
+        if (type == Void.class) {
+            return null;
+        }
         if (result == null) {
             throw new NoResultException(key, "the result has expired", null);
         }
@@ -100,10 +104,13 @@ final class Json {
             throw new NoResultException(key, "no result was stored", null);
         }
         try {
+            if (codec != null) {
+                return (T) codec.decode(result, type);
+            }
             return DerivedProperties.reader(mapper()).forType(mapper().constructType(type))
                 .without(DeserializationFeature.ACCEPT_FLOAT_AS_INT)
                 .with(DeserializationFeature.FAIL_ON_TRAILING_TOKENS).readValue(result);
-        } catch (IOException error) {
+        } catch (IOException | RuntimeException error) {
             throw new NoResultException(key, "it is not JSON of " + type.getTypeName(), error);
         }
     }
@@ -119,6 +126,6 @@ final class Json {
     }
 
     private ObjectMapper mapper() {
-        return custom != null ? custom : Default.MAPPER;
+        return custom != null ? custom : DefaultMapper.INSTANCE;
     }
 }

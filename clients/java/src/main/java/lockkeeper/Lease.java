@@ -60,7 +60,7 @@ public class Lease {
         hold.noteUse();
         LossReason loss = hold.report(hold.session.loss(hold));
         if (loss != null) {
-            throw new LockLostException(loss);
+            throw new LockLostException(hold, loss);
         }
     }
 

@@ -7,13 +7,21 @@ public class LockLostException extends LockkeeperException {
     private final LossReason reason;
 
     LockLostException(LossReason reason) {
-        this(reason, "lock or session lost");
+        this(null, reason);
     }
 
-    LockLostException(LossReason reason, String what) {
-        super(reason == LossReason.REVOKED ? "LK-REVOKED" : "LK-LOST",
-            what + ": " + reason.description());
+    LockLostException(Hold hold, LossReason reason) {
+        this(isOverLimit(hold), reason, "lock or session lost");
+    }
+
+    LockLostException(boolean isOverLimit, LossReason reason, String what) {
+        super(isOverLimit ? "LK-MAX-HOLD" : reason == LossReason.REVOKED ? "LK-REVOKED" : "LK-LOST",
+            what + ": " + (isOverLimit ? "the hold limit has passed" : reason.description()));
         this.reason = reason;
+    }
+
+    static boolean isOverLimit(Hold hold) {
+        return hold != null && hold.grant.isOverLimit;
     }
 
     /** Returns why the lock was lost. */

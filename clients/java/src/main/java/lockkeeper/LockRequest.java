@@ -21,18 +21,21 @@ public final class LockRequest {
     private final byte[] mode;
     private final String purpose;
     private final Consumer<QueuePosition> onWait;
+    private final long maxHold;
 
     LockRequest(Lockkeeper client, String name) {
-        this(client, Requests.checked("the lock name", name), Requests.exclusiveMode(), "", null);
+        this(client, Requests.checked("the lock name", name), Requests.exclusiveMode(), "", null,
+            Waits.FOREVER);
     }
 
     private LockRequest(Lockkeeper client, String name, byte[] mode, String purpose,
-            Consumer<QueuePosition> onWait) {
+            Consumer<QueuePosition> onWait, long maxHold) {
         this.client = client;
         this.name = name;
         this.mode = mode;
         this.purpose = purpose;
         this.onWait = onWait;
+        this.maxHold = maxHold;
     }
 
     /** Returns the name of the lock. */
@@ -42,7 +45,7 @@ public final class LockRequest {
 
     /** Returns a request for a shared lock, which excludes only exclusive holders. */
     public LockRequest shared() {
-        return new LockRequest(client, name, Requests.sharedMode(), purpose, onWait);
+        return new LockRequest(client, name, Requests.sharedMode(), purpose, onWait, maxHold);
     }
 
     /** Returns a request for {@code take} permits of a semaphore that has {@code of} permits. */
@@ -50,12 +53,14 @@ public final class LockRequest {
         if (take < 0 || of < 0) {
             throw new ConfigException("the number of permits must not be negative");
         }
-        return new LockRequest(client, name, Requests.permitsMode(take, of), purpose, onWait);
+        return new LockRequest(client, name, Requests.permitsMode(take, of), purpose, onWait,
+            maxHold);
     }
 
     /** Returns a request with a description of at most 256 bytes, which other clients can see. */
     public LockRequest purpose(String text) {
-        return new LockRequest(client, name, mode, Requests.checked("the purpose", text), onWait);
+        return new LockRequest(client, name, mode, Requests.checked("the purpose", text), onWait,
+            maxHold);
     }
 
     /**
@@ -63,7 +68,25 @@ public final class LockRequest {
      * shows a new position. The listener runs on a background thread, possibly after the grant.
      */
     public LockRequest onWait(Consumer<QueuePosition> listener) {
-        return new LockRequest(client, name, mode, purpose, Objects.requireNonNull(listener));
+        return new LockRequest(client, name, mode, purpose, Objects.requireNonNull(listener),
+            maxHold);
+    }
+
+    /**
+     * Returns a request whose lock is reported as lost after {@code limit}, with the code
+     * {@code LK-MAX-HOLD}. That interrupts its work. The lock is released only when it is closed
+     * and the work has ended.
+     */
+    public LockRequest maxHold(Duration limit) {
+        if (limit.isNegative() || limit.isZero()) {
+            throw new ConfigException("the hold limit must be positive");
+        }
+        return new LockRequest(client, name, mode, purpose, onWait, Waits.nanos(limit));
+    }
+
+    /** Returns a reentrant view of this request that belongs to the locking thread. */
+    public DistributedLock asLock() {
+        return new DistributedLock(this, mode, client.entries);
     }
 
     /**
@@ -151,6 +174,18 @@ public final class LockRequest {
         }
     }
 
+    /** Reads the record of the run-once key with this name. Returns null if there is none. */
+    Response.Once record(long timeout) throws InterruptedException {
+        Response response = Queries.send(client.session(), Requests.getOnce(name), timeout);
+        if (response instanceof Response.Once once) {
+            return once;
+        }
+        if (Failure.isRefusal(response, Response.Refused.NOT_FOUND)) {
+            return null;
+        }
+        throw Failure.of(response).exception();
+    }
+
     /** {@code isRetry} means that the same call has already lost a session. */
     Response await(long timeout, boolean isRetry, JobStart job) throws InterruptedException {
         Acquisition acquisition = acquisition(timeout > 0);
@@ -191,6 +226,6 @@ public final class LockRequest {
 
     private Acquisition acquisition(boolean waits) {
         byte[] body = Requests.acquire(name, mode, waits, purpose, null);
-        return new Acquisition(client::session, name, body, null, onWait);
+        return new Acquisition(client::session, name, body, null, onWait).limitedTo(maxHold);
     }
 }

@@ -7,6 +7,7 @@ import java.util.HashMap;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Consumer;
 import java.util.function.Supplier;
 
 /**
@@ -24,7 +25,10 @@ import java.util.function.Supplier;
  */
 public final class Lockkeeper implements AutoCloseable {
     final ThreadLocal<OpenLocks> openLocks = ThreadLocal.withInitial(OpenLocks::new);
+    final ThreadLocal<Map<String, DistributedLock.Entry>> entries =
+        ThreadLocal.withInitial(HashMap::new);
 
+    private final StateListeners listeners = new StateListeners();
     private final Settings settings;
     private final Json json;
     private final AtomicReference<State> state;
@@ -34,13 +38,14 @@ public final class Lockkeeper implements AutoCloseable {
      *
      * @param first the connection that the first session takes over, or null
      * @param session the latest session, or null
+     * @param hasLost whether an earlier session had opened
      */
-    private record State(Connection first, Session session, boolean isClosed) { }
+    private record State(Connection first, Session session, boolean hasLost, boolean isClosed) { }
 
     private Lockkeeper(Settings settings, Json json, Connection first) {
         this.settings = settings;
         this.json = json;
-        state = new AtomicReference<>(new State(first, null, false));
+        state = new AtomicReference<>(new State(first, null, false, false));
     }
 
     /** Connects to the URL in {@code LOCKKEEPER_URL}. See {@link Builder#connect}. */
@@ -68,6 +73,40 @@ public final class Lockkeeper implements AutoCloseable {
         return new OnceRequest(lock(key), settings.clock(), json);
     }
 
+    /** Returns the state of the session. Performs no I/O. */
+    public ClientState state() {
+        State current = state.get();
+        if (current.isClosed) {
+            return ClientState.CLOSED;
+        }
+        if (current.session == null || current.session.status.state() == ClientState.IDLE) {
+            return current.hasLost ? ClientState.LOST : ClientState.IDLE;
+        }
+        return current.session.isUsable() ? current.session.status.state() : ClientState.LOST;
+    }
+
+    /** Reports the current state and then each change, in order, on a background thread. */
+    public void onStateChange(Consumer<ClientState> listener) {
+        listeners.add(Objects.requireNonNull(listener, "listener"));
+    }
+
+    /**
+     * Checks that the cluster can serve this client. Opens a session if there is none.
+     *
+     * @throws UnavailableException if no ready server responds within {@code timeout}
+     */
+    public void ping(Duration timeout) throws InterruptedException {
+        Response response = Queries.send(session(), Requests.CLUSTER_STATUS, Waits.nanos(timeout));
+        if (response instanceof Response.Cluster cluster && !cluster.isReady()) {
+            throw Failure.unavailable("it is not ready").exception();
+        }
+        // A client may hold locks without the permission to read the status.
+        if (!(response instanceof Response.Cluster
+                || Failure.isRefusal(response, Response.Refused.NOT_ALLOWED))) {
+            throw Failure.of(response).exception();
+        }
+    }
+
     /**
      * Closes the client without handing over a lock that is still in use. Waiting acquires fail,
      * the work of {@link HeldLock#call} and {@link LockRequest#keepRunning} is interrupted, and the
@@ -79,13 +118,14 @@ public final class Lockkeeper implements AutoCloseable {
      */
     @Override
     public void close() {
-        State last = state.getAndUpdate(current -> new State(null, current.session, true));
+        State last = state.getAndUpdate(now -> new State(null, now.session, now.hasLost, true));
         if (last.first != null) {
             last.first.close();
         }
         if (last.session != null) {
             last.session.close();
         }
+        listeners.report(Long.MAX_VALUE, ClientState.CLOSED);
     }
 
     @Override
@@ -107,8 +147,11 @@ public final class Lockkeeper implements AutoCloseable {
             if (current.session != null && current.session.isUsable()) {
                 return current.session;
             }
-            Session next = new Session(settings, current.first);
-            if (state.compareAndSet(current, new State(null, next, false))) {
+            SessionStatus last = current.session == null ? null : current.session.status;
+            Session next = new Session(settings, current.first,
+                new SessionStatus(last == null ? 1 : last.number + 1, listeners));
+            boolean hasLost = current.hasLost || last != null && last.state() != ClientState.IDLE;
+            if (state.compareAndSet(current, new State(null, next, hasLost, false))) {
                 next.start();
                 return next;
             }
@@ -128,7 +171,8 @@ public final class Lockkeeper implements AutoCloseable {
         private Supplier<AccessToken> token;
         private Path tls;
         private String purpose = "";
-        private Json json = new Json(null);
+        private ObjectMapper mapper;
+        private ResultCodec codec;
         private TimeSource time = TimeSource.SYSTEM;
 
         private Builder() { }
@@ -202,8 +246,14 @@ public final class Lockkeeper implements AutoCloseable {
         }
 
         /** Sets the mapper for the inputs and results of run-once jobs. */
-        public Builder objectMapper(ObjectMapper mapper) {
-            json = new Json(Objects.requireNonNull(mapper, "mapper"));
+        public Builder objectMapper(ObjectMapper value) {
+            mapper = Objects.requireNonNull(value, "mapper");
+            return this;
+        }
+
+        /** Sets the encoding of results, such as a {@link Jackson3Codec}. Inputs are unaffected. */
+        public Builder resultCodec(ResultCodec value) {
+            codec = Objects.requireNonNull(value, "codec");
             return this;
         }
 
@@ -222,21 +272,36 @@ public final class Lockkeeper implements AutoCloseable {
          * @throws ProtocolException if the address is not a Lockkeeper server's client port
          */
         public Lockkeeper connect() throws InterruptedException {
-            Owner owner = Owner.ofThisProcess(purpose, labels);
-            Requests.checkLength("the owner description", Requests.owner(owner).length);
-            Settings settings = new Settings(new Servers(targets()), ttl.toNanos(),
-                Objects.requireNonNullElse(connectTimeout, DURATION_DEFAULT).toNanos(),
-                connectTimeout != null, owner, new BootClock(time));
+            Settings settings = settings();
             Connection connection = Dial.first(settings);
             boolean isKept = false;
             try {
                 isKept = ClusterCheck.check(settings.servers(), connection);
-                return new Lockkeeper(settings, json, isKept ? connection : null);
+                return new Lockkeeper(settings, new Json(mapper, codec),
+                    isKept ? connection : null);
             } finally {
                 if (!isKept) {
                     connection.close();
                 }
             }
+        }
+
+        /**
+         * Returns a client that connects on first use, so that an application can start during an
+         * outage.
+         *
+         * @throws ConfigException if a setting is invalid
+         */
+        public Lockkeeper connectLazy() {
+            return new Lockkeeper(settings(), new Json(mapper, codec), null);
+        }
+
+        private Settings settings() {
+            Owner owner = Owner.ofThisProcess(purpose, labels);
+            Requests.checkLength("the owner description", Requests.owner(owner).length);
+            return new Settings(new Servers(targets()), ttl.toNanos(),
+                Objects.requireNonNullElse(connectTimeout, DURATION_DEFAULT).toNanos(),
+                connectTimeout != null, owner, new BootClock(time));
         }
 
         private Supplier<Target> targets() {

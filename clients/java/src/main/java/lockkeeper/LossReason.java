@@ -12,7 +12,7 @@ public enum LossReason {
     FORCED("an operator force-released the lock"),
     /** The machine that runs the embedded server was rebooted. */
     REBOOTED("the machine was rebooted"),
-    /** The lock was released, or the client was closed. */
+    /** The lock was released, the client was closed, or the hold limit has passed. */
     RELEASED("the lock was released");
 
     private final String description;

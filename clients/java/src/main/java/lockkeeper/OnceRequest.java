@@ -4,6 +4,7 @@ import com.fasterxml.jackson.core.type.TypeReference;
 import java.lang.reflect.Type;
 import java.time.Duration;
 import java.time.Instant;
+import java.time.ZoneId;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Objects;
@@ -135,6 +136,11 @@ public final class OnceRequest {
         return new OnceRequest(this, next -> next.lock = next.lock.purpose(text));
     }
 
+    /** See {@link LockRequest#maxHold}. Work that passes the limit leaves the key interrupted. */
+    public OnceRequest maxHold(Duration limit) {
+        return new OnceRequest(this, next -> next.lock = next.lock.maxHold(limit));
+    }
+
     /** See {@link LockRequest#onWait}. */
     public OnceRequest onWait(Consumer<QueuePosition> listener) {
         return new OnceRequest(this, next -> next.lock = next.lock.onWait(listener));
@@ -178,6 +184,45 @@ public final class OnceRequest {
         Objects.requireNonNull(resolver, "resolver");
         Objects.requireNonNull(work, "work");
         return finish(start(type.getType()), work, resolver);
+    }
+
+    /**
+     * Like {@link #run(Class, OnceWork)}, for a job without a result. It ignores any stored result.
+     *
+     * @return whether this call ran the work
+     */
+    public <E extends Exception> boolean run(OnceRunnable<E> work) throws E, InterruptedException {
+        Objects.requireNonNull(work, "work");
+        return finish(start(Void.class), work);
+    }
+
+    /**
+     * Like {@link #run(OnceRunnable)} for a scheduled job, but never waits for another run. It
+     * waits, up to {@link #timeout}, only for the servers and for a holder that is not in a run.
+     *
+     * @return true if this call ran the work, and false if its scheduled time has begun elsewhere
+     * @throws LockBusyException if the time has not begun, because an earlier run is in progress or
+     *     the key's lock stayed held
+     */
+    public <E extends Exception> boolean runOrSkip(OnceRunnable<E> work)
+            throws E, InterruptedException {
+        Objects.requireNonNull(work, "work");
+        if (options.schedule == null || options.isExtra) {
+            throw new ConfigException("runOrSkip() requires a schedule, and excludes force()");
+        }
+        Instant now =
+            Objects.requireNonNullElse(options.startedAt, Instant.ofEpochMilli(clock.wallMillis()));
+        OnceRequest once = startedAt(now).timeout(Duration.ZERO);
+        Begun<Void> begun = new SkippingStart(options.lock, once.job().times().atMs(),
+            options.timeout, () -> once.start(Void.class)).await();
+        return finish(begun, work);
+    }
+
+    /** Returns the schedule that is stored with the key, if any. */
+    public Optional<Schedule> storedSchedule() throws InterruptedException {
+        return Optional.ofNullable(options.lock.record(Waits.FOREVER))
+            .filter(record -> !record.expression().isEmpty())
+            .map(record -> Schedule.parse(record.expression(), ZoneId.of(record.zone())));
     }
 
     /**
@@ -312,6 +357,15 @@ public final class OnceRequest {
         }
         return new OnceJob(options.input, everyMs, options.keepMs, options.isExtra,
             options.schedule, times, options.check, clock.now());
+    }
+
+    private static <E extends Exception> boolean finish(Begun<Void> begun, OnceRunnable<E> work)
+            throws E, InterruptedException {
+        OnceRequest.<Void, E>finish(begun, lease -> {
+            work.run(lease);
+            return null;
+        }, null);
+        return begun instanceof Begun.Now;
     }
 
     private static <T, E extends Exception> T finish(Begun<T> begun, OnceWork<T, E> work,

@@ -68,7 +68,14 @@ interface Response {
 
     /** {@code result} is null if it has expired. {@code expression} is empty without a schedule. */
     record Once(long askedMs, byte[] result, String expression, String zone, long scheduledMs,
-            boolean isDone, byte[] input, Origin origin) implements Response { }
+            int state, byte[] input, Origin origin) implements Response {
+        static final int RUNNING = 1;
+        static final int DONE = 2;
+
+        boolean isDone() {
+            return state == DONE;
+        }
+    }
 
     /** The acquire request of an attempt that lost its lock. All fields are 0 if there is none. */
     record Origin(long token, long session, long acquire) { }

@@ -51,7 +51,7 @@ final class Responses {
         ProtoMessage schedule = body.message(17);
         ProtoMessage origin = body.message(19);
         return new Response.Once(body.number(3), body.has(11) ? body.message(11).bytes(1) : null,
-            schedule.string(1), schedule.string(2), schedule.number(4), body.integer(2) == 2,
+            schedule.string(1), schedule.string(2), schedule.number(4), body.integer(2),
             body.bytes(10),
             new Response.Origin(origin.number(1), origin.number(2), origin.number(3)));
     }

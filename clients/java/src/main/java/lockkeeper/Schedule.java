@@ -1,6 +1,7 @@
 package lockkeeper;
 
 import java.nio.charset.StandardCharsets;
+import java.time.Duration;
 import java.time.Instant;
 import java.time.LocalDate;
 import java.time.LocalDateTime;
@@ -53,11 +54,13 @@ public final class Schedule {
     private final String zoneName;
     private final ZoneRules rules;
     private final CronExpression cron;
+    private final long startDelayMs;
 
     /** The scheduled time of a call and its neighbours, in milliseconds since the Unix epoch. */
     record Times(long previousMs, long atMs, long nextMs, long afterNextMs) { }
 
-    private Schedule(String expression, ZoneId zone) {
+    private Schedule(String expression, ZoneId zone, long startDelayMs) {
+        this.startDelayMs = startDelayMs;
         this.expression = expression;
         this.zone = zone;
         this.zoneName = ianaName(zone);
@@ -85,11 +88,24 @@ public final class Schedule {
                 .filter(field -> !field.isEmpty())
                 .collect(Collectors.joining(" "));
         try {
-            return new Schedule(normalized, zone);
+            return new Schedule(normalized, zone, 0);
         } catch (IllegalArgumentException e) {
             throw new IllegalArgumentException(
                     "invalid schedule \"" + normalized + "\": " + e.getMessage(), e);
         }
+    }
+
+    /**
+     * Declares that calls start up to {@code delay} after their scheduled time.
+     *
+     * @param delay how much later the job becomes overdue. It must not reach the next time.
+     * @return a schedule with the same times
+     */
+    public Schedule withStartDelay(Duration delay) {
+        if (delay.isNegative()) {
+            throw new IllegalArgumentException("the start delay cannot be negative: " + delay);
+        }
+        return new Schedule(expression, zone, delay.toMillis());
     }
 
     /**
@@ -126,6 +142,10 @@ public final class Schedule {
     @Override
     public String toString() {
         return "\"" + expression + "\" (" + zoneName + ")";
+    }
+
+    long startDelayMs() {
+        return startDelayMs;
     }
 
     /** Returns the zone's IANA name, which is stored with the key for other clients. */

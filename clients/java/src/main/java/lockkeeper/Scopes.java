@@ -44,6 +44,14 @@ final class Scopes {
         }
     }
 
+    boolean uses(Hold hold) {
+        InterruptScope scope = first;
+        while (scope != null && scope.hold != hold) {
+            scope = scope.next;
+        }
+        return scope != null;
+    }
+
     Stream<InterruptScope> stream() {
         return Stream.iterate(first, Objects::nonNull, scope -> scope.next);
     }

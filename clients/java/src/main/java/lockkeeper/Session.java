@@ -44,6 +44,7 @@ final class Session {
     final Holds holds = new Holds(this);
     final Calls calls = new Calls(holds, this::defer);
     final Scopes scopes = new Scopes();
+    final SessionStatus status;
 
     private final CompletableFuture<Boolean> ended = new CompletableFuture<>();
     /** These two are linked early. See {@link Background#bind}. */
@@ -68,8 +69,9 @@ final class Session {
     private volatile boolean isTickDue;
 
     /** {@code first} is an established connection to use, or null. */
-    Session(Settings settings, Connection first) {
+    Session(Settings settings, Connection first, SessionStatus status) {
         this.settings = settings;
+        this.status = status;
         RNG.nextBytes(secret);
         createdAt = settings.clock().now();
         watchdog = new Watchdog(settings.clock(), scopes);
@@ -188,6 +190,7 @@ final class Session {
                 if (loss == null && hold.isStopped) {
                     // A listener may close the handle before the interrupted work has ended.
                     releaseLater(hold);
+                    wake();
                     loss = LossReason.RELEASED;
                 } else if (loss == null) {
                     sendRelease(hold, receiver);
@@ -239,7 +242,7 @@ final class Session {
             Hold.Status status = snapshot(scope.hold);
             if (status.loss() != null) {
                 scopes.remove(scope);
-                return Failure.lost(status.loss());
+                return Failure.lost(scope.hold, status.loss());
             }
             scope.changed(status);
             scope.hold.watchers.add(scope);
@@ -434,7 +437,9 @@ final class Session {
             return null;
         }
         for (Hold hold : holds.handles()) {
-            if (hold.isReleaseDue) {
+            if (hold.isReleaseDue && hold.isStopped && scopes.uses(hold)) {
+                isSweepDue = true;
+            } else if (hold.isReleaseDue) {
                 hold.noteClosed();
                 sendRelease(hold, null);
             }
@@ -551,6 +556,7 @@ final class Session {
             if (isSweepDue || isClosing()) {
                 apply(sweepTask);
             }
+            status.update(this, driver.disconnection() == null);
         } finally {
             unlockAndDeliver();
         }

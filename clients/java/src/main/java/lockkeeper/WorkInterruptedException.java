@@ -11,8 +11,8 @@ public final class WorkInterruptedException extends LockLostException {
 
     private final transient Object result;
 
-    WorkInterruptedException(String lock, LossReason reason, Object result, Exception failure) {
-        super(reason, "lock " + lock + " was lost during the work, which "
+    WorkInterruptedException(Hold hold, LossReason reason, Object result, Exception failure) {
+        super(isOverLimit(hold), reason, "lock " + hold.name + " was lost during the work, which "
             + (failure == null ? "returned normally" : "did not complete"));
         this.result = result;
         initCause(failure);

@@ -10,7 +10,7 @@ import java.util.Map;
 import org.junit.jupiter.api.Test;
 
 class FiniteNumbersTest {
-    private final Json json = new Json(null);
+    private final Json json = new Json(null, null);
 
     private static List<Object> resultsWith(double number) {
         return List.of(number, (float) number, Map.of("a", number), new double[] {number},

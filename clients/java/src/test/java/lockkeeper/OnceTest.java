@@ -131,7 +131,7 @@ class OnceTest extends ServerFixture {
     void aJobWithAnUnstorableResultIsCompleted() throws Exception {
         List<Object> cycle = new ArrayList<>();
         cycle.add(cycle);
-        for (Object result : List.of("x".repeat(32 << 10), Instant.EPOCH, Double.NaN, cycle,
+        for (Object result : List.of("x".repeat(32 << 10), new Object(), Double.NaN, cycle,
                 new Throwing(new StackOverflowError()), new Throwing(new AssertionError()))) {
             OnceRequest job = client.once(name + "/" + UUID.randomUUID());
             assertThrows(NoResultException.class, () -> job.run(Object.class, lease -> result));
