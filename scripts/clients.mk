@@ -25,6 +25,7 @@ python-build:
 java-build:
 	@clients/java/java21.sh > /dev/null
 	@clients/java/build.sh
+	@clients/java/integrations.sh -DskipTests package
 	@examples/spring-batch/build.sh
 
 # Fills Go's build cache.

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Tests the Java client. The tests start servers from SERVER_BIN.
+# Tests the Java client and its integrations. The tests start servers from SERVER_BIN.
 # They run on the default JVM and on Java 21, from JAVA21_HOME or else from conda-forge.
 set -eu
 
@@ -20,3 +20,4 @@ output=$(cd "${CARGO_TARGET_DIR:-$here/../../target}/java" && pwd)
 # Unlike a lifecycle phase, these goals do not rewrite the jar, which other suites may be using.
 quietly mvn --batch-mode --quiet --file "$here/pom.xml" "-Dtarget.directory=$output" \
     "-Djava21=$java21" -DfailIfNoTests surefire:test@default-test surefire:test@java21
+"$here/integrations.sh" "-Djvm=$java21" test

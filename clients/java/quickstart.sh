@@ -42,7 +42,8 @@ cd "$root"
 eval "$(block sh 1)" '-Dtarget.directory="$work/build"'
 mkdir -p "$work/download" "$work/app/src/main/java"
 cp "$work"/build/lockkeeper-client-*.jar "$work/download"
-rm -r "$work/build"
+ls "$work"/repository/lockkeeper/lockkeeper-{junit,spring-boot-starter}/*/*.jar > /dev/null
+rm -r "$work/build" "$work/repository/lockkeeper"
 cd "$work/download"
 eval "$(block sh 2)"
 

@@ -20,7 +20,7 @@
   <dependencies>
     <dependency>
       <groupId>lockkeeper</groupId>
-      <artifactId>lockkeeper-client</artifactId>
+      <artifactId>lockkeeper-spring-boot-starter</artifactId>
       <version>0.3.0</version>
     </dependency>
     <dependency>

@@ -7,7 +7,7 @@
   <version>0.3.0</version>
   <packaging>pom</packaging>
   <modules>
-    <module>../../clients/java</module>
+    <module>../../clients/java/reactor.xml</module>
     <module>pom.xml</module>
   </modules>
 </project>

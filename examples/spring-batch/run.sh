@@ -72,16 +72,25 @@ start_cluster() {
 
 # [site_url=URL] start_site NAME [OPTION...]
 start_site() {
-  java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -jar "$here/target/trucks.jar" \
+  "$java" -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -jar "$here/target/trucks.jar" \
     --lockkeeper.url="${site_url:-$url}" --trucks.site="$1" \
-    --trucks.zone=UTC --trucks.schedule="$schedule" \
+    --trucks.zone=UTC --trucks.cron="$cron" --logging.level.lockkeeper.spring=debug \
     --spring.datasource.url="jdbc:postgresql://127.0.0.1:${ports[0]}/postgres?user=postgres" \
     "${@:2}" > "$work/$1.log" 2>&1 &
   sites[$1]=$!
 }
 
-expect_success() { wait "${sites[$1]}" || fail "site $1 exited with status $?"; }
-expect_log() { grep -qF "$2" "$work/$1.log" || fail "site $1 did not log: $2"; }
+await_log() { wait_until "site $1 logs: $2" grep -F "$2" "$work/$1.log"; }
+has_completed() { lockkeeper -o json once show assign-trucks | grep '^  "state": "done"'; }
+has_skipped() { cat "$work"/{east,west}.log | grep 'Skipped assign-trucks'; }
+
+stop_sites() {
+  local site
+  for site; do
+    kill -TERM "${sites[$site]}"
+    wait "${sites[$site]}" || [ $? = 143 ] || fail "site $site did not shut down"
+  done
+}
 
 expect_rows() {
   local actual
@@ -109,14 +118,18 @@ stall_east() {
   wait_until "east is $1" are_at_gate 1
 }
 
-# freeze_east GATE: freezes east in its third chunk until west has finished the job.
+# freeze_east GATE SECONDS: freezes east in its third chunk until west has finished the job, and for
+# at least that long.
 freeze_east() {
   stall_east "$1" --lockkeeper.ttl=5s --trucks.fenced-idle-timeout=8s
   kill -STOP "${sites[east]}"
+  sleep "$2" &
+  local pause=$!
   sql -c 'DELETE FROM closed_gates'
   start_site west
-  expect_success west
-  expect_log west 'Resuming after interrupted attempts'
+  wait_until "west has finished the job" has_completed
+  stop_sites west
+  wait "$pause"
   kill -CONT "${sites[east]}"
   if wait "${sites[east]}"; then fail "east reported success after it lost the lock"; fi
   expect_each_truck_once
@@ -126,27 +139,27 @@ freeze_east() {
 passed() { echo "PASSED 1 FAILED 0: $1"; }
 
 "$here/build.sh"
+java=$("$here/../../clients/java/java21.sh")
 
 read -ra ports < <(python3 "$here/../../bench/ports.py" 7)
 # The nearest scheduled times are about 12 hours away, so all calls belong to the same one.
-schedule="0 $(((10#$(date -u +%H) + 12) % 24)) * * *"
+cron="0 0 $(((10#$(date -u +%H) + 12) % 24)) * * *"
 start_cluster
 start_postgres
 
 start_site east
 start_site west
-expect_success east
-expect_success west
+wait_until "one site has skipped the run" has_skipped
 expect_each_truck_once
-[ "$(cat "$work"/{east,west}.log | grep -c 'has already assigned 100 trucks')" = 1 ] ||
-  fail "expected one site to replay the result of the other"
+expect_rows 'SELECT count(DISTINCT site) FROM assignments' 1
+stop_sites east west
 passed "two sites that start together assign each truck once"
 
-freeze_east 'before the fence'
-expect_log east 'of assignments is out of date'
-passed "the fence rejects a site that resumes after its lease expired"
+freeze_east 'before the fence' 30
+await_log east 'of assignments is out of date'
+passed "the fence rejects a site that resumes after a pause of 30 s"
 
-freeze_east 'after the fence'
+freeze_east 'after the fence' 0
 passed "a site that freezes in a fenced transaction does not block the other site"
 
 javac -J-XX:TieredStopAtLevel=1 -Xlint:all -Werror -d "$work" "$here/Relay.java"
@@ -167,9 +180,9 @@ kill -TERM "${sites[west]}"
 wait_until "west closes its client" grep "close.*'lockkeeper'" "$work/west.log"
 sql -c 'DELETE FROM closed_gates'
 if wait "${sites[east]}"; then fail "east reported success after it lost the lock"; fi
-expect_success north
+await_log north 'Skipped assign-trucks'
 expect_each_truck_once
 expect_rows "SELECT count(*) FROM assignments WHERE site = 'east'" 20
 passed "a partitioned site writes nothing after another site has taken over"
-expect_log north 'has already assigned 100 trucks'
-passed "a site that receives SIGTERM finishes its run and stores the result"
+expect_rows "SELECT count(*) FROM assignments WHERE site = 'west'" 80
+passed "a site that receives SIGTERM finishes its run and records the completion"

@@ -7,5 +7,5 @@ export COMPAT_WORK=${CARGO_TARGET_DIR:-target}/lint
 . compat/zookeeper/lib.sh
 jars scripts/lint/checkstyle-jars.txt
 quietly java "${QUICK_JVM[@]}" -cp "$JARS/*" com.puppycrawl.tools.checkstyle.Main \
-  -c clients/java/checkstyle.xml clients/java/src clients/conformance/*.java bench/clients/*.java \
-  examples/spring-batch/{src,*.java}
+  -c clients/java/checkstyle.xml clients/java/{,*/}src clients/conformance/*.java \
+  bench/clients/*.java examples/spring-batch/{src,*.java}

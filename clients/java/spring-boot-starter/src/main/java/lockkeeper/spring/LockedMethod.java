@@ -1,0 +1,106 @@
+package lockkeeper.spring;
+
+import java.lang.reflect.Method;
+import java.time.Duration;
+import java.time.temporal.Temporal;
+import java.util.Arrays;
+import java.util.List;
+import java.util.Set;
+import java.util.UUID;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CompletionStage;
+import java.util.concurrent.Flow;
+import java.util.concurrent.Future;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Function;
+import java.util.stream.BaseStream;
+import lockkeeper.DistributedLock;
+import lockkeeper.LockBusyException;
+import lockkeeper.LockRequest;
+import lockkeeper.Lockkeeper;
+import org.aopalliance.intercept.MethodInvocation;
+import org.springframework.boot.convert.DurationStyle;
+import org.springframework.context.expression.MethodBasedEvaluationContext;
+import org.springframework.core.DefaultParameterNameDiscoverer;
+import org.springframework.expression.EvaluationContext;
+import org.springframework.expression.Expression;
+import org.springframework.expression.ParserContext;
+import org.springframework.expression.common.CompositeStringExpression;
+import org.springframework.expression.spel.standard.SpelExpressionParser;
+
+/** A {@link WithLock} method. {@code maxHold} may be null. */
+record LockedMethod(Method method, Expression template, Duration timeout, Duration maxHold,
+        boolean skipsIfBusy) implements GuardedMethod {
+    private static final List<Class<?>> NAME_PARTS =
+        List.of(CharSequence.class, Number.class, Enum.class, UUID.class, Temporal.class);
+    private static final Set<String> DEFERRED = Set.of(Future.class.getName(),
+        CompletionStage.class.getName(), Flow.Publisher.class.getName(),
+        BaseStream.class.getName(), Callable.class.getName(), "org.reactivestreams.Publisher",
+        "kotlin.coroutines.Continuation");
+
+    static LockedMethod of(Method method, WithLock lock, Function<String, String> placeholders) {
+        if (isDeferred(method.getReturnType()) || Arrays.stream(method.getParameterTypes())
+                .anyMatch(type -> type.getName().startsWith("kotlin.") && isDeferred(type))) {
+            throw new IllegalArgumentException(
+                "the work of an asynchronous or lazy result would continue without the lock");
+        }
+        if (lock.skipIfBusy() && method.getReturnType() != void.class) {
+            throw new IllegalArgumentException("skipIfBusy requires a void method");
+        }
+        Expression template = new SpelExpressionParser()
+            .parseExpression(placeholders.apply(lock.value()), ParserContext.TEMPLATE_EXPRESSION);
+        return new LockedMethod(method, template,
+            DurationStyle.detectAndParse(placeholders.apply(lock.timeout())),
+            GuardedMethod.duration(placeholders.apply(lock.maxHold())), lock.skipIfBusy());
+    }
+
+    @Override
+    public String name() {
+        return template.getExpressionString();
+    }
+
+    @Override
+    public Object invoke(Lockkeeper client, MethodInvocation invocation, AtomicBoolean hasStarted)
+            throws Exception {
+        LockRequest request = client.lock(nameFor(invocation));
+        DistributedLock lock = (maxHold == null ? request : request.maxHold(maxHold)).asLock();
+        if (!lock.isLockedByCurrentThread()) {
+            Transactions.requireNone(method);
+        }
+        try {
+            return lock.call(skipsIfBusy ? Duration.ZERO : timeout, lease -> {
+                hasStarted.set(true);
+                return CurrentLock.proceed(invocation, lease, null);
+            });
+        } catch (LockBusyException busy) {
+            if (!skipsIfBusy || hasStarted.get()) {
+                throw busy;
+            }
+            return null;
+        }
+    }
+
+    private String nameFor(MethodInvocation invocation) {
+        EvaluationContext context = new MethodBasedEvaluationContext(invocation.getThis(), method,
+            invocation.getArguments(), new DefaultParameterNameDiscoverer());
+        StringBuilder name = new StringBuilder();
+        for (Expression part : template instanceof CompositeStringExpression composite
+                ? composite.getExpressions() : new Expression[] {template}) {
+            Object value = part.getValue(context);
+            // Another object's text can contain its hash code, which differs between callers.
+            if (NAME_PARTS.stream().noneMatch(type -> type.isInstance(value))) {
+                throw new IllegalArgumentException(part.getExpressionString() + " in the lock name "
+                    + name() + " is " + (value == null ? "null; is the code compiled with "
+                    + "-parameters?" : "a " + value.getClass().getName() + "; use its ID"));
+            }
+            name.append(value);
+        }
+        return name.toString();
+    }
+
+    private static boolean isDeferred(Class<?> type) {
+        return type != null && (DEFERRED.contains(type.getName())
+            || isDeferred(type.getSuperclass())
+            || Arrays.stream(type.getInterfaces()).anyMatch(LockedMethod::isDeferred));
+    }
+}

@@ -1,0 +1,136 @@
+package lockkeeper.spring;
+
+import io.micrometer.core.instrument.binder.MeterBinder;
+import java.lang.annotation.Annotation;
+import java.util.Arrays;
+import java.util.List;
+import lockkeeper.Jackson3Codec;
+import lockkeeper.Lockkeeper;
+import lockkeeper.ResultCodec;
+import org.springframework.aop.Advisor;
+import org.springframework.aop.Pointcut;
+import org.springframework.aop.config.AopConfigUtils;
+import org.springframework.aop.support.ComposablePointcut;
+import org.springframework.aop.support.DefaultPointcutAdvisor;
+import org.springframework.aop.support.annotation.AnnotationMatchingPointcut;
+import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.beans.factory.SmartInitializingSingleton;
+import org.springframework.beans.factory.config.BeanDefinition;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
+import org.springframework.beans.factory.support.BeanDefinitionRegistry;
+import org.springframework.boot.autoconfigure.AutoConfiguration;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnBooleanProperty;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.boot.context.properties.EnableConfigurationProperties;
+import org.springframework.boot.health.contributor.HealthIndicator;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.context.annotation.Import;
+import org.springframework.context.annotation.ImportBeanDefinitionRegistrar;
+import org.springframework.context.annotation.Role;
+import org.springframework.core.type.AnnotationMetadata;
+import org.springframework.util.ClassUtils;
+import tools.jackson.databind.json.JsonMapper;
+
+/** Provides a client that connects on first use, and enables the annotations. */
+@AutoConfiguration
+@EnableConfigurationProperties(LockkeeperProperties.class)
+@Import(LockkeeperAutoConfiguration.Proxies.class)
+public class LockkeeperAutoConfiguration {
+    /** Inside Spring Security's advice, and outside that of transactions and caches. */
+    private static final int ORDER = 10_000;
+    /** The types of the beans that must outlive the work under a lock. */
+    private static final List<String> RESOURCES =
+        List.of("javax.sql.DataSource", "org.springframework.transaction.TransactionManager");
+
+    /** Spring Boot calls this constructor. */
+    public LockkeeperAutoConfiguration() { }
+
+    @Bean
+    @ConditionalOnMissingBean
+    Lockkeeper lockkeeper(LockkeeperProperties properties, ObjectProvider<ResultCodec> codecs) {
+        Lockkeeper.Builder builder = properties.builder();
+        codecs.ifAvailable(builder::resultCodec);
+        return builder.connectLazy();
+    }
+
+    /** Closing the client waits for running jobs, so it precedes the closing of the databases. */
+    @Bean
+    SmartInitializingSingleton lockkeeperShutdownOrder(ConfigurableListableBeanFactory beans) {
+        ClassLoader loader = beans.getBeanClassLoader();
+        return () -> RESOURCES.stream().filter(type -> ClassUtils.isPresent(type, loader))
+            .map(type -> ClassUtils.resolveClassName(type, loader))
+            .flatMap(type -> Arrays.stream(beans.getBeanNamesForType(type, false, false)))
+            .forEach(resource -> Arrays.stream(beans.getBeanNamesForType(Lockkeeper.class))
+                .forEach(client -> beans.registerDependentBean(resource, client)));
+    }
+
+    @Bean
+    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+    static GuardedMethods lockkeeperMethods(ConfigurableListableBeanFactory beans) {
+        return new GuardedMethods(beans);
+    }
+
+    @Bean
+    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+    static LockInterceptor lockkeeperInterceptor(GuardedMethods methods,
+            ApplicationContext context) {
+        return new LockInterceptor(methods, context);
+    }
+
+    @Bean
+    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+    static Advisor lockkeeperAdvisor(LockInterceptor interceptor) {
+        var methods = new ComposablePointcut(annotated(WithLock.class))
+            .union(annotated(RunOnce.class));
+        var advisor = new DefaultPointcutAdvisor(methods, interceptor);
+        advisor.setOrder(ORDER);
+        return advisor;
+    }
+
+    private static Pointcut annotated(Class<? extends Annotation> type) {
+        return new AnnotationMatchingPointcut(null, type, true);
+    }
+
+    /** Creates proxies even if {@code spring.aop.auto} is false. */
+    static final class Proxies implements ImportBeanDefinitionRegistrar {
+        @Override
+        public void registerBeanDefinitions(AnnotationMetadata metadata,
+                BeanDefinitionRegistry registry) {
+            AopConfigUtils.registerAutoProxyCreatorIfNecessary(registry);
+        }
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnClass(HealthIndicator.class)
+    static class HealthConfiguration {
+        @Bean
+        @ConditionalOnMissingBean(name = "lockkeeperHealthIndicator")
+        @ConditionalOnBooleanProperty(name = "management.health.lockkeeper.enabled",
+            matchIfMissing = true)
+        HealthIndicator lockkeeperHealthIndicator(Lockkeeper client) {
+            return new LockkeeperHealthIndicator(client);
+        }
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnClass(MeterBinder.class)
+    static class MetricsConfiguration {
+        @Bean
+        LockkeeperMetrics lockkeeperMetrics(Lockkeeper client) {
+            return new LockkeeperMetrics(client);
+        }
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnClass(JsonMapper.class)
+    static class JacksonConfiguration {
+        @Bean
+        @ConditionalOnMissingBean
+        ResultCodec lockkeeperResultCodec(ObjectProvider<JsonMapper> mappers) {
+            return new Jackson3Codec(mappers.getIfUnique(JsonMapper::new));
+        }
+    }
+}

@@ -1,0 +1,34 @@
+package lockkeeper.spring;
+
+import java.lang.annotation.Documented;
+import java.lang.annotation.ElementType;
+import java.lang.annotation.Retention;
+import java.lang.annotation.RetentionPolicy;
+import java.lang.annotation.Target;
+
+/**
+ * Runs a {@code @Scheduled(cron = ...)} method once per scheduled time across all instances. The
+ * other instances skip that time without waiting for the run. The method must return void, and its
+ * thread is interrupted if the lock is lost. {@link CurrentLock} has the fencing token.
+ *
+ * <p>All text attributes can contain <code>${...}</code> placeholders.
+ */
+@Documented
+@Retention(RetentionPolicy.RUNTIME)
+@Target(ElementType.METHOD)
+public @interface RunOnce {
+    /** The job's key. It must stay the same across deployments. */
+    String value();
+
+    /** How long a call waits for the servers, or for a holder that has not started a run. */
+    String timeout() default "30s";
+
+    /** The time after which the method is interrupted. The default is no limit. */
+    String maxHold() default "";
+
+    /**
+     * Makes the other instances wait for the run, and repeat it if it fails or is interrupted. The
+     * work must be idempotent. The wait has no timeout, and occupies a scheduler thread.
+     */
+    boolean takeOver() default false;
+}

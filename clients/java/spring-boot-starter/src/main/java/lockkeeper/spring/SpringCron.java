@@ -1,0 +1,100 @@
+package lockkeeper.spring;
+
+import java.time.Duration;
+import java.time.Instant;
+import java.time.LocalDateTime;
+import java.time.ZoneId;
+import java.time.temporal.ChronoField;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.SortedSet;
+import java.util.TreeSet;
+import java.util.regex.Pattern;
+import lockkeeper.Schedule;
+import org.springframework.scheduling.support.CronExpression;
+
+/**
+ * Translates the expression of {@code @Scheduled} to a {@link Schedule}. Spring itself evaluates
+ * each field, so its syntax needs no second parser.
+ *
+ * @param seconds how long after each time of {@code schedule} Spring starts the method
+ */
+record SpringCron(Schedule schedule, int seconds) {
+    private static final Map<String, String> MACROS = Map.of("@YEARLY", "0 0 0 1 1 *",
+        "@ANNUALLY", "0 0 0 1 1 *", "@MONTHLY", "0 0 0 1 * *", "@WEEKLY", "0 0 0 * * 0",
+        "@DAILY", "0 0 0 * * *", "@MIDNIGHT", "0 0 0 * * *", "@HOURLY", "0 0 * * * *");
+    private static final Pattern QUARTZ = Pattern.compile("(?<!JU)L|W(?!ED)|#");
+    /** The expression whose other fields do not restrict the field at the same index. */
+    private static final List<String> PROBES = List.of("%s * * * * *", "0 %s * * * *",
+        "0 0 %s * * *", "0 0 0 %s * *", "0 0 0 1 %s *", "0 0 0 * * %s");
+    private static final List<ChronoField> FIELDS = List.of(ChronoField.SECOND_OF_MINUTE,
+        ChronoField.MINUTE_OF_HOUR, ChronoField.HOUR_OF_DAY, ChronoField.DAY_OF_MONTH,
+        ChronoField.MONTH_OF_YEAR, ChronoField.DAY_OF_WEEK);
+
+    /** Throws {@link IllegalArgumentException} if the times cannot be expressed as a schedule. */
+    static SpringCron parse(String expression, ZoneId zone) {
+        CronExpression.parse(expression);
+        String text = expression.strip().toUpperCase(Locale.ROOT);
+        String[] fields = MACROS.getOrDefault(text, text).split(" +");
+        if (QUARTZ.matcher(String.join(" ", fields)).find()) {
+            throw new IllegalArgumentException("L, W and # are not supported");
+        }
+        SortedSet<Integer> seconds = values(0, fields[0]);
+        if (seconds.size() > 1) {
+            throw new IllegalArgumentException("a job can run at most once per minute, so the "
+                + "seconds must be one number; use @WithLock(skipIfBusy = true) for shorter "
+                + "periods");
+        }
+        List<String> crontab = new ArrayList<>();
+        for (int index = 1; index < fields.length; index++) {
+            crontab.add(format(FIELDS.get(index), values(index, fields[index])));
+        }
+        if (!crontab.get(2).equals("*") && !crontab.get(4).equals("*")) {
+            throw new IllegalArgumentException(
+                "restricting both the day of month and the day of week is not supported");
+        }
+        // Like Spring, this dialect omits a skipped time and repeats a repeated one.
+        Schedule schedule = Schedule.parse("kubernetes: " + String.join(" ", crontab), zone);
+        return new SpringCron(schedule.withStartDelay(Duration.ofSeconds(seconds.first())),
+            seconds.first());
+    }
+
+    /** Returns the moment that determines the scheduled time of a call at {@code now}. */
+    Instant startOf(Instant now) {
+        return now.minusSeconds(seconds);
+    }
+
+    private static SortedSet<Integer> values(int index, String field) {
+        CronExpression probe = CronExpression.parse(PROBES.get(index).formatted(field));
+        SortedSet<Integer> values = new TreeSet<>();
+        LocalDateTime time = probe.next(LocalDateTime.of(2000, 1, 1, 0, 0).minusSeconds(1));
+        while (time != null && values.add(time.get(FIELDS.get(index)))) {
+            time = probe.next(time);
+        }
+        return values;
+    }
+
+    private static String format(ChronoField field, SortedSet<Integer> values) {
+        if (values.size() == field.range().getMaximum() - field.range().getMinimum() + 1) {
+            return "*";
+        }
+        // Kubernetes accepts only 0 for Sunday.
+        SortedSet<Integer> numbers = new TreeSet<>(values);
+        if (field == ChronoField.DAY_OF_WEEK && numbers.remove(7)) {
+            numbers.add(0);
+        }
+        List<String> ranges = new ArrayList<>();
+        for (int first : numbers) {
+            int last = first;
+            while (numbers.contains(last + 1)) {
+                last++;
+            }
+            if (!numbers.contains(first - 1)) {
+                ranges.add(first == last ? Integer.toString(first) : first + "-" + last);
+            }
+        }
+        return String.join(",", ranges);
+    }
+}

@@ -1,0 +1,136 @@
+package lockkeeper.spring;
+
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.CountDownLatch;
+import lockkeeper.junit.LockkeeperServer;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.api.extension.RegisterExtension;
+import org.springframework.beans.factory.DisposableBean;
+import org.springframework.boot.Banner;
+import org.springframework.boot.WebApplicationType;
+import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
+import org.springframework.boot.builder.SpringApplicationBuilder;
+import org.springframework.context.ConfigurableApplicationContext;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.core.NestedExceptionUtils;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.annotation.EnableTransactionManagement;
+import org.springframework.transaction.support.AbstractPlatformTransactionManager;
+import org.springframework.transaction.support.DefaultTransactionStatus;
+
+/** Starts instances of an application against one real server. */
+@Timeout(120)
+abstract class Applications {
+    @RegisterExtension
+    final LockkeeperServer server = new LockkeeperServer();
+    /** The events of all instances, in order. */
+    final Events events = new Events();
+
+    private final List<ConfigurableApplicationContext> instances = new ArrayList<>();
+
+    static final class Events {
+        final List<String> all = new CopyOnWriteArrayList<>();
+        /** What the annotated methods do. */
+        volatile Callable<?> work = () -> null;
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @EnableAutoConfiguration
+    @EnableTransactionManagement(proxyTargetClass = true)
+    static class Base { }
+
+    /** Records commits and rollbacks, together with the lock that is held at that moment. */
+    @SuppressWarnings("serial")
+    static class Database extends AbstractPlatformTransactionManager implements DisposableBean {
+        private final Events events;
+
+        Database(Events events) {
+            this.events = events;
+        }
+
+        @Override
+        protected Object doGetTransaction() {
+            return new Object();
+        }
+
+        @Override
+        protected void doBegin(Object transaction, TransactionDefinition definition) { }
+
+        @Override
+        protected void doCommit(DefaultTransactionStatus status) {
+            events.all.add("commit, held: " + CurrentLock.lease().isHeld());
+        }
+
+        @Override
+        protected void doRollback(DefaultTransactionStatus status) {
+            events.all.add("rollback");
+        }
+
+        @Override
+        public void destroy() {
+            events.all.add("database closed");
+        }
+    }
+
+    @AfterEach
+    void stopInstances() {
+        instances.forEach(ConfigurableApplicationContext::close);
+    }
+
+    ConfigurableApplicationContext start(List<Class<?>> beans, String... properties) {
+        var instance = new SpringApplicationBuilder(Base.class, Database.class)
+            .sources(beans.toArray(Class<?>[]::new)).web(WebApplicationType.NONE)
+            .bannerMode(Banner.Mode.OFF).registerShutdownHook(false)
+            .initializers(context -> context.getBeanFactory().registerSingleton("events", events))
+            .properties("lockkeeper.url=" + server.url(), "logging.level.root=off")
+            .properties(properties).run();
+        instances.add(instance);
+        return instance;
+    }
+
+    void assertStartFails(String cause, List<Class<?>> beans, String... properties) {
+        Throwable error = assertThrows(RuntimeException.class, () -> start(beans, properties));
+        assertTrue(NestedExceptionUtils.getMostSpecificCause(error).getMessage().contains(cause),
+            error.toString());
+    }
+
+    /** Starts a call in another thread. Its method blocks until the result is counted down. */
+    CountDownLatch block(Runnable call) throws InterruptedException {
+        CountDownLatch started = new CountDownLatch(1);
+        CountDownLatch finish = new CountDownLatch(1);
+        events.work = () -> {
+            events.work = () -> null;
+            started.countDown();
+            finish.await();
+            return null;
+        };
+        CompletableFuture.runAsync(call, task -> new Thread(task).start());
+        started.await();
+        return finish;
+    }
+
+    static void await(Callable<Boolean> condition) throws Exception {
+        while (!condition.call()) {
+            Thread.sleep(10);
+        }
+    }
+
+    static void work(Events events, String event) {
+        events.all.add(event);
+        try {
+            events.work.call();
+        } catch (RuntimeException error) {
+            throw error;
+        } catch (Exception error) {
+            throw new IllegalStateException(error);
+        }
+    }
+}
