@@ -7,11 +7,9 @@ set -euo pipefail
 . "$(dirname "$0")/common.sh"
 output=${1:?usage: binary.sh OUTPUT}
 
-tools=$work/tools/zig
-[ -x "$tools/bin/pip" ] || python3 -m venv "$tools"
-"$tools/bin/pip" install --quiet --disable-pip-version-check cargo-zigbuild==0.24.0 ziglang==0.15.2
+tools=$(python_tools zig cargo-zigbuild==0.24.0 "$zig")
 
 target=$(uname -m)-unknown-linux-gnu
-PATH=$tools/bin:$PATH cargo zigbuild --locked --profile dist --package lockkeeper-cli \
+PATH=$tools:$PATH cargo zigbuild --locked --profile dist --package lockkeeper-cli \
   --target "$target.2.17" --target-dir "$work/build" --manifest-path "$repository/Cargo.toml"
 install -D "$work/build/$target/dist/lockkeeper" "$output"

@@ -20,6 +20,17 @@ version_of() {
   "$1" --version | cut -d ' ' -f 2
 }
 
+# shellcheck disable=SC2034 # The scripts that link for an old glibc use it.
+zig=ziglang==0.15.2
+
+# python_tools NAME REQUIREMENT...: installs programs from PyPI, and prints their directory.
+python_tools() {
+  local bin=$work/tools/$1/bin
+  [ -x "$bin/pip" ] || python3 -m venv "${bin%/*}"
+  "$bin/pip" install --quiet --disable-pip-version-check "${@:2}" >&2 || die "cannot install $1"
+  echo "$bin"
+}
+
 # conda_prefix NAME VERSION: installs a conda-forge package if necessary, and prints its prefix.
 conda_prefix() {
   local prefix=$work/tools/$1-$2

@@ -7,8 +7,8 @@ DIST_STAGE := $(DIST_WORK)/stage
 DIST_OUT := $(TARGET_DIR)/artifacts
 DIST_BIN := $(abspath $(or $(LOCKKEEPER_BIN),$(DIST_WORK)/lockkeeper))
 
-DIST_PARTS := $(addprefix dist-,tarball deb image licences crates helm)
-DIST_TESTS := $(addprefix dist-test-,tarball deb image crates helm)
+DIST_PARTS := $(addprefix dist-,tarball deb image licences crates helm wheels jars)
+DIST_TESTS := $(addprefix dist-test-,tarball deb image crates helm wheels)
 .PHONY: dist dist-test dist-bin dist-stage dist-out dist-test-checksums $(DIST_PARTS) $(DIST_TESTS)
 
 ## Builds all release artifacts and SHA256SUMS in target/artifacts. Packages LOCKKEEPER_BIN if it
@@ -43,6 +43,13 @@ dist-image: dist-stage dist-out
 dist-licences: dist-stage dist-out
 	cp $(DIST_STAGE)/share/doc/lockkeeper/*LICENSE* $(DIST_OUT)
 
+dist-wheels: dist-stage dist-out
+	packaging/wheels/binary.sh $(DIST_STAGE) $(DIST_OUT)
+	packaging/wheels/client.sh $(DIST_OUT)
+
+dist-jars: dist-out
+	packaging/jars.sh $(DIST_OUT)
+
 dist-crates dist-helm: dist-%: dist-out
 	packaging/$*/package.sh $(DIST_OUT)
 
@@ -63,6 +70,9 @@ dist-test-deb: dist-deb
 dist-test-image: dist-image
 	@$(MAKE) --no-print-directory packages PACKAGES="ip:iproute2 skopeo:skopeo umoci:umoci"
 	packaging/tests/image.sh $(DIST_OUT)/lockkeeper-*.oci.tar
+
+dist-test-wheels: dist-wheels
+	packaging/tests/wheels.sh $(DIST_OUT)/*.whl
 
 dist-test-crates:
 	packaging/crates/test.sh
