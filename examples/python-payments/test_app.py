@@ -48,8 +48,9 @@ class Service:
         with ThreadPoolExecutor(1) as pool, closing(sqlite3.connect(self.database)) as db:
             db.execute("BEGIN IMMEDIATE")
             response = pool.submit(self.pay, key)
-            listing = ["-o", "json", "once", "ls", f"payment/{key}"]
-            yield response, until(lambda: json.loads(self.server.run(*listing))["items"])[0]["pid"]
+            who = ["-o", "json", "who", f"payment/{key}"]
+            [holder] = until(lambda: json.loads(self.server.run(*who))["holders"])
+            yield response, holder["owner"]["pid"]
 
 
 @pytest.fixture(scope="module")

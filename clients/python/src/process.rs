@@ -140,25 +140,16 @@ impl Background {
 ///
 /// Python runs signal handlers in the main thread. A signal that another thread receives does not
 /// interrupt the main thread's wait, so its handler would be delayed indefinitely.
-fn without_signals<T>(spawn: impl FnOnce() -> T) -> T {
-    with_mask(libc::SIG_BLOCK, spawn)
-}
-
-/// Calls `spawn` with signals unblocked, so that the new process can be terminated.
-pub(crate) fn with_signals<T>(spawn: impl FnOnce() -> T) -> T {
-    with_mask(libc::SIG_UNBLOCK, spawn)
-}
-
 #[expect(unsafe_code, reason = "the standard library has no API for signal masks")]
-fn with_mask<T>(change: libc::c_int, spawn: impl FnOnce() -> T) -> T {
+fn without_signals<T>(spawn: impl FnOnce() -> T) -> T {
     // SAFETY: an all-zero `sigset_t` is valid, and all pointers refer to local variables.
     let previous = unsafe {
-        let (mut signals, mut previous) = (mem::zeroed(), mem::zeroed());
-        libc::sigfillset(&raw mut signals);
+        let (mut blocked, mut previous) = (mem::zeroed(), mem::zeroed());
+        libc::sigfillset(&raw mut blocked);
         for fault in [libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGSEGV] {
-            libc::sigdelset(&raw mut signals, fault);
+            libc::sigdelset(&raw mut blocked, fault);
         }
-        libc::pthread_sigmask(change, &raw const signals, &raw mut previous);
+        libc::pthread_sigmask(libc::SIG_BLOCK, &raw const blocked, &raw mut previous);
         previous
     };
     let spawned = spawn();

@@ -3,6 +3,7 @@
 import fcntl
 import os
 import signal
+import socket
 import subprocess
 
 import lockkeeper
@@ -67,8 +68,13 @@ def test_embedded_server_starts_on_demand_and_can_be_terminated(monkeypatch, tmp
         lockkeeper.connect(f"unix:{tmp_path}/socket", connect_timeout=0.1)
     assert not list(tmp_path.iterdir())
 
-    with lockkeeper.connect("embedded:") as client, client.lock(name):
-        assert "held by" in run_cli("--local", "who", name)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        # As in a worker of uvicorn.
+        listener.set_inheritable(True)
+        address = listener.getsockname()
+        with lockkeeper.connect("embedded:") as client, client.lock(name):
+            assert "held by" in run_cli("--local", "who", name)
+    socket.create_server(address).close()
     with next(tmp_path.rglob("running")).open() as running:
         os.kill(int(running.read().split(":")[0]), signal.SIGTERM)
         # The server holds this lock until it exits.

@@ -1,6 +1,9 @@
 """The decorators, tested with the fixtures that the package provides to its users."""
 
 import asyncio
+import contextlib
+import functools
+from datetime import datetime
 from types import SimpleNamespace
 
 import lockkeeper
@@ -73,7 +76,12 @@ def test_coroutine_functions_hold_the_lock_while_they_run(lockkeeper_server, loc
 
 
 def test_uses_that_would_not_exclude_are_rejected(lockkeeper_server):
-    for name, function in [("{missing}", lambda: 1), ("a", lambda: (yield)), ("a", dict)]:
+    for name, function in [
+        ("{missing}", lambda: 1),
+        ("a", lambda: (yield)),
+        ("a", dict),
+        ("a", contextlib.contextmanager(lambda: (yield))),
+    ]:
         with pytest.raises(TypeError):
             lockkeeper.locked(name)(function)
     with pytest.raises(TypeError, match="timout"):
@@ -83,3 +91,26 @@ def test_uses_that_would_not_exclude_are_rejected(lockkeeper_server):
             update(SimpleNamespace(id=identity))
     with pytest.raises(TypeError, match="awaitable"):
         lockkeeper.locked("a")(lambda: forever())()
+
+
+def test_name_is_not_guessed_through_a_decorator_that_inserts_an_argument(lockkeeper_server):
+    def with_session(function):
+        return functools.wraps(function)(lambda *args, **named: function("db", *args, **named))
+
+    @lockkeeper.locked("{order}")
+    @with_session
+    def pay(session, order, cents=0):
+        return lockkeeper.current_lock().name
+
+    with pytest.raises(TypeError, match="shift"):
+        pay(1, 500)
+    assert pay(order=1, cents=500) == "1"
+
+
+def test_equal_times_name_the_same_lock_through_stacked_decorators(lockkeeper_server):
+    @lockkeeper.locked("outer/{at:%H}")
+    @lockkeeper.locked("inner/{at:%H}")
+    def name(at, unused=None):
+        return lockkeeper.current_lock().name
+
+    assert name(datetime.fromisoformat("2027-01-01T13:00+01:00")) == "inner/12"

@@ -19,6 +19,8 @@ from django.db.transaction import TransactionManagementError
 from django.http import HttpResponse
 from django.test import Client, TestCase
 from django.urls import path
+from django.utils.decorators import method_decorator
+from django.views import View
 from support import free_port, is_free, recipe
 
 PORT = free_port()
@@ -174,13 +176,17 @@ def swallow_an_orm_error():
         Account.objects.create(id=1)
 
 
-@pytest.mark.parametrize("fail", [lambda: 1 / 0, swallow_an_sql_error, swallow_an_orm_error])
+def complete_early():
+    lockkeeper.current_attempt().done()
+
+
+@pytest.mark.parametrize("fail", [complete_early, swallow_an_sql_error, swallow_an_orm_error])
 def test_job_that_rolls_back_is_not_completed(fail):
     def work(key, then):
         add()
         then()
 
-    failures = (ZeroDivisionError, django.db.Error)
+    failures = (RuntimeError, django.db.Error)
     job, repeatable = (
         locks.once("{key}")(work),
         locks.once("{key}", retry_after_rollback=True)(work),
@@ -208,3 +214,18 @@ def test_failure_after_the_commit_needs_a_resolver():
     with pytest.raises(ZeroDivisionError):
         job()
     assert (job(), balance()) == (1, 1)
+
+
+def test_class_based_view_stays_atomic_on_its_other_databases():
+    @method_decorator(locks.locked("account/{pk}", using="sqlite"), name="dispatch")
+    class Failing(View):
+        def post(self, request, pk):
+            add()
+            add("sqlite")
+            raise LookupError(lockkeeper.current_lock().name)
+
+    urlpatterns[:] = [path("failing/<int:pk>", Failing.as_view())]
+    django.urls.clear_url_caches()
+    with pytest.raises(LookupError, match="account/1"):
+        Client().post("/failing/1")
+    assert (balance(), balance("sqlite")) == (0, 0)

@@ -30,6 +30,12 @@ def test_pydantic_model_round_trips(client, name):
     for work in (lambda _: receipts, never):
         assert client.once(name).run(work, result_type=list[Receipt]) == receipts
 
+    class Credential(pydantic.BaseModel):
+        passwords: list[pydantic.SecretStr]
+
+    with pytest.raises(TypeError, match="secret"):
+        client.once(name).run(never, result_type=Credential)
+
 
 @pytest.mark.filterwarnings("ignore")
 def test_celery_task_is_retried_only_if_it_had_no_effect(lockkeeper_server):

@@ -56,6 +56,21 @@ def test_job_completes_unless_it_has_seen_the_limit(client, name):
 
 
 @in_event_loop
+async def test_limit_waits_for_an_awaited_thread(server, other, name):
+    was_free = []
+
+    def work():
+        time.sleep(1.5)
+        was_free.append(is_free(other, name))
+
+    async with lockkeeper.aio.connect(server.url) as client:
+        with pytest.raises(lockkeeper.HoldLimitExceeded):
+            async with client.lock(name, max_hold=1):
+                await asyncio.to_thread(work)
+    assert was_free == [False]
+
+
+@in_event_loop
 async def test_task_is_cancelled_and_cleans_up_under_the_lock(server, other, name):
     was_free = []
 

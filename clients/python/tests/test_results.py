@@ -16,6 +16,19 @@ class Status(enum.Enum):
     PAID = "paid"
 
 
+class Rate(enum.Enum):
+    FULL = Decimal("0.19")
+
+
+@dataclass
+class Gross:
+    cents: int
+    rate: Rate
+
+    def __post_init__(self):
+        self.cents = int(self.cents * (1 + self.rate.value))
+
+
 class Line(NamedTuple):
     amount: Decimal
     day: date
@@ -53,6 +66,7 @@ LINES = [Line(Decimal("0.100000000000000000000000000000001"), NOW.date())]
         (tuple[int, float], (1, 2.0)),
         (tuple[UUID, ...], (UUID(int=3),)),
         (Union[int, str, None], "1"),
+        (Gross, Gross(1000, Rate.FULL)),
         (None, None),
     ],
 )

@@ -191,7 +191,9 @@ class BaseLease:
             raise from_failure(failure) from None
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r}, token {self.token}, {self._hold.state}>"
+        # Reading the state would count as the work having seen its hold limit.
+        state = "held" if self._hold.remaining else self._hold.state
+        return f"<{type(self).__name__} {self.name!r}, token {self.token}, {state}>"
 
 
 class Owner:
@@ -306,6 +308,8 @@ class Acquisitions(Generic[L]):
 
 class BaseAttempt(Owner, BaseLease):
     _is_unscoped = True
+    # Whether the work runs in a transaction that must commit before the job completes.
+    _is_in_transaction = False
     # The argument of the last call to `done`.
     _result: object = None
     # Contains the decoded result after `done` has stored it.
@@ -323,6 +327,8 @@ class BaseAttempt(Owner, BaseLease):
 
     def _mark_completed(self, result: object) -> None:
         """Ensures that the run is recorded as completed, even if `result` cannot be stored."""
+        if self._is_in_transaction:
+            raise RuntimeError("done() would complete the job before its commit; return the result")
         check_completed(result)
         self._result, self._use.is_completed = result, True
 

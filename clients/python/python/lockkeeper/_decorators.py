@@ -14,7 +14,7 @@ from . import aio
 from ._base import BaseClient, BaseLease
 from ._client import Client
 from ._default import default_client
-from ._names import Name, namer
+from ._names import Name, namer, transparent
 from ._once import Attempt
 from ._options import NO_INPUT, check_finished
 from ._results import converter
@@ -94,7 +94,7 @@ def locked(name: Name, **options: Unpack[LockOptions]) -> Callable[[F], F]:
                 with _current(held):
                     return check_finished("the function", await function(*args, **kwargs))
 
-        return cast(F, functools.wraps(function)(call_async if is_coroutine else call))
+        return wraps(function, call_async if is_coroutine else call)
 
     return decorate
 
@@ -140,20 +140,30 @@ def once(
 
             return await run(aio.Client, work, args, kwargs)
 
-        return cast(F, functools.wraps(function)(call_async if is_coroutine else call))
+        return wraps(function, call_async if is_coroutine else call)
 
     return decorate
+
+
+def wraps(function: F, wrapper: Callable[..., Any]) -> F:
+    """Like `functools.wraps`, for a wrapper that passes its arguments on unchanged."""
+    transparent.add(functools.update_wrapper(wrapper, function))
+    return cast(F, wrapper)
 
 
 def is_async(function: Callable[..., object]) -> bool:
     """Rejects a function whose body would run after the call has returned."""
     if inspect.isclass(function) or isinstance(function, (staticmethod, classmethod)):
         raise TypeError(f"cannot decorate {function!r}; decorate the function itself")
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise TypeError(f"{function!r} is a generator function, which would run without the lock")
+    for code in (function, inspect.unwrap(function)):
+        if inspect.isgeneratorfunction(code) or inspect.isasyncgenfunction(code):
+            raise TypeError(f"{code!r} is a generator function, which would run without the lock")
     if not inspect.isroutine(function) and not isinstance(function, functools.partial):
         # A framework's task object would still call the undecorated function.
-        raise TypeError(f"{function!r} is not a function; put this decorator below the others")
+        raise TypeError(
+            f"{function!r} is not a function; give this decorator a name, as in @locked('name'), "
+            "and put it below the other decorators"
+        )
     return inspect.iscoroutinefunction(function)
 
 

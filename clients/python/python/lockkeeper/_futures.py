@@ -42,6 +42,13 @@ def current_gather() -> asyncio.Future[Any] | None:
     return _captured(callbacks, "gather", "outer")
 
 
+def job_of(future: asyncio.Future[Any]) -> Future[Any] | None:
+    """Returns the thread pool job whose result the future receives."""
+    callbacks = (callback for callback, _ in getattr(future, "_callbacks", None) or ())
+    source: object = _captured(callbacks, "chain_future", "source")
+    return source if isinstance(source, Future) else None
+
+
 def has_failed(future: Future[Any] | asyncio.Future[Any]) -> bool:
     """Whether a finished future delivers no result. Its exception is not marked as retrieved."""
     if future.cancelled() or getattr(future, "_exception", None) is not None:

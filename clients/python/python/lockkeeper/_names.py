@@ -6,44 +6,69 @@ import enum
 import inspect
 import re
 import string
-from datetime import date
-from decimal import Decimal
+import weakref
+from datetime import date, datetime, timezone
 from typing import Any, Callable, Union
 from uuid import UUID
 
 Name = Union[str, Callable[..., str]]
 """A format string over the function's parameters, or a function with the same parameters."""
 
+# This package's wrappers that pass their arguments on unchanged.
+transparent: weakref.WeakSet[Callable[..., object]] = weakref.WeakSet()
+
 
 class _Formatter(string.Formatter):
     def convert_field(self, value: Any, conversion: str | None) -> Any:
         value = value.value if isinstance(value, enum.Enum) else value
-        # The text of another object can contain its address, which gives each caller its own lock.
-        if not isinstance(value, (str, int, UUID, date, Decimal)):
+        # Equal objects of other types can have different texts, which would be different locks.
+        if not isinstance(value, (str, int, UUID, date)):
             kind = type(value).__name__
             raise TypeError(f"a name cannot contain a {kind}; use an attribute, as in {{order.id}}")
+        if isinstance(value, datetime) and value.tzinfo is not None:
+            value = value.astimezone(timezone.utc)
         return super().convert_field(value, conversion)
 
 
 def namer(name: Name, function: Callable[..., object]) -> Callable[..., str]:
     """Returns a function that also rejects arguments with which `function` cannot be called."""
-    signature = inspect.signature(function, follow_wrapped=False)
-    if isinstance(name, str):
-        signature = inspect.signature(function) if _fields(name) else signature
-        for field in _fields(name):
-            if field not in signature.parameters:
-                raise TypeError(
-                    f"{name!r} uses {{{field}}}, but {function!r} has no such parameter"
-                )
+    while inspect.isfunction(function) and function in transparent:
+        function = vars(function)["__wrapped__"]
+    outer, inner = inspect.signature(function, follow_wrapped=False), inspect.signature(function)
+    fields = set(_fields(name) if isinstance(name, str) else ())
+    if not any(it.kind is it.VAR_KEYWORD for it in inner.parameters.values()):
+        for field in fields - {*outer.parameters, *inner.parameters}:
+            raise TypeError(f"{name!r} uses {{{field}}}, but {function!r} has no such parameter")
 
     def name_of(*args: Any, **kwargs: Any) -> str:
-        bound = signature.bind(*args, **kwargs)
+        bound = outer.bind(*args, **kwargs)
         if not isinstance(name, str):
             return name(*args, **kwargs)
         bound.apply_defaults()
-        return _Formatter().vformat(name, (), bound.arguments)
+        values = {**bound.arguments, **kwargs}
+        if not fields <= values.keys():
+            values = {**_bind_through_wrapper(inner, name, args, kwargs), **values}
+        for field in fields - values.keys():
+            raise TypeError(f"{name!r} uses {{{field}}}, but the call has no such argument")
+        return _Formatter().vformat(name, (), values)
 
     return name_of
+
+
+def _bind_through_wrapper(
+    signature: inspect.Signature, name: str, args: Any, kwargs: Any
+) -> dict[str, Any]:
+    """Another decorator may insert arguments, unless the call leaves no parameter for them."""
+    bound = signature.bind_partial(*args, **kwargs)
+    for it in signature.parameters.values():
+        is_open = it.name not in bound.arguments and it.kind <= it.POSITIONAL_OR_KEYWORD
+        if args and (is_open or it.kind is it.VAR_POSITIONAL):
+            raise TypeError(
+                f"cannot find the arguments of {name!r}, because another decorator may shift them; "
+                "pass them by keyword, or put the lockkeeper decorator directly on the function"
+            )
+    bound.apply_defaults()
+    return bound.arguments
 
 
 def _fields(template: str) -> list[str]:

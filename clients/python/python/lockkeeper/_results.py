@@ -16,7 +16,7 @@ from typing import Annotated, Any, Callable, Literal, Union
 from uuid import UUID
 
 from ._errors import NoResult
-from ._json import is_model
+from ._json import encode_result, is_model
 
 Converter = Callable[[Any], Any]
 
@@ -84,6 +84,7 @@ class _Compiler:
 
     def _record(self, kind: Any) -> Converter | None:
         if is_model(kind):
+            _check_no_secrets(kind)
             return lambda value: kind.model_validate_json(
                 json.dumps(value), by_alias=False, by_name=True
             )
@@ -99,7 +100,11 @@ class _Compiler:
             # A newer version of the application may have stored more fields.
             members = _expect(value, dict).items()
             values = {name: fields[name](it) for name, it in members if name in fields}
-            return values if is_typed_dict else _construct(kind, values)
+            if not is_typed_dict:
+                return _restore(kind, values)
+            for name in kind.__required_keys__ - values.keys():
+                raise ValueError(f"the key {name!r} is missing")
+            return values
 
         return convert
 
@@ -120,12 +125,33 @@ class _Compiler:
         return self._fields[kind]
 
 
-def _construct(kind: Any, values: dict[str, Any]) -> Any:
-    derived = [it.name for it in dataclasses.fields(kind) if not it.init and it.name in values]
-    instance = kind(**{name: it for name, it in values.items() if name not in derived})
-    for name in derived:
-        object.__setattr__(instance, name, values[name])
+def _restore(kind: Any, values: dict[str, Any]) -> Any:
+    """Bypasses the constructor, as pickle does. The values already show its effects."""
+    instance = object.__new__(kind)
+    for field in dataclasses.fields(kind):
+        value = values.get(field.name, field.default)
+        if value is dataclasses.MISSING:
+            if not callable(field.default_factory):
+                raise ValueError(f"the field {field.name!r} is missing")
+            value = field.default_factory()
+        object.__setattr__(instance, field.name, value)
     return instance
+
+
+def _check_no_secrets(model: Any) -> None:
+    try:
+        schema = json.dumps(model.model_json_schema(), default=str)
+    except Exception:
+        return  # A model with arbitrary types has no schema.
+    if '"writeOnly": true' in schema:
+        raise TypeError(
+            f"{model!r} has a secret field, which pydantic would replace with asterisks"
+        )
+
+
+def _member(kind: Any) -> Converter:
+    stored = [(json.loads(encode_result("", it)), it) for it in kind]
+    return lambda value: kind(next((it for known, it in stored if known == value), value))
 
 
 def _scalar(kind: Any) -> Converter | None:
@@ -139,7 +165,7 @@ def _scalar(kind: Any) -> Converter | None:
         return lambda value: UUID(_expect(value, str))
     if kind in (datetime, date, time):
         return lambda value: kind.fromisoformat(_portable_time(_expect(value, str)))
-    return kind if issubclass(kind, enum.Enum) else None
+    return _member(kind) if issubclass(kind, enum.Enum) else None
 
 
 def _fixed(items: list[Converter]) -> Converter:

@@ -13,6 +13,7 @@ import weakref
 from typing import Any
 
 from .._base import can_wait
+from .._futures import job_of
 from .._native import Hold
 from .._wait import result_of
 from ._children import Children, awaited_by
@@ -49,6 +50,8 @@ class CancelOnLoss:
         self._cancellations = 0
         self._is_stopped = False
         self._children = Children(task)
+        # The thread pool jobs that a hold limit has left running. They cannot be cancelled.
+        self._jobs: list[asyncio.Future[Any]] = []
         self._cleanup_until = math.inf
         self._call = hold.term_ended() if is_leader else hold.next_event(None, False)
         self._dispatcher, self._key = dispatcher_of(self._loop), next(keys)
@@ -88,7 +91,7 @@ class CancelOnLoss:
         if not self._cancellations and self._children.pending():
             self._loop.call_later(_GRACE, self._repeat)
         cancellation, held_at = None, self._loop.time()
-        while pending := self._children.pending():
+        while pending := self._children.pending() + [it for it in self._jobs if not it.done()]:
             if self._hold.remaining:
                 held_at = self._loop.time()
             elif self._loop.time() > held_at + _WAIT_AFTER_LOSS:
@@ -127,6 +130,9 @@ class CancelOnLoss:
             child.cancel(_MESSAGE)
 
     def _cancel(self) -> None:
+        if self._hold.remaining and self._hold.state == "lost":
+            for job in filter(None, map(job_of, awaited_by(self._task))):
+                self._jobs.append(asyncio.gather(asyncio.wrap_future(job), return_exceptions=True))
         self._cancellations += 1
         self._task.cancel(_MESSAGE)
 

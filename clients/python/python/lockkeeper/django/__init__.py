@@ -6,16 +6,16 @@ commits before it releases the lock. Add `"lockkeeper.django"` to `INSTALLED_APP
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Callable, Generic, TypeVar, cast
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db.transaction import TransactionManagementError
 
 from .. import _decorators
 from .._client import Client
-from .._decorators import F, current_attempt, current_lock, is_async
+from .._decorators import F, current_attempt, current_lock, is_async, wraps
 from .._default import default_client
 from .._errors import LockkeeperError
 from .._lock import Lock
@@ -23,7 +23,13 @@ from .._names import Name
 from .._once import Attempt, Interrupted
 from .._options import check_completed, check_finished
 from .._types import Duration
-from ._transactions import check_committable, check_preconditions, fenced, store_token
+from ._transactions import (
+    check_committable,
+    check_preconditions,
+    fenced,
+    request_transactions,
+    store_token,
+)
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -102,12 +108,13 @@ def locked(
         raise TypeError("shared holders would fence each other out; pass fence=False")
 
     def decorate(function: F) -> F:
-        @functools.wraps(function)
         def work(*args: Any, **kwargs: Any) -> Any:
-            with fenced([current_lock()], using, fence):
+            with request_transactions(using), fenced([current_lock()], using, fence):
                 return check_finished("the function", function(*args, **kwargs))
 
-        return _guard(function, _decorators.locked(name, **options)(work), using, fence)
+        return _guard(
+            function, _decorators.locked(name, **options)(wraps(function, work)), using, fence
+        )
 
     return decorate
 
@@ -135,13 +142,15 @@ def once(
         return resolve(run, *args, **kwargs)
 
     def decorate(function: F) -> F:
-        @functools.wraps(function)
         def work(*args: Any, **kwargs: Any) -> Any:
             attempt, may_have_effect = cast(Attempt, current_attempt()), False
             try:
-                with fenced([attempt], using, fence):
+                with request_transactions(using), fenced([attempt], using, fence):
                     may_have_effect = not retry_after_rollback
+                    attempt._is_in_transaction = True
                     check_completed(result := function(*args, **kwargs))
+                    if not attempt._hold.open:
+                        raise TransactionManagementError("the job ended its attempt; rolling back")
                     check_committable(using)
                     attempt.check()
                     may_have_effect = True
@@ -150,10 +159,11 @@ def once(
                     with suppress(LockkeeperError):
                         attempt.undone()
                 raise
+            attempt._is_in_transaction = False
             return result
 
         job = _decorators.once(key, resolve=fenced_resolve if resolve else None, **options)
-        return _guard(function, job(work), using, fence)
+        return _guard(function, job(wraps(function, work)), using, fence)
 
     return decorate
 
@@ -162,11 +172,11 @@ def _guard(function: F, decorated: Callable[..., Any], using: str, fence: bool) 
     if is_async(function):
         raise TypeError("Django's transactions are synchronous; use sync_to_async on the result")
 
-    @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         check_preconditions(using, fence)
         return decorated(*args, **kwargs)
 
+    view = wraps(function, call)
     for alias in connections:
-        call = transaction.non_atomic_requests(alias)(call)
-    return cast(F, call)
+        view = transaction.non_atomic_requests(alias)(view)
+    return view

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
@@ -46,7 +46,10 @@ def store_token(name: str, token: int, using: str) -> None:
         return
     _, is_created = rows.get_or_create(digest=digest, defaults={"name": name, "token": token})
     if not is_created and not row.update(token=token):
-        raise LockLost(f"{name} is no longer held: the database has a newer fencing token")
+        raise LockLost(
+            f"{name} is no longer held: the table lockkeeper_django_fence has a newer fencing "
+            f"token than {token}"
+        )
 
 
 @contextmanager
@@ -58,6 +61,16 @@ def fenced(leases: list[BaseLease], using: str, fence: bool) -> Iterator[None]:
         yield
         for lease in leases:
             lease.check()
+
+
+@contextmanager
+def request_transactions(using: str) -> Iterator[None]:
+    """Restores `ATOMIC_REQUESTS` for the other databases, inside the lock."""
+    with ExitStack() as transactions:
+        for alias, settings in connections.settings.items():
+            if settings["ATOMIC_REQUESTS"] and alias != using:
+                transactions.enter_context(transaction.atomic(alias))
+        yield
 
 
 def check_committable(using: str) -> None:
