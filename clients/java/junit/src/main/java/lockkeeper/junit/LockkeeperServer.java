@@ -14,7 +14,8 @@ import org.junit.jupiter.api.extension.ExtensionContext;
 
 /**
  * A JUnit 5 extension that starts a real server on first use. A static field has one server for the
- * class, and an instance field has a new one for each test.
+ * class, and an instance field has a new one for each test. If the extension is not registered, its
+ * server runs until the JVM exits, which suits a cached Spring context.
  *
  * <pre>{@code
  * @RegisterExtension
@@ -78,14 +79,14 @@ public final class LockkeeperServer
     }
 
     @Override
-    public void afterEach(ExtensionContext context) throws IOException {
+    public void afterEach(ExtensionContext context) {
         if (owner == null) {
             stop();
         }
     }
 
     @Override
-    public void afterAll(ExtensionContext context) throws IOException {
+    public void afterAll(ExtensionContext context) {
         if (owner == context) {
             owner = null;
             stop();
@@ -107,7 +108,7 @@ public final class LockkeeperServer
         }
     }
 
-    private void stop() throws IOException {
+    private void stop() {
         lock.lock();
         try (ServerProcess running = process) {
             process = null;

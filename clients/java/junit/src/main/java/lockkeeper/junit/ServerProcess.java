@@ -2,6 +2,7 @@ package lockkeeper.junit;
 
 import java.io.File;
 import java.io.IOException;
+import java.io.UncheckedIOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.Comparator;
@@ -25,7 +26,7 @@ final class ServerProcess implements AutoCloseable {
     private final String binary = System.getProperty("lockkeeper.bin",
         Objects.requireNonNullElse(System.getenv("LOCKKEEPER_BIN"), "lockkeeper"));
     private final Path directory = Files.createTempDirectory("lockkeeper-");
-    private final Thread hook = new Thread(this::kill);
+    private final Thread hook = new Thread(this::destroy);
     private volatile Process process;
     private final String url;
 
@@ -61,17 +62,19 @@ final class ServerProcess implements AutoCloseable {
     }
 
     @Override
-    public void close() throws IOException {
-        kill();
+    public void close() {
+        destroy();
         Runtime.getRuntime().removeShutdownHook(hook);
-        try (Stream<Path> paths = Files.walk(directory)) {
-            paths.sorted(Comparator.reverseOrder()).map(Path::toFile).forEach(File::delete);
-        }
     }
 
-    private void kill() {
+    private void destroy() {
         if (process != null) {
             process.destroyForcibly().onExit().join();
+        }
+        try (Stream<Path> paths = Files.walk(directory)) {
+            paths.sorted(Comparator.reverseOrder()).map(Path::toFile).forEach(File::delete);
+        } catch (IOException error) {
+            throw new UncheckedIOException(error);
         }
     }
 

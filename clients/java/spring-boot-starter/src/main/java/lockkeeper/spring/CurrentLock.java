@@ -9,7 +9,7 @@ public final class CurrentLock {
     private static final ThreadLocal<Frame> FRAMES = new ThreadLocal<>();
 
     /** {@code scheduledAt} is that of the innermost job, or null. */
-    private record Frame(Lease lease, Instant scheduledAt) { }
+    private record Frame(Lease lease, Instant scheduledAt, Frame outer) { }
 
     private CurrentLock() { }
 
@@ -45,11 +45,18 @@ public final class CurrentLock {
         return frame.scheduledAt;
     }
 
+    /** Throws if the thread is in an annotated method whose lock is lost. */
+    static void checkAll() {
+        for (Frame frame = FRAMES.get(); frame != null; frame = frame.outer) {
+            frame.lease.check();
+        }
+    }
+
     static Object proceed(MethodInvocation invocation, Lease lease, Instant scheduledAt)
             throws Exception {
         Frame outer = FRAMES.get();
         FRAMES.set(new Frame(lease,
-            scheduledAt == null && outer != null ? outer.scheduledAt : scheduledAt));
+            scheduledAt == null && outer != null ? outer.scheduledAt : scheduledAt, outer));
         try {
             return invocation.proceed();
         } catch (Exception | Error error) {

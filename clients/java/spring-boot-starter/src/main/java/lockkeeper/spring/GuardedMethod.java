@@ -18,8 +18,8 @@ sealed interface GuardedMethod permits LockedMethod, ScheduledJob {
     String name();
 
     /** Calls the method unless the call is skipped. Sets {@code hasStarted} just before. */
-    Object invoke(Lockkeeper client, MethodInvocation invocation, AtomicBoolean hasStarted)
-        throws Exception;
+    Object invoke(Lockkeeper client, Transactions transactions, MethodInvocation invocation,
+        AtomicBoolean hasStarted) throws Exception;
 
     /** Returns null for a method without these annotations. */
     static GuardedMethod of(Method method, ConfigurableListableBeanFactory beans) {
@@ -49,8 +49,20 @@ sealed interface GuardedMethod permits LockedMethod, ScheduledJob {
         }
     }
 
-    /** Returns null for an empty text. */
+    /** Rejects a number without a unit, which Spring would read as milliseconds. */
     static Duration duration(String text) {
-        return text.isBlank() ? null : DurationStyle.detectAndParse(text.strip());
+        if (text.strip().matches("[+-]?[0-9]*")) {
+            throw new IllegalArgumentException("\"" + text + "\" needs a unit, as in 30s");
+        }
+        return DurationStyle.detectAndParse(text.strip());
+    }
+
+    /** Returns null for an empty text. */
+    static Duration limit(String text) {
+        Duration limit = text.isBlank() ? null : duration(text);
+        if (limit != null && limit.compareTo(Duration.ZERO) <= 0) {
+            throw new IllegalArgumentException("maxHold must be positive");
+        }
+        return limit;
     }
 }

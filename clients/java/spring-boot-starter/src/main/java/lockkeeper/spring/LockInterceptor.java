@@ -21,6 +21,7 @@ import org.springframework.util.function.SingletonSupplier;
 final class LockInterceptor implements MethodInterceptor, ApplicationListener<ContextClosedEvent> {
     private final GuardedMethods methods;
     private final ApplicationContext context;
+    private final Transactions transactions;
     private final Supplier<Lockkeeper> client;
     private final Supplier<List<CallObserver>> observers;
     /** The threads in a job that takes over, and whether their work has started. */
@@ -29,6 +30,8 @@ final class LockInterceptor implements MethodInterceptor, ApplicationListener<Co
     LockInterceptor(GuardedMethods methods, ApplicationContext context) {
         this.methods = methods;
         this.context = context;
+        transactions = new Transactions(context.getEnvironment()
+            .getProperty("lockkeeper.allow-outer-transaction", Boolean.class, false));
         // An advisor is created before the other beans.
         client = SingletonSupplier.of(() -> context.getBean(Lockkeeper.class));
         observers = SingletonSupplier.of(
@@ -47,7 +50,7 @@ final class LockInterceptor implements MethodInterceptor, ApplicationListener<Co
         long start = System.nanoTime();
         String outcome = null;
         try {
-            Object result = method.invoke(client.get(), invocation, hasStarted);
+            Object result = method.invoke(client.get(), transactions, invocation, hasStarted);
             outcome = hasStarted.get() ? "completed" : "skipped";
             return result;
         } catch (InterruptedException interrupt) {

@@ -1,8 +1,11 @@
 package lockkeeper.spring;
 
 import java.lang.reflect.Method;
+import java.math.BigInteger;
 import java.time.Duration;
-import java.time.temporal.Temporal;
+import java.time.Instant;
+import java.time.LocalDate;
+import java.time.YearMonth;
 import java.util.Arrays;
 import java.util.List;
 import java.util.Set;
@@ -19,7 +22,6 @@ import lockkeeper.LockBusyException;
 import lockkeeper.LockRequest;
 import lockkeeper.Lockkeeper;
 import org.aopalliance.intercept.MethodInvocation;
-import org.springframework.boot.convert.DurationStyle;
 import org.springframework.context.expression.MethodBasedEvaluationContext;
 import org.springframework.core.DefaultParameterNameDiscoverer;
 import org.springframework.expression.EvaluationContext;
@@ -31,8 +33,9 @@ import org.springframework.expression.spel.standard.SpelExpressionParser;
 /** A {@link WithLock} method. {@code maxHold} may be null. */
 record LockedMethod(Method method, Expression template, Duration timeout, Duration maxHold,
         boolean skipsIfBusy) implements GuardedMethod {
-    private static final List<Class<?>> NAME_PARTS =
-        List.of(CharSequence.class, Number.class, Enum.class, UUID.class, Temporal.class);
+    private static final List<Class<?>> NAME_PARTS = List.of(CharSequence.class, Long.class,
+        Integer.class, Short.class, BigInteger.class, Enum.class, UUID.class, LocalDate.class,
+        YearMonth.class, Instant.class);
     private static final Set<String> DEFERRED = Set.of(Future.class.getName(),
         CompletionStage.class.getName(), Flow.Publisher.class.getName(),
         BaseStream.class.getName(), Callable.class.getName(), "org.reactivestreams.Publisher",
@@ -50,8 +53,8 @@ record LockedMethod(Method method, Expression template, Duration timeout, Durati
         Expression template = new SpelExpressionParser()
             .parseExpression(placeholders.apply(lock.value()), ParserContext.TEMPLATE_EXPRESSION);
         return new LockedMethod(method, template,
-            DurationStyle.detectAndParse(placeholders.apply(lock.timeout())),
-            GuardedMethod.duration(placeholders.apply(lock.maxHold())), lock.skipIfBusy());
+            GuardedMethod.duration(placeholders.apply(lock.timeout())),
+            GuardedMethod.limit(placeholders.apply(lock.maxHold())), lock.skipIfBusy());
     }
 
     @Override
@@ -60,17 +63,22 @@ record LockedMethod(Method method, Expression template, Duration timeout, Durati
     }
 
     @Override
-    public Object invoke(Lockkeeper client, MethodInvocation invocation, AtomicBoolean hasStarted)
-            throws Exception {
+    public Object invoke(Lockkeeper client, Transactions transactions, MethodInvocation invocation,
+            AtomicBoolean hasStarted) throws Exception {
         LockRequest request = client.lock(nameFor(invocation));
         DistributedLock lock = (maxHold == null ? request : request.maxHold(maxHold)).asLock();
         if (!lock.isLockedByCurrentThread()) {
-            Transactions.requireNone(method);
+            transactions.requireNone(method);
         }
         try {
             return lock.call(skipsIfBusy ? Duration.ZERO : timeout, lease -> {
                 hasStarted.set(true);
-                return CurrentLock.proceed(invocation, lease, null);
+                Object result = CurrentLock.proceed(invocation, lease, null);
+                if (result instanceof Future<?> future && !future.isDone()) {
+                    throw new IllegalStateException(method.getName()
+                        + " returned a future, whose work would continue without the lock");
+                }
+                return result;
             });
         } catch (LockBusyException busy) {
             if (!skipsIfBusy || hasStarted.get()) {
@@ -87,7 +95,7 @@ record LockedMethod(Method method, Expression template, Duration timeout, Durati
         for (Expression part : template instanceof CompositeStringExpression composite
                 ? composite.getExpressions() : new Expression[] {template}) {
             Object value = part.getValue(context);
-            // Another object's text can contain its hash code, which differs between callers.
+            // Equal objects of other types can have different texts, and thus different locks.
             if (NAME_PARTS.stream().noneMatch(type -> type.isInstance(value))) {
                 throw new IllegalArgumentException(part.getExpressionString() + " in the lock name "
                     + name() + " is " + (value == null ? "null; is the code compiled with "

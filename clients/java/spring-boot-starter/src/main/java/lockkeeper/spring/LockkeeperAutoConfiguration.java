@@ -68,6 +68,11 @@ public class LockkeeperAutoConfiguration {
     }
 
     @Bean
+    SmartInitializingSingleton lockkeeperCommitCheck(ConfigurableListableBeanFactory beans) {
+        return () -> Transactions.checkBeforeCommits(beans);
+    }
+
+    @Bean
     @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
     static GuardedMethods lockkeeperMethods(ConfigurableListableBeanFactory beans) {
         return new GuardedMethods(beans);

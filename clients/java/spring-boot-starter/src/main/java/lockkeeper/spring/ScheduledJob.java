@@ -15,7 +15,6 @@ import lockkeeper.Schedule;
 import org.aopalliance.intercept.MethodInvocation;
 import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
-import org.springframework.boot.convert.DurationStyle;
 import org.springframework.core.annotation.AnnotatedElementUtils;
 import org.springframework.scheduling.annotation.Scheduled;
 import org.springframework.scheduling.annotation.Schedules;
@@ -51,14 +50,14 @@ record ScheduledJob(Method method, String name, SpringCron cron, boolean hasZone
                 ? StringUtils.parseTimeZoneString(zone).toZoneId() : ZoneId.systemDefault());
         return new ScheduledJob(method, placeholders.apply(once.value()), cron,
             StringUtils.hasText(zone),
-            DurationStyle.detectAndParse(placeholders.apply(once.timeout())),
-            GuardedMethod.duration(placeholders.apply(once.maxHold())), once.takeOver());
+            GuardedMethod.duration(placeholders.apply(once.timeout())),
+            GuardedMethod.limit(placeholders.apply(once.maxHold())), once.takeOver());
     }
 
     @Override
-    public Object invoke(Lockkeeper client, MethodInvocation invocation, AtomicBoolean hasStarted)
-            throws Exception {
-        Transactions.requireNone(method);
+    public Object invoke(Lockkeeper client, Transactions transactions, MethodInvocation invocation,
+            AtomicBoolean hasStarted) throws Exception {
+        transactions.requireNone(method);
         Instant now = Instant.now();
         OnceRunnable<Exception> work = lease -> {
             hasStarted.set(true);

@@ -18,6 +18,7 @@ import lockkeeper.WorkInterruptedException;
 import org.junit.jupiter.api.Test;
 import org.springframework.boot.health.contributor.Status;
 import org.springframework.context.ApplicationContext;
+import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
 
 class WithLockTest extends Applications {
@@ -35,6 +36,12 @@ class WithLockTest extends Applications {
         public long update(Object id) {
             work(events, "update");
             return CurrentLock.token();
+        }
+
+        @WithLock("audit")
+        @Transactional(propagation = Propagation.REQUIRES_NEW)
+        public void audit() {
+            events.all.add("audit");
         }
 
         @WithLock(value = "poll", skipIfBusy = true)
@@ -76,10 +83,23 @@ class WithLockTest extends Applications {
             assertEquals(CurrentLock.token(), service.update(1));
             var error = assertThrows(IllegalStateException.class, () -> service.update(2));
             assertTrue(error.getMessage().contains("inside a transaction"));
+            service.audit();
             return null;
         };
         service.update(1);
+        assertTrue(events.all.contains("audit"));
         assertThrows(IllegalStateException.class, CurrentLock::token);
+    }
+
+    @Test
+    void aMethodThatIgnoresItsLossDoesNotCommit() {
+        Service service = start(SERVICE).getBean(Service.class);
+        events.work = () -> {
+            server.loseLock("account/1");
+            return CurrentLock.lease().lost().join();
+        };
+        assertThrows(WorkInterruptedException.class, () -> service.update(1));
+        assertEquals(List.of("update", "rollback"), events.all);
     }
 
     @Test
@@ -111,6 +131,7 @@ class WithLockTest extends Applications {
     void methodsThatWouldRunUnlockedFailAtStartup() {
         assertStartFails("without the lock", List.of(Asynchronous.class));
         assertStartFails("final method", List.of(Final.class));
+        assertStartFails("needs a unit", SERVICE, "limit=600");
     }
 
     @Test
