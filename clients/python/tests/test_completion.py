@@ -81,6 +81,7 @@ def test_rejected_result_of_an_explicit_attempt_completes_the_job(script, other,
 
 
 def test_loss_is_reported_instead_of_an_unstorable_result(server, client, name):
+    result = object()
     with pytest.raises(lockkeeper.LockLost) as error:
-        client.once(name).run(lambda attempt: server.force_release(attempt) or object())
-    assert error.value.result == 1
+        client.once(name).run(lambda attempt: server.force_release(attempt) or result)
+    assert error.value.result is result

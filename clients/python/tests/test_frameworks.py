@@ -10,6 +10,7 @@ import lockkeeper
 import pydantic
 import pytest
 from celery.contrib.testing.worker import start_worker
+from celery.signals import setup_logging
 from support import LIMIT, example, never, recipe
 
 
@@ -53,6 +54,8 @@ def test_celery_task_is_retried_only_if_it_had_no_effect(lockkeeper_server):
     app, task = guide["app"], guide["send_invoice"]
     app.conf.update(broker_url="memory://", result_backend="cache+memory://")
     app.conf.broker_transport_options = {"polling_interval": 0.02}
+    # Without a receiver, Celery would reconfigure the logging of the other tests.
+    setup_logging.connect(lambda **_: None, weak=False)
     with start_worker(app, perform_ping_check=False):
         assert [it.get(LIMIT) for it in [task.delay(1) for _ in range(3)]] == ["id"] * 3
         for error in (TimeoutError, lockkeeper.RunInterrupted):
