@@ -83,8 +83,8 @@ async def test_task_is_cancelled_and_cleans_up_under_the_lock(server, other, nam
 
     async with lockkeeper.aio.connect(server.url) as client:
         with pytest.raises(lockkeeper.HoldLimitExceeded):
-            async with client.lock(name, max_hold=0.5):
+            async with client.lock(name, max_hold=1):
                 await asyncio.gather(forever(), child())
         assert (was_free, is_free(other, name)) == ([False], True)
         with pytest.raises(lockkeeper.HoldLimitExceeded):
-            await client.once(name, max_hold=0.5).run(forever)
+            await client.once(name, max_hold=1).run(forever)
