@@ -166,6 +166,9 @@ fn create_flags_determine_the_znode_type_in_a_multi_request() {
     );
     assert_eq!(done, ["create2 /container 0", "create2 /another 0", "create /plain"]);
     assert_eq!(run(&mut zk, [node(CreateOp::Ttl, "/x", 7, 9)]), ["error -8"]);
+    let mut no_acl = new_node(CreateOp::Ttl, "/x", 0);
+    no_acl.acl = Acls::NULL;
+    assert_eq!(run(&mut zk, [Op::Create(no_acl)]), ["error -114"]);
     let mut no_acl = new_node(CreateOp::Create, "/x", 0);
     no_acl.acl = Acls::NULL;
     for unreadable in [node(CreateOp::Create, "/x", 5, -1), Op::Create(no_acl)] {

@@ -99,7 +99,7 @@ fn create_part<'a>(
     settings: &ZooKeeperSettings,
 ) -> Result<TreeOp<'a>, TreeError> {
     let op = op_in_multi(new).ok_or(TreeError::Marshalling)?;
-    if op != CreateOp::Ttl && new.acl.is_null() {
+    if new.op != CreateOp::Ttl && new.acl.is_null() {
         return Err(TreeError::Marshalling);
     }
     let ttl_ms = if op == CreateOp::Ttl { new.ttl_ms } else { -1 };
