@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, HttpBody, to_bytes};
-use axum::extract::{Extension, RawQuery, State};
+use axum::extract::{RawQuery, State};
 use axum::http::{HeaderMap, Request, StatusCode, Uri, header};
 use axum::middleware::{from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
@@ -188,11 +188,8 @@ async fn serve(
         let client = Client(std::mem::take(&mut handed_over.identities).into());
         let router = if handed_over.has_api { &routers.with_api } else { &routers.without_api };
         let Ok(connection) = Connection::new(handed_over, request_timeout) else { continue };
-        let exemptions = Extension(Arc::clone(&connection.exemptions));
-        let address = client.address();
-        let router = router.clone().layer(Extension(client)).layer(exemptions);
         let memory = ConnectionMemory::new(memory);
-        tokio::spawn(serve_connection(http, connection, router, memory, address));
+        tokio::spawn(serve_connection(http, connection, router.clone(), memory, client));
     }
 }
 
@@ -202,14 +199,18 @@ async fn serve_connection(
     mut connection: Connection,
     router: Router,
     memory: ConnectionMemory,
-    client: Arc<str>,
+    identity: Client,
 ) {
+    let (client, exemptions) = (identity.address(), Arc::clone(&connection.exemptions));
     // Requests are served one at a time, so they can share an account. The first account of a
     // connection is always within its allowance.
     let Ok(call) = memory.open(0, Urgency::Normal) else { return };
     let router = TowerToHyperService::new(router);
     let may_leave_input = &AtomicBool::new(false);
     let service = service_fn(|mut request: Request<Incoming>| {
+        // A layer would copy every route for each connection.
+        request.extensions_mut().insert(identity.clone());
+        request.extensions_mut().insert(Arc::clone(&exemptions));
         request.extensions_mut().insert(call.clone());
         let has_body = !request.body().is_end_stream();
         let (response, call) = (router.call(request), call.clone());
@@ -503,6 +504,10 @@ impl AsyncRead for Connection {
         if self.read.has_remaining() {
             let count = self.read.len().min(buffer.remaining());
             buffer.put_slice(&self.read.split_to(count));
+            if self.read.is_empty() {
+                // Free the buffer, which the connection does not use again.
+                self.read = BytesMut::new();
+            }
             return Poll::Ready(Ok(()));
         }
         // Check before reading. Otherwise a client that always has another byte ready would never
