@@ -78,7 +78,7 @@ impl Cause {
         Self::ALL[self as usize].1
     }
 
-    /// Returns whether the problem lasts until somebody acts.
+    /// Returns whether the problem requires operator action.
     pub(super) const fn needs_action(self) -> bool {
         !matches!(self, Self::Blocked | Self::Unresponsive | Self::Revoked)
     }

@@ -346,8 +346,8 @@ impl Setup {
         (end < now).then(|| format!("the server's certificate {} expired at {time}", own.title()))
     }
 
-    /// Describes the first certificate to expire, if at most 30 days and a fifth of its lifetime
-    /// remain. Automatic renewal usually happens when a third remains.
+    /// Describes the first certificate to expire, if at most 30 days and 20% of its validity period
+    /// remain. Automatic renewal usually happens when 33% remains.
     pub(crate) fn expiring(&self, now: SystemTime) -> Option<String> {
         let is_near = |(it, left): &(&Certificate, i64)| {
             *left < (it.not_after.saturating_sub(it.not_before) / 5).min(30 * 86_400).cast_signed()
