@@ -138,7 +138,7 @@ fn restore_from_data_directory_prints_a_quoted_start_command() {
     let line = ["cluster", "restore", "--from-data", "old", "--data-dir", "new one"];
     let restored = Finished::run(&mut home.command(&line));
     restored.assert(0, &[]);
-    assert!(restored.stdout.contains("--data-dir 'new one'`"), "{restored:?}");
+    assert!(restored.stdout.contains("--data-dir 'new one'"), "{restored:?}");
 }
 
 /// ZooKeeper clients acquire locks by creating znodes. The server therefore rejects new ZooKeeper

@@ -255,8 +255,11 @@ fn access_token_is_hidden_from_the_process_command_line() {
         let mut waiting = home.spawn_command(command.args(arguments).args(["--", "true"]));
         let pid = waiting.pid();
         let line = wait_for("the process has re-executed itself", || {
-            let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-            let line = String::from_utf8_lossy(&line).into_owned();
+            // Several reads could return parts of the old and the new command line.
+            let mut line = [0; 4096];
+            let mut file = fs::File::open(format!("/proc/{pid}/cmdline")).ok()?;
+            let len = std::io::Read::read(&mut file, &mut line).ok()?;
+            let line = String::from_utf8_lossy(&line[..len]).into_owned();
             // The command line is empty during `exec`.
             (!line.is_empty() && !line.contains(&token)).then_some(line)
         });
