@@ -233,10 +233,12 @@ impl NodeHandle {
         if self.node.context.is_stopping.load(Ordering::Relaxed) {
             return Err(Unavailable::Stopping);
         }
-        if *self.node.tracker.cut_off.borrow() {
-            return Err(Unavailable::CutOff);
-        }
-        self.node.proposer.reads.wait().await.map_err(|error| match error {
+        let read = tokio::select! {
+            biased;
+            () = self.await_cut_off() => return Err(Unavailable::CutOff),
+            read = self.node.proposer.reads.wait() => read,
+        };
+        read.map_err(|error| match error {
             ReadError::NoQuorum => self.node.admin.no_quorum(),
             ReadError::Stopping => Unavailable::Stopping,
         })

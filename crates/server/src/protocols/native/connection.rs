@@ -186,7 +186,7 @@ async fn wait_for_eviction(requests: &Requests, native: &Native) -> String {
             _ = &mut stopped => return "this server is stopping; use another server".to_owned(),
             Ok(()) = cut_off.changed() => {
                 // Connections without a session stay open, so that status queries still work.
-                if *cut_off.borrow_and_update() && requests.outbox.live_session().is_some() {
+                if *cut_off.borrow_and_update() && requests.outbox.has_or_opens_session() {
                     return Unavailable::CutOff.to_string();
                 }
             }

@@ -5,7 +5,7 @@ use lockkeeper_node::Sink;
 use lockkeeper_wire::native::{self as wire, response::Body};
 
 use super::output::encode;
-use super::{Outbox, State};
+use super::{Outbox, State, Target};
 use crate::lock_view::convert;
 use crate::net::limits::RESPONSE_BACKLOG_BYTES_MAX;
 use crate::protocols::native::error::{self, ErrorBody};
@@ -49,6 +49,13 @@ impl Outbox {
     pub(crate) fn live_session(&self) -> Option<SessionId> {
         let state = self.state.lock();
         state.session.filter(|bound| !bound.has_ended).map(|bound| bound.session)
+    }
+
+    /// Whether this connection has a live session, or is waiting for one to be opened.
+    pub(crate) fn has_or_opens_session(&self) -> bool {
+        let state = self.state.lock();
+        state.session.is_some_and(|bound| !bound.has_ended)
+            || state.target.iter().any(|(_, target)| matches!(target, Target::Open(_)))
     }
 
     /// Whether the state machine authorizes this session's requests, using the identities stored
