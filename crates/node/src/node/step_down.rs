@@ -5,6 +5,7 @@
 //! whereas a new leader renews none until it has committed an entry.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
@@ -58,6 +59,7 @@ pub(super) async fn run(node: Arc<Node>) {
             && node.consensus.leading() == term
         {
             let loses_packets = node.admin.leader_problem.lock().is_some();
+            node.consensus.loses_large_packets.store(loses_packets, Ordering::Relaxed);
             hand_over(&node, successor).await;
             monitor = Monitor::new(&node, None);
             if loses_packets {

@@ -55,7 +55,8 @@ pub(crate) struct Consensus {
     pub(crate) busy_disks: Mutex<BTreeMap<NodeId, Monotonic>>,
     /// The last committed entry according to the latest heartbeat that this node received.
     pub(crate) leader_commit: Mutex<Option<LogId>>,
-    /// Whether this node stepped down because its large packets are lost, and they still are.
+    /// Whether this node is stepping down or has stepped down because its large packets are lost,
+    /// and they still are.
     pub(crate) loses_large_packets: AtomicBool,
     /// The last handshake rejection for each peer, so that repeated errors are logged only once.
     pub(crate) logged_rejections: Mutex<BTreeMap<NodeId, String>>,

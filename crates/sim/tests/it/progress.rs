@@ -13,7 +13,8 @@ const WAN: u64 = 1;
 fn assert_progress(fault: LastingFault, seed: u64) {
     let options = Options { suite: Suite::Progress(Some(fault)), ..Options::default() };
     let progress = passes(seed, &options).stats.progress;
-    assert_eq!(progress.values().map(|it| it.holders).sum::<usize>(), 9, "{progress:?}");
+    let holders = if seed & 2 == 0 { 9 } else { 15 };
+    assert_eq!(progress.values().map(|it| it.holders).sum::<usize>(), holders, "{progress:?}");
 }
 
 #[test]
@@ -38,4 +39,10 @@ fn multi_site_cluster_makes_progress_without_one_server() {
 #[test]
 fn old_leader_is_elected_again_if_the_transfer_target_dies() {
     assert_progress(LastingFault::TransferTargetDies, 3_000_228_412_056);
+}
+
+#[test]
+fn session_is_not_resumed_on_a_former_leader_that_loses_large_packets() {
+    assert_progress(LastingFault::LeaderMtu, 1_070_524_395_050);
+    assert_progress(LastingFault::LeaderMtu, 1_070_524_395_051);
 }

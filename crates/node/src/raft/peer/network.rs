@@ -7,6 +7,7 @@
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -395,9 +396,15 @@ impl RaftNetworkV2<Types> for Peer {
 
     async fn transfer_leader(
         &mut self,
-        request: TransferLeaderRequest<Types>,
+        mut request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+        if self.consensus.loses_large_packets.load(Ordering::Relaxed) {
+            // The successor would wait for entries that cannot reach it. They are not committed, or
+            // it would not win the election without them.
+            let (from, to) = (*request.from_leader(), *request.to_node_id());
+            request = TransferLeaderRequest::new(from, to, None);
+        }
         let call = Call::TransferLeader(request.into());
         let option = RPCOption::new(option.hard_ttl().max(CONNECT_AND_CALL_TIMEOUT));
         match self.call_with_timeout(&option, |out| put_call(&call, out)).await? {
