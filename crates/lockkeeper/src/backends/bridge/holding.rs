@@ -71,7 +71,10 @@ impl<E: Backend> Shared<E> {
         let Some((spec, token)) = held else { return not_held() };
         match self.retry_for(self.ttl / 3, || self.backend.is_held(&spec, token)).await {
             Ok(true) => Body::Granted(native::Granted { token, begun: None }),
-            Ok(false) => not_held(),
+            Ok(false) => {
+                self.check_session(session).await;
+                not_held()
+            }
             Err(why) => error_response(why),
         }
     }

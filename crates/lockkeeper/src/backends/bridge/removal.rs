@@ -41,8 +41,11 @@ impl<E: Backend> Shared<E> {
         state.in_progress.insert(id);
         let (shared, session) = (Arc::clone(self), Arc::clone(session));
         tokio::spawn(async move {
-            let response = shared.remove(item).await.map_or_else(error_response, response);
-            session.state.lock().complete(id, response);
+            let removed = shared.remove(item).await;
+            if removed == Ok(false) && matches!(phase, Phase::Holding { .. }) {
+                shared.check_session(&session).await;
+            }
+            session.state.lock().complete(id, removed.map_or_else(error_response, response));
         });
     }
 

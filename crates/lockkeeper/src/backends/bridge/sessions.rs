@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockkeeper_wire::native::{self, response::Body};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{Out, Session, Shared};
 use crate::backends::{Backend, BackendError};
@@ -72,6 +72,17 @@ impl<E: Backend> Shared<E> {
         let ended = native::SessionEndedEvent { reason: "expired".to_owned() };
         session.send(0, Body::SessionEndedEvent(ended));
         self.forget(session.id);
+    }
+
+    /// Reports the end of the session if that is why one of its locks has disappeared. The client
+    /// would otherwise conclude that someone removed the lock.
+    pub(super) async fn check_session(&self, session: &Session) {
+        if self.knows(session.id)
+            && let Ok(Err(BackendError::SessionGone)) =
+                timeout(self.ttl / 3, self.backend.renew(session.id)).await
+        {
+            self.ended(session);
+        }
     }
 
     /// Like [`Self::ended`], but does nothing if the session has already been discarded.

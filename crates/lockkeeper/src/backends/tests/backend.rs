@@ -77,7 +77,7 @@ impl Store {
         removed.filter(|entry| Some(entry.token) == in_use).count() > 0
     }
 
-    fn end_session(&mut self, session: u64) {
+    pub(super) fn end_session(&mut self, session: u64) {
         self.deadlines.remove(&session);
         let is_held = self.working.as_ref().is_some_and(|lease| lease.state().is_held());
         if self.remove(|(owner, _)| owner == session) && is_held {

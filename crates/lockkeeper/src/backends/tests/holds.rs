@@ -129,6 +129,26 @@ async fn holder_backs_off_while_reads_fail_and_then_detects_a_deletion() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn release_and_confirm_distinguish_the_end_of_the_session_from_a_deletion() {
+    for (has_ended, releases) in [(true, true), (true, false), (false, true), (false, false)] {
+        let (backend, _client, guard) = hold().await;
+        let entry = backend.store().entries.remove(0);
+        if has_ended {
+            backend.store().end_session(entry.of.unwrap().0);
+        }
+        let error = match releases {
+            true => guard.release().await.unwrap_err(),
+            false => guard.confirm().await.unwrap_err(),
+        };
+        match error {
+            Error::Lost(LossReason::SessionEnded { .. }) if has_ended => {}
+            Error::Lost(LossReason::Forced) if !has_ended => {}
+            other => panic!("has_ended: {has_ended}, releases: {releases}: {other:?}"),
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn holder_keeps_the_lock_when_a_new_queue_entry_sorts_before_its_own() {
     for is_persistent in [false, true] {
         let backend = MockBackend::default();
