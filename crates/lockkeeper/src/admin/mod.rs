@@ -9,6 +9,7 @@ pub(crate) mod http;
 use std::fmt;
 use std::sync::Arc;
 
+use lockkeeper_types::responses;
 use lockkeeper_wire::native::resolve_once::Resolution;
 use lockkeeper_wire::native::{self, request, response};
 use tokio::time::Instant;
@@ -560,9 +561,10 @@ impl<'a> Admin<'a> {
                         return Ok(backup);
                     }
                 }
+                response::Body::Unavailable(why) => return Err(responses::unavailable(&why)),
                 other => return Err(unexpected(&other)),
             }
-            response = connection.receive().await?;
+            response = self.settings.background.within(connection.receive_next_part()).await?;
         }
     }
 

@@ -23,6 +23,9 @@ use crate::transport::socket::{CLUSTER_QUERY_ID, Handshake, Input, Socket, try_w
 /// member waits for that member to catch up.
 const CHANGE_MAX: Duration = Duration::from_secs(600);
 
+/// The timeout for each further part of a response.
+const PART_MAX: Duration = Duration::from_secs(60);
+
 /// A member counts as unreachable if the leader has had no contact with it for this many
 /// milliseconds.
 const CONTACT_AGE_MS_MAX: u64 = 2_000;
@@ -290,6 +293,12 @@ impl ControlConnection {
         let request = Request { id: self.last_id, floor: 0, body: Some(body) };
         try_write_frame(&request, &mut frame)?;
         self.write(&frame).await
+    }
+
+    /// Receives the next part of a response that the server sends without long pauses.
+    pub(crate) async fn receive_next_part(&mut self) -> Result<response::Body, Error> {
+        let part = timeout_at(Instant::now() + PART_MAX, self.receive()).await;
+        part.unwrap_or_else(|_| Err(self.broken("the server stopped sending its response")))
     }
 
     /// Receives the next response to the most recent request.

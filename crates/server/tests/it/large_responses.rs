@@ -65,6 +65,36 @@ fn a_session_with_many_long_lock_names_is_resumed_and_listed() {
 }
 
 #[test]
+fn client_receives_empty_chunks_while_its_backup_waits_for_another() {
+    let server = Running::start();
+    let mut holder = server.connect();
+    holder.open(fresh_id());
+    send_all(&mut holder, (2..1_002).map(|id| (id, acquire(&format!("{id:-<1000}")))));
+    for id in 2..1_002 {
+        assert!(matches!(holder.response(id), Body::Granted(_)));
+    }
+    let backup = || RequestBody::TakeBackup(wire::TakeBackup {});
+    // These backups exceed the socket buffers, so one of them stays in progress.
+    let mut stalled = server.connect();
+    send_all(&mut stalled, (1..=40).map(|id| (id, backup())));
+    assert!(stalled.receive().is_some());
+
+    let mut client = server.connect();
+    client.request(1, backup());
+    assert_eq!(client.response(1), Body::BackupChunk(wire::BackupChunk::default()));
+    drop(stalled);
+    let mut bytes = 0;
+    loop {
+        let Body::BackupChunk(chunk) = client.response(1) else { panic!("no chunk") };
+        bytes += chunk.data.len();
+        if chunk.last {
+            break;
+        }
+    }
+    assert!(bytes > 1_000_000, "{bytes} bytes");
+}
+
+#[test]
 fn thousands_of_waiters_can_queue_behind_a_holder_with_large_metadata() {
     const WAITERS: u64 = 2_000;
 

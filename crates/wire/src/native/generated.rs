@@ -1792,7 +1792,7 @@ pub struct TransferLeadership {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EndSilence {}
 /// Takes a linearizable backup. The response is a stream of BackupChunk messages, and the final
-/// chunk has `last` set.
+/// chunk has `last` set. A chunk may be empty.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TakeBackup {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

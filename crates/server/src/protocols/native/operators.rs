@@ -1,9 +1,11 @@
 //! Handles operator requests for membership changes, leadership transfers and backups.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use lockkeeper_node::{Member, MembershipError, NodeHandle, Unavailable};
 use lockkeeper_wire::native::{self as wire, response::Body};
+use tokio::time::sleep;
 
 use super::error::{self, ErrorBody};
 use super::outbox::Outbox;
@@ -55,9 +57,31 @@ pub(super) async fn transfer_leadership(
     done(node.transfer_leadership(to).await.map(|_| ()))
 }
 
-/// Streams a backup in chunks at the client's pace, and returns the last chunk as the response.
+/// Sends a backup. Empty chunks keep the client waiting while a large state is measured or another
+/// backup is in progress.
 pub(super) async fn take_backup(node: NodeHandle, outbox: Arc<Outbox>, id: u64) -> ResponseResult {
-    let mut backup = backups::take(&node).await.map_err(|error| error::unavailable(&error))?;
+    const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+
+    // After the first chunk, the client no longer tries another server.
+    node.read_index().await.map_err(|error| error::unavailable(&error))?;
+    let keepalive = async {
+        loop {
+            sleep(KEEPALIVE_INTERVAL).await;
+            if outbox.has_capacity(RESPONSE_BACKLOG_BYTES_MAX).await {
+                outbox.respond(id, chunk_of(Vec::new(), false));
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        last = stream_backup(&node, &outbox, id) => last,
+        never = keepalive => never,
+    }
+}
+
+/// Streams a backup in chunks at the client's pace, and returns the last chunk as the response.
+async fn stream_backup(node: &NodeHandle, outbox: &Outbox, id: u64) -> ResponseResult {
+    let mut backup = backups::take(node).await.map_err(|error| error::unavailable(&error))?;
     loop {
         let chunk = backup.stream.next().await.map_err(|error| error::unavailable(&error))?;
         let chunk = chunk.unwrap_or_default();
