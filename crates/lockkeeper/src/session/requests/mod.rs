@@ -739,7 +739,7 @@ impl Requests {
 
 /// Whether a rejection comes from the state machine, and so applies to every copy of its request.
 fn is_final(rejection: &native::Refused) -> bool {
-    matches!(rejection.code, 1..=13 | 15..=19 | 25..=27)
+    matches!(rejection.code, 1..=13 | 15..=19 | 25..=28)
 }
 
 impl Wait {
