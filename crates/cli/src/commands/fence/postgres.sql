@@ -1,5 +1,5 @@
 -- Lockkeeper's fence: rejects transactions of a client that has lost its lock
--- (docs/guides/database-fencing.md).
+-- (docs/concepts/fencing.md).
 -- Requires PostgreSQL 11 or later.
 --
 -- Upgrades the first fence on the search_path and keeps its rows and privileges. If there is none,
