@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::commands::Proposer;
 use crate::commands::link::request_leader;
@@ -61,13 +61,15 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
 /// Waits until this node has applied every entry committed before the call.
 async fn round(proposer: &Arc<Proposer>) {
     loop {
+        let mut route = proposer.route.subscribe();
         if let Some(LeaderResponse::ReadIndex(Some(index))) =
             request_leader(proposer, LeaderRequest::ReadIndex).await
         {
             proposer.consensus.applied(index).await;
             return;
         }
-        sleep(proposer.context.config.timers.heartbeat).await;
+        // The sender lives as long as the node.
+        let _ = timeout(proposer.context.config.timers.heartbeat, route.changed()).await;
     }
 }
 
