@@ -13,7 +13,7 @@ use crate::commands::link::Route;
 use crate::node::{Node, follower};
 use crate::raft::consensus::Leadership;
 use crate::raft::peer::dial::Backoff;
-use crate::raft::{entry, lost_leader};
+use crate::raft::{entry, lost_leader, split_vote};
 
 /// Sends this node's batches, heartbeats and requests to the leader, until the node stops.
 pub(crate) async fn run(node: Arc<Node>) {
@@ -44,7 +44,10 @@ pub(crate) async fn run(node: Arc<Node>) {
 
 async fn serve_term(node: &Arc<Node>, Leadership { leader, term }: Leadership) {
     match leader {
-        None => std::future::pending().await,
+        None => {
+            split_vote::retry(&node.consensus, term).await;
+            std::future::pending().await
+        }
         Some(leader) if leader == node.context.config.id => {
             tracing::info!(term, "became leader");
             node.consensus.leader_lease.reset();

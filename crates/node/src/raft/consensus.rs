@@ -65,6 +65,10 @@ pub(crate) struct Consensus {
     pub(crate) no_votes_until: OnceLock<Monotonic>,
     /// This node does not campaign before this time.
     pub(crate) no_election_until: Mutex<Monotonic>,
+    /// How long this node's latest vote took to persist.
+    pub(crate) vote_time: Mutex<Duration>,
+    /// The latest term in which a voter rejected this node in favour of another candidate.
+    pub(crate) split_term: watch::Sender<u64>,
     pub(crate) leader_lease: LeaderLease,
     /// When this node last ended the lease that it granted to its leader before the lease expired.
     pub(crate) lease_ended: Mutex<Option<Monotonic>>,
@@ -97,6 +101,8 @@ impl Consensus {
             loses_large_packets: AtomicBool::new(false),
             logged_rejections: Mutex::default(),
             no_votes_until: OnceLock::new(),
+            vote_time: Mutex::default(),
+            split_term: watch::Sender::default(),
             no_election_until: Mutex::new(Monotonic(0)),
             leader_lease: LeaderLease::default(),
             lease_ended: Mutex::default(),
@@ -288,7 +294,12 @@ impl Consensus {
         let least = self.context.config.timers.election_min.max(LEADER_FAILURE_TIMEOUT_MIN);
         let leader = self.leadership().leader;
         let usual = leader.and_then(|leader| self.presence.heartbeat_gap_max(leader));
-        least.max(usual.unwrap_or(10 * self.context.config.timers.heartbeat))
+        // At the maximum election timeout, all voters would campaign at once and split the vote.
+        let initial = || {
+            let round_trip = self.round_trip_max(leader.as_slice());
+            5 * self.context.config.timers.heartbeat.max(round_trip)
+        };
+        least.max(usual.unwrap_or_else(initial))
     }
 
     /// Returns the leader if it is active. The leader is active if it is this node and can reach a

@@ -39,6 +39,7 @@ pub(crate) fn start_elections(consensus: &Arc<Consensus>, delay: Duration) {
 /// election timeout, this node delays its next election. The delay covers the four writes that an
 /// election needs, plus jitter.
 pub(crate) fn record_vote_time(consensus: &Arc<Consensus>, took: Duration) {
+    *consensus.vote_time.lock() = took;
     let election_min = consensus.context.config.timers.election_min;
     if took * 2 < election_min || consensus.is_single_voter() {
         return;

@@ -85,12 +85,10 @@ async fn elect_next(consensus: &Arc<Consensus>, leader: NodeId) {
 /// another candidate.
 async fn campaign(consensus: &Consensus, leader: NodeId, turn: Duration, pause: Duration) {
     let begun = consensus.context.now();
-    let is_witness = consensus.context.config.leader_priority == 0;
     while let Some(left) = turn.checked_sub(consensus.context.now().since(begun))
         && !left.is_zero()
     {
-        let may_campaign = *consensus.no_election_until.lock() <= consensus.context.now();
-        if may_campaign && !is_witness && consensus.leadership().leader == Some(leader) {
+        if consensus.may_campaign() && consensus.leadership().leader == Some(leader) {
             // openraft only fails if the node stops.
             let _ = consensus.raft().trigger().elect(true).await;
             // Wait for openraft, so that triggers do not pile up behind a slow disk.
@@ -126,6 +124,12 @@ pub(crate) async fn may_vote(consensus: &Consensus, candidate: NodeId, term: u64
 }
 
 impl Consensus {
+    /// Returns whether this node is neither a witness nor backing off from elections.
+    pub(crate) fn may_campaign(&self) -> bool {
+        self.context.config.leader_priority > 0
+            && *self.no_election_until.lock() <= self.context.now()
+    }
+
     /// Returns whether this follower has been without a leader for long enough to grant votes.
     pub(crate) fn misses_leader(&self) -> bool {
         let is_overdue = |led| self.context.now().since(led) >= self.leader_failure_timeout() / 2;

@@ -15,6 +15,7 @@ pub(crate) mod quorum;
 pub(crate) mod replica;
 pub(crate) mod roles;
 pub(crate) mod runtime;
+pub(crate) mod split_vote;
 pub(crate) mod timer_advice;
 
 use std::fmt;

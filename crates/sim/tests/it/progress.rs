@@ -46,3 +46,14 @@ fn session_is_not_resumed_on_a_former_leader_that_loses_large_packets() {
     assert_progress(LastingFault::LeaderMtu, 1_070_524_395_050);
     assert_progress(LastingFault::LeaderMtu, 1_070_524_395_051);
 }
+
+#[test]
+fn split_vote_is_repeated_promptly_if_the_transfer_target_dies() {
+    assert_progress(LastingFault::TransferTargetDies, 329_402_108_988);
+    assert_progress(LastingFault::TransferTargetDies, 1_798_708_487_000_055);
+}
+
+#[test]
+fn leader_that_goes_silent_just_after_its_election_is_replaced_promptly() {
+    assert_progress(LastingFault::TransferTargetDies, 1_798_708_487_000_007);
+}

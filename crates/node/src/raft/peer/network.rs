@@ -33,7 +33,7 @@ use crate::raft::codec::AppendedOnce;
 use crate::raft::consensus::Consensus;
 use crate::raft::election_backoff::VOTE_WAIT;
 use crate::raft::member::MemberRecord;
-use crate::raft::{SnapshotOf, Types, VoteOf, codec};
+use crate::raft::{SnapshotOf, Types, VoteOf, codec, split_vote};
 use crate::storage::snapshot::SnapshotFile;
 use crate::{Monotonic, NodeId};
 
@@ -281,7 +281,13 @@ impl Peer {
         option: &RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         match self.call_with_timeout(option, |out| put_call(call, out)).await? {
-            CallResponse::Voted(voted) => Ok(voted.into()),
+            CallResponse::Voted(voted) => {
+                let response = voted.into();
+                if let Call::Vote(request) | Call::PreVote(request) = call {
+                    split_vote::record_response(&self.consensus, request.term(), &response);
+                }
+                Ok(response)
+            }
             CallResponse::Silent => {
                 Err(unreachable(&io::Error::other("the peer is not voting at the moment")))
             }
