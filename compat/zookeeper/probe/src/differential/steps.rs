@@ -290,9 +290,7 @@ fn read() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// What is answered in its turn: credentials aren't, on either server. While ours waits for a sync
-/// or counts children, later writes of the same packet may be done, and what it reads then shows
-/// them: docs/reference/zookeeper-protocol.md says so.
+/// Requests that both servers answer in order. Credentials are answered out of turn.
 fn in_packet() -> impl Strategy<Value = Op> {
     prop_oneof![
         5 => write().prop_filter("a request of its own", |op| !matches!(op, Op::Check { .. })),
