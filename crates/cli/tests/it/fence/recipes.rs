@@ -1,4 +1,4 @@
-//! Runs the SQL in `docs/guides/database-fencing.md` on PostgreSQL. Two holders each read a row and
+//! Runs the SQL in `docs/concepts/fencing.md` on PostgreSQL. Two holders each read a row and
 //! append to it, and the first holder is paused before each of its statements in turn.
 
 use std::cell::Cell;
@@ -11,7 +11,7 @@ use tokio_postgres::{Client, SimpleQueryMessage};
 
 use crate::home::{Home, TIMEOUT};
 
-const PAGE: &str = include_str!("../../../../../docs/guides/database-fencing.md");
+const PAGE: &str = include_str!("../../../../../docs/concepts/fencing.md");
 const READ: &str = "SELECT state FROM plan";
 
 #[tokio::test]
