@@ -5,6 +5,7 @@
 //! leader is ever elected. A candidate therefore waits up to [`VOTE_WAIT`] for votes, and a node
 //! that was slow to persist a vote backs off to give the current candidate enough time.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,7 +39,16 @@ pub(crate) fn start_elections(consensus: &Arc<Consensus>, delay: Duration) {
 /// Records the time that it took to persist a vote. If two such writes would exceed the minimum
 /// election timeout, this node delays its next election. The delay covers the four writes that an
 /// election needs, plus jitter.
-pub(crate) fn record_vote_time(consensus: &Arc<Consensus>, took: Duration) {
+///
+/// One slow write may be a stall that is over. `repeat` therefore starts another write, and the
+/// delay is shortened if that one is fast.
+pub(crate) fn record_vote_time<F>(
+    consensus: &Arc<Consensus>,
+    took: Duration,
+    repeat: impl FnOnce() -> F,
+) where
+    F: Future<Output = io::Result<()>> + Send + 'static,
+{
     *consensus.vote_time.lock() = took;
     let election_min = consensus.context.config.timers.election_min;
     if took * 2 < election_min || consensus.is_single_voter() {
@@ -53,7 +63,36 @@ pub(crate) fn record_vote_time(consensus: &Arc<Consensus>, took: Duration) {
     let took = took.min(BACK_OFF_MAX);
     let jitter =
         u32::try_from(consensus.context.environment.random.next_u64() % 1_024).unwrap_or_default();
-    back_off(consensus, (4 * (took + took * jitter / 1_024)).min(BACK_OFF_MAX));
+    let with_jitter = move |time: Duration| time + time * jitter / 1_024;
+    let earlier = *consensus.no_election_until.lock();
+    back_off(consensus, (4 * with_jitter(took)).min(BACK_OFF_MAX));
+    let until = *consensus.no_election_until.lock();
+    let (own, begun, repeated) = (Arc::clone(consensus), consensus.context.now(), repeat());
+    consensus.context.spawn(async move {
+        let is_written = repeated.await.is_ok();
+        let now = own.context.now();
+        if is_written && now.since(begun) * 2 < election_min {
+            *own.vote_time.lock() = now.since(begun);
+            let needed = with_jitter((4 * now.since(begun)).max(election_min / 2));
+            shorten_back_off(&own, until, needed.max(earlier.since(now)));
+        }
+    });
+}
+
+/// Ends the backoff after `time` instead of at `until`, unless it has been extended.
+fn shorten_back_off(consensus: &Arc<Consensus>, until: Monotonic, time: Duration) {
+    let now = consensus.context.now();
+    {
+        let mut no_election_until = consensus.no_election_until.lock();
+        if *no_election_until != until || now.plus(time) >= until {
+            return;
+        }
+        *no_election_until = now;
+    }
+    if let Some(observer) = &consensus.context.environment.observer {
+        observer.reached("election-backoff-shortened");
+    }
+    back_off(consensus, time);
 }
 
 /// Records the time that it took to apply entries. This node read no messages during that time, and

@@ -24,7 +24,7 @@ use crate::raft::consensus::Consensus;
 use crate::raft::{Batch, EntryOf, LogId, Types, VoteOf, election_backoff};
 use crate::storage::log::{Log, LogEntry, Recovered};
 use crate::storage::meta::Id;
-use crate::{Environment, Fault};
+use crate::{BoxFuture, Environment, Fault};
 
 /// The maximum total size of the entries in one append message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
@@ -260,12 +260,16 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &VoteOf) -> Result<(), io::Error> {
         self.marks.lock().vote = Some(*vote);
-        let bytes = codec::encode(&StoredVote::from(*vote)).into();
+        let save = || {
+            let bytes = codec::encode(&StoredVote::from(*vote)).into();
+            durably(|done| self.log.save_vote(bytes, done))
+        };
         let start = self.environment.clock.monotonic();
-        durably(|done| self.log.save_vote(bytes, done)).await?;
+        save().await?;
         let took = self.environment.clock.monotonic().since(start);
         if let Some(node) = self.node.upgrade() {
-            election_backoff::record_vote_time(&node, took);
+            // A repeated write is queued before this call returns, so it precedes any later vote.
+            election_backoff::record_vote_time(&node, took, save);
         }
         Ok(())
     }
@@ -351,13 +355,15 @@ impl RaftLogStorage<Types> for LogStore {
 }
 
 /// Submits a log operation and waits until it is durable.
-async fn durably(
+fn durably(
     start: impl FnOnce(Box<dyn FnOnce(Result<(), Fault>) + Send>),
-) -> Result<(), io::Error> {
+) -> BoxFuture<'static, io::Result<()>> {
     let (sender, receiver) = oneshot::channel();
     start(Box::new(move |result| drop(sender.send(result))));
-    let result = receiver.await.map_err(|_| io::Error::other("the log has been closed"))?;
-    result.map_err(|fault| as_io(&fault))
+    Box::pin(async {
+        let result = receiver.await.map_err(|_| io::Error::other("the log has been closed"))?;
+        result.map_err(|fault| as_io(&fault))
+    })
 }
 
 #[cfg(test)]
