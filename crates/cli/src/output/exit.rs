@@ -322,11 +322,10 @@ impl From<Error> for Failure {
                 let message = format!(
                     "no majority: the responding server can reach only {reached} of {of} servers"
                 );
-                Self::new(reason, message)
-                    .advise("Nothing was acquired or changed. Check the other servers.")
+                Self::new(reason, message).advise("Nothing was acquired. Check the other servers.")
             }
             Error::Unreachable { .. } => Self::new(reason, error.to_string()).advise(
-                "Nothing was acquired or changed. Check the URL (--url, LOCKKEEPER_URL or \
+                "Nothing was acquired. Check the URL (--url, LOCKKEEPER_URL or \
                  client.toml) and that a server is running at that address.",
             ),
             Error::Unknown { .. } => Self::new(reason, error.to_string())

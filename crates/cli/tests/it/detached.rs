@@ -145,3 +145,15 @@ fn lock_without_a_command_names_its_release_rule_and_cause() {
     let mut limited = home.spawn(&["--local", "lock", "x", "--until-signal", "--max-hold", "2s"]);
     limited.assert(0, &["a signal, or --max-hold has passed", "because --max-hold has passed"]);
 }
+
+#[test]
+fn acquire_reports_that_it_waits_for_a_server() {
+    let (home, mut servers) = (Home::new(), Cluster::new(LOCKKEEPER));
+    servers.start(1, &[]);
+    let url = servers.url();
+    servers.kill(1);
+    let mut waiter = home.spawn(&[&ACQUIRE[..], &["h", "--url", &url]].concat());
+    wait_for("the notice", || waiter.output_text().contains("waiting for a server").then_some(()));
+    servers.respawn(1);
+    waiter.assert(0, &[]);
+}

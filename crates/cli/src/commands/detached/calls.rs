@@ -1,5 +1,6 @@
 //! Sends the requests of detached locks, and repeats them during an outage.
 
+use std::io::{self, Write};
 use std::time::Duration;
 
 use lockkeeper::Client;
@@ -8,9 +9,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::args::Global;
+use crate::args::{Global, Output};
 use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
+use crate::output::text::Printable;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
@@ -20,7 +22,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// How many responses of servers without these routes end the search for a newer server.
 const OLD_SERVERS_MAX: u32 = 9;
 
-pub(super) struct Servers(Client);
+pub(super) struct Servers {
+    client: Client,
+    is_quiet: bool,
+}
 
 /// A failed call.
 pub(super) struct Rejected {
@@ -36,7 +41,7 @@ impl Servers {
         let client = target.client()?.connect_timeout(CONNECT_TIMEOUT).connect_lazy()?;
         let backend = client.promises().engine;
         if backend == "lockkeeper" {
-            return Ok(Self(client));
+            return Ok(Self { client, is_quiet: global.quiet || global.output == Output::Json });
         }
         let what = format!("detached locks require a Lockkeeper server, not {backend}");
         Err(Failure::new(Reason::Unsupported, what).advise("Use `lockkeeper lock NAME -- CMD`."))
@@ -51,10 +56,10 @@ impl Servers {
     ) -> Result<T, Rejected> {
         let target = format!("/api/v1/{route}");
         let body =
-            serde_json::to_vec(body).map_err(|error| Failure::from(std::io::Error::from(error)))?;
+            serde_json::to_vec(body).map_err(|error| Failure::from(io::Error::from(error)))?;
         let mut latest = Failure::new(Reason::Unavailable, "no server responded in time");
         let repeat = async {
-            let mut old_servers = 0;
+            let (mut old_servers, mut may_report) = (0, !self.is_quiet);
             loop {
                 let mut rejected = match self.call_once(&target, &body).await {
                     Err(rejected) => rejected,
@@ -72,6 +77,10 @@ impl Servers {
                     _ => return Err(rejected),
                 }
                 latest = rejected.failure;
+                if latest.is_outage() && std::mem::take(&mut may_report) {
+                    let why = Printable(latest.message());
+                    let _ = writeln!(io::stderr(), "lockkeeper: waiting for a server: {why}");
+                }
                 sleep(RETRY_PAUSE).await;
             }
         };
@@ -87,7 +96,7 @@ impl Servers {
         body: &[u8],
     ) -> Result<T, Rejected> {
         let response =
-            self.0.admin().http_post_repeatable(target, body).await.map_err(Failure::from)?;
+            self.client.admin().http_post_repeatable(target, body).await.map_err(Failure::from)?;
         let invalid = |error| Failure::new(Reason::Protocol, format!("invalid response: {error}"));
         match response.status {
             200 => Ok(serde_json::from_slice(&response.body).map_err(invalid)?),
