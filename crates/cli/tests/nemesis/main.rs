@@ -111,6 +111,7 @@ const CONFORMANCE: &[(&str, Run)] = conformance![
     outages::black_holed_client_loses_its_lock_first,
     outages::client_fails_over_from_a_black_holed_server,
     outages::client_paused_past_its_lease_knows_that_it_lost,
+    outages::job_that_is_cancelled_during_an_outage_can_be_retried,
     once::inputs_and_results_match_across_languages,
     once::records_of_the_released_client_match,
     once::interrupted_runs_are_resolved_in_another_language,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use lockkeeper::views::OnceState;
 use lockkeeper_sim::Nanos;
 use rustix::process::Signal;
@@ -175,4 +176,51 @@ pub(crate) async fn client_paused_past_its_lease_knows_that_it_lost() {
         guard.confirm().await.expect("the next holder must keep the lock");
     })
     .await;
+}
+
+/// The servers record the start of the job, and the session expires before the client can undo it.
+pub(crate) async fn job_that_is_cancelled_during_an_outage_can_be_retried() {
+    const TTL: Duration = Duration::from_secs(15);
+    let subjects = start("late-undo").await;
+    let harness = &subjects[0].harness;
+    let clients = join_all(subjects.iter().map(async |subject| {
+        let client = subject.connect(TTL).await;
+        let other = json!({ "lock": format!("{}/other", subject.lock) });
+        (subject.acquire(&client, other).await.0, client)
+    }))
+    .await;
+    let jobs = join_all(subjects.iter().zip(&clients).map(async |(subject, (_, client))| {
+        for id in INITIAL_SERVERS {
+            harness.net.set_flow(id, subject.agent.endpoint, Flow::Hold);
+        }
+        let job = client.then("once", json!({ "key": subject.lock }));
+        subject.until_lock_has(1, 0).await;
+        job
+    }))
+    .await;
+
+    for id in INITIAL_SERVERS {
+        harness.servers.lock().kill(id);
+    }
+    join_all(jobs.into_iter().zip(clients).map(async |(mut job, (mut hold, _))| {
+        job.cancel();
+        job.expect("cancelled").await;
+        hold.expect("lost").await;
+        hold.release().expect_error("LK-LOST").await;
+    }))
+    .await;
+    for id in INITIAL_SERVERS {
+        harness.servers.lock().start(id);
+    }
+
+    join_all(subjects.iter().map(async |subject| {
+        set_flows(harness, subject.agent.endpoint, Flow::Pass);
+        subject.until_lock_has(0, 0).await;
+        let mut retry = subject.connect(TTL).await.then("once", json!({ "key": subject.lock }));
+        retry.expect("work").await;
+        retry.then("answer", json!({ "value": 7 }));
+        assert_eq!(retry.expect("result").await.value, 7);
+    }))
+    .await;
+    finish(&subjects).await;
 }

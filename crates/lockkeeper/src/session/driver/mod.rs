@@ -15,6 +15,7 @@
 mod nearest;
 mod replies;
 mod standby;
+mod undo;
 mod upkeep;
 
 use std::collections::VecDeque;
@@ -276,6 +277,10 @@ impl Driver {
                 reason => reason,
             };
             tracing::warn!(session = %self.shared.id, %reason, "session lost");
+            let (settings, cancellations) = (&self.shared.settings, state.requests.late_undos());
+            if settings.sessions.is_none() && !cancellations.is_empty() {
+                settings.background.spawn(undo::run(Arc::clone(&self.shared), cancellations));
+            }
             state.finish(Error::Lost(reason), &mut self.deliveries);
             return true;
         }

@@ -147,7 +147,7 @@ async fn search(shared: Arc<Shared>, current: Server) -> Reached {
 
 /// Resumes the session, and leaves the response in the input buffer. A rejection does not end the
 /// session, because the server may belong to another cluster.
-async fn resume(shared: &Shared, reached: &mut Reached) -> Option<()> {
+pub(super) async fn resume(shared: &Shared, reached: &mut Reached) -> Option<()> {
     let Reached { socket, input, .. } = reached;
     let (body, mut frame) = (Some(resume_session(shared)), BytesMut::new());
     write_frame(&Request { id: RESUME_ID, floor: 0, body }, &mut frame);

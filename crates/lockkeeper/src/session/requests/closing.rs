@@ -1,7 +1,10 @@
 //! The operations on a session's requests and locks that a shutdown needs.
 
-use lockkeeper_wire::native::Cancel;
+use std::collections::BTreeSet;
+
+use lockkeeper_wire::native::end_once::End;
 use lockkeeper_wire::native::request::Body;
+use lockkeeper_wire::native::{Cancel, EndOnce, Request};
 
 use super::window::Open;
 use super::{Delivery, Requests};
@@ -74,6 +77,30 @@ impl Requests {
             _ => open.begins_job(),
         };
         self.window.iter().any(affects_job) || self.holds.values().any(|hold| hold.is_unclaimed)
+    }
+
+    /// Returns the requests that undo the attempts that may have started but have done no work. The
+    /// session must send no other request afterwards.
+    pub(crate) fn late_undos(&self) -> Vec<Request> {
+        let undone_by = |request: &Request| match request.body {
+            Some(
+                Body::Cancel(Cancel { acquire, undo: true })
+                | Body::EndOnce(EndOnce { acquire, end: Some(End::Undone(_)), .. }),
+            ) => Some(acquire),
+            _ => None,
+        };
+        let unused = |open: &Open| match &open.request.body {
+            Some(Body::BeginOnce(it) | Body::BeginRun(it) | Body::CatchUp(it)) => Some(it.acquire),
+            _ if open.begins_job() && open.copies > 0 => Some(open.request.id),
+            _ => undone_by(&open.request),
+        };
+        let backlog = self.backlog.iter().filter_map(|next| undone_by(&next.request));
+        let acquires: BTreeSet<_> = self.window.iter().filter_map(unused).chain(backlog).collect();
+        let cancel = |(id, acquire)| {
+            let body = Some(Body::Cancel(Cancel { acquire, undo: true }));
+            Request { id, floor: self.window.floor(), body }
+        };
+        (self.window.end()..).zip(acquires).map(cancel).collect()
     }
 
     /// Whether the session has no held locks, no queued requests and no requests in flight.

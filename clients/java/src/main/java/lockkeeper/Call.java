@@ -19,6 +19,8 @@ final class Call {
     Consumer<Response.Queued> onQueued;
     /** Whether this ACQUIRE also starts a run-once job. */
     boolean beginsJob;
+    /** The acquire whose attempt has done no work while this request is unanswered, or 0. */
+    long unusedAcquire;
     /** The handle that a REENTER extends, a RELEASE ends or a ONCE may end. */
     Hold hold;
     /** The thread that blocks in an ACQUIRE or a REENTER, or null. */

@@ -263,6 +263,27 @@ final class Calls {
         }
     }
 
+    /** Undoes the attempts of an expired session that may have started but have done no work. */
+    void undoUnusedAttempts(Session session) {
+        if (isIdle()) {
+            return;
+        }
+        long floor = floor();
+        Map<Long, byte[]> cancellations = new LinkedHashMap<>();
+        Set<Long> acquires = new LinkedHashSet<>();
+        for (Collection<Call> queue : List.of(window.values(), backlog)) {
+            for (Call call : queue) {
+                long acquire = call.beginsJob ? call.id : call.unusedAcquire;
+                if (acquire != 0 && acquires.add(acquire)) {
+                    cancellations.put(nextNumber++, Requests.cancel(acquire, true));
+                }
+            }
+        }
+        if (!cancellations.isEmpty()) {
+            Background.executeInternal(new LateUndo(session, floor, cancellations));
+        }
+    }
+
     /** Fails all requests because the session has ended. Can be repeated after an error. */
     void end(Failure why) {
         for (Call call : List.copyOf(awaited)) {
@@ -295,7 +316,9 @@ final class Calls {
 
     private void cancel(Call call) {
         call.isAbandoned = true;
-        backlog.add(new Call(Call.Kind.CANCEL, Requests.cancel(call.id, call.beginsJob), null));
+        Call cancel = new Call(Call.Kind.CANCEL, Requests.cancel(call.id, call.beginsJob), null);
+        cancel.unusedAcquire = call.beginsJob ? call.id : 0;
+        backlog.add(cancel);
     }
 
     private void grant(Call call, Response.Granted granted) {

@@ -34,7 +34,7 @@ final class Connection {
         }
     }
 
-    private interface Step {
+    interface Step {
         void run() throws IOException;
     }
 
@@ -78,7 +78,8 @@ final class Connection {
         return response.get();
     }
 
-    private void within(long timeout, Step step) throws IOException {
+    /** Runs a step, and closes the connection if it fails or times out. */
+    void within(long timeout, Step step) throws IOException {
         AtomicBoolean isSettled = new AtomicBoolean();
         Future<?> timer = Background.schedule(timeout, () -> {
             if (!isSettled.getAndSet(true)) {

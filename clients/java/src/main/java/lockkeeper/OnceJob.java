@@ -101,6 +101,7 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
             Requests.beginOnce(hold.number, this, askedMs(clock, nowMs), nowMs, again, current);
         CompletableFuture<Response> result = new CompletableFuture<>();
         Call call = new Call(Call.Kind.ONCE, body, result::complete);
+        call.unusedAcquire = hold.number;
         hold.session.submit(call);
         Response response = Waits.get(result, timeout);
         return response != null ? response : hold.session.whyUnanswered(call);
@@ -132,7 +133,8 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
     }
 
     private static void rollBack(Hold hold) {
-        hold.session.submit(
-            new Call(Call.Kind.ONCE, Requests.endOnceUndone(hold.number, false), null));
+        Call call = new Call(Call.Kind.ONCE, Requests.endOnceUndone(hold.number, false), null);
+        call.unusedAcquire = hold.number;
+        hold.session.submit(call);
     }
 }

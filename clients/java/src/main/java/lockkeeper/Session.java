@@ -349,6 +349,7 @@ final class Session {
             hold.isUnclaimed ? Requests.cancel(hold.number, true) : Requests.release(hold.number);
         Call call = new Call(Call.Kind.RELEASE, body, receiver);
         call.hold = hold;
+        call.unusedAcquire = hold.isUnclaimed ? hold.number : 0;
         add(call);
     }
 
@@ -369,6 +370,9 @@ final class Session {
             refusal = why;
         }
         holds.loseAll(watchdog.end(why.loss() != null ? why.loss() : LossReason.RELEASED));
+        if (why.loss() == LossReason.EXPIRED) {
+            calls.undoUnusedAttempts(this);
+        }
         calls.end(refusal);
         driver.dropLink();
         defer(signalEnd);
