@@ -271,7 +271,8 @@ groups:
           summary: '{{ or $labels.key "A run-once job" }} failed or was interrupted'
           description: >-
             Run `lockkeeper once show KEY` to see how the run ended, and `lockkeeper explain` for
-            the next steps. If the work was done, use `lockkeeper once mark-completed KEY`.
+            the next steps. If the work was done, use `lockkeeper once mark-completed KEY`. After a
+            restore, this alert also names jobs whose state is unknown, which may have completed.
 
       - alert: LockkeeperRunOverdue
         expr: |
@@ -287,10 +288,11 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: '{{ or $labels.key "A recurring job" }} did not start on time'
+          summary: '{{ or $labels.key "A recurring job" }} has no recorded start for a due run'
           description: >-
             Run `lockkeeper explain KEY`, and check the scheduler that starts the job. If the job is
-            no longer needed, delete its record with `lockkeeper once forget`.
+            no longer needed, delete its record with `lockkeeper once forget`. After a restore, the
+            job may have run without a record, so check its own logs before you repeat it.
 
       - alert: LockkeeperRunTooLong
         expr: |
