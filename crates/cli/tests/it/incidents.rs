@@ -69,6 +69,24 @@ fn dead_server_is_reported_by_the_leader_and_by_a_follower() {
 }
 
 #[test]
+fn explain_responds_while_the_other_servers_are_frozen() {
+    let mut servers = Cluster::new(LOCKKEEPER);
+    // With the default timers, the wait for a leader and the probe together exceed 3 s.
+    servers.variables.clear();
+    (1..=3).for_each(|id| servers.start_member(id, &[]));
+    servers.wait_for_readyz(1, "200 OK");
+    (2..=3).for_each(|id| servers.signal(id, rustix::process::Signal::STOP));
+    servers.wait_for_readyz(1, "503");
+    let url = servers.url_of(&[1]);
+    wait_for("explain reports both causes", || {
+        let mut found = causes(&servers, &url);
+        found.dedup();
+        (found == ["no_quorum", "server_down"]).then_some(())
+    });
+    (2..=3).for_each(|id| servers.kill(id));
+}
+
+#[test]
 fn missing_member_list_of_server_1_is_reported_through_any_server() {
     let mut servers = Cluster::grown_to(LOCKKEEPER, 3);
     let url = servers.url_of(&[3, 2, 1]);

@@ -1,10 +1,11 @@
 //! The problems of the servers themselves: members that are down, certificates and settings.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use lockkeeper_api::Problem;
 use lockkeeper_api::text::Printable;
 use lockkeeper_node::Status;
+use tokio::time::timeout;
 
 use super::graph::Cause;
 use super::problems::problem;
@@ -12,6 +13,12 @@ use super::{Inspector, Scope};
 
 /// Without a probe, the leader reports a member as down after this long without a message.
 const SILENT_MS: u64 = 5_000;
+
+/// How long a request waits for a probe. Clients abandon a query after 3 s.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
+
+/// The same limit for a request that has already waited for a leader without success.
+const PROBE_TIMEOUT_STALE: Duration = Duration::from_millis(750);
 
 const RENEWAL_ADVICE: &str = "Replace the certificate's file. The server loads it within 2 s.";
 
@@ -67,9 +74,17 @@ impl Scope {
         let down = match probe && inspector.expired_certificate().is_none() {
             true => {
                 let connect = |_| async { Ok(inspector.node.unreachable_members().await) };
-                inspector.unreachable.get(self.age_max, connect).await.unwrap_or_default().to_vec()
+                let limit = if self.is_current { PROBE_TIMEOUT } else { PROBE_TIMEOUT_STALE };
+                match timeout(limit, inspector.unreachable.get(self.age_max, connect)).await {
+                    Ok(ids) => Some(ids.unwrap_or_default().to_vec()),
+                    Err(_) => Some(silent_members(&status)).filter(|ids| !ids.is_empty()),
+                }
             }
-            false => silent_members(&status),
+            false => Some(silent_members(&status)),
+        };
+        let Some(down) = down else {
+            found.push((Cause::ServerDown, probe_timeout(status.id)));
+            return found;
         };
         let members = status.members.iter().map(|it| &it.member).filter(|it| down.contains(&it.id));
         found.extend(members.map(|member| {
@@ -86,6 +101,16 @@ impl Scope {
             (Cause::ServerDown, problem)
         }));
         found
+    }
+}
+
+/// Describes a probe by server `id` that is still waiting for an unknown member.
+fn probe_timeout(id: u64) -> Problem {
+    Problem {
+        why: vec![format!("Server {id} timed out while connecting to the other members.")],
+        advice: "Check the other servers and the network.".to_owned(),
+        command: ["cluster", "status"].map(str::to_owned).into(),
+        ..problem(Cause::ServerDown, "At least one server is not responding")
     }
 }
 
