@@ -8,6 +8,7 @@ import org.springframework.transaction.TransactionExecution;
 import org.springframework.transaction.TransactionExecutionListener;
 import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.support.ResourceHolderSupport;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.util.ClassUtils;
 
@@ -20,9 +21,10 @@ record Transactions(boolean allowsOuter) {
     void requireNone(Method method) {
         if (IS_PRESENT && !allowsOuter && Present.wouldJoin(method)) {
             throw new IllegalStateException(ClassUtils.getQualifiedMethodName(method)
-                + " was called inside a transaction, which would commit after the lock is "
-                + "released. Call it outside the transaction, use REQUIRES_NEW, or lock the outer "
-                + "method. In @Transactional tests, set lockkeeper.allow-outer-transaction=true");
+                + " was called inside a transaction or its listener, so its writes would commit "
+                + "after the lock is released. Call it outside the transaction, use REQUIRES_NEW, "
+                + "or lock the outer method. In @Transactional tests, set "
+                + "lockkeeper.allow-outer-transaction=true");
         }
     }
 
@@ -48,9 +50,19 @@ record Transactions(boolean allowsOuter) {
             }
             boolean suspends = own != null && (own.propagation() == Propagation.REQUIRES_NEW
                 || own.propagation() == Propagation.NOT_SUPPORTED);
-            // The listeners of a completed transaction run without synchronization.
-            return !suspends && TransactionSynchronizationManager.isActualTransactionActive()
-                && TransactionSynchronizationManager.isSynchronizationActive();
+            return !suspends && (TransactionSynchronizationManager.isSynchronizationActive()
+                ? TransactionSynchronizationManager.isActualTransactionActive()
+                : hasTransactionalResource());
+        }
+
+        /**
+         * The listeners of a completed transaction run without synchronization, but still use its
+         * connection. Their writes commit only when Spring restores auto-commit.
+         */
+        private static boolean hasTransactionalResource() {
+            return TransactionSynchronizationManager.getResourceMap().values().stream()
+                .anyMatch(resource -> resource instanceof ResourceHolderSupport holder
+                    && holder.isSynchronizedWithTransaction());
         }
 
         @Override

@@ -20,6 +20,8 @@ import org.springframework.boot.health.contributor.Status;
 import org.springframework.context.ApplicationContext;
 import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.support.ResourceHolderSupport;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 class WithLockTest extends Applications {
     private static final List<Class<?>> SERVICE = List.of(Service.class);
@@ -89,6 +91,24 @@ class WithLockTest extends Applications {
         service.update(1);
         assertTrue(events.all.contains("audit"));
         assertThrows(IllegalStateException.class, CurrentLock::token);
+    }
+
+    @Test
+    void aListenerOfACompletedTransactionNeedsItsOwnTransaction() {
+        Service service = start(SERVICE).getBean(Service.class);
+        ResourceHolderSupport connection = new ResourceHolderSupport() { };
+        TransactionSynchronizationManager.bindResource(this, connection);
+        try {
+            // An entity manager that is open for a web request is bound without a transaction.
+            service.poll();
+            connection.setSynchronizedWithTransaction(true);
+            service.audit();
+            assertThrows(IllegalStateException.class, () -> service.update(1));
+            assertThrows(IllegalStateException.class, service::poll);
+        } finally {
+            TransactionSynchronizationManager.unbindResource(this);
+        }
+        assertEquals(List.of("poll", "audit", "commit, held: true"), events.all);
     }
 
     @Test
