@@ -3,15 +3,17 @@
 import signal
 import subprocess
 import sys
+import time
 from datetime import datetime, timezone
 from decimal import Decimal
 
+import anyio.to_thread
 import lockkeeper
 import pydantic
 import pytest
 from celery.contrib.testing.worker import start_worker
 from celery.signals import setup_logging
-from support import LIMIT, example, never, recipe
+from support import LIMIT, example, in_event_loop, is_free, never, recipe
 
 
 def test_pytest_example_passes(tmp_path):
@@ -81,3 +83,33 @@ def test_fastapi_leader_hands_over_on_sigterm(script, lockkeeper_server):
     first.process.terminate()
     assert second.line() == "leading"
     first.finish(-signal.SIGTERM)
+
+
+def test_pydantic_validator_cannot_change_a_stored_result(client, name):
+    class Price(pydantic.BaseModel):
+        cents: int
+
+        @pydantic.field_validator("cents")
+        @classmethod
+        def from_euros(cls, euros):
+            return euros * 100
+
+    for work in (lambda _: Price(cents=1), never):
+        with pytest.raises(lockkeeper.NoResult, match="validators") as raised:
+            client.once(name).run(work, result_type=Price)
+        assert raised.value.result == {"cents": 100}
+
+
+@in_event_loop
+async def test_hold_limit_waits_for_an_anyio_thread(server, other, name):
+    was_free = []
+
+    def work():
+        time.sleep(1.5)
+        was_free.append(is_free(other, name))
+
+    async with lockkeeper.aio.connect(server.url) as client:
+        with pytest.raises(lockkeeper.HoldLimitExceeded):
+            async with client.lock(name, max_hold=1):
+                await anyio.to_thread.run_sync(work, abandon_on_cancel=True)
+        assert (was_free, is_free(other, name)) == ([False], True)

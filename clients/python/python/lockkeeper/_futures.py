@@ -19,9 +19,20 @@ _POOLS = ("concurrent.futures.thread", "anyio._backends._asyncio")
 
 def current_job() -> Future[Any] | asyncio.Future[Any] | None:
     """Returns the future of the thread pool job that the caller runs in."""
-    frame: FrameType | None = sys._getframe()
+    return _job_at(sys._getframe())
+
+
+def is_any_running(futures: set[asyncio.Future[Any]]) -> bool:
+    """Whether an AnyIO thread still works for one of the futures, even if that is cancelled."""
+    return bool(futures) and any(_job_at(it) in futures for it in sys._current_frames().values())
+
+
+def _job_at(frame: FrameType | None) -> Future[Any] | asyncio.Future[Any] | None:
+    callee = None
     while frame is not None:
-        if frame.f_code.co_name == "run" and frame.f_globals.get("__name__") in _POOLS:
+        module = frame.f_globals.get("__name__")
+        # A worker that waits for its queue may still refer to its previous job.
+        if frame.f_code.co_name in ("run", "_run_job") and module in _POOLS and callee != "queue":
             values = frame.f_locals
             future = getattr(values.get("self"), "future", values.get("future"))
             if sys.version_info < (3, 13):
@@ -29,7 +40,7 @@ def current_job() -> Future[Any] | asyncio.Future[Any] | None:
                 values.clear()
             if isinstance(future, (Future, asyncio.Future)):
                 return future
-        frame = frame.f_back
+        frame, callee = frame.f_back, module
     return None
 
 

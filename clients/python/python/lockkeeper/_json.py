@@ -85,13 +85,17 @@ def is_model(kind: type) -> bool:
     return pydantic is not None and issubclass(kind, pydantic.BaseModel)
 
 
+def dump_model(model: Any) -> object:
+    return model.model_dump(mode="json", by_alias=False, round_trip=True)
+
+
 def _converted(value: Any) -> object:
     if isinstance(value, (Decimal, UUID)):
         return str(value)
     if isinstance(value, (date, time)):
         return value.isoformat()
     if is_model(type(value)):
-        return value.model_dump(mode="json", by_alias=False, round_trip=True)
+        return dump_model(value)
     return value
 
 

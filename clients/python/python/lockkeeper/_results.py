@@ -16,7 +16,7 @@ from typing import Annotated, Any, Callable, Literal, Union
 from uuid import UUID
 
 from ._errors import NoResult
-from ._json import encode_result, is_model
+from ._json import dump_model, encode_result, is_model
 
 Converter = Callable[[Any], Any]
 
@@ -85,9 +85,7 @@ class _Compiler:
     def _record(self, kind: Any) -> Converter | None:
         if is_model(kind):
             _check_no_secrets(kind)
-            return lambda value: kind.model_validate_json(
-                json.dumps(value), by_alias=False, by_name=True
-            )
+            return lambda value: _validate(kind, value)
         is_named_tuple = issubclass(kind, tuple) and hasattr(kind, "_fields")
         is_typed_dict = issubclass(kind, dict) and hasattr(kind, "__total__")
         if not (is_named_tuple or is_typed_dict or dataclasses.is_dataclass(kind)):
@@ -136,6 +134,17 @@ def _restore(kind: Any, values: dict[str, Any]) -> Any:
             value = field.default_factory()
         object.__setattr__(instance, field.name, value)
     return instance
+
+
+def _validate(model: Any, value: object) -> Any:
+    """Rejects a model whose validators would change the values that they have already produced."""
+    first = model.model_validate_json(json.dumps(value), by_alias=False, by_name=True)
+    if (dumped := dump_model(first)) != value:
+        # Another language or version may have written the same values differently.
+        second = model.model_validate_json(json.dumps(dumped), by_alias=False, by_name=True)
+        if dump_model(second) != dumped and second != first:
+            raise ValueError("its validators or serializers change the stored values")
+    return first
 
 
 def _check_no_secrets(model: Any) -> None:

@@ -13,7 +13,7 @@ import weakref
 from typing import Any
 
 from .._base import can_wait
-from .._futures import job_of
+from .._futures import is_any_running, job_of
 from .._native import Hold
 from .._wait import result_of
 from ._children import Children, awaited_by
@@ -52,6 +52,8 @@ class CancelOnLoss:
         self._children = Children(task)
         # The thread pool jobs that a hold limit has left running. They cannot be cancelled.
         self._jobs: list[asyncio.Future[Any]] = []
+        # The futures that a hold limit has cancelled. AnyIO threads may still work for them.
+        self._abandoned: set[asyncio.Future[Any]] = set()
         self._cleanup_until = math.inf
         self._call = hold.term_ended() if is_leader else hold.next_event(None, False)
         self._dispatcher, self._key = dispatcher_of(self._loop), next(keys)
@@ -91,7 +93,7 @@ class CancelOnLoss:
         if not self._cancellations and self._children.pending():
             self._loop.call_later(_GRACE, self._repeat)
         cancellation, held_at = None, self._loop.time()
-        while pending := self._children.pending() + [it for it in self._jobs if not it.done()]:
+        while pending := self._pending():
             if self._hold.remaining:
                 held_at = self._loop.time()
             elif self._loop.time() > held_at + _WAIT_AFTER_LOSS:
@@ -101,6 +103,11 @@ class CancelOnLoss:
             except asyncio.CancelledError as cancelled:
                 cancellation, self._cleanup_until = cancelled, -math.inf
         return cancellation
+
+    def _pending(self) -> list[asyncio.Future[Any]]:
+        pending = self._children.pending() + [it for it in self._jobs if not it.done()]
+        # AnyIO does not report the end of an abandoned job, so the wait for it must time out.
+        return pending or ([self._loop.create_future()] if is_any_running(self._abandoned) else [])
 
     def _has_other_cause(self, error: BaseException) -> bool:
         if _cancelled_blocks[self._task] > self._outer_blocks:
@@ -131,7 +138,9 @@ class CancelOnLoss:
 
     def _cancel(self) -> None:
         if self._hold.remaining and self._hold.state == "lost":
-            for job in filter(None, map(job_of, awaited_by(self._task))):
+            awaited = awaited_by(self._task)
+            self._abandoned |= awaited
+            for job in filter(None, map(job_of, awaited)):
                 self._jobs.append(asyncio.gather(asyncio.wrap_future(job), return_exceptions=True))
         self._cancellations += 1
         self._task.cancel(_MESSAGE)

@@ -84,4 +84,7 @@ def _children_of(future: asyncio.Future[Any]) -> Iterator[asyncio.Future[Any]]:
             yield from getattr(frame.f_locals.get("self"), "_tasks", ())
         elif frame.f_code is asyncio.wait_for.__code__:
             yield from filter(asyncio.isfuture, [frame.f_locals.get("fut")])
+        elif frame.f_code.co_name == "run_sync_in_worker_thread":
+            # Recent versions of AnyIO do not await a thread's future directly.
+            yield from filter(asyncio.isfuture, [frame.f_locals.get("future")])
         coroutine = coroutine.cr_await
