@@ -135,6 +135,8 @@ pub(crate) struct Server {
     settings: Settings,
     rng: Rng,
     control: Arc<Mutex<Control>>,
+    /// The number of voters when the node last ran.
+    last_voter_count: Option<usize>,
 }
 
 impl Server {
@@ -155,6 +157,7 @@ impl Server {
             settings,
             rng,
             control: Arc::default(),
+            last_voter_count: None,
         }
     }
 
@@ -222,9 +225,12 @@ impl Server {
         self.control.lock().node.clone()
     }
 
-    /// Returns the number of voters according to this node.
+    /// Returns the number of voters according to this node, even if it is down or restarting.
     pub(crate) fn voter_count(&self) -> Option<usize> {
-        Some(self.handle()?.ensemble().members.iter().filter(|member| member.is_voter()).count())
+        let Some(node) = self.handle() else {
+            return self.last_voter_count.filter(|_| self.is_enabled());
+        };
+        Some(node.ensemble().members.iter().filter(|member| member.is_voter()).count())
     }
 
     /// Returns whether this node considers itself the leader.
@@ -256,6 +262,7 @@ impl Server {
 
     /// Discards the state of a killed process.
     pub(crate) fn forget(&mut self) {
+        self.last_voter_count = self.voter_count();
         self.disk.unmount();
         self.control = Arc::default();
     }

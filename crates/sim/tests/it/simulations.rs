@@ -80,6 +80,11 @@ fn consul_simulations_pass_and_are_deterministic() {
 }
 
 #[test]
+fn two_voters_that_are_down_when_the_faults_end_keep_their_link() {
+    passes(3_026_258_263_691, &Options { with_consul: true, ..Options::default() });
+}
+
+#[test]
 fn directed_scenarios_pass() {
     for seed in 1..=5 {
         passes(seed, &Options { suite: Suite::Scenarios, ..Options::default() });
