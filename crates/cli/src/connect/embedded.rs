@@ -51,11 +51,11 @@ pub(crate) fn start() -> anyhow::Result<()> {
     start_locked(&lock_startup()?)
 }
 
-/// Like [`start`], but first stops a server of another version.
+/// Like [`start`], but first stops a server of an earlier version.
 pub(crate) fn start_own_version() -> anyhow::Result<()> {
     // Hold the lock throughout, or a client of the stopped server would start its version again.
     let startup = lock_startup()?;
-    stop_other_version(&startup.directory)?;
+    stop_earlier_version(&startup.directory)?;
     start_locked(&startup)
 }
 
@@ -104,14 +104,14 @@ fn start_locked(Startup { directory, .. }: &Startup) -> anyhow::Result<()> {
     )
 }
 
-/// Stops the embedded server if it runs a different version than this client. The client can then
-/// start a server of its own version.
-fn stop_other_version(directory: &Path) -> io::Result<()> {
+/// Stops the embedded server if it runs an earlier version than this client. The client can then
+/// start a server of its own version. It may be unable to open the data of a later version.
+fn stop_earlier_version(directory: &Path) -> io::Result<()> {
     let running = directory.join("running");
     let Ok(text) = fs::read_to_string(&running) else { return Ok(()) };
-    // Earlier releases use a space as the separator.
-    let Some((pid, version)) = text.trim().split_once([':', ' ']) else { return Ok(()) };
-    if version == env!("CARGO_PKG_VERSION") {
+    // Earlier releases use a space or a colon as the separator.
+    let Some((pid, version)) = text.trim().split_once(['@', ':', ' ']) else { return Ok(()) };
+    if version_numbers(version) >= version_numbers(env!("CARGO_PKG_VERSION")) {
         return Ok(());
     }
     let Some(pid) = pid.parse().ok().and_then(Pid::from_raw) else { return Ok(()) };
@@ -127,6 +127,10 @@ fn stop_other_version(directory: &Path) -> io::Result<()> {
     // Wait for the process rather than the lock, which a newly started server may hold by then.
     poll(&mut [PollFd::new(&node, PollFlags::IN)], None)?;
     Ok(())
+}
+
+fn version_numbers(version: &str) -> Vec<u64> {
+    version.split(['.', '-', '+']).take(3).map_while(|number| number.parse().ok()).collect()
 }
 
 /// Returns whether a process is an embedded server that runs the same executable as this process.

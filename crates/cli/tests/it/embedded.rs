@@ -89,13 +89,23 @@ fn embedded_node_of_another_version_is_replaced_without_losing_locks() {
     let node = home.node().expect("a node");
     let running = home.node_directory().expect("a directory").join("running");
     let text = fs::read_to_string(&running).unwrap();
-    assert!(!text.contains(char::is_whitespace), "released clients would stop this server: {text}");
+    assert!(!text.contains([' ', ':']), "released clients would stop this server: {text}");
     fs::write(running, format!("{node} 0.0.0-older")).unwrap();
     assert_eq!(home.wait_for_holder(), token);
     wait_until_dead(node);
     home.wait_for_another_node(node);
     home.touch("go");
     assert_eq!(holder.wait(), Some(0));
+}
+
+#[test]
+fn embedded_node_of_a_later_version_keeps_running() {
+    let home = Home::new();
+    home.lock(&[], &["true"]).assert(0, &[]);
+    let (node, directory) = (home.node().expect("a node"), home.node_directory().unwrap());
+    fs::write(directory.join("running"), format!("{node}@0.100.0")).unwrap();
+    home.lock(&[], &["true"]).assert(0, &[]);
+    assert_eq!(home.node(), Some(node));
 }
 
 /// A client of the stopped server would otherwise start its own version again.

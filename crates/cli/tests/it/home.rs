@@ -191,7 +191,7 @@ impl Home {
     /// Returns the process ID of the embedded server if it is running.
     pub(crate) fn node(&self) -> Option<i32> {
         let text = fs::read_to_string(self.node_directory()?.join("running")).ok()?;
-        let pid = text.split([':', ' ']).next()?.parse().ok()?;
+        let pid = text.split(['@', ':', ' ']).next()?.parse().ok()?;
         is_this_program(pid).then_some(pid)
     }
 

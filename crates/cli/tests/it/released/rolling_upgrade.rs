@@ -14,7 +14,7 @@ use super::{
     zookeeper_address,
 };
 use crate::cluster::{holder_token, start_program};
-use crate::home::{LOCKKEEPER, wait_for};
+use crate::home::{Finished, Home, LOCKKEEPER, wait_for};
 
 #[test]
 fn from_d30e6e2() {
@@ -31,12 +31,27 @@ fn from_d56ea9f() {
     upgrade(Release("d56ea9f"));
 }
 
+/// Checks that a released client leaves the upgraded embedded server running, and uses it.
+fn use_upgraded_embedded_server(old: &Path) {
+    let home = Home::new();
+    let lock_with_old = || {
+        let mut shell = home.shell();
+        Finished::run(shell.args(["-c", r#""$0" lock x --local -- true"#]).arg(old)).assert(0, &[]);
+    };
+    lock_with_old();
+    home.lock(&[], &["true"]).assert(0, &[]);
+    let node = home.node().expect("the current release has replaced the server");
+    lock_with_old();
+    assert_eq!(home.node(), Some(node));
+}
+
 /// Upgrades a cluster from `release`. Clients of both versions and a ZooKeeper session hold a lock
 /// throughout. In each step, the restarted server becomes the leader, so each version replicates to
 /// the other.
 fn upgrade(release: Release) {
     let released = release.binary();
     let (old, new) = (released.as_path(), Path::new(LOCKKEEPER));
+    use_upgraded_embedded_server(old);
     let mut servers = start_cluster(release, old);
     let url = servers.url();
     let mut holders = [("old", old), ("new", new)].map(|(lock, program)| {
