@@ -484,13 +484,14 @@ impl Guardian<'_> {
 
     fn is_over(&mut self) -> bool {
         let must_all_end = self.stop.is_some() || self.job.waits_for_all;
-        if self.processes.leader_status().is_none() {
-            return false;
-        }
+        let Some(status) = self.processes.leader_status() else { return false };
         if self.processes.is_empty() {
             return true;
         }
-        if self.is_cancelled && self.stop.is_none() {
+        // A script's background jobs ignore the signals of Ctrl-C and Ctrl-\.
+        let signal = status.terminating_signal().and_then(Signal::from_named_raw);
+        let is_interrupted = matches!(signal, Some(Signal::INT | Signal::QUIT));
+        if (self.is_cancelled || is_interrupted) && self.stop.is_none() {
             // The command was interrupted. Stop its remaining processes before the next holder
             // starts.
             self.begin_stop();

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use nix::pty::{Winsize, openpty};
 
-use crate::home::{Home, LOCKKEEPER, wait_for};
+use crate::home::{Home, LOCKKEEPER, is_alive, wait_for};
 
 /// The byte that Ctrl-C sends.
 pub(crate) const INTERRUPT: u8 = 3;
@@ -116,6 +116,21 @@ fn ctrl_c_interrupts_a_waiter_immediately() {
     assert_eq!(home.who()["waiter_count"], 0);
     home.touch("go");
     assert_eq!(holder.wait(), Some(0));
+}
+
+#[test]
+fn ctrl_c_stops_the_background_jobs_of_a_script_before_the_release() {
+    let home = Home::new();
+    let mut terminal = Terminal::open(&home, 80);
+    // The worker reports its process ID after the shell has made it ignore SIGINT.
+    std::fs::write(home.path("job"), "sh -c 'echo $$ > pid; exec sleep 300' & wait").unwrap();
+    terminal.enter("$LOCKKEEPER lock x --local -- sh job");
+    let worker = home.wait_for_number("pid");
+    terminal.press(INTERRUPT);
+    home.wait_until_free();
+    assert!(!is_alive(worker), "the worker runs without the lock");
+    terminal.enter("echo \"code $?\"");
+    terminal.wait_for("code 130");
 }
 
 impl Drop for Terminal {
