@@ -27,6 +27,7 @@ fn once_jobs_are_blocked_after_a_restore_until_an_operator_resolves_them() {
     let pay = |key| server.run(&home, &["once", key, "--", "echo", "paid"]);
     pay("known").assert(0, &[]);
     // The failed job may have been retried since the backup.
+    pay("failed").assert(65, &["failed with exit code 1", "was restored at", "may have completed"]);
     let forget = server.run(&home, &["once", "forget", "--prefix", "failed", "--yes"]);
     assert!(forget.stdout.contains("skipping 1 unknown key"), "{forget:?}");
     server.run(&home, &["once", "forget", "failed", "--yes"]).assert(0, &[]);

@@ -11,6 +11,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::timeout;
 
+use super::admin::restore_period;
 use super::mark_done;
 use super::options::OnceOptions;
 use super::replay::{by, replay};
@@ -19,6 +20,7 @@ use crate::args::Global;
 use crate::connect::secrets;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::line;
+use crate::output::json::RestorePeriod;
 use crate::output::progress::Progress;
 use crate::output::text::{self, Printable, local_time};
 use crate::process::channel::{Control, Receiver};
@@ -72,7 +74,11 @@ pub(crate) async fn resolve(
                     Some(client) => client.admin().get_once(&name).await.ok().flatten(),
                     None => None,
                 };
-                Err(interrupted(&name, plan, record.as_ref(), (latest, since)))
+                let restore = match client.filter(|_| record.is_some()) {
+                    Some(client) => restore_period(global, client, &name).await.ok().flatten(),
+                    None => None,
+                };
+                Err(interrupted(&name, plan, (record.as_ref(), restore), (latest, since)))
             }
         }
     };
@@ -124,7 +130,7 @@ fn possibly_run_before_restore(name: &str, plan: &OnceOptions, since: SystemTime
 fn interrupted(
     name: &str,
     plan: &OnceOptions,
-    record: Option<&Once>,
+    (record, restore): (Option<&Once>, Option<RestorePeriod>),
     (token, since): (Option<u64>, SystemTime),
 ) -> Failure {
     let (shown, since) = (Printable(name), text::time(since));
@@ -145,10 +151,17 @@ fn interrupted(
     });
     let next =
         due.map_or_else(String::new, |at| format!(" The next run is due at {}.", local_time(at)));
+    let check = match restore.filter(|restore| record.is_some_and(|it| restore.may_hide_run_of(it)))
+    {
+        Some(restore) => format!(
+            "{} The job may have completed in that period, so check its own logs.",
+            restore.describe(local_time)
+        ),
+        None => format!("Inspect the run with `{}`.", line(&["once", "show", name])),
+    };
     let advice = format!(
-        "Inspect the run with `{}`. If its work was completed, record that with `{}`. Otherwise, \
-         retry with `{}`.{next}",
-        line(&["once", "show", name]),
+        "{check} If its work was completed, record that with `{}`. Otherwise, retry with \
+         `{}`.{next}",
         plan.mark_done_command(name, token),
         plan.retry_command(name, "CMD")
     );
