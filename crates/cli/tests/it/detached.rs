@@ -157,3 +157,22 @@ fn acquire_reports_that_it_waits_for_a_server() {
     servers.respawn(1);
     waiter.assert(0, &[]);
 }
+
+#[test]
+fn handle_from_before_a_restore_has_lost_its_lock() {
+    let (home, mut group) = (Home::new(), Cluster::grown_to(LOCKKEEPER, 1));
+    let (handle, backup) = (home.path("handle"), home.path("backup"));
+    let (handle, backup) = (handle.to_str().unwrap(), backup.to_str().unwrap());
+    let acquire = [&ACQUIRE[..], &[handle]].concat();
+    group.run(&acquire).assert(0, &[]);
+    group.run(&["cluster", "snapshot", backup]).assert(0, &[]);
+    group.kill(1);
+    fs::remove_dir_all(group.data_dir(1)).unwrap();
+    let directory = format!("--data-dir={}", group.data_dir(1).display());
+    group.run(&["cluster", "restore", backup, &directory, "--clients-are-stopped"]).assert(0, &[]);
+    group.start(1, &[]);
+
+    group.run(&["renew", "--handle-file", handle]).assert(76, &[]);
+    group.run(&["release", "--handle-file", handle]).assert(0, &["was not held"]);
+    group.run(&acquire).assert(0, &[]);
+}

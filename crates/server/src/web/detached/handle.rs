@@ -4,8 +4,8 @@ use hyper::StatusCode;
 use lockkeeper_api::DETACHED_LABEL;
 use lockkeeper_api::detached::{self as api, HANDLE_PREFIX};
 use lockkeeper_core::{
-    Command, EndReason, Number, OwnerRef, Reply, Request, Secret, SessionId, SessionView,
-    StateMachine,
+    Command, EndReason, Number, OldCluster, OwnerRef, Reply, Request, Secret, SessionId,
+    SessionView, StateMachine,
 };
 
 use super::{ACQUIRE, Call, RELEASE, Result, TTL_MS_MIN};
@@ -117,7 +117,12 @@ impl Call<'_> {
         if self.connection.read(|state, _| cluster_of(state)).await? == handle.cluster {
             return self.state(|state| self.verify(state, handle));
         }
-        let what = "the handle belongs to another cluster, or to this one before it was restored";
+        // A restore ends all sessions.
+        let is_origin = |old: &OldCluster| old.cluster.0 as u32 == handle.cluster;
+        if self.state(|state| state.old_clusters().iter().any(is_origin)) {
+            return Ok(None);
+        }
+        let what = "the handle belongs to another cluster";
         let advice = "Use the servers that opened it. If they no longer exist, delete the handle.";
         Err(Error::bad_request(what).advise(advice).into())
     }
