@@ -268,3 +268,27 @@ fn zookeeper_url_keeps_its_lock_when_the_access_token_is_rotated() {
     drop(runtime.block_on(client.lock("deploy/test").acquire()).unwrap());
     guard.check().unwrap();
 }
+
+#[test]
+fn server_that_has_not_joined_does_not_call_a_valid_access_token_invalid() {
+    let mut secure = Secure::bootstrap();
+    secure.group.start(4, &["--join", "--tls", &secure.file, "--etcd"]);
+    let token = secure.me.split(['/', '@']).find(|part| part.starts_with("lk1_")).unwrap();
+    let status = |token: &str, path: &str, more: &[&str]| {
+        let mut curl = Command::new("curl");
+        curl.args(["-ks", "-o", "/dev/null", "-w", "%{http_code}"]).args(more);
+        curl.args(["-H", &format!("Authorization: Bearer {token}")]);
+        let url = format!("https://{}{path}", secure.group.client_address(4));
+        Finished::run(curl.arg(url).stdin(Stdio::null())).stdout
+    };
+    for (path, more) in [
+        ("/api/v1/open", &["-d", "{}"][..]),
+        ("/api/v1/locks", &[]),
+        ("/metrics", &[]),
+        ("/v3/kv/range", &["-d", r#"{"key":"YQ=="}"#]),
+    ] {
+        assert_eq!(status(token, path, more), "503", "{path}");
+    }
+    assert_eq!(status("lk1_truncated", "/api/v1/locks", &[]), "401");
+    assert_eq!(status("lk1_truncated", "/metrics", &[]), "401");
+}

@@ -11,6 +11,10 @@ use super::Need;
 /// The denial for an access token that is unknown or has been invalidated.
 pub(crate) const INVALID_TOKEN: &str = "the client's access token is not valid any more";
 
+/// Replaces a denial on a server whose access tokens and rules may be outdated.
+pub(crate) const UNVERIFIED: &str =
+    "this server cannot verify the credentials without a leader: retry, or use another server";
+
 /// Formats the error for a client that lacks a required permission. `who` is `None` if the client
 /// presented neither an access token nor a certificate.
 pub(crate) fn denial_message(who: Option<&str>, need: Need<'_>) -> String {

@@ -25,7 +25,7 @@ pub(crate) mod identity;
 pub(crate) mod log;
 pub(crate) mod native;
 
-pub(crate) use denial::{INVALID_TOKEN, denial_message};
+pub(crate) use denial::{INVALID_TOKEN, UNVERIFIED, denial_message};
 pub(crate) use log::{AccessLog, AccessMetrics};
 pub(crate) use native::{AuthorizationPoint, need, operator_action};
 

@@ -13,7 +13,7 @@ use lockkeeper_tls::Token;
 use tokio::time::timeout;
 
 use crate::auth::identity::Identity;
-use crate::auth::{ADDRESS_SCHEME, AccessLog, Caller, Enforcement, METRICS, Need};
+use crate::auth::{ADDRESS_SCHEME, AccessLog, Caller, Enforcement, METRICS, Need, UNVERIFIED};
 
 /// Timeout for reading the latest access rules. It is short because metrics must remain available
 /// without a quorum.
@@ -69,7 +69,8 @@ pub(super) async fn check(
     let shown = shown.map(|value| value.to_str().ok().and_then(bearer));
     let caller = Caller::new(*enforcement, log, identities.to_vec());
     let is_metrics = request.uri().path() == "/metrics";
-    let _ = timeout(READ_INDEX_TIMEOUT, node.read_index()).await;
+    let is_current = matches!(timeout(READ_INDEX_TIMEOUT, node.read_index()).await, Ok(Ok(())));
+    let has_credentials = matches!(shown, Some(Some(_))) || caller.principal().name().is_some();
     let authorization = node.query(|state, _| {
         match shown {
             None => {}
@@ -77,7 +78,6 @@ pub(super) async fn check(
                 if caller.authenticate_token(token.secret_sum(), state.access()).is_ok() => {}
             Some(_) if caller.is_checked() => {
                 let denial = "the access token is not valid: ask an administrator for a new one";
-                caller.record_denial(denial);
                 return Err(denial.to_owned());
             }
             Some(_) => {}
@@ -86,11 +86,15 @@ pub(super) async fn check(
         if is_metrics && may_scrape() {
             return Ok(());
         }
-        caller.authorize(state, Need::Everywhere(Right::Read))
+        caller.check(state, Need::Everywhere(Right::Read))
     });
     match authorization {
         Ok(()) => next.run(request).await,
+        Err(_) if has_credentials && !is_current => {
+            (StatusCode::SERVICE_UNAVAILABLE, format!("{UNVERIFIED}\n")).into_response()
+        }
         Err(denial) => {
+            caller.record_denial(&denial);
             let code = match caller.principal().name() {
                 Some(_) => StatusCode::FORBIDDEN,
                 None => StatusCode::UNAUTHORIZED,

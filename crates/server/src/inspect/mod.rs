@@ -21,7 +21,7 @@ use self::facts::Facts;
 use self::history_queues::HistoryQueues;
 pub(crate) use self::lists::Filter;
 pub(crate) use self::metrics::ProblemMetrics;
-use crate::auth::{Caller, Enforcement, Need, Principal};
+use crate::auth::{Caller, Enforcement, Need, Principal, UNVERIFIED};
 use crate::config::ServerConfig;
 use crate::history::{History, Record};
 use crate::lock_stream::Queues;
@@ -135,6 +135,11 @@ impl Inspector {
     /// Starts a request of a client that has some permission.
     pub(crate) async fn scope(self: &Arc<Self>, caller: Arc<Caller>) -> Result<Scope> {
         let is_current = self.catch_up().await;
+        let is_denied = || self.node.query(|state, _| caller.check(state, Need::AnyRight).is_err());
+        if !is_current && caller.is_checked() && caller.principal().name().is_some() && is_denied()
+        {
+            return Err(Error::unavailable(UNVERIFIED));
+        }
         let scope = self.local_scope(caller, is_current);
         scope.require(Need::AnyRight)?;
         Ok(scope)

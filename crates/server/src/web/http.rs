@@ -15,7 +15,7 @@ use lockkeeper_tls::Token;
 use tokio::time::timeout;
 
 use super::{Fields, Request, Response, Web, console, file, too_large};
-use crate::auth::{AccessLog, Caller, Enforcement, INVALID_TOKEN, Need};
+use crate::auth::{AccessLog, Caller, Enforcement, INVALID_TOKEN, Need, UNVERIFIED};
 use crate::config::ServerConfig;
 use crate::http::host_names::{HostNames, host};
 use crate::http::{Client, TimeoutExemptions};
@@ -133,9 +133,16 @@ impl Site {
             let check = |access: &_| caller.authenticate_token(token.secret_sum(), access).is_ok();
             inspector.node().query(|state, _| check(state.access()))
         };
-        // The token may have just been created through another server.
-        if is_valid() || (token.is_ok() && inspector.catch_up().await && is_valid()) {
+        if is_valid() {
             return Ok(());
+        }
+        // The token may have just been created through another server.
+        let is_stale = token.is_ok() && !inspector.catch_up().await;
+        if is_valid() {
+            return Ok(());
+        }
+        if is_stale && caller.is_checked() {
+            return Err(Error::unavailable(UNVERIFIED));
         }
         caller.enforce(INVALID_TOKEN.to_owned()).map_err(|denial| {
             caller.record_denial(&denial);

@@ -37,11 +37,8 @@ impl Call {
         self.limit_if_anonymous()?;
         // This server may not have applied a recent change to the access tokens or rules yet.
         if authorization.is_err() || matches!(need, Need::Admin) {
-            match self.read_index().await {
-                Ok(()) => authorization = check(&mut self),
-                Err(why) if authorization.is_ok() => return Err(why),
-                Err(_) => {}
-            }
+            self.read_index().await?;
+            authorization = check(&mut self);
         }
         authorization.map_err(|denied| self.deny(denied))?;
         self.limit_if_anonymous()?;
