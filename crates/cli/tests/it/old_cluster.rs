@@ -4,7 +4,7 @@
 use lockkeeper_test_support::cluster::Cluster;
 use rustix::process::Signal;
 
-use crate::home::{LOCKKEEPER, wait_for};
+use crate::home::{Home, LOCKKEEPER, wait_for};
 
 #[test]
 fn restored_cluster_grants_no_locks_while_the_old_cluster_is_running() {
@@ -52,6 +52,63 @@ fn restored_cluster_grants_no_locks_while_the_old_cluster_is_running() {
     group.wait_for_readyz(4, "no lock is granted until 2");
     group.run_at(&url, &end_it).assert(0, &[]);
     group.run_at(&url, &["try", "x", "--", "true"]).assert(0, &[]);
+}
+
+/// Stops a cluster of three, and restores server 1 at its address.
+fn restore_in_place(group: &mut Cluster) {
+    let backup = group.directory().join("backup").display().to_string();
+    group.run(&["cluster", "snapshot", &backup]).assert(0, &[]);
+    (1..=3).for_each(|id| group.kill(id));
+    std::fs::remove_dir_all(group.data_dir(1)).expect("remove the old data");
+    let directory = format!("--data-dir={}", group.data_dir(1).display());
+    group.run(&["cluster", "restore", &backup, &directory, "--clients-are-stopped"]).assert(0, &[]);
+    group.start_member(1, &[]);
+    group.wait_for_leader(1);
+}
+
+#[test]
+fn old_servers_keep_waiting_while_the_restored_server_restarts() {
+    let mut group = Cluster::of_three(LOCKKEEPER);
+    restore_in_place(&mut group);
+    for id in [2, 3] {
+        group.start_member(id, &[]);
+        group.wait_for_readyz(id, "which was restored from it");
+    }
+    group.kill(1);
+    // This waits for longer than the old servers would need to elect a leader.
+    let old = group.run_at(&group.url_of(&[2, 3]), &["lock", "x", "--wait=8s", "--", "true"]);
+    old.assert(69, &[]);
+    group.start_member(1, &[]);
+    group.run_at(&group.url_of(&[1]), &["lock", "x", "--wait=60s", "--", "true"]).assert(0, &[]);
+
+    // The old servers can join with empty directories and their old member list.
+    group.kill(3);
+    group.kill(2);
+    std::fs::remove_dir_all(group.data_dir(2)).unwrap();
+    group.start_member(2, &[]);
+    group.run_at(&group.url_of(&[1]), &["cluster", "add", &group.member(2)]).assert(0, &[]);
+    assert_eq!(group.wait_for_leader(2), 1);
+}
+
+#[test]
+fn restored_server_restarts_the_grace_period_if_the_old_cluster_ran_while_it_was_down() {
+    let mut group = Cluster::of_three(LOCKKEEPER);
+    restore_in_place(&mut group);
+    group.kill(1);
+    [2, 3].into_iter().for_each(|id| group.start_member(id, &[]));
+    group.wait_for_leader(2);
+    group.start_member(1, &[]);
+    group.wait_for_readyz(1, "Do not empty this directory");
+
+    // This request is waiting when the restored server becomes the leader.
+    let (home, url) = (Home::new(), group.url_of(&[1]));
+    let mut waiter = home.spawn(&["lock", "x", "--url", &url, "--", "touch", "ran"]);
+    [2, 3].into_iter().for_each(|id| group.kill(id));
+    group.wait_for_readyz(1, "no lock is granted until 2");
+    group.run_at(&url, &["try", "y", "--", "true"]).assert(69, &["[LK-SILENT]"]);
+    assert!(!home.path("ran").exists());
+    group.run_at(&url, &["cluster", "end-silence", "--clients-are-stopped"]).assert(0, &[]);
+    assert_eq!(waiter.wait(), Some(0));
 }
 
 #[test]

@@ -9,7 +9,9 @@
 //!
 //! A server that has data queries the cluster IDs of the other known servers before it opens its
 //! peer port. If more of those servers belong to another cluster than to this server's cluster,
-//! this server's data is outdated and it keeps waiting.
+//! this server's data is outdated and it keeps waiting. If that cluster was restored from this
+//! server's cluster, the wait never ends, or a restart of the restored servers would revive the old
+//! cluster.
 //!
 //! # Guarantees
 //!
@@ -30,7 +32,7 @@ use futures_util::stream::FuturesUnordered;
 use lockkeeper_core::ClusterId;
 use tokio::time::sleep;
 
-use crate::members::{ClusterAdmin, first_start, standalone};
+use crate::members::{ClusterAdmin, first_start, restore_grace, standalone};
 use crate::raft::election_backoff;
 use crate::raft::member::MemberRecord;
 use crate::raft::peer::handshake::{self, ProbeResult};
@@ -75,6 +77,10 @@ impl KnownMembers {
         Self { last_index, ..self }
     }
 
+    fn is_only_voter(&self, admin: &ClusterAdmin) -> bool {
+        self.voters.iter().eq([&admin.context.config.id])
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
@@ -96,7 +102,7 @@ pub(crate) async fn participate(admin: &Arc<ClusterAdmin>, known: KnownMembers, 
         let rejoining = Arc::clone(admin);
         admin.context.spawn(async move {
             await_own_cluster(&rejoining, &known).await;
-            if known.voters.iter().eq([&rejoining.context.config.id]) {
+            if known.is_only_voter(&rejoining) {
                 await_no_rival_cluster(&rejoining, &known).await;
             }
             open(&rejoining, &known, is_fresh).await;
@@ -107,7 +113,7 @@ pub(crate) async fn participate(admin: &Arc<ClusterAdmin>, known: KnownMembers, 
 /// Opens the peer port. After a restart, votes and elections are enabled once a running leader has
 /// had time to send a heartbeat.
 async fn open(admin: &Arc<ClusterAdmin>, known: &KnownMembers, is_fresh: bool) {
-    let is_alone = known.voters.iter().eq([&admin.context.config.id]);
+    let is_alone = known.is_only_voter(admin);
     let delay = if is_fresh || is_alone {
         Duration::ZERO
     } else {
@@ -122,6 +128,14 @@ async fn open(admin: &Arc<ClusterAdmin>, known: &KnownMembers, is_fresh: bool) {
         let _ = admin.consensus.raft().trigger().elect(false).await;
     }
     election_backoff::start_elections(&admin.consensus, delay);
+}
+
+/// The reason why a server with data may not participate in its cluster.
+enum Conflict {
+    /// Ends when the other cluster's servers stop.
+    Current(String),
+    /// Lasts until this server is restarted.
+    Final(String),
 }
 
 /// Tracks a server's wait before it can participate in a cluster.
@@ -154,6 +168,16 @@ impl<'a> Waiting<'a> {
         }
     }
 
+    /// Like [`Self::pause`], but never returns if the conflict is final.
+    async fn pause_for(&mut self, conflict: Conflict) {
+        match conflict {
+            Conflict::Current(what) => self.pause(what).await,
+            Conflict::Final(what) => loop {
+                self.pause(what.clone()).await;
+            },
+        }
+    }
+
     pub(super) fn end(self) {
         *self.admin.startup_wait.lock() = None;
         if self.logged.is_some() {
@@ -167,13 +191,12 @@ async fn await_own_cluster(admin: &ClusterAdmin, known: &KnownMembers) {
     let mut waiting = Waiting::new(admin);
     let others = other_servers(admin, known);
     loop {
-        let checked = match find_copy(admin, known).await {
-            None => check_other_clusters(admin, known, &others).await,
-            Some(why) => Err(why),
-        };
-        match checked {
-            Ok(()) => break,
-            Err(why) => waiting.pause(why).await,
+        if let Some(why) = find_copy(admin, known).await {
+            waiting.pause(why).await;
+        } else if let Err(conflict) = check_other_clusters(admin, known, &others).await {
+            waiting.pause_for(conflict).await;
+        } else {
+            break;
         }
     }
     waiting.end();
@@ -185,8 +208,8 @@ async fn await_own_cluster(admin: &ClusterAdmin, known: &KnownMembers) {
 async fn await_no_rival_cluster(admin: &ClusterAdmin, known: &KnownMembers) {
     admin.consensus.contacts.is_open.send_replace(true);
     let (mut waiting, others) = (Waiting::new(admin), other_servers(admin, known));
-    while let Err(why) = check_other_clusters(admin, known, &others).await {
-        waiting.pause(why).await;
+    while let Err(conflict) = check_other_clusters(admin, known, &others).await {
+        waiting.pause_for(conflict).await;
     }
     waiting.end();
 }
@@ -226,7 +249,7 @@ async fn check_other_clusters(
     admin: &ClusterAdmin,
     known: &KnownMembers,
     others: &BTreeSet<(NodeId, String)>,
-) -> Result<(), String> {
+) -> Result<(), Conflict> {
     let Some(ours) = admin.storage.identity.cluster() else { return Ok(()) };
     let probe = |(id, address): &(NodeId, String)| {
         let (id, address) = (*id, address.clone());
@@ -237,37 +260,74 @@ async fn check_other_clusters(
     let mut probes: FuturesUnordered<_> = others.iter().map(probe).collect();
     let mut own = BTreeSet::new();
     let mut foreign: BTreeMap<u128, BTreeSet<NodeId>> = BTreeMap::new();
+    let mut successors = BTreeSet::new();
     while let Some((id, found)) = probes.next().await {
         match found {
             ProbeResult::Bootstrapped { cluster, .. } if is_same_cluster(cluster, ours) => {
                 own.insert(id);
             }
-            ProbeResult::Bootstrapped { cluster, .. } => {
+            ProbeResult::Bootstrapped { cluster, is_successor, .. } => {
                 foreign.entry(cluster.0).or_default().insert(id);
+                successors.extend(is_successor.then_some(cluster.0));
             }
             ProbeResult::StaleCopy { why } => {
                 let what =
                     format!("the data directory {}", admin.context.config.data_dir.display());
                 admin.context.fail(Fault::Corrupted { what, detail: why });
-                return Err("the data directory is an outdated copy".to_owned());
+                return Err(Conflict::Current("the data directory is an outdated copy".to_owned()));
             }
             ProbeResult::Empty(_) | ProbeResult::Itself | ProbeResult::NoResponse(_) => {}
         }
     }
     let elsewhere = foreign.into_iter().max_by_key(|(_, servers)| servers.len());
-    match elsewhere {
-        Some((cluster, servers)) if servers.len() > own.len() => Err(format!(
-            "the data directory belongs to cluster {ours}, but {} in cluster {}. To join that \
-             cluster, remove this server from it (`lockkeeper cluster remove {id}`), empty the \
-             data directory, and add the server again (`lockkeeper cluster add {id}=HOST:PORT`). \
-             To keep the current cluster, remove the other servers from the `cluster` setting, or \
-             stop them",
-            named(&servers),
-            ClusterId(cluster),
-            id = admin.context.config.id,
-        )),
-        _ => Ok(()),
+    let Some((cluster, servers)) = elsewhere.filter(|(_, servers)| servers.len() > own.len())
+    else {
+        return Ok(());
+    };
+    let (is_successor, cluster) = (successors.contains(&cluster), ClusterId(cluster));
+    let what = format!(
+        "the data directory belongs to cluster {ours}, but {} in cluster {cluster}",
+        named(&servers)
+    );
+    Err(conflict_with(admin, known, (cluster, is_successor), &what))
+}
+
+/// Adds advice to the description of a conflict. If this server's cluster was restored from the
+/// other one, also schedules a new restore grace period.
+fn conflict_with(
+    admin: &ClusterAdmin,
+    known: &KnownMembers,
+    (cluster, is_successor): (ClusterId, bool),
+    what: &str,
+) -> Conflict {
+    let id = admin.context.config.id;
+    let rejoin = format!(
+        "empty the data directory, and add the server again (`lockkeeper cluster add \
+         {id}=HOST:PORT`)"
+    );
+    if is_successor {
+        return Conflict::Final(format!(
+            "{what}, which was restored from it. To join the restored cluster, stop this server, \
+             {rejoin}. To discard the restored cluster instead, stop its servers and then restart \
+             this server"
+        ));
     }
+    let old_clusters = admin.consensus.replica.lock().state.old_clusters().clone();
+    let Some(old) = old_clusters.iter().find(|old| old.cluster == cluster) else {
+        return Conflict::Current(format!(
+            "{what}. To join that cluster, remove this server from it (`lockkeeper cluster remove \
+             {id}`), {rejoin}. To keep the current cluster, remove the other servers from the \
+             `cluster` setting, or stop them"
+        ));
+    };
+    // With more voters, the leader detects the old cluster.
+    if known.is_only_voter(admin) {
+        restore_grace::schedule_restart(admin, old);
+    }
+    Conflict::Current(format!(
+        "{what}, from which it was restored. Stop those servers permanently, and keep this server \
+         running. Do not empty this directory, which has the changes since the restore"
+    ))
 }
 
 /// Formats a list of server IDs followed by "is" or "are", such as `servers 2 and 3 are`.

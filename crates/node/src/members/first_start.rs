@@ -176,7 +176,7 @@ async fn check_all_waiting(admin: &ClusterAdmin, members: &[Member]) -> Result<(
     while let Some((Member { id, peer_address }, found)) = probes.next().await {
         let why = match found {
             ProbeResult::Empty(Some(theirs)) if theirs == own => continue,
-            ProbeResult::Bootstrapped { cluster, lists_us: true } => {
+            ProbeResult::Bootstrapped { cluster, lists_us: true, .. } => {
                 let evidence =
                     format!("reported by server {id} at {peer_address}, cluster {cluster}");
                 return Err(lost(admin, &evidence));
@@ -236,7 +236,7 @@ async fn follow_bootstrap_server(admin: &ClusterAdmin, members: &[Member]) -> St
                  requires all servers in its member list to respond"
             )
         }
-        ProbeResult::Bootstrapped { cluster, lists_us: true } => {
+        ProbeResult::Bootstrapped { cluster, lists_us: true, .. } => {
             let evidence =
                 format!("reported by server {BOOTSTRAP_SERVER} at {at}, cluster {cluster}");
             lost(admin, &evidence)

@@ -24,6 +24,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
+use lockkeeper_core::OldCluster;
 use parking_lot::Mutex;
 
 use self::load_placement::Load;
@@ -46,6 +47,9 @@ pub(crate) struct ClusterAdmin {
     /// The reason why this server cannot participate in a cluster yet, or `None` if it is not
     /// waiting.
     pub(crate) startup_wait: Mutex<Option<String>>,
+    /// An old cluster that was running when this server started as the only voter. Client commands
+    /// are paused until the restore grace period has been restarted.
+    pub(crate) returned_old_cluster: Mutex<Option<OldCluster>>,
     /// The reason why this leader cannot commit, if the cause is its network.
     pub(crate) leader_problem: Mutex<Option<&'static str>>,
     /// Held by the leader during a membership change, and while it raises the feature level.
@@ -75,6 +79,7 @@ impl ClusterAdmin {
             proposer: Arc::clone(&tracker.proposer),
             tracker,
             startup_wait: Mutex::default(),
+            returned_old_cluster: Mutex::default(),
             leader_problem: Mutex::default(),
             membership_lock: Arc::default(),
             parts_supported_since: Mutex::default(),

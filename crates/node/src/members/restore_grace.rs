@@ -15,6 +15,7 @@ use lockkeeper_core::{Command, OldCluster, Silence};
 use tokio::time::sleep;
 
 use crate::Unavailable;
+use crate::commands::RETRY;
 use crate::members::{ClusterAdmin, compatibility, old_clusters};
 
 /// The bounds on the interval at which progress is written to the Raft log. Within these bounds,
@@ -50,6 +51,7 @@ pub(crate) async fn keep(admin: Arc<ClusterAdmin>, term: u64) {
             return;
         }
     }
+    restart_if_scheduled(&admin, term).await;
     while admin.tracker.expiry.term() == Some(term) {
         let grace = admin.consensus.replica.lock().state.silence().copied();
         let old_cluster = match grace {
@@ -68,6 +70,37 @@ pub(crate) async fn keep(admin: Arc<ClusterAdmin>, term: u64) {
     }
 }
 
+/// Makes the only voter restart the restore grace period before it commits a client command. The
+/// old cluster has run while this server could not lead, so its clients may hold locks.
+pub(crate) fn schedule_restart(admin: &ClusterAdmin, old_cluster: &OldCluster) {
+    admin.proposer.set_paused(true);
+    *admin.returned_old_cluster.lock() = Some(old_cluster.clone());
+}
+
+async fn restart_if_scheduled(admin: &ClusterAdmin, term: u64) {
+    let Some(old_cluster) = admin.returned_old_cluster.lock().clone() else { return };
+    while admin.tracker.expiry.term() == Some(term) {
+        if is_suspended(admin) {
+            *admin.returned_old_cluster.lock() = None;
+            return admin.proposer.set_paused(false);
+        }
+        suspend(admin, term, &old_cluster).await;
+        sleep(RETRY).await;
+    }
+}
+
+/// Whether the grace period's timer has been reset because the old cluster was running.
+fn is_suspended(admin: &ClusterAdmin) -> bool {
+    admin.consensus.replica.lock().state.silence().is_some_and(Silence::is_rivalled)
+}
+
+async fn suspend(admin: &ClusterAdmin, term: u64, old_cluster: &OldCluster) {
+    // No compatibility check is needed: any member that has the state of a restored cluster
+    // supports this command.
+    let renew = Command::RenewSilence { left_ms: old_cluster.lease_ms };
+    admin.proposer.propose_and_wait(term, &renew).await;
+}
+
 /// Extends the restore grace period for as long as the old cluster is running.
 async fn wait_for_old_cluster(admin: &Arc<ClusterAdmin>, term: u64, old_cluster: &OldCluster) {
     tracing::error!(
@@ -76,14 +109,9 @@ async fn wait_for_old_cluster(admin: &Arc<ClusterAdmin>, term: u64, old_cluster:
         "this cluster was restored from a backup, but the original cluster is still running: no \
          locks are granted until its servers are stopped"
     );
-    // No compatibility check is needed: any member that has the state of a restored cluster
-    // supports this command.
-    let renew = Command::RenewSilence { left_ms: old_cluster.lease_ms };
     while admin.tracker.expiry.term() == Some(term) {
-        let is_known =
-            admin.consensus.replica.lock().state.silence().is_some_and(|grace| grace.is_rivalled());
-        if !is_known {
-            admin.proposer.propose_and_wait(term, &renew).await;
+        if !is_suspended(admin) {
+            suspend(admin, term, old_cluster).await;
         }
         sleep(old_clusters::INTERVAL).await;
         if old_clusters::find_running(admin).await.is_none() {

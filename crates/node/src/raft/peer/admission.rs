@@ -29,6 +29,10 @@ pub(crate) const DIRECTORY_MISMATCH: &str = "is a member with another data direc
 /// Existing releases match this exact text, so it must not change.
 pub(crate) const ROLLED_BACK: &str = "has seen it go on to entry";
 
+/// The text that identifies a rejection by a cluster that was restored from the caller's cluster.
+/// Other servers match this exact text, so it must not change.
+pub(crate) const SUCCESSOR: &str = "it was restored from the caller's cluster";
+
 pub(crate) fn denied(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, why)
 }
@@ -96,6 +100,10 @@ pub(crate) fn check_caller(
             let mut why = mismatch(node, cluster, ours);
             if is_bootstrapped(ours) && voters(consensus).contains(&node) {
                 why.push_str(&format!("; there, node {node} {DIRECTORY_MISMATCH}"));
+            }
+            let old_clusters = consensus.replica.lock().state.old_clusters().clone();
+            if old_clusters.iter().any(|old| Some(old.cluster) == cluster) {
+                why.push_str(&format!("; {SUCCESSOR}"));
             }
             return Err(denied(why));
         }

@@ -161,6 +161,8 @@ pub(crate) enum ProbeResult {
         cluster: ClusterId,
         /// Whether that cluster lists this server as a member with a different data directory.
         lists_us: bool,
+        /// Whether that cluster was restored from this server's cluster.
+        is_successor: bool,
     },
     /// The peer uses this server's data directory or a copy of it.
     Itself,
@@ -200,13 +202,11 @@ pub(crate) async fn probe_cluster(
         }
         Ok(Ok((Reply::Welcome(identity), _))) if peer == consensus.context.config.id => {
             let is_itself = identity.directory == consensus.storage.identity.uuid();
-            if is_itself { ProbeResult::Itself } else { probe_result(identity.cluster, false) }
+            if is_itself { ProbeResult::Itself } else { probe_result(identity.cluster, "") }
         }
-        Ok(Ok((Reply::Welcome(identity), _))) => probe_result(identity.cluster, false),
+        Ok(Ok((Reply::Welcome(identity), _))) => probe_result(identity.cluster, ""),
         Ok(Ok((Reply::Refused(reason), _))) => match admission::cluster_in(&reason) {
-            Some(cluster) => {
-                probe_result(Some(cluster), reason.contains(admission::DIRECTORY_MISMATCH))
-            }
+            Some(cluster) => probe_result(Some(cluster), &reason),
             None if reason.contains(admission::ROLLED_BACK) => {
                 ProbeResult::StaleCopy { why: reason }
             }
@@ -220,11 +220,13 @@ pub(crate) async fn probe_cluster(
     }
 }
 
-fn probe_result(cluster: Option<ClusterId>, lists_us: bool) -> ProbeResult {
+fn probe_result(cluster: Option<ClusterId>, rejection: &str) -> ProbeResult {
     match cluster {
-        Some(cluster) if cluster_id::is_bootstrapped(cluster) => {
-            ProbeResult::Bootstrapped { cluster, lists_us }
-        }
+        Some(cluster) if cluster_id::is_bootstrapped(cluster) => ProbeResult::Bootstrapped {
+            cluster,
+            lists_us: rejection.contains(admission::DIRECTORY_MISMATCH),
+            is_successor: rejection.contains(admission::SUCCESSOR),
+        },
         provisional => ProbeResult::Empty(provisional),
     }
 }
