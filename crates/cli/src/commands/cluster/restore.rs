@@ -82,8 +82,9 @@ fn how_to_start(members: &[Member], id: u64, flags: &Restore) -> String {
     let data_dir = ShellWord(&data_dir);
     format!(
         "Start the server with its old configuration and these options: `lockkeeper server --id \
-         {id} --data-dir {data_dir}{listen}`. Then start the other servers with --join and empty \
-         data directories, and add them with `lockkeeper cluster add`."
+         {id} --data-dir {data_dir}{listen}`. Then start the other servers with empty \
+         data directories and either their old `cluster` setting or --join, and add them with \
+         `lockkeeper cluster add`."
     )
 }
 
@@ -97,7 +98,11 @@ fn print_grace_period(
     let length = duration(grace_period);
     let (until, known) = (local_time(until), duration(known));
     let (qualifier, shorter) = match lease {
-        Some(_) => ("", ""),
+        Some(_) => (
+            "",
+            " If a later session or detached lock had a longer TTL than --longest-lease, its lock \
+             could be granted twice, so restore again with that TTL.",
+        ),
         None => (
             " (or for the server's `ttl_max`, if configured)",
             " If no later session had a longer TTL, you can shorten the period by restoring with \
