@@ -76,7 +76,7 @@ def test_embedded_server_starts_on_demand_and_can_be_terminated(monkeypatch, tmp
             assert "held by" in run_cli("--local", "who", name)
     socket.create_server(address).close()
     with next(tmp_path.rglob("running")).open() as running:
-        os.kill(int(running.read().split(":")[0]), signal.SIGTERM)
+        os.kill(int(running.read().split("@")[0]), signal.SIGTERM)
         # The server holds this lock until it exits.
         fcntl.flock(running, fcntl.LOCK_EX)
 

@@ -62,7 +62,7 @@ fn embedded_server_works_in_a_long_home_directory() {
     assert!(nested.stdout.contains("x is held by"), "{nested:?}");
     let directory = fs::read_dir(long.join(".local/state/lockkeeper")).unwrap().next().unwrap();
     let running = fs::read_to_string(directory.unwrap().path().join("running")).unwrap();
-    wait_until_dead(running.split(':').next().unwrap().parse().unwrap());
+    wait_until_dead(running.split('@').next().unwrap().parse().unwrap());
 }
 
 #[test]
