@@ -1,5 +1,6 @@
 //! Reads process attributes from `/proc`.
 
+use std::fmt::Display;
 use std::fs;
 
 use rustix::process::Pid;
@@ -10,4 +11,13 @@ pub(crate) fn process_group(process: Pid) -> Option<i32> {
     let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
     // The fields after the parenthesized name are the state, the parent and the group.
     stat.rsplit_once(") ")?.1.split(' ').nth(2)?.parse().ok()
+}
+
+/// Returns whether `process`, which is an ID or `self`, ignores `signal`.
+pub(crate) fn ignores(process: impl Display, signal: i32) -> bool {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
+    // Bit 0 is signal 1.
+    mask & (1 << (signal - 1)) != 0
 }

@@ -182,6 +182,7 @@ fn start<'a>(
         stop: None,
         is_cancelled: false,
         was_cancelled: false,
+        was_signalled: false,
         has_escaped: false,
     };
     Ok((guardian, exits, signals))
@@ -235,6 +236,8 @@ struct Guardian<'a> {
     is_cancelled: bool,
     /// Whether the command received a request to stop, from any source, while it was running.
     was_cancelled: bool,
+    /// Whether the supervisor has reported a termination signal.
+    was_signalled: bool,
     /// Whether one of the command's processes could not be killed.
     has_escaped: bool,
 }
@@ -318,6 +321,11 @@ impl Guardian<'_> {
     fn handle_signal(&mut self, number: i32, is_terminals: bool) {
         let Some(signal) = Signal::from_named_raw(number) else { return };
         let is_end = matches!(signal, Signal::INT | Signal::TERM | Signal::HUP | Signal::QUIT);
+        let is_first = is_end && !std::mem::replace(&mut self.was_signalled, true);
+        if is_first && is_terminals && self.processes.fatal_interrupt() == Some(signal) {
+            // The command died from this signal before the supervisor reported it.
+            return;
+        }
         if is_end && self.processes.leader_status().is_some() {
             // The command has exited, and its background processes may ignore SIGINT.
             self.begin_stop();
@@ -483,15 +491,17 @@ impl Guardian<'_> {
     }
 
     fn is_over(&mut self) -> bool {
-        let must_all_end = self.stop.is_some() || self.job.waits_for_all;
-        let Some(status) = self.processes.leader_status() else { return false };
+        if self.processes.leader_status().is_none() {
+            return false;
+        }
         if self.processes.is_empty() {
             return true;
         }
-        // A script's background jobs ignore the signals of Ctrl-C and Ctrl-\.
-        let signal = status.terminating_signal().and_then(Signal::from_named_raw);
-        let is_interrupted = matches!(signal, Some(Signal::INT | Signal::QUIT));
-        if (self.is_cancelled || is_interrupted) && self.stop.is_none() {
+        // A wrapper such as `xargs` dies from Ctrl-C while its child is still cleaning up.
+        let interrupt = self.processes.fatal_interrupt();
+        let must_all_end = self.stop.is_some() || self.job.waits_for_all || interrupt.is_some();
+        let is_handled = interrupt.is_some_and(|signal| !self.processes.is_handling(signal));
+        if (self.is_cancelled || is_handled) && self.stop.is_none() {
             // The command was interrupted. Stop its remaining processes before the next holder
             // starts.
             self.begin_stop();

@@ -26,7 +26,7 @@ use rustix::process::{
 
 use crate::connect::embedded;
 use crate::process::recorder::Recorder;
-use crate::procfs::process_group;
+use crate::procfs::{ignores, process_group};
 
 /// The variables that name a command's locks. A nested command must not inherit any of them.
 pub(crate) const LOCK_VARIABLES: [&str; 3] =
@@ -100,6 +100,20 @@ impl ProcessTree {
     /// Returns whether all processes have exited. Call [`ProcessTree::reap`] first.
     pub(crate) fn is_empty(&self) -> bool {
         children(getpid()).is_empty()
+    }
+
+    /// Returns the signal of Ctrl-C or Ctrl-\ if it killed the command.
+    pub(crate) fn fatal_interrupt(&self) -> Option<Signal> {
+        let signal = Signal::from_named_raw(self.leader_status?.terminating_signal()?)?;
+        matches!(signal, Signal::INT | Signal::QUIT).then_some(signal)
+    }
+
+    /// Returns whether an orphan may still be handling a terminal signal. A script's background
+    /// jobs ignore such signals, and other process groups do not receive them.
+    pub(crate) fn is_handling(&self, signal: Signal) -> bool {
+        let mut orphans = children(getpid()).into_iter();
+        orphans
+            .any(|orphan| process_group(orphan) == self.group && !ignores(orphan, signal.as_raw()))
     }
 
     /// Sends a signal to every descendant in the job's process group, as a terminal would. Also

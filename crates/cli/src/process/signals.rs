@@ -1,6 +1,5 @@
 //! Asynchronous signal handling for clients, the guardian and servers.
 
-use std::fs;
 use std::future::poll_fn;
 use std::io;
 use std::task::Poll;
@@ -8,6 +7,8 @@ use std::task::Poll;
 use nix::sys::signal::SigSet;
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::signal::unix::{self, SignalKind};
+
+use crate::procfs;
 
 /// A listener for a set of signals. A signal that was ignored at startup stays ignored, both in
 /// this process and in the command. This happens under `nohup` and in a shell's background jobs,
@@ -86,9 +87,5 @@ fn stop_self() {
 
 /// Returns whether this process ignores `signal`. For example, SIGHUP is ignored under `nohup`.
 pub(crate) fn is_ignored(signal: i32) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-    // Bit 0 is signal 1.
-    mask & (1 << (signal - 1)) != 0
+    procfs::ignores("self", signal)
 }

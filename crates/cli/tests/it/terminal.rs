@@ -133,6 +133,41 @@ fn ctrl_c_stops_the_background_jobs_of_a_script_before_the_release() {
     terminal.wait_for("code 130");
 }
 
+/// Presses Ctrl-C, which kills the command but makes its child clean up until the file `go` exists.
+/// Returns the process IDs of that child and of its background job.
+fn interrupt_wrapped_worker(home: &Home, terminal: &mut Terminal) -> [i32; 2] {
+    let worker = "trap 'echo $$ > worker; until [ -e go ]; do sleep 0.05; done; : > clean' INT
+        sh -c 'echo $$ > pid; exec sleep 300' & wait";
+    std::fs::write(home.path("job"), worker).expect("write the script");
+    terminal.enter("echo job | $LOCKKEEPER lock x --local -- xargs sh");
+    let background = home.wait_for_number("pid");
+    terminal.press(INTERRUPT);
+    terminal.wait_for("waiting for the processes");
+    [home.wait_for_number("worker"), background]
+}
+
+#[test]
+fn ctrl_c_lets_the_child_of_a_wrapper_clean_up_under_the_lock() {
+    let home = Home::new();
+    let mut terminal = Terminal::open(&home, 200);
+    let processes = interrupt_wrapped_worker(&home, &mut terminal);
+    home.wait_for_holder();
+    std::fs::write(home.path("go"), "").unwrap();
+    home.wait_until_free();
+    assert!(home.path("clean").exists());
+    assert_eq!(processes.map(is_alive), [false; 2]);
+}
+
+#[test]
+fn second_ctrl_c_stops_the_child_of_a_wrapper() {
+    let home = Home::new();
+    let mut terminal = Terminal::open(&home, 200);
+    let processes = interrupt_wrapped_worker(&home, &mut terminal);
+    terminal.press(INTERRUPT);
+    home.wait_until_free();
+    assert_eq!(processes.map(is_alive), [false; 2]);
+}
+
 impl Drop for Terminal {
     fn drop(&mut self) {
         if std::thread::panicking() {
