@@ -112,6 +112,97 @@ fn restored_server_restarts_the_grace_period_if_the_old_cluster_ran_while_it_was
 }
 
 #[test]
+fn scheduled_grace_period_survives_a_restart_and_applies_once() {
+    let mut group = Cluster::of_three(LOCKKEEPER);
+    restore_in_place(&mut group);
+    group.kill(1);
+    [2, 3].into_iter().for_each(|id| group.start_member(id, &[]));
+    group.wait_for_leader(2);
+    group.start_member(1, &[]);
+    group.wait_for_readyz(1, "servers 2 and 3 are in cluster");
+    (1..=3).for_each(|id| group.kill(id));
+
+    group.start_member(1, &[]);
+    group.wait_for_leader(1);
+    group.run(&["try", "x", "--", "true"]).assert(69, &["[LK-SILENT]"]);
+    group.wait_for_readyz(1, "no lock is granted until 2");
+    group.run(&["cluster", "end-silence", "--clients-are-stopped"]).assert(0, &[]);
+    group.kill(1);
+    group.start_member(1, &[]);
+    group.assert_lock_works();
+}
+
+#[test]
+fn old_minority_does_not_restart_the_grace_period() {
+    let mut group = Cluster::of_three(LOCKKEEPER);
+    restore_in_place(&mut group);
+    group.kill(1);
+    group.start_member(2, &[]);
+    // The restored server detects server 2 only after that server has opened its peer port.
+    group.run_at(&group.url_of(&[2]), &["lock", "x", "--wait=5s", "--", "true"]).assert(69, &[]);
+    group.start_member(1, &[]);
+    group.wait_for_readyz(1, "Do not empty this directory");
+    group.kill(2);
+    group.assert_lock_works();
+}
+
+/// Restarts a restored cluster at new addresses, while a client waits for each of its `servers`.
+fn restart_beside_the_old_cluster(servers: &[u64]) {
+    let mut group = Cluster::of_three(LOCKKEEPER);
+    let backup = group.directory().join("backup").display().to_string();
+    group.run(&["cluster", "snapshot", &backup]).assert(0, &[]);
+    (1..=3).for_each(|id| group.signal(id, Signal::STOP));
+    let directory = format!("--data-dir={}", group.data_dir(4).display());
+    let restore = ["cluster", "restore", &backup, &directory, "--id=4", "--clients-are-stopped"];
+    group.run(&restore).assert(0, &[]);
+    group.start(4, &[]);
+    group.wait_for_leader(4);
+    let url = group.url_of(&[4]);
+    for &id in &servers[1..] {
+        group.start(id, &["--join"]);
+        group.run_at(&url, &["cluster", "add", &group.member(id)]).assert(0, &[]);
+    }
+    servers.iter().for_each(|&id| group.kill(id));
+
+    // Server 3 stays frozen, so its probe takes the full timeout.
+    [1, 2].into_iter().for_each(|id| group.signal(id, Signal::CONT));
+    group.wait_for_leader(1);
+    let home = Home::new();
+    let wait_at = |&id: &u64| {
+        home.spawn(&[
+            "lock",
+            "x",
+            "--url",
+            &group.url_of(&[id]),
+            "--wait=90s",
+            "--",
+            "touch",
+            "ran",
+        ])
+    };
+    let waiters: Vec<_> = servers.iter().map(wait_at).collect();
+    servers.iter().for_each(|&id| group.start(id, &[]));
+    group.wait_for_readyz(4, "still running");
+    (1..=3).for_each(|id| group.kill(id));
+    group.wait_for_readyz(4, "no lock is granted until 2");
+    assert!(!home.path("ran").exists(), "a lock was granted while the old cluster was running");
+    group.run_at(&url, &["cluster", "end-silence", "--clients-are-stopped"]).assert(0, &[]);
+    for mut waiter in waiters {
+        assert_eq!(waiter.wait(), Some(0));
+    }
+}
+
+#[test]
+fn restored_server_probes_the_old_cluster_before_its_first_grant() {
+    restart_beside_the_old_cluster(&[4]);
+}
+
+#[test]
+fn three_restored_servers_probe_the_old_cluster_before_their_first_grant() {
+    restart_beside_the_old_cluster(&[4, 5, 6]);
+}
+
+#[test]
 fn separately_restored_servers_do_not_both_serve() {
     let mut group = Cluster::grown_to(LOCKKEEPER, 1);
     let backup = group.data_dir(1).with_file_name("backup").display().to_string();
@@ -128,5 +219,6 @@ fn separately_restored_servers_do_not_both_serve() {
     [2, 3].into_iter().for_each(|id| group.start(id, &[&list]));
     let waits = |id: &u64| group.log(*id).contains("the data directory belongs to cluster");
     let waiting = wait_for("one restored server waits", || [2, 3].into_iter().find(waits));
+    assert!(group.log(waiting).contains("check which cluster has the newer data"));
     assert!(!group.log(waiting).contains("became leader"));
 }

@@ -32,7 +32,7 @@ use futures_util::stream::FuturesUnordered;
 use lockkeeper_core::ClusterId;
 use tokio::time::sleep;
 
-use crate::members::{ClusterAdmin, first_start, restore_grace, standalone};
+use crate::members::{ClusterAdmin, first_start, old_clusters, returned_cluster, standalone};
 use crate::raft::election_backoff;
 use crate::raft::member::MemberRecord;
 use crate::raft::peer::handshake::{self, ProbeResult};
@@ -96,11 +96,12 @@ pub(crate) async fn participate(admin: &Arc<ClusterAdmin>, known: KnownMembers, 
         open(admin, &known, is_fresh).await;
         let beginning = Arc::clone(admin);
         admin.context.spawn(async move { first_start::join_or_bootstrap(&beginning).await });
-    } else if other_servers(admin, &known).is_empty() {
+    } else if other_servers(admin, &known).is_empty() && old_clusters::all(admin).is_empty() {
         open(admin, &known, is_fresh).await;
     } else {
         let rejoining = Arc::clone(admin);
         admin.context.spawn(async move {
+            returned_cluster::detect(&rejoining).await;
             await_own_cluster(&rejoining, &known).await;
             if known.is_only_voter(&rejoining) {
                 await_no_rival_cluster(&rejoining, &known).await;
@@ -187,7 +188,7 @@ impl<'a> Waiting<'a> {
 }
 
 /// Waits until a server with existing data may participate in its cluster.
-async fn await_own_cluster(admin: &ClusterAdmin, known: &KnownMembers) {
+async fn await_own_cluster(admin: &Arc<ClusterAdmin>, known: &KnownMembers) {
     let mut waiting = Waiting::new(admin);
     let others = other_servers(admin, known);
     loop {
@@ -205,7 +206,7 @@ async fn await_own_cluster(admin: &ClusterAdmin, known: &KnownMembers) {
 /// Opens the peer port and probes the other servers again before a sole voter elects itself. If
 /// separately restored servers start at the same time, they cannot detect each other until their
 /// peer ports are open.
-async fn await_no_rival_cluster(admin: &ClusterAdmin, known: &KnownMembers) {
+async fn await_no_rival_cluster(admin: &Arc<ClusterAdmin>, known: &KnownMembers) {
     admin.consensus.contacts.is_open.send_replace(true);
     let (mut waiting, others) = (Waiting::new(admin), other_servers(admin, known));
     while let Err(conflict) = check_other_clusters(admin, known, &others).await {
@@ -246,7 +247,7 @@ async fn find_copy(admin: &ClusterAdmin, known: &KnownMembers) -> Option<String>
 /// Checks that no other cluster has more of the known servers as members than this server's cluster
 /// does.
 async fn check_other_clusters(
-    admin: &ClusterAdmin,
+    admin: &Arc<ClusterAdmin>,
     known: &KnownMembers,
     others: &BTreeSet<(NodeId, String)>,
 ) -> Result<(), Conflict> {
@@ -289,15 +290,19 @@ async fn check_other_clusters(
         "the data directory belongs to cluster {ours}, but {} in cluster {cluster}",
         named(&servers)
     );
-    Err(conflict_with(admin, known, (cluster, is_successor), &what))
+    for old in old_clusters::all(admin).iter() {
+        if old.cluster == cluster && old_clusters::is_majority(old, servers.len()) {
+            returned_cluster::pause(admin, old).await;
+        }
+    }
+    Err(conflict_with(admin, cluster, is_successor, &what))
 }
 
-/// Adds advice to the description of a conflict. If this server's cluster was restored from the
-/// other one, also schedules a new restore grace period.
+/// Adds advice to the description of a conflict.
 fn conflict_with(
     admin: &ClusterAdmin,
-    known: &KnownMembers,
-    (cluster, is_successor): (ClusterId, bool),
+    cluster: ClusterId,
+    is_successor: bool,
     what: &str,
 ) -> Conflict {
     let id = admin.context.config.id;
@@ -312,21 +317,23 @@ fn conflict_with(
              this server"
         ));
     }
-    let old_clusters = admin.consensus.replica.lock().state.old_clusters().clone();
-    let Some(old) = old_clusters.iter().find(|old| old.cluster == cluster) else {
+    let old_clusters = old_clusters::all(admin);
+    if old_clusters.iter().any(|old| old.cluster == cluster) {
         return Conflict::Current(format!(
-            "{what}. To join that cluster, remove this server from it (`lockkeeper cluster remove \
-             {id}`), {rejoin}. To keep the current cluster, remove the other servers from the \
-             `cluster` setting, or stop them"
+            "{what}, from which it was restored. Stop those servers permanently. Do not empty this \
+             directory, which has the changes since the restore"
         ));
-    };
-    // With more voters, the leader detects the old cluster.
-    if known.is_only_voter(admin) {
-        restore_grace::schedule_restart(admin, old);
     }
+    // Two restores of the same backup have no record of each other.
+    let warning = if old_clusters.is_empty() {
+        ""
+    } else {
+        " This cluster was restored from a backup, so first check which cluster has the newer data."
+    };
     Conflict::Current(format!(
-        "{what}, from which it was restored. Stop those servers permanently, and keep this server \
-         running. Do not empty this directory, which has the changes since the restore"
+        "{what}.{warning} To join that cluster, remove this server from it (`lockkeeper cluster \
+         remove {id}`), {rejoin}. To keep the current cluster, remove the other servers from the \
+         `cluster` setting, or stop them"
     ))
 }
 

@@ -18,6 +18,7 @@ pub(crate) mod own_address;
 pub(crate) mod preferred_leader;
 pub(crate) mod quorum_check;
 pub(crate) mod restore_grace;
+mod returned_cluster;
 mod standalone;
 
 use std::collections::BTreeMap;
@@ -47,8 +48,7 @@ pub(crate) struct ClusterAdmin {
     /// The reason why this server cannot participate in a cluster yet, or `None` if it is not
     /// waiting.
     pub(crate) startup_wait: Mutex<Option<String>>,
-    /// An old cluster that was running when this server started as the only voter. Client commands
-    /// are paused until the restore grace period has been restarted.
+    /// The old cluster for which client commands are paused. See [`returned_cluster`].
     pub(crate) returned_old_cluster: Mutex<Option<OldCluster>>,
     /// The reason why this leader cannot commit, if the cause is its network.
     pub(crate) leader_problem: Mutex<Option<&'static str>>,

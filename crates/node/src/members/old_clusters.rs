@@ -5,9 +5,11 @@
 //! A restore fails if a server of the old cluster responds. However, the old servers may only have
 //! been partitioned at the time, so the leader keeps probing them for the lifetime of the cluster.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use lockkeeper_core::OldCluster;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::sleep;
@@ -17,6 +19,15 @@ use crate::raft::peer::handshake;
 
 /// Interval between two rounds of probes.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
+
+/// Returns the clusters from which this cluster was restored.
+pub(super) fn all(admin: &ClusterAdmin) -> Arc<[OldCluster]> {
+    admin.consensus.replica.lock().state.old_clusters().clone()
+}
+
+pub(super) fn is_majority(old: &OldCluster, servers: usize) -> bool {
+    2 * servers > old.voters.len()
+}
 
 /// Waits until a majority of an old cluster's voters responds.
 pub(crate) async fn await_running(admin: &ClusterAdmin) -> OldCluster {
@@ -28,17 +39,21 @@ pub(crate) async fn await_running(admin: &ClusterAdmin) -> OldCluster {
     }
 }
 
-/// Returns an old cluster in which a majority of voters responds, if any.
+/// Returns an old cluster as soon as a majority of its voters has responded.
 pub(crate) async fn find_running(admin: &ClusterAdmin) -> Option<OldCluster> {
-    let old_clusters = admin.consensus.replica.lock().state.old_clusters().clone();
+    let old_clusters = all(admin);
+    let mut probes = FuturesUnordered::new();
     for old in old_clusters.iter() {
-        let calls = old.voters.iter().filter(|(_, address)| !address.is_empty());
-        let calls = calls.map(|(id, address)| async move {
-            let found = handshake::cluster_at(&admin.context.environment, *id, address).await;
-            found == Some(old.cluster)
-        });
-        let responding = join_all(calls).await.into_iter().filter(|responds| *responds).count();
-        if 2 * responding > old.voters.len() {
+        for (id, address) in old.voters.iter().filter(|(_, address)| !address.is_empty()) {
+            let probe = handshake::cluster_at(&admin.context.environment, *id, address);
+            probes.push(async move { (probe.await == Some(old.cluster)).then_some(old) });
+        }
+    }
+    let mut responses = Vec::new();
+    while let Some(found) = probes.next().await {
+        let Some(old) = found else { continue };
+        responses.push(old.cluster);
+        if is_majority(old, responses.iter().filter(|id| **id == old.cluster).count()) {
             return Some(old.clone());
         }
     }
@@ -53,7 +68,7 @@ pub(crate) fn running_servers(admin: &ClusterAdmin) -> String {
         let members = metrics.membership_config.membership().nodes();
         members.map(|(_, node)| node.peer_address.clone()).collect()
     };
-    let old_clusters = admin.consensus.replica.lock().state.old_clusters().clone();
+    let old_clusters = all(admin);
     let mut voters: Vec<&(u64, String)> = old_clusters.iter().flat_map(|old| &old.voters).collect();
     voters.sort_unstable();
     voters.dedup();

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use crate::Unavailable;
 use crate::commands::RETRY;
-use crate::members::{ClusterAdmin, compatibility, old_clusters};
+use crate::members::{ClusterAdmin, compatibility, old_clusters, returned_cluster};
 
 /// The bounds on the interval at which progress is written to the Raft log. Within these bounds,
 /// the interval is 10% of the elapsed time.
@@ -70,19 +70,12 @@ pub(crate) async fn keep(admin: Arc<ClusterAdmin>, term: u64) {
     }
 }
 
-/// Makes the only voter restart the restore grace period before it commits a client command. The
-/// old cluster has run while this server could not lead, so its clients may hold locks.
-pub(crate) fn schedule_restart(admin: &ClusterAdmin, old_cluster: &OldCluster) {
-    admin.proposer.set_paused(true);
-    *admin.returned_old_cluster.lock() = Some(old_cluster.clone());
-}
-
+/// Restarts the grace period if an old cluster was running when this server started.
 async fn restart_if_scheduled(admin: &ClusterAdmin, term: u64) {
     let Some(old_cluster) = admin.returned_old_cluster.lock().clone() else { return };
     while admin.tracker.expiry.term() == Some(term) {
         if is_suspended(admin) {
-            *admin.returned_old_cluster.lock() = None;
-            return admin.proposer.set_paused(false);
+            return returned_cluster::resume(admin).await;
         }
         suspend(admin, term, &old_cluster).await;
         sleep(RETRY).await;

@@ -13,7 +13,6 @@ use crate::members::ClusterAdmin;
 use crate::members::first_start::BOOTSTRAP_SERVER;
 use crate::{NodeConfig, Start};
 
-/// An empty file. It is not a field of `identity`, because earlier releases reject unknown fields.
 const MARKER: &str = "cluster-exists";
 
 /// Returns whether this server would bootstrap an empty directory without querying any peer.
@@ -25,24 +24,16 @@ pub(super) fn is_configured(config: &NodeConfig) -> bool {
 
 /// Durably records that an existing cluster has contacted this empty server.
 pub(super) async fn record_contact(admin: &ClusterAdmin) -> io::Result<()> {
-    let disk = Arc::clone(&admin.context.environment.disk);
-    let directory = admin.context.config.data_dir.clone();
-    let write = move || {
-        disk.open(&directory.join(MARKER), true)?.sync_data()?;
-        disk.sync_dir(&directory)
-    };
-    admin.storage.run_locked(write).await
+    admin.storage.create_marker(MARKER).await
 }
 
 /// Checks that no existing cluster contacted this server before its last restart.
 pub(super) async fn check_never_contacted(admin: &ClusterAdmin) -> Result<(), String> {
-    let disk = Arc::clone(&admin.context.environment.disk);
-    let path = admin.context.config.data_dir.join(MARKER);
-    let shown = path.display().to_string();
-    match admin.storage.run_locked(move || disk.open(&path, false).map(drop)).await {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+    let shown = admin.context.config.data_dir.join(MARKER).display().to_string();
+    match admin.storage.has_marker(MARKER).await {
+        Ok(false) => Ok(()),
         Err(error) => Err(format!("cannot read {shown}: {error}")),
-        Ok(()) => Err(format!(
+        Ok(true) => Err(format!(
             "the data directory is empty, but an existing cluster contacted this server before its \
              restart. If the disk is not mounted, mount it and restart. If the data is lost, \
              remove this server from that cluster and add it again. To create a new cluster, stop \
