@@ -229,3 +229,25 @@ fn peers_connect_to_the_advertised_address() {
     group.kill(3);
     group.assert_lock_works();
 }
+
+#[test]
+fn voter_that_keeps_its_identity_but_loses_its_log_exits() {
+    let mut group = Cluster::grown_to(LOCKKEEPER, 2);
+    group.start_member(3, &[]);
+    let identity = group.data_dir(3).join("identity");
+    let before_joining = fs::read(&identity).unwrap();
+    group.run(&["cluster", "add", &group.member(3)]).assert(0, &[]);
+    group.run_at(&group.url_of(&[3]), &["lock", "x", "--wait=60s", "--", "true"]).assert(0, &[]);
+
+    for saved in [fs::read(&identity).unwrap(), before_joining] {
+        group.kill(3);
+        fs::remove_dir_all(group.data_dir(3)).unwrap();
+        fs::create_dir(group.data_dir(3)).unwrap();
+        fs::write(&identity, saved).unwrap();
+        let logged = group.log(3).len();
+        group.respawn(3);
+        assert!(!wait_for("server 3 exits", || group.exit_status(3)).success());
+        assert!(group.log(3)[logged..].contains("rolled back to an earlier state"));
+    }
+    group.run_at(&group.url_of(&[1]), &["try", "y", "--", "true"]).assert(0, &[]);
+}

@@ -92,11 +92,21 @@ pub(crate) async fn participate(admin: &Arc<ClusterAdmin>, known: KnownMembers, 
     if standalone::is_configured(&admin.context.config) {
         admin.context.spawn(standalone::warn_when_grown(Arc::clone(admin)));
     }
-    if known.is_empty() {
+    let has_peers = !other_servers(admin, &known).is_empty();
+    if known.is_empty() && has_peers && !admin.storage.identity.is_new {
+        let restarted = Arc::clone(admin);
+        admin.context.spawn(async move {
+            if let Some(why) = find_lost_log(&restarted, &known).await {
+                return stop_as_outdated(&restarted, why);
+            }
+            open(&restarted, &known, is_fresh).await;
+            first_start::join_or_bootstrap(&restarted).await;
+        });
+    } else if known.is_empty() {
         open(admin, &known, is_fresh).await;
         let beginning = Arc::clone(admin);
         admin.context.spawn(async move { first_start::join_or_bootstrap(&beginning).await });
-    } else if other_servers(admin, &known).is_empty() && old_clusters::all(admin).is_empty() {
+    } else if !has_peers && old_clusters::all(admin).is_empty() {
         open(admin, &known, is_fresh).await;
     } else {
         let rejoining = Arc::clone(admin);
@@ -244,6 +254,28 @@ async fn find_copy(admin: &ClusterAdmin, known: &KnownMembers) -> Option<String>
     })
 }
 
+/// Returns an error message if a leader has replicated entries to this directory, which has none.
+/// The directory has kept its ID, so the other servers would count its votes.
+async fn find_lost_log(admin: &ClusterAdmin, known: &KnownMembers) -> Option<String> {
+    let others = other_servers(admin, known);
+    let last_index = known.last_index.or(Some(0));
+    let mut probes = FuturesUnordered::new();
+    for (id, address) in &others {
+        probes.push(handshake::probe_cluster(&admin.consensus, *id, address, last_index));
+    }
+    while let Some(found) = probes.next().await {
+        if let ProbeResult::StaleCopy { why } = found {
+            return Some(why);
+        }
+    }
+    None
+}
+
+fn stop_as_outdated(admin: &ClusterAdmin, why: String) {
+    let what = format!("the data directory {}", admin.context.config.data_dir.display());
+    admin.context.fail(Fault::Corrupted { what, detail: why });
+}
+
 /// Checks that no other cluster has more of the known servers as members than this server's cluster
 /// does.
 async fn check_other_clusters(
@@ -272,9 +304,7 @@ async fn check_other_clusters(
                 successors.extend(is_successor.then_some(cluster.0));
             }
             ProbeResult::StaleCopy { why } => {
-                let what =
-                    format!("the data directory {}", admin.context.config.data_dir.display());
-                admin.context.fail(Fault::Corrupted { what, detail: why });
+                stop_as_outdated(admin, why);
                 return Err(Conflict::Current("the data directory is an outdated copy".to_owned()));
             }
             ProbeResult::Empty(_) | ProbeResult::Itself | ProbeResult::NoResponse(_) => {}

@@ -32,6 +32,8 @@ pub(crate) struct Identity {
     directory: PathBuf,
     disk: Arc<dyn Disk>,
     record: Arc<Mutex<Record>>,
+    /// Whether the identity was created at this start.
+    pub(crate) is_new: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,6 +71,7 @@ impl Identity {
             ))
         };
         let found = read(directory, &*disk).map_err(failed)?;
+        let is_new = found.is_none();
         let record = match found {
             Some(text) => {
                 let record = parse(&text).map_err(foreign)?;
@@ -91,6 +94,7 @@ impl Identity {
             directory: directory.to_owned(),
             disk,
             record: Arc::new(Mutex::new(record.clone())),
+            is_new,
         };
         identity.write(&record).map_err(failed)?;
         Ok(identity)

@@ -92,6 +92,12 @@ pub(crate) fn check_caller(
         // A member of an earlier release that has no cluster ID yet, but whose directory is known.
         None if consensus.storage.identity.is_known_dir(node, directory) => {}
         _ => {
+            // A member's directory may have been rolled back to before it had the cluster ID.
+            if let Purpose::Return { last_index } = purpose
+                && consensus.storage.identity.is_known_dir(node, directory)
+            {
+                check_returning(consensus, node, last_index)?;
+            }
             if let Some(theirs) = cluster.filter(|theirs| is_bootstrapped(*theirs))
                 && !matches!(purpose, Purpose::Probe | Purpose::Return { .. })
             {
