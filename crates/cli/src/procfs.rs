@@ -15,8 +15,17 @@ pub(crate) fn process_group(process: Pid) -> Option<i32> {
 
 /// Returns whether `process`, which is an ID or `self`, ignores `signal`.
 pub(crate) fn ignores(process: impl Display, signal: i32) -> bool {
+    is_in_mask(process, "SigIgn:", signal)
+}
+
+/// Returns whether `process` has a handler for `signal`.
+pub(crate) fn catches(process: Pid, signal: i32) -> bool {
+    is_in_mask(process, "SigCgt:", signal)
+}
+
+fn is_in_mask(process: impl Display, field: &str, signal: i32) -> bool {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = status.lines().find_map(|line| line.strip_prefix(field));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
     // Bit 0 is signal 1.
     mask & (1 << (signal - 1)) != 0

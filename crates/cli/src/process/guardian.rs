@@ -500,7 +500,7 @@ impl Guardian<'_> {
         // A wrapper such as `xargs` dies from Ctrl-C while its child is still cleaning up.
         let interrupt = self.processes.fatal_interrupt();
         let must_all_end = self.stop.is_some() || self.job.waits_for_all || interrupt.is_some();
-        let is_handled = interrupt.is_some_and(|signal| !self.processes.is_handling(signal));
+        let is_handled = interrupt.is_some() && !self.processes.has_foreground_process();
         if (self.is_cancelled || is_handled) && self.stop.is_none() {
             // The command was interrupted. Stop its remaining processes before the next holder
             // starts.

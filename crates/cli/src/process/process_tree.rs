@@ -26,7 +26,7 @@ use rustix::process::{
 
 use crate::connect::embedded;
 use crate::process::recorder::Recorder;
-use crate::procfs::{ignores, process_group};
+use crate::procfs::{catches, ignores, process_group};
 
 /// The variables that name a command's locks. A nested command must not inherit any of them.
 pub(crate) const LOCK_VARIABLES: [&str; 3] =
@@ -108,12 +108,20 @@ impl ProcessTree {
         matches!(signal, Signal::INT | Signal::QUIT).then_some(signal)
     }
 
-    /// Returns whether an orphan may still be handling a terminal signal. A script's background
-    /// jobs ignore such signals, and other process groups do not receive them.
-    pub(crate) fn is_handling(&self, signal: Signal) -> bool {
-        let mut orphans = children(getpid()).into_iter();
-        orphans
-            .any(|orphan| process_group(orphan) == self.group && !ignores(orphan, signal.as_raw()))
+    /// Returns whether a descendant may still be handling a terminal signal. Other process groups
+    /// do not receive such signals. A script's background jobs ignore both SIGINT and SIGQUIT,
+    /// whereas a handler that protects its cleanup usually ignores only SIGINT.
+    pub(crate) fn has_foreground_process(&self) -> bool {
+        let [interrupt, quit] = [Signal::INT, Signal::QUIT].map(Signal::as_raw);
+        let mut all = descendants(getpid());
+        all.retain(|(_, process)| process_group(*process) == self.group);
+        all.into_iter().any(|(parent, process)| {
+            if ignores(process, interrupt) {
+                return !ignores(process, quit);
+            }
+            // Bash restores the default action in the children of a background subshell.
+            parent == getpid() || catches(process, interrupt)
+        })
     }
 
     /// Sends a signal to every descendant in the job's process group, as a terminal would. Also

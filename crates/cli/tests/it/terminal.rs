@@ -133,6 +133,19 @@ fn ctrl_c_stops_the_background_jobs_of_a_script_before_the_release() {
     terminal.wait_for("code 130");
 }
 
+#[test]
+fn ctrl_c_stops_a_background_loop_whose_children_do_not_ignore_it() {
+    let home = Home::new();
+    let mut terminal = Terminal::open(&home, 80);
+    let job = "(echo $BASHPID > pid; while :; do sleep 0.2; done) & wait";
+    std::fs::write(home.path("job"), job).unwrap();
+    terminal.enter("$LOCKKEEPER lock x --local -- bash job");
+    let subshell = home.wait_for_number("pid");
+    terminal.press(INTERRUPT);
+    home.wait_until_free();
+    assert!(!is_alive(subshell), "the loop runs without the lock");
+}
+
 /// Presses Ctrl-C, which kills the command but makes its child clean up until the file `go` exists.
 /// Returns the process IDs of that child and of its background job.
 fn interrupt_wrapped_worker(home: &Home, terminal: &mut Terminal) -> [i32; 2] {
@@ -156,6 +169,25 @@ fn ctrl_c_lets_the_child_of_a_wrapper_clean_up_under_the_lock() {
     home.wait_until_free();
     assert!(home.path("clean").exists());
     assert_eq!(processes.map(is_alive), [false; 2]);
+}
+
+#[test]
+fn ctrl_c_waits_for_a_foreground_process_that_ignores_it() {
+    // The second parent behaves like `system()`, which ignores both signals while its child runs.
+    for parent in ["trap '' INT; sh work", "trap '' INT QUIT; env --default-signal sh work"] {
+        let home = Home::new();
+        let mut terminal = Terminal::open(&home, 200);
+        let work = "trap : INT; echo $$ > pid; until [ -e go ]; do sleep 0.05; done; : > clean";
+        std::fs::write(home.path("work"), work).unwrap();
+        std::fs::write(home.path("job"), format!("{parent}; exit")).unwrap();
+        terminal.enter("echo job | $LOCKKEEPER lock x --local -- xargs sh");
+        home.wait_for_number("pid");
+        terminal.press(INTERRUPT);
+        terminal.wait_for("waiting for the processes");
+        std::fs::write(home.path("go"), "").unwrap();
+        home.wait_until_free();
+        assert!(home.path("clean").exists(), "{parent}");
+    }
 }
 
 #[test]
