@@ -146,8 +146,8 @@ fn old_minority_does_not_restart_the_grace_period() {
     group.assert_lock_works();
 }
 
-/// Restarts a restored cluster at new addresses, while a client waits for each of its `servers`.
-fn restart_beside_the_old_cluster(servers: &[u64]) {
+/// Restores a cluster as `servers`, stops them, and resumes a majority of the old cluster.
+fn resume_the_old_cluster(servers: &[u64]) -> Cluster {
     let mut group = Cluster::of_three(LOCKKEEPER);
     let backup = group.directory().join("backup").display().to_string();
     group.run(&["cluster", "snapshot", &backup]).assert(0, &[]);
@@ -167,7 +167,32 @@ fn restart_beside_the_old_cluster(servers: &[u64]) {
     // Server 3 stays frozen, so its probe takes the full timeout.
     [1, 2].into_iter().for_each(|id| group.signal(id, Signal::CONT));
     group.wait_for_leader(1);
-    let home = Home::new();
+    group
+}
+
+#[test]
+fn follower_that_found_the_old_cluster_restarts_the_grace_period() {
+    let mut group = resume_the_old_cluster(&[4, 5, 6]);
+    group.start(6, &[]);
+    wait_for("server 6 stores its marker", || {
+        let mut files = std::fs::read_dir(group.data_dir(6)).unwrap().flatten();
+        files.find(|file| file.file_name().to_string_lossy().starts_with("old-cluster-"))
+    });
+    [6, 1, 2, 3].into_iter().for_each(|id| group.kill(id));
+    [4, 5].into_iter().for_each(|id| group.start(id, &[]));
+    group.wait_for_leader(4);
+
+    group.start(6, &[]);
+    group.wait_for_readyz(4, "no lock is granted until 2");
+    let url = group.url_of(&[6]);
+    group.run_at(&url, &["cluster", "end-silence", "--clients-are-stopped"]).assert(0, &[]);
+    group.run_at(&url, &["try", "x", "--", "true"]).assert(0, &[]);
+}
+
+/// Restarts a restored cluster at new addresses, while a client waits for each of its `servers`.
+fn restart_beside_the_old_cluster(servers: &[u64]) {
+    let mut group = resume_the_old_cluster(servers);
+    let (home, url) = (Home::new(), group.url_of(&[4]));
     let wait_at = |&id: &u64| {
         home.spawn(&[
             "lock",

@@ -3,16 +3,24 @@
 //! The old cluster's clients may hold locks, but the restored cluster needs a leader to restart the
 //! [restore grace period](super::restore_grace). Until then, the server pauses its clients'
 //! commands. A marker preserves the pause across restarts, because the old servers may have stopped
-//! by then.
+//! by then. For the same reason, another leader may never find them, so a follower with a marker
+//! requests the leadership.
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lockkeeper_core::OldCluster;
 use tokio::time::sleep;
 
 use crate::Fault;
-use crate::members::{ClusterAdmin, old_clusters};
+use crate::members::{ClusterAdmin, leadership_transfer, membership, old_clusters};
+
+/// How often a follower checks whether the leader has restarted the grace period.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How many times a follower requests the leadership. A learner or a witness never receives it.
+const TRANSFER_ATTEMPTS: u32 = 5;
 
 /// Pauses client commands if an old cluster is running, or was running before a restart. Must
 /// complete before this server takes part in an election.
@@ -36,6 +44,11 @@ pub(super) async fn pause(admin: &Arc<ClusterAdmin>, old: &OldCluster) {
     }
     *admin.returned_old_cluster.lock() = Some(old.clone());
     admin.proposer.set_paused(true);
+    tracing::error!(
+        cluster = %old.cluster,
+        "the original cluster has run since the restore, so its clients may hold locks: the \
+         restore grace period will restart"
+    );
     if let Err(error) = admin.storage.create_marker(&marker(old)).await {
         return fail(admin, old, &error);
     }
@@ -50,19 +63,39 @@ pub(super) async fn resume(admin: &ClusterAdmin) {
     }
 }
 
-/// Resumes once another server has led for long enough to have probed the old cluster.
+/// Resumes if another leader has restarted the grace period, and otherwise replaces that leader.
 async fn resume_as_follower(admin: Arc<ClusterAdmin>) {
-    let followed_term = || {
-        let leader = admin.consensus.active_leader()?;
-        (leader != admin.context.config.id).then(|| admin.consensus.leadership().term)
-    };
+    let id = admin.context.config.id;
+    let is_follower = || admin.consensus.active_leader().is_some_and(|leader| leader != id);
+    let mut attempts = 0;
     while admin.returned_old_cluster.lock().is_some() {
-        let before = followed_term();
-        sleep(old_clusters::INTERVAL).await;
-        if before.is_some() && before == followed_term() {
-            resume(&admin).await;
+        // Allow a new leader one interval to act on its own marker.
+        let was_follower = is_follower();
+        sleep(CHECK_INTERVAL).await;
+        if !was_follower || admin.proposer.reads.wait().await.is_err() || !is_follower() {
+            continue;
         }
+        if has_just_restarted(&admin) {
+            return resume(&admin).await;
+        }
+        if attempts == TRANSFER_ATTEMPTS {
+            tracing::error!(
+                "this server cannot become the leader to restart the restore grace period: stop \
+                 the original cluster's servers and clients"
+            );
+            return resume(&admin).await;
+        }
+        attempts += 1;
+        let request = leadership_transfer::transfer_request(&admin, Some(id));
+        // The next round checks the result.
+        let _ = membership::request_change(&admin, request).await;
     }
+}
+
+fn has_just_restarted(admin: &ClusterAdmin) -> bool {
+    admin.consensus.replica.lock().state.silence().is_some_and(|grace| {
+        grace.is_renewed && Duration::from_millis(grace.passed_ms) < old_clusters::INTERVAL
+    })
 }
 
 fn marker(old: &OldCluster) -> String {
