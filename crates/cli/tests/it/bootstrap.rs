@@ -239,7 +239,10 @@ fn voter_that_keeps_its_identity_but_loses_its_log_exits() {
     group.run(&["cluster", "add", &group.member(3)]).assert(0, &[]);
     group.run_at(&group.url_of(&[3]), &["lock", "x", "--wait=60s", "--", "true"]).assert(0, &[]);
 
-    for saved in [fs::read(&identity).unwrap(), before_joining] {
+    for (saved, error) in [
+        (fs::read(&identity).unwrap(), "the Raft log (log/*.log) is missing"),
+        (before_joining, "rolled back to an earlier state"),
+    ] {
         group.kill(3);
         fs::remove_dir_all(group.data_dir(3)).unwrap();
         fs::create_dir(group.data_dir(3)).unwrap();
@@ -247,7 +250,7 @@ fn voter_that_keeps_its_identity_but_loses_its_log_exits() {
         let logged = group.log(3).len();
         group.respawn(3);
         assert!(!wait_for("server 3 exits", || group.exit_status(3)).success());
-        assert!(group.log(3)[logged..].contains("rolled back to an earlier state"));
+        assert!(group.log(3)[logged..].contains(error));
     }
     group.run_at(&group.url_of(&[1]), &["try", "y", "--", "true"]).assert(0, &[]);
 }

@@ -27,6 +27,7 @@ use crate::storage::dir_lock::DirLock;
 use crate::storage::disk_space::DiskSpace;
 use crate::storage::identity::Identity;
 use crate::storage::log::{Log, LogOptions};
+use crate::storage::lost_log::open_unless_lost;
 use crate::storage::snapshot::SnapshotStore;
 use crate::storage::snapshots::Snapshots;
 use crate::{
@@ -149,10 +150,15 @@ fn open(
     let disk = Arc::clone(&environment.disk);
     let snapshots = SnapshotStore::new(config.data_dir.join("snapshots"), disk);
     let (newest, state) = snapshots.load()?.unzip();
-    let log_directory = config.data_dir.join("log");
     // The log store caches the latest entries.
     let options = LogOptions { segment_bytes: config.segment_bytes, cache_bytes: LOG_CACHE_BYTES };
-    let (log, recovered) = Log::open(&log_directory, options, &environment, dir_lock.share())?;
+    let (log, recovered) = open_unless_lost(
+        &config.data_dir,
+        &*environment.disk,
+        identity.cluster(),
+        newest.as_ref().map(|snapshot| &snapshot.meta),
+        |directory| Log::open(directory, options, &environment, dir_lock.share()),
+    )?;
     let purged = recovered.purged.as_ref().map(|(purged, _)| *purged);
     check_for_gap(&config, purged, newest.as_ref().map_or(0, |snapshot| snapshot.meta.index()))?;
     let store = LogStore::new(log.clone(), &recovered, &environment)?;

@@ -80,8 +80,15 @@ async fn read(directory: &Path, environment: &Environment) -> Result<Backup, Sta
     let server = identity::server_of(directory, &**disk)?;
     let snapshot = SnapshotStore::new(directory.join("snapshots"), Arc::clone(disk)).load()?;
     let (meta, state) = snapshot.map(|(file, state)| (file.meta, state)).unwrap_or_default();
-    let (log, _) = Log::open(&directory.join("log"), LogOptions::default(), environment, held)?;
-    let replayed = replay(&log, Backup { meta, state, servers_read: vec![server] });
+    let backup = Backup { meta, state, servers_read: vec![server] };
+    let log = directory.join("log");
+    // Creating an empty log would hide its loss from the server's next start.
+    if !Log::exists(&log, &**disk)? {
+        let is_empty = || StartError::Config(format!("{name} has neither a log nor a snapshot"));
+        return backup.meta.last.map(|_| backup).ok_or_else(is_empty);
+    }
+    let (log, _) = Log::open(&log, LogOptions::default(), environment, held)?;
+    let replayed = replay(&log, backup);
     log.close().await;
     replayed
         .map_err(|detail| Fault::Corrupted { what: format!("the log in {name}"), detail }.into())

@@ -8,18 +8,27 @@ use std::sync::Arc;
 use super::Storage;
 use crate::Disk;
 
+pub(super) fn exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
+    match disk.open(path, false) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        opened => opened.map(|_| true),
+    }
+}
+
+/// Creates a marker. The caller must sync the directory.
+pub(super) fn create(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    disk.open(path, true)?.sync_data()
+}
+
 impl Storage {
     pub(crate) async fn has_marker(&self, name: &str) -> io::Result<bool> {
         let disk = Arc::clone(&self.context.environment.disk);
         let path = self.context.config.data_dir.join(name);
-        match self.run_locked(move || disk.open(&path, false).map(drop)).await {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            opened => opened.map(|()| true),
-        }
+        self.run_locked(move || exists(&*disk, &path)).await
     }
 
     pub(crate) async fn create_marker(&self, name: &str) -> io::Result<()> {
-        self.change_durably(name, |disk, path| disk.open(path, true)?.sync_data()).await
+        self.change_durably(name, create).await
     }
 
     pub(crate) async fn remove_marker(&self, name: &str) -> io::Result<()> {

@@ -41,6 +41,11 @@ impl Meta {
         self.last.map_or(0, |id| id.1)
     }
 
+    /// Returns whether a restore or an import wrote the snapshot. No leader has term 0.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.last.is_some_and(|id| id.0 == 0)
+    }
+
     /// Validates the membership, which may come from untrusted input.
     pub(crate) fn is_consistent(&self) -> bool {
         self.members.are_consistent()

@@ -5,6 +5,7 @@ pub(crate) mod dir_lock;
 pub(crate) mod disk_space;
 pub(crate) mod identity;
 pub(crate) mod log;
+pub(crate) mod lost_log;
 mod markers;
 pub(crate) mod meta;
 pub(crate) mod snapshot;

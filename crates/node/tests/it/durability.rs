@@ -289,6 +289,50 @@ fn corrupted_log_prevents_startup() {
     let Err(StartError::Fault(Fault::Corrupted { .. })) = &refused else { panic!("{refused:?}") };
 }
 
+fn delete_log(cluster: &mut Cluster) {
+    cluster.stop(1);
+    files(cluster, "log").iter().for_each(|file| fs::remove_file(file).unwrap());
+}
+
+fn assert_log_is_missing(cluster: &Cluster) {
+    let error = cluster.try_start(cluster.config(1)).map(|_| ()).unwrap_err().to_string();
+    assert!(error.contains("the Raft log (log/*.log) is missing"), "{error}");
+}
+
+#[test]
+fn deleted_log_prevents_startup() {
+    let mut cluster = Cluster::single();
+    Client::open(cluster.node(1)).acquire_free("lost");
+    delete_log(&mut cluster);
+    assert_log_is_missing(&cluster);
+    assert_log_is_missing(&cluster);
+}
+
+#[test]
+fn snapshot_without_its_log_can_only_be_restored() {
+    let mut cluster = Cluster::single();
+    let mut client = Client::open(cluster.node(1));
+    cluster.nodes[&1].run(async |node| node.snapshot().await).unwrap();
+    let (_, lost_token) = client.acquire_free("x");
+    delete_log(&mut cluster);
+    assert_log_is_missing(&cluster);
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (environment, directories) = (Environment::system(), [cluster.directory(1)]);
+    let (backup, _) = runtime.block_on(Backup::from_data_dirs(&directories, &environment)).unwrap();
+    assert_log_is_missing(&cluster);
+    let mut restored = Cluster::empty();
+    backup.restore(&restored.config(1), &environment, OldClients::Stopped).unwrap();
+    restored.start(1);
+    restored.leader();
+    assert!(Client::open(restored.node(1)).acquire_free("x").1 > lost_token);
+
+    // A restored directory may lack a log only at its first start.
+    restored.stop(1);
+    fs::remove_dir_all(restored.directory(1).join("log")).unwrap();
+    assert_log_is_missing(&restored);
+}
+
 #[test]
 fn corrupted_snapshot_prevents_startup() {
     let mut cluster = Cluster::single();

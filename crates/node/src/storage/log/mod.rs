@@ -51,10 +51,10 @@ use tokio::sync::oneshot;
 
 use self::format::{Header, Kind, RECORD_HEADER_BYTES};
 use self::persisted::Location;
-use self::segment::{Segment, SegmentAllocator, SegmentAllocatorHandle, disk_fault};
+use self::segment::{Name, Segment, SegmentAllocator, SegmentAllocatorHandle, disk_fault};
 use self::shared::{Change, Done, Shared};
 use self::writer::{Tail, Writer};
-use crate::{Clock, Environment, Fault};
+use crate::{Clock, Disk, Environment, Fault};
 
 /// A log entry with an opaque body.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,6 +143,12 @@ struct Inner {
 }
 
 impl Log {
+    /// Returns whether `directory` contains a segment.
+    pub(crate) fn exists(directory: &Path, disk: &dyn Disk) -> Result<bool, Fault> {
+        let files = disk.list(directory).map_err(|e| disk_fault(directory, "reading", &e))?;
+        Ok(files.iter().any(|path| matches!(Name::of(path), Some(Name::Log(_)))))
+    }
+
     /// Opens or creates the log in `directory`. Scans the whole log, which takes linear time and 16
     /// bytes of memory per entry. `held` is dropped only after the log threads have exited.
     ///

@@ -217,7 +217,7 @@ fn missing_segment_is_rejected() {
     let needed = &segments[..segments.len() - 2];
     for path in needed {
         let damaged = disk.copy();
-        crate::Disk::remove(&damaged, path).unwrap();
+        Disk::remove(&damaged, path).unwrap();
         let fault = contents(&damaged).expect_err("entries are missing");
         assert!(fault.to_string().contains("missing"), "{fault}");
     }
