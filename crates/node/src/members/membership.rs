@@ -119,6 +119,12 @@ pub(crate) async fn change(
         {
             Some(Ok(admin.context.config.id))
         }
+        // A transfer interrupts the link that carries its response, so the request is retried. Two
+        // requests with different targets would otherwise keep reversing each other.
+        LeaderRequest::TransferLeadership { term, .. } if leading.saturating_sub(term) > 2 => {
+            let why = "the leader has changed repeatedly, possibly because of another transfer";
+            Some(Err(ChangeError::Refused(why.to_owned())))
+        }
         LeaderRequest::TransferLeadership { to, .. } => {
             Some(leadership_transfer::transfer(admin, to).await)
         }

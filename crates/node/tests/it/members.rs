@@ -8,6 +8,7 @@ use lockkeeper_node::{
     ClientAddresses, ClusterMember, Member, MembershipError, NodeConfig, NodeHandle, NodeId,
     ReconfigureError, Role, Start,
 };
+use tokio::task::JoinHandle;
 
 use crate::client::Client;
 use crate::cluster::{Cluster, Node, eventually, free_address};
@@ -100,6 +101,24 @@ fn leadership_is_transferred_to_the_named_node() {
             let transfer = async move |node: NodeHandle| node.transfer_leadership(Some(to)).await;
             cluster.nodes[&via].run(transfer) == Ok(to) && cluster.leader() == to
         });
+    }
+}
+
+#[test]
+fn concurrent_transfers_do_not_keep_reversing_each_other() {
+    let cluster = Cluster::bootstrap(3);
+    for _ in 0..5 {
+        let (_, term) = cluster.leadership();
+        let start = |id| {
+            let node = cluster.nodes[&id].handle().clone();
+            let transfer = async move { node.transfer_leadership(Some(id)).await };
+            cluster.nodes[&id].runtime().spawn(transfer)
+        };
+        let transfers: Vec<_> = cluster.followers().into_iter().map(start).collect();
+        eventually("both transfers end", || transfers.iter().all(JoinHandle::is_finished));
+        // Three transfers are possible, and a machine stall can add elections.
+        let elections = cluster.leadership().1 - term;
+        assert!(elections <= 8, "{elections} elections");
     }
 }
 
