@@ -22,7 +22,7 @@ mod returned_cluster;
 mod standalone;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use lockkeeper_core::OldCluster;
@@ -50,6 +50,8 @@ pub(crate) struct ClusterAdmin {
     pub(crate) startup_wait: Mutex<Option<String>>,
     /// The old cluster for which client commands are paused. See [`returned_cluster`].
     pub(crate) returned_old_cluster: Mutex<Option<OldCluster>>,
+    /// Whether the restore grace period has restarted since client commands were paused.
+    pub(crate) has_grace_restarted: AtomicBool,
     /// The reason why this leader cannot commit, if the cause is its network.
     pub(crate) leader_problem: Mutex<Option<&'static str>>,
     /// Held by the leader during a membership change, and while it raises the feature level.
@@ -80,6 +82,7 @@ impl ClusterAdmin {
             tracker,
             startup_wait: Mutex::default(),
             returned_old_cluster: Mutex::default(),
+            has_grace_restarted: AtomicBool::new(false),
             leader_problem: Mutex::default(),
             membership_lock: Arc::default(),
             parts_supported_since: Mutex::default(),

@@ -8,6 +8,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use lockkeeper_core::OldCluster;
@@ -43,6 +44,7 @@ pub(super) async fn pause(admin: &Arc<ClusterAdmin>, old: &OldCluster) {
         return;
     }
     *admin.returned_old_cluster.lock() = Some(old.clone());
+    admin.has_grace_restarted.store(false, Ordering::Relaxed);
     admin.proposer.set_paused(true);
     tracing::error!(
         cluster = %old.cluster,
@@ -75,7 +77,8 @@ async fn resume_as_follower(admin: Arc<ClusterAdmin>) {
         if !was_follower || admin.proposer.reads.wait().await.is_err() || !is_follower() {
             continue;
         }
-        if has_just_restarted(&admin) {
+        // An operator may already have ended the restarted period.
+        if admin.has_grace_restarted.load(Ordering::Relaxed) || has_just_restarted(&admin) {
             return resume(&admin).await;
         }
         if attempts == TRANSFER_ATTEMPTS {

@@ -159,6 +159,9 @@ impl ApplyHooks for Node {
         });
         let version = state.access().version();
         self.access_version.send_if_modified(|seen| std::mem::replace(seen, version) != version);
+        if state.silence().is_some_and(lockkeeper_core::Silence::is_rivalled) {
+            self.admin.has_grace_restarted.store(true, Ordering::Relaxed);
+        }
         if state.is_silent() != was_in_grace_period {
             self.tracker.restore_grace_changed.notify_one();
         }
