@@ -511,9 +511,12 @@ impl Guardian<'_> {
             return true;
         }
         if self.stop.is_none() {
-            self.progress.note_once(
-                "the command has exited; waiting for the processes that it left running",
-            );
+            self.progress.note_once(if interrupt.is_some() {
+                "the command has exited; waiting for the processes that it left running (press \
+                 Ctrl-C again to stop them)"
+            } else {
+                "the command has exited; waiting for the processes that it left running"
+            });
         }
         false
     }
