@@ -25,6 +25,15 @@ pub(crate) fn transfer_request(admin: &ClusterAdmin, to: Option<NodeId>) -> Lead
     LeaderRequest::TransferLeadership { to, term: admin.consensus.leadership().term }
 }
 
+/// Returns the leader's term. A server that has just started may only know an earlier term.
+pub(super) async fn current_term(admin: &ClusterAdmin) -> u64 {
+    if admin.consensus.leading().is_none() {
+        // A transfer can succeed even if this server cannot catch up.
+        let _ = timeout(RESPONSE_TIMEOUT, admin.proposer.reads.wait()).await;
+    }
+    admin.consensus.leadership().term
+}
+
 /// Transfers leadership, and waits until another node leads.
 pub(crate) async fn transfer(
     admin: &Arc<ClusterAdmin>,

@@ -66,6 +66,9 @@ pub(crate) async fn try_request_change(
             if !is_known {
                 return None;
             }
+            if !was_sent && let LeaderRequest::TransferLeadership { term, .. } = &mut request {
+                *term = leadership_transfer::current_term(admin).await;
+            }
             was_sent = true;
             match request_leader(&admin.proposer, request.clone()).await {
                 Some(LeaderResponse::Change(Some(outcome))) => return Some(outcome),

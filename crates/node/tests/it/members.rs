@@ -123,6 +123,23 @@ fn concurrent_transfers_do_not_keep_reversing_each_other() {
 }
 
 #[test]
+fn transfer_succeeds_through_a_starting_node_that_missed_several_terms() {
+    let mut cluster = Cluster::bootstrap(3);
+    let transfer = |cluster: &Cluster, through, to| {
+        cluster.nodes[&through].run(async move |node| node.transfer_leadership(Some(to)).await)
+    };
+    for remembered in [1, 2] {
+        eventually("the leader changes", || transfer(&cluster, 3, remembered).is_ok());
+        cluster.stop(3);
+        for to in [1, 2, 1, 2, 1] {
+            eventually("the leader changes", || transfer(&cluster, to, to).is_ok());
+        }
+        cluster.start(3);
+        assert_eq!(transfer(&cluster, 3, 2).unwrap(), 2);
+    }
+}
+
+#[test]
 fn voter_that_lost_its_data_directory_is_rejected() {
     let mut cluster = Cluster::bootstrap(3);
     let lost = cluster.followers()[0];
