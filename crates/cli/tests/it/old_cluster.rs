@@ -133,6 +133,20 @@ fn scheduled_grace_period_survives_a_restart_and_applies_once() {
 }
 
 #[test]
+fn server_that_joined_a_restored_cluster_exits_without_its_log() {
+    let mut group = Cluster::of_three(LOCKKEEPER);
+    restore_in_place(&mut group);
+    std::fs::remove_dir_all(group.data_dir(2)).unwrap();
+    group.start_member(2, &[]);
+    group.run_at(&group.url_of(&[1]), &["cluster", "add", &group.member(2)]).assert(0, &[]);
+    [1, 2].into_iter().for_each(|id| group.kill(id));
+    std::fs::remove_dir_all(group.data_dir(2).join("log")).unwrap();
+    group.respawn(2);
+    assert!(!wait_for("server 2 exits", || group.exit_status(2)).success());
+    assert!(group.log(2).contains("the Raft log (log/*.log) is missing"));
+}
+
+#[test]
 fn old_minority_does_not_restart_the_grace_period() {
     let mut group = Cluster::of_three(LOCKKEEPER);
     restore_in_place(&mut group);
@@ -170,17 +184,44 @@ fn resume_the_old_cluster(servers: &[u64]) -> Cluster {
     group
 }
 
+fn has_marker(group: &Cluster, id: u64) -> bool {
+    let mut files = std::fs::read_dir(group.data_dir(id)).unwrap().flatten();
+    files.any(|file| file.file_name().to_string_lossy().starts_with("old-cluster-"))
+}
+
+/// Ends the grace period once none of `servers` will restart it.
+fn end_grace_period(group: &Cluster, servers: &[u64]) {
+    let has_markers = || servers.iter().any(|&id| has_marker(group, id));
+    wait_for("the markers are removed", || (!has_markers()).then_some(()));
+    group.wait_for_readyz(4, "no lock is granted until 2");
+    let end = ["cluster", "end-silence", "--clients-are-stopped"];
+    group.run_at(&group.url_of(&[4]), &end).assert(0, &[]);
+}
+
 #[test]
 fn follower_that_found_the_old_cluster_restarts_the_grace_period() {
+    assert_follower_restarts_the_grace_period(resume_the_old_cluster(&[4, 5, 6]));
+}
+
+#[test]
+fn restart_that_a_follower_missed_does_not_cover_a_later_return_of_the_old_cluster() {
     let mut group = resume_the_old_cluster(&[4, 5, 6]);
+    [4, 5].into_iter().for_each(|id| group.start(id, &[]));
+    group.wait_for_readyz(4, "still running");
+    [1, 2].into_iter().for_each(|id| group.signal(id, Signal::STOP));
+    end_grace_period(&group, &[4, 5]);
+    [4, 5].into_iter().for_each(|id| group.kill(id));
+    [1, 2].into_iter().for_each(|id| group.signal(id, Signal::CONT));
+    group.wait_for_leader(1);
+    assert_follower_restarts_the_grace_period(group);
+}
+
+fn assert_follower_restarts_the_grace_period(mut group: Cluster) {
     group.start(6, &[]);
-    wait_for("server 6 stores its marker", || {
-        let mut files = std::fs::read_dir(group.data_dir(6)).unwrap().flatten();
-        files.find(|file| file.file_name().to_string_lossy().starts_with("old-cluster-"))
-    });
+    wait_for("server 6 stores its marker", || has_marker(&group, 6).then_some(()));
     [6, 1, 2, 3].into_iter().for_each(|id| group.kill(id));
     [4, 5].into_iter().for_each(|id| group.start(id, &[]));
-    group.wait_for_leader(4);
+    group.run_at(&group.url_of(&[4]), &["lock", "x", "--wait=60s", "--", "true"]).assert(0, &[]);
 
     group.start(6, &[]);
     group.wait_for_readyz(4, "no lock is granted until 2");
@@ -192,7 +233,7 @@ fn follower_that_found_the_old_cluster_restarts_the_grace_period() {
 /// Restarts a restored cluster at new addresses, while a client waits for each of its `servers`.
 fn restart_beside_the_old_cluster(servers: &[u64]) {
     let mut group = resume_the_old_cluster(servers);
-    let (home, url) = (Home::new(), group.url_of(&[4]));
+    let home = Home::new();
     let wait_at = |&id: &u64| {
         home.spawn(&[
             "lock",
@@ -211,7 +252,7 @@ fn restart_beside_the_old_cluster(servers: &[u64]) {
     (1..=3).for_each(|id| group.kill(id));
     group.wait_for_readyz(4, "no lock is granted until 2");
     assert!(!home.path("ran").exists(), "a lock was granted while the old cluster was running");
-    group.run_at(&url, &["cluster", "end-silence", "--clients-are-stopped"]).assert(0, &[]);
+    end_grace_period(&group, servers);
     for mut waiter in waiters {
         assert_eq!(waiter.wait(), Some(0));
     }

@@ -50,7 +50,7 @@ pub(crate) struct ClusterAdmin {
     pub(crate) startup_wait: Mutex<Option<String>>,
     /// The old cluster for which client commands are paused. See [`returned_cluster`].
     pub(crate) returned_old_cluster: Mutex<Option<OldCluster>>,
-    /// Whether the restore grace period has restarted since client commands were paused.
+    /// Whether the restore grace period has restarted since a paused server caught up.
     pub(crate) has_grace_restarted: AtomicBool,
     /// The reason why this leader cannot commit, if the cause is its network.
     pub(crate) leader_problem: Mutex<Option<&'static str>>,

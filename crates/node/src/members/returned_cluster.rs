@@ -11,10 +11,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use lockkeeper_core::OldCluster;
+use lockkeeper_core::{OldCluster, Silence};
 use tokio::time::sleep;
 
 use crate::Fault;
+use crate::commands::RETRY;
+use crate::commands::link::Route;
 use crate::members::{ClusterAdmin, leadership_transfer, membership, old_clusters};
 
 /// How often a follower checks whether the leader has restarted the grace period.
@@ -44,7 +46,6 @@ pub(super) async fn pause(admin: &Arc<ClusterAdmin>, old: &OldCluster) {
         return;
     }
     *admin.returned_old_cluster.lock() = Some(old.clone());
-    admin.has_grace_restarted.store(false, Ordering::Relaxed);
     admin.proposer.set_paused(true);
     tracing::error!(
         cluster = %old.cluster,
@@ -70,6 +71,7 @@ async fn resume_as_follower(admin: Arc<ClusterAdmin>) {
     let id = admin.context.config.id;
     let is_follower = || admin.consensus.active_leader().is_some_and(|leader| leader != id);
     let mut attempts = 0;
+    ignore_earlier_restarts(&admin).await;
     while admin.returned_old_cluster.lock().is_some() {
         // Allow a new leader one interval to act on its own marker.
         let was_follower = is_follower();
@@ -78,7 +80,7 @@ async fn resume_as_follower(admin: Arc<ClusterAdmin>) {
             continue;
         }
         // An operator may already have ended the restarted period.
-        if admin.has_grace_restarted.load(Ordering::Relaxed) || has_just_restarted(&admin) {
+        if admin.has_grace_restarted.load(Ordering::Relaxed) {
             return resume(&admin).await;
         }
         if attempts == TRANSFER_ATTEMPTS {
@@ -95,10 +97,21 @@ async fn resume_as_follower(admin: Arc<ClusterAdmin>) {
     }
 }
 
-fn has_just_restarted(admin: &ClusterAdmin) -> bool {
-    admin.consensus.replica.lock().state.silence().is_some_and(|grace| {
-        grace.is_renewed && Duration::from_millis(grace.passed_ms) < old_clusters::INTERVAL
-    })
+/// Catches up with the leader, and forgets the restarts in the entries that this server had missed.
+/// They may precede the marker, unless their timer has not started yet.
+async fn ignore_earlier_restarts(admin: &ClusterAdmin) {
+    let mut route = admin.proposer.route.subscribe();
+    loop {
+        let has_leader = route.wait_for(|route| *route != Route::Unknown).await.is_ok();
+        if has_leader && admin.proposer.reads.wait().await.is_ok() {
+            break;
+        }
+        sleep(RETRY).await;
+    }
+    // The lock prevents another entry from being applied before the flag is written.
+    let replica = admin.consensus.replica.lock();
+    let is_suspended = replica.state.silence().is_some_and(Silence::is_rivalled);
+    admin.has_grace_restarted.store(is_suspended, Ordering::Relaxed);
 }
 
 fn marker(old: &OldCluster) -> String {

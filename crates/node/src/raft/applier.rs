@@ -25,6 +25,7 @@ use crate::raft::{
 };
 use crate::sink::Waiters;
 use crate::storage::cluster_id;
+use crate::storage::lost_log::started_marker;
 use crate::storage::meta::Meta;
 use crate::storage::snapshot::{FileReader, SnapshotFile, SnapshotStore, read_image};
 use crate::{Applied, Fault, Monotonic};
@@ -234,10 +235,13 @@ impl RaftStateMachine<Types> for Applier {
                 self.consensus.context.environment.run(read).await?.1
             }
         };
+        let meta = Meta::from(meta);
+        if let Some(cluster) = state.cluster().filter(|_| meta.is_restored()) {
+            self.consensus.storage.create_marker(&started_marker(cluster)).await?;
+        }
         let store = self.consensus.storage.snapshots.store.clone();
         let kept = self.consensus.storage.run_locked(move || store.keep(snapshot)).await?;
         self.consensus.storage.snapshots.set(kept);
-        let meta = Meta::from(meta);
         self.consensus.replica.lock().replace(state, &meta, &*self.hooks);
         if let Some(id) = meta.last_log_id() {
             self.term = self.term.max(term_of(&id));

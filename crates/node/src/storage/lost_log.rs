@@ -3,7 +3,8 @@
 //!
 //! A server creates its first segment before it joins a cluster, and never deletes its last one.
 //! Only a restored or imported directory has a cluster ID without a log, until its first start. A
-//! [marker](super::markers) records that start.
+//! [marker](super::markers) records that start. A server that receives the restored snapshot from
+//! the leader also creates the marker.
 
 use std::io;
 use std::path::Path;
@@ -15,6 +16,10 @@ use super::log::Log;
 use super::markers;
 use super::meta::Meta;
 use crate::{Disk, Fault};
+
+pub(crate) fn started_marker(cluster: ClusterId) -> String {
+    format!("started-{cluster}")
+}
 
 /// Calls `open`, which creates a missing log, unless the data directory has lost its log.
 pub(crate) fn open_unless_lost<T>(
@@ -28,7 +33,7 @@ pub(crate) fn open_unless_lost<T>(
     let Some(cluster) = cluster.filter(|cluster| is_bootstrapped(*cluster)) else {
         return open(&log);
     };
-    let marker = directory.join(format!("started-{cluster}"));
+    let marker = directory.join(started_marker(cluster));
     let fault = |error: io::Error| Fault::Disk(format!("{}: {error}", marker.display()));
     if snapshot.is_some_and(Meta::is_restored) && !markers::exists(disk, &marker).map_err(fault)? {
         // The marker must follow the log, or a crash between the two would prevent the next start.
