@@ -67,6 +67,8 @@ pub(crate) struct Consensus {
     pub(crate) no_election_until: Mutex<Monotonic>,
     /// How long this node's latest vote took to persist.
     pub(crate) vote_time: Mutex<Duration>,
+    /// Whether openraft is waiting for a vote to be persisted.
+    pub(crate) is_saving_vote: AtomicBool,
     /// The latest term in which a voter rejected this node in favour of another candidate.
     pub(crate) split_term: watch::Sender<u64>,
     pub(crate) leader_lease: LeaderLease,
@@ -102,6 +104,7 @@ impl Consensus {
             logged_rejections: Mutex::default(),
             no_votes_until: OnceLock::new(),
             vote_time: Mutex::default(),
+            is_saving_vote: AtomicBool::new(false),
             split_term: watch::Sender::default(),
             no_election_until: Mutex::new(Monotonic(0)),
             leader_lease: LeaderLease::default(),

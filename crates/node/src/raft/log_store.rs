@@ -264,12 +264,16 @@ impl RaftLogStorage<Types> for LogStore {
             let bytes = codec::encode(&StoredVote::from(*vote)).into();
             durably(|done| self.log.save_vote(bytes, done))
         };
+        if let Some(node) = self.node.upgrade() {
+            node.is_saving_vote.store(true, Ordering::Relaxed);
+        }
         let start = self.environment.clock.monotonic();
         save().await?;
         let took = self.environment.clock.monotonic().since(start);
         if let Some(node) = self.node.upgrade() {
             // A repeated write is queued before this call returns, so it precedes any later vote.
             election_backoff::record_vote_time(&node, took, save);
+            node.is_saving_vote.store(false, Ordering::Relaxed);
         }
         Ok(())
     }

@@ -10,6 +10,7 @@
 //!   serves a read only after a quorum has acknowledged a later message.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::raft::TransferLeaderRequest;
@@ -124,8 +125,16 @@ pub(crate) async fn may_vote(consensus: &Consensus, candidate: NodeId, term: u64
 }
 
 impl Consensus {
-    /// Returns whether this node is neither a witness nor backing off from elections.
+    /// Returns whether this node may start an election now.
     pub(crate) fn may_campaign(&self) -> bool {
+        // openraft would start the campaign after the write, in spite of any backoff. It could then
+        // depose the candidate for which this node has just voted.
+        if self.is_saving_vote.load(Ordering::Relaxed) {
+            if let Some(observer) = &self.context.environment.observer {
+                observer.reached("campaign-skipped-while-voting");
+            }
+            return false;
+        }
         self.context.config.leader_priority > 0
             && *self.no_election_until.lock() <= self.context.now()
     }
