@@ -7,6 +7,7 @@ mod certificates;
 mod conformance;
 mod consul;
 mod consul_environment;
+mod consul_overload;
 mod consul_server;
 mod etcd;
 mod etcd_cluster;

@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use tokio::io::join;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::api::Done;
 use super::pool::{Pool, Sender};
@@ -25,6 +25,8 @@ use crate::backends::stream::Dialer;
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of requests in flight, not counting renewals and blocking queries.
 const CALLS_MAX: usize = 8;
+/// How long a renewal waits for a busy connection before it opens another one.
+const DIAL_DELAY_MAX: Duration = Duration::from_millis(500);
 /// Consul reports most errors with status 500. These fragments mark the temporary ones.
 const TRANSIENT: [&str; 19] = [
     "leader",
@@ -159,8 +161,15 @@ impl Agents {
             None => (self.failover.current(Lane::Requests), None),
         };
         let limit = wait + self.failover.timing.limit();
+        let exchange = async {
+            let sender = match sender {
+                Some(sender) => sender,
+                None => self.dial(target).await?,
+            };
+            self.exchange(target, sender, request).await
+        };
         let response = tokio::select! {
-            response = timeout(limit, self.exchange(target, sender, request)) => response.ok(),
+            response = timeout(limit, exchange) => response.ok(),
             () = self.failover.failure_of(target) => None,
         };
         let (response, sender) = response.ok_or_else(|| self.failover.timed_out(target))??;
@@ -177,7 +186,8 @@ impl Agents {
     ) -> Result<HttpResponse, BackendError> {
         let (agents, request) = (Arc::clone(self), request.clone());
         let exchange = tokio::spawn(async move {
-            let exchange = agents.exchange(target, agents.pool.take(target), &request);
+            let exchange =
+                async { agents.exchange(target, agents.connection(target).await?, &request).await };
             let (timing, sent) = (&agents.failover.timing, Instant::now());
             let response = timeout(timing.limit(), exchange).await;
             let (response, sender) = response.map_err(|_| agents.failover.timed_out(target))??;
@@ -191,31 +201,64 @@ impl Agents {
         exchange.await.unwrap_or_else(|why| Err(BackendError::Unreachable(why.to_string())))
     }
 
+    /// Waits briefly for an idle connection, so that a request that is not urgent opens none.
+    pub(super) async fn wait_for_idle(&self) {
+        let idle = self.pool.wait_for_idle(self.failover.current(Lane::Requests));
+        let _ = timeout(self.failover.timing.hedge_delay(), idle).await;
+    }
+
+    /// Returns an idle or a new connection.
+    ///
+    /// A renewal prefers the connection of a request in flight. An overloaded agent is slow to
+    /// accept connections, and each TLS handshake adds to its load.
+    async fn connection(&self, target: Target) -> Result<Sender, BackendError> {
+        if let Some(sender) = self.pool.take(target) {
+            return Ok(sender);
+        }
+        if target.lane == Lane::Requests {
+            return self.dial(target).await;
+        }
+        let is_busy = self.calls.available_permits() < CALLS_MAX
+            && self.failover.current(Lane::Requests).server == target.server;
+        let dial = async {
+            if is_busy {
+                sleep(DIAL_DELAY_MAX.min(self.failover.timing.hedge_delay() / 3)).await;
+            }
+            self.dial(target).await
+        };
+        tokio::select! {
+            biased;
+            sender = self.pool.take_next(target) => Ok(sender),
+            sender = dial => sender,
+        }
+    }
+
+    async fn dial(&self, target: Target) -> Result<Sender, BackendError> {
+        let server = &self.failover.servers[target.server];
+        let lost = |error: &dyn Error| self.connection_error(server, error);
+        self.token.reload();
+        let connection = self.dialer.dial(server).await.map_err(|it| lost(&it))?;
+        let stream = TokioIo::new(join(connection.reader, connection.writer));
+        let (sender, connection) = http1::handshake(stream).await.map_err(|it| lost(&it))?;
+        tokio::spawn(connection);
+        Ok(sender)
+    }
+
+    fn connection_error(&self, server: &str, mut error: &dyn Error) -> BackendError {
+        while let Some(cause) = error.source() {
+            error = cause;
+        }
+        self.dialer.error(server, &error)
+    }
+
     async fn exchange(
         &self,
         target: Target,
-        sender: Option<Sender>,
+        mut sender: Sender,
         HttpRequest { method, path, body }: &HttpRequest,
     ) -> Result<(HttpResponse, Sender), BackendError> {
         let server = &self.failover.servers[target.server];
-        let lost = |mut error: &dyn Error| {
-            while let Some(cause) = error.source() {
-                error = cause;
-            }
-            self.dialer.error(server, &error)
-        };
-        let mut sender = match sender {
-            Some(sender) => sender,
-            None => {
-                self.token.reload();
-                let connection = self.dialer.dial(server).await.map_err(|it| lost(&it))?;
-                let stream = TokioIo::new(join(connection.reader, connection.writer));
-                let (sender, connection) =
-                    http1::handshake(stream).await.map_err(|it| lost(&it))?;
-                tokio::spawn(connection);
-                sender
-            }
-        };
+        let lost = |error: &dyn Error| self.connection_error(server, error);
         let mut request = Request::builder().method(method).uri(path).header("Host", server);
         if let Some(token) = self.token.last() {
             request = request.header("X-Consul-Token", token);

@@ -45,6 +45,8 @@ const PORT: u16 = 8500;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A client with many locks checks one held lock per this interval, on average.
 const POLL_SPACING: Duration = Duration::from_millis(20);
+/// A held lock is checked once per this many round trips, so that a slow agent gets fewer requests.
+const POLL_ROUND_TRIPS: u32 = 10;
 /// The maximum number of blocking queries. Waiters for further locks poll.
 const WATCHES_MAX: usize = 32;
 /// How long waiters poll after a blocking query has failed. The agent may have reached its
@@ -393,7 +395,9 @@ impl Backend for Consul {
     /// Polls, because a blocking query would halve the number of holders that fit on one host.
     async fn watch_hold(&self, spec: &EntrySpec, token: u64) -> Result<bool, BackendError> {
         let locks = u32::try_from(self.0.queues.lock().count()).unwrap_or(u32::MAX);
-        sleep((POLL_SPACING * locks).min(self.0.ttl / 3).max(POLL_INTERVAL)).await;
+        let interval = (POLL_SPACING * locks).max(POLL_ROUND_TRIPS * self.rtt());
+        sleep(interval.min(self.0.ttl / 3).max(POLL_INTERVAL)).await;
+        self.0.agents.wait_for_idle().await;
         if self.is_held(spec, token).await? {
             return Ok(true);
         }

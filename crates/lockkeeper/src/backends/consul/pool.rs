@@ -11,6 +11,7 @@ use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::backends::failover::{Lane, Target};
@@ -22,7 +23,11 @@ pub(super) type Sender = SendRequest<Full<Bytes>>;
 
 /// The idle connections of one client.
 #[derive(Default)]
-pub(super) struct Pool(Mutex<State>);
+pub(super) struct Pool {
+    state: Mutex<State>,
+    /// Notified when a connection becomes idle.
+    returned: Notify,
+}
 
 #[derive(Default)]
 struct State {
@@ -33,31 +38,59 @@ struct State {
     is_trim_scheduled: bool,
 }
 
-impl Pool {
-    /// Takes an idle connection. While a renewal needs one, the last connection is reserved for it,
+impl State {
+    /// Finds an idle connection. While a renewal needs one, the last connection is reserved for it,
     /// because the agent may refuse new connections.
-    pub(super) fn take(&self, Target { server, lane, .. }: Target) -> Option<Sender> {
-        let mut state = self.0.lock();
-        state.idle.retain(|(_, sender)| !sender.is_closed());
-        let at = state.idle.iter().rposition(|(of, _)| *of == server);
-        match lane {
-            Lane::Renewals => state.is_renewal_waiting |= at.is_none(),
-            Lane::Requests if state.is_renewal_waiting && state.idle.len() == 1 => return None,
-            Lane::Requests => {}
+    fn find(&mut self, Target { server, lane, .. }: Target) -> Option<usize> {
+        self.idle.retain(|(_, sender)| !sender.is_closed());
+        if lane == Lane::Requests && self.is_renewal_waiting && self.idle.len() == 1 {
+            return None;
         }
+        self.idle.iter().rposition(|(of, _)| *of == server)
+    }
+}
+
+impl Pool {
+    /// Takes an idle connection. If a renewal finds none, it reserves the next one.
+    pub(super) fn take(&self, target: Target) -> Option<Sender> {
+        let mut state = self.state.lock();
+        let at = state.find(target);
+        state.is_renewal_waiting |= target.lane == Lane::Renewals && at.is_none();
         Some(state.idle.remove(at?).1)
+    }
+
+    /// Waits for an idle connection, and takes it.
+    pub(super) async fn take_next(&self, target: Target) -> Sender {
+        loop {
+            self.wait_for_idle(target).await;
+            if let Some(sender) = self.take(target) {
+                return sender;
+            }
+        }
+    }
+
+    /// Waits until [`Self::take`] would succeed.
+    pub(super) async fn wait_for_idle(&self, target: Target) {
+        loop {
+            let returned = self.returned.notified();
+            if self.state.lock().find(target).is_some() {
+                return;
+            }
+            returned.await;
+        }
     }
 
     /// Returns a connection that has received a response.
     pub(super) fn put(self: &Arc<Self>, Target { server, lane, .. }: Target, sender: Sender) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.is_renewal_waiting &= lane != Lane::Renewals;
         state.idle.push((server, sender));
+        self.returned.notify_waiters();
         if state.idle.len() > 1 && !std::mem::replace(&mut state.is_trim_scheduled, true) {
             let pool = Arc::clone(self);
             tokio::spawn(async move {
                 sleep(SPARE_IDLE_MAX).await;
-                let mut state = pool.0.lock();
+                let mut state = pool.state.lock();
                 let spare = state.idle.len().saturating_sub(1);
                 state.idle.drain(..spare);
                 state.is_trim_scheduled = false;
