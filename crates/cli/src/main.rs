@@ -20,7 +20,7 @@ mod output;
 mod process;
 mod procfs;
 
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 use std::{env, fs};
@@ -37,7 +37,7 @@ use crate::commands::{
 };
 use crate::connect::target::{self, Target};
 use crate::output::exit::{Failure, Reason};
-use crate::output::{hints, logs};
+use crate::output::{hints, logs, stderr_line};
 use crate::process::guardian::SupervisorFds;
 use crate::process::{relay, supervisor};
 
@@ -52,7 +52,7 @@ fn main() -> ExitCode {
         return exit_code(block_on(as_etcd::run(arguments)));
     }
     if let Err(error) = target::hide_token() {
-        eprint(&format!(
+        stderr_line(&format!(
             "lockkeeper: cannot hide the URL's access token from the process list: {error}"
         ));
         return ExitCode::from(Reason::Internal.exit_code());
@@ -171,21 +171,21 @@ fn report_parse_error(mut error: clap::Error) -> ExitCode {
             if command.as_deref() == Some("try") && ["--wait", "-w"].contains(&&*wrong) =>
         {
             let code = Reason::Usage.code();
-            eprint(&format!(
+            stderr_line(&format!(
                 "`try` does not wait. To wait for the lock, use `lock --wait`. [{code}]"
             ));
         }
-        ErrorKind::UnknownArgument if has_unquoted_schedule() => eprint(&format!(
+        ErrorKind::UnknownArgument if has_unquoted_schedule() => stderr_line(&format!(
             "Put the schedule in quotes: --schedule '0 3 * * *'. [{}]",
             Reason::Usage.code()
         )),
         // Users may omit `--`, because `flock` and `env` do not require it.
-        ErrorKind::UnknownArgument if command.is_some() => eprint(&format!(
+        ErrorKind::UnknownArgument if command.is_some() => stderr_line(&format!(
             "Put the command to run after two dashes: lockkeeper {} NAME -- CMD. [{}]",
             command.as_deref().unwrap_or("lock"),
             Reason::Usage.code()
         )),
-        _ => eprint(&format!("[{}]", Reason::Usage.code())),
+        _ => stderr_line(&format!("[{}]", Reason::Usage.code())),
     }
     ExitCode::from(Reason::Usage.exit_code())
 }
@@ -203,9 +203,4 @@ fn has_unquoted_schedule() -> bool {
 /// Returns the command-line arguments. Unlike [`env::args`], it does not panic on invalid UTF-8.
 fn arguments() -> impl Iterator<Item = String> {
     env::args_os().map(|word| word.to_string_lossy().into_owned())
-}
-
-/// Prints a line to stderr. Write errors are ignored because they cannot be reported.
-fn eprint(line: &str) {
-    let _ = writeln!(io::stderr(), "{line}");
 }

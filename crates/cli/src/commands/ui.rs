@@ -26,6 +26,7 @@ use crate::args::{Global, Ui};
 use crate::connect::target::Target;
 use crate::output;
 use crate::output::exit::{Failure, Reason};
+use crate::output::stderr_line;
 use crate::process::signals::Signals;
 
 /// The maximum number of requests that are forwarded at the same time.
@@ -53,10 +54,7 @@ pub(crate) async fn run(global: &Global, flags: Ui) -> Result<u8, Failure> {
     let url = format!("http://{}/{secret}/", listener.local_addr()?);
     output::line(&url)?;
     if !global.quiet {
-        let _ = writeln!(
-            io::stderr(),
-            "lockkeeper: this link has your permissions. Press Ctrl-C to stop."
-        );
+        stderr_line("lockkeeper: this link has your permissions. Press Ctrl-C to stop.");
     }
     let _redirect = if flags.no_open { None } else { open_browser(&url) };
     let forwarder = Arc::new(Forwarder { client, secret, permits: Semaphore::new(FORWARDED_MAX) });

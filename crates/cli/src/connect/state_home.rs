@@ -4,13 +4,14 @@
 //! symbolic link to the other, which also leads released clients to the same server.
 
 use std::fs::{self, DirBuilder};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::Path;
 
 use lockkeeper::embedded::locations;
 
 use crate::output::exit::Failure;
+use crate::output::stderr_line;
 use crate::output::text::Printable;
 
 /// A link in the default directory to a separate directory under `XDG_STATE_HOME`. It lets a
@@ -38,14 +39,13 @@ pub(crate) fn unify() -> Result<(), Failure> {
     if one != other {
         let _ = symlink(&other, one.join(OTHER));
         let shown = |path: &Path| path.to_string_lossy().into_owned();
-        let _ = writeln!(
-            io::stderr(),
+        stderr_line(&format!(
             "lockkeeper: warning: there are two embedded servers, whose locks do not exclude each \
              other: {} (without XDG_STATE_HOME) and {} (with it). When neither is in use, replace \
              the one whose run-once records you do not need with a symbolic link to the other.",
             Printable(&shown(&one)),
             Printable(&shown(&other))
-        );
+        ));
     }
     Ok(())
 }

@@ -6,7 +6,7 @@
 //! each time under a different machine's lock.
 
 use std::env;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::os::unix::process::CommandExt;
 use std::pin::pin;
 use std::process::Command;
@@ -21,6 +21,7 @@ use crate::connect::embedded::{self, Starter};
 use crate::connect::{config, state_home};
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::ShellWord;
+use crate::output::stderr_line;
 use crate::output::text::Printable;
 
 /// The URL of the current user's embedded server.
@@ -154,8 +155,7 @@ impl Target {
                 if !global.quiet {
                     let url = printable_url(&self.url);
                     let url = Printable(&url);
-                    let _ =
-                        writeln!(io::stderr(), "lockkeeper: waiting for a response from {url} …");
+                    stderr_line(&format!("lockkeeper: waiting for a response from {url} …"));
                 }
                 Ok(connecting.await?)
             }
@@ -166,12 +166,11 @@ impl Target {
     /// machine. `--quiet` does not suppress this, because a crontab line may have been pasted.
     pub(crate) fn warn_if_implicit(&self) {
         if self.is_implicit {
-            let _ = writeln!(
-                io::stderr(),
+            stderr_line(&format!(
                 "lockkeeper: no servers are configured (in LOCKKEEPER_URL or {}): locks apply \
                  only to this user on this machine",
                 config::SYSTEM_FILE
-            );
+            ));
         }
     }
 }

@@ -5,12 +5,13 @@
 //! `docs/reference/exit-codes.md` lists every code.
 
 use std::fmt;
-use std::io::{self, Write};
+use std::io;
 
 use lockkeeper::views::Hold;
 use lockkeeper::{Error, RefusedCode};
 
 use crate::output::hints;
+use crate::output::stderr_line;
 use crate::output::text::{
     self, ENCLOSING_COMMAND, Printable, PrintableLines, describe_holder,
     is_held_by_enclosing_command, rounded,
@@ -233,8 +234,7 @@ impl Failure {
     /// closed.
     pub(crate) fn print(&self) {
         if self.reason != Reason::ReaderGone && !self.is_quiet {
-            // A failed write to stderr cannot be reported.
-            let _ = writeln!(io::stderr(), "{self}");
+            stderr_line(&self.to_string());
         }
     }
 

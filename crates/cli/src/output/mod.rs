@@ -1,4 +1,4 @@
-//! Writes results to stdout as tables or JSON.
+//! Writes results to stdout as tables or JSON, and messages to stderr.
 
 pub(crate) mod exit;
 pub(crate) mod hints;
@@ -24,6 +24,12 @@ pub(crate) fn line(what: impl Display) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     writeln!(out, "{}", PrintableLines(&what.to_string()))?;
     Ok(out.flush()?)
+}
+
+/// Prints a line to stderr in one write, so that it stays intact if several processes share a log.
+/// Write errors are ignored because they cannot be reported.
+pub(crate) fn stderr_line(line: &str) {
+    let _ = io::stderr().write_all(format!("{line}\n").as_bytes());
 }
 
 /// Writes the stored output of a command. Another client may have stored it, so it is escaped on a

@@ -15,6 +15,7 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use crate::args::{Global, ProgressFormat};
 use crate::output::json;
+use crate::output::stderr_line;
 use crate::output::text::{self, Printable, clock, describe_holder};
 use crate::procfs::process_group;
 
@@ -182,7 +183,7 @@ impl Progress {
             }
             Style::Plain => {
                 let line = self.status_text(status, waited, now - *seen);
-                print_line(&format!("lockkeeper: {line}"));
+                stderr_line(&format!("lockkeeper: {line}"));
                 self.due = Some(self.next_line(waited));
             }
             Style::Json => {
@@ -192,7 +193,7 @@ impl Progress {
                 event["holder"] = json!(status.holder.as_ref().map(json::Holder::from));
                 event["silence"] = json!(status.grace_notice);
                 event["waited_ms"] = json!(json::ms(waited));
-                print_line(&event.to_string());
+                stderr_line(&event.to_string());
                 self.due = Some(self.next_line(waited));
             }
             Style::Silent => {}
@@ -203,12 +204,12 @@ impl Progress {
         let waited = now - self.started;
         match self.form {
             Style::Terminal => self.draw(&format!("⏳ {line}")),
-            Style::Plain => print_line(&format!("lockkeeper: {line}")),
+            Style::Plain => stderr_line(&format!("lockkeeper: {line}")),
             Style::Json => {
                 let mut event = self.event("waiting");
                 event["unserved"] = json!(self.unserved.as_ref().map(|(why, _)| why));
                 event["waited_ms"] = json!(json::ms(waited));
-                print_line(&event.to_string());
+                stderr_line(&event.to_string());
             }
             Style::Silent => return,
         }
@@ -260,13 +261,13 @@ impl Progress {
                 let mut event = self.event("acquired");
                 event["token"] = json!(token);
                 event["waited_ms"] = json!(json::ms(waited));
-                print_line(&event.to_string());
+                stderr_line(&event.to_string());
             }
             Style::Terminal if has_waited => {
                 self.erase();
-                print_line(&format!("✔ {status_text}"));
+                stderr_line(&format!("✔ {status_text}"));
             }
-            Style::Plain if has_waited => print_line(&format!("lockkeeper: {status_text}")),
+            Style::Plain if has_waited => stderr_line(&format!("lockkeeper: {status_text}")),
             _ => self.detail(&status_text),
         }
     }
@@ -276,7 +277,7 @@ impl Progress {
         if self.form == Style::Json {
             let mut event = self.event("released");
             event["held_ms"] = json!(json::ms(held));
-            print_line(&event.to_string());
+            stderr_line(&event.to_string());
         } else {
             self.detail(&format!("{}: released after {}", self.lock, clock(held)));
         }
@@ -291,7 +292,7 @@ impl Progress {
             return false;
         };
         event.extend(details);
-        print_line(&Value::Object(event).to_string());
+        stderr_line(&Value::Object(event).to_string());
         true
     }
 
@@ -301,16 +302,16 @@ impl Progress {
         if self.form == Style::Json {
             let mut event = self.event("warning");
             event["message"] = json!(what);
-            print_line(&event.to_string());
+            stderr_line(&event.to_string());
         } else {
-            print_line(&format!("lockkeeper: {}: {what}.", self.lock));
+            stderr_line(&format!("lockkeeper: {}: {what}.", self.lock));
         }
     }
 
     /// Prints an informational message, unless `--quiet` is set or progress is reported as JSON.
     pub(crate) fn note(&mut self, what: &str) {
         if !self.is_quiet && self.form != Style::Json {
-            print_line(&format!("lockkeeper: {}: {what}.", self.lock));
+            stderr_line(&format!("lockkeeper: {}: {what}.", self.lock));
         }
     }
 
@@ -319,7 +320,7 @@ impl Progress {
     pub(crate) fn advise(&mut self, what: &str, advice: &str) {
         self.note(what);
         if !self.is_quiet && self.form != Style::Json {
-            print_line(&format!("  {advice}"));
+            stderr_line(&format!("  {advice}"));
         }
     }
 
@@ -333,7 +334,7 @@ impl Progress {
     /// Prints a message only with `--verbose`.
     fn detail(&self, what: &str) {
         if self.is_verbose {
-            print_line(&format!("lockkeeper: {what}"));
+            stderr_line(&format!("lockkeeper: {what}"));
         }
     }
 
@@ -362,11 +363,6 @@ impl Drop for Progress {
     fn drop(&mut self) {
         self.erase();
     }
-}
-
-/// Prints a line to stderr. Write errors are ignored because they cannot be reported.
-fn print_line(line: &str) {
-    let _ = writeln!(io::stderr(), "{line}");
 }
 
 fn next_plain_line(waited: Duration) -> Duration {

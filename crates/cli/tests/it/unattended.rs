@@ -2,6 +2,8 @@
 //! cannot succeed.
 
 use std::fs;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixDatagram;
 use std::process::Command;
 
 use rustix::process::Signal;
@@ -150,4 +152,19 @@ fn job_without_a_token_fails_on_a_remote_tls_server() {
          timeout 60 {LOCKKEEPER} --url lockkeeper://10.0.1.1 -q once x -- true"
     );
     isolated(&Home::new(), &script).assert(77, &["requires TLS", "access token"]);
+}
+
+#[test]
+fn error_is_one_write_so_that_jobs_can_share_a_log() {
+    // Each write is a separate datagram.
+    let (log, stderr) = UnixDatagram::pair().unwrap();
+    log.set_nonblocking(true).unwrap();
+    stderr.set_nonblocking(true).unwrap();
+    let home = Home::new();
+    let mut command = home.command(&["lock", "--url", "unknown://x", "job", "--", "true"]);
+    assert_eq!(command.stderr(OwnedFd::from(stderr)).status().unwrap().code(), Some(78));
+    let mut bytes = [0; 4096];
+    let count = log.recv(&mut bytes).unwrap();
+    let line = String::from_utf8_lossy(&bytes[..count]);
+    assert!(line.starts_with("lockkeeper: ") && line.ends_with("[LK-CONFIG]\n"), "{line}");
 }

@@ -15,7 +15,7 @@ use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::{ShellWord, line, option};
 use crate::output::text::{Printable, clock, count, local_time};
-use crate::output::{self, Rows};
+use crate::output::{self, Rows, stderr_line};
 
 mod file;
 mod json;
@@ -140,7 +140,7 @@ async fn create_token(client: &Client, token: Token) -> Result<(), Failure> {
     let export = if io::stdout().is_terminal() { "export " } else { "" };
     output::line(format!("{export}LOCKKEEPER_URL={url}"))?;
     if rules.is_empty() && !client.admin().access().await?.rules.iter().any(|it| it.id == name) {
-        eprint(&format!(
+        stderr_line(&format!(
             "{name} has no permissions yet. Grant one with: {}",
             line(&["access", "allow", &name, "write", "NAME"])
         ));
@@ -351,10 +351,4 @@ async fn apply(
     }
     client.admin().change_access(&changes, Some(access.version)).await?;
     output::line(format!("{} made", count(changes.len() as u64, "change")))
-}
-
-/// Prints a line to stderr. Write errors are ignored because they cannot be reported.
-fn eprint(line: &str) {
-    use std::io::Write;
-    let _ = writeln!(io::stderr(), "{line}");
 }

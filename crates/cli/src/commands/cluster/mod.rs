@@ -19,7 +19,7 @@ use crate::output::exit::{Failure, Reason};
 use crate::output::json;
 use crate::output::restore_grace;
 use crate::output::text::{Printable, count, seconds};
-use crate::output::{self, Rows};
+use crate::output::{self, Rows, stderr_line};
 
 pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Result<u8, Failure> {
     if let ClusterCommand::Restore(flags) = command {
@@ -169,8 +169,7 @@ async fn print_progress(admin: Admin<'_>, ids: &[u64]) -> bool {
         let log = log_of(&cluster, member);
         let log = log.map_or_else(String::new, |log| format!(" (log: {log})"));
         // A failed write to stderr cannot be reported.
-        let _ =
-            writeln!(io::stderr(), "lockkeeper: replicating data to server {}{log}", member.node);
+        stderr_line(&format!("lockkeeper: replicating data to server {}{log}", member.node));
     }
     is_any
 }

@@ -1,6 +1,6 @@
 //! Sends the requests of detached locks, and repeats them during an outage.
 
-use std::io::{self, Write};
+use std::io;
 use std::time::Duration;
 
 use lockkeeper::Client;
@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::args::{Global, Output};
 use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
+use crate::output::stderr_line;
 use crate::output::text::Printable;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -79,7 +80,7 @@ impl Servers {
                 latest = rejected.failure;
                 if latest.is_outage() && std::mem::take(&mut may_report) {
                     let why = Printable(latest.message());
-                    let _ = writeln!(io::stderr(), "lockkeeper: waiting for a server: {why}");
+                    stderr_line(&format!("lockkeeper: waiting for a server: {why}"));
                 }
                 sleep(RETRY_PAUSE).await;
             }

@@ -1,6 +1,5 @@
 //! The `watch` command, which streams lock events.
 
-use std::io::{self, Write};
 use std::time::Duration;
 
 use lockkeeper::views::{LockChange, Protocol};
@@ -12,6 +11,7 @@ use crate::connect::target::Target;
 use crate::output;
 use crate::output::exit::Failure;
 use crate::output::json;
+use crate::output::stderr_line;
 use crate::output::text::{Printable, clock, local_time, now_ms};
 use crate::process::signals::Signals;
 
@@ -51,15 +51,14 @@ pub(crate) async fn run(global: &Global, flags: Watch) -> Result<u8, Failure> {
 async fn resume_watch(client: &Client, prefix: &str, why: &Error) -> Result<Events, Failure> {
     let since = local_time(now_ms());
     // A failed write to stderr cannot be reported.
-    let _ = writeln!(io::stderr(), "lockkeeper: {why}: looking for another server");
+    stderr_line(&format!("lockkeeper: {why}: looking for another server"));
     loop {
         match client.admin().watch(prefix).await {
             Ok(events) => {
                 let until = local_time(now_ms());
-                let _ = writeln!(
-                    io::stderr(),
+                stderr_line(&format!(
                     "lockkeeper: watching again; events from {since} to {until} are not shown"
-                );
+                ));
                 return Ok(events);
             }
             Err(error) if error.is_retryable() => sleep(RETRY_DELAY).await,

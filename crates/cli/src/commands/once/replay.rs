@@ -1,6 +1,6 @@
 //! Replays the stored output of a completed run, and tells scripts how complete that output is.
 
-use std::io::{self, Write};
+use std::io;
 use std::time::{Duration, SystemTime};
 
 use lockkeeper::views::{Once, Output};
@@ -12,6 +12,7 @@ use super::timing::Start;
 use crate::args::Global;
 use crate::output::exit::{Failure, Reason};
 use crate::output::progress::Progress;
+use crate::output::stderr_line;
 use crate::output::stored;
 use crate::output::text::{self, Printable, local_time, rfc3339};
 use crate::process::recorder::{MERGED_NOTICE, TRUNCATION_NOTICE, has_one_destination};
@@ -70,7 +71,7 @@ pub(super) fn replay(
     if !progress.report("replayed", details) && !global.quiet {
         let (name, when, by) = (Printable(&record.name), local_time(done_ms), by(&record.host));
         // A failed write to stderr cannot be reported.
-        let _ = writeln!(io::stderr(), "lockkeeper: {name}: completed at {when}{by}{suffix}.");
+        stderr_line(&format!("lockkeeper: {name}: completed at {when}{by}{suffix}."));
     }
     let _ = stored(io::stderr().lock(), errors);
     stored(io::stdout().lock(), &result)?;
