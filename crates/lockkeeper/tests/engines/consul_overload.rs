@@ -2,33 +2,37 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use lockkeeper::Client;
-use lockkeeper::network::{Connecting, Network, SystemNetwork};
+use lockkeeper::network::{Connecting, Connection, Network, SystemNetwork};
 use lockkeeper_test_support::faulty_proxy::FaultyProxy;
 use lockkeeper_test_support::wait::soon;
+use parking_lot::Mutex;
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::io::{SimplexStream, WriteHalf, simplex, sink};
+use tokio::time::{sleep, timeout};
 
 use crate::consul_server::Consul;
 
 const TTL: Duration = Duration::from_secs(10);
 
-/// A network on which connection attempts can hang, as they do when a listen backlog is full.
+/// A network whose new connections can stay unserved, as they do in a long listen backlog.
 #[derive(Debug, Default)]
 struct Backlog {
     is_full: AtomicBool,
-    hung_attempts: AtomicUsize,
+    unserved: Mutex<Vec<WriteHalf<SimplexStream>>>,
 }
 
 impl Network for Backlog {
     fn connect<'a>(&'a self, host: &'a str, port: u16) -> Connecting<'a> {
         if self.is_full.load(Ordering::Relaxed) {
-            self.hung_attempts.fetch_add(1, Ordering::Relaxed);
-            return Box::pin(std::future::pending());
+            let (reader, writer) = simplex(1);
+            self.unserved.lock().push(writer);
+            let connection = Connection { reader: Box::new(reader), writer: Box::new(sink()) };
+            return Box::pin(async { Ok(connection) });
         }
         SystemNetwork.connect(host, port)
     }
@@ -62,7 +66,7 @@ async fn hold_locks(delay: Duration) -> usize {
         // `lockkeeper lock` stops its command when a quarter of the lease remains.
         assert!(remaining > TTL / 4, "{remaining:?}");
     }
-    network.hung_attempts.load(Ordering::Relaxed)
+    network.unserved.lock().len()
 }
 
 #[tokio::test]
@@ -73,4 +77,20 @@ async fn holders_open_no_connections_to_a_slow_agent() {
 #[tokio::test]
 async fn renewal_uses_a_freed_connection_if_a_new_one_hangs() {
     assert!(hold_locks(Duration::from_secs(1)).await > 0, "no renewal tried to connect");
+}
+
+#[tokio::test]
+async fn one_slow_response_does_not_delay_the_detection_of_a_deleted_key() {
+    let consul = Consul::start(json!({})).await;
+    let proxy = FaultyProxy::start(consul.port()).await;
+    let builder = Client::builder().url(format!("consul://127.0.0.1:{}", proxy.port)).ttl(6 * TTL);
+    let client = soon("Consul", builder.connect()).await.unwrap();
+    let guard = soon("a lock", client.lock("x").acquire()).await.unwrap();
+    // The first check of the lock is sent in this time, and takes about 1.5 s.
+    proxy.freeze(true);
+    sleep(Duration::from_millis(2_600)).await;
+    proxy.freeze(false);
+    sleep(Duration::from_millis(500)).await;
+    assert!(consul.cli(&["kv", "delete", "x"]).output().unwrap().status.success());
+    timeout(Duration::from_secs(4), guard.lost()).await.unwrap();
 }

@@ -1,9 +1,11 @@
 //! Requests to Consul agents, and the classification of their errors.
 
 use std::error::Error;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::select;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
@@ -12,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use tokio::io::join;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::api::Done;
 use super::pool::{Pool, Sender};
@@ -57,7 +59,7 @@ pub(super) struct Agents {
     pub(super) failover: Failover,
     dialer: Dialer,
     token: Reloading<Option<String>>,
-    pool: Arc<Pool>,
+    pub(super) pool: Arc<Pool>,
     calls: Semaphore,
 }
 
@@ -161,15 +163,8 @@ impl Agents {
             None => (self.failover.current(Lane::Requests), None),
         };
         let limit = wait + self.failover.timing.limit();
-        let exchange = async {
-            let sender = match sender {
-                Some(sender) => sender,
-                None => self.dial(target).await?,
-            };
-            self.exchange(target, sender, request).await
-        };
         let response = tokio::select! {
-            response = timeout(limit, exchange) => response.ok(),
+            response = timeout(limit, self.exchange(target, sender, request)) => response.ok(),
             () = self.failover.failure_of(target) => None,
         };
         let (response, sender) = response.ok_or_else(|| self.failover.timed_out(target))??;
@@ -186,10 +181,16 @@ impl Agents {
     ) -> Result<HttpResponse, BackendError> {
         let (agents, request) = (Arc::clone(self), request.clone());
         let exchange = tokio::spawn(async move {
-            let exchange =
-                async { agents.exchange(target, agents.connection(target).await?, &request).await };
+            let exchange = async {
+                match (agents.pool.take(target), target.lane) {
+                    (None, Lane::Renewals) => {
+                        agents.renew_without_connection(target, &request).await
+                    }
+                    (sender, _) => agents.exchange(target, sender, &request).await,
+                }
+            };
             let (timing, sent) = (&agents.failover.timing, Instant::now());
-            let response = timeout(timing.limit(), exchange).await;
+            let response = agents.pool.track(target, timeout(timing.limit(), exchange)).await;
             let (response, sender) = response.map_err(|_| agents.failover.timed_out(target))??;
             // An agent closes a connection that exceeds its limit.
             if response.status != StatusCode::TOO_MANY_REQUESTS {
@@ -201,64 +202,70 @@ impl Agents {
         exchange.await.unwrap_or_else(|why| Err(BackendError::Unreachable(why.to_string())))
     }
 
-    /// Waits briefly for an idle connection, so that a request that is not urgent opens none.
-    pub(super) async fn wait_for_idle(&self) {
-        let idle = self.pool.wait_for_idle(self.failover.current(Lane::Requests));
-        let _ = timeout(self.failover.timing.hedge_delay(), idle).await;
+    /// Waits briefly if a renewal is using the connection, so that the caller need not open one.
+    pub(super) async fn yield_to_renewal(&self) {
+        let target = self.failover.current(Lane::Requests);
+        if self.pool.in_flight(target.server, Lane::Renewals) > 0 {
+            let _ =
+                timeout(self.failover.timing.hedge_delay(), self.pool.wait_for_idle(target)).await;
+        }
     }
 
-    /// Returns an idle or a new connection.
+    /// Sends a renewal on a new connection and on the next idle one. The first response wins.
     ///
-    /// A renewal prefers the connection of a request in flight. An overloaded agent is slow to
-    /// accept connections, and each TLS handshake adds to its load.
-    async fn connection(&self, target: Target) -> Result<Sender, BackendError> {
-        if let Some(sender) = self.pool.take(target) {
-            return Ok(sender);
+    /// The new connection is delayed if another request may soon free one. An overloaded agent is
+    /// slow to accept connections, and each TLS handshake adds to its load.
+    async fn renew_without_connection(
+        &self,
+        target: Target,
+        request: &HttpRequest,
+    ) -> Result<(HttpResponse, Sender), BackendError> {
+        let in_flight = |lane| self.pool.in_flight(target.server, lane);
+        let delay = DIAL_DELAY_MAX.min(self.failover.timing.hedge_delay() / 3);
+        // A second renewal in flight means that the first one is overdue.
+        if in_flight(Lane::Requests) > 0
+            && in_flight(Lane::Renewals) == 1
+            && let Ok(idle) = timeout(delay, self.pool.take_next(target)).await
+        {
+            return self.exchange(target, Some(idle), request).await;
         }
-        if target.lane == Lane::Requests {
-            return self.dial(target).await;
-        }
-        let is_busy = self.calls.available_permits() < CALLS_MAX
-            && self.failover.current(Lane::Requests).server == target.server;
-        let dial = async {
-            if is_busy {
-                sleep(DIAL_DELAY_MAX.min(self.failover.timing.hedge_delay() / 3)).await;
-            }
-            self.dial(target).await
+        let mut on_new = pin!(self.exchange(target, None, request));
+        let idle = tokio::select! {
+            result = &mut on_new => return result,
+            idle = self.pool.take_next(target) => idle,
         };
-        tokio::select! {
-            biased;
-            sender = self.pool.take_next(target) => Ok(sender),
-            sender = dial => sender,
+        let on_idle = pin!(self.exchange(target, Some(idle), request));
+        match select(on_new, on_idle).await.factor_first() {
+            (Ok(first), _) if first.0.status != StatusCode::TOO_MANY_REQUESTS => Ok(first),
+            (_, other) => other.await,
         }
-    }
-
-    async fn dial(&self, target: Target) -> Result<Sender, BackendError> {
-        let server = &self.failover.servers[target.server];
-        let lost = |error: &dyn Error| self.connection_error(server, error);
-        self.token.reload();
-        let connection = self.dialer.dial(server).await.map_err(|it| lost(&it))?;
-        let stream = TokioIo::new(join(connection.reader, connection.writer));
-        let (sender, connection) = http1::handshake(stream).await.map_err(|it| lost(&it))?;
-        tokio::spawn(connection);
-        Ok(sender)
-    }
-
-    fn connection_error(&self, server: &str, mut error: &dyn Error) -> BackendError {
-        while let Some(cause) = error.source() {
-            error = cause;
-        }
-        self.dialer.error(server, &error)
     }
 
     async fn exchange(
         &self,
         target: Target,
-        mut sender: Sender,
+        sender: Option<Sender>,
         HttpRequest { method, path, body }: &HttpRequest,
     ) -> Result<(HttpResponse, Sender), BackendError> {
         let server = &self.failover.servers[target.server];
-        let lost = |error: &dyn Error| self.connection_error(server, error);
+        let lost = |mut error: &dyn Error| {
+            while let Some(cause) = error.source() {
+                error = cause;
+            }
+            self.dialer.error(server, &error)
+        };
+        let mut sender = match sender {
+            Some(sender) => sender,
+            None => {
+                self.token.reload();
+                let connection = self.dialer.dial(server).await.map_err(|it| lost(&it))?;
+                let stream = TokioIo::new(join(connection.reader, connection.writer));
+                let (sender, connection) =
+                    http1::handshake(stream).await.map_err(|it| lost(&it))?;
+                tokio::spawn(connection);
+                sender
+            }
+        };
         let mut request = Request::builder().method(method).uri(path).header("Host", server);
         if let Some(token) = self.token.last() {
             request = request.header("X-Consul-Token", token);

@@ -395,9 +395,10 @@ impl Backend for Consul {
     /// Polls, because a blocking query would halve the number of holders that fit on one host.
     async fn watch_hold(&self, spec: &EntrySpec, token: u64) -> Result<bool, BackendError> {
         let locks = u32::try_from(self.0.queues.lock().count()).unwrap_or(u32::MAX);
-        let interval = (POLL_SPACING * locks).max(POLL_ROUND_TRIPS * self.rtt());
+        let latency = self.0.agents.pool.sustained_latency();
+        let interval = (POLL_SPACING * locks).max(POLL_ROUND_TRIPS * latency);
         sleep(interval.min(self.0.ttl / 3).max(POLL_INTERVAL)).await;
-        self.0.agents.wait_for_idle().await;
+        self.0.agents.yield_to_renewal().await;
         if self.is_held(spec, token).await? {
             return Ok(true);
         }

@@ -12,7 +12,7 @@ use hyper::body::Bytes;
 use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::backends::failover::{Lane, Target};
 
@@ -21,7 +21,7 @@ const SPARE_IDLE_MAX: Duration = Duration::from_millis(250);
 
 pub(super) type Sender = SendRequest<Full<Bytes>>;
 
-/// The idle connections of one client.
+/// The connections of one client.
 #[derive(Default)]
 pub(super) struct Pool {
     state: Mutex<State>,
@@ -33,6 +33,10 @@ pub(super) struct Pool {
 struct State {
     /// Each connection with the index of its agent, least recently used first.
     idle: Vec<(usize, Sender)>,
+    /// The agent and lane of each request in flight.
+    in_flight: Vec<(usize, Lane)>,
+    /// The durations of the latest requests.
+    durations: [Duration; 3],
     /// Whether the latest renewal found no connection and has not completed.
     is_renewal_waiting: bool,
     is_trim_scheduled: bool,
@@ -51,6 +55,29 @@ impl State {
 }
 
 impl Pool {
+    /// Runs a request, and records it. The future must not be cancelled.
+    pub(super) async fn track<T>(&self, target: Target, request: impl Future<Output = T>) -> T {
+        let (entry, started) = ((target.server, target.lane), Instant::now());
+        self.state.lock().in_flight.push(entry);
+        let result = request.await;
+        let mut state = self.state.lock();
+        if let Some(at) = state.in_flight.iter().position(|other| *other == entry) {
+            state.in_flight.swap_remove(at);
+        }
+        state.durations.rotate_right(1);
+        state.durations[0] = started.elapsed();
+        result
+    }
+
+    pub(super) fn in_flight(&self, server: usize, lane: Lane) -> usize {
+        self.state.lock().in_flight.iter().filter(|entry| **entry == (server, lane)).count()
+    }
+
+    /// Returns the shortest duration of the latest requests, which one slow response cannot raise.
+    pub(super) fn sustained_latency(&self) -> Duration {
+        self.state.lock().durations.into_iter().min().unwrap_or_default()
+    }
+
     /// Takes an idle connection. If a renewal finds none, it reserves the next one.
     pub(super) fn take(&self, target: Target) -> Option<Sender> {
         let mut state = self.state.lock();
