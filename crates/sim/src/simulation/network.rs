@@ -56,11 +56,9 @@ struct State {
     activity: BTreeSet<MachineId>,
     /// The number of bytes delivered so far, which is included in the trace.
     delivered: u64,
-    /// For each pair of machines, the most recent second in which connections were refused, and how
-    /// many were refused in that second.
-    refused: BTreeMap<(MachineId, MachineId), (Nanos, u64)>,
-    /// For each pair of machines, the highest number of refused connections in one second.
-    refused_most: BTreeMap<(MachineId, MachineId), u64>,
+    /// The number of refused connections by pair of machines and by the second in which the attempt
+    /// started. Arrival times would mislead, because a healed link delivers its backlog at once.
+    refused: BTreeMap<(MachineId, MachineId, Nanos), u64>,
 }
 
 /// The network state of one machine.
@@ -131,6 +129,7 @@ enum Segment {
     Connect {
         port: u16,
         to_server: PipeId,
+        started: Nanos,
         caller: Arc<PendingConnect>,
     },
     /// The response to a connection request.
@@ -162,7 +161,6 @@ impl Net {
             activity: BTreeSet::new(),
             delivered: 0,
             refused: BTreeMap::new(),
-            refused_most: BTreeMap::new(),
         };
         Self { state: Arc::new(Mutex::new(state)) }
     }
@@ -321,15 +319,15 @@ impl Net {
         }
     }
 
-    /// Finds a pair of machines in `among` between which more than `times_max` connections were
-    /// refused in one second. Returns the pair and the number of refused connections.
+    /// Finds a pair of machines in `among` between which more than `times_max` refused connections
+    /// were attempted in one second. Returns the pair and their number.
     pub(crate) fn most_refused(
         &self,
         among: &BTreeSet<MachineId>,
         times_max: u64,
     ) -> Option<(MachineId, MachineId, u64)> {
         let state = self.state.lock();
-        let mut pairs = state.refused_most.iter().map(|(&(from, to), &times)| (from, to, times));
+        let mut pairs = state.refused.iter().map(|(&(from, to, _), &times)| (from, to, times));
         pairs.find(|(from, to, times)| {
             *times > times_max && among.contains(from) && among.contains(to)
         })
@@ -425,19 +423,14 @@ impl State {
                     }
                 }
             }
-            Segment::Connect { port, to_server, caller } => {
+            Segment::Connect { port, to_server, started, caller } => {
                 let machine = self.machines.entry(to).or_default();
                 let back = self.pipes.get(&to_server).map_or(0, |pipe| pipe.back);
                 let generation = machine.generation;
                 let backlog = machine.listeners.get_mut(&port).filter(|_| machine.is_up);
                 let is_accepted = backlog.is_some();
                 if !is_accepted {
-                    let second = self.now / (1_000 * MILLI);
-                    let refused = self.refused.entry((from, to)).or_default();
-                    let before = if refused.0 == second { refused.1 } else { 0 };
-                    *refused = (second, before + 1);
-                    let most = self.refused_most.entry((from, to)).or_default();
-                    *most = (*most).max(before + 1);
+                    *self.refused.entry((from, to, started / (1_000 * MILLI))).or_default() += 1;
                 }
                 if let Some(backlog) = backlog {
                     let net = net.clone();
@@ -499,7 +492,12 @@ impl Sockets {
             let from = self.machine;
             state.pipes.insert(to_server, Pipe::new(from, to, back));
             state.pipes.insert(back, Pipe::new(to, from, to_server));
-            let segment = Segment::Connect { port, to_server, caller: Arc::clone(&caller) };
+            let segment = Segment::Connect {
+                port,
+                to_server,
+                started: state.now,
+                caller: Arc::clone(&caller),
+            };
             state.send(from, to, segment, to_server);
             let net = self.net.clone();
             Stream { net, machine: from, generation: self.generation, read: back, write: to_server }
@@ -812,6 +810,27 @@ mod tests {
         assert!(net.take_activity(CLIENT) && net.take_activity(SERVER));
         assert!(!read_all(&mut client, &mut Vec::new()));
         assert!(!read_all(&mut server, &mut Vec::new()));
+    }
+
+    #[test]
+    fn refused_connections_count_in_the_second_in_which_they_were_attempted() {
+        for (interval, expected) in [(MILLI, 50), (SECOND / 5, 5)] {
+            let net = Net::new(Rng::new(1));
+            net.name(SERVER, "server");
+            let (client, _server) = (net.boot(CLIENT), net.boot(SERVER));
+            net.set_link(CLIENT, SERVER, true, Duration::ZERO);
+            let mut attempts: Vec<_> =
+                (0..50).map(|_| Box::pin(client.connect("server", 1))).collect();
+            for (number, attempt) in (0..).zip(&mut attempts) {
+                net.advance(number * interval);
+                assert!(attempt.as_mut().poll(&mut cx()).is_pending());
+            }
+            net.advance(20 * SECOND);
+            while net.deliver_held(CLIENT, SERVER, 20 * SECOND) {}
+            let among = BTreeSet::from([CLIENT, SERVER]);
+            assert_eq!(net.most_refused(&among, expected - 1), Some((CLIENT, SERVER, expected)));
+            assert_eq!(net.most_refused(&among, expected), None);
+        }
     }
 
     const SECOND: Nanos = 1_000 * MILLI;
