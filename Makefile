@@ -306,12 +306,16 @@ packages:
 		apt-get update -qq && apt-get install -y -qq --no-install-recommends $$missing >/dev/null; \
 	else echo "missing:$$missing (Debian: apt-get install$$missing)"; exit 1; fi
 
+# Both runs select both packages, so that they share one build.
+CROWD_TESTS := cargo nextest run --release --package lockkeeper-cli --package lockkeeper-server \
+	--test it --test-threads=1
+
 ## Runs the many-client tests at 10× and 100× scale. Requires a hard limit of 12,048 open files, and
 ## an idle machine, because the clients run at the lowest priority. Run after changing sessions or
 ## connections.
 crowds: nextest
-	LOCKKEEPER_CROWD=10 cargo nextest run --release --package lockkeeper-cli --test it mass_reconnect:: --test-threads=1
-	LOCKKEEPER_CROWD=100 cargo nextest run --release --package lockkeeper-server --test it mass_session_expiry --test-threads=1
+	LOCKKEEPER_CROWD=10 $(CROWD_TESTS) mass_reconnect::
+	LOCKKEEPER_CROWD=100 $(CROWD_TESTS) mass_session_expiry
 
 ## Tests the actix example, which is a separate workspace. Run after changing the client library.
 actix:
