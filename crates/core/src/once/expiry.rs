@@ -3,10 +3,10 @@
 
 use std::ops::Bound;
 
-use super::{OnceRecord, Run, UNCOUNTED};
+use super::{OnceRecord, OnceTable, Run, UNCOUNTED};
 use crate::{FeatureLevel, LockName, ONCE_KEPT_MS, ONCE_OUTPUT_KEPT_MS, StateMachine};
 
-/// The maximum number of records that one command examines, which takes about 1 ms.
+/// The maximum number of records that one command examines below [`FeatureLevel::ONCE_CAPACITY`].
 const SWEPT_MAX: usize = 10_000;
 
 /// The maximum number of records that one command changes from [`FeatureLevel::ONCE_CAPACITY`],
@@ -30,23 +30,39 @@ impl StateMachine {
     /// Advances the retention clock by `passed_ms`, and checks one batch of records for expiry. The
     /// next call continues with the following batch.
     pub(crate) fn pass_time(&mut self, passed_ms: u64) {
-        let (once, is_limited) =
-            (&mut self.once, self.feature_level >= FeatureLevel::ONCE_CAPACITY);
-        once.head.time_ms = once.head.time_ms.saturating_add(passed_ms);
-        let start = once.head.swept.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let (time_ms, mut swept, mut due) = (once.head.time_ms, None, Vec::new());
-        for (count, (name, stored)) in (1..=SWEPT_MAX).zip(once.iter_from(start)) {
-            due.extend(stored.is_due(time_ms).then(|| LockName::from(name)));
-            if count == SWEPT_MAX || (is_limited && due.len() == CHANGED_MAX) {
-                swept = Some(name.into());
-                break;
-            }
-        }
+        let once = &mut self.once;
+        let time_ms = once.head.time_ms.saturating_add(passed_ms);
+        once.head.time_ms = time_ms;
+        let (due, swept) = if self.feature_level >= FeatureLevel::ONCE_CAPACITY {
+            indexed_batch(once)
+        } else {
+            scanned_batch(once)
+        };
         once.head.swept = swept;
         for name in due {
             once.put(&name, &once.get(&name).unwrap_or_default().kept(time_ms));
         }
     }
+}
+
+/// The keys that are due, and the position of the sweep unless it is complete.
+type Batch = (Vec<LockName>, Option<LockName>);
+
+fn indexed_batch(once: &OnceTable) -> Batch {
+    let due: Vec<_> = once.due_keys().take(CHANGED_MAX).map(LockName::from).collect();
+    let swept = due.get(CHANGED_MAX - 1).cloned();
+    (due, swept)
+}
+
+/// Examines every record in name order, because all servers must select the same batch as 0.2.0.
+fn scanned_batch(once: &OnceTable) -> Batch {
+    let start = once.head.swept.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+    let (mut due, mut swept) = (Vec::new(), None);
+    for (count, (name, stored)) in (1..=SWEPT_MAX).zip(once.iter_from(start)) {
+        due.extend(stored.is_due(once.head.time_ms).then(|| LockName::from(name)));
+        swept = (count == SWEPT_MAX).then(|| name.into());
+    }
+    (due, swept)
 }
 
 impl OnceRecord {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::capacity::{Priority, Reservation, forgotten_size_bytes};
 use super::{OnceDetails, OnceRecord, Origin, Tracking};
 use crate::access::{Charges, OverQuota, Payer};
-use crate::collections::{PackedMap, Shards};
+use crate::collections::{Deadline, PackedMap, Shards};
 use crate::machine::Locks;
 use crate::{
     FeatureLevel, Limit, LockName, Number, ONCE_BYTES_MAX, ONCE_LIMIT_BYTES_MAX,
@@ -20,7 +20,7 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OnceTable {
     /// Each value is a [`Summary`], an [`OnceRecord`] and its optional [`Extras`].
-    records: PackedMap,
+    records: PackedMap<Summary>,
     /// An index of the keys that operators monitor. A key is included if it has an unfinished run
     /// or if its job is periodic. The value is whether it has an unfinished run.
     pub(super) monitored: Shards<LockName, bool, 256>,
@@ -43,11 +43,17 @@ pub(crate) struct OnceTable {
 }
 
 /// What a write or the expiry sweep needs to know about a record without decoding it.
-#[derive(PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Summary {
     bytes: u64,
     /// See [`OnceRecord::next_change_ms`].
     next_change_ms: Option<u64>,
+}
+
+impl Deadline for Summary {
+    fn of(value: &[u8]) -> Option<u64> {
+        Stored(value).summary().next_change_ms
+    }
 }
 
 /// The parts of a record that only recurring keys and retried keys have.
@@ -85,7 +91,7 @@ pub(crate) struct OnceHead {
     /// The clock that controls record retention. Its value is the total elapsed time that the
     /// cluster's leaders have measured, in milliseconds.
     pub(super) time_ms: u64,
-    /// The last key that was checked for expiry. The next batch starts after this key.
+    /// The last key that was checked for expiry. The next batch continues from there.
     pub(super) swept: Option<LockName>,
     /// The period between a backup and its restore. A restore sets this field, because the backup
     /// has no record of any job that ran in that period.
@@ -137,6 +143,12 @@ impl OnceTable {
         start: Bound<&str>,
     ) -> impl Iterator<Item = (&'a str, Stored<'a>)> + use<'a> {
         self.records.iter_from(start).map(|(name, bytes)| (name, Stored(bytes)))
+    }
+
+    /// Iterates over the keys whose records the retention rules may change now, from the position
+    /// of the sweep. The order is that of a snapshot.
+    pub(super) fn due_keys(&self) -> impl Iterator<Item = &str> {
+        self.records.due_keys(self.head.swept.as_deref(), self.head.time_ms)
     }
 
     pub(crate) fn is_unused(&self) -> bool {

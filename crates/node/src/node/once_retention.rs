@@ -22,8 +22,8 @@ const TICK_MAX: Duration = Duration::from_secs(60);
 const SWEEP_PAUSE: Duration = Duration::from_millis(25);
 
 /// Periodically writes the elapsed time to the Raft log, for as long as this node is the leader of
-/// `term`. Each entry examines a limited number of records, so a tick continues with further
-/// entries until all records have been examined.
+/// `term`. Each entry handles a limited number of records, so a tick continues with further
+/// entries until the sweep is complete.
 pub(crate) async fn run(node: Arc<Node>, term: u64) {
     let mut counted_until = node.context.now();
     let mut tick = TICK_MIN;

@@ -30,7 +30,7 @@ fn run_jobs(client: &mut Client, count: u64, keep: Duration) {
     }
 }
 
-/// One log entry examines 10,000 records.
+/// One log entry changes 2,000 records.
 #[test]
 fn large_table_expires_within_the_first_minute_of_a_term() {
     let mut cluster = Cluster::single();

@@ -231,3 +231,38 @@ fn expiry_of_many_records_is_divided_among_commands() {
     });
     assert_eq!(left, [2_500, 2_500, 500, 0]);
 }
+
+#[test]
+fn sweep_of_a_large_store_needs_one_command_unless_old_servers_may_apply_it() {
+    let sweep = |store: &mut Store| {
+        (1..100).find(|_| {
+            store.apply(&Command::PassTime { passed_ms: 1 });
+            !store.state.is_sweeping_once_records()
+        })
+    };
+    let mut store = Store::new(FeatureLevel::KEPT_RECORDS, u64::MAX);
+    (0..10_001)
+        .for_each(|key| assert_eq!(store.run(&key.to_string(), Again::Ask, Some(DONE)), Ok(true)));
+    assert_eq!([sweep(&mut store), sweep(&mut store)], [Some(2); 2]);
+
+    // The level rises in the middle of a sweep.
+    store.apply(&Command::PassTime { passed_ms: 1 });
+    store.apply(&Command::RaiseFeatureLevel { to: FeatureLevel::ONCE_CAPACITY });
+    assert_eq!([sweep(&mut store), sweep(&mut store)], [Some(1); 2]);
+    assert_eq!(store.state.once_counts(store.now).keys, 10_001);
+
+    // A server that loads a snapshot has other blocks, but must delete the same records.
+    let snapshot = |state: &StateMachine| {
+        let mut bytes = Vec::new();
+        state.write_snapshot(&mut bytes).unwrap();
+        bytes
+    };
+    for left in [8_001, 6_001, 4_001, 2_001, 1, 0] {
+        let mut loaded = StateMachine::read_snapshot(&mut &snapshot(&store.state)[..]).unwrap();
+        let command = Command::PassTime { passed_ms: 16 * 86_400_000 };
+        store.apply(&command);
+        loaded.apply(store.now, &command, &mut Vec::new());
+        assert!(snapshot(&loaded) == snapshot(&store.state));
+        assert_eq!(store.state.once_counts(store.now).keys, left);
+    }
+}
