@@ -416,7 +416,11 @@ fn save(path: &Path, bytes: &[u8]) -> io::Result<()> {
     // Like a server's snapshots, the temporary file is readable only by its owner.
     let mut temporary =
         tempfile::Builder::new().prefix(".lockkeeper-backup-").tempfile_in(directory)?;
-    temporary.write_all(bytes)?;
+    // One large fsync would delay the log of a server that uses the same disk.
+    for chunk in bytes.chunks(2 << 20) {
+        temporary.write_all(chunk)?;
+        temporary.as_file().sync_data()?;
+    }
     temporary.as_file().sync_all()?;
     temporary.persist_noclobber(path).map_err(|failed| failed.error)?;
     File::open(directory)?.sync_all()
