@@ -87,5 +87,15 @@ impl Environment {
     }
 }
 
+impl Threads {
+    /// Drops a value that is slow to free, without blocking the caller.
+    pub(crate) fn discard(self, value: impl Send + 'static) {
+        if self == Self::Own {
+            // On failure, the value is dropped on this thread.
+            let _ = thread::Builder::new().name("discard".to_owned()).spawn(move || drop(value));
+        }
+    }
+}
+
 /// The nice value with the lowest scheduling priority.
 const NICE_MAX: i32 = 19;

@@ -27,6 +27,7 @@ use crate::{
 mod backup;
 mod client_connection;
 mod commit_latency;
+mod compaction;
 mod follower;
 mod leader;
 mod leader_tasks;

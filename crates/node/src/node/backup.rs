@@ -5,7 +5,7 @@ use std::io::{self, BufWriter, Write};
 use tokio::sync::mpsc;
 
 use crate::node::NodeHandle;
-use crate::storage::snapshot::write_image;
+use crate::storage::snapshot::{image_len, write_image};
 use crate::{Threads, Unavailable};
 
 /// The maximum size of a chunk, in bytes.
@@ -61,11 +61,8 @@ impl NodeHandle {
             let replica = self.node.consensus.replica.lock();
             (replica.meta(), replica.state.clone())
         };
-        let measured = environment.run_low_priority("backup", move || {
-            let mut length = Length(0);
-            write_image(&mut length, &meta, &state)?;
-            Ok((length.0, meta, state))
-        });
+        let measured = environment
+            .run_low_priority("backup", move || Ok((image_len(&meta, &state)?, meta, state)));
         let (remaining_bytes, meta, state) = measured.await.map_err(|_| Unavailable::Stopping)?;
         let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
         tokio::spawn(async move {
@@ -88,20 +85,6 @@ fn in_memory(image: &[u8]) -> BackupStream {
         let _ = sender.try_send(chunk.to_vec());
     }
     BackupStream { remaining_bytes: image.len() as u64, chunks }
-}
-
-/// Counts the bytes written to it.
-struct Length(u64);
-
-impl Write for Length {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0 += bytes.len() as u64;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 /// Sends the bytes written to it to a [`BackupStream`], and blocks while its reader is behind.

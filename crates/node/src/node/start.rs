@@ -13,7 +13,7 @@ use crate::members::bootstrap::{self, KnownMembers};
 use crate::members::own_address::warn_if_name_is_loopback;
 use crate::members::{ClusterAdmin, expected, own_address, preferred_leader};
 use crate::node::{
-    Node, leader, leader_tasks, lock_delays, remaining_work, step_down, terms, watchdog,
+    Node, compaction, leader, leader_tasks, lock_delays, remaining_work, step_down, terms, watchdog,
 };
 use crate::raft::applier::{Applier, ApplyHooks};
 use crate::raft::consensus::Consensus;
@@ -147,8 +147,7 @@ fn open(
     identity: Identity,
     dir_lock: DirLock,
 ) -> Result<(Arc<Node>, LogStore), Fault> {
-    let disk = Arc::clone(&environment.disk);
-    let snapshots = SnapshotStore::new(config.data_dir.join("snapshots"), disk);
+    let snapshots = SnapshotStore::new(config.data_dir.join("snapshots"), &environment);
     let (newest, state) = snapshots.load()?.unzip();
     // The log store caches the latest entries.
     let options = LogOptions { segment_bytes: config.segment_bytes, cache_bytes: LOG_CACHE_BYTES };
@@ -238,9 +237,9 @@ fn raft_config(timers: &Timers) -> Result<Config, StartError> {
         enable_leader_restore: Some(false),
         // Enabled once this node may start elections.
         enable_elect: false,
-        // Snapshots are triggered by log size in bytes, which openraft does not track.
+        // Snapshots are triggered by log size and apply time, which openraft does not track.
         snapshot_policy: SnapshotPolicy::Never,
-        // `watchdog::purge_log` purges instead.
+        // `compaction::purge_log` purges instead.
         max_in_snapshot_log_to_keep: u64::MAX,
         // A lagging peer receives log entries instead of a snapshot until they are purged.
         replication_lag_threshold: u64::MAX,
@@ -289,8 +288,8 @@ fn run_tasks(node: &Arc<Node>, listener: Option<Box<dyn TransportListener>>) {
     node.context.spawn(step_down::run(Arc::clone(node)));
     node.context.spawn(watchdog::run(Arc::clone(node)));
     node.context.spawn(watchdog::watch_disk_space(Arc::clone(node)));
-    node.context.spawn(watchdog::take_snapshots(Arc::clone(node)));
-    node.context.spawn(watchdog::purge_log(Arc::clone(node)));
+    node.context.spawn(compaction::take_snapshots(Arc::clone(node)));
+    node.context.spawn(compaction::purge_log(Arc::clone(node)));
     node.context.spawn(leader_tasks::run(Arc::clone(node)));
     node.context.spawn(expected::promote_pending(Arc::clone(&node.admin)));
     node.context.spawn(preferred_leader::run(Arc::clone(&node.admin)));

@@ -1,5 +1,4 @@
-//! Background monitoring of slow or full disks, request timeouts, snapshot triggers and openraft
-//! failures.
+//! Background monitoring of slow or full disks, request timeouts and openraft failures.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,13 +17,8 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A gap longer than this between checks means that the process was paused.
 pub(super) const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// The number of entries preceding a snapshot that are kept in the log, so that peers that lag
-/// slightly can catch up. At 64 KiB each, these entries take at most 25% of the log written between
-/// two snapshots.
-const ENTRIES_KEPT: u64 = 256;
-
 /// Interval between two checks of the free disk space.
-const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The minimum time for which a request waits for slow disks while there is a leader.
 const DISK_WAIT_MIN: Duration = Duration::from_secs(5);
@@ -99,31 +93,4 @@ async fn check_disk_space(node: &Node) {
     let Ok(free_bytes) = query.await else { return };
     let voters = || node.consensus.voters();
     node.storage.disk_space.set_own(&node.context.config, free_bytes, &voters);
-}
-
-/// Takes a snapshot whenever enough log has been applied.
-pub(crate) async fn take_snapshots(node: Arc<Node>) {
-    loop {
-        node.storage.snapshots.due.notified().await;
-        if let Err(fatal) = node.consensus.raft().trigger().snapshot().await {
-            node.consensus.fail_raft(&fatal);
-        }
-    }
-}
-
-/// Purges the log after each snapshot, except for the last [`ENTRIES_KEPT`] entries.
-///
-/// openraft's automatic purge policy is not used. If
-/// [`NodeHandle::snapshot`](crate::NodeHandle::snapshot) has requested a purge up to a later index,
-/// that policy would lower the index again. An explicitly requested purge can only raise it.
-pub(crate) async fn purge_log(node: Arc<Node>) {
-    let raft = node.consensus.raft();
-    let mut snapshots = raft.watch_snapshot_progress();
-    while let Ok(snapshot) = snapshots.next().await {
-        if let Some(index) = snapshot.and_then(|last| last.index.checked_sub(ENTRIES_KEPT))
-            && let Err(fatal) = raft.trigger().purge_log(index).await
-        {
-            node.consensus.fail_raft(&fatal);
-        }
-    }
 }

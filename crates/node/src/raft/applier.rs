@@ -131,7 +131,6 @@ impl Applier {
                     consensus.context.fail(fault.clone());
                     io::Error::new(io::ErrorKind::InvalidData, fault.to_string())
                 })?;
-                consensus.storage.snapshots.count(bytes.len());
                 applied = bytes;
             }
             EntryPayload::Membership(members) => {
@@ -189,6 +188,9 @@ impl RaftStateMachine<Types> for Applier {
             let begun = self.consensus.context.now();
             self.apply_entry(&entry)?;
             let took = self.consensus.context.now().since(begun);
+            if let EntryPayload::Normal(Batch(bytes)) = &entry.payload {
+                self.consensus.storage.snapshots.count(bytes.len(), took);
+            }
             if took >= LONG {
                 self.record_busy_time(begun, took);
                 // Handling the heartbeats and messages that arrived in the meantime takes several
@@ -230,7 +232,7 @@ impl RaftStateMachine<Types> for Applier {
             // The snapshot was already decoded and validated when it was received.
             Some(state) => state,
             None => {
-                let file = Arc::clone(&snapshot.file);
+                let file = snapshot.file.clone();
                 let read = move || read_image(&mut FileReader::new(&*file));
                 self.consensus.context.environment.run(read).await?.1
             }
@@ -242,7 +244,8 @@ impl RaftStateMachine<Types> for Applier {
         let store = self.consensus.storage.snapshots.store.clone();
         let kept = self.consensus.storage.run_locked(move || store.keep(snapshot)).await?;
         self.consensus.storage.snapshots.set(kept);
-        self.consensus.replica.lock().replace(state, &meta, &*self.hooks);
+        let previous = self.consensus.replica.lock().replace(state, &meta, &*self.hooks);
+        self.consensus.context.environment.threads.discard(previous);
         if let Some(id) = meta.last_log_id() {
             self.term = self.term.max(term_of(&id));
             self.hooks.term_began(self.term);

@@ -179,9 +179,14 @@ impl Replica {
     }
 
     /// Replaces the state with a snapshot. The outcome of pending commands becomes unknown, and all
-    /// subscribers are closed because they have missed events.
-    pub(crate) fn replace(&mut self, state: StateMachine, meta: &Meta, hooks: &dyn ApplyHooks) {
-        let was_in_grace_period = std::mem::replace(&mut self.state, state).is_silent();
+    /// subscribers are closed because they have missed events. Returns the previous state.
+    pub(crate) fn replace(
+        &mut self,
+        state: StateMachine,
+        meta: &Meta,
+        hooks: &dyn ApplyHooks,
+    ) -> StateMachine {
+        let previous = std::mem::replace(&mut self.state, state);
         for requests in hooks.take_all_waiters() {
             for (sink, id) in requests.iter() {
                 self.fail_request(sink, id, &Unavailable::Unknown);
@@ -195,7 +200,8 @@ impl Replica {
             self.advance(id);
         }
         self.reset_listener();
-        hooks.on_entry_applied(&self.state, was_in_grace_period);
+        hooks.on_entry_applied(&self.state, previous.is_silent());
+        previous
     }
 
     /// Tells the listener to continue from the current state.

@@ -9,7 +9,6 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use lockkeeper_core::{Command, StateMachine};
 use openraft::entry::{EntryPayload, RaftEntry};
@@ -78,7 +77,7 @@ async fn read(directory: &Path, environment: &Environment) -> Result<Backup, Sta
     let taken = taken.map_err(|error| StartError::Io(format!("{name}: {error}")))?;
     let held = taken.ok_or_else(|| StartError::InUse(name.clone()))?;
     let server = identity::server_of(directory, &**disk)?;
-    let snapshot = SnapshotStore::new(directory.join("snapshots"), Arc::clone(disk)).load()?;
+    let snapshot = SnapshotStore::new(directory.join("snapshots"), environment).load()?;
     let (meta, state) = snapshot.map(|(file, state)| (file.meta, state)).unwrap_or_default();
     let backup = Backup { meta, state, servers_read: vec![server] };
     let log = directory.join("log");

@@ -201,7 +201,7 @@ fn create_directory(
     identity.set_cluster(cluster).map_err(failed)?;
 
     let meta = alone(config, old)?;
-    let store = SnapshotStore::new(snapshots.clone(), Arc::clone(&disk));
+    let store = SnapshotStore::new(snapshots.clone(), environment);
     disk.create_dir(&snapshots).map_err(failed)?;
     store.build(meta, state, || true).map_err(failed)?;
     Ok(())

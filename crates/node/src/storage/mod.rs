@@ -8,6 +8,7 @@ pub(crate) mod log;
 pub(crate) mod lost_log;
 mod markers;
 pub(crate) mod meta;
+mod shared_file;
 pub(crate) mod snapshot;
 pub(crate) mod snapshots;
 

@@ -19,7 +19,8 @@ use std::sync::Arc;
 use lockkeeper_core::StateMachine;
 
 use crate::storage::meta::Meta;
-use crate::{Disk, DiskFile, Fault, encoding};
+use crate::storage::shared_file::SharedFile;
+use crate::{Disk, DiskFile, Environment, Fault, Threads, encoding};
 
 const MAGIC: &[u8; 8] = b"LKIMAGE\n";
 const VERSION: u8 = 1;
@@ -35,7 +36,7 @@ const BLOCK_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct SnapshotFile {
     pub(crate) meta: Meta,
     pub(crate) path: PathBuf,
-    pub(crate) file: Arc<dyn DiskFile>,
+    pub(crate) file: SharedFile,
     pub(crate) len: u64,
     /// The decoded state of a received snapshot, kept from validation until it is installed.
     pub(crate) state: Option<StateMachine>,
@@ -46,11 +47,12 @@ pub(crate) struct SnapshotFile {
 pub(crate) struct SnapshotStore {
     directory: PathBuf,
     disk: Arc<dyn Disk>,
+    threads: Threads,
 }
 
 impl SnapshotStore {
-    pub(crate) fn new(directory: PathBuf, disk: Arc<dyn Disk>) -> Self {
-        Self { directory, disk }
+    pub(crate) fn new(directory: PathBuf, environment: &Environment) -> Self {
+        Self { directory, disk: Arc::clone(&environment.disk), threads: environment.threads }
     }
 
     /// Loads the latest snapshot and deletes incomplete snapshots from previous runs. Unrelated
@@ -73,7 +75,7 @@ impl SnapshotStore {
         let Some(path) = files.into_iter().max_by_key(|path| index_of(path)) else {
             return Ok(None);
         };
-        let file: Arc<dyn DiskFile> = self.disk.open(&path, false).map_err(failed)?.into();
+        let file = SharedFile::new(self.disk.open(&path, false).map_err(failed)?, self.threads);
         let len = file.len().map_err(failed)?;
         let (meta, state) = read_image(&mut FileReader::new(&*file)).map_err(|error| {
             use io::ErrorKind::{InvalidData, UnexpectedEof};
@@ -108,10 +110,10 @@ impl SnapshotStore {
     }
 
     /// Creates an empty file for a snapshot from a peer.
-    pub(crate) fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
+    pub(crate) fn create(&self, path: &Path) -> io::Result<SharedFile> {
         let file = self.disk.open(path, true)?;
         file.set_len(0)?;
-        Ok(file.into())
+        Ok(SharedFile::new(file, self.threads))
     }
 
     /// Returns the temporary path at which a snapshot from `peer` is stored while it is being
@@ -172,6 +174,27 @@ pub(crate) fn write_image(
     blocks.end_block()?;
     state.write_snapshot(&mut blocks)?;
     blocks.finish()
+}
+
+/// Returns the size of a snapshot. Takes time linear in the state.
+pub(crate) fn image_len(meta: &Meta, state: &StateMachine) -> io::Result<u64> {
+    let mut length = Length(0);
+    write_image(&mut length, meta, state)?;
+    Ok(length.0)
+}
+
+/// Counts the bytes written to it.
+struct Length(u64);
+
+impl Write for Length {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Deserializes a snapshot and verifies all of its checksums.
@@ -307,7 +330,7 @@ struct FileWriter<'a, F> {
 }
 
 /// Bytes written between two fsyncs.
-const SYNC_BYTES: u64 = 2 << 20;
+pub(crate) const SYNC_BYTES: u64 = 2 << 20;
 
 impl<F: Fn() -> bool> Write for FileWriter<'_, F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

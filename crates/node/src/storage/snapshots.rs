@@ -13,12 +13,17 @@ use crate::storage::snapshot::{SnapshotFile, SnapshotStore};
 /// From this size, a snapshot determines how much log precedes the next one.
 const LARGE_BYTES: u64 = 128 << 20;
 
+/// The apply time that triggers a snapshot of a small state.
+const REPLAY_TIME: Duration = Duration::from_secs(20);
+
 /// The snapshots of one node, and the trigger for the next one.
 pub(crate) struct Snapshots {
     pub(crate) store: SnapshotStore,
     newest: Mutex<Option<SnapshotFile>>,
-    /// Bytes of entries applied since the last snapshot was begun.
-    bytes: AtomicU64,
+    /// The size and the apply time of the entries since the last snapshot became due.
+    applied: Mutex<(u64, Duration)>,
+    /// The size of the entries since the last snapshot was completed.
+    logged: AtomicU64,
     bytes_max: u64,
     /// The size of the newest snapshot.
     newest_len: AtomicU64,
@@ -41,11 +46,11 @@ pub(crate) struct SnapshotProgress {
 impl Snapshots {
     pub(crate) fn new(store: SnapshotStore, newest: Option<SnapshotFile>, bytes_max: u64) -> Self {
         let newest_len = AtomicU64::new(newest.as_ref().map_or(0, |newest| newest.len));
-        let (newest, bytes) = (Mutex::new(newest), AtomicU64::new(0));
         Self {
             store,
-            newest,
-            bytes,
+            newest: Mutex::new(newest),
+            applied: Mutex::default(),
+            logged: AtomicU64::new(0),
             bytes_max,
             newest_len,
             due: Notify::new(),
@@ -71,31 +76,52 @@ impl Snapshots {
         self.newest.lock().clone()
     }
 
+    /// Returns a generous estimate of the next snapshot's size.
+    pub(crate) fn ample_bytes(&self) -> u64 {
+        let grown = self.logged.load(Ordering::Relaxed);
+        2 * (self.newest_len.load(Ordering::Relaxed) + grown)
+    }
+
     /// Stores a newly written snapshot, unless a newer one is known.
     pub(crate) fn set(&self, snapshot: SnapshotFile) {
         let mut newest = self.newest.lock();
         if newest.as_ref().is_none_or(|newest| newest.meta.index() <= snapshot.meta.index()) {
             self.newest_len.store(snapshot.len, Ordering::Relaxed);
+            self.logged.store(0, Ordering::Relaxed);
             *newest = Some(snapshot);
         }
     }
 
-    /// Adds an applied entry's size to the running total, and triggers a snapshot when the total
-    /// reaches the limit.
-    pub(crate) fn count(&self, bytes: usize) {
-        let before = self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        let limit = log_bytes_max(self.bytes_max, self.newest_len.load(Ordering::Relaxed));
-        if before + bytes as u64 >= limit {
-            self.bytes.store(0, Ordering::Relaxed);
+    /// Adds an applied entry's size and apply time to the running totals, and triggers a snapshot
+    /// when either reaches its limit.
+    pub(crate) fn count(&self, entry_bytes: usize, took: Duration) {
+        self.logged.fetch_add(entry_bytes as u64, Ordering::Relaxed);
+        let (bytes, time) = &mut *self.applied.lock();
+        *bytes += entry_bytes as u64;
+        *time += took;
+        let len = self.newest_len.load(Ordering::Relaxed);
+        if *bytes >= log_bytes_max(self.bytes_max, len) || *time >= replay_time_max(len) {
+            (*bytes, *time) = (0, Duration::ZERO);
             self.due.notify_one();
         }
     }
 }
 
-/// Returns the time limit for a peer to validate and install a snapshot of `len` bytes. A slow core
-/// loads about 12 MiB of small records per second.
-pub(crate) const fn install_timeout(len: u64) -> Duration {
-    Duration::from_secs(120 + len / (4 << 20))
+/// Estimates the time to load a snapshot of `len` bytes. A slow core loads about 12 MiB of small
+/// records per second.
+const fn load_time(len: u64) -> Duration {
+    Duration::from_secs(len / (12 << 20))
+}
+
+/// Returns how much apply time triggers a snapshot. A restart applies the log again, and small
+/// entries can be slow, so the size of the log does not bound that time.
+fn replay_time_max(snapshot_len: u64) -> Duration {
+    load_time(snapshot_len).max(REPLAY_TIME)
+}
+
+/// Returns the time limit for a peer to validate and install a snapshot of `len` bytes.
+pub(crate) fn install_timeout(len: u64) -> Duration {
+    Duration::from_secs(120) + 3 * load_time(len)
 }
 
 /// Returns how much log triggers a snapshot. With a fixed amount, the snapshot writes for each
@@ -113,5 +139,11 @@ mod tests {
         assert_eq!(log_bytes_max(1 << 10, 100 << 20), 1 << 10);
         assert_eq!(log_bytes_max(64 << 20, 1 << 30), 256 << 20);
         assert_eq!(log_bytes_max(1 << 30, 1 << 30), 1 << 30);
+    }
+
+    #[test]
+    fn replay_may_take_as_long_as_loading_a_large_snapshot() {
+        assert_eq!(replay_time_max(100 << 20), REPLAY_TIME);
+        assert_eq!(replay_time_max(1_200 << 20), Duration::from_secs(100));
     }
 }

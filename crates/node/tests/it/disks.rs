@@ -25,6 +25,18 @@ pub(crate) struct DiskFaults {
     /// The number of fsync calls that are currently blocked.
     stuck: AtomicUsize,
     is_full: AtomicBool,
+    /// The files that have been closed.
+    pub(crate) closed: Mutex<Vec<FileUse>>,
+}
+
+/// How a node has used a file.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FileUse {
+    /// The path with which the file was opened.
+    pub(crate) path: PathBuf,
+    pub(crate) closing_thread: String,
+    pub(crate) unsynced_bytes_max: usize,
+    unsynced_bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,7 +60,7 @@ impl DiskFaults {
     }
 
     /// Makes the disk report no free space. Writes still succeed.
-    fn set_full(&self, is_full: bool) {
+    pub(crate) fn set_full(&self, is_full: bool) {
         self.is_full.store(is_full, Ordering::Relaxed);
     }
 
@@ -87,7 +99,8 @@ pub(crate) struct FaultyDisk {
 impl Disk for FaultyDisk {
     fn open(&self, path: &Path, create: bool) -> io::Result<Box<dyn DiskFile>> {
         let file = self.disk.open(path, create)?;
-        Ok(Box::new(FaultyFile { file, faults: Arc::clone(&self.faults) }))
+        let used = Mutex::new(FileUse { path: path.to_owned(), ..FileUse::default() });
+        Ok(Box::new(FaultyFile { file, faults: Arc::clone(&self.faults), used }))
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
@@ -123,6 +136,14 @@ impl Disk for FaultyDisk {
 struct FaultyFile {
     file: Box<dyn DiskFile>,
     faults: Arc<DiskFaults>,
+    used: Mutex<FileUse>,
+}
+
+impl Drop for FaultyFile {
+    fn drop(&mut self) {
+        let closing_thread = std::thread::current().name().unwrap_or_default().to_owned();
+        self.faults.closed.lock().push(FileUse { closing_thread, ..self.used.get_mut().clone() });
+    }
 }
 
 impl DiskFile for FaultyFile {
@@ -135,11 +156,15 @@ impl DiskFile for FaultyFile {
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let mut used = self.used.lock();
+        used.unsynced_bytes += bytes.len();
+        used.unsynced_bytes_max = used.unsynced_bytes_max.max(used.unsynced_bytes);
         self.file.write_all_at(bytes, offset)
     }
 
     fn sync_data(&self) -> io::Result<()> {
         self.faults.sync()?;
+        self.used.lock().unsynced_bytes = 0;
         self.file.sync_data()
     }
 

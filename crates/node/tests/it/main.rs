@@ -18,5 +18,6 @@ mod preferred_leader;
 mod remaining_grants;
 mod restart_membership;
 mod sessions;
+mod snapshots;
 mod tokens;
 mod tree;

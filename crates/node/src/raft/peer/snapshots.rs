@@ -15,7 +15,7 @@ use super::handshake::{self, Caller, Purpose};
 use super::message::{SnapshotHeader, SnapshotResult};
 use crate::raft::consensus::Consensus;
 use crate::raft::{VoteOf, codec};
-use crate::storage::snapshot::{FileReader, SnapshotFile, read_image};
+use crate::storage::snapshot::{FileReader, SYNC_BYTES, SnapshotFile, read_image};
 use crate::storage::snapshots::{SnapshotProgress, install_timeout};
 use crate::{DiskFile, NodeId};
 
@@ -55,7 +55,7 @@ async fn send_chunks(
     let mut offset = 0;
     let mut out = Vec::new();
     while offset < *len {
-        let file = Arc::clone(file);
+        let file = file.clone();
         let chunk = consensus.context.environment.run(move || read_chunk(&*file, offset)).await?;
         offset += chunk.len() as u64;
         out.clear();
@@ -133,11 +133,16 @@ async fn receive_and_install(
         if chunk.is_empty() || chunk.len() as u64 > len - offset {
             return Err(invalid("snapshot chunks do not match the declared length"));
         }
-        let (file, count) = (Arc::clone(&file), chunk.len() as u64);
-        consensus.storage.run_locked(move || file.write_all_at(&chunk, offset)).await?;
+        let (file, count) = (file.clone(), chunk.len() as u64);
+        let write = move || {
+            file.write_all_at(&chunk, offset)?;
+            // One large writeback would delay every other fsync on the disk.
+            if offset % SYNC_BYTES + count >= SYNC_BYTES { file.sync_data() } else { Ok(()) }
+        };
+        consensus.storage.run_locked(write).await?;
         offset += count;
     }
-    let checked = Arc::clone(&file);
+    let checked = file.clone();
     let (read_meta, state) = consensus
         .context
         .environment
