@@ -28,8 +28,8 @@ pub(crate) async fn take_snapshots(node: Arc<Node>) {
     }
 }
 
-/// Waits until a snapshot and the next log segment fit on the disk. A failed write stops the node,
-/// and all nodes take their snapshots at about the same time.
+/// Waits until a snapshot fits on the disk. A failed write stops the node, and all nodes take
+/// their snapshots at about the same time.
 async fn await_space(node: &Node) {
     let free_bytes = || node.storage.disk_space.free_bytes();
     // Measuring takes time linear in the state, so it is skipped if there is ample space.
@@ -42,7 +42,8 @@ async fn await_space(node: &Node) {
         let Ok(len) = node.context.environment.run_low_priority("snapshot", measure).await else {
             return;
         };
-        let needed_bytes = len + node.context.config.segment_bytes;
+        // The state may still grow. The margin is small, because only a snapshot frees the log.
+        let needed_bytes = len + len / 64;
         if free_bytes() >= needed_bytes {
             return;
         }

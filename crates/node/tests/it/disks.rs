@@ -4,7 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use lockkeeper_core::{Command, EndReason, Number, Reply};
@@ -24,7 +24,8 @@ pub(crate) struct DiskFaults {
     changed: Condvar,
     /// The number of fsync calls that are currently blocked.
     stuck: AtomicUsize,
-    is_full: AtomicBool,
+    /// The free space to report instead of the real one.
+    pub(crate) free_bytes: Mutex<Option<u64>>,
     /// The files that have been closed.
     pub(crate) closed: Mutex<Vec<FileUse>>,
 }
@@ -61,7 +62,7 @@ impl DiskFaults {
 
     /// Makes the disk report no free space. Writes still succeed.
     pub(crate) fn set_full(&self, is_full: bool) {
-        self.is_full.store(is_full, Ordering::Relaxed);
+        *self.free_bytes.lock() = is_full.then_some(0);
     }
 
     /// Applies the active fault to one fsync call.
@@ -124,8 +125,7 @@ impl Disk for FaultyDisk {
     }
 
     fn free_bytes(&self, directory: &Path) -> io::Result<u64> {
-        let is_full = self.faults.is_full.load(Ordering::Relaxed);
-        if is_full { Ok(0) } else { self.disk.free_bytes(directory) }
+        self.faults.free_bytes.lock().map_or_else(|| self.disk.free_bytes(directory), Ok)
     }
 
     fn take_dir(&self, directory: &Path) -> io::Result<Option<DirectoryGuard>> {

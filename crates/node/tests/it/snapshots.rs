@@ -82,7 +82,10 @@ fn snapshot_waits_until_it_fits_on_the_disk() {
     let mut client = Client::open(cluster.node(cluster.leader()));
     (0..200).for_each(|lock| _ = client.acquire_free(&format!("lock-{lock}")));
     assert!(!has_snapshot(&cluster));
-    disk.set_full(false);
+    // The snapshot needs less space than this rejected write or a log segment.
+    let data = vec![0; 512 << 10];
+    client.execute(|| tree(client.session, 0, vec![create("/no/parent", &data)]));
+    *disk.free_bytes.lock() = Some(256 << 10);
     eventually("a snapshot is written", || has_snapshot(&cluster));
 }
 
