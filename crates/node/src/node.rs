@@ -16,6 +16,7 @@ use crate::members::{
     compatibility, ensemble, joining, leadership_transfer, membership, own_address, restore_grace,
 };
 use crate::raft::peer::message::{LeaderRequest, LeaderResponse};
+use crate::sessions::renewals::Confirmation;
 use crate::sink::{Sink, WatchId};
 use crate::storage::disk_space;
 use crate::storage::snapshot::write_image;
@@ -152,26 +153,40 @@ impl NodeHandle {
     /// node is cut off, or if the feature level is too low. Use [`NodeHandle::heartbeat`] in those
     /// cases.
     pub async fn renew(&self, session: SessionId) -> bool {
-        self.renew_from(session, 0).await
+        self.renew_then_apply(session, |confirmed| Some(confirmed.leader_index)).await
     }
 
-    /// Like [`NodeHandle::renew`], but also returns `false` if the leader has applied fewer entries
-    /// than this node. The leader could then still use a TTL that has since been raised.
+    /// Like [`NodeHandle::renew`], but does not wait for unrelated log entries. Only the session,
+    /// its native locks and the access rules are known to be current afterwards.
+    pub async fn renew_promptly(&self, session: SessionId) -> bool {
+        self.renew_then_apply(session, |confirmed| Some(confirmed.session_index)).await
+    }
+
+    /// Like [`NodeHandle::renew_promptly`], but also returns `false` if the leader has applied
+    /// fewer entries than this node. The leader could then still use a TTL that has since been
+    /// raised.
     pub async fn renew_with_current_ttl(&self, session: SessionId) -> bool {
-        let applied = self.node.consensus.replica.lock().applied;
-        self.renew_from(session, applied.map_or(0, |applied| applied.index)).await
+        let applied = self.node.consensus.replica.lock().applied.map_or(0, |applied| applied.index);
+        let index = |it: Confirmation| (it.leader_index >= applied).then_some(it.session_index);
+        self.renew_then_apply(session, index).await
     }
 
-    async fn renew_from(&self, session: SessionId, index_min: u64) -> bool {
+    /// Renews a session. `index` selects the log index to wait for, or rejects the confirmation.
+    async fn renew_then_apply(
+        &self,
+        session: SessionId,
+        index: impl FnOnce(Confirmation) -> Option<u64>,
+    ) -> bool {
         let level = self.query(|state, _| state.feature_level());
         if level < lockkeeper_core::FeatureLevel::PROMPT_RENEWALS {
             return false;
         }
         let renewed = async {
-            let Some(index) = self.node.tracker.renewals.renew(session).await else { return false };
+            let confirmed = self.node.tracker.renewals.renew(session).await;
+            let Some(index) = confirmed.and_then(index) else { return false };
             // Wait here, so that a lagging node does not delay the next round.
             self.node.consensus.applied(index).await;
-            index >= index_min
+            true
         };
         tokio::select! {
             biased;

@@ -142,7 +142,8 @@ impl StateMachine {
 
     /// Returns whether `ids` identify the owner of a lease. Anonymous clients cannot be told apart,
     /// so they never qualify.
-    fn owns_lease(&self, ids: &[IdRef<'_>], lease: SessionId) -> bool {
+    #[must_use]
+    pub fn owns_lease(&self, ids: &[IdRef<'_>], lease: SessionId) -> bool {
         let session = self.sessions.get(&lease).filter(|session| session.lease_s.is_some());
         let owner = session.and_then(|session| session.ids.as_ref());
         owner.is_some_and(|owner| owner.iter().next().is_some() && owner.is_same_client(ids))

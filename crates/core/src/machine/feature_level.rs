@@ -61,6 +61,8 @@ impl FeatureLevel {
     /// The level from which a schedule can be stored without a run, missed times can be caught up,
     /// and a job can declare a start delay.
     pub const SCHEDULE_TRACKING: Self = Self(2);
+    /// The level from which a lease renewal on a follower does not wait for unrelated log entries.
+    pub const INDEXED_RENEWALS: Self = Self(2);
     /// The highest level that this program supports.
     pub const SUPPORTED: Self = Self(2);
 

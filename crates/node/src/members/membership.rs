@@ -84,7 +84,8 @@ pub(crate) async fn try_request_change(
                 Some(
                     LeaderResponse::ReadIndex(_)
                     | LeaderResponse::Leases(_)
-                    | LeaderResponse::Renewed(_),
+                    | LeaderResponse::Renewed(_)
+                    | LeaderResponse::RenewedIndexed(_),
                 ) => {
                     return Some(Err(ChangeError::Refused(
                         "unexpected response from the leader".into(),
@@ -135,7 +136,10 @@ pub(crate) async fn change(
             ensemble::reconfigure(admin, base, members, again).await
         }
         LeaderRequest::List { id, listing } => listing::list(admin, id, &listing).await,
-        LeaderRequest::ReadIndex | LeaderRequest::Leases(_) | LeaderRequest::Renew(_) => None,
+        LeaderRequest::ReadIndex
+        | LeaderRequest::Leases(_)
+        | LeaderRequest::Renew(_)
+        | LeaderRequest::RenewIndexed(_) => None,
     }
 }
 

@@ -191,6 +191,9 @@ pub(super) async fn handle_request(node: &Arc<Node>, request: LeaderRequest) -> 
         LeaderRequest::Renew(sessions) => {
             LeaderResponse::Renewed(renewals::handle(&node.tracker, &sessions).await)
         }
+        LeaderRequest::RenewIndexed(sessions) => {
+            LeaderResponse::RenewedIndexed(renewals::handle_indexed(&node.tracker, &sessions).await)
+        }
         LeaderRequest::AddMember { .. }
         | LeaderRequest::RemoveMember { .. }
         | LeaderRequest::TransferLeadership { .. }

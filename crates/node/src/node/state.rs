@@ -96,8 +96,8 @@ impl Node {
     pub(crate) fn begin_leading(&self) {
         let Some(term) = self.consensus.leading() else { return };
         let replica = self.consensus.replica.lock();
-        if replica.applied.is_some_and(|id| crate::raft::term_of(&id) == term) {
-            self.tracker.expiry.begin_term(term, &replica.state, self.context.now());
+        if let Some(applied) = replica.applied.filter(|id| crate::raft::term_of(id) == term) {
+            self.tracker.expiry.begin_term(term, &replica.state, applied.index, self.context.now());
             self.became_leader.notify_one();
             self.lock_delays.notify_one();
             if let Some(observer) = &self.context.environment.observer {
@@ -116,8 +116,8 @@ impl ApplyHooks for Node {
         self.proposer.batcher.take_in_flight()
     }
 
-    fn on_events(&self, events: &[Event], state: &StateMachine, now: Monotonic) {
-        self.tracker.expiry.on_events(events, state, now);
+    fn on_events(&self, events: &[Event], state: &StateMachine, index: u64, now: Monotonic) {
+        self.tracker.expiry.on_events(events, state, index, now);
         if events.iter().any(|event| matches!(event, Event::Granted { waited_ms: Some(_), .. })) {
             // There are no receivers on a follower.
             let _ = self.consensus.commit_awaited.send(());

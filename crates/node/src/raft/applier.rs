@@ -42,8 +42,8 @@ pub(crate) trait ApplyHooks: Send + Sync + 'static {
     /// Takes the requests of all in-flight batches, whose outcome is unknown after a snapshot is
     /// installed.
     fn take_all_waiters(&self) -> Vec<Waiters>;
-    /// Called with a command's events and the resulting state.
-    fn on_events(&self, events: &[Event], state: &StateMachine, now: Monotonic);
+    /// Called with a command's events, the resulting state and the index of its log entry.
+    fn on_events(&self, events: &[Event], state: &StateMachine, index: u64, now: Monotonic);
     /// Called after each entry is applied. `was_in_grace_period` indicates whether the restore
     /// grace period was active before the entry.
     fn on_entry_applied(&self, state: &StateMachine, was_in_grace_period: bool);

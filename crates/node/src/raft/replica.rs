@@ -104,7 +104,7 @@ impl Replica {
                 is_leader: context.is_leader,
             };
             publish(&change, subscribers, listener, flushes);
-            context.hooks.on_events(&events, state, context.now);
+            context.hooks.on_events(&events, state, context.index, context.now);
             if context.is_observed {
                 observed.extend_from_slice(&events);
             }

@@ -77,7 +77,8 @@ impl SessionExpiry {
     }
 
     /// Restarts all leases. Called on the leader after it has applied the first entry of `term`.
-    pub(crate) fn begin_term(&self, term: u64, state: &StateMachine, now: Monotonic) {
+    /// `state` is the state at log index `index`.
+    pub(crate) fn begin_term(&self, term: u64, state: &StateMachine, index: u64, now: Monotonic) {
         let mut leases_of_term = self.leases_of_term.lock();
         if leases_of_term.as_ref().is_some_and(|leases_of_term| leases_of_term.term == term) {
             return;
@@ -94,6 +95,8 @@ impl SessionExpiry {
             checks: BinaryHeap::new(),
             revoked_count: 0,
             in_flight: BTreeMap::new(),
+            all_changed_index: index,
+            access_version: state.access().version(),
         };
         state.leases().for_each(|lease| new.add(&lease, now));
         *leases_of_term = Some(new);
@@ -141,11 +144,13 @@ impl SessionExpiry {
     pub(crate) fn unconfirmable(&self, sessions: &[SessionId]) -> Vec<SessionId> {
         let leases_of_term = self.leases_of_term.lock();
         let Some(leases_of_term) = &*leases_of_term else { return sessions.to_vec() };
-        let is_confirmable = |session: &SessionId| {
-            let tracked = leases_of_term.sessions.get(session);
-            tracked.is_some_and(|tracked| tracked.ending.is_none() && tracked.revoked.is_none())
-        };
-        sessions.iter().copied().filter(|session| !is_confirmable(session)).collect()
+        let sessions = sessions.iter().copied();
+        sessions.filter(|&session| leases_of_term.confirmable_from(session).is_none()).collect()
+    }
+
+    /// Returns a log index that covers the last change of a session, if it may be confirmed.
+    pub(crate) fn confirmable_from(&self, session: SessionId) -> Option<u64> {
+        self.leases_of_term.lock().as_ref()?.confirmable_from(session)
     }
 
     /// Returns each session's remaining TTL in milliseconds.
@@ -158,8 +163,14 @@ impl SessionExpiry {
         sessions.iter().map(left).collect()
     }
 
-    /// Updates the leases after an applied command. `state` is the state after it.
-    pub(crate) fn on_events(&self, events: &[Event], state: &StateMachine, now: Monotonic) {
+    /// Updates the leases after a command of the entry at `index`. `state` is the state after it.
+    pub(crate) fn on_events(
+        &self,
+        events: &[Event],
+        state: &StateMachine,
+        index: u64,
+        now: Monotonic,
+    ) {
         let mut leases_of_term = self.leases_of_term.lock();
         let Some(leases_of_term) = &mut *leases_of_term else { return };
         for event in events {
@@ -204,6 +215,7 @@ impl SessionExpiry {
                 | Event::Node { .. } => {}
             }
         }
+        leases_of_term.record_changes(events, state, index);
     }
 
     /// Schedules another attempt, at time `at`, to end sessions after the proposal was rejected.

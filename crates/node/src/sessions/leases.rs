@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::time::Duration;
 
-use lockkeeper_core::{EndReason, Lease, SessionId, StateMachine};
+use lockkeeper_core::{EndReason, Event, Lease, SessionId, StateMachine};
 
 use crate::Monotonic;
 
@@ -21,6 +21,10 @@ pub(super) struct TermLeases {
     /// The sessions whose end has been proposed but not yet applied, with the number of items that
     /// will be freed. The count for a whole log entry is stored with that entry's first session.
     pub(super) in_flight: BTreeMap<SessionId, usize>,
+    /// The last log index that counts as a change of every session: the one at which this table was
+    /// created, or at which the access rules reached `access_version`.
+    pub(super) all_changed_index: u64,
+    pub(super) access_version: u64,
 }
 
 pub(super) struct SessionLease {
@@ -37,6 +41,8 @@ pub(super) struct SessionLease {
     pub(super) stall: Duration,
     pub(super) postponed_until: Monotonic,
     pub(super) ending: Option<SessionEnd>,
+    /// The log index of the last change of the session or its locks in this term, or 0.
+    changed_index: u64,
 }
 
 /// The state of a session that is about to be ended. Its deadline has passed, so further heartbeats
@@ -57,6 +63,7 @@ impl SessionLease {
             stall: Duration::ZERO,
             postponed_until: now,
             ending: None,
+            changed_index: 0,
         }
     }
 
@@ -157,6 +164,34 @@ impl TermLeases {
 }
 
 impl TermLeases {
+    /// Records which sessions a command of the log entry at `index` has changed.
+    pub(super) fn record_changes(&mut self, events: &[Event], state: &StateMachine, index: u64) {
+        let version = state.access().version();
+        if std::mem::replace(&mut self.access_version, version) != version {
+            self.all_changed_index = index;
+        }
+        for event in events {
+            let session = match event {
+                Event::SessionOpened { session } | Event::SessionMoved { session, .. } => {
+                    Some(*session)
+                }
+                // A session that is revoked or has ended is never confirmed, so it needs no index.
+                _ => event.session(),
+            };
+            if let Some(tracked) = session.and_then(|session| self.sessions.get_mut(&session)) {
+                tracked.changed_index = index;
+            }
+        }
+    }
+
+    /// Returns a log index that covers the last change of a session, or `None` if the session must
+    /// not be confirmed because it is unknown, revoked or ending.
+    pub(super) fn confirmable_from(&self, session: SessionId) -> Option<u64> {
+        let tracked = self.sessions.get(&session)?;
+        (tracked.ending.is_none() && tracked.revoked.is_none())
+            .then_some(tracked.changed_index.max(self.all_changed_index))
+    }
+
     /// Updates a session's revocation time from the state machine.
     pub(super) fn update_revocation(
         &mut self,
@@ -201,6 +236,8 @@ mod tests {
             checks: BinaryHeap::new(),
             revoked_count: 0,
             in_flight: BTreeMap::new(),
+            all_changed_index: 0,
+            access_version: 0,
         };
         leases_of_term.add(&lease(SESSION), at(0));
         leases_of_term

@@ -3,33 +3,44 @@
 //! A [heartbeat](super::heartbeats) is confirmed by the leader's next periodic message. A renewal
 //! instead makes the leader start a quorum round immediately, and concurrent renewals share one
 //! round. As for heartbeats, only messages sent after the leader recorded a renewal can confirm it.
+//!
+//! The requesting node responds from its own state, which could still have a lost lock, or an
+//! earlier lease with the same ID. It therefore first applies the session's last change. It does
+//! not wait for later entries, because a lagging follower would then cost its clients their leases.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use lockkeeper_core::SessionId;
+use lockkeeper_core::{FeatureLevel, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
 use crate::commands::link::request_leader;
-use crate::raft::peer::message::{LeaderRequest, LeaderResponse, Renewed};
+use crate::raft::peer::message::{LeaderRequest, LeaderResponse, Renewed, RenewedIndexed};
 use crate::raft::quorum::Round;
 use crate::sessions::SessionTracker;
 use crate::sessions::heartbeats::{self, REPORT_SESSIONS_MAX};
 
+/// A renewal that a quorum has confirmed.
+pub(crate) struct Confirmation {
+    /// The index that the leader had applied.
+    pub(crate) leader_index: u64,
+    /// An index from which the session, its locks and the access rules are as at `leader_index`.
+    pub(crate) session_index: u64,
+}
+
 /// The renewals that wait for the next request to the leader.
 #[derive(Default)]
 pub(crate) struct Renewals {
-    waiting: Mutex<BTreeMap<SessionId, Vec<oneshot::Sender<u64>>>>,
+    waiting: Mutex<BTreeMap<SessionId, Vec<oneshot::Sender<Confirmation>>>>,
     requested: Notify,
 }
 
 impl Renewals {
-    /// Renews a session and returns the index that the leader had applied when a quorum confirmed
-    /// the renewal. Returns `None` if the renewal was not confirmed.
-    pub(crate) async fn renew(&self, session: SessionId) -> Option<u64> {
+    /// Renews a session. Returns `None` if the renewal was not confirmed.
+    pub(crate) async fn renew(&self, session: SessionId) -> Option<Confirmation> {
         let (sender, confirmed) = oneshot::channel();
         self.waiting.lock().entry(session).or_default().push(sender);
         self.requested.notify_one();
@@ -51,27 +62,33 @@ pub(crate) async fn run(tracker: Arc<SessionTracker>) {
         else {
             continue;
         };
-        let index = responses.iter().map(|renewed| renewed.index).max().unwrap_or(0);
-        for session in responses.iter().flat_map(|renewed| &renewed.except) {
-            waiting.remove(session);
-        }
-        for waiter in waiting.into_values().flatten() {
-            // The receiver may have been dropped.
-            let _ = waiter.send(index);
+        for RenewedIndexed { index: leader_index, confirmed } in responses {
+            for (session, session_index) in confirmed {
+                for waiter in waiting.remove(&session).into_iter().flatten() {
+                    // The receiver may have been dropped.
+                    let _ = waiter.send(Confirmation { leader_index, session_index });
+                }
+            }
         }
     }
 }
 
 /// Retries until a leader has renewed `sessions`.
-async fn request(tracker: &SessionTracker, sessions: &[SessionId]) -> Renewed {
+async fn request(tracker: &SessionTracker, sessions: &[SessionId]) -> RenewedIndexed {
     loop {
-        let request = LeaderRequest::Renew(sessions.to_vec());
-        if let Some(LeaderResponse::Renewed(Some(renewed))) =
-            request_leader(&tracker.proposer, request).await
-        {
-            return renewed;
+        let level = tracker.consensus.replica.lock().state.feature_level();
+        let request = match level >= FeatureLevel::INDEXED_RENEWALS {
+            true => LeaderRequest::RenewIndexed(sessions.to_vec()),
+            false => LeaderRequest::Renew(sessions.to_vec()),
+        };
+        match request_leader(&tracker.proposer, request).await {
+            Some(LeaderResponse::RenewedIndexed(Some(renewed))) => return renewed,
+            Some(LeaderResponse::Renewed(Some(renewed))) => {
+                // Any entry may have changed the sessions.
+                return with_indexes(&renewed, sessions, |_| Some(renewed.index));
+            }
+            _ => sleep(tracker.context.config.timers.heartbeat).await,
         }
-        sleep(tracker.context.config.timers.heartbeat).await;
     }
 }
 
@@ -80,7 +97,27 @@ pub(crate) async fn handle(tracker: &SessionTracker, sessions: &[SessionId]) -> 
     tracker.consensus.leading()?;
     tracker.expiry.renew(sessions, tracker.context.now());
     let except = heartbeats::confirm(tracker, sessions, Round::Immediate).await?;
-    // Lease IDs can be reused, so the requester must not answer from an older state than this one.
     let index = tracker.consensus.replica.lock().applied?.index;
     Some(Renewed { index, except })
+}
+
+/// Like [`handle`], but also reports the last change of each session.
+pub(crate) async fn handle_indexed(
+    tracker: &SessionTracker,
+    sessions: &[SessionId],
+) -> Option<RenewedIndexed> {
+    let renewed = handle(tracker, sessions).await?;
+    Some(with_indexes(&renewed, sessions, |session| tracker.expiry.confirmable_from(session)))
+}
+
+/// Pairs those of `sessions` that `renewed` confirms with their indexes.
+fn with_indexes(
+    renewed: &Renewed,
+    sessions: &[SessionId],
+    index_of: impl Fn(SessionId) -> Option<u64>,
+) -> RenewedIndexed {
+    let except: BTreeSet<_> = renewed.except.iter().collect();
+    let confirmed = sessions.iter().filter(|session| !except.contains(session));
+    let confirmed = confirmed.filter_map(|&session| Some((session, index_of(session)?)));
+    RenewedIndexed { index: renewed.index, confirmed: confirmed.collect() }
 }

@@ -16,6 +16,7 @@ mod once_retention;
 mod partial_failures;
 mod preferred_leader;
 mod remaining_grants;
+mod renewals;
 mod restart_membership;
 mod sessions;
 mod snapshots;

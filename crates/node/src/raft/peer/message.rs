@@ -105,6 +105,9 @@ pub(crate) enum LeaderRequest {
     },
     /// Renews these sessions and confirms them immediately. Sent only from feature level 1.
     Renew(Vec<SessionId>),
+    /// Like `Renew`, but the response has a log index for each session. Sent only from feature
+    /// level 2.
+    RenewIndexed(Vec<SessionId>),
 }
 
 /// The response to a [`LeaderRequest`]. `None` means that the node is not the leader or has no
@@ -117,6 +120,7 @@ pub(crate) enum LeaderResponse {
     /// leader.
     Change(Option<Result<NodeId, ChangeError>>),
     Renewed(Option<Renewed>),
+    RenewedIndexed(Option<RenewedIndexed>),
 }
 
 /// The outcome of [`LeaderRequest::Renew`].
@@ -126,6 +130,15 @@ pub(crate) struct Renewed {
     pub(crate) index: u64,
     /// The sessions that are unknown, revoked or ending, and therefore not confirmed.
     pub(crate) except: Vec<SessionId>,
+}
+
+/// The outcome of [`LeaderRequest::RenewIndexed`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RenewedIndexed {
+    /// The index that the leader had applied when it confirmed the sessions.
+    pub(crate) index: u64,
+    /// The confirmed sessions, each with a log index that covers its last change.
+    pub(crate) confirmed: Vec<(SessionId, u64)>,
 }
 
 /// The wire format of [`MembershipError`].

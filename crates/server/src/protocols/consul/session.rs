@@ -193,7 +193,7 @@ pub(super) async fn renew(call: &Call<'_>, id: &str) -> Result<Response> {
         if mutated(Mutation::RenewLocally) {
             return Some(session);
         }
-        if node.renew(session_id).await {
+        if node.renew_promptly(session_id).await {
             return Some(session);
         }
         // The session is ending, or there is no leader at the moment.

@@ -100,7 +100,7 @@ pub(crate) async fn keep_alive(
 /// Renews a lease. Returns its TTL in seconds, or 0 if the lease has ended or an operator has
 /// revoked it. Waiting for a revoked lease to expire would delay the other leases of its stream.
 ///
-/// The response is always based on a linearizable read. Clients may reuse lease IDs, so this
+/// The response is always based on the lease's current state. Clients may reuse lease IDs, so this
 /// server's local state may still contain an earlier lease with the same ID.
 async fn renew(call: &Call, lease: SessionId) -> Result<i64, Status> {
     let node = &call.etcd.node;
@@ -116,7 +116,7 @@ async fn renew(call: &Call, lease: SessionId) -> Result<i64, Status> {
     }
     let mut key_state = node.key_news();
     let renewed = async {
-        if own_seconds().is_some() && node.renew(lease).await {
+        if own_seconds().is_some() && confirm(call, lease).await {
             return Ok(own_seconds().unwrap_or(0).cast_signed());
         }
         // The lease is ending, the leader is unreachable, or some servers run an older release.
@@ -136,6 +136,20 @@ async fn renew(call: &Call, lease: SessionId) -> Result<i64, Status> {
         Ok(0)
     };
     timeout(RENEWAL_TIMEOUT, renewed).await.map_err(|_| errors::timed_out())?
+}
+
+/// Renews a lease in an immediate quorum round, and returns whether the round confirmed it.
+async fn confirm(call: &Call, lease: SessionId) -> bool {
+    let node = &call.etcd.node;
+    let is_owner = || {
+        !call.caller.is_checked()
+            || node.query(|state, _| state.owns_lease(&call.caller.principal().ids(), lease))
+    };
+    match is_owner() {
+        true => node.renew_promptly(lease).await && is_owner(),
+        // The rights of other clients depend on the lease's keys, which any entry may have changed.
+        false => node.renew(lease).await,
+    }
 }
 
 /// Whether the lease belongs to another client. That client may have reused the ID of the caller's
