@@ -58,7 +58,8 @@ pub(crate) fn start(
             .env("LOCKKEEPER_CONSUL_SESSION_TTL_MIN", "500ms")
             // All clients connect from the same address.
             .env("LOCKKEEPER_ZOOKEEPER_MAX_CLIENT_CONNECTIONS", "0")
-            .env("LOCKKEEPER_ZOOKEEPER_MIN_SESSION_TIMEOUT", "1s")
+            // With a lower minimum, any leader change closes the connections, as in ZooKeeper.
+            .env("LOCKKEEPER_ZOOKEEPER_MIN_SESSION_TIMEOUT", format!("{ttl_ms}ms"))
             .env("LOCKKEEPER_ZOOKEEPER_MAX_SESSION_TIMEOUT", "10m");
         cluster.spawn(id, command);
         limit_memory(&cluster, id)?;
