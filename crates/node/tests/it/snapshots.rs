@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use lockkeeper_core::Reply;
-use lockkeeper_node::{Applied, Clock, Environment, Monotonic, NodeConfig, NodeId, Observer};
+use lockkeeper_node::{
+    Applied, Clock, Environment, Monotonic, NodeConfig, NodeHandle, NodeId, Observer,
+};
 
 use crate::client::Client;
 use crate::cluster::{Cluster, eventually, start_node};
@@ -38,8 +40,8 @@ impl Observer for SlowEntries {
     fn leads(&self, _: u64) {}
 }
 
-fn has_snapshot(cluster: &Cluster) -> bool {
-    fs::read_dir(cluster.directory(1).join("snapshots")).unwrap().count() > 0
+fn has_snapshot(cluster: &Cluster, id: NodeId) -> bool {
+    fs::read_dir(cluster.directory(id).join("snapshots")).unwrap().count() > 0
 }
 
 fn take_snapshot(cluster: &Cluster, id: NodeId) {
@@ -64,9 +66,9 @@ fn small_log_that_is_slow_to_apply_triggers_a_snapshot() {
     cluster.nodes.insert(1, start_node(cluster.config(1), environment).unwrap());
     let mut client = Client::open_with_ttl(cluster.node(cluster.leader()), 120_000);
     (0..10).for_each(|lock| _ = client.acquire_free(&format!("slow-{lock}")));
-    assert!(!has_snapshot(&cluster));
+    assert!(!has_snapshot(&cluster, 1));
     (10..20).for_each(|lock| _ = client.acquire_free(&format!("slow-{lock}")));
-    eventually("a snapshot is written", || has_snapshot(&cluster));
+    eventually("a snapshot is written", || has_snapshot(&cluster, 1));
 }
 
 #[test]
@@ -81,12 +83,12 @@ fn snapshot_waits_until_it_fits_on_the_disk() {
     });
     let mut client = Client::open(cluster.node(cluster.leader()));
     (0..200).for_each(|lock| _ = client.acquire_free(&format!("lock-{lock}")));
-    assert!(!has_snapshot(&cluster));
+    assert!(!has_snapshot(&cluster, 1));
     // The snapshot needs less space than this rejected write or a log segment.
     let data = vec![0; 512 << 10];
     client.execute(|| tree(client.session, 0, vec![create("/no/parent", &data)]));
     *disk.free_bytes.lock() = Some(256 << 10);
-    eventually("a snapshot is written", || has_snapshot(&cluster));
+    eventually("a snapshot is written", || has_snapshot(&cluster, 1));
 }
 
 #[test]
@@ -115,10 +117,13 @@ fn received_snapshot_is_synced_in_small_steps() {
         Client::open(cluster.node(id));
         take_snapshot(&cluster, id);
     }
-    // The leader purges its log asynchronously.
-    client.end();
+    // The leader postpones its purge while it tries to send entries. The follower has purged.
+    let follower = cluster.followers()[0];
+    let transfer = async move |node: NodeHandle| node.transfer_leadership(Some(follower)).await;
+    assert_eq!(cluster.nodes[&follower].run(transfer), Ok(follower));
     cluster.start(late);
     Client::open(cluster.node(late));
+    assert!(has_snapshot(&cluster, late), "the node caught up from the log");
     cluster.stop(late);
     assert_eq!(closed_file(&cluster, late, "receiving").unsynced_bytes_max, 2 << 20);
 }
