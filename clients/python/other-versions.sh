@@ -30,7 +30,7 @@ create_venv() {
     "$out/venv-$1/env/bin/pip" install --quiet "${@:3}"
 }
 
-# Usage: prepare VERSION INTERPRETER PYTEST_REQUIREMENT
+# Usage: prepare VERSION INTERPRETER REQUIREMENT...
 prepare() {
     local venv=$out/venv-$1/env
     when_changed "$out/venv-$1/.created" "$here/other-versions.sh" -- \
@@ -41,9 +41,9 @@ prepare() {
 }
 
 interpreters=()
-# pytest 9 needs Python 3.10.
-prepare 3.9 "${PYTHON_OLDEST:-}" pytest==8.4.2
-prepare 3.15 "${PYTHON_NEWEST:-}" "$(pinned pytest)"
+# The pinned versions need a newer Python.
+prepare 3.9 "${PYTHON_OLDEST:-}" pytest==8.4.2 anyio==4.11.0 asgiref==3.9.2
+prepare 3.15 "${PYTHON_NEWEST:-}" "$(pinned pytest)" "$(pinned anyio)" "$(pinned asgiref)"
 [ "${1:-}" != --build-only ] || exit 0
 
 export PYTHONDONTWRITEBYTECODE=1

@@ -14,5 +14,6 @@ install_tools() {
   "$venv/bin/pip" install --quiet --no-compile --constraint "$pins" "$@"
 }
 
-when_changed "$venv/.installed" "$pins" -- install_tools mypy ruff==0.17.8 pytest django-stubs==6.1.4
+when_changed "$venv/.installed" "$pins" -- \
+  install_tools mypy ruff==0.17.8 pytest django-stubs==6.1.4 fastapi SQLAlchemy
 exec "$venv/bin/$1" "${@:2}"

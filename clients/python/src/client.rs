@@ -188,6 +188,11 @@ impl Client {
         Call::new(async { closed.await.unwrap_or(Ok(Output::Flag(false))) })
     }
 
+    #[getter]
+    fn closed(&self) -> bool {
+        lock(&self.state).is_closed
+    }
+
     fn flush(&self) -> Call {
         flush_call(lock(&self.state).current())
     }

@@ -262,6 +262,12 @@ impl Hold {
         live.map_or(0.0, |live| live.lease.remaining().as_secs_f64())
     }
 
+    /// The TTL of the session, in seconds.
+    #[getter]
+    fn ttl(&self) -> f64 {
+        self.live().map_or(0.0, |live| live.lease.session().ttl.as_secs_f64())
+    }
+
     fn check(&self) -> PyResult<()> {
         Ok(self.status().map(drop)?)
     }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import itertools
 import os
 import random
 import re
@@ -32,6 +33,21 @@ def until(condition):
         assert time.monotonic() < deadline, "the condition did not become true"
         time.sleep(0.01)
     return value
+
+
+async def eventually(condition):
+    deadline = time.monotonic() + LIMIT
+    while not condition():
+        assert time.monotonic() < deadline, "the condition did not become true"
+        await asyncio.sleep(0.005)
+
+
+def combinations(*dimensions):
+    """Returns a sample that contains each value, or all combinations under matrix.sh."""
+    if os.environ.get("FULL_MATRIX"):
+        return list(itertools.product(*dimensions))
+    cycles = zip(*map(itertools.cycle, dimensions))
+    return list(itertools.islice(cycles, max(map(len, dimensions))))
 
 
 # Outside Linux's ephemeral range, from which concurrent suites get their ports.

@@ -8,7 +8,7 @@ from unittest import mock
 import lockkeeper
 import pytest
 from lockkeeper import aio
-from support import LIMIT, forever, in_event_loop, is_free, until
+from support import LIMIT, SHORT_TTL, forever, in_event_loop, is_free, until
 
 WORKS = [
     "await stubborn()",
@@ -17,6 +17,11 @@ WORKS = [
 ]
 if sys.version_info >= (3, 11):
     WORKS.append("async with asyncio.TaskGroup() as group: group.create_task(stubborn())")
+
+
+@pytest.fixture
+def short_cleanup(monkeypatch):
+    monkeypatch.setattr("lockkeeper.aio._cancel.CLEANUP_MAX", 0.2)
 
 
 @pytest.mark.parametrize(
@@ -96,6 +101,7 @@ async def test_loss_during_the_cleanup_of_a_cancelled_block_keeps_it_cancelled(s
             await asyncio.create_task(work(client))
 
 
+@pytest.mark.usefixtures("short_cleanup")
 @in_event_loop
 async def test_repeated_cancellation_spares_shielded_cleanup_and_later_code(server, name):
     finish = asyncio.Event()
@@ -160,7 +166,7 @@ def test_failed_gather_stops_only_the_awaited_children(server, script, name, sta
 
         async def main():
             work = lambda lease: asyncio.gather(nested(lease))
-            task = asyncio.create_task(lockkeeper.aio.Client(URL).{start}(work))
+            task = asyncio.create_task(lockkeeper.aio.Client(URL, ttl={SHORT_TTL}).{start}(work))
             await asyncio.sleep(3600)
 
         asyncio.run(main())
@@ -259,6 +265,7 @@ def test_unreachable_lock_is_released_after_its_user_ends(script, other, name, s
     until(lambda: is_free(other, name))
 
 
+@pytest.mark.usefixtures("short_cleanup")
 @in_event_loop
 async def test_block_waits_for_its_children_after_close_has_timed_out(server, name):
     async def child():

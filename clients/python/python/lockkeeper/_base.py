@@ -205,7 +205,7 @@ class Owner:
 
     def __init__(self, hold: _native.Hold) -> None:
         self._hold = hold
-        self._use = Use(hold)
+        self._use = Use(hold, is_job=isinstance(self, BaseAttempt))
 
     def _mark_entered(self, advice: str) -> None:
         """Rejects a nested block, whose exit would release the lock of the outer block."""

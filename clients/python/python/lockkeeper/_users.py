@@ -14,15 +14,20 @@ import sys
 import threading
 import weakref
 from concurrent.futures import Future
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from . import _native
-from ._futures import current_job, has_failed
+from ._internals import current_job, has_failed
 from ._sleep import on_main_thread
 from ._wait import wait
 
 if TYPE_CHECKING:
     from ._base import Acquisitions
+    from .aio._work import Work
+
+# The asyncio blocks inside which the current task or thread runs, or was started.
+async_blocks: ContextVar[tuple[weakref.ref[Work], ...]] = ContextVar("blocks", default=())
 
 
 class User:
@@ -35,6 +40,8 @@ class User:
         # Users with the same key can release each other's acquisitions through a request.
         self.key = object()
         self.blocks: set[Use] = set()
+        # The attempts at run-once jobs that it has begun or entered.
+        self.jobs: weakref.WeakSet[Use] = weakref.WeakSet()
         self.requests: weakref.WeakSet[Acquisitions[Any]] = weakref.WeakSet()
 
     def _end(self, *, has_failed: bool, keeps_requests: bool = False) -> None:
@@ -104,6 +111,11 @@ def current_user() -> User:
     return _current_thread()
 
 
+def runs_job(task: asyncio.Future[Any]) -> bool:
+    user = _users.get(task)
+    return user is not None and any(it.hold.open or it.is_recording for it in user.jobs)
+
+
 def _current_thread() -> User:
     thread = threading.current_thread()
     user = _users.get(thread)
@@ -120,14 +132,18 @@ class Use:
     is_completed = False
     # Refers to the acquisitions of the request, if the hold came from `acquire`.
     request: weakref.ref[Any] | None = None
+    # Whether a task is waiting for the cluster to record the attempt's outcome.
+    is_recording = False
 
-    def __init__(self, hold: _native.Hold) -> None:
-        self.hold = hold
+    def __init__(self, hold: _native.Hold, *, is_job: bool) -> None:
+        self.hold, self.is_job = hold, is_job
         self.assign(current_user())
         _uses.add(self)
 
     def assign(self, user: User) -> None:
         self.user = user
+        if self.is_job:
+            user.jobs.add(self)
         self.thread = threading.current_thread()
         self.is_on_main_thread = on_main_thread()
         self.hold.keep(self.is_on_main_thread)

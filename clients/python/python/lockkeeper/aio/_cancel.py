@@ -1,181 +1,90 @@
-"""Stops the work of a task that has lost its lock.
+"""Cancels the tasks of a block until they have stopped.
 
 `Task.cancel` is only a request. Application code can absorb it, and so can `asyncio.wait_for`
-before Python 3.12. The cancellation is therefore repeated until the work has stopped.
+before Python 3.12. The cancellation is therefore repeated, except during the cleanup that it
+started. While the lock is held, siblings whose cancellation would harm other work keep running.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
-import sys
 import weakref
 from typing import Any
 
-from .._base import can_wait
-from .._futures import is_any_running, job_of
-from .._native import Hold
-from .._wait import result_of
-from ._children import Children, awaited_by
-from ._wait import dispatcher_of, keys
+from .._internals import is_cleaning_up
+from .._users import runs_job
+from ._work import Work, tasks_below
 
-# The seconds for cleanup after the first cancellation. At the default TTL, the client reports a
-# loss about twice as long before the lock can pass on.
+MESSAGE = "the work must stop, because its lock is ending"
+# The seconds for which a task can handle its cancellation.
+CLEANUP_MAX = 5.0
+# The seconds before the first repetition. At the default TTL, the client reports a loss about twice
+# as long before the lock can pass on.
 _GRACE = 0.1
 _REPEAT_INTERVAL = 0.02
-# A leader that steps down can clean up until its lease has this many seconds left.
+# A lease with fewer seconds left counts as lost.
 _LEASE_RESERVE = 0.5
-# The seconds for which a lost block waits for its children. After `close` has reported a loss, the
-# session still holds the lock.
-_WAIT_AFTER_LOSS = 1.0
-# The seconds for cleanup after a hold limit, which does not end the lease.
-_LIMIT_GRACE = 5.0
-_MESSAGE = "the work must stop, because its lock is ending"
 
-# The number of blocks in each task that are being cancelled, so that an inner block does not absorb
-# the cancellation of an outer one.
-_cancelled_blocks: weakref.WeakKeyDictionary[asyncio.Task[Any], int] = weakref.WeakKeyDictionary()
+# When each task was first cancelled. Nested blocks share it, so that one does not interrupt the
+# cleanup that another has started.
+cancelled_at: weakref.WeakKeyDictionary[asyncio.Future[Any], float] = weakref.WeakKeyDictionary()
 
 
-class CancelOnLoss:
-    """Cancels the current task after a loss, and a leader also after a revocation or `close`."""
+class Canceller:
+    def __init__(self, work: Work) -> None:
+        self._work, self._hold, self._loop = work, work.use.hold, asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        # The block's own task, for as long as it must be cancelled too.
+        self.root: asyncio.Future[Any] | None = None
+        self.root_cancellations = 0
+        # The seconds for which a cancellation is not repeated while the lock is held.
+        self.delay_while_held = CLEANUP_MAX
 
-    def __init__(self, hold: Hold, *, is_leader: bool = False) -> None:
-        self._loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        if task is None:
-            raise RuntimeError("a lock must be used inside a task")
-        self._hold, self._task, self._is_leader = hold, task, is_leader
-        self._outer_blocks = _cancelled_blocks.get(task, 0)
-        self._count_at_entry = self._count_at_loss = _cancelling(task)
-        self._cancellations = 0
-        self._is_stopped = False
-        self._children = Children(task)
-        # The thread pool jobs that a hold limit has left running. They cannot be cancelled.
-        self._jobs: list[asyncio.Future[Any]] = []
-        # The futures that a hold limit has cancelled. AnyIO threads may still work for them.
-        self._abandoned: set[asyncio.Future[Any]] = set()
-        self._cleanup_until = math.inf
-        self._call = hold.term_ended() if is_leader else hold.next_event(None, False)
-        self._dispatcher, self._key = dispatcher_of(self._loop), next(keys)
-        # The task is cancelled only while it is suspended, so the error arrives inside the block.
-        self._first_poll = self._loop.call_soon(self._poll)
+    @property
+    def is_running(self) -> bool:
+        return self._timer is not None
 
-    def stop(self, error: BaseException | None) -> bool:
-        """Stops watching. Returns whether `error` is a cancellation that only this object made."""
-        self._is_stopped = True
-        self._children.detach()
-        self._first_poll.cancel()
-        self._dispatcher.callbacks.pop(self._key, None)
-        self._call.abort()
-        if not self._cancellations:
-            return False
-        _cancelled_blocks[self._task] -= 1
-        if sys.version_info >= (3, 11):
-            for _ in range(self._cancellations):
-                self._task.uncancel()
-        if not isinstance(error, asyncio.CancelledError):
-            return False
-        # A leader has its own task, and the task that awaits it sees any other cancellation.
-        return self._is_leader or not self._has_other_cause(error)
-
-    async def join(self, error: BaseException | None) -> asyncio.CancelledError | None:
-        """Stops the children of a block that failed, and waits for them while the lock is held.
-
-        Returns a cancellation that arrived meanwhile, which the caller must raise.
-        """
-        has_failed = error is not None or self._cancellations or self._hold.state == "lost"
-        if not (has_failed and can_wait(error) and asyncio.current_task() is self._task):
-            if not self._cancellations:
-                self._children.clear()
-            return None
-        self._cleanup_until = self._loop.time() + self._hold.remaining - _LEASE_RESERVE
-        self._cancel_strays()
-        if not self._cancellations and self._children.pending():
-            self._loop.call_later(_GRACE, self._repeat)
-        cancellation, held_at = None, self._loop.time()
-        while pending := self._pending():
-            if self._hold.remaining:
-                held_at = self._loop.time()
-            elif self._loop.time() > held_at + _WAIT_AFTER_LOSS:
-                break
-            try:
-                await asyncio.wait(pending, timeout=_GRACE)
-            except asyncio.CancelledError as cancelled:
-                cancellation, self._cleanup_until = cancelled, -math.inf
-        return cancellation
-
-    def _pending(self) -> list[asyncio.Future[Any]]:
-        pending = self._children.pending() + [it for it in self._jobs if not it.done()]
-        # AnyIO does not report the end of an abandoned job, so the wait for it must time out.
-        return pending or ([self._loop.create_future()] if is_any_running(self._abandoned) else [])
-
-    def _has_other_cause(self, error: BaseException) -> bool:
-        if _cancelled_blocks[self._task] > self._outer_blocks:
-            return True
-        # Before Python 3.13, a `TaskGroup` with a failed child can leave the count incremented.
-        if sys.version_info < (3, 13) and _is_only_from_loss(error):
-            return _cancelling(self._task) > self._count_at_loss
-        return _cancelling(self._task) > self._count_at_entry
-
-    def _poll(self) -> None:
-        if not self._call.poll(self._dispatcher.wakeup, self._key):
-            self._dispatcher.callbacks[self._key] = self._poll
-        elif result_of(self._call) != "released":
-            if self._hold.state == "lost":
-                self._cleanup_until = self._loop.time() + _LIMIT_GRACE
-            if not _is_cancellation_in_transit(self._task):
-                self._count_at_loss = _cancelling(self._task)
-            _cancelled_blocks[self._task] = _cancelled_blocks.get(self._task, 0) + 1
-            self._cancel()
-            self._cancel_strays()
-            self._loop.call_later(_GRACE, self._repeat)
+    def run(self) -> None:
+        """Cancels the tasks that are due, and repeats that until no task is left."""
+        if self._timer is not None:
+            self._timer.cancel()
+        tasks = self._work.tasks()
+        if self.root is not None and self._hold.open and not self.root.done():
+            tasks.add(self.root)
         else:
-            self._children.detach()
+            self.root = None
+        self._timer = self._loop.call_later(_REPEAT_INTERVAL, self.run) if tasks else None
+        below = {task: tasks_below(task) for task in tasks}
+        awaited = {child for children in below.values() for child in children}
+        # A task receives its first cancellation from the task that awaits it, if there is one.
+        due = [
+            task
+            for task in tasks - self._spared(below)
+            if (
+                self._is_overdue(task, below[task]) if task in cancelled_at else task not in awaited
+            )
+        ]
+        for task in due:
+            for reached in {task} | (below[task] & tasks):
+                cancelled_at.setdefault(reached, self._loop.time())
+            self.root_cancellations += task is self.root
+            task.cancel(MESSAGE)
 
-    def _cancel_strays(self) -> None:
-        for child in self._children.take_strays():
-            child.cancel(_MESSAGE)
+    def _spared(
+        self, below: dict[asyncio.Future[Any], set[asyncio.Future[Any]]]
+    ) -> set[asyncio.Future[Any]]:
+        spared: set[asyncio.Future[Any]] = set()
+        for task in below.keys() - {self.root} if self._hold.remaining else ():
+            reached = {task, *below[task]}
+            if any(runs_job(it) or not self._work.is_inside(it) for it in reached):
+                spared |= reached
+        return spared
 
-    def _cancel(self) -> None:
-        if self._hold.remaining and self._hold.state == "lost":
-            awaited = awaited_by(self._task)
-            self._abandoned |= awaited
-            for job in filter(None, map(job_of, awaited)):
-                self._jobs.append(asyncio.gather(asyncio.wrap_future(job), return_exceptions=True))
-        self._cancellations += 1
-        self._task.cancel(_MESSAGE)
-
-    def _repeat(self) -> None:
-        is_in_block = self._hold.open and not self._is_stopped and not self._task.done()
-        if not is_in_block:
-            self._children.detach()
-        # A `TaskGroup` cancels its children only once, and `gather` does not wait for all of them.
-        children = self._children.pending()
-        if self._hold.remaining < _LEASE_RESERVE or self._loop.time() >= self._cleanup_until:
-            if is_in_block:
-                self._cancel()
-            for child in children:
-                child.cancel(_MESSAGE)
-        if is_in_block or children:
-            self._loop.call_later(_REPEAT_INTERVAL, self._repeat)
-
-
-def _cancelling(task: asyncio.Task[Any]) -> int:
-    if sys.version_info >= (3, 11):
-        return task.cancelling()
-    return 0
-
-
-def _is_only_from_loss(error: BaseException | None) -> bool:
-    """Whether this module made every cancellation in the chain of exceptions."""
-    while error is not None:
-        if isinstance(error, asyncio.CancelledError) and error.args != (_MESSAGE,):
-            return False
-        error = error.__context__
-    return True
-
-
-def _is_cancellation_in_transit(task: asyncio.Task[Any]) -> bool:
-    """Whether an earlier cancellation is undelivered, or is waiting for child tasks to stop."""
-    children = (child for child in awaited_by(task) if isinstance(child, asyncio.Task))
-    return getattr(task, "_must_cancel", False) or any(map(_cancelling, children))
+    def _is_overdue(self, task: asyncio.Future[Any], below: set[asyncio.Future[Any]]) -> bool:
+        elapsed = self._loop.time() - cancelled_at[task]
+        if self._hold.remaining >= _LEASE_RESERVE:
+            return elapsed >= self.delay_while_held
+        if elapsed >= CLEANUP_MAX:
+            return True
+        cancelled = (it for it in (task, *below) if it in cancelled_at)
+        return elapsed >= _GRACE and not any(map(is_cleaning_up, cancelled))

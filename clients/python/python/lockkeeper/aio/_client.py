@@ -8,6 +8,7 @@ from typing import Any, Callable
 from zoneinfo import ZoneInfo
 
 from .._base import SLOW_CLOSE, BaseClient, can_wait
+from .._internals import returns_coroutine
 from .._options import NO_INPUT, lock_options, once_options, set_options
 from .._signals import in_signal_handler
 from .._types import Duration, QueuePosition
@@ -15,7 +16,7 @@ from .._users import User, current_user
 from ._lock import LockRequest
 from ._lock_all import LockAllRequest
 from ._once import OnceRequest
-from ._wait import Opening, returns_coroutine, wait
+from ._wait import Opening, wait
 
 
 class Client(BaseClient):

@@ -19,13 +19,13 @@ from .._base import (
 )
 from .._blocks import Block, BlockExit, Blocks
 from .._errors import LockBusy, LockkeeperError, LockLost
-from .._futures import current_gather, has_failed
+from .._internals import current_gather, has_failed, returns_coroutine
 from .._log import logger
 from .._options import check_callback, check_finished
 from .._types import Event, QueuePosition
 from .._users import User, current_user
-from ._cancel import CancelOnLoss
-from ._wait import Opening, resolved, returns_coroutine, wait
+from ._supervisor import Supervisor
+from ._wait import Opening, resolved, wait
 
 T = TypeVar("T")
 
@@ -78,7 +78,7 @@ async def _notify(hold: _native.Hold, callback: Callable[[Event], object]) -> No
 class Lock(Lease, BaseLock):
     """A held lock. If it is lost, its `async with` block is cancelled and raises `LockLost`."""
 
-    _watcher: CancelOnLoss | None = None
+    _watcher: Supervisor | None = None
     _is_leader = False
 
     async def release(self) -> None:
@@ -103,13 +103,13 @@ class Lock(Lease, BaseLock):
             raise RuntimeError(f"{self.name} is already used in a block; use reenter()")
         self._check_entry()
         self._use.enter()
-        self._watcher = CancelOnLoss(self._hold, is_leader=self._is_leader)
+        self._watcher = Supervisor(self._use, is_leader=self._is_leader)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         watcher, self._watcher = self._watcher, None
         is_interrupted = watcher is not None and watcher.stop(error)
-        if watcher is not None and (cancellation := await watcher.join(error)) is not None:
+        if watcher is not None and (cancellation := await watcher.join()) is not None:
             await self._leave(cancellation, is_interrupted=False)
             raise cancellation
         await self._leave(error, is_interrupted=is_interrupted)

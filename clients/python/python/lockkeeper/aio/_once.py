@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Awaitable
+from collections.abc import AsyncIterator, Awaitable
 from typing import Any, Callable, TypeVar, Union, overload
 
 from .. import _native
@@ -15,8 +15,8 @@ from .._options import check_callback, check_finished
 from .._results import converter
 from .._types import Done, QueuePosition, Resolution
 from .._users import current_user
-from ._cancel import CancelOnLoss
 from ._lock import Lease
+from ._supervisor import Supervisor, supervised
 from ._wait import resolved, wait
 
 T = TypeVar("T")
@@ -44,7 +44,7 @@ class Attempt(Lease, BaseAttempt):
     block without an outcome leaves the key interrupted.
     """
 
-    _watcher: CancelOnLoss | None = None
+    _watcher: Supervisor | None = None
 
     async def done(self, result: object = None) -> Any:
         """Stores the result as JSON of at most 32 KiB. Returns it as later callers will see it.
@@ -53,28 +53,43 @@ class Attempt(Lease, BaseAttempt):
         completed without a result when the attempt ends.
         """
         self._mark_completed(result)
-        self._stored = (await _store(self._hold, result),)
+        async with self._recording():
+            self._stored = (await _store(self._hold, result),)
         return self._stored[0]
 
     async def undone(self) -> None:
         """Records that the attempt had no effect, so that the next caller runs the job."""
-        await wait(self._hold.undone())
+        async with self._recording():
+            await wait(self._hold.undone())
 
     async def failed(self, message: str = "") -> None:
         """Records that the job failed and may be partly done. The key becomes interrupted."""
-        await wait(self._start_failure(message))
+        async with self._recording():
+            await wait(self._start_failure(message))
+
+    @contextlib.asynccontextmanager
+    async def _recording(self) -> AsyncIterator[None]:
+        """Waits for the block's work first, because recording an outcome releases the lock."""
+        cancellation = None if self._watcher is None else await self._watcher.join()
+        self._use.is_recording = True
+        try:
+            yield
+        finally:
+            self._use.is_recording = False
+            if cancellation is not None:
+                raise cancellation
 
     async def __aenter__(self) -> Attempt:
         if self._watcher is not None:
             raise RuntimeError(f"the attempt at {self.name} is already used in a block")
         self._use.enter()
-        self._watcher = CancelOnLoss(self._hold)
+        self._watcher = Supervisor(self._use)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         watcher, self._watcher = self._watcher, None
         is_interrupted = watcher is not None and watcher.stop(error)
-        if watcher is not None and (cancellation := await watcher.join(error)) is not None:
+        if watcher is not None and (cancellation := await watcher.join()) is not None:
             await self._leave(cancellation, is_interrupted=False)
             raise cancellation
         await self._leave(error, is_interrupted=is_interrupted)
@@ -211,7 +226,8 @@ async def _resolve(interrupted: Interrupted, resolve: Resolver | None) -> Done |
     async with interrupted:
         if resolve is None:
             raise interrupted._error()
-        resolution: Resolution = await resolved(resolve(interrupted))
+        async with supervised(interrupted._use):
+            resolution: Resolution = await resolved(resolve(interrupted))
         check_resolution(resolution)
         if isinstance(resolution, Done):
             return Done(await interrupted.done(resolution.result))

@@ -6,7 +6,6 @@ import asyncio
 import contextvars
 import inspect
 import itertools
-import sys
 import weakref
 from collections.abc import Awaitable, Generator
 from contextlib import AbstractAsyncContextManager
@@ -18,7 +17,6 @@ from .._types import QueuePosition
 from .._wait import position_of, result_of
 
 T = TypeVar("T")
-Function = TypeVar("Function", bound=Callable[..., Any])
 Resource = TypeVar("Resource", bound=AbstractAsyncContextManager[Any])
 
 keys = itertools.count(1)
@@ -86,15 +84,6 @@ async def resolved(value: Awaitable[T] | T) -> T:
         result: T = await value
         return result
     return value
-
-
-def returns_coroutine(function: Function) -> Function:
-    """Makes a plain function count as a coroutine function, for mocks and adapters."""
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(function)
-    else:
-        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
-    return function
 
 
 class Opening(Generic[Resource]):
