@@ -158,6 +158,10 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
     }
 
     void recordFailure(Throwable error, boolean hasStarted) {
+        if (hold.isMarkedInterrupted) {
+            close();
+            return;
+        }
         try {
             // Only the class is stored, because a message may contain secrets.
             end(hasStarted ? Requests.endOnceFailed(hold.number, error.getClass().getName() + "\n")

@@ -24,4 +24,12 @@ public class AttemptLease extends Lease {
     public final List<Long> earlierAttempts() {
         return earlierAttempts;
     }
+
+    /**
+     * Declares that the work was told to stop, as by a shutdown. If it then throws, its run is
+     * recorded as interrupted instead of failed.
+     */
+    public final void markInterrupted() {
+        hold.isMarkedInterrupted = true;
+    }
 }

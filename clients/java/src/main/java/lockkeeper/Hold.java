@@ -54,6 +54,8 @@ final class Hold implements Response {
     volatile boolean isLossObservable;
     /** Whether this is the lock of a run-once job. */
     volatile boolean isOnce;
+    /** See {@link AttemptLease#markInterrupted}. */
+    volatile boolean isMarkedInterrupted;
     /** The state of the job, if the acquire request has returned it. */
     volatile Response.Begun begun;
     /** Whether a release must undo an attempt that no caller has received. */

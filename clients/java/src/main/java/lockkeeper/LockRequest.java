@@ -174,9 +174,13 @@ public final class LockRequest {
         }
     }
 
+    Response query(byte[] body, long timeout) throws InterruptedException {
+        return Queries.send(client.session(), body, timeout);
+    }
+
     /** Reads the record of the run-once key with this name. Returns null if there is none. */
     Response.Once record(long timeout) throws InterruptedException {
-        Response response = Queries.send(client.session(), Requests.getOnce(name), timeout);
+        Response response = query(Requests.getOnce(name), timeout);
         if (response instanceof Response.Once once) {
             return once;
         }

@@ -9,9 +9,12 @@ import java.util.concurrent.CompletableFuture;
  * @param schedule the schedule, or null
  * @param times the call's scheduled time, or null without a schedule
  * @param requestedAt when the call started, on the client's {@link BootClock}
+ * @param clockOffsetMs the correction of the wall clock
+ * @param isRegistration whether the call only stores the schedule
  */
 record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedule schedule,
-        Schedule.Times times, ScheduleCheck check, long requestedAt) {
+        Schedule.Times times, ScheduleCheck check, long requestedAt, long clockOffsetMs,
+        boolean isRegistration) {
     private static final int STALE_RETRIES_MAX = 8;
 
     /** The ordinals are the values in {@code native.proto}. */
@@ -96,7 +99,7 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
     private Response send(Hold hold, Again again, ScheduleCheck current, long timeout)
             throws InterruptedException {
         BootClock clock = hold.session.settings.clock();
-        long nowMs = clock.wallMillis();
+        long nowMs = clock.wallMillis() + clockOffsetMs;
         byte[] body =
             Requests.beginOnce(hold.number, this, askedMs(clock, nowMs), nowMs, again, current);
         CompletableFuture<Response> result = new CompletableFuture<>();

@@ -40,6 +40,9 @@ public final class OnceRequest {
         private boolean isExtra;
         private Schedule schedule;
         private Instant startedAt;
+        private long clockOffsetMs;
+        private boolean isRegistration;
+        private Planner planner;
         private OnceJob.ScheduleCheck check = OnceJob.ScheduleCheck.SAME;
 
         Options copy() {
@@ -108,6 +111,20 @@ public final class OnceRequest {
     /** Sets the moment that determines the scheduled time. The default is the start of the call. */
     public OnceRequest startedAt(Instant time) {
         return new OnceRequest(this, next -> next.startedAt = Objects.requireNonNull(time));
+    }
+
+    /** Corrects this host's clock by the result of {@link OnceKey#measureClockOffset}. */
+    public OnceRequest clockOffset(Duration offset) {
+        return new OnceRequest(this, next -> next.clockOffsetMs = offset.toMillis());
+    }
+
+    /**
+     * Lets {@code planner} choose the run while the key's lock is held, so that no other run can
+     * start between the decision and its effect. The lock's options remain those of this request.
+     * If the planner chooses no run, the call behaves like a replay of the result null.
+     */
+    public OnceRequest plannedBy(Planner planner) {
+        return new OnceRequest(this, next -> next.planner = Objects.requireNonNull(planner));
     }
 
     /**
@@ -211,18 +228,40 @@ public final class OnceRequest {
             throw new ConfigException("runOrSkip() requires a schedule, and excludes force()");
         }
         Instant now =
-            Objects.requireNonNullElse(options.startedAt, Instant.ofEpochMilli(clock.wallMillis()));
+            Objects.requireNonNullElse(options.startedAt, Instant.ofEpochMilli(wallMillis()));
         OnceRequest once = startedAt(now).timeout(Duration.ZERO);
         Begun<Void> begun = new SkippingStart(options.lock, once.job().times().atMs(),
             options.timeout, () -> once.start(Void.class)).await();
         return finish(begun, work);
     }
 
-    /** Returns the schedule that is stored with the key, if any. */
+    /** Returns the crontab schedule that is stored with the key, if any. */
     public Optional<Schedule> storedSchedule() throws InterruptedException {
-        return Optional.ofNullable(options.lock.record(Waits.FOREVER))
-            .filter(record -> !record.expression().isEmpty())
-            .map(record -> Schedule.parse(record.expression(), ZoneId.of(record.zone())));
+        try {
+            return Optional.ofNullable(options.lock.record(Waits.FOREVER))
+                .filter(record -> !record.expression().isEmpty())
+                .map(record -> Schedule.parse(record.expression(), ZoneId.of(record.zone())));
+        } catch (IllegalArgumentException otherSyntax) {
+            return Optional.empty();
+        }
+    }
+
+    /**
+     * Stores the schedule if the key has no record, and runs nothing. The job then becomes overdue
+     * if its next time does not start. Servers before 0.3.0 fail with {@code LK-UNSUPPORTED}.
+     */
+    public void register() throws InterruptedException {
+        if (options.schedule == null) {
+            throw new ConfigException("register() requires a schedule");
+        }
+        OnceRequest registration = new OnceRequest(this, next -> next.isRegistration = true);
+        plannedBy(record -> Optional.of(registration).filter(it -> record.isEmpty()))
+            .start(Void.class).close();
+    }
+
+    /** Returns the queries on this key. A positive {@link #timeout} limits each of them. */
+    public OnceKey key() {
+        return new OnceKey(options.lock, clock, timeLeft(System.nanoTime()));
     }
 
     /**
@@ -256,7 +295,7 @@ public final class OnceRequest {
         long start = System.nanoTime();
         // The attempts that this call may have started but never returned to the caller.
         Set<Long> own = new HashSet<>();
-        JobStart first = job.start(clock, again());
+        JobStart first = options.planner == null ? job.start(clock, again()) : new JobStart(null);
         while (true) {
             Response response = options.lock.await(options.timeout == 0 ? 0 : timeLeft(start),
                 !own.isEmpty(), first);
@@ -271,7 +310,8 @@ public final class OnceRequest {
             boolean keepsLock = false;
             try {
                 first.lostAttempt(hold, timeLeft(start)).ifPresent(own::add);
-                Begun<T> begun = under(hold, job, type, own, start);
+                Begun<T> begun = options.planner == null ? under(hold, job, type, own, start)
+                    : planned(hold, type, own, start);
                 refuseIfClosing(hold, begun);
                 hold.isUnclaimed = false;
                 keepsLock = !(begun instanceof Begun.Done);
@@ -298,6 +338,12 @@ public final class OnceRequest {
             }
             throw closed;
         }
+    }
+
+    private <T> Begun<T> planned(Hold hold, Type type, Set<Long> own, long start)
+            throws InterruptedException {
+        OnceRequest run = options.planner.plan(key().record()).orElse(null);
+        return run == null ? new Begun.Done<>(null) : run.under(hold, run.job(), type, own, start);
     }
 
     private <T> Begun<T> under(Hold hold, OnceJob job, Type type, Set<Long> own,
@@ -346,7 +392,7 @@ public final class OnceRequest {
                 throw new ConfigException("a job cannot have both an interval and a schedule");
             }
             try {
-                times = options.schedule.timesAt(options.startedAt == null ? clock.wallMillis()
+                times = options.schedule.timesAt(options.startedAt == null ? wallMillis()
                     : Math.max(0, options.startedAt.toEpochMilli()));
             } catch (IllegalArgumentException | ArithmeticException error) {
                 throw new ConfigException("cannot evaluate the schedule: " + error.getMessage());
@@ -356,7 +402,12 @@ public final class OnceRequest {
             throw new ConfigException("changeSchedule() requires a schedule");
         }
         return new OnceJob(options.input, everyMs, options.keepMs, options.isExtra,
-            options.schedule, times, options.check, clock.now());
+            options.schedule, times, options.check, clock.now(), options.clockOffsetMs,
+            options.isRegistration);
+    }
+
+    private long wallMillis() {
+        return clock.wallMillis() + options.clockOffsetMs;
     }
 
     private static <E extends Exception> boolean finish(Begun<Void> begun, OnceRunnable<E> work)

@@ -93,10 +93,22 @@ final class Requests {
         return body(38, new ProtoWriter().string(1, key));
     }
 
+    static byte[] getLock(String name) {
+        return body(30, new ProtoWriter().string(1, name).number(2, 1));
+    }
+
+    static byte[] listOnces(String prefix) {
+        return body(39, new ProtoWriter().string(1, prefix).number(3, 1));
+    }
+
+    static byte[] httpGet(String target) {
+        return body(53, new ProtoWriter().string(1, "GET").string(2, target));
+    }
+
     static byte[] beginOnce(long acquire, OnceJob job, long askedMs, long nowMs,
             OnceJob.Again again, OnceJob.ScheduleCheck check) {
         // A server without schedules rejects field 26. In field 24, it would ignore the schedule.
-        return body(job.times() != null || job.isExtra() ? 26 : 24,
+        return body(job.isRegistration() ? 28 : job.times() != null || job.isExtra() ? 26 : 24,
             beginMessage(acquire, job, askedMs, nowMs, again, check));
     }
 

@@ -68,14 +68,23 @@ interface Response {
 
     /** {@code result} is null if it has expired. {@code expression} is empty without a schedule. */
     record Once(long askedMs, byte[] result, String expression, String zone, long scheduledMs,
-            int state, byte[] input, Origin origin) implements Response {
+            int state, byte[] input, Origin origin, OnceRecord view) implements Response {
         static final int RUNNING = 1;
         static final int DONE = 2;
+        static final int REGISTERED = 4;
 
         boolean isDone() {
             return state == DONE;
         }
     }
+
+    /** {@code restoredMs} is 0 unless records may be missing after a restore. */
+    record Onces(long restoredMs) implements Response { }
+
+    /** A lock's only hold. Both fields are 0 if it is free. */
+    record Lock(long token, long sinceMs) implements Response { }
+
+    record Http(byte[] body) implements Response { }
 
     /** The acquire request of an attempt that lost its lock. All fields are 0 if there is none. */
     record Origin(long token, long session, long acquire) { }

@@ -1,6 +1,9 @@
 package lockkeeper;
 
 import java.nio.ByteBuffer;
+import java.nio.charset.StandardCharsets;
+import java.time.Duration;
+import java.time.Instant;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Set;
@@ -8,7 +11,7 @@ import java.util.Set;
 /** Decodes responses. The field numbers are those of {@code native.proto}. */
 final class Responses {
     private static final Set<Integer> BODIES =
-        Set.of(10, 11, 12, 13, 14, 15, 16, 17, 18, 24, 26, 30, 31, 32, 33, 50);
+        Set.of(10, 11, 12, 13, 14, 15, 16, 17, 18, 20, 24, 26, 27, 30, 31, 32, 33, 41, 50);
 
     private Responses() { }
 
@@ -32,12 +35,15 @@ final class Responses {
             case 16 -> sessionState(body);
             case 17 -> new Response.HeartbeatConfirmed(serverList(body, 1));
             case 18 -> begun(body);
+            case 20 -> new Response.Lock(body.message(2).number(4), body.message(2).number(6));
             case 24 -> cluster(body);
             case 26 -> once(body);
+            case 27 -> new Response.Onces(body.number(4));
             case 30 -> new Response.GrantedEvent(body.number(1), body.number(2));
             case 31 -> new Response.RevokedEvent(body.number(1));
             case 32 -> new Response.LostEvent(body.number(1), body.string(2));
             case 33 -> new Response.SessionEndedEvent(body.string(1));
+            case 41 -> new Response.Http(body.bytes(3));
             case 50 -> new Response.Goodbye(body.string(1));
             default -> new Response.Unrecognized();
         };
@@ -53,7 +59,22 @@ final class Responses {
         return new Response.Once(body.number(3), body.has(11) ? body.message(11).bytes(1) : null,
             schedule.string(1), schedule.string(2), schedule.number(4), body.integer(2),
             body.bytes(10),
-            new Response.Origin(origin.number(1), origin.number(2), origin.number(3)));
+            new Response.Origin(origin.number(1), origin.number(2), origin.number(3)), view(body));
+    }
+
+    private static OnceRecord view(ProtoMessage once) throws ProtoMessage.Malformed {
+        OnceRecord.State state = switch (once.integer(2)) {
+            case Response.Once.RUNNING -> OnceRecord.State.RUNNING;
+            case Response.Once.DONE -> OnceRecord.State.COMPLETED;
+            case Response.Once.REGISTERED -> OnceRecord.State.REGISTERED;
+            default -> once.has(13) ? OnceRecord.State.FAILED : OnceRecord.State.INTERRUPTED;
+        };
+        ProtoMessage schedule = once.message(17);
+        return new OnceRecord(state, Instant.ofEpochMilli(once.number(3)),
+            once.numbers(6).stream().reduce(0L, Math::max), Instant.ofEpochMilli(once.number(4)),
+            Duration.ofMillis(Math.max(0, once.number(5) - once.number(4))), schedule.string(1),
+            schedule.string(2), new String(once.message(11).bytes(1), StandardCharsets.UTF_8),
+            Instant.ofEpochMilli(once.number(16)));
     }
 
     private static Response sessionState(ProtoMessage body) throws ProtoMessage.Malformed {

@@ -53,19 +53,22 @@ public final class Schedule {
     private final ZoneId zone;
     private final String zoneName;
     private final ZoneRules rules;
+    /** Exactly one of these two is null. */
     private final CronExpression cron;
+    private final Times given;
     private final long startDelayMs;
 
     /** The scheduled time of a call and its neighbours, in milliseconds since the Unix epoch. */
     record Times(long previousMs, long atMs, long nextMs, long afterNextMs) { }
 
-    private Schedule(String expression, ZoneId zone, long startDelayMs) {
+    private Schedule(String expression, ZoneId zone, long startDelayMs, Times given) {
+        this.given = given;
         this.startDelayMs = startDelayMs;
         this.expression = expression;
         this.zone = zone;
         this.zoneName = ianaName(zone);
         this.rules = zone.getRules();
-        this.cron = new CronExpression(expression);
+        this.cron = given == null ? new CronExpression(expression) : null;
     }
 
     /**
@@ -88,11 +91,30 @@ public final class Schedule {
                 .filter(field -> !field.isEmpty())
                 .collect(Collectors.joining(" "));
         try {
-            return new Schedule(normalized, zone, 0);
+            return new Schedule(normalized, zone, 0, null);
         } catch (IllegalArgumentException e) {
             throw new IllegalArgumentException(
                     "invalid schedule \"" + normalized + "\": " + e.getMessage(), e);
         }
+    }
+
+    /**
+     * Describes one time of a schedule that the caller evaluates itself, because crontab syntax
+     * cannot express it. Every call with the returned schedule belongs to {@code at}.
+     *
+     * @param label the text that identifies the schedule in the key's record
+     * @param zone the zone that is stored with the label
+     * @param previous the preceding time
+     * @param at the scheduled time
+     * @param next the following time
+     * @param afterNext the time after that, which limits the start delay
+     * @return the schedule
+     */
+    public static Schedule ofTimes(String label, ZoneId zone, Instant previous, Instant at,
+            Instant next, Instant afterNext) {
+        return new Schedule(Requests.checked("the label", label), zone, 0, new Times(
+                previous.toEpochMilli(), at.toEpochMilli(), next.toEpochMilli(),
+                afterNext.toEpochMilli()));
     }
 
     /**
@@ -105,7 +127,7 @@ public final class Schedule {
         if (delay.isNegative()) {
             throw new IllegalArgumentException("the start delay cannot be negative: " + delay);
         }
-        return new Schedule(expression, zone, delay.toMillis());
+        return new Schedule(expression, zone, delay.toMillis(), given);
     }
 
     /**
@@ -169,6 +191,9 @@ public final class Schedule {
      * wrong assumption from the scheduled times.
      */
     boolean isEquivalentTo(String otherExpression, String otherZone, long wallMs) {
+        if (given != null) {
+            return false;
+        }
         Schedule other;
         try {
             other = parse(otherExpression, isRegion(otherZone) ? ZoneId.of(otherZone) : zone);
@@ -188,6 +213,9 @@ public final class Schedule {
     }
 
     private Optional<Times> search(long wallMs) {
+        if (given != null) {
+            return Optional.of(given);
+        }
         if (wallMs < 0 || wallMs > WALL_MS_MAX) {
             return Optional.empty();
         }

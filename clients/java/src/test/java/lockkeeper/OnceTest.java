@@ -321,7 +321,7 @@ class OnceTest extends ServerFixture {
         try (var proxy = new FaultProxy(server); var cut = proxy.client(PATIENT).connect()) {
             Hold hold = cut.lock(name).acquire().hold;
             OnceJob job = new OnceJob(new byte[0], 0, 0, false, null, null,
-                OnceJob.ScheduleCheck.SAME, 0);
+                OnceJob.ScheduleCheck.SAME, 0, 0, false);
             proxy.holdReplies();
             assertThrows(UnavailableException.class, () -> job.begin(hold, OnceJob.Again.ASK, 1));
             hold.session.release(hold, null);
