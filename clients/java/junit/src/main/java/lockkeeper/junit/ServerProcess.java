@@ -22,20 +22,29 @@ final class ServerProcess implements AutoCloseable {
     private static final Pattern URL = Pattern.compile("(lockkeeper://\\S+)\n");
     private static final long TIMEOUT_SECONDS = 60;
     private static final long POLL_NANOS = TimeUnit.MILLISECONDS.toNanos(5);
+    /**
+     * Cleans up when the JVM has exited and thus closed the script's input. A shutdown hook would
+     * stop the server while other hooks still close their clients.
+     */
+    private static final String REAPER =
+        "trap '' HUP INT TERM PIPE; read -r line; kill -KILL \"$1\"; rm -rf \"$2\"";
 
     private final String binary = System.getProperty("lockkeeper.bin",
         Objects.requireNonNullElse(System.getenv("LOCKKEEPER_BIN"), "lockkeeper"));
     private final Path directory = Files.createTempDirectory("lockkeeper-");
-    private final Thread hook = new Thread(this::destroy);
-    private volatile Process process;
+    private Process process;
+    private Process reaper;
     private final String url;
 
     ServerProcess() throws IOException {
         Path log = directory.resolve("log");
-        Runtime.getRuntime().addShutdownHook(hook);
         try {
             process = command(List.of("dev", "--listen", "127.0.0.1:0"))
                 .redirectErrorStream(true).redirectOutput(log.toFile()).start();
+            reaper = new ProcessBuilder("sh", "-c", REAPER, "sh", Long.toString(process.pid()),
+                directory.toString()).start();
+            // The ID of a server that has exited may be reused.
+            process.onExit().thenRun(reaper::destroyForcibly);
             url = awaitUrl(log);
         } catch (IOException | RuntimeException error) {
             close();
@@ -63,11 +72,6 @@ final class ServerProcess implements AutoCloseable {
 
     @Override
     public void close() {
-        destroy();
-        Runtime.getRuntime().removeShutdownHook(hook);
-    }
-
-    private void destroy() {
         if (process != null) {
             process.destroyForcibly().onExit().join();
         }
