@@ -1,15 +1,29 @@
 package lockkeeper.spring;
 
 import java.time.Instant;
+import java.util.Optional;
 import lockkeeper.Lease;
 import org.aopalliance.intercept.MethodInvocation;
 
-/** The lock of the thread's innermost {@link WithLock} or {@link RunOnce} method. */
+/**
+ * The lock of the thread's innermost {@link WithLock} or {@link RunOnce} method. The threads of a
+ * Spring Batch job have the lock of the {@link RunOnce} method that started it.
+ */
 public final class CurrentLock {
     private static final ThreadLocal<Frame> FRAMES = new ThreadLocal<>();
 
-    /** {@code scheduledAt} is that of the innermost job, or null. */
-    private record Frame(Lease lease, Instant scheduledAt, Frame outer) { }
+    /** {@code run} is that of the innermost job, or null. */
+    record Frame(Lease lease, JobRun run, Frame outer) {
+        boolean isHeld() {
+            return lease.isHeld() && (outer == null || outer.isHeld());
+        }
+
+        void checkAll() {
+            for (Frame frame = this; frame != null; frame = frame.outer) {
+                frame.lease.check();
+            }
+        }
+    }
 
     private CurrentLock() { }
 
@@ -19,7 +33,7 @@ public final class CurrentLock {
      * @throws IllegalStateException outside such a method
      */
     public static Lease lease() {
-        Frame frame = FRAMES.get();
+        Frame frame = frame();
         if (frame == null) {
             throw new IllegalStateException("this thread is not in a @WithLock or @RunOnce method. "
                 + "A call from the same bean bypasses the annotation; call it from another bean");
@@ -33,30 +47,40 @@ public final class CurrentLock {
     }
 
     /**
-     * Returns the scheduled time of the running {@link RunOnce} method, without its seconds.
+     * Returns the scheduled time of the running {@link RunOnce} method. It omits the seconds of a
+     * cron expression that crontab syntax can otherwise express.
      *
      * @throws IllegalStateException outside such a method
      */
     public static Instant scheduledAt() {
-        Frame frame = FRAMES.get();
-        if (frame == null || frame.scheduledAt == null) {
+        JobRun run = run();
+        if (run == null) {
             throw new IllegalStateException("this thread is not in a @RunOnce method");
         }
-        return frame.scheduledAt;
+        return run.time;
     }
 
-    /** Throws if the thread is in an annotated method whose lock is lost. */
+    /** Returns the thread's innermost method, or else the one that started its Batch job. */
+    static Frame frame() {
+        Frame own = FRAMES.get();
+        BatchExecution execution = own == null ? BatchExecution.current() : null;
+        return execution == null ? own : execution.frame;
+    }
+
+    static JobRun run() {
+        Frame frame = frame();
+        return frame == null ? null : frame.run;
+    }
+
+    /** Throws if the thread works for a lost lock, or for a Batch job that was stopped. */
     static void checkAll() {
-        for (Frame frame = FRAMES.get(); frame != null; frame = frame.outer) {
-            frame.lease.check();
-        }
+        Optional.ofNullable(FRAMES.get()).ifPresent(Frame::checkAll);
+        Optional.ofNullable(BatchExecution.current()).ifPresent(BatchExecution::check);
     }
 
-    static Object proceed(MethodInvocation invocation, Lease lease, Instant scheduledAt)
-            throws Exception {
+    static Object proceed(MethodInvocation invocation, Lease lease, JobRun run) throws Exception {
         Frame outer = FRAMES.get();
-        FRAMES.set(new Frame(lease,
-            scheduledAt == null && outer != null ? outer.scheduledAt : scheduledAt, outer));
+        FRAMES.set(new Frame(lease, run == null ? run() : run, frame()));
         try {
             return invocation.proceed();
         } catch (Exception | Error error) {

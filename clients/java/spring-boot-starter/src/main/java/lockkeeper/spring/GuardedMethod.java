@@ -4,12 +4,12 @@ import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
 import java.time.Duration;
 import java.util.concurrent.atomic.AtomicBoolean;
-import lockkeeper.Lockkeeper;
 import org.aopalliance.intercept.MethodInvocation;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.beans.factory.config.EmbeddedValueResolver;
 import org.springframework.boot.convert.DurationStyle;
 import org.springframework.core.annotation.AnnotatedElementUtils;
+import org.springframework.core.env.Environment;
 import org.springframework.util.ClassUtils;
 
 /** A method with {@link WithLock} or {@link RunOnce}, whose attributes have been validated. */
@@ -18,8 +18,8 @@ sealed interface GuardedMethod permits LockedMethod, ScheduledJob {
     String name();
 
     /** Calls the method unless the call is skipped. Sets {@code hasStarted} just before. */
-    Object invoke(Lockkeeper client, Transactions transactions, MethodInvocation invocation,
-        AtomicBoolean hasStarted) throws Exception;
+    Object invoke(Instance instance, MethodInvocation invocation, AtomicBoolean hasStarted)
+        throws Exception;
 
     /** Returns null for a method without these annotations. */
     static GuardedMethod of(Method method, ConfigurableListableBeanFactory beans) {
@@ -37,11 +37,13 @@ sealed interface GuardedMethod permits LockedMethod, ScheduledJob {
                 throw new IllegalArgumentException(
                     "Spring cannot intercept a private, static or final method");
             }
+            String prefix = beans.getBean(Environment.class)
+                .getProperty("lockkeeper.key-prefix", "").strip();
             // Like @Scheduled, a job also evaluates expressions. Those of a lock need a call.
             return once != null
-                ? ScheduledJob.of(method, once,
+                ? ScheduledJob.of(method, once, prefix,
                     new EmbeddedValueResolver(beans)::resolveStringValue)
-                : LockedMethod.of(method, lock, beans::resolveEmbeddedValue);
+                : LockedMethod.of(method, lock, prefix, beans::resolveEmbeddedValue);
         } catch (RuntimeException error) {
             throw new IllegalStateException("invalid @" + (once != null ? "RunOnce" : "WithLock")
                 + " on " + ClassUtils.getQualifiedMethodName(method) + ": " + error.getMessage(),

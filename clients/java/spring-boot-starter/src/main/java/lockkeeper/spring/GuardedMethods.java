@@ -3,8 +3,11 @@ package lockkeeper.spring;
 import java.lang.reflect.Method;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.concurrent.ConcurrentHashMap;
+import org.springframework.aop.framework.Advised;
 import org.springframework.aop.framework.AopProxyUtils;
+import org.springframework.aop.scope.ScopedObject;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
@@ -12,6 +15,7 @@ import org.springframework.core.MethodIntrospector;
 import org.springframework.core.annotation.AnnotatedElementUtils;
 import org.springframework.core.annotation.AnnotationUtils;
 import org.springframework.scheduling.annotation.Scheduled;
+import org.springframework.scheduling.support.ScheduledMethodRunnable;
 
 /** Finds the annotated methods of all beans, so that an invalid one fails at startup. */
 final class GuardedMethods implements BeanPostProcessor {
@@ -25,17 +29,43 @@ final class GuardedMethods implements BeanPostProcessor {
     }
 
     /** Returns null for a method without the annotations. */
-    GuardedMethod get(Method method) {
-        return methods.computeIfAbsent(method, key -> GuardedMethod.of(key, beans));
+    GuardedMethod get(Object bean, Method called) {
+        Method method =
+            AopUtils.getMostSpecificMethod(called, AopProxyUtils.ultimateTargetClass(bean));
+        GuardedMethod known = methods.get(method);
+        return known != null ? known : read(method);
+    }
+
+    /** Returns the job that a task of {@code @Scheduled} calls, or null. */
+    ScheduledJob jobOf(Runnable task) {
+        // Since Spring 6.2, the task has a wrapper without an accessor.
+        Object inner =
+            Objects.requireNonNullElse(new Foreign(task).field("runnable").value(), task);
+        return inner instanceof ScheduledMethodRunnable call
+            && get(call.getTarget(), call.getMethod()) instanceof ScheduledJob job
+            && job.cadence() != null ? job : null;
+    }
+
+    /** An expression can create another bean, so this must not run inside a map operation. */
+    private GuardedMethod read(Method method) {
+        GuardedMethod guarded = GuardedMethod.of(method, beans);
+        if (guarded != null) {
+            methods.put(method, guarded);
+        }
+        return guarded;
     }
 
     @Override
     public Object postProcessAfterInitialization(Object bean, String beanName) {
         Class<?> type = AopProxyUtils.ultimateTargetClass(bean);
-        if (!AnnotationUtils.isCandidateClass(type, List.of(WithLock.class, RunOnce.class))) {
+        // A scoped proxy only forwards to its target, which is a bean of its own.
+        if (bean instanceof ScopedObject || !AnnotationUtils.isCandidateClass(type,
+                List.of(WithLock.class, RunOnce.class))) {
             return bean;
         }
-        MethodIntrospector.MetadataLookup<GuardedMethod> lookup = this::get;
+        // A refreshed bean may have another schedule.
+        MethodIntrospector.MetadataLookup<GuardedMethod> lookup =
+            method -> methods.get(method) instanceof LockedMethod known ? known : read(method);
         MethodIntrospector.selectMethods(type, lookup).forEach((method, guarded) -> {
             String place = beanName + "." + method.getName();
             boolean isScheduled = AnnotatedElementUtils.hasAnnotation(method, Scheduled.class);
@@ -48,6 +78,9 @@ final class GuardedMethods implements BeanPostProcessor {
             if (!first.equals(place)) {
                 throw new IllegalStateException(first + " and " + place + " have the same @RunOnce "
                     + "key, " + guarded.name() + ", so only one of them would run");
+            }
+            if (guarded instanceof ScheduledJob) {
+                JobAdvice.arrange((Advised) bean);
             }
         });
         return bean;

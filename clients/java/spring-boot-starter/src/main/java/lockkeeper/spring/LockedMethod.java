@@ -20,19 +20,19 @@ import java.util.stream.BaseStream;
 import lockkeeper.DistributedLock;
 import lockkeeper.LockBusyException;
 import lockkeeper.LockRequest;
-import lockkeeper.Lockkeeper;
 import org.aopalliance.intercept.MethodInvocation;
+import org.springframework.beans.factory.BeanFactory;
+import org.springframework.context.expression.BeanFactoryResolver;
 import org.springframework.context.expression.MethodBasedEvaluationContext;
 import org.springframework.core.DefaultParameterNameDiscoverer;
-import org.springframework.expression.EvaluationContext;
 import org.springframework.expression.Expression;
 import org.springframework.expression.ParserContext;
 import org.springframework.expression.common.CompositeStringExpression;
 import org.springframework.expression.spel.standard.SpelExpressionParser;
 
 /** A {@link WithLock} method. {@code maxHold} may be null. */
-record LockedMethod(Method method, Expression template, Duration timeout, Duration maxHold,
-        boolean skipsIfBusy) implements GuardedMethod {
+record LockedMethod(Method method, String prefix, Expression template, Duration timeout,
+        Duration maxHold, boolean skipsIfBusy) implements GuardedMethod {
     private static final List<Class<?>> NAME_PARTS = List.of(CharSequence.class, Long.class,
         Integer.class, Short.class, BigInteger.class, Enum.class, UUID.class, LocalDate.class,
         YearMonth.class, Instant.class);
@@ -41,7 +41,8 @@ record LockedMethod(Method method, Expression template, Duration timeout, Durati
         BaseStream.class.getName(), Callable.class.getName(), "org.reactivestreams.Publisher",
         "kotlin.coroutines.Continuation");
 
-    static LockedMethod of(Method method, WithLock lock, Function<String, String> placeholders) {
+    static LockedMethod of(Method method, WithLock lock, String prefix,
+            Function<String, String> placeholders) {
         if (isDeferred(method.getReturnType()) || Arrays.stream(method.getParameterTypes())
                 .anyMatch(type -> type.getName().startsWith("kotlin.") && isDeferred(type))) {
             throw new IllegalArgumentException(
@@ -52,26 +53,30 @@ record LockedMethod(Method method, Expression template, Duration timeout, Durati
         }
         Expression template = new SpelExpressionParser()
             .parseExpression(placeholders.apply(lock.value()), ParserContext.TEMPLATE_EXPRESSION);
-        return new LockedMethod(method, template,
+        return new LockedMethod(method, prefix, template,
             GuardedMethod.duration(placeholders.apply(lock.timeout())),
             GuardedMethod.limit(placeholders.apply(lock.maxHold())), lock.skipIfBusy());
     }
 
     @Override
     public String name() {
-        return template.getExpressionString();
+        return prefix + template.getExpressionString();
     }
 
     @Override
-    public Object invoke(Lockkeeper client, Transactions transactions, MethodInvocation invocation,
-            AtomicBoolean hasStarted) throws Exception {
-        LockRequest request = client.lock(nameFor(invocation));
+    public Object invoke(Instance instance, MethodInvocation invocation, AtomicBoolean hasStarted)
+            throws Exception {
+        LockRequest request = instance.client().lock(nameFor(invocation, instance.context));
         DistributedLock lock = (maxHold == null ? request : request.maxHold(maxHold)).asLock();
-        if (!lock.isLockedByCurrentThread()) {
-            transactions.requireNone(method);
+        boolean isReentry = lock.isLockedByCurrentThread();
+        if (!isReentry) {
+            instance.transactions.requireNone(method);
         }
         try {
             return lock.call(skipsIfBusy ? Duration.ZERO : timeout, lease -> {
+                if (!isReentry) {
+                    PersistenceContexts.refresh(method);
+                }
                 hasStarted.set(true);
                 Object result = CurrentLock.proceed(invocation, lease, null);
                 if (result instanceof Future<?> future && !future.isDone()) {
@@ -88,10 +93,11 @@ record LockedMethod(Method method, Expression template, Duration timeout, Durati
         }
     }
 
-    private String nameFor(MethodInvocation invocation) {
-        EvaluationContext context = new MethodBasedEvaluationContext(invocation.getThis(), method,
+    private String nameFor(MethodInvocation invocation, BeanFactory beans) {
+        var context = new MethodBasedEvaluationContext(invocation.getThis(), method,
             invocation.getArguments(), new DefaultParameterNameDiscoverer());
-        StringBuilder name = new StringBuilder();
+        context.setBeanResolver(new BeanFactoryResolver(beans));
+        StringBuilder name = new StringBuilder(prefix);
         for (Expression part : template instanceof CompositeStringExpression composite
                 ? composite.getExpressions() : new Expression[] {template}) {
             Object value = part.getValue(context);

@@ -19,18 +19,19 @@ import org.springframework.beans.factory.config.BeanDefinition;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.beans.factory.support.BeanDefinitionRegistry;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
-import org.springframework.boot.autoconfigure.condition.ConditionalOnBooleanProperty;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
-import org.springframework.boot.health.contributor.HealthIndicator;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Conditional;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Import;
 import org.springframework.context.annotation.ImportBeanDefinitionRegistrar;
 import org.springframework.context.annotation.Role;
 import org.springframework.core.type.AnnotationMetadata;
+import org.springframework.scheduling.annotation.SchedulingConfigurer;
 import org.springframework.util.ClassUtils;
 import tools.jackson.databind.json.JsonMapper;
 
@@ -80,9 +81,33 @@ public class LockkeeperAutoConfiguration {
 
     @Bean
     @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
-    static LockInterceptor lockkeeperInterceptor(GuardedMethods methods,
-            ApplicationContext context) {
-        return new LockInterceptor(methods, context);
+    static Instance lockkeeperInstance(ApplicationContext context) {
+        return new Instance(context);
+    }
+
+    @Bean
+    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+    static ExecutorShutdown lockkeeperExecutorShutdown(Instance instance) {
+        return new ExecutorShutdown(instance);
+    }
+
+    @Bean
+    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+    static BatchBeans lockkeeperBatchBeans() {
+        return new BatchBeans();
+    }
+
+    /** Runs after the application's own configurers, which may replace the scheduler. */
+    @Bean
+    SchedulingConfigurer lockkeeperScheduling(GuardedMethods methods, Instance instance) {
+        return tasks ->
+            tasks.setTaskScheduler(new JobScheduler(tasks.getScheduler(), methods, instance));
+    }
+
+    @Bean
+    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+    static LockInterceptor lockkeeperInterceptor(GuardedMethods methods, Instance instance) {
+        return new LockInterceptor(methods, instance);
     }
 
     @Bean
@@ -109,13 +134,13 @@ public class LockkeeperAutoConfiguration {
     }
 
     @Configuration(proxyBeanMethods = false)
-    @ConditionalOnClass(HealthIndicator.class)
+    @Conditional(LockkeeperHealthIndicator.IsSupported.class)
     static class HealthConfiguration {
         @Bean
         @ConditionalOnMissingBean(name = "lockkeeperHealthIndicator")
-        @ConditionalOnBooleanProperty(name = "management.health.lockkeeper.enabled",
+        @ConditionalOnProperty(name = "management.health.lockkeeper.enabled", havingValue = "true",
             matchIfMissing = true)
-        HealthIndicator lockkeeperHealthIndicator(Lockkeeper client) {
+        LockkeeperHealthIndicator lockkeeperHealthIndicator(Lockkeeper client) {
             return new LockkeeperHealthIndicator(client);
         }
     }

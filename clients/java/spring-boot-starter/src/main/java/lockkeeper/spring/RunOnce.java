@@ -7,9 +7,11 @@ import java.lang.annotation.RetentionPolicy;
 import java.lang.annotation.Target;
 
 /**
- * Runs a {@code @Scheduled(cron = ...)} method once per scheduled time across all instances. The
- * other instances skip that time without waiting for the run. The method must return void, and its
- * thread is interrupted if the lock is lost. {@link CurrentLock} has the fencing token.
+ * Runs a {@code @Scheduled} method once per scheduled time across all instances. The other
+ * instances skip that time without waiting for the run. The method must return void, and its thread
+ * is interrupted if the lock is lost. {@link CurrentLock} has the fencing token.
+ *
+ * <p>The run includes the Spring Batch jobs that the method starts, and completes only if they do.
  *
  * <p>All text attributes can contain <code>${...}</code> placeholders.
  */
@@ -27,8 +29,9 @@ public @interface RunOnce {
     String maxHold() default "";
 
     /**
-     * Makes the other instances wait for the run, and repeat it if it fails or is interrupted. The
-     * work must be idempotent. The wait has no timeout, and occupies a scheduler thread.
+     * Makes the other instances wait for the run, and repeat it if it fails or is interrupted. A
+     * Spring Batch job resumes from its checkpoint, and other work must be idempotent.
+     * The wait has no timeout, and occupies a scheduler thread.
      */
     boolean takeOver() default false;
 }

@@ -21,7 +21,7 @@ import org.springframework.scheduling.support.CronExpression;
  *
  * @param seconds how long after each time of {@code schedule} Spring starts the method
  */
-record SpringCron(Schedule schedule, int seconds) {
+record SpringCron(Schedule schedule, int seconds) implements Cadence.Cron {
     private static final Map<String, String> MACROS = Map.of("@YEARLY", "0 0 0 1 1 *",
         "@ANNUALLY", "0 0 0 1 1 *", "@MONTHLY", "0 0 0 1 * *", "@WEEKLY", "0 0 0 * * 0",
         "@DAILY", "0 0 0 * * *", "@MIDNIGHT", "0 0 0 * * *", "@HOURLY", "0 0 * * * *");
@@ -43,9 +43,7 @@ record SpringCron(Schedule schedule, int seconds) {
         }
         SortedSet<Integer> seconds = values(0, fields[0]);
         if (seconds.size() > 1) {
-            throw new IllegalArgumentException("a job can run at most once per minute, so the "
-                + "seconds must be one number; use @WithLock(skipIfBusy = true) for shorter "
-                + "periods");
+            throw new IllegalArgumentException("crontab syntax has no seconds");
         }
         List<String> crontab = new ArrayList<>();
         for (int index = 1; index < fields.length; index++) {
@@ -64,6 +62,21 @@ record SpringCron(Schedule schedule, int seconds) {
     /** Returns the moment that determines the scheduled time of a call at {@code now}. */
     Instant startOf(Instant now) {
         return now.minusSeconds(seconds);
+    }
+
+    @Override
+    public Instant timeOf(Instant moment) {
+        return schedule.timeOf(startOf(moment));
+    }
+
+    @Override
+    public Schedule scheduleAt(Instant time, Duration usualDuration) {
+        return schedule;
+    }
+
+    @Override
+    public Instant timeBefore(Instant moment) {
+        return timeOf(moment.minus(Duration.ofMinutes(1)));
     }
 
     private static SortedSet<Integer> values(int index, String field) {

@@ -3,12 +3,16 @@ package lockkeeper.spring;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import java.time.ZoneOffset;
+import java.time.ZonedDateTime;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Optional;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.CountDownLatch;
+import lockkeeper.OnceRecord;
 import lockkeeper.junit.LockkeeperServer;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Timeout;
@@ -16,7 +20,9 @@ import org.junit.jupiter.api.extension.RegisterExtension;
 import org.springframework.beans.factory.DisposableBean;
 import org.springframework.boot.Banner;
 import org.springframework.boot.WebApplicationType;
-import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
+import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
+import org.springframework.boot.autoconfigure.context.LifecycleAutoConfiguration;
+import org.springframework.boot.autoconfigure.task.TaskSchedulingAutoConfiguration;
 import org.springframework.boot.builder.SpringApplicationBuilder;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Configuration;
@@ -33,6 +39,9 @@ abstract class Applications {
     final LockkeeperServer server = new LockkeeperServer();
     /** The events of all instances, in order. */
     final Events events = new Events();
+    /** The nearest times of this hour are far away, so all calls belong to the same one. */
+    final String cron =
+        "cron=0 0 " + ZonedDateTime.now(ZoneOffset.UTC).plusHours(12).getHour() + " * * *";
 
     private final List<ConfigurableApplicationContext> instances = new ArrayList<>();
 
@@ -43,7 +52,8 @@ abstract class Applications {
     }
 
     @Configuration(proxyBeanMethods = false)
-    @EnableAutoConfiguration
+    @ImportAutoConfiguration({LockkeeperAutoConfiguration.class,
+        LifecycleAutoConfiguration.class, TaskSchedulingAutoConfiguration.class})
     @EnableTransactionManagement(proxyTargetClass = true)
     static class Base { }
 
@@ -94,6 +104,14 @@ abstract class Applications {
             .properties(properties).run();
         instances.add(instance);
         return instance;
+    }
+
+    Optional<OnceRecord> record(String key) throws InterruptedException {
+        return server.newClient().once(key).key().record();
+    }
+
+    OnceRecord.State state(String key) throws InterruptedException {
+        return record(key).orElseThrow().state();
     }
 
     void assertStartFails(String cause, List<Class<?>> beans, String... properties) {

@@ -23,17 +23,16 @@ import lockkeeper.Lockkeeper;
 import lockkeeper.OnceInterruptedException;
 import lockkeeper.Schedule;
 import org.junit.jupiter.api.Test;
+import org.springframework.context.annotation.Scope;
+import org.springframework.context.annotation.ScopedProxyMode;
 import org.springframework.scheduling.annotation.EnableScheduling;
 import org.springframework.scheduling.annotation.Scheduled;
+import org.springframework.stereotype.Component;
 import org.springframework.transaction.annotation.Transactional;
 
 class RunOnceTest extends Applications {
     private static final List<Class<?>> JOB = List.of(Job.class);
     private static final String COMMIT = "commit, held: true";
-
-    /** The nearest times of this hour are far away, so all calls belong to the same one. */
-    private final int hour = ZonedDateTime.now(ZoneOffset.UTC).plusHours(12).getHour();
-    private final String cron = "cron=0 0 " + hour + " * * *";
 
     static class Job {
         private final Events events;
@@ -64,9 +63,28 @@ class RunOnceTest extends Applications {
     }
 
     static class FixedRate {
-        @Scheduled(fixedRate = 1000)
+        @Scheduled(fixedRate = 999)
         @RunOnce("rate")
         public void run() { }
+    }
+
+    @Scope(proxyMode = ScopedProxyMode.TARGET_CLASS)
+    static class Scoped extends Job {
+        Scoped(Events events) {
+            super(events);
+        }
+    }
+
+    @Component("settings")
+    static class Settings {
+        public String getCron() {
+            return "@yearly";
+        }
+
+        @WithLock("#{@settings.cron}")
+        public String lockName() {
+            return CurrentLock.lease().name();
+        }
     }
 
     @EnableScheduling
@@ -182,9 +200,19 @@ class RunOnceTest extends Applications {
     }
 
     @Test
+    void aScopedJobCanTakeItsScheduleFromALaterBean() {
+        var instance = start(List.of(Scoped.class, Settings.class, Scheduling.class),
+            "cron=#{@settings.cron}");
+        instance.getBean(Job.class).run();
+        instance.getBean(Job.class).run();
+        assertEquals(List.of("run", COMMIT), events.all);
+        assertEquals("@yearly", instance.getBean(Settings.class).lockName());
+    }
+
+    @Test
     void unsupportedJobsFailAtStartup() {
-        assertStartFails("at most once per minute", JOB, "cron=*/5 * * * * *");
-        assertStartFails("fixed rate", List.of(FixedRate.class));
+        assertStartFails("never matches", JOB, "cron=0 0 3 30 2 *");
+        assertStartFails("between 1 s", List.of(FixedRate.class));
         assertStartFails("the same @RunOnce key", List.of(Job.class, Standby.class), cron);
     }
 }

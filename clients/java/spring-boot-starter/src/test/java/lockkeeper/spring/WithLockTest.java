@@ -16,6 +16,7 @@ import lockkeeper.Lockkeeper;
 import lockkeeper.OnceRequest;
 import lockkeeper.WorkInterruptedException;
 import org.junit.jupiter.api.Test;
+import org.springframework.boot.health.contributor.HealthIndicator;
 import org.springframework.boot.health.contributor.Status;
 import org.springframework.context.ApplicationContext;
 import org.springframework.transaction.annotation.Propagation;
@@ -161,7 +162,7 @@ class WithLockTest extends Applications {
     }
 
     private static Status health(ApplicationContext instance) {
-        return instance.getBean(LockkeeperHealthIndicator.class).health().getStatus();
+        return instance.getBean(HealthIndicator.class).health().getStatus();
     }
 
     @Test

@@ -1,0 +1,263 @@
+package lockkeeper.spring;
+
+import java.time.Duration;
+import java.time.Instant;
+import java.time.ZoneId;
+import java.util.Collections;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.atomic.AtomicBoolean;
+import lockkeeper.AttemptLease;
+import lockkeeper.ClientClosedException;
+import lockkeeper.LockBusyException;
+import lockkeeper.LockkeeperException;
+import lockkeeper.NoResultException;
+import lockkeeper.OnceInterruptedException;
+import lockkeeper.OnceKey;
+import lockkeeper.OnceRecord;
+import lockkeeper.OnceRequest;
+import lockkeeper.RefusedException;
+import lockkeeper.Schedule;
+import org.aopalliance.intercept.MethodInvocation;
+import org.apache.commons.logging.Log;
+import org.apache.commons.logging.LogFactory;
+
+/**
+ * One call of a {@link RunOnce} method, up to the start of its {@link JobRun}. {@link #plan} makes
+ * every decision to run or skip, from the key's record and under the key's lock.
+ */
+final class JobCall {
+    private static final Log LOG = LogFactory.getLog(RunOnce.class);
+    private static final int MEASUREMENTS_MAX = 8;
+
+    private final ScheduledJob job;
+    private final Instance instance;
+    private final ClusterClock clock;
+    private final MethodInvocation invocation;
+    private final AtomicBoolean hasStarted;
+    private final Tick tick;
+    private final OnceRequest request;
+    private final OnceKey key;
+    /** Whether another run that blocks this call is an error. Short periods often overlap. */
+    private final boolean isStrict;
+
+    /** The record that was read last, or null. */
+    private OnceRecord record;
+    /** The schedule of the latest plan. */
+    private Schedule schedule;
+    private boolean changesSchedule;
+    private boolean needsClock;
+
+    JobCall(ScheduledJob job, Instance instance, MethodInvocation invocation,
+            AtomicBoolean hasStarted) {
+        this.job = job;
+        this.instance = instance;
+        this.invocation = invocation;
+        this.hasStarted = hasStarted;
+        clock = instance.clock;
+        tick = Tick.of(invocation);
+        OnceRequest once = instance.client().once(job.name()).purpose(instance.owner());
+        request = job.maxHold() == null ? once : once.maxHold(job.maxHold());
+        key = request.key();
+        isStrict = job.cadence() instanceof SpringCron;
+        needsClock = !isStrict && !clock.isMeasured();
+    }
+
+    void call() throws Exception {
+        Thread thread = Thread.currentThread();
+        Runnable endWait = () -> {
+            if (job.takesOver() && !hasStarted.get()) {
+                thread.interrupt();
+            }
+        };
+        instance.onClose.add(endWait);
+        try {
+            if (job.cadence() == null) {
+                run(request.force().timeout(job.timeout()));
+            } else {
+                callWithRetries();
+            }
+        } catch (InterruptedException | ClientClosedException error) {
+            if (hasStarted.get() || !instance.isClosing() || tick.kind == Tick.Kind.DIRECT) {
+                throw error;
+            }
+        } finally {
+            instance.onClose.remove(endWait);
+        }
+        if (!hasStarted.get()) {
+            LOG.debug("Skipped " + job.name() + ", because this scheduled time has already begun");
+        }
+    }
+
+    private void callWithRetries() throws Exception {
+        Backoff backoff = new Backoff(job.takesOver() ? null : job.timeout());
+        int measurements = 0;
+        while (true) {
+            try {
+                tryCall();
+                return;
+            } catch (LockkeeperException error) {
+                if (hasStarted.get() || instance.isClosing()) {
+                    throw error;
+                }
+                boolean retries = switch (error.code()) {
+                    case "LK-OTHER-SCHEDULE" -> acceptScheduleChange(error);
+                    case "LK-CLOCKS-DIFFER" -> {
+                        needsClock = true;
+                        yield ++measurements <= MEASUREMENTS_MAX;
+                    }
+                    default -> error.isRetryable()
+                        && !(error instanceof LockBusyException && isRunning()) && backoff.pause();
+                };
+                if (!retries) {
+                    throw error;
+                }
+            }
+        }
+    }
+
+    private void tryCall() throws Exception {
+        if (tick.kind == Tick.Kind.DUE) {
+            clock.await(tick.moment(clock));
+        }
+        try {
+            if (needsClock) {
+                clock.measure(key);
+                needsClock = false;
+                clock.await(tick.moment(clock));
+            }
+            run(request.plannedBy(this::plan).timeout(Duration.ZERO));
+        } catch (LockBusyException busy) {
+            if (hasStarted.get()) {
+                throw busy;
+            }
+            busy.holder().ifPresent(holder -> instance.checkOwner(job.name(), holder.purpose()));
+            handle(busy);
+        }
+    }
+
+    /** A busy lock alone proves nothing, because its holder may never start this time's run. */
+    private void handle(LockBusyException busy) throws Exception {
+        record = key.record().orElse(null);
+        Instant time = time();
+        boolean hasBegun = hasRun() && !time.isAfter(record.time());
+        if (job.takesOver() && (isStrict || isRunning() && hasBegun && mayRepeat())) {
+            run(request.plannedBy(this::plan));
+        } else if (isRunning() ? isStrict && !hasBegun
+                : !hasBegun || record.state() != OnceRecord.State.COMPLETED) {
+            throw busy;
+        }
+    }
+
+    private Optional<OnceRequest> plan(Optional<OnceRecord> current) throws InterruptedException {
+        record = current.orElse(null);
+        current.ifPresent(it -> instance.checkOwner(job.name(), it));
+        Instant time = time();
+        if (tick.kind == Tick.Kind.STANDBY) {
+            // Without a schedule, the request repeats the run under the one that it started with.
+            return hasRun() && record.state() == OnceRecord.State.INTERRUPTED
+                && record.time().equals(time) && !key.isRestored(record)
+                ? Optional.of(request.repeatInterrupted()) : Optional.empty();
+        }
+        schedule = job.cadence().scheduleAt(time, hasRun() ? record.duration() : Duration.ZERO);
+        if (!isStrict && hasRun() && !time.isAfter(record.time())) {
+            boolean isOpen =
+                time.equals(record.time()) && record.state() != OnceRecord.State.COMPLETED;
+            if (!isOpen || !mayRepeat()) {
+                return Optional.empty();
+            }
+        }
+        OnceRequest run = request.schedule(schedule).startedAt(time).clockOffset(clock.offset());
+        run = changesSchedule ? run.changeSchedule() : run;
+        boolean isNew = !hasRun() || time.isAfter(record.time());
+        return Optional.of((isNew ? job.takesOver() && tick.kind != Tick.Kind.FIRST : mayRepeat())
+            ? run.repeatInterrupted() : run);
+    }
+
+    /** Returns the time of this call's run. It is that of the latest run if no new one is due. */
+    private Instant time() throws InterruptedException {
+        Instant moment = tick.moment(clock);
+        if (tick.kind == Tick.Kind.STANDBY) {
+            return moment;
+        }
+        if (!(job.cadence() instanceof Interval interval)) {
+            return ((Cadence.Cron) job.cadence()).timeOf(moment);
+        }
+        Instant time = interval.isDelay() ? Collections.max(List.of(moment, clock.now())) : moment;
+        if (!hasRun()) {
+            return time;
+        }
+        Instant from = !interval.isDelay() ? record.time() : isRunning() ? time
+            : Collections.max(List.of(record.time(), key.endOf(record).orElse(record.begunAt())));
+        tick.nextDue = from.plus(interval.period());
+        return time.isBefore(tick.nextDue) ? record.time() : time;
+    }
+
+    /** A scheduled call of an interval takes over only the run that it competed for. */
+    private boolean mayRepeat() {
+        if (!job.takesOver() || !(job.cadence() instanceof Interval interval)) {
+            return job.takesOver();
+        }
+        Instant moment = tick.moment(clock);
+        return switch (tick.kind) {
+            case DIRECT, STANDBY -> true;
+            case FIRST -> !record.begunAt().isBefore(moment);
+            case DUE -> record.time().isAfter(moment.minus(interval.period().dividedBy(2)));
+        };
+    }
+
+    private void run(OnceRequest planned) throws Exception {
+        try {
+            planned.run(String.class, this::work);
+        } catch (NoResultException | RefusedException error) {
+            // A late call is superseded, and the result of another client's run is irrelevant.
+            if (hasStarted.get() || error instanceof RefusedException
+                    && !(error.code().equals("LK-SUPERSEDED") && tick.kind == Tick.Kind.DUE)) {
+                throw error;
+            }
+        } catch (OnceInterruptedException error) {
+            if (!hasStarted.get()) {
+                LOG.warn("Not running " + job.name() + ", because this scheduled time may already "
+                    + "have run in part. Check it with `lockkeeper once show`, or set takeOver");
+            }
+            throw error;
+        }
+    }
+
+    private String work(AttemptLease lease) throws Exception {
+        hasStarted.set(true);
+        Instant time = lease.scheduledAt().orElse(tick.moment(clock));
+        tick.nextDue = job.cadence() instanceof Interval interval && !interval.isDelay()
+            ? time.plus(interval.period()) : null;
+        boolean isUnfinished = hasRun() && record.state() != OnceRecord.State.COMPLETED;
+        new JobRun(instance, job, lease, time, isUnfinished ? record.time() : null).run(invocation);
+        return instance.owner();
+    }
+
+    /** A new expression is a deliberate change, but a host's default zone may be an accident. */
+    private boolean acceptScheduleChange(LockkeeperException refused) {
+        if (changesSchedule || record == null || schedule == null) {
+            return false;
+        }
+        boolean isSameZone = ZoneId.of(record.zone()).getRules().equals(schedule.zone().getRules());
+        if (!isSameZone && !job.hasZone() && Cadence.dependsOnZone(record.expression())
+                && Cadence.dependsOnZone(schedule.expression())) {
+            throw new IllegalStateException("instances of " + job.name() + " have different "
+                + "default time zones; set the zone of @Scheduled", refused);
+        }
+        if (!isSameZone || !record.expression().equals(schedule.expression())) {
+            LOG.warn("Changing the schedule of " + job.name() + " from \"" + record.expression()
+                + "\" (" + record.zone() + ") to " + schedule);
+        }
+        changesSchedule = true;
+        return true;
+    }
+
+    private boolean hasRun() {
+        return record != null && record.state() != OnceRecord.State.REGISTERED;
+    }
+
+    private boolean isRunning() {
+        return record != null && record.state() == OnceRecord.State.RUNNING;
+    }
+}

@@ -1,0 +1,82 @@
+package lockkeeper.spring;
+
+import java.time.Instant;
+import java.util.concurrent.CancellationException;
+import lockkeeper.AttemptLease;
+import org.aopalliance.intercept.MethodInvocation;
+
+/**
+ * One attempt at a scheduled time. It lasts until the method and its Batch jobs have ended, and
+ * decides what is recorded:
+ *
+ * <ul>
+ * <li>completed, if the method returned, and its Batch jobs completed or it was not told to stop;
+ * <li>otherwise interrupted, if it was told to stop or the application is shutting down;
+ * <li>otherwise failed.
+ * </ul>
+ */
+final class JobRun {
+    final Instance instance;
+    final ScheduledJob job;
+    final AttemptLease lease;
+    final Instant time;
+    /** The time of the preceding attempt if that did not complete, and otherwise null. */
+    final Instant unfinishedTime;
+    final BatchRun batch;
+
+    private final Thread thread = Thread.currentThread();
+    private volatile boolean wasInterrupted;
+
+    JobRun(Instance instance, ScheduledJob job, AttemptLease lease, Instant time,
+            Instant unfinishedTime) {
+        this.instance = instance;
+        this.job = job;
+        this.lease = lease;
+        this.time = time;
+        this.unfinishedTime = unfinishedTime;
+        batch = new BatchRun(this);
+    }
+
+    boolean isTakeover() {
+        return time.equals(unfinishedTime);
+    }
+
+    void run(MethodInvocation invocation) throws Exception {
+        instance.runs.add(this);
+        try {
+            try {
+                batch.prepare();
+                PersistenceContexts.refresh(job.method());
+                CurrentLock.proceed(invocation, lease, this);
+            } catch (InterruptedException interrupt) {
+                wasInterrupted = true;
+                throw interrupt;
+            } finally {
+                batch.awaitEnd(wasInterrupted || !lease.isHeld());
+            }
+            boolean hasCompletedJob = batch.requireCompleted();
+            if (!hasCompletedJob && wasToldToStop()) {
+                throw new CancellationException(job.name() + " returned after its thread was "
+                    + "interrupted, so its run is recorded as interrupted");
+            }
+        } finally {
+            instance.runs.remove(this);
+            batch.clear();
+            if (wasToldToStop() || instance.isClosing()) {
+                lease.markInterrupted();
+            }
+        }
+    }
+
+    /** Notes that the threads whose names match {@code pattern} are being interrupted. */
+    void noteInterruptOf(String pattern) {
+        if (thread.getName().matches(pattern)) {
+            wasInterrupted = true;
+        }
+    }
+
+    /** The client itself reports the interrupt of a lost lock or a hold limit. */
+    private boolean wasToldToStop() {
+        return (wasInterrupted || thread.isInterrupted()) && lease.isHeld();
+    }
+}

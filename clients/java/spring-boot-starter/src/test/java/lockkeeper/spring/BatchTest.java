@@ -1,0 +1,335 @@
+package lockkeeper.spring;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.time.Instant;
+import java.time.LocalDateTime;
+import java.util.Collections;
+import java.util.Date;
+import java.util.List;
+import java.util.Optional;
+import java.util.UUID;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.FutureTask;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.IntConsumer;
+import javax.sql.DataSource;
+import lockkeeper.OnceRecord;
+import lockkeeper.WorkInterruptedException;
+import org.apache.commons.logging.LogFactory;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.batch.core.configuration.support.MapJobRegistry;
+import org.springframework.batch.core.job.JobExecution;
+import org.springframework.batch.core.job.builder.JobBuilder;
+import org.springframework.batch.core.job.parameters.JobParametersBuilder;
+import org.springframework.batch.core.job.parameters.RunIdIncrementer;
+import org.springframework.batch.core.launch.JobOperator;
+import org.springframework.batch.core.launch.support.TaskExecutorJobOperator;
+import org.springframework.batch.core.partition.support.SimplePartitioner;
+import org.springframework.batch.core.repository.JobRepository;
+import org.springframework.batch.core.repository.support.JdbcJobRepositoryFactoryBean;
+import org.springframework.batch.core.step.Step;
+import org.springframework.batch.core.step.builder.StepBuilder;
+import org.springframework.batch.infrastructure.item.database.builder.JdbcCursorItemReaderBuilder;
+import org.springframework.batch.infrastructure.support.transaction.ResourcelessTransactionManager;
+import org.springframework.beans.factory.annotation.Value;
+import org.springframework.boot.SpringBootVersion;
+import org.springframework.context.annotation.Bean;
+import org.springframework.core.io.ClassPathResource;
+import org.springframework.core.task.SimpleAsyncTaskExecutor;
+import org.springframework.core.task.support.TaskExecutorAdapter;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DriverManagerDataSource;
+import org.springframework.jdbc.datasource.init.ResourceDatabasePopulator;
+import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.scheduling.annotation.Scheduled;
+
+/** Runs Batch jobs with a JDBC repository. compat/spring adds PostgreSQL and process faults. */
+class BatchTest extends Applications {
+    private static final int ITEMS = 12;
+    private static final int GATED_ITEM = 6;
+
+    private final String url = "jdbc:h2:mem:" + UUID.randomUUID() + ";DB_CLOSE_DELAY=-1";
+    private final JdbcTemplate database = new JdbcTemplate(new DriverManagerDataSource(url));
+    private final CountDownLatch atGate = new CountDownLatch(1);
+    private final CompletableFuture<Void> gate = new CompletableFuture<>();
+
+    /** The configuration of one instance, and its jobs. */
+    static class Site {
+        final DataSource source;
+        final JdbcTransactionManager transactions;
+        /** What the annotated method does. */
+        volatile Callable<?> body;
+        volatile IntConsumer onItem = item -> { };
+        String shape = "simple";
+        JobRepository repository;
+        JobOperator operator;
+        Runnable method;
+
+        Site(@Value("${url}") String url) {
+            source = new DriverManagerDataSource(url);
+            transactions = new JdbcTransactionManager(source);
+        }
+
+        @Bean
+        JdbcTransactionManager transactions() {
+            return transactions;
+        }
+
+        @Bean
+        JdbcJobRepositoryFactoryBean repository() {
+            var factory = new JdbcJobRepositoryFactoryBean();
+            factory.setDataSource(source);
+            factory.setTransactionManager(transactions);
+            return factory;
+        }
+
+        @Bean
+        TaskExecutorJobOperator operator(JobRepository jobs, @Value("${async}") boolean isAsync) {
+            var launcher = new TaskExecutorJobOperator();
+            launcher.setJobRepository(jobs);
+            launcher.setJobRegistry(new MapJobRegistry());
+            launcher.setTaskExecutor(isAsync ? new SimpleAsyncTaskExecutor() : Runnable::run);
+            return launcher;
+        }
+
+        JobExecution launch(String tenant, String style) throws Exception {
+            var parameters = new JobParametersBuilder().addString("tenant", tenant);
+            switch (style) {
+                case "millis" -> parameters.addLong("at", System.currentTimeMillis());
+                case "date" -> parameters.addDate("at", new Date());
+                case "local" -> parameters.addLocalDateTime("at", LocalDateTime.now());
+                case "text" -> parameters.addString("at", Instant.now().toString());
+                case "random" -> parameters.addString("id", UUID.randomUUID().toString());
+                case "token" -> parameters.addLong("token", CurrentLock.token());
+                case "incrementer" -> parameters.addLong("run.id", new JdbcTemplate(source)
+                    .queryForObject("SELECT count(*) FROM batch_job_instance", Long.class));
+                default -> parameters.addLong("note", System.nanoTime(), false);
+            }
+            JobBuilder job = new JobBuilder("assign", repository);
+            job = style.equals("incrementer") ? job.incrementer(new RunIdIncrementer()) : job;
+            job = shape.equals("single use") ? job.preventRestart() : job;
+            Step step = step(tenant);
+            return operator.start(shape.equals("flow") ? job.start(step).on("*").end().end().build()
+                : job.start(step).build(), parameters.toJobParameters());
+        }
+
+        private Step step(String tenant) {
+            var reader = new JdbcCursorItemReaderBuilder<Integer>().name("items").dataSource(source)
+                .sql("SELECT x FROM system_range(1, " + ITEMS + ")")
+                .rowMapper((row, index) -> row.getInt(1)).build();
+            var builder = new StepBuilder("step", repository)
+                .<Integer, Integer>chunk(2).transactionManager(transactions).reader(reader)
+                .writer(chunk -> chunk.forEach(item -> {
+                    new JdbcTemplate(source).update("INSERT INTO done VALUES (?, ?)", tenant, item);
+                    onItem.accept(item);
+                }));
+            if (shape.equals("unreliable") && SpringBootVersion.getVersion().startsWith("3")) {
+                builder.taskExecutor(new TaskExecutorAdapter(Runnable::run));
+            } else if (shape.equals("unreliable")) {
+                builder.transactionManager(new ResourcelessTransactionManager());
+            }
+            return !shape.equals("partitioned") ? builder.build()
+                : new StepBuilder("manager", repository)
+                    .partitioner("step", new SimplePartitioner()).step(builder.build()).gridSize(1)
+                    .taskExecutor(new SimpleAsyncTaskExecutor()).build();
+        }
+    }
+
+    static class Nightly {
+        private final Site site;
+
+        Nightly(Site site) {
+            this.site = site;
+        }
+
+        @Scheduled(cron = "${cron}", zone = "UTC")
+        @RunOnce(value = "nightly", takeOver = true)
+        public void run() {
+            try {
+                site.body.call();
+            } catch (Exception error) {
+                // Many applications only log the launcher's checked exceptions.
+                LogFactory.getLog(Nightly.class).error("the launch failed", error);
+            }
+        }
+    }
+
+    @BeforeEach
+    void createTables() {
+        new ResourceDatabasePopulator(
+            new ClassPathResource("org/springframework/batch/core/schema-h2.sql"))
+            .execute(database.getDataSource());
+        database.execute("CREATE TABLE done (tenant varchar, item int)");
+    }
+
+    @AfterEach
+    void openGate() {
+        gate.complete(null);
+    }
+
+    @ParameterizedTest
+    @CsvSource({"false, simple, fixed, true", "true, simple, millis, false",
+        "false, flow, date, false", "true, flow, incrementer, true",
+        "false, partitioned, local, true", "true, partitioned, text, false"})
+    void aSuccessorResumesFromTheCheckpoint(boolean isAsync, String shape, String style,
+            boolean isFormerHolderSlow) throws Exception {
+        var former = runToGate(site(isAsync, shape, style));
+        assertEquals(OnceRecord.State.RUNNING, state("nightly"));
+        server.loseLock("nightly");
+        if (!isFormerHolderSlow) {
+            gate.complete(null);
+            assertThrows(ExecutionException.class, former::get);
+            assertEquals(List.of("FAILED"), statuses());
+        }
+        site(isAsync, shape, style).method.run();
+        gate.complete(null);
+        assertThrows(ExecutionException.class, former::get);
+        assertDoneOnce(1);
+        assertEquals(List.of("FAILED", "COMPLETED"), statuses());
+    }
+
+    @ParameterizedTest
+    @ValueSource(booleans = {false, true})
+    void aFailedExecutionFailsTheRun(boolean isAsync) throws Exception {
+        Site site = site(isAsync, "simple", "fixed");
+        site.onItem = item -> Integer.parseInt("x");
+        assertFails(site, "did not complete");
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"fixed", "millis"})
+    void eachOfSeveralInstancesRunsOnce(String style) throws Exception {
+        Site site = site(false, "simple", style);
+        AtomicInteger items = new AtomicInteger();
+        site.onItem = item -> Integer.parseInt(items.incrementAndGet() == ITEMS + 5 ? "x" : "1");
+        site.body = () -> List.of(site.launch("a", style), site.launch("b", style));
+        assertFails(site, "did not complete");
+        site.body = () -> site.launch("a", style);
+        assertFails(site, "did not restart");
+        site.body = () ->
+            List.of(site.launch("a", style), site.launch("b", style), site.launch("c", style));
+        site.method.run();
+        assertDoneOnce(3);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"fixed", "incrementer"})
+    void aCompletedInstanceIsASuccess(String style) throws Exception {
+        Site former = site(false, "simple", style);
+        former.body = () -> {
+            former.launch("a", style);
+            server.loseLock("nightly");
+            return CurrentLock.lease().lost().join();
+        };
+        assertThrows(WorkInterruptedException.class, former.method::run);
+        site(false, "simple", style).method.run();
+        assertDoneOnce(1);
+    }
+
+    @Test
+    void anInterruptAfterTheJobCompletedIsIgnored() throws Exception {
+        Site site = site(false, "simple", "fixed");
+        site.body = () -> {
+            site.launch("a", "fixed");
+            Thread.currentThread().interrupt();
+            return null;
+        };
+        site.method.run();
+        assertTrue(Thread.interrupted());
+        assertDoneOnce(1);
+    }
+
+    @ParameterizedTest
+    @CsvSource({"simple, random, CurrentLock.scheduledAt()", "single use, fixed, not restartable",
+        "unreliable, fixed, could repeat or skip", "unknown, millis, UNKNOWN"})
+    void anUnsafeRestartFailsWithItsCause(String shape, String style, String cause)
+            throws Exception {
+        runToGate(site(false, shape, style));
+        server.loseLock("nightly");
+        if (shape.equals("unknown")) {
+            database.update("UPDATE batch_step_execution SET status = 'UNKNOWN'");
+        }
+        assertFails(site(false, shape, style), cause);
+        assertEquals(1, statuses().size());
+    }
+
+    @Test
+    void aTokenParameterStartsOneInstancePerAttempt() throws Exception {
+        Site site = site(false, "simple", "token");
+        site.onItem = item -> Integer.parseInt("x");
+        assertFails(site, "did not complete");
+        assertFails(site, "did not complete");
+        site(false, "simple", "token").method.run();
+        assertDoneOnce(1);
+        assertEquals(3, database.queryForList("SELECT * FROM batch_job_instance").size());
+    }
+
+    @Test
+    void aManualRestartIsNotRecovered() throws Exception {
+        Site site = site(false, "simple", "fixed");
+        site.onItem = item -> Integer.parseInt("x");
+        assertFails(site, "did not complete");
+        Site manual = site(false, "simple", "fixed");
+        manual.method = new FutureTask<>(manual.body);
+        var restart = runToGate(manual);
+        assertFails(site, "already running");
+        gate.complete(null);
+        restart.get();
+        site.method.run();
+        assertDoneOnce(1);
+    }
+
+    private Site site(boolean isAsync, String shape, String style) {
+        var context = start(List.of(Site.class, Nightly.class), cron, "url=" + url,
+            "async=" + isAsync);
+        Site site = context.getBean(Site.class);
+        site.shape = shape;
+        site.repository = context.getBean(JobRepository.class);
+        site.operator = context.getBean(JobOperator.class);
+        site.method = context.getBean(Nightly.class)::run;
+        site.body = () -> site.launch("a", style);
+        return site;
+    }
+
+    /** Leaves a chunk's transaction open. Like a driver, the gate ignores interrupts. */
+    private CompletableFuture<Void> runToGate(Site site) throws InterruptedException {
+        site.onItem = item -> {
+            if (item == GATED_ITEM) {
+                atGate.countDown();
+                gate.join();
+                Optional.ofNullable(CurrentLock.frame()).ifPresent(it -> it.lease().lost().join());
+            }
+        };
+        var call = CompletableFuture.runAsync(site.method, task -> new Thread(task).start());
+        atGate.await();
+        return call;
+    }
+
+    private List<String> statuses() {
+        return database.queryForList(
+            "SELECT status FROM batch_job_execution ORDER BY job_execution_id", String.class);
+    }
+
+    private void assertFails(Site site, String cause) throws Exception {
+        String message = assertThrows(IllegalStateException.class, site.method::run).getMessage();
+        assertTrue(message.contains(cause), message);
+        assertEquals(OnceRecord.State.FAILED, state("nightly"));
+    }
+
+    private void assertDoneOnce(int tenants) throws Exception {
+        assertEquals(Collections.nCopies(tenants * ITEMS, 1), database.queryForList(
+            "SELECT count(*) FROM done GROUP BY tenant, item", Integer.class));
+        assertEquals(OnceRecord.State.COMPLETED, state("nightly"));
+    }
+}

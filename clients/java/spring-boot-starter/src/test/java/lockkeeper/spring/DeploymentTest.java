@@ -1,0 +1,121 @@
+package lockkeeper.spring;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.io.ByteArrayOutputStream;
+import java.io.PrintStream;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.nio.file.StandardCopyOption;
+import java.time.Duration;
+import java.time.Instant;
+import java.time.ZoneOffset;
+import java.util.Collections;
+import java.util.List;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.CountDownLatch;
+import lockkeeper.Attempt;
+import lockkeeper.Begun;
+import lockkeeper.OnceRecord;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.scheduling.concurrent.ThreadPoolTaskScheduler;
+
+/** What happens to a job when instances start and stop. */
+class DeploymentTest extends Applications {
+    private static final List<Class<?>> STANDBY =
+        List.of(RunOnceTest.Standby.class, RunOnceTest.Scheduling.class);
+
+    @Test
+    void aNewJobIsRegisteredAfterAnOutageAndDoesNotRun(@TempDir Path directory) throws Exception {
+        Path url = Files.writeString(directory.resolve("url"), "unix:" + directory.resolve("none"));
+        start(STANDBY, cron, "lockkeeper.url=file:" + url);
+        Files.move(Files.writeString(directory.resolve("new"), server.url()), url,
+            StandardCopyOption.ATOMIC_MOVE);
+        awaitStartup();
+        assertEquals(OnceRecord.State.REGISTERED, state("nightly"));
+        assertEquals(List.of(), events.all);
+    }
+
+    /** The run is two days old, so later times were missed. Startup must not run those. */
+    @ParameterizedTest
+    @CsvSource({"crash, false, 1", "crash, true, 1", "fail, false, 0", "fail, true, 0",
+        "complete, false, 0", "complete, true, 0"})
+    void aNewInstanceResumesOnlyAnInterruptedRun(String end, boolean startsFirst, int runs)
+            throws Exception {
+        List<Instant> times = new CopyOnWriteArrayList<>();
+        events.work = () -> times.add(CurrentLock.scheduledAt());
+        Attempt<Void> attempt = ((Begun.Now<Void>) server.newClient().once("nightly")
+            .schedule(SpringCron.parse(cron.substring(5), ZoneOffset.UTC).schedule())
+            .startedAt(Instant.now().minus(Duration.ofDays(2))).begin(Void.class)).attempt();
+        if (startsFirst) {
+            start(STANDBY, cron);
+            await(() -> server.run("-o", "json", "who", "nightly").contains("\"waiter_count\": 1"));
+        }
+        switch (end) {
+            case "crash" -> server.loseLock("nightly");
+            case "fail" -> attempt.failed();
+            default -> attempt.done(null);
+        }
+        start(STANDBY, cron);
+        awaitStartup();
+        assertEquals(Collections.nCopies(runs, attempt.scheduledAt().orElseThrow()), times);
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"throws", "restores the flag", "swallows"})
+    void aMethodThatSpringInterruptsIsInterrupted(String reaction) throws Exception {
+        var instance = start(STANDBY, cron, "spring.lifecycle.timeout-per-shutdown-phase=1ms",
+            "lockkeeper.ttl=60s");
+        awaitStartup();
+        events.work = () -> {
+            try {
+                new CountDownLatch(1).await();
+            } catch (InterruptedException interrupt) {
+                if (reaction.equals("throws")) {
+                    throw interrupt;
+                } else if (!reaction.equals("swallows")) {
+                    Thread.currentThread().interrupt();
+                }
+            }
+            return null;
+        };
+        instance.getBean(ThreadPoolTaskScheduler.class)
+            .execute(instance.getBean(RunOnceTest.Job.class)::run);
+        await(() -> events.all.contains("run"));
+        instance.close();
+        assertEquals(OnceRecord.State.INTERRUPTED, state("nightly"));
+    }
+
+    @Test
+    void applicationsThatShareAKeyAreWarnedAndCanUsePrefixes() {
+        List<Class<?>> job = List.of(RunOnceTest.Job.class);
+        PrintStream console = System.out;
+        var log = new ByteArrayOutputStream();
+        System.setOut(new PrintStream(log));
+        try {
+            for (String name : List.of("billing", "billing", "shipping")) {
+                assertEquals("", log.toString());
+                start(job, cron, "spring.application.name=" + name,
+                    "logging.level.lockkeeper.spring=warn").getBean(RunOnceTest.Job.class).run();
+            }
+        } finally {
+            System.setOut(console);
+        }
+        assertTrue(log.toString().matches("(?s).*shipping.*billing.*key-prefix.*"), log::toString);
+        start(job, cron, "lockkeeper.key-prefix=shipping/").getBean(RunOnceTest.Job.class).run();
+        assertEquals(2, Collections.frequency(events.all, "run"));
+    }
+
+    private static void awaitStartup() throws InterruptedException {
+        for (Thread thread : Thread.getAllStackTraces().keySet()) {
+            if (thread.getName().equals("lockkeeper-job-nightly")) {
+                thread.join();
+            }
+        }
+    }
+}
