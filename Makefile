@@ -144,7 +144,7 @@ clients: ## Tests the Python and Java clients, their guides and their examples
 # --- Long-running tests ---------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl consul
-LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install stress endurance engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix fuzz zookeeper-suites zookeeper-kafka overload load dist-test
+LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install stress endurance engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka overload load dist-test
 .PHONY: all all-status packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%)
 
 ## Runs every suite that has not passed on this commit yet, continuing after failures. Requires root
@@ -320,6 +320,12 @@ crowds: nextest
 ## Tests the actix example, which is a separate workspace. Run after changing the client library.
 actix:
 	examples/actix/run.sh --target-dir $(TARGET_DIR)/actix
+
+## Tests the Spring Boot starter with each supported Boot generation, PostgreSQL, process faults and
+## skewed clocks, and beside ShedLock. Run after changing the starter.
+## Usage: make spring [CASES="freeze shedlock"]
+spring: tools build
+	compat/spring/run.sh $(CLIENT_SERVER) $(CASES)
 
 ## Runs a coverage-guided fuzzer on each decoder, for 10 minutes each by default. Requires `cargo
 ## install cargo-fuzz` and a C++ compiler. Failing inputs are saved in fuzz/artifacts, and the

@@ -26,7 +26,7 @@ java-build:
 	@clients/java/java21.sh > /dev/null
 	@clients/java/build.sh
 	@clients/java/integrations.sh -DskipTests package
-	@examples/spring-batch/build.sh
+	@compat/spring/run.sh --build-only
 
 # Fills Go's build cache.
 etcd-examples-build:
@@ -46,7 +46,7 @@ python-client:
 	@clients/python/check.sh $(CLIENT_SERVER)
 
 spring-example:
-	@examples/spring-batch/run.sh $(CLIENT_SERVER)
+	@compat/spring/run.sh $(CLIENT_SERVER) --short
 
 python-versions:
 	@LOCKKEEPER_BIN=$(CLIENT_SERVER) clients/python/other-versions.sh

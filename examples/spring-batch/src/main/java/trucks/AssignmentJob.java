@@ -9,6 +9,7 @@ import org.springframework.batch.core.repository.JobRepository;
 import org.springframework.batch.core.step.Step;
 import org.springframework.batch.core.step.builder.StepBuilder;
 import org.springframework.batch.infrastructure.item.ItemProcessor;
+import org.springframework.batch.infrastructure.item.ItemWriter;
 import org.springframework.batch.infrastructure.item.database.JdbcCursorItemReader;
 import org.springframework.batch.infrastructure.item.database.builder.JdbcCursorItemReaderBuilder;
 import org.springframework.beans.factory.annotation.Value;
@@ -17,7 +18,7 @@ import org.springframework.context.annotation.Configuration;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.transaction.PlatformTransactionManager;
 
-/** The Spring Batch job. Its parameters are the business date and the fencing token. */
+/** The Spring Batch job. Its parameter is the business date. */
 @Configuration
 class AssignmentJob {
     private static final int CHUNK_SIZE = 10;
@@ -29,7 +30,7 @@ class AssignmentJob {
     @Bean
     Job assignTrucks(JobRepository repository, PlatformTransactionManager transactions,
             JdbcCursorItemReader<Truck> reader, ItemProcessor<Truck, Assignment> planner,
-            FencedWriter writer) {
+            ItemWriter<Assignment> writer) {
         Step step = new StepBuilder("assign", repository)
                 .<Truck, Assignment>chunk(CHUNK_SIZE)
                 .transactionManager(transactions)
@@ -40,21 +41,27 @@ class AssignmentJob {
         return new JobBuilder("assignTrucks", repository).start(step).build();
     }
 
-    /** Skips assigned trucks, so that any site can resume an interrupted run. */
+    /** Saves its position with each chunk. */
     @Bean
     @StepScope
-    JdbcCursorItemReader<Truck> unassignedTrucks(
-            DataSource dataSource, @Value("#{jobParameters['day']}") LocalDate day) {
+    JdbcCursorItemReader<Truck> trucks(DataSource dataSource) {
         return new JdbcCursorItemReaderBuilder<Truck>()
+                .name("trucks")
                 .dataSource(dataSource)
-                .sql("""
-                        SELECT id, depot FROM trucks
-                        WHERE NOT EXISTS (SELECT FROM assignments WHERE truck = id AND day = ?)
-                        ORDER BY id""")
-                .queryArguments(day)
+                .sql("SELECT id, depot FROM trucks ORDER BY id")
                 .rowMapper((row, index) -> new Truck(row.getInt("id"), row.getString("depot")))
-                .saveState(false)
                 .build();
+    }
+
+    @Bean
+    @StepScope
+    ItemWriter<Assignment> assignments(JdbcTemplate jdbc,
+            @Value("#{jobParameters['day']}") LocalDate day, @Value("${trucks.site}") String site) {
+        return chunk -> jdbc.batchUpdate(
+                "INSERT INTO assignments (day, truck, state, site) VALUES (?, ?, ?, ?)",
+                chunk.getItems().stream()
+                        .map(it -> new Object[] {day, it.truck(), it.state(), site})
+                        .toList());
     }
 
     /** Sends a truck to the state with the most freight. A depot without orders sends no truck. */

@@ -1,0 +1,166 @@
+"""Disturbs the example's nightly job, and compares its record with the database."""
+
+import signal
+import time
+
+import builds
+from services import Process, Services, wait_until, wall_clock
+
+KEY = "assign-trucks"
+LAUNCHERS = ["sync", "async", "threads", "partitions"]
+FAULTS = ["none", "kill", "freeze", "freeze-checkpoint", "partition", "forced", "sigterm", "error"]
+# Whether the second site starts before the scheduled time, during the run, or after the fault.
+ARRIVALS = ["before", "during", "after"]
+# The nearest times are 12 hours away, so all direct calls belong to the same one.
+DISTANT_CRON = f"0 0 {(time.gmtime().tm_hour + 12) % 24} * * *"
+
+
+class Night:
+    def __init__(self, services: Services, boot: str, gate: str = "assignments") -> None:
+        self.services, self.boot = services, boot
+        self.sites: dict[str, Process] = {}
+        services.start_postgres()
+        services.sql(builds.batch_schema(boot))
+        services.sql((builds.EXAMPLE / "schema.sql").read_text())
+        services.sql((builds.HERE / "test-data.sql").read_text())
+        services.sql(f"UPDATE control SET gate = '{gate}'")
+
+    def start(self, names: list[str], profiles: str, ttl: str = "5s") -> None:
+        """Starts one site with a distant schedule, or several that are due soon."""
+        for name in names:
+            command = [*builds.trucks(self.boot), f"--trucks.site={name}", "--trucks.zone=UTC"]
+            command += ["--trucks.cron=#{@cron}", f"--spring.profiles.active={profiles}"]
+            command += ["--spring.lifecycle.timeout-per-shutdown-phase=1s"]
+            command += ["--spring.main.allow-bean-definition-overriding=true"]
+            command += [f"--spring.threads.virtual.enabled={'virtual' in profiles}"]
+            self.sites[name] = self.services.start_site(name, [*command, f"--lockkeeper.ttl={ttl}"])
+        for name in names:
+            self.services.await_log(name, "waiting for the schedule")
+        soon = time.strftime("%S %M %H * * *", time.gmtime(time.time() + 8))
+        for name in names:
+            pipe = self.sites[name].stdin
+            assert pipe
+            pipe.write(f"{soon if len(names) > 1 else DISTANT_CRON}\n".encode())
+            pipe.flush()
+
+    def await_gate(self) -> None:
+        query = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+        wait_until("a chunk is at the gate", lambda: self.services.sql(query))
+        assert self.state() == "running"
+
+    def open_gate(self) -> None:
+        self.services.sql("UPDATE control SET gate = ''")
+
+    def state(self) -> str:
+        return str(self.services.lockkeeper("once", "show", KEY).get("state"))
+
+    def await_attempts(self, count: int) -> None:
+        def have_ended() -> bool:
+            record = self.services.lockkeeper("once", "show", KEY)
+            state = record.get("state")
+            return state == "done" or (len(record.get("runs", [])) >= count and state != "running")
+
+        wait_until(f"{count} attempts have ended", have_ended)
+
+    def stop_sites(self) -> None:
+        for site in self.sites.values():
+            site.terminate()
+            site.wait(120)
+
+    def check(self, is_complete: bool, writers: int) -> None:
+        query = "SELECT count(*), count(DISTINCT truck), count(DISTINCT site) FROM assignments"
+        rows, trucks, sites = map(int, self.services.sql(query).split("|"))
+        query = "SELECT status FROM batch_job_execution ORDER BY job_execution_id"
+        *earlier, last = self.services.sql(query).split()
+        facts = f"{rows=} {trucks=} {sites=} {earlier=} {last=} record={self.state()}"
+        assert rows == trucks, facts
+        assert {trucks == 100, last == "COMPLETED", self.state() == "done"} == {is_complete}, facts
+        assert set(earlier) <= {"FAILED", "STOPPED"}, facts
+        assert sites == writers or not is_complete, facts
+        assert self.services.sql("SELECT count(*) FROM batch_job_instance") == "1"
+
+
+def takeover(services: Services, boot: str, fault: str, arrival: str, profiles: str) -> None:
+    services.start_cluster()
+    gate = "batch_step_execution" if fault == "freeze-checkpoint" else "assignments"
+    night = Night(services, boot, gate)
+    if fault == "error":
+        services.sql("ALTER TABLE assignments ADD CHECK (truck <> 77)")
+    # After a forced release, the partitioned site believes for a whole TTL that it has the lock.
+    ttl = "60s" if fault == "forced" else "5s"
+    if arrival == "before":
+        night.start(["east", "west"], profiles, ttl)
+    else:
+        night.start(["east"], f"{profiles},now", ttl)
+    night.await_gate()
+    if arrival == "during":
+        night.start(["west"], profiles)
+    if arrival != "after":
+        wait_until("a site stands by", lambda: services.lockkeeper("who", KEY).get("waiter_count"))
+
+    first = services.sql("SELECT min(site) FROM assignments")
+    holder = night.sites[first]
+    if fault in ("partition", "forced", "sigterm"):
+        services.sql(f"UPDATE control SET slow_site = '{first}'")
+    if fault in ("partition", "forced"):
+        services.links[first].clear()
+    elif fault not in ("none", "error"):
+        signals = {"kill": signal.SIGKILL, "sigterm": signal.SIGTERM}
+        holder.send_signal(signals.get(fault, signal.SIGSTOP))
+    if fault == "forced":
+        token = services.lockkeeper("who", KEY)["holders"][0]["token"]
+        services.lockkeeper("unlock", KEY, "--now", "--yes", f"--if-token={token}")
+    night.open_gate()
+    if arrival == "after":
+        night.await_attempts(1)
+        night.start(["west"], profiles)
+        services.await_log("west", "Started TrucksApplication")
+
+    night.await_attempts(1 if fault == "error" and arrival != "before" else 2)
+    services.sql("UPDATE control SET slow_site = ''")
+    holder.send_signal(signal.SIGCONT)
+    if fault.startswith(("freeze", "partition", "forced")):
+        services.await_log(first, "completed with the following parameters")
+    services.links[first].set()
+    night.stop_sites()
+    night.check(fault != "error", 1 if fault == "none" else 2)
+
+
+def resume_window(services: Services, long_phase: str) -> None:
+    """Moves the servers' clocks by 11 minutes, either during the run or after its crash."""
+    offset = services.directory / "offset"
+    offset.write_text("-660")
+    services.start_cluster(env=wall_clock(offset))
+    night = Night(services, builds.NEWEST)
+    night.start(["east"], "now")
+    night.await_gate()
+    if long_phase == "run":
+        offset.write_text("+0")
+    night.sites["east"].kill()
+    night.open_gate()
+    night.await_attempts(1)
+    offset.write_text("+0")
+    night.start(["west"], "sync")
+    services.await_log("west", "Standing by" if long_phase == "run" else "Not resuming")
+    night.await_attempts(2 if long_phase == "run" else 1)
+    night.check(long_phase == "run", 2)
+
+
+def restore(services: Services) -> None:
+    """A run that was in progress in a backup may have completed since."""
+    (server,) = services.start_cluster(1)
+    night = Night(services, builds.NEWEST)
+    night.start(["east"], "now")
+    night.await_gate()
+    backup = f"{services.directory}/backup"
+    services.lockkeeper("cluster", "snapshot", backup)
+    for process in night.sites["east"], server:
+        process.kill()
+        process.wait()
+    night.open_gate()
+    command = [services.server, "cluster", "restore", backup, "--data-dir=restored-0"]
+    assert services.spawn("restore", [*command, "--clients-are-stopped"]).wait() == 0
+    services.start_cluster(1, "restored")
+    night.start(["west"], "sync")
+    services.await_log("west", "Not resuming")
+    night.check(False, 1)

@@ -1,0 +1,143 @@
+package trucks;
+
+import java.time.Instant;
+import java.time.LocalDate;
+import java.time.ZoneOffset;
+import java.util.Map;
+import java.util.Scanner;
+import javax.sql.DataSource;
+import org.springframework.batch.core.configuration.annotation.StepScope;
+import org.springframework.batch.core.configuration.support.MapJobRegistry;
+import org.springframework.batch.core.job.Job;
+import org.springframework.batch.core.job.JobExecutionException;
+import org.springframework.batch.core.job.builder.JobBuilder;
+import org.springframework.batch.core.job.parameters.JobParametersBuilder;
+import org.springframework.batch.core.launch.JobOperator;
+import org.springframework.batch.core.launch.support.TaskExecutorJobOperator;
+import org.springframework.batch.core.partition.support.SimplePartitioner;
+import org.springframework.batch.core.repository.JobRepository;
+import org.springframework.batch.core.step.Step;
+import org.springframework.batch.core.step.builder.StepBuilder;
+import org.springframework.batch.infrastructure.item.ItemProcessor;
+import org.springframework.batch.infrastructure.item.ItemWriter;
+import org.springframework.batch.infrastructure.item.database.JdbcPagingItemReader;
+import org.springframework.batch.infrastructure.item.database.Order;
+import org.springframework.batch.infrastructure.item.database.builder.JdbcPagingItemReaderBuilder;
+import org.springframework.batch.infrastructure.item.support.ListItemReader;
+import org.springframework.batch.infrastructure.item.support.SynchronizedItemReader;
+import org.springframework.beans.factory.annotation.Value;
+import org.springframework.boot.ApplicationRunner;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.context.annotation.Primary;
+import org.springframework.context.annotation.Profile;
+import org.springframework.core.task.SimpleAsyncTaskExecutor;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.scheduling.TaskScheduler;
+import org.springframework.scheduling.annotation.Scheduled;
+import org.springframework.transaction.PlatformTransactionManager;
+import trucks.AssignmentJob.Assignment;
+import trucks.AssignmentJob.Truck;
+
+/** Replaces parts of the example with other common ways to write them. */
+@Configuration
+class Variants {
+    /** Lets the test choose a time when all sites have almost started. */
+    @Bean
+    String cron(JobOperator operator, Job job) {
+        System.out.println("waiting for the schedule");
+        return new Scanner(System.in).nextLine();
+    }
+
+    @Bean
+    @Profile("now")
+    ApplicationRunner now(TaskScheduler scheduler, NightlyRun run) {
+        return arguments -> scheduler.schedule(() -> {
+            try {
+                run.assignTrucks();
+            } catch (JobExecutionException error) {
+                throw new IllegalStateException(error);
+            }
+        }, Instant.now());
+    }
+
+    static class TimestampRun extends NightlyRun {
+        private final JobOperator operator;
+        private final Job job;
+
+        TimestampRun(JobOperator operator, Job job) {
+            super(operator, job, ZoneOffset.UTC);
+            this.operator = operator;
+            this.job = job;
+        }
+
+        @Override
+        @Scheduled(cron = "${trucks.cron}", zone = "UTC")
+        public void assignTrucks() throws JobExecutionException {
+            operator.start(job, new JobParametersBuilder().addLocalDate("day", LocalDate.EPOCH)
+                .addLong("started", System.currentTimeMillis()).toJobParameters());
+        }
+    }
+
+    @Bean
+    @Profile("timestamp")
+    NightlyRun nightlyRun(JobOperator operator, Job job) {
+        return new TimestampRun(operator, job);
+    }
+
+    @Bean
+    @Primary
+    @Profile("async")
+    JobOperator asyncOperator(JobRepository repository) {
+        var launcher = new TaskExecutorJobOperator();
+        launcher.setJobRepository(repository);
+        launcher.setJobRegistry(new MapJobRegistry());
+        launcher.setTaskExecutor(new SimpleAsyncTaskExecutor());
+        return launcher;
+    }
+
+    @Bean
+    @StepScope
+    SynchronizedItemReader<Truck> unassigned(JdbcTemplate jdbc) {
+        return new SynchronizedItemReader<>(new ListItemReader<>(jdbc.query(
+            "SELECT * FROM trucks WHERE id NOT IN (SELECT truck FROM assignments) ORDER BY id",
+            (row, index) -> new Truck(row.getInt("id"), row.getString("depot")))));
+    }
+
+    @Bean
+    @Primary
+    @Profile("threads")
+    Job threaded(JobRepository repository, PlatformTransactionManager transactions,
+            SynchronizedItemReader<Truck> reader, ItemProcessor<Truck, Assignment> planner,
+            ItemWriter<Assignment> writer) {
+        return new JobBuilder("threaded", repository).start(new StepBuilder("assign", repository)
+            .<Truck, Assignment>chunk(5).transactionManager(transactions).reader(reader)
+            .processor(planner).writer(writer).taskExecutor(new SimpleAsyncTaskExecutor()).build())
+            .build();
+    }
+
+    @Bean
+    @StepScope
+    JdbcPagingItemReader<Truck> half(DataSource source,
+            @Value("#{stepExecution.stepName}") String partition) throws Exception {
+        return new JdbcPagingItemReaderBuilder<Truck>().name("half").dataSource(source)
+            .selectClause("id, depot").fromClause("trucks")
+            .whereClause("id % 2 = " + partition.charAt(partition.length() - 1))
+            .sortKeys(Map.of("id", Order.ASCENDING))
+            .rowMapper((row, index) -> new Truck(row.getInt("id"), row.getString("depot"))).build();
+    }
+
+    @Bean
+    @Primary
+    @Profile("partitions")
+    Job partitioned(JobRepository repository, PlatformTransactionManager transactions,
+            JdbcPagingItemReader<Truck> reader, ItemProcessor<Truck, Assignment> planner,
+            ItemWriter<Assignment> writer) {
+        Step worker = new StepBuilder("assign", repository).<Truck, Assignment>chunk(10)
+            .transactionManager(transactions).reader(reader).processor(planner).writer(writer)
+            .build();
+        return new JobBuilder("partitioned", repository).start(new StepBuilder("split", repository)
+            .partitioner("assign", new SimplePartitioner()).step(worker).gridSize(2)
+            .taskExecutor(new SimpleAsyncTaskExecutor()).build()).build();
+    }
+}

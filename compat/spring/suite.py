@@ -1,0 +1,74 @@
+"""Lists and runs the test cases. See run.sh."""
+
+import itertools
+import os
+import sys
+import time
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import builds
+from bank_cases import beside_shedlock, deposits, skewed_clocks
+from batch_cases import ARRIVALS, FAULTS, LAUNCHERS, restore, resume_window, takeover
+from builds import NEWEST, OLDEST, VERSIONS
+from services import Services
+
+SHORT = [
+    (takeover, NEWEST, "sigterm", "during", "sync"),
+    (takeover, OLDEST, "freeze-checkpoint", "during", "async,timestamp"),
+]
+
+
+def starter_tests(services: Services, boot: str) -> None:
+    environment = os.environ | {"LOCKKEEPER_BIN": services.server}
+    assert services.spawn("junit", builds.starter_tests(boot), env=environment).wait(900) == 0
+
+
+def unsupported(services: Services, boot: str) -> None:
+    main = builds.EXAMPLE / "src/main/java/trucks/TrucksApplication.java"
+    path = [str(builds.compile_for(boot, "main", [main], builds.jars(boot))), *builds.jars(boot)]
+    command = [*builds.JAVA, "-cp", ":".join(path), "trucks.TrucksApplication"]
+    assert services.spawn("old", command).wait(120) != 0
+    assert "requires Spring Boot 3.2" in services.log("old")
+
+
+def all_cases() -> Iterator[tuple[Any, ...]]:
+    # A Latin square, so that each pair of a fault, a launcher and a version occurs.
+    for (row, fault), (column, launcher) in itertools.product(*map(enumerate, [FAULTS, LAUNCHERS])):
+        extra = ["", ",timestamp", ",virtual"][(row + 2 * column) % 3]
+        boot = VERSIONS[(row + column) % len(VERSIONS)]
+        yield takeover, boot, fault, ARRIVALS[(row + column) % len(ARRIVALS)], launcher + extra
+    yield from [(resume_window, "run"), (resume_window, "outage"), (restore,), (beside_shedlock,)]
+    yield from [(skewed_clocks, OLDEST, 3.4, -0.3), (skewed_clocks, NEWEST, -3.4, 20)]
+    yield from itertools.product([deposits, starter_tests], VERSIONS)
+    yield from itertools.product([unsupported], ["2.7.18", "3.1.12"])
+
+
+def main(server: str, *patterns: str) -> None:
+    if server == "--build-only":
+        for boot in OLDEST, NEWEST:
+            builds.jars(boot)
+        return
+    is_short = patterns == ("--short",)
+    for case, *arguments in SHORT if is_short else all_cases():
+        name = " ".join(map(str, [case.__name__, *arguments]))
+        if patterns and not is_short and not any(pattern in name for pattern in patterns):
+            continue
+        start, has_passed = time.monotonic(), False
+        with Services(str(Path(server).resolve())) as services:
+            try:
+                case(services, *arguments)
+                has_passed = True
+            except Exception:
+                traceback.print_exc()
+                for log in sorted(services.directory.glob("*.log")):
+                    lines = [it for it in log.read_text().splitlines() if not it.startswith("\t")]
+                    print(f"--- {log.name}", *lines[-60:], sep="\n")
+        seconds = time.monotonic() - start
+        print(f"\nPASSED {has_passed:d} FAILED {not has_passed:d}: {name} ({seconds:.0f} s)")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
