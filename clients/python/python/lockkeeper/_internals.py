@@ -61,8 +61,9 @@ def links_of(future: asyncio.Future[Any]) -> Links:
         return links
     if (waiter := waiter_of(future)) is not None:
         links.futures.append(waiter)
-    stack = list(_stack(_coroutine(future)))
-    for _, frame in stack:
+    stack = _stack(future)
+    # Each of these functions is at most 2 calls away from the future.
+    for frame in _frames(stack[-3:]):
         function = _function(frame)
         if function == ("asyncio.tasks", "wait_for"):
             links.futures.extend(filter(asyncio.isfuture, [_local(frame, "fut")]))
@@ -100,7 +101,7 @@ def context_of(task: Any) -> Context | None:
 
 def is_cleaning_up(task: asyncio.Future[Any]) -> bool:
     """Whether the task is suspended in an `except`, `finally` or exit method of a cancellation."""
-    return any(_handles_cancellation(owner) for owner, _ in _stack(_coroutine(task)))
+    return any(map(_handles_cancellation, _stack(task)))
 
 
 def tasks_of(group: object) -> set[asyncio.Future[Any]]:
@@ -113,7 +114,7 @@ def is_joined(group: Any) -> bool:
         return bool(_attribute(group, "_exiting"))
     if not _attribute(group.cancel_scope, "_active"):
         return True
-    frames = (frame for _, frame in _stack(_coroutine(_host(group))))
+    frames = _frames(_stack(_host(group)))
     return any(
         _function(it) == (_ANYIO, "__aexit__") and _local(it, "self") is group for it in frames
     )
@@ -253,18 +254,25 @@ def _coroutine(task: Any) -> object:
     return task.get_coro() if is_task(task) and not task.done() else None
 
 
-def _stack(owner: object) -> Iterator[tuple[object, FrameType]]:
-    """Yields a suspended coroutine and those that it awaits, with their frames."""
+def _stack(task: object) -> list[object]:
+    """Returns the coroutine of a suspended task, and those that it awaits."""
+    stack: list[object] = []
+    owner = _coroutine(task)
     while True:
+        while type(owner) is CoroutineType:
+            stack.append(owner)
+            owner = owner.cr_await
         if (names := _FRAME_OWNERS.get(type(owner))) is not None:
-            if (frame := getattr(owner, names[0])) is None:
-                return
-            yield owner, frame
+            stack.append(owner)
             owner = getattr(owner, names[1])
         elif type(owner).__name__ in _WRAPPERS:
             owner = next(iter(gc.get_referents(owner)), None)
         else:
-            return
+            return stack
+
+
+def _frames(stack: list[object]) -> list[FrameType]:
+    return [frame for it in stack if (frame := getattr(it, _FRAME_OWNERS[type(it)][0]))]
 
 
 def _handles_cancellation(coroutine: object) -> bool:
@@ -280,10 +288,10 @@ def _handles_cancellation(coroutine: object) -> bool:
     return False
 
 
-def _groups_in(stack: list[tuple[object, FrameType]]) -> set[object]:
+def _groups_in(stack: list[object]) -> set[object]:
     kinds = {getattr(module, "TaskGroup", None) for module in (asyncio, sys.modules.get(_ANYIO))}
     # Unlike `f_locals`, this leaves no copy of the application's variables in their frames.
-    values = gc.get_referents(*(it[0 if sys.version_info >= (3, 11) else 1] for it in stack))
+    values = gc.get_referents(*(stack if sys.version_info >= (3, 11) else _frames(stack)))
     values += gc.get_referents(*[it for it in values if type(it) is CellType])
     return {it for it in values if type(it) in kinds}
 

@@ -8,6 +8,7 @@ started. While the lock is held, siblings whose cancellation would harm other wo
 from __future__ import annotations
 
 import asyncio
+import math
 import weakref
 from typing import Any
 
@@ -34,6 +35,8 @@ class Canceller:
     def __init__(self, work: Work) -> None:
         self._work, self._hold, self._loop = work, work.use.hold, asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
+        self._spared_until: weakref.WeakKeyDictionary[asyncio.Future[Any], float]
+        self._spared_until = weakref.WeakKeyDictionary()
         # The block's own task, for as long as it must be cancelled too.
         self.root: asyncio.Future[Any] | None = None
         self.root_cancellations = 0
@@ -77,6 +80,11 @@ class Canceller:
         for task in below.keys() - {self.root} if self._hold.remaining else ():
             reached = {task, *below[task]}
             if any(runs_job(it) or not self._work.is_inside(it) for it in reached):
+                self._spared_until.setdefault(task, math.inf)
+                spared |= reached
+            elif (until := self._spared_until.get(task, 0)) > (now := self._loop.time()):
+                # The task gets one more TTL to use the result. A loop of jobs does not extend it.
+                self._spared_until[task] = min(until, now + self._hold.ttl)
                 spared |= reached
         return spared
 

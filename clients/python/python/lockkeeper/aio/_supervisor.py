@@ -71,7 +71,7 @@ class Supervisor:
         # A leader has its own task, and the task that awaits it sees any other cancellation.
         return self._is_leader or not self._has_other_cause(error)
 
-    async def join(self) -> asyncio.CancelledError | None:
+    async def join(self, *, abandons_threads: bool = True) -> asyncio.CancelledError | None:
         """Waits for the block's work. Returns a cancellation that the caller must raise."""
         cancellation, log_after = None, _FIRST_LOG
         started_at = held_at = self._loop.time()
@@ -86,7 +86,9 @@ class Supervisor:
                 # After `close` has reported a loss, the session holds the lock until it expires.
                 is_kept = self._hold.closing and now < held_at + self._hold.ttl
                 is_stopping = now < held_at + _TASK_WAIT_AFTER_LOSS
-                must_wait = (tasks and is_stopping) or (threads and is_kept)
+                must_wait = (tasks and is_stopping) or (
+                    threads and (is_kept or not abandons_threads)
+                )
             if not must_wait:
                 break
             if (not is_held or waited >= self._hold.ttl) and not self._canceller.is_running:
@@ -135,7 +137,10 @@ class Supervisor:
 
 @asynccontextmanager
 async def supervised(use: Use) -> AsyncIterator[None]:
-    """A block on a hold that the caller releases later."""
+    """A block on a hold that the caller releases later.
+
+    It waits for threads even after a loss, because they may use the caller's transaction.
+    """
     supervisor, error = Supervisor(use), None
     try:
         yield
@@ -144,7 +149,7 @@ async def supervised(use: Use) -> AsyncIterator[None]:
         raise
     finally:
         is_interrupted, error = supervisor.stop(error), None
-        if (cancellation := await supervisor.join()) is not None:
+        if (cancellation := await supervisor.join(abandons_threads=False)) is not None:
             raise cancellation
         if is_interrupted:
             BaseLease(use.hold).check()
