@@ -1,9 +1,14 @@
+import glob
 import itertools
+import os
+import shutil
+import subprocess
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
 
 import lockkeeper
 import pytest
-from support import Proxy, Script, Server
+from support import POSTGRES_PORT, Proxy, Script, Server
 
 _names = itertools.count()
 
@@ -58,3 +63,22 @@ def script(server, name):
     yield start
     for script in scripts:
         script.close()
+
+
+@pytest.fixture(scope="session")
+def postgres():
+    places = os.pathsep.join([os.environ["PATH"], *glob.glob("/usr/lib/postgresql/*/bin")])
+    user = "postgres" if os.geteuid() == 0 else None
+    with tempfile.TemporaryDirectory() as directory:
+        if user:
+            shutil.chown(directory, user)
+
+        def run(tool, *arguments):
+            command = [shutil.which(tool, path=places), "-D", "data", *arguments]
+            subprocess.run(command, cwd=directory, user=user, check=True, stdout=subprocess.DEVNULL)
+
+        run("initdb", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-sync")
+        options = f"-p {POSTGRES_PORT} -h 127.0.0.1 -c unix_socket_directories= -c fsync=off"
+        run("pg_ctl", "-l", "log", "-o", options, "-w", "start")
+        yield
+        run("pg_ctl", "-m", "immediate", "stop")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import http.client
 import itertools
 import os
 import random
@@ -60,6 +61,37 @@ def free_port():
             listener.bind(("127.0.0.1", port))
             return port
     raise AssertionError("no free port")
+
+
+POSTGRES_PORT = free_port()
+
+
+def postgres_url(driver):
+    return f"postgresql+{driver}://postgres@127.0.0.1:{POSTGRES_PORT}/postgres"
+
+
+@contextlib.contextmanager
+def serving(app, lifespan="off"):
+    """Serves an ASGI application. Yields a function that posts to a path, and has the port."""
+    import uvicorn
+
+    def post(path):
+        connection = http.client.HTTPConnection("127.0.0.1", post.port, timeout=LIMIT)
+        with contextlib.closing(connection):
+            connection.request("POST", path)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+
+    web = uvicorn.Server(uvicorn.Config(app, port=0, log_config=None, lifespan=lifespan, ws="none"))
+    thread = threading.Thread(target=web.run, daemon=True)
+    thread.start()
+    try:
+        until(lambda: web.started)
+        post.port = web.servers[0].sockets[0].getsockname()[1]
+        yield post
+    finally:
+        web.should_exit = True
+        thread.join(LIMIT)
 
 
 def run_cli(*args):
@@ -193,7 +225,7 @@ class Script:
 
 
 def is_free(client, name):
-    lock = client.lock(name).try_acquire()
+    lock = client.lock(name, warn_in_transaction=False).try_acquire()
     if lock is not None:
         lock.release()
     return lock is not None

@@ -39,6 +39,7 @@ async def test_modes_try_timeout_and_reentry(server, name):
     client = await aio.connect(server.url)
     async with client.lock(name, shared=True) as lock, client.lock(name, shared=True):
         assert await client.lock(name).try_acquire() is None
+        assert await client.lock(name).acquire(blocking=False) is None
         with pytest.raises(lockkeeper.LockTimeout):
             await client.lock(name, timeout=1).acquire()
         async with lock.reenter() as inner:

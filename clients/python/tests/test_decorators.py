@@ -114,3 +114,34 @@ def test_equal_times_name_the_same_lock_through_stacked_decorators(lockkeeper_se
         return lockkeeper.current_lock().name
 
     assert name(datetime.fromisoformat("2027-01-01T13:00+01:00")) == "inner/12"
+
+
+def test_date_that_differs_in_utc_keeps_its_name_and_warns(lockkeeper_server):
+    def name(template, time):
+        at = datetime.fromisoformat(f"2027-03-29T{time}+01:00")
+        return lockkeeper.locked(template)(lambda at: lockkeeper.current_lock().name)(at)
+
+    assert (name("{at:%F}", "01:30"), name("{at:%H}", "00:30")) == ("2027-03-29", "23")
+    assert name("{at}", "00:30") == name("{at!s}", "00:30") == "2027-03-28 23:30:00+00:00"
+    with pytest.warns(RuntimeWarning, match="pass a date"):
+        assert name("{at:%F}", "00:30") == "2027-03-28"
+
+
+def test_only_a_replay_calls_on_replay(lockkeeper_server):
+    async def double(number):
+        return 2 * number
+
+    replays = []
+    once = lockkeeper.once("{number}", on_replay=lambda done, it: replays.append((it, done.result)))
+    for _ in range(2):
+        assert (once(lambda number: 2)(1), asyncio.run(once(double)(2))) == (2, 4)
+    assert replays == [(1, 2), (2, 4)]
+
+
+def test_default_client_is_configurable_and_replaced_after_close(lockkeeper_server, request):
+    remaining = lockkeeper.locked("a")(lambda: lockkeeper.current_lock().remaining)
+    assert remaining() < 10
+    request.addfinalizer(lockkeeper.configure_default_client)
+    lockkeeper.configure_default_client(ttl=300)
+    lockkeeper.default_client().close()
+    assert remaining() > 200

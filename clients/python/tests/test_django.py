@@ -1,18 +1,16 @@
 """The Django module and its guide, with ATOMIC_REQUESTS, on PostgreSQL and SQLite."""
 
 import contextlib
-import glob
-import os
-import shutil
-import subprocess
-import tempfile
+import socket
+import threading
 import time
 
 import django
 import lockkeeper
 import lockkeeper.django as locks
 import pytest
-from django.conf import settings
+from asgiref.sync import sync_to_async
+from django.core.asgi import get_asgi_application
 from django.core.management import call_command
 from django.db import IntegrityError, ProgrammingError, connections, models, transaction
 from django.db.transaction import TransactionManagementError
@@ -21,56 +19,10 @@ from django.test import Client, TestCase
 from django.urls import path
 from django.utils.decorators import method_decorator
 from django.views import View
-from support import free_port, is_free, recipe
+from django_site import Account, urlpatterns
+from support import LIMIT, is_free, recipe, serving, until
 
-PORT = free_port()
-POSTGRES = {"NAME": "postgres", "USER": "postgres", "HOST": "127.0.0.1", "PORT": PORT}
-settings.configure(
-    DATABASES={
-        "default": {"ENGINE": "django.db.backends.postgresql", "ATOMIC_REQUESTS": True, **POSTGRES},
-        "sqlite": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
-    },
-    INSTALLED_APPS=["lockkeeper.django"],
-    ROOT_URLCONF=__name__,
-    ALLOWED_HOSTS=["testserver"],
-    SECRET_KEY="test",
-    LOGGING_CONFIG=None,
-    # Django sets TZ for the whole process otherwise.
-    TIME_ZONE=None,
-)
-django.setup()
-
-
-class Account(models.Model):
-    id = models.IntegerField(primary_key=True)
-    balance = models.IntegerField(default=0)
-
-    class Meta:
-        app_label = "bank"
-
-
-urlpatterns = []
 pytestmark = pytest.mark.usefixtures("databases", "lockkeeper_server")
-
-
-@pytest.fixture(scope="module")
-def postgres():
-    places = os.pathsep.join([os.environ["PATH"], *glob.glob("/usr/lib/postgresql/*/bin")])
-    user = "postgres" if os.geteuid() == 0 else None
-    with tempfile.TemporaryDirectory() as directory:
-        if user:
-            shutil.chown(directory, user)
-
-        def run(tool, *arguments):
-            command = [shutil.which(tool, path=places), "-D", "data", *arguments]
-            subprocess.run(command, cwd=directory, user=user, check=True, stdout=subprocess.DEVNULL)
-
-        run("initdb", "-U", "postgres", "-A", "trust", "--no-sync")
-        options = f"-p {PORT} -h 127.0.0.1 -c unix_socket_directories= -c fsync=off"
-        run("pg_ctl", "-l", "log", "-o", options, "-w", "start")
-        yield
-        connections.close_all()
-        run("pg_ctl", "-m", "immediate", "stop")
 
 
 @pytest.fixture
@@ -85,6 +37,8 @@ def databases(postgres):
         django.apps.apps.get_model("lockkeeper", "Fence").objects.using(alias).all().delete()
         with connections[alias].schema_editor() as editor:
             editor.delete_model(Account)
+    connections.close_all()
+    django.urls.clear_url_caches()
 
 
 def balance(using="default"):
@@ -229,3 +183,158 @@ def test_class_based_view_stays_atomic_on_its_other_databases():
     with pytest.raises(LookupError, match="account/1"):
         Client().post("/failing/1")
     assert (balance(), balance("sqlite")) == (0, 0)
+
+
+def test_guide_payment_locks_its_account():
+    pay = recipe("Django", Account=Account)["pay"]
+    assert [pay("a", 1, 5), pay("b", 1, 5), pay("a", 1, 5), balance()] == [5, 10, 5, 10]
+
+
+@pytest.mark.parametrize("once", [lockkeeper.once, locks.once])
+@pytest.mark.parametrize("fail", [swallow_an_sql_error, swallow_an_orm_error])
+@pytest.mark.parametrize("using", ["default", "sqlite"])
+def test_handled_error_in_any_database_fails_the_enclosing_job(once, fail, using):
+    @once("job")
+    @locks.locked("a", using=using)
+    def job():
+        add(using)
+        fail()
+
+    for error in (django.db.Error, lockkeeper.RunInterrupted):
+        with pytest.raises(error):
+            job()
+    assert balance(using) == 0
+
+
+def test_job_in_another_database_follows_the_enclosing_blocks():
+    job = locks.once("job", using="sqlite", retry_after_rollback=True)(add)
+    with contextlib.suppress(KeyError), locks.lock("a"):
+        with contextlib.suppress(KeyError), locks.lock("b"):
+            raise KeyError(job("sqlite"))
+        assert balance("sqlite") == 0
+        job("sqlite")
+        assert balance("sqlite") == 1
+        raise KeyError
+    assert balance("sqlite") == 0
+    with locks.lock("a"):
+        job("sqlite")
+    job("sqlite")
+    assert balance("sqlite") == 1
+
+
+def test_manual_savepoint_reverts_a_job_completely_or_partly():
+    whole = locks.once("whole", retry_after_rollback=True)(add)
+    part = locks.once("part", retry_after_rollback=True)(lambda: [add(), add("sqlite")])
+    with locks.lock("a"), locks.lock("b", using="sqlite"):
+        savepoint = transaction.savepoint()
+        whole(), part()
+        transaction.savepoint_rollback(savepoint)
+    whole()
+    with pytest.raises(lockkeeper.RunInterrupted):
+        part()
+    assert (balance(), balance("sqlite")) == (1, 1)
+
+
+def test_commit_hook_can_lock_and_its_failure_keeps_inner_jobs_completed():
+    job = locks.once("job")(add)
+    with contextlib.suppress(ZeroDivisionError), locks.lock("a"):
+        for hook in (locks.locked("a")(add), locks.locked("b")(add), lambda: 1 / 0):
+            transaction.on_commit(hook)
+        job()
+    job()
+    assert balance() == 3
+
+
+def test_job_rejects_a_response_but_completes_with_another_unstorable_result():
+    def view(request):
+        add()
+        return HttpResponse()
+
+    urlpatterns[:] = [path("", job := locks.once("view")(view))]
+    for call in (Client().post, Client().post, job):
+        with pytest.raises(TypeError, match="call it from the view"):
+            call("/")
+    assert balance() == 0
+    for _ in range(2):
+        with pytest.raises(lockkeeper.NoResult):
+            locks.once("job", retry_after_rollback=True)(lambda: add() or object())()
+    assert balance() == 1
+
+
+def test_rest_framework_views_commit_inside_the_lock(lockkeeper_client):
+    from rest_framework import decorators, exceptions, viewsets
+
+    def change(request, amount):
+        add()
+        transaction.on_commit(lambda: seen.append(is_free(lockkeeper_client, "a")))
+        if not amount:
+            raise exceptions.ValidationError
+        return HttpResponse()
+
+    class Accounts(viewsets.ViewSet):
+        @locks.locked("a")
+        def create(self, request, amount):
+            return change(request, amount)
+
+    seen, post, locked = [], decorators.api_view(["POST"]), locks.locked("a")(change)
+    urlpatterns[:] = [
+        path("function/<int:amount>", post(locked)),
+        path("set/<int:amount>", Accounts.as_view({"post": "create"})),
+        path("helper", post(lambda request: add() or locked(request, 1))),
+    ]
+    for view in ("function", "set"):
+        assert [Client().post(f"/{view}/{it}").status_code for it in (0, 1)] == [400, 200]
+    with pytest.raises(TransactionManagementError):
+        Client().post("/helper")
+    assert (balance(), seen) == (2, [False, False])
+
+
+def test_plain_api_warns_once_in_a_transaction(lockkeeper_client, recwarn):
+    def use(**options):
+        with lockkeeper_client.lock("a", **options), lockkeeper_client.lock_all(["b"], **options):
+            lockkeeper.locked("c", **options)(lambda: None)()
+            lockkeeper.once("d", **options)(lambda: None)()
+
+    use()
+    with transaction.atomic():
+        use(warn_in_transaction=False)
+        assert not recwarn
+        use(), use()
+    assert {(it.category, it.filename) for it in recwarn} == {
+        (lockkeeper.TransactionWarning, __file__)
+    }
+    advice = [str(it.message).split("lockkeeper.django.")[1].split(",")[0] for it in recwarn]
+    assert advice == ["lock", "lock_all", "locked", "once"]
+
+
+def test_disconnect_from_an_async_view_pays_once(pool):
+    payouts, cancelled, finish = [], threading.Event(), threading.Event()
+
+    def pay_out():
+        with contextlib.closing(connections["default"]):
+            if balance() == 0:
+                payouts.append(1)
+                finish.wait(LIMIT)
+                add()
+
+    @transaction.non_atomic_requests
+    @lockkeeper.locked("account")
+    async def withdraw(request):
+        try:
+            await sync_to_async(pay_out)()
+        finally:
+            cancelled.set()
+        return HttpResponse()
+
+    urlpatterns[:] = [path("", withdraw)]
+    with serving(get_asgi_application()) as post:
+        with socket.create_connection(("127.0.0.1", post.port)) as first:
+            first.sendall(b"POST / HTTP/1.1\r\nHost: testserver\r\n\r\n")
+            until(lambda: payouts)
+        assert cancelled.wait(LIMIT)
+        second = pool.submit(post, "/")
+        until(lambda: lockkeeper.default_client().stats().waiting or len(payouts) > 1)
+        # A lock that was released too early would pass on meanwhile.
+        time.sleep(0.1)
+        finish.set()
+        assert (second.result()[0], payouts) == (200, [1])

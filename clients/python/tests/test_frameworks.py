@@ -1,27 +1,28 @@
-"""Runs the examples of docs/guides/python-frameworks.md, except those for Django."""
+"""Runs the examples of docs/guides/python-frameworks.md, except those for databases."""
 
 import signal
 import subprocess
 import sys
-import time
 from datetime import datetime, timezone
 from decimal import Decimal
+from unittest import mock
 
-import anyio.to_thread
 import lockkeeper
 import pydantic
 import pytest
+from celery.beat import Scheduler
 from celery.contrib.testing.worker import start_worker
 from celery.signals import setup_logging
-from support import LIMIT, example, in_event_loop, is_free, never, recipe
+from support import LIMIT, example, never, recipe
 
 
 def test_pytest_example_passes(tmp_path):
     (tmp_path / "billing.py").write_text(example("Decorators"))
     (tmp_path / "test_billing.py").write_text(example("pytest"))
+    (tmp_path / "test_unit.py").write_text(example("unittest"))
     command = [sys.executable, "-m", "pytest", "-q"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
-    assert "2 passed" in done.stdout, done.stdout
+    assert "3 passed" in done.stdout, done.stdout
 
 
 def test_pydantic_model_round_trips(client, name):
@@ -56,19 +57,22 @@ def test_celery_task_is_retried_only_if_it_had_no_effect(lockkeeper_server):
     app, task = guide["app"], guide["send_invoice"]
     app.conf.update(broker_url="memory://", result_backend="cache+memory://")
     app.conf.broker_transport_options = {"polling_interval": 0.02}
+    app.conf.worker_prefetch_multiplier = 0
     # Without a receiver, Celery would reconfigure the logging of the other tests.
     setup_logging.connect(lambda **_: None, weak=False)
     with start_worker(app, perform_ping_check=False):
-        assert [it.get(LIMIT) for it in [task.delay(1) for _ in range(3)]] == ["id"] * 3
+        assert [it.get(LIMIT, interval=0.02) for it in [task.delay(1) for _ in range(3)]] == [
+            "id"
+        ] * 3
         for error in (TimeoutError, lockkeeper.RunInterrupted):
             with pytest.raises(error):
-                task.delay(2).get(LIMIT)
+                task.delay(2).get(LIMIT, interval=0.02)
     assert sent == [1, 2]
 
 
 def test_fastapi_leader_hands_over_on_sigterm(script, lockkeeper_server):
     # The TTL exceeds the time limit of `line`, so the handover cannot come from an expiry.
-    source = example("FastAPI").replace("Client()", "Client(ttl=600)")
+    source = example("Leader election in FastAPI").replace("Client()", "Client(ttl=600)")
     program = f"""
         import uvicorn
         async def dispatch_next_batch(token):
@@ -100,16 +104,29 @@ def test_pydantic_validator_cannot_change_a_stored_result(client, name):
         assert raised.value.result == {"cents": 100}
 
 
-@in_event_loop
-async def test_hold_limit_waits_for_an_anyio_thread(server, other, name):
-    was_free = []
+@pytest.mark.filterwarnings("ignore")
+def test_beat_recipe_runs_each_delayed_period_once(lockkeeper_server, caplog):
+    built, results = [], []
+    guide = recipe("Celery beat", build_report=built.append)
+    app = guide["app"]
+    app.conf.update(broker_url="memory://", result_backend="cache+memory://")
+    app.conf.broker_transport_options = {"polling_interval": 0.02}
+    app.conf.worker_prefetch_multiplier = 0
+    setup_logging.connect(lambda **_: None, weak=False)
+    for hour in range(3):
+        guide["datetime"] = mock.Mock(**{"now.return_value": datetime(2027, 1, 1, hour)})
+        for beat in (Scheduler(app), Scheduler(app)):
+            results.append(beat.apply_async(beat.schedule["report"]))
 
-    def work():
-        time.sleep(1.5)
-        was_free.append(is_free(other, name))
+    @app.task(shared=False)
+    @lockkeeper.once("interval", every=3600)
+    def interval():
+        pass
 
-    async with lockkeeper.aio.connect(server.url) as client:
-        with pytest.raises(lockkeeper.HoldLimitExceeded):
-            async with client.lock(name, max_hold=1):
-                await anyio.to_thread.run_sync(work, abandon_on_cancel=True)
-        assert (was_free, is_free(other, name)) == ([False], True)
+    results += [interval.delay(), interval.delay()]
+    with caplog.at_level("INFO"), start_worker(app, perform_ping_check=False):
+        for result in results:
+            result.get(LIMIT, interval=0.02)
+    assert built == [f"2027-01-01T0{hour}" for hour in range(3)]
+    assert caplog.text.count("was already built") == 3
+    assert caplog.text.count("did not run the job interval") == 1

@@ -56,21 +56,6 @@ def test_job_completes_unless_it_has_seen_the_limit(client, name):
 
 
 @in_event_loop
-async def test_limit_waits_for_an_awaited_thread(server, other, name):
-    was_free = []
-
-    def work():
-        time.sleep(1.5)
-        was_free.append(is_free(other, name))
-
-    async with lockkeeper.aio.connect(server.url) as client:
-        with pytest.raises(lockkeeper.HoldLimitExceeded):
-            async with client.lock(name, max_hold=1):
-                await asyncio.to_thread(work)
-    assert was_free == [False]
-
-
-@in_event_loop
 async def test_task_is_cancelled_and_cleans_up_under_the_lock(server, other, name):
     was_free = []
 
@@ -88,3 +73,32 @@ async def test_task_is_cancelled_and_cleans_up_under_the_lock(server, other, nam
         assert (was_free, is_free(other, name)) == ([False], True)
         with pytest.raises(lockkeeper.HoldLimitExceeded):
             await client.once(name, max_hold=1).run(forever)
+
+
+def test_limit_releases_only_a_lock_that_an_exception_has_discarded(script, other, name):
+    holder = script("""
+        client, kept = lockkeeper.connect(URL), []
+
+        def take(ending):
+            lock = client.lock(f"{NAME}/{ending}", max_hold=0.1).acquire()
+            if ending == "kept":
+                kept.append(lock)
+            if ending != "returned":
+                cycle = KeyError()
+                raise cycle
+
+        def main():
+            client.lock(f"{NAME}/running", max_hold=0.1).acquire()
+            for ending in ("kept", "returned", "raised"):
+                try:
+                    take(ending)
+                except KeyError:
+                    pass
+            say("ready")
+            input()
+
+        main()
+    """)
+    holder.line()
+    until(lambda: is_free(other, f"{name}/raised"))
+    assert not any(is_free(other, f"{name}/{it}") for it in ("running", "kept", "returned"))

@@ -9,9 +9,10 @@
 """
 
 from . import _native, aio
+from ._advice import TransactionWarning
 from ._client import Client, connect
 from ._decorators import current_attempt, current_lock, locked, once
-from ._default import default_client
+from ._default import configure_default_client, default_client
 from ._errors import (
     Cancelled,
     ClientClosed,
@@ -80,11 +81,13 @@ __all__ = [
     "RunInterrupted",
     "State",
     "Stats",
+    "TransactionWarning",
     "Unavailable",
     "UnknownOutcome",
     "Unreachable",
     "Unsupported",
     "aio",
+    "configure_default_client",
     "connect",
     "current_attempt",
     "current_lock",
@@ -95,5 +98,5 @@ __all__ = [
 
 # Tracebacks and pickles use the public names.
 for _class in [globals()[name] for name in __all__]:
-    if isinstance(_class, type) and issubclass(_class, LockkeeperError):
+    if isinstance(_class, type) and issubclass(_class, Exception):
         _class.__module__ = __name__

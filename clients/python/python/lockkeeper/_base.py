@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from datetime import datetime, timezone
 from typing import Any, Generic, TypeVar
 
-from . import _native
 from ._binary import embedded_starter
 from ._errors import (
     ConfigError,
@@ -24,6 +23,8 @@ from ._errors import (
 )
 from ._json import decode_result
 from ._log import logger, start_forwarding
+from ._native import Call, Failure, Hold
+from ._native import Client as NativeClient
 from ._options import check_completed, seconds, text
 from ._types import AGAIN, Done, Duration, State, Stats
 from ._users import Use, User, release_orphans, uses_of
@@ -33,8 +34,14 @@ RETRY_DELAY = 1.0
 # The seconds after which `close` logs the locks that it waits for.
 SLOW_CLOSE = 1.0
 
+# The URLs of the running test servers, each with the clients that have been redirected to it.
+test_servers: dict[str, dict[BaseClient, NativeClient]] = {}
+
 
 class BaseClient:
+    # The URL, if it came from `LOCKKEEPER_URL`.
+    _ambient_url: str | None = None
+
     def __init__(
         self,
         url: str | None = None,
@@ -44,20 +51,33 @@ class BaseClient:
         labels: Mapping[str, str] | None = None,
     ) -> None:
         """Creates a client that connects on first use. The arguments are those of `connect`."""
-        if url is None and not (url := os.environ.get("LOCKKEEPER_URL")):
-            raise ConfigError("no URL: pass one or set LOCKKEEPER_URL", code="LK-NO-URL")
+        if url is None:
+            self._ambient_url = url = os.environ.get("LOCKKEEPER_URL")
+            if not url:
+                raise ConfigError("no URL: pass one or set LOCKKEEPER_URL", code="LK-NO-URL")
         script = os.path.basename(sys.argv[0]) if sys.argv else ""
+        self._settings = (
+            seconds("ttl", ttl),
+            seconds("connect_timeout", connect_timeout),
+            "python" if script in ("", "-c") else script.encode(errors="replace").decode(),
+            list((labels or {}).items()),
+        )
+        self._own_native = self._open(url)
+
+    def _open(self, url: str) -> NativeClient:
         try:
-            self._native = _native.Client(
-                text("the URL", url),
-                seconds("ttl", ttl),
-                seconds("connect_timeout", connect_timeout),
-                "python" if script in ("", "-c") else script.encode(errors="replace").decode(),
-                list((labels or {}).items()),
-                embedded_starter(url),
-            )
-        except _native.Failure as failure:
+            return NativeClient(text("the URL", url), *self._settings, embedded_starter(url))
+        except Failure as failure:
             raise from_failure(failure) from None
+
+    @property
+    def _native(self) -> NativeClient:
+        """The native client. One that uses `LOCKKEEPER_URL` follows it to a test server."""
+        if test_servers and self._ambient_url is not None:
+            url = os.environ.get("LOCKKEEPER_URL", "")
+            if url != self._ambient_url and (redirected := test_servers.get(url)) is not None:
+                return redirected.get(self) or redirected.setdefault(self, self._open(url))
+        return self._own_native
 
     @property
     def session_id(self) -> str | None:
@@ -71,12 +91,12 @@ class BaseClient:
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._native.printable_url}>"
 
-    def _start(self) -> _native.Client:
+    def _start(self) -> NativeClient:
         """Returns the native client for a request, which may be the first one after a fork."""
         start_forwarding()
         return self._native
 
-    def _check_outer_locks(self, previous: str | None, hold: _native.Hold, user: User) -> None:
+    def _check_outer_locks(self, previous: str | None, hold: Hold, user: User) -> None:
         """Raises `LockLost` if the user is in a lost block, or lost its session while it waited.
 
         Otherwise, `with a, b:` could start its body with only `b`.
@@ -93,7 +113,7 @@ class BaseClient:
                 if use.user is user and use.hold.session_id == previous:
                     BaseLease(use.hold).check()
 
-    def _withdraw(self, call: _native.Call, error: BaseException) -> _native.Call | None:
+    def _withdraw(self, call: Call, error: BaseException) -> Call | None:
         """Cancels a failed request. Returns the call to wait for, if any.
 
         If the process ended with its request still queued, the lock would be blocked for a TTL.
@@ -102,7 +122,7 @@ class BaseClient:
         is_outage = isinstance(error, (Unavailable, UnknownOutcome))
         return self._native.flush() if can_wait(error) and not is_outage else None
 
-    def _start_close(self, drain: Duration | None, user: User | None) -> _native.Call:
+    def _start_close(self, drain: Duration | None, user: User | None) -> Call:
         call = self._native.close(seconds("drain", drain))
         if drain is None:
             self._release_own(user)
@@ -115,7 +135,7 @@ class BaseClient:
             shown = ", ".join(names[:10]) + (", ..." if len(names) > 10 else "")
             logger.warning("close is waiting for other threads or tasks to release %s", shown)
 
-    def _release_own(self, user: User | None) -> _native.Call:
+    def _release_own(self, user: User | None) -> Call:
         """Releases the locks of the caller of `close`. Returns the call to wait for."""
         for use in uses_of(self._native):
             if use.user is user:
@@ -128,9 +148,9 @@ class BaseLockAll:
 
     def __init__(self, client: BaseClient, options: dict[str, Any]) -> None:
         self._client = client
-        self._options = options
+        self._options = {**options, "needs_all": True}
         self._in_use = threading.Lock()
-        self._exit_calls: list[tuple[BaseLock, _native.Call]] = []
+        self._exit_calls: list[tuple[BaseLock, Call]] = []
 
     def _claim(self) -> None:
         if not self._in_use.acquire(blocking=False):
@@ -146,7 +166,7 @@ class BaseLockAll:
 
 
 class BaseLease:
-    def __init__(self, hold: _native.Hold) -> None:
+    def __init__(self, hold: Hold) -> None:
         self._hold = hold
 
     @property
@@ -187,7 +207,7 @@ class BaseLease:
         """Raises `LockLost` if the lock is no longer held. Performs no I/O."""
         try:
             self._hold.check()
-        except _native.Failure as failure:
+        except Failure as failure:
             raise from_failure(failure) from None
 
     def __repr__(self) -> str:
@@ -203,7 +223,7 @@ class Owner:
     # Whether work may continue without this object, as in `if request.acquire(): work()`.
     _is_unscoped = False
 
-    def __init__(self, hold: _native.Hold) -> None:
+    def __init__(self, hold: Hold) -> None:
         self._hold = hold
         self._use = Use(hold, is_job=isinstance(self, BaseAttempt))
 
@@ -234,7 +254,7 @@ class Owner:
 class BaseLock(Owner, BaseLease):
     # In a set, collects the calls of all exits. Waiting for each in turn during an outage would
     # let the other locks expire, and report a loss to work that has finished.
-    _exit_calls: list[tuple[BaseLock, _native.Call]] | None = None
+    _exit_calls: list[tuple[BaseLock, Call]] | None = None
 
     def _check_entry(self) -> None:
         """Prevents a block from starting without the lock."""
@@ -242,7 +262,7 @@ class BaseLock(Owner, BaseLease):
             self._hold.abandon()
             self.check()
 
-    def _start_exit(self, error: BaseException | None) -> _native.Call | None:
+    def _start_exit(self, error: BaseException | None) -> Call | None:
         """Releases the lock at the end of a block. Returns the call to wait for, if any."""
         call = self._start_release(error)
         if call is None or self._exit_calls is None:
@@ -250,7 +270,7 @@ class BaseLock(Owner, BaseLease):
         self._exit_calls.append((self, call))
         return None
 
-    def _start_release(self, error: BaseException | None) -> _native.Call | None:
+    def _start_release(self, error: BaseException | None) -> Call | None:
         # After a cancellation or Ctrl-C, the caller waits only briefly for the servers.
         if self.held and (error is None or isinstance(error, Exception)):
             return self._hold.release()
@@ -337,10 +357,10 @@ class BaseAttempt(Owner, BaseLease):
         is_stopping = error is not None and not isinstance(error, Exception)
         return self._use.is_completed and self._hold.open and not is_stopping
 
-    def _start_failure(self, message: str) -> _native.Call:
+    def _start_failure(self, message: str) -> Call:
         return self._hold.failed(message[:1_000].encode(errors="replace"))
 
-    def _start_exit(self, error: BaseException | None) -> _native.Call | None:
+    def _start_exit(self, error: BaseException | None) -> Call | None:
         """Ends an attempt that has no outcome yet. Returns the call to wait for, if any."""
         if error is None:
             was_open = self._hold.open

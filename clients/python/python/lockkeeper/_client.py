@@ -38,15 +38,21 @@ class Client(BaseClient):
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
         cancel: Cancellation | None = None,
+        warn_in_transaction: bool = True,
     ) -> LockRequest:
         """Creates a request for an exclusive or shared lock. Use it in a `with` statement.
 
         `timeout` covers connecting and queueing. It is unlimited by default, and 0 does not queue.
         After `max_hold`, the lock is reported as lost, and released when its block ends. `purpose`
         is shown to waiters. `on_wait` runs in the waiting thread when the request is queued.
+        `warn_in_transaction=False` suppresses the `TransactionWarning` in a Django transaction.
         """
         return LockRequest(
-            self, lock_options(name, timeout, purpose, max_hold, shared), on_wait, cancel
+            self,
+            lock_options(name, timeout, purpose, max_hold, shared),
+            on_wait,
+            cancel,
+            warn_in_transaction,
         )
 
     def lock_all(
@@ -58,9 +64,16 @@ class Client(BaseClient):
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
         cancel: Cancellation | None = None,
+        warn_in_transaction: bool = True,
     ) -> LockAllRequest:
         """Creates a request for all of 1 to 64 exclusive locks. Such requests cannot deadlock."""
-        return LockAllRequest(self, set_options(names, timeout, purpose, max_hold), on_wait, cancel)
+        return LockAllRequest(
+            self,
+            set_options(names, timeout, purpose, max_hold),
+            on_wait,
+            cancel,
+            warn_in_transaction,
+        )
 
     def lock_any(
         self,
@@ -71,9 +84,16 @@ class Client(BaseClient):
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
         cancel: Cancellation | None = None,
+        warn_in_transaction: bool = True,
     ) -> LockRequest:
         """Creates a request for one of 1 to 64 exclusive locks. `Lock.name` identifies it."""
-        return LockRequest(self, set_options(names, timeout, purpose, max_hold), on_wait, cancel)
+        return LockRequest(
+            self,
+            set_options(names, timeout, purpose, max_hold),
+            on_wait,
+            cancel,
+            warn_in_transaction,
+        )
 
     def semaphore(
         self,
@@ -86,10 +106,11 @@ class Client(BaseClient):
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
         cancel: Cancellation | None = None,
+        warn_in_transaction: bool = True,
     ) -> LockRequest:
         """Creates a request for `take` permits of a semaphore that has `permits` in total."""
         options = lock_options(name, timeout, purpose, max_hold, permits=(take, permits))
-        return LockRequest(self, options, on_wait, cancel)
+        return LockRequest(self, options, on_wait, cancel, warn_in_transaction)
 
     def once(
         self,
@@ -108,6 +129,7 @@ class Client(BaseClient):
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
         cancel: Cancellation | None = None,
+        warn_in_transaction: bool = True,
     ) -> OnceRequest:
         """Creates a request to run a job once per key, interval (`every`) or crontab `schedule`.
 
@@ -119,7 +141,7 @@ class Client(BaseClient):
             key, input, every, keep, schedule, tz, change_schedule, force, repeat_interrupted,
             timeout, purpose, max_hold,
         )  # fmt: skip
-        return OnceRequest(self, options, on_wait, cancel)
+        return OnceRequest(self, options, on_wait, cancel, warn_in_transaction)
 
     def close(self, *, drain: Duration | None = None) -> bool:
         """Cancels waiting requests, releases the caller's own locks, and ends the session.

@@ -5,12 +5,13 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Callable, TypedDict, TypeVar, cast
 from zoneinfo import ZoneInfo
 
 from . import aio
+from ._advice import checking_call
 from ._base import BaseClient, BaseLease
 from ._client import Client
 from ._default import default_client
@@ -26,27 +27,33 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 C = TypeVar("C", bound=BaseClient)
 
+# The option of blocking requests whose caller deals with transactions itself.
+QUIET: dict[str, Any] = {"warn_in_transaction": False}
+
 # The locks of the enclosing decorated functions, outermost first.
 _leases: ContextVar[tuple[BaseLease, ...]] = ContextVar("lockkeeper", default=())
 
 
-class _Options(TypedDict, total=False):
+class RequestOptions(TypedDict, total=False):
+    """The client, and the options that all requests have."""
+
     client: Client | aio.Client
     timeout: Duration | None
     max_hold: Duration | None
     purpose: str
 
 
-class LockOptions(_Options, total=False):
+class LockOptions(RequestOptions, total=False):
     """The client, and the options of `Client.lock`."""
 
     shared: bool
 
 
-class OnceOptions(_Options, total=False):
+class OnceOptions(RequestOptions, total=False):
     """The client, the result type, and the options of `Client.once`."""
 
     input: Callable[..., object]
+    on_replay: Callable[..., object]
     result_type: object
     every: Duration | None
     keep: Duration | None
@@ -54,6 +61,39 @@ class OnceOptions(_Options, total=False):
     tz: str | ZoneInfo | None
     change_schedule: bool
     repeat_interrupted: bool
+
+
+class JobDefinition:
+    """The validated arguments of a `once` decorator."""
+
+    def __init__(self, resolve: Callable[..., object] | None, options: OnceOptions) -> None:
+        self._request: dict[str, Any] = dict(options)
+        self.client = self._request.pop("client", None)
+        self.result_type = self._request.pop("result_type", Any)
+        self._callbacks = {it: self._request.pop(it, None) for it in ("input", "on_replay")}
+        self._callbacks["resolve"] = resolve
+        inspect.signature(Client.once).bind(None, "", **self._request)
+        converter("", self.result_type)
+        for option, value in self._callbacks.items():
+            if value is not None and not callable(value):
+                raise TypeError(f"{option} must be a function that receives the call's arguments")
+
+    def request(self, args: Any, kwargs: Any) -> dict[str, Any]:
+        """Returns the options of `Client.once` for one call."""
+        input_of = self._callbacks["input"]
+        return {**self._request, "input": input_of(*args, **kwargs) if input_of else NO_INPUT}
+
+    def callback(self, name: str, args: Any, kwargs: Any) -> Callable[[Any], Any] | None:
+        function = self._callbacks[name]
+        return None if function is None else lambda run: function(run, *args, **kwargs)
+
+
+def split_lock_options(options: RequestOptions) -> tuple[BaseClient | None, dict[str, Any]]:
+    """Returns the client, and the validated options of `Client.lock`."""
+    request: dict[str, Any] = dict(options)
+    client = request.pop("client", None)
+    inspect.signature(Client.lock).bind(None, "", **request)
+    return client, request
 
 
 def current_lock() -> BaseLease:
@@ -71,28 +111,33 @@ def current_attempt() -> Attempt | aio.Attempt:
     raise RuntimeError("current_attempt() was called outside a function with @once")
 
 
-def locked(name: Name, **options: Unpack[LockOptions]) -> Callable[[F], F]:
+def locked(
+    name: Name, *, warn_in_transaction: bool = True, **options: Unpack[LockOptions]
+) -> Callable[[F], F]:
     """Makes each call of a function or a coroutine function hold a lock.
 
     `name` is a format string such as `"account/{account.id}"`, or a function that receives the
     call's arguments. The default client is `default_client()`.
+
+    `warn_in_transaction=False` suppresses the `TransactionWarning` in a database transaction.
     """
-    request: dict[str, Any] = dict(options)
-    client = request.pop("client", None)
-    inspect.signature(Client.lock).bind(None, name, **request)
+    client, request = split_lock_options(options)
 
     def decorate(function: F) -> F:
         is_coroutine, name_of = is_async(function), namer(name, function)
+        checking = _checker("locked", function, warn_in_transaction)
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            lock = _view(Client, client).lock(name_of(*args, **kwargs), **request)
-            with lock as held, _current(held):
+            lock = view(Client, client).lock(name_of(*args, **kwargs), **request, **QUIET)
+            with checking(args, kwargs), lock as held, as_current(held):
                 return check_finished("the function", function(*args, **kwargs))
 
         async def call_async(*args: Any, **kwargs: Any) -> Any:
-            async with _view(aio.Client, client).lock(name_of(*args, **kwargs), **request) as held:
-                with _current(held):
-                    return check_finished("the function", await function(*args, **kwargs))
+            lock = view(aio.Client, client).lock(name_of(*args, **kwargs), **request)
+            with checking(args, kwargs):
+                async with lock as held:
+                    with as_current(held):
+                        return check_finished("the function", await function(*args, **kwargs))
 
         return wraps(function, call_async if is_coroutine else call)
 
@@ -100,49 +145,56 @@ def locked(name: Name, **options: Unpack[LockOptions]) -> Callable[[F], F]:
 
 
 def once(
-    key: Name, *, resolve: Callable[..., object] | None = None, **options: Unpack[OnceOptions]
+    key: Name,
+    *,
+    resolve: Callable[..., object] | None = None,
+    warn_in_transaction: bool = True,
+    **options: Unpack[OnceOptions],
 ) -> Callable[[F], F]:
     """Makes a function or a coroutine function run once per key. Later calls return its result.
 
-    `key` is like the name of `locked`. `input` receives the call's arguments, and `resolve`
-    receives the interrupted run followed by those arguments.
+    `key` is like the name of `locked`. `input` receives the call's arguments. `resolve` receives
+    the interrupted run, and `on_replay` the completed one, followed by those arguments.
     """
-    request: dict[str, Any] = dict(options)
-    client, input_of = request.pop("client", None), request.pop("input", None)
-    result_type = request.pop("result_type", Any)
-    inspect.signature(Client.once).bind(None, key, **request)
-    converter("", result_type)
-    for option, value in (("input", input_of), ("resolve", resolve)):
-        if value is not None and not callable(value):
-            raise TypeError(f"{option} must be a function that receives the call's arguments")
+    job = JobDefinition(resolve, options)
 
     def decorate(function: F) -> F:
         is_coroutine, key_of = is_async(function), namer(key, function)
+        checking = _checker("once", function, warn_in_transaction)
 
         def run(kind: Any, work: Callable[[Any], object], args: Any, kwargs: Any) -> Any:
-            name = key_of(*args, **kwargs)
-            input = NO_INPUT if input_of is None else input_of(*args, **kwargs)
-            resolver = resolve and (lambda interrupted: resolve(interrupted, *args, **kwargs))
-            job = _view(kind, client).once(name, input=input, **request)
-            return job.run(work, resolve=resolver, result_type=result_type)
+            name, quiet = key_of(*args, **kwargs), {} if is_coroutine else QUIET
+            request = view(kind, job.client).once(name, **job.request(args, kwargs), **quiet)
+            callbacks = {it: job.callback(it, args, kwargs) for it in ("resolve", "on_replay")}
+            return request.run(work, result_type=job.result_type, **callbacks)
 
         def call(*args: Any, **kwargs: Any) -> Any:
             def work(attempt: Attempt) -> object:
-                with _current(attempt):
+                with as_current(attempt):
                     return function(*args, **kwargs)
 
-            return run(Client, work, args, kwargs)
+            with checking(args, kwargs):
+                return run(Client, work, args, kwargs)
 
         async def call_async(*args: Any, **kwargs: Any) -> Any:
             async def work(attempt: aio.Attempt) -> object:
-                with _current(attempt):
+                with as_current(attempt):
                     return await function(*args, **kwargs)
 
-            return await run(aio.Client, work, args, kwargs)
+            with checking(args, kwargs):
+                return await run(aio.Client, work, args, kwargs)
 
         return wraps(function, call_async if is_coroutine else call)
 
     return decorate
+
+
+def _checker(
+    call: str, function: object, is_enabled: bool
+) -> Callable[[Any, Any], AbstractContextManager[None]]:
+    if not is_enabled:
+        return lambda args, kwargs: nullcontext()
+    return lambda args, kwargs: checking_call(call, function, (*args, *kwargs.values()))
 
 
 def wraps(function: F, wrapper: Callable[..., Any]) -> F:
@@ -168,7 +220,7 @@ def is_async(function: Callable[..., object]) -> bool:
 
 
 @contextmanager
-def _current(lease: BaseLease) -> Iterator[None]:
+def as_current(lease: BaseLease) -> Iterator[None]:
     outer = _leases.get()
     _leases.set((*outer, lease))
     try:
@@ -177,8 +229,8 @@ def _current(lease: BaseLease) -> Iterator[None]:
         _leases.set(outer)
 
 
-def _view(kind: type[C], client: BaseClient | None) -> C:
+def view(kind: type[C], client: BaseClient | None) -> C:
     """Returns the blocking or the asyncio API of a client. Both use the same session."""
-    view = kind.__new__(kind)
-    view._native = (client or default_client())._native
-    return view
+    api = kind.__new__(kind)
+    api._own_native = (client or default_client())._native
+    return api

@@ -5,9 +5,11 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Callable, TypeVar
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Callable, Literal, TypeVar, overload
 
 from . import _native
+from ._advice import check_django
 from ._base import (
     RETRY_DELAY,
     Acquisitions,
@@ -18,9 +20,11 @@ from ._base import (
     log_rejoin,
 )
 from ._blocks import Block, BlockExit, Blocks
+from ._discarded import watch
 from ._errors import Cancelled, LockBusy, LockkeeperError, LockLost
 from ._log import logger
-from ._options import check_callback, check_finished
+from ._options import acquire_options, check_callback, check_finished
+from ._self_wait import guarded
 from ._types import Duration, Event, QueuePosition
 from ._users import current_user
 from ._wait import Cancellation, background_wait, wait
@@ -84,6 +88,7 @@ class Lock(Lease, BaseLock):
 
         Raises `LockLost` if the lock was lost, and `UnknownOutcome` if no server responded.
         """
+        self._use.caller = None
         if self._hold.state != "released":
             wait(self._hold.release())
 
@@ -92,7 +97,7 @@ class Lock(Lease, BaseLock):
         call = self._hold.reenter()
         try:
             lock = Lock(wait(call))
-            lock._is_unscoped = True
+            lock._is_unscoped, lock._use.options = True, self._use.options
             return lock
         except BaseException:
             call.abort()
@@ -142,6 +147,7 @@ class LockRequest:
         options: dict[str, Any],
         on_wait: Callable[[QueuePosition], object] | None,
         cancel: Cancellation | None,
+        warn_in_transaction: bool = True,
     ) -> None:
         if on_wait is not None:
             check_callback("on_wait", on_wait, allow_async=False)
@@ -149,19 +155,26 @@ class LockRequest:
         self._options = options
         self._on_wait = on_wait
         self._cancel = cancel
+        self._warns = warn_in_transaction
         self._blocks: Blocks[Lock] = Blocks()
         self._acquisitions: Acquisitions[Lock] = Acquisitions()
 
-    def acquire(self) -> Lock:
-        """Waits for the lock. It stays held until `release` is called here or on the result."""
-        return self._acquire(self._options, self._cancel, is_unscoped=True)
+    @overload
+    def acquire(self, blocking: Literal[True] = True) -> Lock: ...
+
+    @overload
+    def acquire(self, blocking: bool) -> Lock | None: ...
+
+    def acquire(self, blocking: bool = True) -> Lock | None:
+        """Waits for the lock. It stays held until `release` is called here or on the result.
+
+        With `blocking=False`, the call is the same as `try_acquire`.
+        """
+        return self._acquire_unscoped(blocking, sys._getframe().f_back)
 
     def try_acquire(self) -> Lock | None:
         """Acquires the lock without queueing. Returns None if the lock is busy."""
-        try:
-            return self._acquire({**self._options, "timeout": 0}, self._cancel, is_unscoped=True)
-        except LockBusy:
-            return None
+        return self._acquire_unscoped(False, sys._getframe().f_back)
 
     def release(self) -> None:
         """Releases the current thread's latest `acquire` or `try_acquire`, like `Lock.release`.
@@ -232,21 +245,36 @@ class LockRequest:
         *,
         is_unscoped: bool = False,
         is_leader: bool = False,
+        caller: FrameType | None = None,
     ) -> Lock:
         client, user = self._client._start(), current_user()
         session = client.session_id
-        call = client.acquire(options, self._on_wait is not None)
+        if self._warns and not is_leader:
+            check_django("lock")
+        on_wait = guarded(client, options, self._on_wait, cancel)
+        call = client.acquire(options, on_wait is not None)
         try:
-            lock = Lock(wait(call, cancel, self._on_wait))
+            lock = Lock(wait(call, cancel, on_wait))
+            lock._use.options = options
             if not is_leader:
                 self._client._check_outer_locks(session, lock._hold, user)
             if is_unscoped:
                 self._acquisitions.push(user, lock)
+                watch(lock, caller)
             return lock
         except BaseException as error:
             if (cleanup := self._client._withdraw(call, error)) is not None:
                 wait(cleanup)
             raise
+
+    def _acquire_unscoped(self, blocking: bool, caller: FrameType | None) -> Lock | None:
+        options = acquire_options(self._options, blocking)
+        try:
+            return self._acquire(options, self._cancel, is_unscoped=True, caller=caller)
+        except LockBusy:
+            if blocking:
+                raise
+            return None
 
     def _campaign(self, stop: Cancellation) -> Lock | None:
         """Waits for the lock, and retries after temporary errors. Returns None when stopped."""

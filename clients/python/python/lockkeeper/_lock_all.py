@@ -5,10 +5,12 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Any, Callable
 
+from ._advice import check_django
 from ._base import BaseClient, BaseLockAll
 from ._errors import LockkeeperError
 from ._lock import Lock
 from ._options import check_callback
+from ._self_wait import guarded
 from ._types import QueuePosition
 from ._users import current_user
 from ._wait import Cancellation, wait
@@ -25,12 +27,14 @@ class LockAllRequest(BaseLockAll):
         options: dict[str, Any],
         on_wait: Callable[[QueuePosition], object] | None,
         cancel: Cancellation | None,
+        warn_in_transaction: bool = True,
     ) -> None:
         if on_wait is not None:
             check_callback("on_wait", on_wait, allow_async=False)
         super().__init__(client, options)
         self._on_wait = on_wait
         self._cancel = cancel
+        self._warns = warn_in_transaction
 
     def __enter__(self) -> dict[str, Lock]:
         self._claim()
@@ -54,11 +58,14 @@ class LockAllRequest(BaseLockAll):
     def _acquire(self, exits: ExitStack[bool | None]) -> list[Lock]:
         client, user = self._client._start(), current_user()
         session = client.session_id
-        call = client.acquire_all(self._options, self._on_wait is not None)
+        if self._warns:
+            check_django("lock_all")
+        on_wait = guarded(client, self._options, self._on_wait, self._cancel)
+        call = client.acquire_all(self._options, on_wait is not None)
         # If the entry of one lock fails, the later ones have no exit of their own.
         exits.callback(call.abort)
         try:
-            holds = wait(call, self._cancel, self._on_wait)
+            holds = wait(call, self._cancel, on_wait)
             locks = [self._adopt(Lock(hold)) for hold in holds]
             self._client._check_outer_locks(session, locks[0]._hold, user)
             return locks

@@ -6,6 +6,7 @@ import enum
 import inspect
 import re
 import string
+import warnings
 import weakref
 from datetime import date, datetime, timezone
 from typing import Any, Callable, Union
@@ -19,15 +20,27 @@ transparent: weakref.WeakSet[Callable[..., object]] = weakref.WeakSet()
 
 
 class _Formatter(string.Formatter):
+    has_changed_date = False
+
     def convert_field(self, value: Any, conversion: str | None) -> Any:
         value = value.value if isinstance(value, enum.Enum) else value
         # Equal objects of other types can have different texts, which would be different locks.
         if not isinstance(value, (str, int, UUID, date)):
             kind = type(value).__name__
             raise TypeError(f"a name cannot contain a {kind}; use an attribute, as in {{order.id}}")
-        if isinstance(value, datetime) and value.tzinfo is not None:
-            value = value.astimezone(timezone.utc)
-        return super().convert_field(value, conversion)
+        return value if conversion is None else super().convert_field(_in_utc(value), conversion)
+
+    def format_field(self, value: Any, format_spec: str) -> str:
+        text = format(utc := _in_utc(value), format_spec)
+        if utc is not value and format_spec:
+            with_local_date = datetime.combine(value.date(), utc.timetz())
+            self.has_changed_date |= format(with_local_date, format_spec) != text
+        return text
+
+
+def _in_utc(value: Any) -> Any:
+    has_zone = isinstance(value, datetime) and value.tzinfo is not None
+    return value.astimezone(timezone.utc) if has_zone else value
 
 
 def namer(name: Name, function: Callable[..., object]) -> Callable[..., str]:
@@ -50,7 +63,16 @@ def namer(name: Name, function: Callable[..., object]) -> Callable[..., str]:
             values = {**_bind_through_wrapper(inner, name, args, kwargs), **values}
         for field in fields - values.keys():
             raise TypeError(f"{name!r} uses {{{field}}}, but the call has no such argument")
-        return _Formatter().vformat(name, (), values)
+        formatter = _Formatter()
+        text = formatter.vformat(name, (), values)
+        if formatter.has_changed_date:
+            warnings.warn(
+                f"{name!r} formats a datetime in UTC, where it has another date, so two local days "
+                "can share a name and one day can have two; pass a date, or a datetime in UTC",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+        return text
 
     return name_of
 

@@ -7,12 +7,14 @@ import json
 from typing import Any, Callable, TypeVar, overload
 
 from . import _native
+from ._advice import check_django, check_interval_replay
 from ._base import BaseAttempt, BaseClient, BaseInterrupted, can_wait, check_resolution, done_of
 from ._errors import LockkeeperError
 from ._json import encode_result
 from ._lock import Lease
 from ._options import check_callback, check_finished
 from ._results import converter
+from ._self_wait import guarded
 from ._types import Done, QueuePosition, Resolution
 from ._users import current_user
 from ._wait import Cancellation, wait
@@ -113,6 +115,7 @@ class OnceRequest:
         options: dict[str, Any],
         on_wait: Callable[[QueuePosition], object] | None,
         cancel: Cancellation | None,
+        warn_in_transaction: bool = True,
     ) -> None:
         if on_wait is not None:
             check_callback("on_wait", on_wait, allow_async=False)
@@ -120,6 +123,7 @@ class OnceRequest:
         self._options = options
         self._on_wait = on_wait
         self._cancel = cancel
+        self._warns = warn_in_transaction
 
     @overload
     def run(
@@ -127,6 +131,7 @@ class OnceRequest:
         work: Callable[[Attempt], object],
         *,
         resolve: Callable[[Interrupted], Resolution] | None = None,
+        on_replay: Callable[[Done], object] | None = None,
         result_type: type[T],
     ) -> T: ...
 
@@ -136,6 +141,7 @@ class OnceRequest:
         work: Callable[[Attempt], object],
         *,
         resolve: Callable[[Interrupted], Resolution] | None = None,
+        on_replay: Callable[[Done], object] | None = None,
         result_type: object = Any,
     ) -> Any: ...
 
@@ -144,11 +150,13 @@ class OnceRequest:
         work: Callable[[Attempt], object],
         *,
         resolve: Callable[[Interrupted], Resolution] | None = None,
+        on_replay: Callable[[Done], object] | None = None,
         result_type: object = Any,
     ) -> Any:
         """Runs `work(attempt)` unless the job has run, and returns the result decoded from JSON.
 
         With `result_type`, the result is converted to that type, for the first caller too.
+        `on_replay` receives the earlier run if this call returns its result instead of running.
 
         If `work` raises an exception, the key becomes interrupted. For an interrupted key, `run`
         raises `RunInterrupted`, or calls `resolve`, which returns `Done(result)` or `AGAIN`.
@@ -156,11 +164,17 @@ class OnceRequest:
         check_callback("work", work, allow_async=False)
         if resolve is not None:
             check_callback("resolve", resolve, allow_async=False)
+        if on_replay is not None:
+            check_callback("on_replay", on_replay, allow_async=False)
         convert = converter(self._options["key"], result_type)
         begun = self.begin()
         if isinstance(begun, Interrupted):
             begun = _resolve(begun, resolve)
         if isinstance(begun, Done):
+            if on_replay is not None:
+                check_finished("on_replay", on_replay(begun))
+            elif self._options["every"] is not None:
+                check_interval_replay(self._options["key"])
             return convert(begun.result)
         begun._is_unscoped = False
         with begun as attempt:
@@ -175,9 +189,12 @@ class OnceRequest:
         """Acquires the key's lock and returns the state of the key."""
         client = self._client._start()
         session = client.session_id
-        call = client.begin(self._options, self._on_wait is not None)
+        if self._warns:
+            check_django("once")
+        on_wait = guarded(client, self._options, self._on_wait, self._cancel)
+        call = client.begin(self._options, on_wait is not None)
         try:
-            begun = wait(call, self._cancel, self._on_wait)
+            begun = wait(call, self._cancel, on_wait)
             if isinstance(begun, _native.Hold):
                 self._client._check_outer_locks(session, begun, current_user())
                 return Interrupted(begun) if begun.interrupted else Attempt(begun)

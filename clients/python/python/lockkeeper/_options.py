@@ -77,6 +77,13 @@ def lock_options(
     }
 
 
+def acquire_options(options: dict[str, Any], blocking: bool) -> dict[str, Any]:
+    # Other libraries take a timeout in this position.
+    if not isinstance(blocking, bool):
+        raise TypeError("blocking must be True or False; pass a timeout to lock()")
+    return options if blocking else {**options, "timeout": 0}
+
+
 def set_options(
     names: Iterable[str], timeout: Duration | None, purpose: str, max_hold: Duration | None
 ) -> dict[str, Any]:

@@ -15,6 +15,7 @@ import threading
 import weakref
 from concurrent.futures import Future
 from contextvars import ContextVar
+from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from . import _native
@@ -134,9 +135,14 @@ class Use:
     request: weakref.ref[Any] | None = None
     # Whether a task is waiting for the cluster to record the attempt's outcome.
     is_recording = False
+    # The function that called `acquire`, until it ends. This keeps its variables alive.
+    caller: FrameType | None = None
+    has_caller_raised = False
 
     def __init__(self, hold: _native.Hold, *, is_job: bool) -> None:
         self.hold, self.is_job = hold, is_job
+        # The options of the request, unless the lock is always exclusive.
+        self.options: dict[str, Any] = {}
         self.assign(current_user())
         _uses.add(self)
 
@@ -152,9 +158,12 @@ class Use:
         """Records that the caller has entered a block on the hold."""
         self.assign(current_user())
         self.user.blocks.add(self)
+        self.caller = None
 
     def is_unused(self) -> bool:
         """Whether no work can depend on the hold, once its `Lock` or `Attempt` is unreachable."""
+        if self.has_caller_raised and self.hold.state == "lost":
+            return True
         has_request = self.request is not None and self.request() is not None
         return self.user.has_failed or (self.user.has_ended and not has_request)
 

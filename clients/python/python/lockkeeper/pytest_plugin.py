@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from . import _default
 from ._client import Client
 from .testing import Server
 
@@ -14,11 +13,10 @@ from .testing import Server
 @pytest.fixture
 def lockkeeper_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     """A new server for one test. `LOCKKEEPER_URL`, and therefore each decorator, refers to it."""
+    # This makes `monkeypatch` restore the original value, even if the test sets the variable too.
+    monkeypatch.setenv("LOCKKEEPER_URL", "")
     with Server() as server:
-        monkeypatch.setenv("LOCKKEEPER_URL", server.url)
         yield server
-        if (client := _default.clients.pop(server.url, None)) is not None:
-            client.close(drain=0)
 
 
 @pytest.fixture

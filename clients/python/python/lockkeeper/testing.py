@@ -10,19 +10,32 @@ import tempfile
 import time
 from pathlib import Path
 
+from . import _default
+from ._base import test_servers
 from ._binary import find_binary
 from ._users import open_uses
+from ._wait import wait
 
 __all__ = ["Server"]
 
 _TIMEOUT = 60.0
 _POLL_INTERVAL = 0.005
+# Its input ends when the test process does, even without exit handlers.
+_WATCHDOG = 'read -r line; kill -9 "$1"; rm -rf "$2"'
+
+# The running servers, oldest first, each with the value of `LOCKKEEPER_URL` that it has replaced.
+_replaced: dict[Server, str | None] = {}
 
 
 class Server:
-    """A server process with its own data and a free loopback port. Use it in a `with` statement."""
+    """A server process with its own data and a free loopback port. Use it in a `with` statement.
+
+    Until it is closed, `LOCKKEEPER_URL` refers to it. So do the decorators, and all clients that
+    were created without a URL.
+    """
 
     url: str
+    _watchdog: subprocess.Popen[bytes] | None = None
 
     def __init__(self) -> None:
         self._binary = find_binary()
@@ -39,7 +52,17 @@ class Server:
                 env=self._environment,
             )
         try:
+            self._watchdog = subprocess.Popen(
+                ["/bin/sh", "-c", _WATCHDOG, "sh", str(self._process.pid), self._directory.name],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                start_new_session=True,
+            )
             self.url = self._wait_for_url()
+            test_servers[self.url] = {}
+            _replaced[self] = os.environ.get("LOCKKEEPER_URL")
+            os.environ["LOCKKEEPER_URL"] = self.url
         except BaseException:
             self.close()
             raise
@@ -72,16 +95,36 @@ class Server:
             time.sleep(_POLL_INTERVAL)
 
     def close(self) -> None:
-        """Stops the server and deletes its data."""
-        self._process.kill()
-        self._process.wait()
-        self._directory.cleanup()
+        """Stops the server, deletes its data, and restores `LOCKKEEPER_URL`."""
+        try:
+            if self in _replaced:
+                self._detach_clients()
+        finally:
+            for process in filter(None, (self._watchdog, self._process)):
+                with process:
+                    process.kill()
+            self._directory.cleanup()
 
     def __enter__(self) -> Server:
         return self
 
     def __exit__(self, *exception: object) -> None:
         self.close()
+
+    def _detach_clients(self) -> None:
+        previous = _replaced.pop(self)
+        # Servers can be closed in any order.
+        _replaced.update({it: previous for it, url in _replaced.items() if url == self.url})
+        if os.environ.get("LOCKKEEPER_URL") == self.url:
+            if previous is None:
+                del os.environ["LOCKKEEPER_URL"]
+            else:
+                os.environ["LOCKKEEPER_URL"] = previous
+        clients = list(test_servers.pop(self.url).values())
+        if (default := _default.clients.pop(self.url, None)) is not None:
+            clients.append(default._own_native)
+        for client in clients:
+            wait(client.close(0))
 
     def _wait_for_url(self) -> str:
         deadline = time.monotonic() + _TIMEOUT

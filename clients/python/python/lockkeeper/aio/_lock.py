@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Coroutine
-from typing import TYPE_CHECKING, Any, Callable, TypeVar
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Callable, Literal, TypeVar, overload
 
 from .. import _native
 from .._base import (
@@ -18,10 +19,12 @@ from .._base import (
     log_rejoin,
 )
 from .._blocks import Block, BlockExit, Blocks
+from .._discarded import watch
 from .._errors import LockBusy, LockkeeperError, LockLost
 from .._internals import current_gather, has_failed, returns_coroutine
 from .._log import logger
-from .._options import check_callback, check_finished
+from .._options import acquire_options, check_callback, check_finished
+from .._self_wait import guarded
 from .._types import Event, QueuePosition
 from .._users import User, current_user
 from ._supervisor import Supervisor
@@ -86,6 +89,7 @@ class Lock(Lease, BaseLock):
 
         Raises `LockLost` if the lock was lost, and `UnknownOutcome` if no server responded.
         """
+        self._use.caller = None
         if self._hold.state != "released":
             await wait(self._hold.release())
 
@@ -95,7 +99,7 @@ class Lock(Lease, BaseLock):
 
     async def _reenter(self) -> Lock:
         lock = Lock(await wait(self._hold.reenter()))
-        lock._is_unscoped = True
+        lock._is_unscoped, lock._use.options = True, self._use.options
         return lock
 
     async def __aenter__(self) -> Lock:
@@ -161,15 +165,24 @@ class LockRequest:
     # These methods identify their task when they are called, because `wait_for` and `shield` can
     # run the coroutine in another task.
 
+    @overload
+    def acquire(self, blocking: Literal[True] = True) -> Coroutine[Any, Any, Lock]: ...
+
+    @overload
+    def acquire(self, blocking: bool) -> Coroutine[Any, Any, Lock | None]: ...
+
     @returns_coroutine
-    def acquire(self) -> Coroutine[Any, Any, Lock]:
-        """Waits for the lock. It stays held until `release` is called here or on the result."""
-        return self._acquire_unscoped(self._options, current_user())
+    def acquire(self, blocking: bool = True) -> Coroutine[Any, Any, Lock | None]:
+        """Waits for the lock. It stays held until `release` is called here or on the result.
+
+        With `blocking=False`, the call is the same as `try_acquire`.
+        """
+        return self._acquire_unscoped(blocking, current_user(), sys._getframe().f_back)
 
     @returns_coroutine
     def try_acquire(self) -> Coroutine[Any, Any, Lock | None]:
         """Acquires the lock without queueing. Returns None if the lock is busy."""
-        return self._try_acquire(current_user())
+        return self._acquire_unscoped(False, current_user(), sys._getframe().f_back)
 
     @returns_coroutine
     def release(self) -> Coroutine[Any, Any, None]:
@@ -220,9 +233,11 @@ class LockRequest:
     async def _acquire(self, options: dict[str, Any], user: User) -> Lock:
         client = self._client._start()
         session = client.session_id
-        call = client.acquire(options, self._on_wait is not None)
+        on_wait = guarded(client, options, self._on_wait)
+        call = client.acquire(options, on_wait is not None)
         try:
-            lock = Lock(await wait(call, self._on_wait))
+            lock = Lock(await wait(call, on_wait))
+            lock._use.options = options
             self._client._check_outer_locks(session, lock._hold, user)
             return lock
         except BaseException as error:
@@ -230,20 +245,22 @@ class LockRequest:
                 await wait(cleanup)
             raise
 
-    async def _acquire_unscoped(self, options: dict[str, Any], user: User) -> Lock:
-        lock = await self._acquire(options, user)
+    async def _acquire_unscoped(
+        self, blocking: bool, user: User, caller: FrameType | None
+    ) -> Lock | None:
+        try:
+            lock = await self._acquire(acquire_options(self._options, blocking), user)
+        except LockBusy:
+            if blocking:
+                raise
+            return None
         self._acquisitions.push(user, lock)
+        watch(lock, caller)
         if user is not current_user() and (gather := current_gather()) is not None:
             # If another child fails, the caller never learns that it has the lock.
             hold = lock._hold
             gather.add_done_callback(lambda done: hold.abandon() if has_failed(done) else None)
         return lock
-
-    async def _try_acquire(self, user: User) -> Lock | None:
-        try:
-            return await self._acquire_unscoped({**self._options, "timeout": 0}, user)
-        except LockBusy:
-            return None
 
     async def _release(self, user: User) -> None:
         await self._acquisitions.pop(user, self._options["name"]).release()

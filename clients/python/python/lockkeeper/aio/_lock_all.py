@@ -8,6 +8,7 @@ from typing import Any, Callable
 from .._base import BaseClient, BaseLockAll
 from .._errors import LockkeeperError
 from .._options import check_callback
+from .._self_wait import guarded
 from .._types import QueuePosition
 from .._users import current_user
 from ._lock import Lock
@@ -54,11 +55,12 @@ class LockAllRequest(BaseLockAll):
     async def _acquire(self, exits: AsyncExitStack[bool | None]) -> list[Lock]:
         client, user = self._client._start(), current_user()
         session = client.session_id
-        call = client.acquire_all(self._options, self._on_wait is not None)
+        on_wait = guarded(client, self._options, self._on_wait)
+        call = client.acquire_all(self._options, on_wait is not None)
         # If the entry of one lock fails, the later ones have no exit of their own.
         exits.callback(call.abort)
         try:
-            holds = await wait(call, self._on_wait)
+            holds = await wait(call, on_wait)
             locks = [self._adopt(Lock(hold)) for hold in holds]
             self._client._check_outer_locks(session, locks[0]._hold, user)
             return locks

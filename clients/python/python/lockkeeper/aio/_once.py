@@ -8,11 +8,13 @@ from collections.abc import AsyncIterator, Awaitable
 from typing import Any, Callable, TypeVar, Union, overload
 
 from .. import _native
+from .._advice import check_interval_replay
 from .._base import BaseAttempt, BaseClient, BaseInterrupted, can_wait, check_resolution, done_of
 from .._errors import LockkeeperError
 from .._json import encode_result
 from .._options import check_callback, check_finished
 from .._results import converter
+from .._self_wait import guarded
 from .._types import Done, QueuePosition, Resolution
 from .._users import current_user
 from ._lock import Lease
@@ -157,6 +159,7 @@ class OnceRequest:
         work: Callable[[Attempt], object],
         *,
         resolve: Resolver | None = None,
+        on_replay: Callable[[Done], object] | None = None,
         result_type: type[T],
     ) -> T: ...
 
@@ -166,6 +169,7 @@ class OnceRequest:
         work: Callable[[Attempt], object],
         *,
         resolve: Resolver | None = None,
+        on_replay: Callable[[Done], object] | None = None,
         result_type: object = Any,
     ) -> Any: ...
 
@@ -174,11 +178,13 @@ class OnceRequest:
         work: Callable[[Attempt], object],
         *,
         resolve: Resolver | None = None,
+        on_replay: Callable[[Done], object] | None = None,
         result_type: object = Any,
     ) -> Any:
         """Runs `work(attempt)` unless the job has run, and returns the result decoded from JSON.
 
         With `result_type`, the result is converted to that type, for the first caller too.
+        `on_replay` receives the earlier run if this call returns its result instead of running.
 
         If `work` raises an exception or is cancelled, the key becomes interrupted. For an
         interrupted key, `run` raises `RunInterrupted`, or calls `resolve`, which returns
@@ -187,11 +193,17 @@ class OnceRequest:
         check_callback("work", work, allow_async=True)
         if resolve is not None:
             check_callback("resolve", resolve, allow_async=True)
+        if on_replay is not None:
+            check_callback("on_replay", on_replay, allow_async=True)
         convert = converter(self._options["key"], result_type)
         begun = await self.begin()
         if isinstance(begun, Interrupted):
             begun = await _resolve(begun, resolve)
         if isinstance(begun, Done):
+            if on_replay is not None:
+                await resolved(on_replay(begun))
+            elif self._options["every"] is not None:
+                check_interval_replay(self._options["key"])
             return convert(begun.result)
         begun._is_unscoped = False
         async with begun as attempt:
@@ -206,9 +218,10 @@ class OnceRequest:
         """Acquires the key's lock and returns the state of the key."""
         client = self._client._start()
         session = client.session_id
-        call = client.begin(self._options, self._on_wait is not None)
+        on_wait = guarded(client, self._options, self._on_wait)
+        call = client.begin(self._options, on_wait is not None)
         try:
-            begun = await wait(call, self._on_wait)
+            begun = await wait(call, on_wait)
             if isinstance(begun, _native.Hold):
                 self._client._check_outer_locks(session, begun, current_user())
                 return Interrupted(begun) if begun.interrupted else Attempt(begun)

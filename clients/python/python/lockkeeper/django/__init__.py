@@ -1,35 +1,33 @@
 """Locks and run-once jobs around a Django transaction.
 
 Each function acquires the lock, opens a transaction, checks the fencing token in the database, and
-commits before it releases the lock. Add `"lockkeeper.django"` to `INSTALLED_APPS`.
+commits before it releases the lock. A nested call uses a savepoint, and its lock or job ends with
+the outermost transaction. Add `"lockkeeper.django"` to `INSTALLED_APPS`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Callable, Generic, TypeVar, cast
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import TYPE_CHECKING, Any, Callable, Generic, TypeVar
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.transaction import TransactionManagementError
+from django.http.response import HttpResponseBase
 
 from .. import _decorators
+from .._base import BaseAttempt, BaseClient
 from .._client import Client
-from .._decorators import F, current_attempt, current_lock, is_async, wraps
+from .._decorators import F, JobDefinition, as_current, is_async, split_lock_options, wraps
 from .._default import default_client
-from .._errors import LockkeeperError
 from .._lock import Lock
-from .._names import Name
-from .._once import Attempt, Interrupted
-from .._options import check_completed, check_finished
+from .._names import Name, namer
+from .._options import check_finished, set_options
+from .._scope import check_fence_mode
+from .._scoped_job import ScopedJob
 from .._types import Duration
-from ._transactions import (
-    check_committable,
-    check_preconditions,
-    fenced,
-    request_transactions,
-    store_token,
-)
+from ._transactions import current_scope
+from ._views import outside_request_transactions, routed_view
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -37,6 +35,11 @@ if TYPE_CHECKING:
 __all__ = ["lock", "lock_all", "locked", "once"]
 
 T = TypeVar("T")
+
+_VIEW_ERROR = (
+    "once cannot store an HTTP response; move the work into a function that returns data, decorate "
+    "that function, and call it from the view"
+)
 
 
 class _Block(Generic[T]):
@@ -65,11 +68,9 @@ def lock(
     """Returns a context manager for a transaction under an exclusive lock."""
 
     def block() -> Iterator[Lock]:
-        check_preconditions(using, fence)
-        locks = client or default_client()
-        request = locks.lock(name, timeout=timeout, max_hold=max_hold, purpose=purpose)
-        with request as held, fenced([held], using, fence):
-            yield held
+        options = {"timeout": timeout, "max_hold": max_hold, "purpose": purpose}
+        with _holding(client, [name], options, using, fence) as held:
+            yield held[name]
 
     return _Block(contextmanager(block)())
 
@@ -87,10 +88,9 @@ def lock_all(
     """Like `lock`, for one transaction under several locks."""
 
     def block() -> Iterator[dict[str, Lock]]:
-        check_preconditions(using, fence)
-        locks = client or default_client()
-        request = locks.lock_all(names, timeout=timeout, max_hold=max_hold, purpose=purpose)
-        with request as held, fenced([held[name] for name in sorted(held)], using, fence):
+        options = {"timeout": timeout, "max_hold": max_hold, "purpose": purpose}
+        unique = set_options(names, timeout, purpose, max_hold)["names"]
+        with _holding(client, unique, options, using, fence) as held:
             yield held
 
     return _Block(contextmanager(block)())
@@ -104,17 +104,19 @@ def locked(
     **options: Unpack[_decorators.LockOptions],
 ) -> Callable[[F], F]:
     """Like `lockkeeper.locked`, and runs the function in a transaction."""
-    if options.get("shared") and fence:
-        raise TypeError("shared holders would fence each other out; pass fence=False")
+    check_fence_mode(options, fence)
+    client, request = split_lock_options(options)
 
     def decorate(function: F) -> F:
-        def work(*args: Any, **kwargs: Any) -> Any:
-            with request_transactions(using), fenced([current_lock()], using, fence):
+        name_of = _namer(name, function)
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            name, view = name_of(*args, **kwargs), routed_view(function, args)
+            block = _holding(client, [name], request, using, fence, is_function=True)
+            with outside_request_transactions(view), block:
                 return check_finished("the function", function(*args, **kwargs))
 
-        return _guard(
-            function, _decorators.locked(name, **options)(wraps(function, work)), using, fence
-        )
+        return _exempt(wraps(function, call))
 
     return decorate
 
@@ -130,53 +132,60 @@ def once(
 ) -> Callable[[F], F]:
     """Like `lockkeeper.once`, and commits the function's transaction before the job completes.
 
-    Set `retry_after_rollback` if the function has no effect outside the transaction. An exception
-    from it then lets the next call run the job, instead of leaving the key interrupted.
+    Set `retry_after_rollback` if the function has no effect outside the transaction. A rollback
+    then lets the next call run the job, instead of leaving the key interrupted.
     """
-
-    def fenced_resolve(run: Interrupted, *args: Any, **kwargs: Any) -> object:
-        assert resolve is not None
-        if fence:
-            # This commits first, so that no earlier attempt can commit after the lookup.
-            store_token(run.key, run.token, using)
-        return resolve(run, *args, **kwargs)
+    job = ScopedJob(JobDefinition(resolve, options), using, fence, retry_after_rollback)
 
     def decorate(function: F) -> F:
-        def work(*args: Any, **kwargs: Any) -> Any:
-            attempt, may_have_effect = cast(Attempt, current_attempt()), False
-            try:
-                with request_transactions(using), fenced([attempt], using, fence):
-                    may_have_effect = not retry_after_rollback
-                    attempt._is_in_transaction = True
-                    check_completed(result := function(*args, **kwargs))
-                    if not attempt._hold.open:
-                        raise TransactionManagementError("the job ended its attempt; rolling back")
-                    check_committable(using)
-                    attempt.check()
-                    may_have_effect = True
-            except Exception:
-                if not may_have_effect and attempt._hold.open:
-                    with suppress(LockkeeperError):
-                        attempt.undone()
-                raise
-            attempt._is_in_transaction = False
-            return result
+        key_of = _namer(key, function)
 
-        job = _decorators.once(key, resolve=fenced_resolve if resolve else None, **options)
-        return _guard(function, job(wraps(function, work)), using, fence)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            def work(attempt: BaseAttempt) -> object:
+                if isinstance(result := function(*args, **kwargs), HttpResponseBase):
+                    raise TypeError(_VIEW_ERROR)
+                if not attempt._hold.open:
+                    raise TransactionManagementError("the job ended its attempt; rolling back")
+                return result
+
+            view = routed_view(function, args)
+            # Another decorator may turn the result into a response.
+            if view is call:
+                raise TypeError(_VIEW_ERROR)
+            with outside_request_transactions(view), current_scope(using, fence) as scope:
+                return job.call(scope, key_of(*args, **kwargs), work, args, kwargs)
+
+        return _exempt(wraps(function, call))
 
     return decorate
 
 
-def _guard(function: F, decorated: Callable[..., Any], using: str, fence: bool) -> F:
+@contextmanager
+def _holding(
+    client: BaseClient | None,
+    names: list[str],
+    options: dict[str, Any],
+    using: str,
+    fence: bool,
+    *,
+    is_function: bool = False,
+) -> Iterator[dict[str, Lock]]:
+    with current_scope(using, fence) as scope:
+        client = client or default_client()
+        scope.acquire(client, names, options)
+        owners = [scope.find(client, name) for name in names]
+        current = as_current(owners[0]) if is_function else nullcontext()
+        with current, scope.block(owners, using, fence, is_function=is_function):
+            yield dict(zip(names, owners))
+
+
+def _namer(name: Name, function: Callable[..., object]) -> Callable[..., str]:
     if is_async(function):
         raise TypeError("Django's transactions are synchronous; use sync_to_async on the result")
+    return namer(name, function)
 
-    def call(*args: Any, **kwargs: Any) -> Any:
-        check_preconditions(using, fence)
-        return decorated(*args, **kwargs)
 
-    view = wraps(function, call)
+def _exempt(view: F) -> F:
     for alias in connections:
         view = transaction.non_atomic_requests(alias)(view)
     return view

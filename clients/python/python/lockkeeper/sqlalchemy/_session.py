@@ -1,0 +1,95 @@
+"""Operations on a SQLAlchemy session that depend on its driver or on asyncio."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from typing import Any
+
+from sqlalchemy import Connection, inspect
+from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy.orm import Session, SessionTransactionOrigin
+from sqlalchemy.util import concurrency
+
+
+def can_await() -> bool:
+    """Whether the caller runs in the greenlet through which SQLAlchemy supports asyncio."""
+    return "greenlet" in sys.modules and concurrency.in_greenlet()
+
+
+def connections_of(session: Session) -> set[Connection]:
+    """Returns the connections that the session's transaction has used, without opening one."""
+    transaction = session.get_transaction()
+    if transaction is None:
+        return set()
+    # The public attribute is new in SQLAlchemy 2.1.7.
+    if hasattr(transaction, "connections"):
+        return set(transaction.connections)
+    return {it[0] for it in transaction._connections.values()}
+
+
+def connect(session: Session, using: Any) -> Connection:
+    """Returns a connection with a transaction that ends when the session's does."""
+    is_external = isinstance(session.get_bind(using), Connection)
+    if is_external and session.join_transaction_mode not in ("control_fully", "create_savepoint"):
+        raise InvalidRequestError(
+            "the session is bound to a Connection, which may commit after the lock is released. "
+            'Bind it to the Engine, or set join_transaction_mode="create_savepoint" in a test'
+        )
+    connection = session.connection({"mapper": using})
+    if connection.dialect.name == "sqlite":
+        # The driver defers BEGIN, without which releasing a savepoint would commit.
+        if not _has_written(connection):
+            connection.exec_driver_sql("BEGIN")
+    elif _is_autocommit(connection):
+        raise InvalidRequestError("a lock needs a transaction, but the session uses AUTOCOMMIT")
+    return connection
+
+
+def refresh(session: Session) -> None:
+    """Writes pending changes, and discards the values that were read before a lock was acquired."""
+    session.flush()
+    aio = sys.modules.get("sqlalchemy.ext.asyncio")
+    # An asyncio session cannot load an expired attribute on access.
+    objects = list(session) if aio is not None and aio.async_session(session) else []
+    loaded = [(it, _loaded_attributes(it)) for it in objects]
+    session.expire_all()
+    for instance, names in loaded:
+        if not names <= _loaded_attributes(instance):
+            # An object whose row was deleted stays expired.
+            with contextlib.suppress(InvalidRequestError):
+                session.refresh(instance, names)
+
+
+def return_idle_connections(session: Session) -> None:
+    """Ends a transaction that began implicitly, and is known to have only read."""
+    transaction = session.get_nested_transaction() or session.get_transaction()
+    if transaction is None or transaction.origin is not SessionTransactionOrigin.AUTOBEGIN:
+        return
+    has_changes = session.new or session.dirty or session.deleted
+    if not has_changes and not any(map(_has_written, connections_of(session))):
+        expires, session.expire_on_commit = session.expire_on_commit, False
+        try:
+            session.commit()
+        finally:
+            session.expire_on_commit = expires
+
+
+def _loaded_attributes(instance: Any) -> set[str]:
+    state = inspect(instance)
+    return {name for name in state.dict if name in state.mapper.attrs}
+
+
+def _has_written(connection: Connection) -> bool:
+    if connection.dialect.name == "postgresql":
+        return connection.exec_driver_sql("SELECT txid_current_if_assigned()").scalar() is not None
+    driver: Any = connection.connection.driver_connection
+    return connection.dialect.name != "sqlite" or bool(driver.in_transaction)
+
+
+def _is_autocommit(connection: Connection) -> bool:
+    driver: Any = connection.connection.dbapi_connection
+    try:
+        return connection.dialect.detect_autocommit_setting(driver)
+    except (AttributeError, NotImplementedError):
+        return getattr(driver, "autocommit", False) is True
