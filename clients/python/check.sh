@@ -17,7 +17,13 @@ PATH=$out/venv/bin:$PATH
 export LOCKKEEPER_BIN PATH PYTHONDONTWRITEBYTECODE=1 MYPY_CACHE_DIR="$out/mypy"
 
 cd "$here"
-quietly pytest -p no:cacheprovider tests
+# The tests mostly wait, so two groups run at once.
+frameworks=(tests/test_{django,frameworks,nesting,sqlalchemy}.py)
+quietly pytest -p no:cacheprovider "${frameworks[@]}" &
+status=0
+quietly pytest -p no:cacheprovider tests "${frameworks[@]/#/--ignore=}" || status=$?
+wait "$!"
+[ "$status" = 0 ] || exit "$status"
 
 cd "$here/../../examples/python-payments"
 quietly pytest -p no:cacheprovider

@@ -47,7 +47,11 @@ prepare 3.15 "${PYTHON_NEWEST:-}" "$(pinned pytest)" "$(pinned anyio)" "$(pinned
 [ "${1:-}" != --build-only ] || exit 0
 
 export PYTHONDONTWRITEBYTECODE=1
+pids=() status=0
 for python in "${interpreters[@]}"; do
-    quietly "$python" -m pytest -p no:cacheprovider \
-        "$here"/tests/test_aio*.py "$here"/tests/test_{shutdown,decorators,hold_limit,results}.py
+    quietly "$python" -m pytest -p no:cacheprovider "$here"/tests/test_aio*.py \
+        "$here"/tests/test_{shutdown,decorators,hold_limit,results,self_wait}.py &
+    pids+=("$!")
 done
+for pid in "${pids[@]}"; do wait "$pid" || status=$?; done
+[ "$status" = 0 ]
