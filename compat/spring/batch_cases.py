@@ -32,6 +32,7 @@ class Night:
             command += ["--trucks.cron=#{@cron}", f"--spring.profiles.active={profiles}"]
             command += ["--spring.lifecycle.timeout-per-shutdown-phase=1s"]
             command += ["--spring.main.allow-bean-definition-overriding=true"]
+            command += ["--spring.main.keep-alive=true"]
             command += [f"--spring.threads.virtual.enabled={'virtual' in profiles}"]
             self.sites[name] = self.services.start_site(name, [*command, f"--lockkeeper.ttl={ttl}"])
         for name in names:

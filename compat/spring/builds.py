@@ -42,7 +42,7 @@ def jars(boot: str, is_full: bool = False) -> list[str]:
     pom = HERE / "pom.xml"
     listing = OUTPUT / f"jars-{boot}-{is_full}-{digest([pom.read_bytes()])}"
     if not listing.exists():
-        batch = "batch-jdbc" if boot >= "4" else "batch"
+        batch = "batch-jdbc" if boot >= "4" else "batch" if boot in VERSIONS else "jdbc"
         command = ["mvn", "-B", "-q", "-f", str(pom), f"-Dboot={boot}", f"-Dbatch={batch}"]
         command += ["org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath"]
         subprocess.run(

@@ -104,10 +104,14 @@ class Services(contextlib.ExitStack):
         return servers
 
     def lockkeeper(self, *arguments: str) -> Any:
-        """Returns a command's JSON output, or an empty dictionary if it failed."""
+        """Returns a command's JSON output, or an empty dictionary if it failed or has none."""
         command = [self.server, "--url", self.url, "-o", "json", *arguments]
         result = subprocess.run(command, capture_output=True, timeout=60, check=False)
-        return json.loads(result.stdout or "{}") if result.returncode == 0 else {}
+        return (
+            json.loads(result.stdout)
+            if result.stdout.startswith(b"{") and result.returncode == 0
+            else {}
+        )
 
     def start_site(self, name: str, command: list[str], **options: Any) -> Process:
         """Starts an application. Clearing `links[name]` partitions it from the servers."""

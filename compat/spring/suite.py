@@ -17,7 +17,7 @@ from services import Services
 
 SHORT = [
     (takeover, NEWEST, "sigterm", "during", "sync"),
-    (takeover, OLDEST, "freeze-checkpoint", "during", "async,timestamp"),
+    (takeover, OLDEST, "freeze-checkpoint", "during", "partitions,timestamp"),
 ]
 
 

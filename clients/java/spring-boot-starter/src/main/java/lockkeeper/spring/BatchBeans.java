@@ -1,12 +1,16 @@
 package lockkeeper.spring;
 
 import java.lang.reflect.Modifier;
+import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
+import java.util.stream.Stream;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.aopalliance.intercept.MethodInvocation;
 import org.springframework.aop.framework.Advised;
+import org.springframework.aop.framework.AopProxyUtils;
 import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.core.PriorityOrdered;
 
@@ -24,16 +28,29 @@ final class BatchBeans implements BeanPostProcessor, PriorityOrdered {
     private static final Foreign OPERATOR = Foreign.type(PACKAGE + "launch.JobOperator");
     private static final Set<String> LAUNCHES =
         Set.of("run", "start", "restart", "startNextInstance");
-    private static final MethodInterceptor LAUNCH = BatchBeans::launch;
     private static final MethodInterceptor GUARD = BatchRepositoryAdvice::outsideTransaction;
+
+    private final ObjectProvider<Instance> instance;
+    private final MethodInterceptor launch = this::launch;
+
+    BatchBeans(ObjectProvider<Instance> instance) {
+        this.instance = instance;
+    }
 
     @Override
     public Object postProcessAfterInitialization(Object bean, String name) {
         if (REPOSITORY.isTypeOf(bean)) {
-            return advise(bean, GUARD, BatchRepositoryAdvice::insideTransaction);
+            return guard(proxyOf(bean));
         }
-        return LAUNCHER.isTypeOf(bean) || OPERATOR.isTypeOf(bean) ? advise(bean, LAUNCH, null)
-            : bean;
+        if (!LAUNCHER.isTypeOf(bean) && !OPERATOR.isTypeOf(bean)) {
+            return bean;
+        }
+        guardRepositoryOf(bean);
+        Advised proxy = proxyOf(bean);
+        if (proxy.indexOf(launch) < 0) {
+            proxy.addAdvice(0, launch);
+        }
+        return proxy;
     }
 
     /** Other post-processors can depend on the repository. */
@@ -42,25 +59,46 @@ final class BatchBeans implements BeanPostProcessor, PriorityOrdered {
         return LOWEST_PRECEDENCE;
     }
 
-    private static Object advise(Object bean, MethodInterceptor outer, MethodInterceptor inner) {
-        Advised proxy;
-        if (bean instanceof Advised advised && !advised.isFrozen()) {
-            proxy = advised;
-        } else {
-            ProxyFactory factory = new ProxyFactory(bean);
-            factory.setProxyTargetClass(!Modifier.isFinal(bean.getClass().getModifiers()));
-            proxy = (Advised) factory.getProxy();
+    /** The default launcher and operator of Batch 5.1 have repositories that are not beans. */
+    private static void guardRepositoryOf(Object user) {
+        Foreign target =
+            new Foreign(Objects.requireNonNullElse(AopProxyUtils.getSingletonTarget(user), user));
+        if (target.field("jobRepository").value() instanceof Advised repository) {
+            guard(repository);
         }
-        if (proxy.indexOf(outer) < 0) {
-            proxy.addAdvice(0, outer);
-            Optional.ofNullable(inner).ifPresent(proxy::addAdvice);
-        }
-        return proxy;
+        Optional.ofNullable(target.field("jobLauncher").value())
+            .ifPresent(BatchBeans::guardRepositoryOf);
     }
 
-    private static Object launch(MethodInvocation invocation) throws Throwable {
-        JobRun run = CurrentLock.run();
-        return run != null && LAUNCHES.contains(invocation.getMethod().getName())
-            ? run.batch.launch(invocation) : invocation.proceed();
+    private static Advised guard(Advised repository) {
+        boolean isGuarded = Stream.iterate((Object) repository, Advised.class::isInstance,
+            AopProxyUtils::getSingletonTarget).anyMatch(it -> ((Advised) it).indexOf(GUARD) >= 0);
+        if (!isGuarded) {
+            repository.addAdvice(0, GUARD);
+            repository.addAdvice(1, (MethodInterceptor) BatchRepositoryAdvice::retrySerializable);
+            repository.addAdvice((MethodInterceptor) BatchRepositoryAdvice::insideTransaction);
+        }
+        return repository;
+    }
+
+    private static Advised proxyOf(Object bean) {
+        if (bean instanceof Advised advised && !advised.isFrozen()) {
+            return advised;
+        }
+        ProxyFactory factory = new ProxyFactory(bean);
+        factory.setProxyTargetClass(!Modifier.isFinal(bean.getClass().getModifiers()));
+        return (Advised) factory.getProxy();
+    }
+
+    private Object launch(MethodInvocation invocation) throws Throwable {
+        if (!LAUNCHES.contains(invocation.getMethod().getName())) {
+            return invocation.proceed();
+        }
+        if (CurrentLock.run() != null) {
+            return CurrentLock.run().batch.launch(invocation);
+        }
+        JobRun owner = LaunchThreads.findOwner(instance.getObject().runs);
+        return owner == null ? invocation.proceed()
+            : CurrentLock.within(owner.frame(), () -> owner.batch.launch(invocation));
     }
 }

@@ -6,6 +6,7 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.Condition;
 import java.util.concurrent.locks.ReentrantLock;
 import java.util.stream.Stream;
@@ -22,7 +23,7 @@ import org.apache.commons.logging.LogFactory;
  */
 final class BatchExecution {
     private static final Log LOG = LogFactory.getLog(RunOnce.class);
-    private static final Foreign JOBS =
+    static final Foreign JOBS =
         Foreign.type(BatchBeans.PACKAGE + "scope.context.JobSynchronizationManager");
     private static final Foreign STEPS =
         Foreign.type(BatchBeans.PACKAGE + "scope.context.StepSynchronizationManager");
@@ -211,8 +212,9 @@ final class BatchExecution {
     void awaitEnd() throws InterruptedException {
         lock.lock();
         try {
-            while (thread != null || !hasEnded && !isStopped) {
-                changed.await();
+            while (thread != null || !hasEnded && !isStopped && job().isRunning()) {
+                // A job with a repository of its own sends no signal.
+                changed.await(1, TimeUnit.SECONDS);
             }
             while (!steps.isEmpty() || openTransactions > 0) {
                 if (!isStopped) {

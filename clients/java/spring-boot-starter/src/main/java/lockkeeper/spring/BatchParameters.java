@@ -6,10 +6,12 @@ import java.time.Instant;
 import java.time.LocalDateTime;
 import java.time.ZoneId;
 import java.time.ZonedDateTime;
+import java.time.format.DateTimeFormatter;
 import java.util.Date;
 import java.util.HashSet;
 import java.util.LinkedHashMap;
 import java.util.List;
+import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
@@ -30,14 +32,24 @@ record BatchParameters(Foreign all) {
         text -> Instant.ofEpochSecond(Long.parseLong(text)),
         text -> Instant.now().plusNanos(Long.parseLong(text) - System.nanoTime()),
         text -> ZonedDateTime.parse(text).toInstant(),
+        text -> ZonedDateTime.parse(text,
+            DateTimeFormatter.ofPattern("EEE MMM dd HH:mm:ss zzz yyyy", Locale.US)).toInstant(),
         text -> LocalDateTime.parse(text.replace(' ', 'T')).atZone(ZoneId.systemDefault())
             .toInstant());
 
     /** Returns the values that identify a job instance, by name. */
     Map<String, Object> identifying() {
+        return values(false);
+    }
+
+    Object value(String name) {
+        return values(true).get(name);
+    }
+
+    private Map<String, Object> values(boolean includesAll) {
         Map<String, Object> values = new TreeMap<>();
         byName().forEach((name, parameter) -> {
-            if (Boolean.TRUE.equals(
+            if (includesAll || Boolean.TRUE.equals(
                     parameter.call(isSet() ? "identifying" : "isIdentifying").value())) {
                 values.put(name, parameter.call(isSet() ? "value" : "getValue").value());
             }
@@ -49,10 +61,10 @@ record BatchParameters(Foreign all) {
         return List.of(jobName, identifying());
     }
 
-    /** Returns the names of the identifying parameters that differ from {@code other}'s. */
+    /** Returns the names of the parameters that differ from {@code other}'s. */
     Set<String> differences(BatchParameters other) {
-        Map<String, Object> own = identifying();
-        Map<String, Object> theirs = other.identifying();
+        Map<String, Object> own = values(true);
+        Map<String, Object> theirs = other.values(true);
         return Stream.concat(own.keySet().stream(), theirs.keySet().stream())
             .filter(name -> !Objects.equals(own.get(name), theirs.get(name)))
             .collect(Collectors.toCollection(TreeSet::new));
@@ -60,7 +72,7 @@ record BatchParameters(Foreign all) {
 
     /** Returns whether a parameter was read from the clock after {@code start}. */
     boolean isTimestamp(String name, Instant start) {
-        Object value = identifying().get(name);
+        Object value = value(name);
         String text = String.valueOf(value instanceof Date date ? (Object) date.getTime() : value);
         return TIME_FORMATS.stream().anyMatch(format -> {
             try {

@@ -1,8 +1,11 @@
 package lockkeeper.spring;
 
+import java.sql.SQLException;
 import java.util.Set;
 import org.aopalliance.intercept.MethodInvocation;
 import org.springframework.aop.ProxyMethodInvocation;
+import org.springframework.core.NestedExceptionUtils;
+import org.springframework.dao.PessimisticLockingFailureException;
 
 /**
  * Routes the calls of a job repository. Every launcher and step uses the repository, so this is the
@@ -50,6 +53,30 @@ final class BatchRepositoryAdvice {
             run.batch.observe(new BatchRecord(new Foreign(result)));
         }
         return result;
+    }
+
+    /**
+     * Batch creates executions in serializable transactions. Jobs that one scheduler would launch
+     * in turn conflict there when several instances launch them at once.
+     */
+    static Object retrySerializable(MethodInvocation invocation) throws Throwable {
+        if (!invocation.getMethod().getName().matches("(create|getLastJobExecution).*")
+                || CurrentLock.run() == null) {
+            return invocation.proceed();
+        }
+        Backoff backoff = new Backoff(CurrentLock.run().job.timeout());
+        while (true) {
+            try {
+                return ((ProxyMethodInvocation) invocation).invocableClone().proceed();
+            } catch (RuntimeException error) {
+                boolean isRolledBack = error instanceof PessimisticLockingFailureException
+                    || NestedExceptionUtils.getMostSpecificCause(error) instanceof SQLException sql
+                        && "40001".equals(sql.getSQLState());
+                if (!isRolledBack || !backoff.pause()) {
+                    throw error;
+                }
+            }
+        }
     }
 
     /** Marks an execution in the transaction that creates it, so that no crash separates them. */

@@ -4,15 +4,24 @@ import java.util.Arrays;
 import java.util.List;
 import java.util.Map;
 import java.util.Queue;
+import java.util.concurrent.CancellationException;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Future;
 import org.aopalliance.intercept.MethodInvocation;
+import org.apache.commons.logging.LogFactory;
 
 /** The Batch jobs of one {@link JobRun}. Without Spring Batch, it stays empty. */
 final class BatchRun {
     private final JobRun run;
     private final BatchTakeover takeover;
     private final Queue<BatchExecution> executions = new ConcurrentLinkedQueue<>();
+    /** Keeps the executions reachable, because {@link BatchExecution} does not. */
+    private final Queue<BatchRecord> records = new ConcurrentLinkedQueue<>();
+    /** The calls on other threads that may still start executions. */
+    private final Queue<Future<?>> calls = new ConcurrentLinkedQueue<>();
     /** The last execution of each job instance. */
     private final Map<Object, BatchRecord> latest = new ConcurrentHashMap<>();
     /** The errors of launches, by their arguments. The method may only have logged them. */
@@ -54,8 +63,17 @@ final class BatchRun {
         arguments.stream().filter(BatchBeans.JOB::isTypeOf).map(Foreign::new)
             .forEach(job -> jobs.put(job.call("getName").toString(), job));
         rejections.remove(arguments);
+        var end = new CompletableFuture<Void>();
+        include(end);
         try {
-            return invocation.proceed();
+            Foreign result = new Foreign(invocation.proceed());
+            if (result.has("getJobInstance") && BatchExecution.of(result) == null
+                    && !result.call("getJobInstance").isNull()) {
+                LogFactory.getLog(RunOnce.class).warn("Cannot stop or resume the Batch job of "
+                    + run.job.name() + "; declare its JobRepository as a bean");
+                observe(new BatchRecord(result));
+            }
+            return result.value();
         } catch (AlreadyCompleted completed) {
             return invocation.getMethod().getReturnType() == Long.class ? completed.record.id()
                 : completed.record.execution().value();
@@ -65,7 +83,13 @@ final class BatchRun {
                 rejections.put(arguments, error);
             }
             throw error;
+        } finally {
+            end.complete(null);
         }
+    }
+
+    void include(Future<?> call) {
+        calls.add(call);
     }
 
     /** Returns the parameters that a launch must use to continue this scheduled time's instance. */
@@ -73,7 +97,9 @@ final class BatchRun {
             throws InterruptedException {
         Object instance = requested.instanceOf(name);
         if (!latest.containsKey(instance) && !launching.containsKey(instance)) {
-            BatchRecord earlier = takeover.find(repository, name, requested, () -> job(name));
+            BatchRecord earlier = retried(repository, name, requested);
+            earlier = earlier != null ? earlier
+                : takeover.find(repository, name, requested, () -> job(name));
             if (earlier != null) {
                 latest.put(earlier.instance(), earlier);
             }
@@ -86,7 +112,26 @@ final class BatchRun {
         return launching.getOrDefault(instance, requested);
     }
 
+    /**
+     * Handles the method's own retry with a new timestamp. With takeovers, it returns the failed
+     * instance to restart, so that a successor finds only one. Otherwise, the new one replaces it.
+     */
+    private BatchRecord retried(Foreign repository, String name, BatchParameters requested) {
+        for (BatchRecord failed : latest.values()) {
+            if (failed.is("FAILED") && failed.jobName().equals(name)
+                    && takeover.isSameWork(failed, requested, job(name))) {
+                if (run.job.takesOver() && !BatchSteps.isInMemory(repository)) {
+                    BatchSteps.requireReliableCheckpoints(repository, failed, job(name));
+                    return failed;
+                }
+                latest.remove(failed.instance());
+            }
+        }
+        return null;
+    }
+
     void observe(BatchRecord record) {
+        records.add(record);
         latest.put(record.instance(), record);
         launching.values().remove(record.parameters());
         executions.add(new BatchExecution(record, CurrentLock.frame()));
@@ -95,13 +140,24 @@ final class BatchRun {
     /** Waits for all executions. An interrupt stops them, and stays pending. */
     void awaitEnd(boolean stops) {
         boolean isInterrupted = Thread.interrupted();
-        while (!executions.isEmpty()) {
+        while (!executions.isEmpty() || !calls.isEmpty()) {
             try {
                 if (stops || isInterrupted) {
                     executions.forEach(BatchExecution::stop);
+                    if (calls.stream().anyMatch(call -> !call.isDone())) {
+                        rejections.put(calls, new CancellationException("the run was stopped"));
+                    }
+                    calls.clear();
                 }
-                executions.element().awaitEnd();
-                executions.remove();
+                if (!calls.isEmpty()) {
+                    calls.element().get();
+                    calls.remove();
+                } else if (!executions.isEmpty()) {
+                    executions.element().awaitEnd();
+                    executions.remove();
+                }
+            } catch (ExecutionException impossible) {
+                throw new AssertionError(impossible);
             } catch (InterruptedException interrupt) {
                 isInterrupted = true;
             }
@@ -133,6 +189,7 @@ final class BatchRun {
     /** Drops all references to the executions, because {@link BatchExecution} refers to the run. */
     void clear() {
         latest.clear();
+        records.clear();
         rejections.clear();
         jobs.clear();
         takeover.clear();

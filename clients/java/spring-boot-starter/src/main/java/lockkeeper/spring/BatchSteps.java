@@ -2,6 +2,8 @@ package lockkeeper.spring;
 
 import java.util.Map;
 import org.springframework.aop.framework.AopProxyUtils;
+import org.springframework.aop.scope.ScopedObject;
+import org.springframework.beans.factory.support.ScopeNotActiveException;
 
 /**
  * Detects steps that Spring Batch would restart from a wrong checkpoint. Batch has no accessors for
@@ -19,6 +21,19 @@ final class BatchSteps {
         if (!job.has("getStep") || isInMemory(repository)) {
             return;
         }
+        try {
+            check(repository, earlier, job);
+        } catch (ScopeNotActiveException hasJobScopedStep) {
+            BatchExecution.JOBS.call("register", earlier.execution());
+            try {
+                check(repository, earlier, job);
+            } finally {
+                BatchExecution.JOBS.call("release");
+            }
+        }
+    }
+
+    private static void check(Foreign repository, BatchRecord earlier, Foreign job) {
         for (BatchRecord execution : earlier.steps()) {
             String name = execution.execution().call("getStepName").toString();
             Foreign step = execution.is("COMPLETED") ? new Foreign(null) : find(job, name);
@@ -40,6 +55,7 @@ final class BatchSteps {
     private static Foreign find(Foreign job, String name) {
         for (Foreign candidate : job.call("getStepNames").list()) {
             Foreign step = job.call("getStep", candidate);
+            step = step.value() instanceof ScopedObject ? step.call("getTargetObject") : step;
             Foreign worker = step.field("partitionHandler").field("step");
             if (name.equals(candidate.toString())) {
                 return step;

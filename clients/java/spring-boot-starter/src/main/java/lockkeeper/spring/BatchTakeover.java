@@ -59,6 +59,10 @@ final class BatchTakeover {
             if (found == null) {
                 return null;
             }
+            if (found.is("STOPPED") && run.followsFailure) {
+                throw new IllegalStateException("not resuming " + found + ", which was stopped on "
+                    + "purpose. To resume it, call the @RunOnce method directly");
+            }
             // The fencing token as a parameter deliberately starts one instance for each attempt.
             boolean startsOver = !found.is("COMPLETED")
                 && requested.identifying().values().stream().anyMatch(this::isToken);
@@ -67,8 +71,8 @@ final class BatchTakeover {
                 LOG.info("Resuming " + found + " for " + run.job.name());
             }
             // Attempts that started over have replaced their predecessors' instances.
-            candidates.removeIf(it -> it.parameters().differences(found.parameters()).stream()
-                .allMatch(parameter -> isToken(requested.identifying().get(parameter))));
+            candidates.removeIf(it -> it.instance().equals(found.instance())
+                || startsOver && isSameWork(it, requested, job.get()));
             matchedJobs.add(name);
             return startsOver ? null : found;
         } finally {
@@ -108,17 +112,20 @@ final class BatchTakeover {
         return candidates;
     }
 
-    /** Finds the instance that differs only in parameters that are new in every launch. */
+    /** Whether a launch differs only in parameters that are new in every launch. */
+    boolean isSameWork(BatchRecord earlier, BatchParameters requested, Foreign job) {
+        return requested.differences(earlier.parameters()).stream().allMatch(name ->
+            requested.isTimestamp(name, start) || isToken(requested.value(name))
+                || requested.incrementedBy(job).contains(name));
+    }
+
     private BatchRecord match(List<BatchRecord> candidates, String name, BatchParameters requested,
             Supplier<Foreign> job) {
         if (candidates.isEmpty()) {
             return null;
         }
-        Set<String> incremented = requested.incrementedBy(job.get());
         for (BatchRecord candidate : candidates) {
-            if (requested.differences(candidate.parameters()).stream().allMatch(parameter ->
-                    incremented.contains(parameter) || requested.isTimestamp(parameter, start)
-                        || isToken(requested.identifying().get(parameter)))) {
+            if (isSameWork(candidate, requested, job.get())) {
                 return candidate;
             }
         }
@@ -129,8 +136,8 @@ final class BatchTakeover {
         BatchRecord last = candidates.get(candidates.size() - 1);
         throw new IllegalStateException("cannot continue " + last + ", because the parameters "
             + requested.differences(last.parameters()) + " have changed, and a new job instance "
-            + "could repeat its work. Derive identifying parameters from "
-            + "CurrentLock.scheduledAt(), and make the others non-identifying");
+            + "could repeat its work. Make the same launches in every attempt, and derive unique "
+            + "parameters from CurrentLock.scheduledAt()");
     }
 
     private boolean isToken(Object value) {

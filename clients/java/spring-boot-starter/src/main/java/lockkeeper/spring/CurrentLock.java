@@ -25,6 +25,10 @@ public final class CurrentLock {
         }
     }
 
+    interface Work {
+        Object call() throws Throwable;
+    }
+
     private CurrentLock() { }
 
     /**
@@ -79,10 +83,14 @@ public final class CurrentLock {
     }
 
     static Object proceed(MethodInvocation invocation, Lease lease, JobRun run) throws Exception {
+        return within(new Frame(lease, run == null ? run() : run, frame()), invocation::proceed);
+    }
+
+    static Object within(Frame frame, Work work) throws Exception {
         Frame outer = FRAMES.get();
-        FRAMES.set(new Frame(lease, run == null ? run() : run, frame()));
+        FRAMES.set(frame);
         try {
-            return invocation.proceed();
+            return work.call();
         } catch (Exception | Error error) {
             throw error;
         } catch (Throwable other) {

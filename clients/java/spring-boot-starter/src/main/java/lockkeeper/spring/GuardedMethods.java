@@ -57,6 +57,7 @@ final class GuardedMethods implements BeanPostProcessor {
 
     @Override
     public Object postProcessAfterInitialization(Object bean, String beanName) {
+        LaunchThreads.followAsyncCalls(bean);
         Class<?> type = AopProxyUtils.ultimateTargetClass(bean);
         // A scoped proxy only forwards to its target, which is a bean of its own.
         if (bean instanceof ScopedObject || !AnnotationUtils.isCandidateClass(type,

@@ -1,23 +1,36 @@
 package lockkeeper.spring;
 
+import jakarta.persistence.EntityManagerFactory;
+import jakarta.persistence.PersistenceException;
+import java.sql.Connection;
+import java.sql.SQLException;
 import java.util.ArrayList;
-import java.util.BitSet;
 import java.util.Collection;
+import java.util.Collections;
+import java.util.HashMap;
 import java.util.Iterator;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
+import java.util.WeakHashMap;
+import java.util.function.UnaryOperator;
 import java.util.stream.Collectors;
 import java.util.stream.IntStream;
+import org.apache.commons.logging.LogFactory;
 import org.hibernate.CacheMode;
 import org.hibernate.Hibernate;
+import org.hibernate.LockMode;
 import org.hibernate.Session;
-import org.hibernate.bytecode.enhance.spi.LazyPropertyInitializer;
+import org.hibernate.SessionBuilder;
 import org.hibernate.collection.spi.PersistentCollection;
+import org.hibernate.engine.spi.CollectionEntry;
 import org.hibernate.engine.spi.EntityEntry;
+import org.hibernate.engine.spi.SessionFactoryImplementor;
 import org.hibernate.engine.spi.SessionImplementor;
-import org.hibernate.metamodel.mapping.JdbcMapping;
+import org.hibernate.event.spi.EventType;
+import org.hibernate.event.spi.InitializeCollectionEventListener;
+import org.hibernate.exception.SQLGrammarException;
 import org.hibernate.persister.entity.EntityPersister;
 import org.hibernate.type.CollectionType;
 import org.hibernate.type.ComponentType;
@@ -25,162 +38,244 @@ import org.hibernate.type.Type;
 import org.springframework.dao.OptimisticLockingFailureException;
 
 /**
- * Refreshes the entities of a Hibernate session whose rows have changed. They stay managed, so the
- * caller's references and lazy associations keep working. A change that the caller has not yet
- * saved is kept, or reported if it conflicts with the database.
+ * Copies the attributes that have changed in the database into a Hibernate session's entities. A
+ * change that the caller has not yet saved is kept, or reported if it conflicts.
+ *
+ * <p>{@code Session.refresh} is unsuitable: it discards unsaved changes, and replaces the
+ * collections and embedded objects that the caller may still refer to.
  */
 final class HibernateContext {
     private static final int BATCH_SIZE = 500;
+    /** The collections that had all their elements. A fetch join can select only some. */
+    private static final Set<CollectionEntry> COMPLETE =
+        Collections.synchronizedSet(Collections.newSetFromMap(new WeakHashMap<>()));
 
     private final SessionImplementor session;
+    private final HibernateValues values;
     private final String method;
+    private final List<Cached> deleted = new ArrayList<>();
 
-    /** An entity with the values that were loaded, and those that it has now. */
-    private record Cached(Object entity, Object id, EntityPersister persister, Object[] loaded,
-            Object[] current, BitSet unsaved, BitSet outdated) { }
+    /** An entity, the values that were loaded, and the stored values that differ, by index. */
+    private record Cached(Object entity, EntityEntry entry, Object[] loaded,
+            Map<Integer, Object> newer) {
+        EntityPersister persister() {
+            return entry.getPersister();
+        }
 
-    private HibernateContext(SessionImplementor session, String method) {
-        this.session = session;
+        Type type(int at) {
+            return persister().getPropertyTypes()[at];
+        }
+
+        /** Omits the attributes that Hibernate adds for composite IDs and back references. */
+        IntStream attributes() {
+            return IntStream.range(0, loaded.length).filter(at ->
+                !persister().getPropertyNames()[at].equals("_identifierMapper")
+                    && !persister().getPropertyNames()[at].endsWith("Backref"));
+        }
+    }
+
+    HibernateContext(Object session, String method) {
+        this.session = (SessionImplementor) session;
         this.method = method;
+        values = new HibernateValues(this.session);
     }
 
-    static void refresh(Object session, String method) {
-        new HibernateContext((SessionImplementor) session, method).refresh();
+    static void trackLazyLoads(EntityManagerFactory factory) {
+        InitializeCollectionEventListener listener = event -> COMPLETE.add(event.getSession()
+            .getPersistenceContextInternal().getCollectionEntry(event.getCollection()));
+        try {
+            factory.unwrap(SessionFactoryImplementor.class).getEventEngine().getListenerRegistry()
+                .getEventListenerGroup(EventType.INIT_COLLECTION).appendListener(listener);
+        } catch (PersistenceException error) {
+            LogFactory.getLog(WithLock.class).debug("Not a new Hibernate factory", error);
+        }
     }
 
-    private void refresh() {
+    void refresh() {
         List<Cached> all = new ArrayList<>();
-        for (var entry : session.getPersistenceContextInternal().reentrantSafeEntityEntries()) {
-            EntityEntry state = entry.getValue();
-            if (state.isExistsInDatabase() && !state.getStatus().isDeletedOrGone()) {
-                all.add(describe(entry.getKey(), state));
+        for (var pair : session.getPersistenceContextInternal().reentrantSafeEntityEntries()) {
+            EntityEntry entry = pair.getValue();
+            if (entry.isExistsInDatabase() && !entry.getStatus().isDeletedOrGone()) {
+                Object[] loaded = Objects.requireNonNullElseGet(entry.getLoadedState(),
+                    () -> entry.getPersister().getValues(pair.getKey()));
+                all.add(new Cached(pair.getKey(), entry, loaded, new HashMap<>()));
             }
         }
         if (all.isEmpty()) {
             return;
         }
-        List<Cached> deleted = compareWithDatabase(all);
-        all.stream().filter(this::conflicts).forEach(this::reject);
+        // Waiting requests may hold all other connections of the pool.
+        session.doWork(connection -> compare(all, connection));
+        requireDeletedUnchanged();
+        all.forEach(this::requireNoConflict);
+        all.forEach(this::update);
         deleted.forEach(cached -> session.detach(cached.entity));
-        for (Cached cached : all) {
-            if (!cached.outdated.isEmpty() && session.contains(cached.entity)) {
-                session.refresh(cached.entity);
+        // Detaching cascades.
+        all.stream().filter(cached -> !session.contains(cached.entity)).forEach(deleted::add);
+    }
+
+    /** Hibernate would ignore a change to an entity that was detached because its row is gone. */
+    void requireDeletedUnchanged() {
+        for (Cached cached : deleted) {
+            if (cached.attributes().anyMatch(at -> isUnsaved(cached, at))) {
+                throw conflict(cached, "was changed after another transaction deleted it");
             }
         }
-        // A refresh also cascades to entities that were up to date.
-        all.forEach(this::restoreUnsaved);
     }
 
-    private Cached describe(Object entity, EntityEntry entry) {
-        EntityPersister persister = entry.getPersister();
-        Object[] current = persister.getValues(entity);
-        Object[] loaded = Objects.requireNonNullElse(entry.getLoadedState(), current).clone();
-        BitSet unsaved = new BitSet();
-        for (int at = 0; at < current.length; at++) {
-            Type type = persister.getPropertyTypes()[at];
-            unsaved.set(at, loaded[at] instanceof PersistentCollection<?> collection
-                ? current[at] != collection || collection.isDirty()
-                    || !isSame(type, collection, collection)
-                : !isSame(type, loaded[at], current[at]));
+    /** Uses a transaction, which PostgreSQL requires for large objects. */
+    private void compare(List<Cached> all, Connection connection) throws SQLException {
+        boolean autoCommits = connection.getAutoCommit();
+        connection.setAutoCommit(false);
+        try {
+            for (var list : all.stream().collect(Collectors.groupingBy(Cached::persister))
+                    .values()) {
+                try {
+                    compareOneType(list, connection);
+                } catch (SQLGrammarException noTable) {
+                    // An entity can be the result type of a native query.
+                    connection.rollback();
+                }
+            }
+        } finally {
+            connection.setAutoCommit(autoCommits);
         }
-        return new Cached(entity, entry.getId(), persister, loaded, current, unsaved, new BitSet());
     }
 
-    /**
-     * Marks the outdated properties, and returns the entities whose rows are gone. The second
-     * session shares the connection, because waiting requests may hold the rest of the pool.
-     */
     @SuppressWarnings({"deprecation", "removal"}) // Hibernate 6 has no replacement.
-    private List<Cached> compareWithDatabase(List<Cached> all) {
-        List<Cached> deleted = new ArrayList<>();
-        try (Session fresh = ((Session) session).sessionWithOptions().connection().openSession()) {
+    private void compareOneType(List<Cached> list, Connection connection) {
+        SessionBuilder options = ((Session) session).sessionWithOptions();
+        try (Session fresh = options.connection(connection).openSession()) {
             fresh.setCacheMode(CacheMode.IGNORE);
             fresh.setDefaultReadOnly(true);
             fresh.setFetchBatchSize(BATCH_SIZE);
-            all.stream().collect(Collectors.groupingBy(Cached::persister)).forEach((type, list) -> {
-                Iterator<?> copies = fresh.byMultipleIds(type.getEntityName())
-                    .withBatchSize(BATCH_SIZE).multiLoad(list.stream().map(Cached::id).toList())
-                    .iterator();
-                for (Cached cached : list) {
-                    Object copy = Hibernate.unproxy(copies.next());
-                    Object[] stored = copy == null ? null : type.getValues(copy);
-                    for (int at = 0; at < cached.loaded.length; at++) {
-                        cached.outdated.set(at, stored == null
-                            || !isSame(type.getPropertyTypes()[at], cached.loaded[at], stored[at]));
-                    }
-                    if (copy == null) {
-                        deleted.add(cached);
-                    }
+            Iterator<?> copies = fresh.byMultipleIds(list.get(0).persister().getEntityName())
+                .withBatchSize(BATCH_SIZE)
+                .multiLoad(list.stream().map(cached -> cached.entry.getId()).toList()).iterator();
+            for (Cached cached : list) {
+                Object copy = Hibernate.unproxy(copies.next());
+                if (copy == null) {
+                    deleted.add(cached);
+                    continue;
                 }
-            });
-        }
-        return deleted;
-    }
-
-    private boolean conflicts(Cached cached) {
-        Type[] types = cached.persister.getPropertyTypes();
-        return !cached.outdated.isEmpty() && cached.unsaved.stream().anyMatch(
-            at -> cached.outdated.get(at) || types[at].isCollectionType()
-                || cached.persister.isVersioned());
-    }
-
-    private void restoreUnsaved(Cached cached) {
-        cached.unsaved.stream().forEach(at -> {
-            boolean isReplaced = cached.persister.getValue(cached.entity, at) != cached.current[at];
-            if (!session.contains(cached.entity)
-                    || isReplaced && cached.persister.getPropertyTypes()[at].isCollectionType()) {
-                reject(cached);
+                Object[] stored = cached.persister().getValues(copy);
+                cached.attributes()
+                    .filter(at -> !values.isSame(cached.type(at), cached.loaded[at], stored[at]))
+                    .forEach(at -> cached.newer.put(at, stored[at]));
             }
-            cached.persister.setValue(cached.entity, at, cached.current[at]);
+        }
+    }
+
+    private void requireNoConflict(Cached cached) {
+        if (cached.attributes().anyMatch(at ->
+                (cached.newer.containsKey(at) || hasNewVersion(cached)) && isUnsaved(cached, at))) {
+            throw conflict(cached, "has unsaved changes, and has also changed in the database");
+        }
+        cached.newer.forEach((at, stored) -> {
+            if (cached.loaded[at] instanceof PersistentCollection<?> own
+                    && stored instanceof Collection<?> elements && !COMPLETE.contains(entryOf(own))
+                    && entryOf(own).getLoadedPersister().isLazy()
+                    && elements.size() > ((Collection<?>) own).size()
+                    && !elements.stream().allMatch(element -> isLoaded(cached, at, element))) {
+                throw conflict(cached, "was fetched without some of its current "
+                    + cached.persister().getPropertyNames()[at] + ", which may be new or filtered");
+            }
         });
     }
 
-    private void reject(Cached cached) {
-        throw new OptimisticLockingFailureException(method + " was not called: the caller has "
-            + "unsaved changes to " + cached.persister.getEntityName() + " " + cached.id
-            + ", whose data has changed since it was read. Change the entity inside the method");
+    private boolean isLoaded(Cached owner, int at, Object element) {
+        return elementType(owner, at).isEntityType()
+            && Hibernate.isInitialized(session.getReference(element));
     }
 
-    /** Compares a loaded value with another. A value that was never loaded cannot be outdated. */
-    private boolean isSame(Type type, Object loaded, Object other) {
-        if (loaded instanceof PersistentCollection<?> collection) {
-            return !collection.wasInitialized()
-                || hasSameElements((CollectionType) type, collection, other);
+    private void update(Cached cached) {
+        cached.newer.forEach((at, stored) -> {
+            Object current = cached.persister().getValue(cached.entity, at);
+            if (current instanceof PersistentCollection<?> own) {
+                replaceElements(own, stored, it -> adopt(elementType(cached, at), it, null));
+            } else if (!cached.type(at).isCollectionType()) {
+                Object value = adopt(cached.type(at), stored, current);
+                cached.persister().setValue(cached.entity, at, value);
+                cached.loaded[at] = cached.type(at).deepCopy(value, session.getFactory());
+            }
+        });
+        if (hasNewVersion(cached) && !cached.entry.isReadOnly()) {
+            LockMode mode = cached.entry.getLockMode();
+            cached.entry.postUpdate(cached.entity, cached.loaded,
+                cached.persister().getVersion(cached.entity));
+            cached.entry.setLockMode(mode);
         }
-        if (loaded == other || loaded == LazyPropertyInitializer.UNFETCHED_PROPERTY) {
-            return true;
-        }
-        if (loaded == null || other == null
-                || other == LazyPropertyInitializer.UNFETCHED_PROPERTY) {
-            return false;
-        }
-        if (type instanceof ComponentType parts) {
-            return IntStream.range(0, parts.getSubtypes().length).allMatch(
-                at -> isSame(parts.getSubtypes()[at], parts.getPropertyValue(loaded, at),
-                    parts.getPropertyValue(other, at)));
-        }
-        // The class of a converted attribute may lack equals().
-        return type.isEqual(loaded, other, session.getFactory())
-            || type instanceof JdbcMapping column && Objects.deepEquals(
-                column.convertToRelationalValue(loaded), column.convertToRelationalValue(other));
     }
 
-    private boolean hasSameElements(CollectionType type, PersistentCollection<?> loaded,
-            Object other) {
-        Type element = type.getElementType(session.getFactory());
-        Object snapshot = Objects.requireNonNullElse(loaded.getStoredSnapshot(), loaded);
-        if (snapshot instanceof Map<?, ?> before && other instanceof Map<?, ?> after) {
-            return before.size() == after.size() && before.entrySet().stream()
-                .allMatch(entry -> isSame(element, entry.getValue(), after.get(entry.getKey())));
+    /** Converts a value of the other session, and reuses an embedded object. */
+    private Object adopt(Type type, Object stored, Object current) {
+        if (stored != null && type.isEntityType()) {
+            Object reference = session.getReference(stored);
+            return Hibernate.isInitialized(stored) ? Hibernate.unproxy(reference) : reference;
         }
-        Collection<?> before =
-            snapshot instanceof Map<?, ?> map ? map.values() : (Collection<?>) snapshot;
-        if (!(other instanceof Collection<?> after) || before.size() != after.size()) {
-            return false;
+        if (stored == null || !(type instanceof ComponentType parts)
+                || stored.getClass().isRecord()) {
+            return stored;
         }
-        Iterator<?> inOrder = after.iterator();
-        return before.stream().allMatch(value -> isSame(element, value, inOrder.next())
-            || after instanceof Set<?>
-                && after.stream().anyMatch(any -> isSame(element, value, any)));
+        Object target = current != null ? current : stored;
+        Object[] fields = parts.getPropertyValues(target);
+        for (int at = 0; at < fields.length; at++) {
+            Type part = parts.getSubtypes()[at];
+            Object value = parts.getPropertyValue(stored, at);
+            if (!(part instanceof CollectionType collection)) {
+                fields[at] = adopt(part, value, fields[at]);
+            } else if (!values.isSame(part, fields[at], value)) {
+                replaceElements((PersistentCollection<?>) fields[at], value,
+                    it -> adopt(collection.getElementType(session.getFactory()), it, null));
+            }
+        }
+        parts.setPropertyValues(target, fields);
+        return target;
+    }
+
+    @SuppressWarnings("unchecked")
+    private void replaceElements(PersistentCollection<?> own, Object stored,
+            UnaryOperator<Object> adopt) {
+        if (stored instanceof Map<?, ?> map) {
+            ((Map<?, ?>) own).clear();
+            map.forEach((key, value) -> ((Map<Object, Object>) own).put(key, adopt.apply(value)));
+        } else {
+            ((Collection<?>) own).clear();
+            ((Collection<Object>) own)
+                .addAll(((Collection<?>) stored).stream().map(adopt).toList());
+        }
+        try {
+            entryOf(own).postInitialize(own, session);
+        } catch (NoSuchMethodError olderHibernate) {
+            new Foreign(entryOf(own)).call("postInitialize", own);
+        }
+        own.clearDirty();
+    }
+
+    private boolean isUnsaved(Cached cached, int at) {
+        Object current = cached.persister().getValue(cached.entity, at);
+        return cached.loaded[at] instanceof PersistentCollection<?> own
+            && (current != own || own.hasQueuedOperations())
+            || !values.isSame(cached.type(at), cached.loaded[at], current);
+    }
+
+    private boolean hasNewVersion(Cached cached) {
+        return cached.persister().isVersioned() && cached.newer
+            .containsKey(cached.persister().getVersionMapping().getVersionAttribute()
+                .getStateArrayPosition());
+    }
+
+    private Type elementType(Cached cached, int at) {
+        return ((CollectionType) cached.type(at)).getElementType(session.getFactory());
+    }
+
+    private CollectionEntry entryOf(PersistentCollection<?> collection) {
+        return session.getPersistenceContextInternal().getCollectionEntry(collection);
+    }
+
+    private RuntimeException conflict(Cached cached, String problem) {
+        return new OptimisticLockingFailureException(cached.persister().getEntityName() + " "
+            + cached.entry.getId() + " " + problem + ". Load and change it inside " + method
+            + ", or set spring.jpa.open-in-view=false");
     }
 }

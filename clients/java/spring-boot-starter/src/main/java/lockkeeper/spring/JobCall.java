@@ -227,10 +227,17 @@ final class JobCall {
     private String work(AttemptLease lease) throws Exception {
         hasStarted.set(true);
         Instant time = lease.scheduledAt().orElse(tick.moment(clock));
-        tick.nextDue = job.cadence() instanceof Interval interval && !interval.isDelay()
-            ? time.plus(interval.period()) : null;
         boolean isUnfinished = hasRun() && record.state() != OnceRecord.State.COMPLETED;
-        new JobRun(instance, job, lease, time, isUnfinished ? record.time() : null).run(invocation);
+        boolean followsFailure = isUnfinished && tick.kind != Tick.Kind.DIRECT
+            && record.state() == OnceRecord.State.FAILED;
+        try {
+            new JobRun(instance, job, lease, time, isUnfinished ? record.time() : null,
+                followsFailure).run(invocation);
+        } finally {
+            if (job.cadence() instanceof Interval interval) {
+                tick.nextDue = (interval.isDelay() ? clock.now() : time).plus(interval.period());
+            }
+        }
         return instance.owner();
     }
 

@@ -22,19 +22,26 @@ final class JobRun {
     final Instant time;
     /** The time of the preceding attempt if that did not complete, and otherwise null. */
     final Instant unfinishedTime;
+    /** Whether a scheduler is repeating an attempt that reported its own failure. */
+    final boolean followsFailure;
     final BatchRun batch;
 
-    private final Thread thread = Thread.currentThread();
+    final Thread thread = Thread.currentThread();
     private volatile boolean wasInterrupted;
 
     JobRun(Instance instance, ScheduledJob job, AttemptLease lease, Instant time,
-            Instant unfinishedTime) {
+            Instant unfinishedTime, boolean followsFailure) {
+        this.followsFailure = followsFailure;
         this.instance = instance;
         this.job = job;
         this.lease = lease;
         this.time = time;
         this.unfinishedTime = unfinishedTime;
         batch = new BatchRun(this);
+    }
+
+    CurrentLock.Frame frame() {
+        return new CurrentLock.Frame(lease, this, null);
     }
 
     boolean isTakeover() {
@@ -46,8 +53,8 @@ final class JobRun {
         try {
             try {
                 batch.prepare();
-                PersistenceContexts.refresh(job.method());
-                CurrentLock.proceed(invocation, lease, this);
+                PersistenceContexts.refreshFor(job.method(),
+                    () -> CurrentLock.proceed(invocation, lease, this));
             } catch (InterruptedException interrupt) {
                 wasInterrupted = true;
                 throw interrupt;

@@ -10,6 +10,7 @@ import lockkeeper.OnceRequest;
 import lockkeeper.RefusedException;
 import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
+import org.springframework.scheduling.support.TaskUtils;
 
 /**
  * Registers a new job, or stands by for a run that began before this instance. It has its own
@@ -56,7 +57,8 @@ record JobStartup(ScheduledJob job, Instance instance, Runnable task, Tick first
             return false;
         }
         LOG.info("Standing by for the run of " + job.name() + " for " + record.time());
-        new Tick(Tick.Kind.STANDBY, record.time()).run(task);
+        new Tick(Tick.Kind.STANDBY, record.time())
+            .run(TaskUtils.decorateTaskWithErrorHandler(task, null, true));
         return true;
     }
 

@@ -74,11 +74,10 @@ record LockedMethod(Method method, String prefix, Expression template, Duration 
         }
         try {
             return lock.call(skipsIfBusy ? Duration.ZERO : timeout, lease -> {
-                if (!isReentry) {
-                    PersistenceContexts.refresh(method);
-                }
                 hasStarted.set(true);
-                Object result = CurrentLock.proceed(invocation, lease, null);
+                Callable<Object> work = () -> CurrentLock.proceed(invocation, lease, null);
+                Object result =
+                    isReentry ? work.call() : PersistenceContexts.refreshFor(method, work);
                 if (result instanceof Future<?> future && !future.isDone()) {
                     throw new IllegalStateException(method.getName()
                         + " returned a future, whose work would continue without the lock");

@@ -70,7 +70,10 @@ public class LockkeeperAutoConfiguration {
 
     @Bean
     SmartInitializingSingleton lockkeeperCommitCheck(ConfigurableListableBeanFactory beans) {
-        return () -> Transactions.checkBeforeCommits(beans);
+        return () -> {
+            Transactions.checkBeforeCommits(beans);
+            PersistenceContexts.prepare(beans);
+        };
     }
 
     @Bean
@@ -93,8 +96,8 @@ public class LockkeeperAutoConfiguration {
 
     @Bean
     @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
-    static BatchBeans lockkeeperBatchBeans() {
-        return new BatchBeans();
+    static BatchBeans lockkeeperBatchBeans(ObjectProvider<Instance> instance) {
+        return new BatchBeans(instance);
     }
 
     /** Runs after the application's own configurers, which may replace the scheduler. */
@@ -140,7 +143,7 @@ public class LockkeeperAutoConfiguration {
         @ConditionalOnMissingBean(name = "lockkeeperHealthIndicator")
         @ConditionalOnProperty(name = "management.health.lockkeeper.enabled", havingValue = "true",
             matchIfMissing = true)
-        LockkeeperHealthIndicator lockkeeperHealthIndicator(Lockkeeper client) {
+        LockkeeperHealthIndicator lockkeeperHealthIndicator(ObjectProvider<Lockkeeper> client) {
             return new LockkeeperHealthIndicator(client);
         }
     }

@@ -7,12 +7,14 @@ import java.util.stream.Stream;
 import lockkeeper.Lockkeeper;
 import lockkeeper.LockkeeperException;
 import org.springframework.beans.factory.FactoryBean;
+import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.context.annotation.Condition;
 import org.springframework.context.annotation.ConditionContext;
 import org.springframework.core.type.AnnotatedTypeMetadata;
 
 /** Creates the indicator that reports whether the cluster can serve the client. */
-record LockkeeperHealthIndicator(Lockkeeper client) implements FactoryBean<Object> {
+record LockkeeperHealthIndicator(ObjectProvider<Lockkeeper> clients)
+        implements FactoryBean<Object> {
     /** The interface in Boot 4 or Boot 3, or null without the Actuator. */
     static final Class<?> TYPE = Stream.of("health.contributor", "actuate.health")
         .map(name -> Foreign.type("org.springframework.boot." + name + ".HealthIndicator"))
@@ -46,6 +48,7 @@ record LockkeeperHealthIndicator(Lockkeeper client) implements FactoryBean<Objec
     }
 
     private Object health() {
+        Lockkeeper client = clients.getObject();
         Foreign health = Foreign.type(TYPE.getPackageName() + ".Health").call("up");
         try {
             client.ping(TIMEOUT);

@@ -1,9 +1,13 @@
 package lockkeeper.spring;
 
+import jakarta.persistence.EntityManagerFactory;
 import java.lang.reflect.Method;
+import java.util.ArrayList;
 import java.util.List;
+import java.util.concurrent.Callable;
 import java.util.concurrent.atomic.AtomicBoolean;
 import org.apache.commons.logging.LogFactory;
+import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.util.ClassUtils;
@@ -17,14 +21,38 @@ final class PersistenceContexts {
         Foreign.type("org.springframework.orm.jpa.EntityManagerHolder");
     private static final Foreign SESSION = Foreign.type("org.hibernate.Session");
     private static final AtomicBoolean HAS_WARNED = new AtomicBoolean();
+    private static final ThreadLocal<List<Runnable>> CHECKS = ThreadLocal.withInitial(List::of);
 
     private PersistenceContexts() { }
 
-    /** Call this after acquiring a lock. An outer transaction's context is not the method's. */
-    static void refresh(Method method) {
-        if (HOLDER.isNull() || Transactions.isActive()) {
-            return;
+    static void prepare(ListableBeanFactory beans) {
+        if (!HOLDER.isNull() && !SESSION.isNull()) {
+            beans.getBeansOfType(EntityManagerFactory.class).values()
+                .forEach(HibernateContext::trackLazyLoads);
         }
+    }
+
+    /** Runs work under a new lock. An outer transaction's context is not the method's. */
+    static Object refreshFor(Method method, Callable<Object> work) throws Exception {
+        if (HOLDER.isNull() || Transactions.isActive()) {
+            return work.call();
+        }
+        List<Runnable> outer = CHECKS.get();
+        CHECKS.set(new ArrayList<>(outer));
+        try {
+            refresh(method);
+            return work.call();
+        } finally {
+            CHECKS.set(outer);
+        }
+    }
+
+    /** Throws if a commit would omit a change. */
+    static void checkBeforeCommit() {
+        CHECKS.get().forEach(Runnable::run);
+    }
+
+    private static void refresh(Method method) {
         for (Object resource
                 : List.copyOf(TransactionSynchronizationManager.getResourceMap().values())) {
             if (!HOLDER.isTypeOf(resource)) {
@@ -32,7 +60,10 @@ final class PersistenceContexts {
             }
             Object context = ((EntityManagerHolder) resource).getEntityManager().getDelegate();
             if (SESSION.isTypeOf(context)) {
-                HibernateContext.refresh(context, ClassUtils.getQualifiedMethodName(method));
+                var cached =
+                    new HibernateContext(context, ClassUtils.getQualifiedMethodName(method));
+                cached.refresh();
+                CHECKS.get().add(cached::requireDeletedUnchanged);
             } else if (!HAS_WARNED.getAndSet(true)) {
                 LogFactory.getLog(WithLock.class).warn("Locked methods can read outdated entities, "
                     + "because only Hibernate's are refreshed. Set spring.jpa.open-in-view=false");

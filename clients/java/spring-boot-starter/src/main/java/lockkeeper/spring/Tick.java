@@ -13,7 +13,7 @@ final class Tick {
     enum Kind {
         /** The application calls the method. The moment is on the local clock. */
         DIRECT,
-        /** The first call of an {@link Interval}. The moment is on the local clock. */
+        /** An {@link Interval} may be due, as at startup. The moment is on the local clock. */
         FIRST,
         /** The job is due at the moment. */
         DUE,

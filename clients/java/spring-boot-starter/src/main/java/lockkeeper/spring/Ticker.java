@@ -10,6 +10,7 @@ import java.util.concurrent.RejectedExecutionException;
 import java.util.concurrent.ScheduledFuture;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.ReentrantLock;
+import java.util.stream.Stream;
 import org.springframework.scheduling.SchedulingAwareRunnable;
 import org.springframework.scheduling.TaskScheduler;
 import org.springframework.scheduling.Trigger;
@@ -20,6 +21,8 @@ final class Ticker extends CompletableFuture<Void>
         implements ScheduledFuture<Void>, SchedulingAwareRunnable {
     /** How many periods a fixed rate makes up for. */
     private static final int BACKLOG_MAX = 100;
+    /** When to ask again if a call did not learn when the job is due. */
+    private static final Duration RECHECK = Duration.ofSeconds(10);
 
     private final TaskScheduler scheduler;
     private final Runnable task;
@@ -28,6 +31,7 @@ final class Ticker extends CompletableFuture<Void>
     private final Trigger trigger;
     private final ClusterClock clock;
     private final ReentrantLock lock = new ReentrantLock();
+    private volatile Tick previous;
     private volatile Tick tick;
     private volatile ScheduledFuture<?> pending;
 
@@ -44,6 +48,7 @@ final class Ticker extends CompletableFuture<Void>
         lock.lock();
         try {
             if (!isCancelled()) {
+                previous = tick == null ? next : tick;
                 tick = next;
                 pending = scheduler.schedule(this, next.moment(clock).plus(lead()));
             }
@@ -60,25 +65,28 @@ final class Ticker extends CompletableFuture<Void>
             hasFailed = false;
         } finally {
             try {
-                submit(new Tick(Tick.Kind.DUE, nextMoment(hasFailed)));
+                submit(next(hasFailed));
             } catch (RejectedExecutionException shutDown) {
                 cancel(false);
             }
         }
     }
 
-    private Instant nextMoment(boolean hasFailed) {
+    private Tick next(boolean hasFailed) {
         Instant last = tick.moment(clock);
         if (!(cadence instanceof Interval interval)) {
-            return trigger.nextExecution(
-                new SimpleTriggerContext(last, last, Instant.now().minus(lead())));
+            return new Tick(Tick.Kind.DUE, trigger.nextExecution(
+                new SimpleTriggerContext(last, last, Instant.now().minus(lead()))));
         }
-        Instant due = tick.nextDue;
-        if (due == null || !due.isAfter(last)) {
-            due = (interval.isDelay() ? clock.now() : last).plus(interval.period());
+        // An asynchronous call reports its result only after this method has run.
+        Instant due = Stream.of(tick.nextDue, previous.nextDue)
+            .filter(time -> time != null && time.isAfter(last)).findFirst().orElse(null);
+        if (due == null && interval.period().compareTo(RECHECK) > 0) {
+            return new Tick(Tick.Kind.FIRST, Instant.now().plus(RECHECK));
         }
         Duration backlog = interval.period().multipliedBy(hasFailed ? 0 : BACKLOG_MAX);
-        return Collections.max(List.of(due, clock.now().minus(backlog)));
+        return new Tick(Tick.Kind.DUE, Collections.max(List.of(clock.now().minus(backlog),
+            due != null ? due : last.plus(interval.period()))));
     }
 
     /** A cron job may read the local date, so both clocks must have reached its moment. */

@@ -109,6 +109,7 @@ record Transactions(boolean allowsOuter) {
         public void beforeCommit(TransactionExecution transaction) {
             if (IS_UNCHECKED.get() == null) {
                 CurrentLock.checkAll();
+                PersistenceContexts.checkBeforeCommit();
             }
         }
     }

@@ -38,13 +38,18 @@ import org.springframework.batch.core.launch.support.TaskExecutorJobOperator;
 import org.springframework.batch.core.partition.support.SimplePartitioner;
 import org.springframework.batch.core.repository.JobRepository;
 import org.springframework.batch.core.repository.support.JdbcJobRepositoryFactoryBean;
+import org.springframework.batch.core.scope.JobScope;
 import org.springframework.batch.core.step.Step;
 import org.springframework.batch.core.step.builder.StepBuilder;
 import org.springframework.batch.infrastructure.item.database.builder.JdbcCursorItemReaderBuilder;
 import org.springframework.batch.infrastructure.support.transaction.ResourcelessTransactionManager;
+import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.beans.factory.annotation.Value;
 import org.springframework.boot.SpringBootVersion;
+import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Scope;
+import org.springframework.context.annotation.ScopedProxyMode;
 import org.springframework.core.io.ClassPathResource;
 import org.springframework.core.task.SimpleAsyncTaskExecutor;
 import org.springframework.core.task.support.TaskExecutorAdapter;
@@ -52,6 +57,8 @@ import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.jdbc.datasource.init.ResourceDatabasePopulator;
 import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.scheduling.annotation.Async;
+import org.springframework.scheduling.annotation.EnableAsync;
 import org.springframework.scheduling.annotation.Scheduled;
 
 /** Runs Batch jobs with a JDBC repository. compat/spring adds PostgreSQL and process faults. */
@@ -75,6 +82,7 @@ class BatchTest extends Applications {
         JobRepository repository;
         JobOperator operator;
         Runnable method;
+        ApplicationContext context;
 
         Site(@Value("${url}") String url) {
             source = new DriverManagerDataSource(url);
@@ -103,10 +111,24 @@ class BatchTest extends Applications {
             return launcher;
         }
 
+        @Bean
+        static JobScope jobScope() {
+            JobScope scope = new JobScope();
+            scope.setAutoProxy(false);
+            return scope;
+        }
+
+        @Bean
+        @Scope(value = "job", proxyMode = ScopedProxyMode.INTERFACES)
+        Step scopedStep() {
+            return step("a");
+        }
+
         JobExecution launch(String tenant, String style) throws Exception {
-            var parameters = new JobParametersBuilder().addString("tenant", tenant);
+            var parameters = new JobParametersBuilder()
+                .addString("tenant", tenant, !style.equals("inbox"));
             switch (style) {
-                case "millis" -> parameters.addLong("at", System.currentTimeMillis());
+                case "millis", "inbox" -> parameters.addLong("at", System.currentTimeMillis());
                 case "date" -> parameters.addDate("at", new Date());
                 case "local" -> parameters.addLocalDateTime("at", LocalDateTime.now());
                 case "text" -> parameters.addString("at", Instant.now().toString());
@@ -119,7 +141,7 @@ class BatchTest extends Applications {
             JobBuilder job = new JobBuilder("assign", repository);
             job = style.equals("incrementer") ? job.incrementer(new RunIdIncrementer()) : job;
             job = shape.equals("single use") ? job.preventRestart() : job;
-            Step step = step(tenant);
+            Step step = shape.equals("scoped") ? context.getBean(Step.class) : step(tenant);
             return operator.start(shape.equals("flow") ? job.start(step).on("*").end().end().build()
                 : job.start(step).build(), parameters.toJobParameters());
         }
@@ -146,6 +168,17 @@ class BatchTest extends Applications {
         }
     }
 
+    @EnableAsync
+    static class Background {
+        @Autowired
+        JobOperator operator;
+
+        @Async
+        public void call(Callable<?> body) throws Exception {
+            body.call();
+        }
+    }
+
     static class Nightly {
         private final Site site;
 
@@ -157,7 +190,15 @@ class BatchTest extends Applications {
         @RunOnce(value = "nightly", takeOver = true)
         public void run() {
             try {
-                site.body.call();
+                switch (site.shape) {
+                    case "lambda" -> {
+                        var task = new FutureTask<>(() -> site.body.call());
+                        new Thread(task).start();
+                        task.get();
+                    }
+                    case "background" -> site.context.getBean(Background.class).call(site.body);
+                    default -> site.body.call();
+                }
             } catch (Exception error) {
                 // Many applications only log the launcher's checked exceptions.
                 LogFactory.getLog(Nightly.class).error("the launch failed", error);
@@ -181,7 +222,9 @@ class BatchTest extends Applications {
     @ParameterizedTest
     @CsvSource({"false, simple, fixed, true", "true, simple, millis, false",
         "false, flow, date, false", "true, flow, incrementer, true",
-        "false, partitioned, local, true", "true, partitioned, text, false"})
+        "false, partitioned, local, true", "true, partitioned, text, false",
+        "false, scoped, fixed, false", "false, lambda, millis, true",
+        "false, background, millis, false"})
     void aSuccessorResumesFromTheCheckpoint(boolean isAsync, String shape, String style,
             boolean isFormerHolderSlow) throws Exception {
         var former = runToGate(site(isAsync, shape, style));
@@ -234,6 +277,28 @@ class BatchTest extends Applications {
         };
         assertThrows(WorkInterruptedException.class, former.method::run);
         site(false, "simple", style).method.run();
+        assertDoneOnce(1);
+    }
+
+    @Test
+    void aNonIdentifyingParameterTellsLaunchesApart() throws Exception {
+        Site site = site(false, "simple", "inbox");
+        AtomicInteger items = new AtomicInteger();
+        site.onItem = item -> Integer.parseInt(items.incrementAndGet() == ITEMS + 5 ? "x" : "1");
+        site.body = () -> List.of(site.launch("a", "inbox"), site.launch("b", "inbox"));
+        assertFails(site, "did not complete");
+        site.body = () -> List.of(site.launch("b", "inbox"), site.launch("c", "inbox"));
+        site.method.run();
+        assertDoneOnce(3);
+    }
+
+    @Test
+    void aRetryWithANewTimestampContinuesTheInstance() throws Exception {
+        Site site = site(false, "simple", "millis");
+        AtomicInteger items = new AtomicInteger();
+        site.onItem = item -> Integer.parseInt(items.incrementAndGet() == 5 ? "x" : "1");
+        site.body = () -> List.of(site.launch("a", "millis"), site.launch("a", "millis"));
+        site.method.run();
         assertDoneOnce(1);
     }
 
@@ -291,10 +356,12 @@ class BatchTest extends Applications {
     }
 
     private Site site(boolean isAsync, String shape, String style) {
-        var context = start(List.of(Site.class, Nightly.class), cron, "url=" + url,
+        var context = start(List.of(Site.class, Nightly.class, Background.class), cron,
+            "url=" + url,
             "async=" + isAsync);
         Site site = context.getBean(Site.class);
         site.shape = shape;
+        site.context = context;
         site.repository = context.getBean(JobRepository.class);
         site.operator = context.getBean(JobOperator.class);
         site.method = context.getBean(Nightly.class)::run;

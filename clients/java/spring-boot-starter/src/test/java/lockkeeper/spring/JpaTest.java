@@ -7,14 +7,17 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import jakarta.persistence.AttributeConverter;
 import jakarta.persistence.CascadeType;
+import jakarta.persistence.Column;
 import jakarta.persistence.Convert;
 import jakarta.persistence.ElementCollection;
+import jakarta.persistence.Embeddable;
 import jakarta.persistence.Entity;
 import jakarta.persistence.EntityManager;
 import jakarta.persistence.EntityManagerFactory;
 import jakarta.persistence.Id;
 import jakarta.persistence.ManyToOne;
 import jakarta.persistence.OneToMany;
+import jakarta.persistence.Version;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
@@ -55,6 +58,13 @@ class JpaTest extends Applications {
         List<Card> cards;
         @ElementCollection
         Set<String> tags;
+        Address address;
+    }
+
+    @Embeddable
+    static class Address {
+        String city;
+        String street;
     }
 
     @Entity(name = "card")
@@ -62,6 +72,9 @@ class JpaTest extends Applications {
         @Id
         long id;
         String note;
+        @Version
+        @Column(columnDefinition = "int default 0")
+        int version;
         @ManyToOne
         Account account;
     }
@@ -117,7 +130,7 @@ class JpaTest extends Applications {
         service = context.getBean(Service.class);
         factory = context.getBean(EntityManagerFactory.class);
         other = new JdbcTemplate(context.getBean(DataSource.class));
-        other.update("INSERT INTO account (id, balance, settings) VALUES (1, 0, 'a')");
+        other.update("INSERT INTO account (id, balance, settings, city) VALUES (1, 0, 'a', 'a')");
         other.update("INSERT INTO card (id, account_id) VALUES (1, 1)");
         manager = factory.createEntityManager();
         TransactionSynchronizationManager.bindResource(factory, new EntityManagerHolder(manager));
@@ -164,7 +177,7 @@ class JpaTest extends Applications {
                     default -> account.balance += 100;
                 }
                 other.update("UPDATE account SET balance = ?", deposit);
-                if (deposit > 0 && List.of("tag", "balance").contains(change)) {
+                if (deposit > 0 && change.equals("balance")) {
                     assertThrows(OptimisticLockingFailureException.class,
                         () -> service.locked(() -> ++account.balance), text);
                     assertEquals("10", value("balance FROM account"));
@@ -177,6 +190,35 @@ class JpaTest extends Applications {
                     + "(SELECT max(tags) FROM account_tags)) FROM account, card").contains(text));
             }
         }
+    }
+
+    @Test
+    void theCallersReferencesStayAttached() {
+        Account account = manager.find(Account.class, 1L);
+        Address address = account.address;
+        Set<String> tags = account.tags;
+        List<Card> cards = account.cards;
+        assertEquals(Set.of(), tags);
+        other.update("UPDATE account SET street = 'b'");
+        other.update("INSERT INTO account_tags VALUES (1, 'b')");
+        service.locked(() -> tags.add(address.city = "c"));
+        assertEquals("bc", value("concat(street, city) FROM account"));
+        assertEquals("2", value("count(*) FROM account_tags"));
+        Card card = cards.get(0);
+        other.update("UPDATE card SET version = 5, note = 'a'");
+        service.locked(() -> card.note += "b");
+        assertEquals("ab6", value("concat(note, version) FROM card"));
+        other.update("DELETE FROM card");
+        assertThrows(OptimisticLockingFailureException.class,
+            () -> service.locked(() -> card.note = "lost"));
+    }
+
+    @Test
+    void aFilteredCollectionIsNotWidened() {
+        other.update("INSERT INTO card (id, account_id) VALUES (2, 1)");
+        manager.createQuery("FROM account a JOIN FETCH a.cards c WHERE c.id = 1", Account.class)
+            .getResultList();
+        assertThrows(OptimisticLockingFailureException.class, () -> service.locked(() -> 1));
     }
 
     private String value(String query) {
