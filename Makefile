@@ -144,7 +144,7 @@ clients: ## Tests the Python and Java clients, their guides and their examples
 # --- Long-running tests ---------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl consul
-LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install stress endurance engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka overload load dist-test
+LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install python-matrix stress endurance engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka overload load dist-test
 .PHONY: all all-status packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%)
 
 ## Runs every suite that has not passed on this commit yet, continuing after failures. Requires root
@@ -316,6 +316,11 @@ CROWD_TESTS := cargo nextest run --release --package lockkeeper-cli --package lo
 crowds: nextest
 	LOCKKEEPER_CROWD=10 $(CROWD_TESTS) mass_reconnect::
 	LOCKKEEPER_CROWD=100 $(CROWD_TESTS) mass_session_expiry
+
+## Runs every combination of the Python client's generated tests, of which CI runs a sample. Run
+## after changing its asyncio blocks or its transaction modules.
+python-matrix: tools build
+	clients/python/matrix.sh $(CLIENT_SERVER)
 
 ## Tests the actix example, which is a separate workspace. Run after changing the client library.
 actix:
