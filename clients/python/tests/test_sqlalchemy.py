@@ -250,3 +250,46 @@ def test_dependency_rejects_a_name_from_unvalidated_text():
     for name in ("account/{id}", lambda id: f"account/{id}"):
         with pytest.raises(TypeError, match="annotated"):
             locked_session(orm.sessionmaker(), name)
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "SET LOCAL search_path = tenant",
+        "SELECT set_config('search_path', 'tenant', true) FROM accounts",
+        {"schema_translate_map": {None: "tenant"}},
+    ],
+)
+def test_dependency_keeps_the_settings_of_its_connection(sessions, setting):
+    def tenant_session():
+        with sessions() as session:
+            if isinstance(setting, str):
+                session.execute(sa.text(setting))
+            else:
+                session.connection(execution_options=setting)
+            yield session
+
+    engine = sessions.kw["bind"].execution_options(schema_translate_map={None: "tenant"})
+    tenant = orm.sessionmaker(engine)
+    with tenant.begin() as session:
+        session.execute(sa.text("DROP SCHEMA IF EXISTS tenant CASCADE; CREATE SCHEMA tenant"))
+        Base.metadata.create_all(session.connection())
+        session.add(Account(id=1))
+    locked, app = locked_session(tenant_session, lambda: "a"), FastAPI()
+    app.post("/")(lambda session=locked: add(session))
+    with serving(app) as post:
+        assert post("/")[0] == 200
+    assert (balance(tenant), balance(sessions)) == (1, 0)
+
+
+@in_event_loop
+async def test_async_session_reloads_objects_in_batches(sessions, async_sessions):
+    with sessions.begin() as other:
+        other.add_all(Account(id=it) for it in range(2, 600))
+    async with async_sessions() as session:
+        accounts, statements = (await session.scalars(sa.select(Account))).all(), []
+        with sessions.begin() as other:
+            other.execute(sa.update(Account).values(balance=7))
+        sa.event.listen(session.sync_session, "do_orm_execute", statements.append)
+        await locks.lock(session, "a")
+        assert ({it.balance for it in accounts}, len(statements)) == ({7}, 2)

@@ -3,13 +3,31 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import sys
 from typing import Any
+from weakref import WeakSet
 
-from sqlalchemy import Connection, inspect
+from sqlalchemy import Connection, Engine, event, inspect, select
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransactionOrigin
 from sqlalchemy.util import concurrency
+
+_RELOAD_BATCH = 500
+# A `SELECT` that calls a function without reading a table usually runs for its side effect.
+_QUERY = re.compile(r"\s*(SELECT|WITH)\b([^(]*$|.*\bFROM\b)", re.I | re.S)
+_SIDE_EFFECT = re.compile(r"\b(set_config|pg_notify|pg_\w*advisory\w*)\s*\(|;\s*\S", re.I)
+# The connections that have run more than queries. Settings such as a tenant's `search_path` would
+# be missing from the session's next connection.
+_stateful: WeakSet[Connection] = WeakSet()
+
+
+@event.listens_for(Engine, "before_cursor_execute")
+def _on_statement(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
+    if connection in _stateful:
+        return
+    if not _QUERY.match(statement) or _SIDE_EFFECT.search(statement):
+        _stateful.add(connection)
 
 
 def can_await() -> bool:
@@ -54,6 +72,7 @@ def refresh(session: Session) -> None:
     objects = list(session) if aio is not None and aio.async_session(session) else []
     loaded = [(it, _loaded_attributes(it)) for it in objects]
     session.expire_all()
+    _load_columns(session, [it for it, names in loaded if names])
     for instance, names in loaded:
         if not names <= _loaded_attributes(instance):
             # An object whose row was deleted stays expired.
@@ -67,12 +86,29 @@ def return_idle_connections(session: Session) -> None:
     if transaction is None or transaction.origin is not SessionTransactionOrigin.AUTOBEGIN:
         return
     has_changes = session.new or session.dirty or session.deleted
-    if not has_changes and not any(map(_has_written, connections_of(session))):
+    if not has_changes and all(map(_is_replaceable, connections_of(session))):
         expires, session.expire_on_commit = session.expire_on_commit, False
         try:
             session.commit()
         finally:
             session.expire_on_commit = expires
+
+
+def _is_replaceable(connection: Connection) -> bool:
+    has_options = connection.get_execution_options() != connection.engine.get_execution_options()
+    return not (has_options or connection in _stateful or _has_written(connection))
+
+
+def _load_columns(session: Session, objects: list[Any]) -> None:
+    """Loads expired objects in batches, except those with a composite key or a shard."""
+    keys: dict[Any, list[object]] = {}
+    for state in map(inspect, objects):
+        if len(state.identity or ()) == 1 and state.identity_token is None:
+            keys.setdefault(state.mapper, []).append(state.identity[0])
+    for mapper, values in keys.items():
+        for start in range(0, len(values), _RELOAD_BATCH) if len(values) > 1 else ():
+            batch = mapper.primary_key[0].in_(values[start : start + _RELOAD_BATCH])
+            session.scalars(select(mapper).where(batch)).unique(id).all()
 
 
 def _loaded_attributes(instance: Any) -> set[str]:
