@@ -62,6 +62,10 @@ async def in_generator(section):
     return [row async for row in rows()]
 
 
+async def in_completion_order(work):
+    return {index: await it for index, it in enumerate(asyncio.as_completed([work]))}
+
+
 WORKS = {
     "to_thread": lambda it: asyncio.to_thread(it.block),
     "executor": lambda it: in_executor(it.block),
@@ -76,6 +80,8 @@ WORKS = {
     "created_task": lambda it: asyncio.create_task(it.run()),
     "anyio_group": lambda it: in_anyio_group(it, lambda: asyncio.sleep(0)),
     "anyio_group_body": lambda it: in_anyio_group(it, lambda: eventually(it.gate.is_set)),
+    "as_completed_executor": lambda it: in_completion_order(in_executor(it.block)),
+    "as_completed_thread": lambda it: in_completion_order(asyncio.to_thread(it.block)),
 }
 if sys.version_info >= (3, 11):
     WORKS["task_group"] = lambda it: in_task_group(it, lambda: asyncio.sleep(0))

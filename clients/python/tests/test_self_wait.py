@@ -1,7 +1,9 @@
 """A request that would wait forever for an enclosing block fails instead."""
 
 import asyncio
+from contextlib import ExitStack
 
+import anyio
 import lockkeeper
 import pytest
 from support import LIMIT, in_event_loop, is_free, never
@@ -51,3 +53,39 @@ async def test_awaited_work_fails_but_a_background_task_waits(client, name):
         return [background]
 
     assert await asyncio.wait_for((await outer())[0], LIMIT) == "acquired"
+
+
+@in_event_loop
+async def test_request_under_an_asyncio_timeout_times_out(server, name):
+    async with lockkeeper.aio.connect(server.url) as client, client.lock(name):
+        with pytest.raises(asyncio.TimeoutError):
+            await asyncio.wait_for(client.lock(name).acquire(), 0.5)
+        with anyio.move_on_after(0.2) as scope:
+            await client.lock(name).acquire()
+        assert scope.cancelled_caught
+
+
+def test_request_waits_for_an_exit_stack_that_a_worker_closes(client, name, pool):
+    stack = ExitStack()
+    stack.enter_context(client.semaphore(name, 1))
+    with client.semaphore(name, 1, on_wait=lambda _: pool.submit(stack.close)):
+        pass
+
+
+@pytest.mark.parametrize("has_task", [False, True])
+@in_event_loop
+async def test_thread_fails_once_the_block_awaits_it(client, name, has_task):
+    locked, loop = lockkeeper.locked(name, client=client), asyncio.get_running_loop()
+    inner = locked(lambda: None)
+
+    @locked
+    async def outer():
+        call = asyncio.to_thread(inner) if has_task else loop.run_in_executor(None, inner)
+        thread = asyncio.ensure_future(call)
+        await asyncio.sleep(0.1)
+        with pytest.raises(asyncio.TimeoutError):
+            await asyncio.wait_for(asyncio.shield(thread), 0.1)
+        return [thread]
+
+    with pytest.raises(RuntimeError, match="wait forever"):
+        await (await outer())[0]

@@ -75,7 +75,7 @@ class Blocks(Generic[L]):
 
     def push(self, block: Block[L] | None, user: object, lock: L) -> None:
         if block is None:
-            lock._is_unscoped = True
+            lock._is_unscoped = lock._use.is_movable = True
             self._entries.append((user, lock))
         else:
             block.lock = lock

@@ -37,6 +37,7 @@ _FRAME_OWNERS: dict[type, tuple[str, str]] = {
     AsyncGeneratorType: ("ag_frame", "ag_await"),
     GeneratorType: ("gi_frame", "gi_yieldfrom"),
 }
+_ITERATOR_DEPTH_MAX = 4
 _WRAPPERS = (
     "async_generator_asend", "async_generator_athrow", "coroutine_wrapper", "anext_awaitable",
 )  # fmt: skip
@@ -51,10 +52,12 @@ class Links(NamedTuple):
     threads: list[asyncio.Future[Any]]
     # The task groups that it has entered.
     groups: list[object]
+    # The results of `as_completed` that it is consuming.
+    iterators: list[object]
 
 
 def links_of(future: asyncio.Future[Any]) -> Links:
-    links = Links(list(getattr(future, "_children", ())), [], [])
+    links = Links(list(getattr(future, "_children", ())), [], [], [])
     if not is_task(future):
         inner = _captured(_callbacks(future), "shield", "inner")
         links.threads.extend(() if inner is None else _threads_behind_shield(inner))
@@ -69,12 +72,23 @@ def links_of(future: asyncio.Future[Any]) -> Links:
             links.futures.extend(filter(asyncio.isfuture, [_local(frame, "fut")]))
         elif function == ("asyncio.tasks", "_wait"):
             links.threads.extend(filter(job_of, _local(frame, "fs") or ()))
+        elif function == ("asyncio.tasks", "_wait_for_one"):
+            links.iterators.extend(_iterators_of(frame, stack))
         elif function == (_ANYIO, "run_sync_in_worker_thread"):
             links.threads.extend(filter(asyncio.isfuture, [_local(frame, "future")]))
         elif function == ("asgiref.sync", "__call__"):
             links.threads.extend(filter(job_of, filter(asyncio.isfuture, frame.f_locals.values())))
     links.groups.extend(group for group in _groups_in(stack) if _host(group) is future)
     return links
+
+
+def threads_of(iterator: Any) -> list[asyncio.Future[Any]]:
+    """Returns the unfinished futures of an `as_completed` call that stand for a thread."""
+    if isinstance(iterator, GeneratorType):
+        futures = _local(iterator.gi_frame, "todo") if iterator.gi_frame else ()
+    else:
+        futures = _attribute(iterator, "_todo")
+    return [it for future in futures or () for it in _threads_behind_shield(future)]
 
 
 def is_task(future: object) -> bool:
@@ -196,6 +210,7 @@ def check_interfaces(task_type: type) -> None:
         "the children of gather": links_of(asyncio.gather(future)).futures == [future],
         "the future behind shield": links_of(asyncio.shield(future)).threads == [future],
         "the futures behind wait": hasattr(asyncio.tasks, "_wait"),
+        "the futures behind as_completed": _detects_iterator(future),
         "the exception that a coroutine handles": _detects_cleanup(),
     }
     job.set_result(None)
@@ -204,6 +219,12 @@ def check_interfaces(task_type: type) -> None:
         results["the threads of AnyIO"] = hasattr(backend, "run_sync_in_worker_thread")
     if missing := [name for name, works in results.items() if not works]:
         _warn_missing(", ".join(missing))
+
+
+def _detects_iterator(future: asyncio.Future[None]) -> bool:
+    iterator: Any = asyncio.as_completed([future])
+    with contextlib.closing(next(iterator)) as step:
+        return step.__name__ == "_wait_for_one" and threads_of(iterator) == [future]
 
 
 def _detects_cleanup() -> bool:
@@ -290,10 +311,26 @@ def _handles_cancellation(coroutine: object) -> bool:
 
 def _groups_in(stack: list[object]) -> set[object]:
     kinds = {getattr(module, "TaskGroup", None) for module in (asyncio, sys.modules.get(_ANYIO))}
+    return {it for it in _values_in(stack) if type(it) in kinds}
+
+
+def _iterators_of(frame: FrameType, stack: list[object]) -> Iterator[object]:
+    if sys.version_info >= (3, 13):
+        yield from filter(None, [_local(frame, "self")])
+    else:
+        # Only the caller refers to the generator, possibly through `enumerate` or a progress bar.
+        values, code = _values_in(stack), asyncio.as_completed.__code__
+        for _ in range(_ITERATOR_DEPTH_MAX):
+            generators = [it for it in values if type(it) is GeneratorType]
+            yield from (it for it in generators if it.gi_code is code)
+            wrappers = [it for it in values if type(it) is enumerate]
+            values = _values_in([*generators]) + gc.get_referents(*wrappers)
+
+
+def _values_in(stack: list[object]) -> list[Any]:
     # Unlike `f_locals`, this leaves no copy of the application's variables in their frames.
     values = gc.get_referents(*(stack if sys.version_info >= (3, 11) else _frames(stack)))
-    values += gc.get_referents(*[it for it in values if type(it) is CellType])
-    return {it for it in values if type(it) in kinds}
+    return values + gc.get_referents(*[it for it in values if type(it) is CellType])
 
 
 def _host(group: object) -> object:

@@ -24,7 +24,7 @@ from ._discarded import watch
 from ._errors import Cancelled, LockBusy, LockkeeperError, LockLost
 from ._log import logger
 from ._options import acquire_options, check_callback, check_finished
-from ._self_wait import guarded
+from ._self_wait import guarded, periodic_check
 from ._types import Duration, Event, QueuePosition
 from ._users import current_user
 from ._wait import Cancellation, background_wait, wait
@@ -252,9 +252,10 @@ class LockRequest:
         if self._warns and not is_leader:
             check_django("lock")
         on_wait = guarded(client, options, self._on_wait, cancel)
+        check = periodic_check(client, options, cancel)
         call = client.acquire(options, on_wait is not None)
         try:
-            lock = Lock(wait(call, cancel, on_wait))
+            lock = Lock(wait(call, cancel, on_wait, check=check))
             lock._use.options = options
             if not is_leader:
                 self._client._check_outer_locks(session, lock._hold, user)

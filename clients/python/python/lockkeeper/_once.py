@@ -14,7 +14,7 @@ from ._json import encode_result
 from ._lock import Lease
 from ._options import check_callback, check_finished
 from ._results import converter
-from ._self_wait import guarded
+from ._self_wait import guarded, periodic_check
 from ._types import Done, QueuePosition, Resolution
 from ._users import current_user
 from ._wait import Cancellation, wait
@@ -192,9 +192,10 @@ class OnceRequest:
         if self._warns:
             check_django("once")
         on_wait = guarded(client, self._options, self._on_wait, self._cancel)
+        check = periodic_check(client, self._options, self._cancel)
         call = client.begin(self._options, on_wait is not None)
         try:
-            begun = wait(call, self._cancel, on_wait)
+            begun = wait(call, self._cancel, on_wait, check=check)
             if isinstance(begun, _native.Hold):
                 self._client._check_outer_locks(session, begun, current_user())
                 return Interrupted(begun) if begun.interrupted else Attempt(begun)

@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any, Callable
+import asyncio
+import math
+import sys
+from typing import TYPE_CHECKING, Any, Callable
 
 from . import _native
 from ._types import QueuePosition
-from ._users import Use, async_blocks, current_user
+from ._users import Use, async_blocks, current_user, uses_of
+
+if TYPE_CHECKING:
+    from .aio._work import Work
+
+
+class SelfWaitTimeout(RuntimeError, asyncio.TimeoutError):
+    """Reaches the handler of an asyncio timeout, which the request cannot see."""
 
 
 def guarded(
@@ -21,29 +31,66 @@ def guarded(
     """
     if options["timeout"] is not None or cancel is not None:
         return on_wait
-    names = options.get("names") or [options.get("name") or options.get("key")]
-
-    def matches(use: Use) -> bool:
-        return use.hold.name in names and use.hold.remaining > 0 and client.owns(use.hold)
-
-    own = list(filter(matches, current_user().blocks.copy()))
-    outer = [work for mark in async_blocks.get() if (work := mark()) and matches(work.use)]
-    if not own and not outer:
+    own = [it for it in current_user().blocks.copy() if _matches(client, options, it)]
+    works = (mark() for mark in async_blocks.get())
+    outer = [it for it in works if it and _matches(client, options, it.use)]
+    if not (own or outer) or _has_anyio_deadline():
         return on_wait
 
     def check(position: QueuePosition) -> object:
-        enclosing = own + [it.use for it in outer if it.use not in own and it.includes_caller()]
-        enclosing = list(filter(matches, enclosing))
-        blocked = [name for name in names if _is_blocked(name, options, enclosing)]
-        if blocked and (options.get("needs_all") or blocked == names):
-            raise RuntimeError(
-                f"the request for {blocked[0]} would wait forever, because an enclosing block "
-                "holds that lock; locks are not reentrant, so remove the inner request or use "
-                "reenter()"
-            )
+        _check(client, options, own, outer)
         return None if on_wait is None else on_wait(position)
 
     return check
+
+
+def periodic_check(
+    client: _native.Client, options: dict[str, Any], cancel: object
+) -> Callable[[], None] | None:
+    """Returns the check that a thread pool job repeats while it waits.
+
+    An asyncio block can start to await the job at any time, and need not share its context.
+    """
+    if options["timeout"] is not None or cancel is not None or not current_user().is_pooled:
+        return None
+
+    def check() -> None:
+        works = (it.work() for it in uses_of(client) if it.work and _matches(client, options, it))
+        _check(client, options, [], list(filter(None, works)))
+
+    return check
+
+
+def _names(options: dict[str, Any]) -> list[object]:
+    return options.get("names") or [options.get("name") or options.get("key")]
+
+
+def _matches(client: _native.Client, options: dict[str, Any], use: Use) -> bool:
+    return use.hold.name in _names(options) and use.hold.remaining > 0 and client.owns(use.hold)
+
+
+def _has_anyio_deadline() -> bool:
+    deadline = getattr(sys.modules.get("anyio"), "current_effective_deadline", None)
+    try:
+        return bool(deadline and asyncio.current_task() and deadline() < math.inf)
+    except RuntimeError:
+        # The thread has no event loop.
+        return False
+
+
+def _check(
+    client: _native.Client, options: dict[str, Any], own: list[Use], outer: list[Work]
+) -> None:
+    enclosing = [it for it in own if not it.is_movable]
+    enclosing += [it.use for it in outer if it.use not in own and it.includes_caller()]
+    enclosing = [it for it in enclosing if _matches(client, options, it)]
+    names = _names(options)
+    blocked = [name for name in names if _is_blocked(name, options, enclosing)]
+    if blocked and (options.get("needs_all") or blocked == names):
+        raise (SelfWaitTimeout if outer else RuntimeError)(
+            f"the request for {blocked[0]} would wait forever, because an enclosing block holds "
+            "that lock; locks are not reentrant, so remove the inner request or use reenter()"
+        )
 
 
 def _is_blocked(name: object, options: dict[str, Any], enclosing: list[Use]) -> bool:

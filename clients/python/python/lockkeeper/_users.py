@@ -36,6 +36,7 @@ class User:
 
     has_ended = False
     has_failed = False
+    is_pooled = False
 
     def __init__(self) -> None:
         # Users with the same key can release each other's acquisitions through a request.
@@ -73,6 +74,8 @@ class _Thread(User):
 
 
 class _Job(User):
+    is_pooled = True
+
     def __init__(self, future: Future[Any] | asyncio.Future[Any]) -> None:
         super().__init__()
         self.key = _current_thread().key
@@ -138,6 +141,10 @@ class Use:
     # The function that called `acquire`, until it ends. This keeps its variables alive.
     caller: FrameType | None = None
     has_caller_raised = False
+    # Whether another thread or task may end the block, as with an `ExitStack`.
+    is_movable = False
+    # The work of the latest asyncio block on the hold.
+    work: weakref.ref[Work] | None = None
 
     def __init__(self, hold: _native.Hold, *, is_job: bool) -> None:
         self.hold, self.is_job = hold, is_job

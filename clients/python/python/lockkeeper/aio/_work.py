@@ -32,6 +32,8 @@ class _Branch:
         self.threads: set[asyncio.Future[Any] | Future[Any]] = set()
         # Cancelled futures for which a thread may be working. That thread keeps them alive.
         self.abandoned: weakref.WeakSet[asyncio.Future[Any]] = weakref.WeakSet()
+        # The results of `as_completed` whose threads have been added.
+        self.iterators: weakref.WeakSet[object] = weakref.WeakSet()
 
     def add_thread(self, thread: asyncio.Future[Any] | Future[Any]) -> None:
         if thread not in self.threads:
@@ -42,6 +44,14 @@ class _Branch:
         if isinstance(thread, asyncio.Future) and thread.cancelled():
             self.abandoned.add(thread)
         self.threads.discard(thread)
+
+    def has_job(self, job: object) -> bool:
+        threads = self.threads.copy()
+        tasks = (it for it in threads if isinstance(it, asyncio.Future) and is_task(it))
+        links = map(links_of, tasks)
+        futures = (it for link in links for it in (*link.futures, *link.threads))
+        jobs = {_internals.job_of(it) or it for it in futures}
+        return job in threads or job in self.abandoned or job in jobs
 
     def is_empty(self) -> bool:
         return not (self.tasks or self.outside_tasks or self.threads or self.abandoned)
@@ -60,7 +70,7 @@ class Work:
         self._groups: dict[object, _Branch] = {}
         self._members: weakref.WeakKeyDictionary[object, set[asyncio.Future[Any]]]
         self._members = weakref.WeakKeyDictionary()
-        self._mark = weakref.ref(self)
+        self._mark = use.work = weakref.ref(self)
         outer = (it for it in async_blocks.get() if (work := it()) and work.use.hold.open)
         async_blocks.set((*outer, self._mark))
         self._loop.call_soon(self._follow, root, self._main, None)
@@ -97,7 +107,7 @@ class Work:
         job, found, answered = _internals.current_job(), [], threading.Event()
 
         def look_up() -> None:
-            found.append(any(job in branch.threads for branch in self._branches()))
+            found.append(any(branch.has_job(job) for branch in self._branches()))
             answered.set()
 
         # The event loop may be closed.
@@ -132,6 +142,9 @@ class Work:
         links = links_of(future)
         for child in links.futures:
             self._add(child, branch)
+        for iterator in (it for it in links.iterators if it not in branch.iterators):
+            branch.iterators.add(iterator)
+            links.threads.extend(_internals.threads_of(iterator))
         for child in links.threads:
             branch.add_thread(_internals.job_of(child) or child)
         if future is self._root:
