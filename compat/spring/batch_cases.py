@@ -88,7 +88,7 @@ def takeover(services: Services, boot: str, fault: str, arrival: str, profiles: 
     if fault == "error":
         services.sql("ALTER TABLE assignments ADD CHECK (truck <> 77)")
     # After a forced release, the partitioned site believes for a whole TTL that it has the lock.
-    ttl = "60s" if fault == "forced" else "5s"
+    ttl = "30s" if fault == "forced" else "5s"
     if arrival == "before":
         night.start(["east", "west"], profiles, ttl)
     else:

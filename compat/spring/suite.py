@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import re
 import sys
 import time
 import traceback
@@ -13,7 +14,7 @@ import builds
 from bank_cases import beside_shedlock, deposits, skewed_clocks
 from batch_cases import ARRIVALS, FAULTS, LAUNCHERS, restore, resume_window, takeover
 from builds import NEWEST, OLDEST, VERSIONS
-from services import Services
+from services import Services, wait_until
 
 SHORT = [
     (takeover, NEWEST, "sigterm", "during", "sync"),
@@ -26,6 +27,17 @@ def starter_tests(services: Services, boot: str) -> None:
     assert services.spawn("junit", builds.starter_tests(boot), env=environment).wait(900) == 0
 
 
+def minimal(services: Services, boot: str) -> None:
+    optional = re.compile(r"(batch|jdbc|-tx|transaction|persistence|sql|data-|meter-core)[^/]*$")
+    path = [jar for jar in builds.jars(boot) if not optional.search(jar)]
+    classes = builds.compile_for(boot, "minimal", [builds.HERE / "src/minimal/Minimal.java"], path)
+    services.start_cluster()
+    command = [*builds.JAVA, "-cp", ":".join([str(classes), *path]), "minimal.Minimal"]
+    services.start_site("app", command)
+    services.await_log("app", "locked ")
+    wait_until("it ran", lambda: services.lockkeeper("once", "show", "job").get("state") == "done")
+
+
 def unsupported(services: Services, boot: str) -> None:
     main = builds.EXAMPLE / "src/main/java/trucks/TrucksApplication.java"
     path = [str(builds.compile_for(boot, "main", [main], builds.jars(boot))), *builds.jars(boot)]
@@ -35,6 +47,7 @@ def unsupported(services: Services, boot: str) -> None:
 
 
 def all_cases() -> Iterator[tuple[Any, ...]]:
+    yield from itertools.product([minimal], [OLDEST, NEWEST])
     # A Latin square, so that each pair of a fault, a launcher and a version occurs.
     for (row, fault), (column, launcher) in itertools.product(*map(enumerate, [FAULTS, LAUNCHERS])):
         extra = ["", ",timestamp", ",virtual"][(row + 2 * column) % 3]

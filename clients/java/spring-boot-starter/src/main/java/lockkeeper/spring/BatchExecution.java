@@ -10,6 +10,7 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.Condition;
 import java.util.concurrent.locks.ReentrantLock;
 import java.util.stream.Stream;
+import lockkeeper.LockkeeperException;
 import org.aopalliance.intercept.MethodInvocation;
 import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
@@ -154,6 +155,9 @@ final class BatchExecution {
 
     private void writeOutcome(MethodInvocation invocation, BatchRecord record, boolean isStep)
             throws Throwable {
+        if (record.is("UNKNOWN") && mayCommit()) {
+            confirmLock();
+        }
         boolean mayCommit = mayCommit();
         try {
             if (mayCommit) {
@@ -175,6 +179,18 @@ final class BatchExecution {
             } else if (thread == null) {
                 update(() -> hasEnded = true);
             }
+        }
+    }
+
+    /** A successor may have aborted the transaction, and UNKNOWN would prevent its restart. */
+    private void confirmLock() {
+        try {
+            frame.run().lease.confirm();
+        } catch (LockkeeperException unconfirmed) {
+            isStopped = true;
+        } catch (InterruptedException interrupt) {
+            isStopped = true;
+            Thread.currentThread().interrupt();
         }
     }
 

@@ -1,5 +1,7 @@
 package lockkeeper.spring;
 
+import java.time.Instant;
+import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Supplier;
@@ -31,6 +33,8 @@ final class Instance implements ApplicationListener<ContextClosedEvent>, Ordered
     final Set<Runnable> onClose = ConcurrentHashMap.newKeySet();
     /** The runs that are in progress. */
     final Set<JobRun> runs = ConcurrentHashMap.newKeySet();
+    /** The latest time that this instance has begun, by key. */
+    final Map<String, Instant> ownTimes = new ConcurrentHashMap<>();
 
     private final Supplier<Lockkeeper> client;
     private final Set<String> sharedKeys = ConcurrentHashMap.newKeySet();

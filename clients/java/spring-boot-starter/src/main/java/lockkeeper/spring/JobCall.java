@@ -5,6 +5,7 @@ import java.time.Instant;
 import java.time.ZoneId;
 import java.util.Collections;
 import java.util.List;
+import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.atomic.AtomicBoolean;
 import lockkeeper.AttemptLease;
@@ -28,7 +29,6 @@ import org.apache.commons.logging.LogFactory;
  */
 final class JobCall {
     private static final Log LOG = LogFactory.getLog(RunOnce.class);
-    private static final int MEASUREMENTS_MAX = 8;
 
     private final ScheduledJob job;
     private final Instance instance;
@@ -47,6 +47,7 @@ final class JobCall {
     private Schedule schedule;
     private boolean changesSchedule;
     private boolean needsClock;
+    private boolean isSkewCorrectable = true;
 
     JobCall(ScheduledJob job, Instance instance, MethodInvocation invocation,
             AtomicBoolean hasStarted) {
@@ -91,7 +92,7 @@ final class JobCall {
 
     private void callWithRetries() throws Exception {
         Backoff backoff = new Backoff(job.takesOver() ? null : job.timeout());
-        int measurements = 0;
+        Backoff measurements = null;
         while (true) {
             try {
                 tryCall();
@@ -104,7 +105,10 @@ final class JobCall {
                     case "LK-OTHER-SCHEDULE" -> acceptScheduleChange(error);
                     case "LK-CLOCKS-DIFFER" -> {
                         needsClock = true;
-                        yield ++measurements <= MEASUREMENTS_MAX;
+                        // A slow request also looks like a wrong clock.
+                        measurements =
+                            Objects.requireNonNullElse(measurements, new Backoff(job.timeout()));
+                        yield isSkewCorrectable && measurements.pause();
                     }
                     default -> error.isRetryable()
                         && !(error instanceof LockBusyException && isRunning()) && backoff.pause();
@@ -122,7 +126,7 @@ final class JobCall {
         }
         try {
             if (needsClock) {
-                clock.measure(key);
+                isSkewCorrectable = clock.measure(key);
                 needsClock = false;
                 clock.await(tick.moment(clock));
             }
@@ -170,6 +174,9 @@ final class JobCall {
         OnceRequest run = request.schedule(schedule).startedAt(time).clockOffset(clock.offset());
         run = changesSchedule ? run.changeSchedule() : run;
         boolean isNew = !hasRun() || time.isAfter(record.time());
+        if (isNew) {
+            instance.ownTimes.put(job.name(), time);
+        }
         return Optional.of((isNew ? job.takesOver() && tick.kind != Tick.Kind.FIRST : mayRepeat())
             ? run.repeatInterrupted() : run);
     }

@@ -46,7 +46,8 @@ record JobStartup(ScheduledJob job, Instance instance, Runnable task, Tick first
                 return false;
             }
             instance.checkOwner(job.name(), record);
-            if (!job.takesOver() || !isResumable(request.key(), record)) {
+            if (!job.takesOver() || record.time().equals(instance.ownTimes.get(job.name()))
+                    || !isResumable(request.key(), record)) {
                 return true;
             }
         } catch (LockkeeperException error) {
