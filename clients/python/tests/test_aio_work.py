@@ -301,3 +301,23 @@ def test_missing_private_interface_causes_one_warning(script):
         asyncio.run(main())
     """).finish()
     assert output.count("cannot inspect the future behind shield") == 1
+
+
+@pytest.mark.parametrize("is_caught", [False, True])
+@in_event_loop
+async def test_gather_that_fails_at_once_keeps_its_siblings(server, name, is_caught):
+    # Before Python 3.12, there are no eager tasks and `gather` always suspends.
+    asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))
+    section = Section()
+
+    async def fail():
+        asyncio.get_running_loop().call_later(OPPORTUNITY, section.gate.set)
+        raise KeyError
+
+    async with aio.connect(server.url) as client:
+        with contextlib.suppress(KeyError):
+            async with client.lock(name):
+                with contextlib.suppress(*[KeyError] * is_caught):
+                    await asyncio.gather(section.run(), fail())
+        assert section.has_started
+        assert not section.is_active

@@ -15,6 +15,7 @@ import gc
 import inspect
 import sys
 import warnings
+from collections import deque
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, thread
 from contextvars import Context
@@ -165,6 +166,14 @@ def current_gather() -> asyncio.Future[Any] | None:
     if task is None or getattr(task, "_log_destroy_pending", True):
         return None
     return _captured(_callbacks(task), "gather", "outer")
+
+
+def unobserved_siblings(loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
+    """Returns the children of failed `gather` calls, if those can fail without suspending."""
+    if "eager" not in getattr(loop.get_task_factory(), "__qualname__", ""):
+        return []
+    tasks = ((it, _captured(_callbacks(it), "gather", "outer")) for it in asyncio.all_tasks(loop))
+    return [task for task, gather in tasks if gather is not None and gather.done()]
 
 
 def has_failed(future: Future[Any] | asyncio.Future[Any]) -> bool:
@@ -370,10 +379,19 @@ def _destination(job: object) -> asyncio.Future[Any] | None:
 
 def _callbacks(future: asyncio.Future[Any]) -> list[object]:
     if future.cancelled():
-        # The callbacks have moved to the event loop's queue, which uvloop does not expose.
-        ready = list(getattr(future.get_loop(), "_ready", ()))
-        return [it._callback for it in ready if it._args and it._args[0] is future]
+        return list(_queued_callbacks(future))
     return [callback for callback, _ in getattr(future, "_callbacks", None) or ()]
+
+
+def _queued_callbacks(future: asyncio.Future[Any]) -> Iterator[object]:
+    """Returns the callbacks of a finished future, which have moved to the event loop's queue."""
+    loop = future.get_loop()
+    # uvloop shows its queue and its handles only to the garbage collector.
+    queues = [loop._ready] if hasattr(loop, "_ready") else gc.get_referents(loop)
+    for handle in [it for queue in queues if type(queue) is deque for it in list(queue)]:
+        parts = gc.get_referents(handle)
+        if any(type(it) is tuple and it and it[0] is future for it in parts):
+            yield from parts
 
 
 def _captured(callbacks: Iterable[Any], function: str, name: str) -> asyncio.Future[Any] | None:

@@ -81,6 +81,11 @@ class Work:
         for group in [it for it in self._groups if not _internals.is_joined(it)]:
             self._groups.pop(group).tasks.clear()
 
+    def add_unobserved(self) -> None:
+        for task in _internals.unobserved_siblings(self._loop):
+            if task is not asyncio.current_task() and self.is_inside(task):
+                self._add(task, self._main)
+
     def tasks(self) -> set[asyncio.Future[Any]]:
         return {it for branch in self._branches() for it in branch.tasks if not it.done()}
 
