@@ -10,8 +10,8 @@ here=$(cd "$(dirname "$0")" && pwd)
 # shellcheck source=scripts/builds.sh
 . "$here/../../scripts/builds.sh"
 if [ "${1:-}" != --build-only ]; then
-  if [ ! -x "${1:-}" ]; then echo "usage: $0 SERVER_BIN [--short | PATTERN...]" >&2; exit 64; fi
   supervise 1 "$([ "${2:-}" = --short ] && echo 900 || echo 6000)" "$@"
+  if [ ! -x "${1:-}" ]; then echo "usage: $0 SERVER_BIN [--short | PATTERN...]" >&2; exit 64; fi
 fi
 unset "${!LOCKKEEPER_@}"
 "$here/../../examples/spring-batch/build.sh"
