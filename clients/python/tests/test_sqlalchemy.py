@@ -10,7 +10,7 @@ import lockkeeper
 import lockkeeper.sqlalchemy as locks
 import pytest
 import sqlalchemy as sa
-from fastapi import Depends, FastAPI, HTTPException
+from fastapi import Depends, FastAPI, HTTPException, Response
 from lockkeeper.fastapi import locked_session
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
@@ -198,7 +198,9 @@ def test_more_waiters_than_threads_hold_no_thread_or_connection(sessions, lockke
     guide, count = recipe("FastAPI", Account=Account, SessionLocal=sessions), 50
 
     def authenticate(session: Annotated[orm.Session, Depends(guide["get_db"])]):
-        return session.get(Account, 1)
+        user = session.get(Account, 1)
+        session.commit()
+        return user
 
     app = FastAPI()
     app.include_router(guide["app"].router, dependencies=[Depends(authenticate)])
@@ -252,34 +254,56 @@ def test_dependency_rejects_a_name_from_unvalidated_text():
             locked_session(orm.sessionmaker(), name)
 
 
-@pytest.mark.parametrize(
-    "setting",
-    [
-        "SET LOCAL search_path = tenant",
-        "SELECT set_config('search_path', 'tenant', true) FROM accounts",
-        {"schema_translate_map": {None: "tenant"}},
-    ],
-)
-def test_dependency_keeps_the_settings_of_its_connection(sessions, setting):
-    def tenant_session():
+TENANT_SCHEMA = """
+    CREATE SCHEMA tenant;
+    CREATE FUNCTION tenant.activate() RETURNS text LANGUAGE sql
+        AS $$ SELECT set_config('search_path', 'tenant', true) $$
+"""
+TENANT_SETTINGS = {
+    "set": lambda it: it.execute(sa.text("SET LOCAL search_path = tenant")),
+    "set_config": lambda it: it.scalar(
+        sa.text("SELECT set_config('search_path', 'tenant', true) FROM accounts")
+    ),
+    "function": lambda it: it.scalar(sa.text("SELECT tenant.activate() FROM accounts")),
+    "driver": lambda it: it.connection().connection.execute("SET LOCAL search_path = tenant"),
+    "map": lambda it: it.connection(execution_options={"schema_translate_map": {None: "tenant"}}),
+}
+
+
+def test_dependency_never_ends_an_earlier_transaction(sessions):
+    def tenant_session(setting: str):
         with sessions() as session:
-            if isinstance(setting, str):
-                session.execute(sa.text(setting))
-            else:
-                session.connection(execution_options=setting)
+            TENANT_SETTINGS[setting](session)
             yield session
 
     engine = sessions.kw["bind"].execution_options(schema_translate_map={None: "tenant"})
-    tenant = orm.sessionmaker(engine)
+    tenant, app = orm.sessionmaker(engine), FastAPI()
     with tenant.begin() as session:
-        session.execute(sa.text("DROP SCHEMA IF EXISTS tenant CASCADE; CREATE SCHEMA tenant"))
+        session.execute(sa.text(TENANT_SCHEMA))
         Base.metadata.create_all(session.connection())
         session.add(Account(id=1))
-    locked, app = locked_session(tenant_session, lambda: "a"), FastAPI()
-    app.post("/")(lambda session=locked: add(session))
+    default = locked_session(tenant_session, lambda: "a")
+    joining = locked_session(tenant_session, lambda: "b", join_transaction=True)
+    app.post("/default")(lambda session=default: add(session))
+    app.post("/join")(lambda session=joining, second_lock=default: add(session))
+    app.exception_handler(sa.exc.InvalidRequestError)(lambda _, error: Response(str(error), 500))
     with serving(app) as post:
-        assert post("/")[0] == 200
-    assert (balance(tenant), balance(sessions)) == (1, 0)
+        for count, setting in enumerate(TENANT_SETTINGS, 1):
+            status, message = post(f"/default?setting={setting}")
+            assert (status, "join_transaction=True" in message) == (500, True), setting
+            assert post(f"/join?setting={setting}")[0] == 200
+            assert (balance(tenant), balance(sessions)) == (count, 0), setting
+
+
+def test_dependency_joins_the_transaction_of_a_test_fixture(sessions):
+    with sessions.kw["bind"].connect() as connection, connection.begin():
+        shared = orm.Session(connection, join_transaction_mode="create_savepoint")
+        add(shared)
+        locked, app = locked_session(lambda: shared, lambda: "a"), FastAPI()
+        app.post("/")(lambda session=locked: add(session))
+        with serving(app) as post:
+            assert post("/")[0] == 200
+    assert balance(sessions) == 2
 
 
 @in_event_loop

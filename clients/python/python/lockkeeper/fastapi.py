@@ -13,6 +13,7 @@ import anyio
 import anyio.to_thread
 from anyio.lowlevel import RunVar
 from fastapi import Depends
+from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
 
 from ._decorators import RequestOptions, as_current, split_lock_options
@@ -20,7 +21,7 @@ from ._default import default_client
 from ._options import set_options
 from .aio import Lease
 from .aio._supervisor import supervised
-from .sqlalchemy._session import connections_of, return_idle_connections
+from .sqlalchemy._session import connections_of
 from .sqlalchemy._transactions import SessionScope, scope_of
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ def locked_session(
     *,
     using: type | None = None,
     fence: bool = True,
+    join_transaction: bool = False,
     **options: Unpack[RequestOptions],
 ) -> Any:
     """Returns a `Depends` for a session that holds a lock, and commits before the response.
@@ -48,6 +50,9 @@ def locked_session(
     `sessions` is the application's session dependency, a `sessionmaker` or an `async_sessionmaker`.
     `name` is a dependency that returns a lock name, or a list of them. The request waits on the
     event loop, for 30 s by default. An exception from the endpoint rolls the transaction back.
+
+    A transaction that an earlier dependency has left open is an error. With `join_transaction`, the
+    request continues that transaction instead, and keeps its connection while it waits.
     """
     _check_name(name)
     client, request = split_lock_options(options)
@@ -57,12 +62,9 @@ def locked_session(
     async def dependency(names: Any = get_name, session: Any = get_session) -> AsyncIterator[Any]:
         names = set_options([names] if isinstance(names, str) else names, None, "", None)["names"]
         scope, locks = scope_of(_blocking(session)), client or default_client()
-
-        def plan() -> tuple[list[str], dict[str, Any]]:
-            if not scope.locks and not scope.jobs:
-                return_idle_connections(scope.session)
-            return scope.plan(locks, names, request)
-
+        if not (join_transaction or scope.locks or scope.jobs):
+            _check_no_pooled_connection(scope.session)
+        plan = partial(scope.plan, locks, names, request)
         missing, settings = await _run(session, plan) if connections_of(scope.session) else plan()
         async with _transaction(session, scope), AsyncExitStack() as blocks:
             if missing:
@@ -85,6 +87,18 @@ def _check_name(name: object) -> None:
         raise TypeError(
             "name must be a function with annotated parameters, such as `account_id: int`; "
             "otherwise, the paths /1 and /01 would use different locks"
+        )
+
+
+def _check_no_pooled_connection(session: Session) -> None:
+    # Only the application knows whether its transaction has state, such as a tenant's settings.
+    if connections_of(session) - {session.bind}:
+        raise InvalidRequestError(
+            "an earlier dependency has left the session in a transaction, so requests that wait "
+            "for the lock could exhaust the connection pool. If the endpoint needs that "
+            "transaction's settings or writes, pass join_transaction=True to locked_session. "
+            "Otherwise, call session.commit() at the end of that dependency, and set "
+            "expire_on_commit=False if other dependencies read its objects"
         )
 
 

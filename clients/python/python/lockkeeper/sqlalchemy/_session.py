@@ -3,31 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import sys
 from typing import Any
-from weakref import WeakSet
 
-from sqlalchemy import Connection, Engine, event, inspect, select
+from sqlalchemy import Connection, inspect, select
 from sqlalchemy.exc import InvalidRequestError
-from sqlalchemy.orm import Session, SessionTransactionOrigin
+from sqlalchemy.orm import Session
 from sqlalchemy.util import concurrency
 
 _RELOAD_BATCH = 500
-# A `SELECT` that calls a function without reading a table usually runs for its side effect.
-_QUERY = re.compile(r"\s*(SELECT|WITH)\b([^(]*$|.*\bFROM\b)", re.I | re.S)
-_SIDE_EFFECT = re.compile(r"\b(set_config|pg_notify|pg_\w*advisory\w*)\s*\(|;\s*\S", re.I)
-# The connections that have run more than queries. Settings such as a tenant's `search_path` would
-# be missing from the session's next connection.
-_stateful: WeakSet[Connection] = WeakSet()
-
-
-@event.listens_for(Engine, "before_cursor_execute")
-def _on_statement(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
-    if connection in _stateful:
-        return
-    if not _QUERY.match(statement) or _SIDE_EFFECT.search(statement):
-        _stateful.add(connection)
 
 
 def can_await() -> bool:
@@ -57,7 +41,8 @@ def connect(session: Session, using: Any) -> Connection:
     connection = session.connection({"mapper": using})
     if connection.dialect.name == "sqlite":
         # The driver defers BEGIN, without which releasing a savepoint would commit.
-        if not _has_written(connection):
+        driver: Any = connection.connection.driver_connection
+        if not driver.in_transaction:
             connection.exec_driver_sql("BEGIN")
     elif _is_autocommit(connection):
         raise InvalidRequestError("a lock needs a transaction, but the session uses AUTOCOMMIT")
@@ -80,25 +65,6 @@ def refresh(session: Session) -> None:
                 session.refresh(instance, names)
 
 
-def return_idle_connections(session: Session) -> None:
-    """Ends a transaction that began implicitly, and is known to have only read."""
-    transaction = session.get_nested_transaction() or session.get_transaction()
-    if transaction is None or transaction.origin is not SessionTransactionOrigin.AUTOBEGIN:
-        return
-    has_changes = session.new or session.dirty or session.deleted
-    if not has_changes and all(map(_is_replaceable, connections_of(session))):
-        expires, session.expire_on_commit = session.expire_on_commit, False
-        try:
-            session.commit()
-        finally:
-            session.expire_on_commit = expires
-
-
-def _is_replaceable(connection: Connection) -> bool:
-    has_options = connection.get_execution_options() != connection.engine.get_execution_options()
-    return not (has_options or connection in _stateful or _has_written(connection))
-
-
 def _load_columns(session: Session, objects: list[Any]) -> None:
     """Loads expired objects in batches, except those with a composite key or a shard."""
     keys: dict[Any, list[object]] = {}
@@ -114,13 +80,6 @@ def _load_columns(session: Session, objects: list[Any]) -> None:
 def _loaded_attributes(instance: Any) -> set[str]:
     state = inspect(instance)
     return {name for name in state.dict if name in state.mapper.attrs}
-
-
-def _has_written(connection: Connection) -> bool:
-    if connection.dialect.name == "postgresql":
-        return connection.exec_driver_sql("SELECT txid_current_if_assigned()").scalar() is not None
-    driver: Any = connection.connection.driver_connection
-    return connection.dialect.name != "sqlite" or bool(driver.in_transaction)
 
 
 def _is_autocommit(connection: Connection) -> bool:
