@@ -80,6 +80,7 @@ WORKS = {
     "created_task": lambda it: asyncio.create_task(it.run()),
     "anyio_group": lambda it: in_anyio_group(it, lambda: asyncio.sleep(0)),
     "anyio_group_body": lambda it: in_anyio_group(it, lambda: eventually(it.gate.is_set)),
+    "as_completed_task": lambda it: in_completion_order(it.run()),
     "as_completed_executor": lambda it: in_completion_order(in_executor(it.block)),
     "as_completed_thread": lambda it: in_completion_order(asyncio.to_thread(it.block)),
 }
@@ -186,15 +187,23 @@ async def test_cancellation_just_after_the_entry_waits_for_the_thread(server, na
 
 @in_event_loop
 async def test_background_tasks_do_not_delay_the_release(server, name):
-    sections = [Section() for _ in range(3)]
+    sections = [Section() for _ in range(5)]
 
     async def report(section):
         await asyncio.to_thread(section.block)
+
+    async def abandon(section):
+        with contextlib.suppress(KeyError):
+            await asyncio.gather(report(section), failed_future())
 
     async with aio.connect(server.url) as client, anyio.create_task_group() as group:
         async with client.lock(name):
             tasks = [asyncio.create_task(report(it)) for it in sections[:2]]
             group.start_soon(report, sections[2])
+            tasks.append(asyncio.create_task(abandon(sections[3])))
+            for step in asyncio.as_completed([asyncio.shield(report(sections[4]))], timeout=0.01):
+                with pytest.raises(asyncio.TimeoutError):
+                    await step
             await asyncio.wait(tasks[:1], timeout=0.01)
             with pytest.raises(asyncio.TimeoutError):
                 await asyncio.wait_for(asyncio.shield(tasks[1]), 0.01)
@@ -291,6 +300,8 @@ def test_missing_private_interface_causes_one_warning(script):
         warnings.simplefilter("always")
         warnings.showwarning = lambda message, *_: say(message)
         asyncio.shield = lambda future: future.get_loop().create_future()
+        for tool in range(6) if sys.version_info >= (3, 12) else ():
+            sys.monitoring.use_tool_id(tool, "other")
 
         async def main():
             async with lockkeeper.aio.connect(URL) as client:
@@ -301,23 +312,44 @@ def test_missing_private_interface_causes_one_warning(script):
         asyncio.run(main())
     """).finish()
     assert output.count("cannot inspect the future behind shield") == 1
+    assert output.count("cannot inspect calls of gather") == (sys.version_info >= (3, 12))
 
 
-@pytest.mark.parametrize("is_caught", [False, True])
+def failed_future():
+    future = asyncio.get_running_loop().create_future()
+    future.set_exception(KeyError())
+    return future
+
+
+@pytest.mark.parametrize(
+    ("work", "parent", "is_eager", "is_caught"),
+    combinations(
+        ["created_task", "gathered_task", "executor", "shielded_to_thread"],
+        ["direct", "task", "gather_all"],
+        [False, True],
+        [False, True],
+    ),
+)
 @in_event_loop
-async def test_gather_that_fails_at_once_keeps_its_siblings(server, name, is_caught):
+async def test_gather_that_fails_at_once_keeps_its_siblings(
+    server, name, work, parent, is_eager, is_caught
+):
+    section, loop = Section(), asyncio.get_running_loop()
     # Before Python 3.12, there are no eager tasks and `gather` always suspends.
-    asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))
-    section = Section()
+    loop.set_task_factory(getattr(asyncio, "eager_task_factory", None) if is_eager else None)
 
     async def fail():
-        asyncio.get_running_loop().call_later(OPPORTUNITY, section.gate.set)
         raise KeyError
+
+    async def body():
+        loop.call_later(OPPORTUNITY, section.gate.set)
+        with contextlib.suppress(*[KeyError] * is_caught):
+            await asyncio.gather(WORKS[work](section), fail() if is_eager else failed_future())
 
     async with aio.connect(server.url) as client:
         with contextlib.suppress(KeyError):
             async with client.lock(name):
-                with contextlib.suppress(*[KeyError] * is_caught):
-                    await asyncio.gather(section.run(), fail())
-        assert section.has_started
-        assert not section.is_active
+                await {**PARENTS, "task": asyncio.create_task}[parent](body())
+        state = (section.has_started, section.is_active)
+        section.gate.set()
+        assert state == (True, False)

@@ -39,6 +39,8 @@ _FRAME_OWNERS: dict[type, tuple[str, str]] = {
     GeneratorType: ("gi_frame", "gi_yieldfrom"),
 }
 _ITERATOR_DEPTH_MAX = 4
+# The `sys.monitoring` IDs that are not assigned to debuggers, coverage, profilers or optimizers.
+_TOOL_IDS = (4, 3)
 _WRAPPERS = (
     "async_generator_asend", "async_generator_athrow", "coroutine_wrapper", "anext_awaitable",
 )  # fmt: skip
@@ -83,13 +85,24 @@ def links_of(future: asyncio.Future[Any]) -> Links:
     return links
 
 
-def threads_of(iterator: Any) -> list[asyncio.Future[Any]]:
-    """Returns the unfinished futures of an `as_completed` call that stand for a thread."""
+def futures_of(iterator: Any) -> list[asyncio.Future[Any]]:
+    """Returns the unfinished futures of an `as_completed` call."""
     if isinstance(iterator, GeneratorType):
         futures = _local(iterator.gi_frame, "todo") if iterator.gi_frame else ()
     else:
         futures = _attribute(iterator, "_todo")
-    return [it for future in futures or () for it in _threads_behind_shield(future)]
+    return list(futures or ())
+
+
+def is_thread(future: asyncio.Future[Any]) -> bool:
+    """Whether the future or task does nothing but wait for a thread."""
+    frame = getattr(_coroutine(future), "cr_frame", None)
+    return job_of(future) is not None or (frame is not None and _function(frame) in _THREAD_CALLS)
+
+
+def is_executing(task: object) -> bool:
+    """Whether the task is on the call stack, as it is while it starts an eager task."""
+    return getattr(_coroutine(task), "cr_running", False)
 
 
 def is_task(future: object) -> bool:
@@ -168,12 +181,29 @@ def current_gather() -> asyncio.Future[Any] | None:
     return _captured(_callbacks(task), "gather", "outer")
 
 
-def unobserved_siblings(loop: asyncio.AbstractEventLoop) -> list[asyncio.Task[Any]]:
-    """Returns the children of failed `gather` calls, if those can fail without suspending."""
-    if "eager" not in getattr(loop.get_task_factory(), "__qualname__", ""):
-        return []
-    tasks = ((it, _captured(_callbacks(it), "gather", "outer")) for it in asyncio.all_tasks(loop))
-    return [task for task, gather in tasks if gather is not None and gather.done()]
+@functools.lru_cache(maxsize=1)
+def watch_finished_gathers(callback: Callable[[asyncio.Future[Any]], None]) -> None:
+    """Reports each `gather` that returns a finished future, in the context of its caller.
+
+    From Python 3.12, that happens if a child has already failed. Awaiting the result does not
+    suspend, so no task ever links to the other children. Only `gather` itself is instrumented.
+    """
+
+    def on_return(_code: object, _offset: int, result: object) -> None:
+        if isinstance(result, asyncio.Future) and result.done():
+            callback(result)
+
+    if sys.version_info >= (3, 12):
+        monitoring, event = sys.monitoring, sys.monitoring.events.PY_RETURN
+        code = getattr(inspect.unwrap(asyncio.tasks.gather), "__code__", None)
+        for tool in _TOOL_IDS if code is not None else ():
+            with contextlib.suppress(ValueError):
+                monitoring.use_tool_id(tool, "lockkeeper")
+            if monitoring.get_tool(tool) == "lockkeeper":
+                monitoring.register_callback(tool, event, on_return)
+                monitoring.set_local_events(tool, code, event)
+                return
+        _warn_missing("calls of gather (which needs the sys.monitoring tool ID 3 or 4)")
 
 
 def has_failed(future: Future[Any] | asyncio.Future[Any]) -> bool:
@@ -233,7 +263,7 @@ def check_interfaces(task_type: type) -> None:
 def _detects_iterator(future: asyncio.Future[None]) -> bool:
     iterator: Any = asyncio.as_completed([future])
     with contextlib.closing(next(iterator)) as step:
-        return step.__name__ == "_wait_for_one" and threads_of(iterator) == [future]
+        return step.__name__ == "_wait_for_one" and futures_of(iterator) == [future]
 
 
 def _detects_cleanup() -> bool:
@@ -348,8 +378,7 @@ def _host(group: object) -> object:
 
 
 def _threads_behind_shield(future: asyncio.Future[Any]) -> Iterator[asyncio.Future[Any]]:
-    frame = getattr(_coroutine(future), "cr_frame", None)
-    if job_of(future) is not None or (frame is not None and _function(frame) in _THREAD_CALLS):
+    if is_thread(future):
         yield future
     for child in getattr(future, "_children", ()):
         yield from _threads_behind_shield(child)

@@ -78,7 +78,6 @@ class Supervisor:
         while self._is_current() and (self._hold.open or self._hold.state == "lost"):
             now, is_held = self._loop.time(), self._hold.remaining > 0
             held_at, waited = now if is_held else held_at, now - started_at
-            self._work.add_unobserved()
             tasks, threads = len(self._work.tasks()), self._work.count_threads()
             if is_held:
                 has_outside = self._work.has_outside_tasks() and waited < self._hold.ttl

@@ -1,7 +1,8 @@
 """Records the tasks and threads that a block has awaited, until they finish.
 
 After a timeout or a failed `gather`, nothing links a task to the work that it was awaiting. The
-links are therefore read each time the block's task or one of its children suspends.
+links are therefore read each time the block's task or one of its children suspends, or calls a
+`gather` that fails without suspending.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from .. import _internals
-from .._internals import is_task, links_of, tasks_of
+from .._internals import is_executing, is_task, links_of, tasks_of
 from .._users import Use, async_blocks
 
 # The seconds for which a thread waits for the event loop to tell whether a block awaits it.
@@ -32,7 +33,7 @@ class _Branch:
         self.threads: set[asyncio.Future[Any] | Future[Any]] = set()
         # Cancelled futures for which a thread may be working. That thread keeps them alive.
         self.abandoned: weakref.WeakSet[asyncio.Future[Any]] = weakref.WeakSet()
-        # The results of `as_completed` whose threads have been added.
+        # The results of `as_completed` whose futures have been added.
         self.iterators: weakref.WeakSet[object] = weakref.WeakSet()
 
     def add_thread(self, thread: asyncio.Future[Any] | Future[Any]) -> None:
@@ -62,6 +63,7 @@ class Work:
 
     def __init__(self, root: asyncio.Task[Any], use: Use) -> None:
         _internals.check_interfaces(type(root))
+        _internals.watch_finished_gathers(_on_finished_gather)
         self.use = use
         self._root: asyncio.Task[Any] | None = root
         self._loop = root.get_loop()
@@ -81,10 +83,10 @@ class Work:
         for group in [it for it in self._groups if not _internals.is_joined(it)]:
             self._groups.pop(group).tasks.clear()
 
-    def add_unobserved(self) -> None:
-        for task in _internals.unobserved_siblings(self._loop):
-            if task is not asyncio.current_task() and self.is_inside(task):
-                self._add(task, self._main)
+    def add_gather(self, gather: asyncio.Future[Any]) -> None:
+        """Adds the children of a `gather`, unless a background task is calling it."""
+        if gather.get_loop() is self._loop and (branch := self._calling_branch()) is not None:
+            self._add_links(gather, branch)
 
     def tasks(self) -> set[asyncio.Future[Any]]:
         return {it for branch in self._branches() for it in branch.tasks if not it.done()}
@@ -125,6 +127,14 @@ class Work:
         joined = (it for group, it in self._groups.items() if _internals.is_joined(group))
         return [self._main, *joined]
 
+    def _calling_branch(self) -> _Branch | None:
+        task, branches = asyncio.current_task(self._loop), (self._main, *self._groups.values())
+        if self._root is not None and (task is self._root or is_executing(self._root)):
+            return self._main
+        own = next((it for it in branches if task in it.tasks), None)
+        # An eager task can finish before anything awaits it, so it counts as part of its creator.
+        return own or next((it for it in branches if any(map(is_executing, it.tasks))), None)
+
     def _follow(
         self, task: asyncio.Future[Any], branch: _Branch, group: object, _: object = None
     ) -> None:
@@ -145,11 +155,12 @@ class Work:
 
     def _add_links(self, future: asyncio.Future[Any], branch: _Branch) -> None:
         links = links_of(future)
-        for child in links.futures:
-            self._add(child, branch)
         for iterator in (it for it in links.iterators if it not in branch.iterators):
             branch.iterators.add(iterator)
-            links.threads.extend(_internals.threads_of(iterator))
+            for child in _internals.futures_of(iterator):
+                (links.threads if _internals.is_thread(child) else links.futures).append(child)
+        for child in links.futures:
+            self._add(child, branch)
         for child in links.threads:
             branch.add_thread(_internals.job_of(child) or child)
         if future is self._root:
@@ -184,6 +195,12 @@ class Work:
         for task in filter(self.is_inside, added):
             task.add_done_callback(known.discard)
             self._add(task, branch, group)
+
+
+def _on_finished_gather(gather: asyncio.Future[Any]) -> None:
+    for mark in async_blocks.get() if _internals.has_failed(gather) else ():
+        if (work := mark()) is not None:
+            work.add_gather(gather)
 
 
 def tasks_below(root: asyncio.Future[Any]) -> set[asyncio.Future[Any]]:
