@@ -155,6 +155,23 @@ def test_job_that_rolls_back_is_not_completed(fail):
     assert balance() == 1
 
 
+def test_record_follows_the_data_after_a_failed_commit_hook():
+    @locks.once("{key}", retry_after_rollback=True)
+    def job(key, result=7, using="default"):
+        add()
+        with locks.lock("a", using=using):
+            transaction.on_commit(lambda: 1 / 0, using)
+        return result
+
+    for arguments in [("stored",), ("unstorable", object()), ("partial", 7, "sqlite")]:
+        with pytest.raises(ZeroDivisionError):
+            job(*arguments)
+    for key, error in [("unstorable", lockkeeper.NoResult), ("partial", lockkeeper.RunInterrupted)]:
+        with pytest.raises(error):
+            job(key)
+    assert (job("stored"), balance()) == (7, 2)
+
+
 def test_failure_after_the_commit_needs_a_resolver():
     def look_up(run):
         assert django.apps.apps.get_model("lockkeeper", "Fence").objects.get().token == run.token

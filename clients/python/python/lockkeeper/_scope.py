@@ -99,6 +99,10 @@ class Scope(abc.ABC):
     def resolving(self, job: Job, using: Any, fence: bool) -> AbstractContextManager[None]:
         """Returns a block for a resolver, in which no earlier attempt can commit any more."""
 
+    def has_committed(self) -> bool:
+        """Whether leaving the `running` block has committed everything, even if it then raised."""
+        return False
+
     def is_async(self) -> bool:
         """Whether requests use the asyncio API, whose results go through `complete`."""
         return False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Callable
 
@@ -10,6 +11,7 @@ from ._advice import check_interval_replay
 from ._base import BaseAttempt, BaseInterrupted, check_resolution
 from ._decorators import JobDefinition, as_current
 from ._default import default_client
+from ._errors import NoResult
 from ._json import encode_result
 from ._options import check_completed
 from ._results import converter
@@ -35,10 +37,11 @@ class ScopedJob:
             done = job
         else:
             try:
+                resolve = definition.callback("resolve", args, kwargs)
                 if isinstance(job.run, BaseInterrupted):
-                    job = self._resolve(scope, job, definition.callback("resolve", args, kwargs))
+                    job = self._resolve(scope, job, resolve)
                 if isinstance(job.run, BaseAttempt):
-                    return convert(self._attempt(scope, job, job.run, work))
+                    return convert(self._attempt(scope, job, job.run, work, resolve is not None))
             finally:
                 job.is_running = False
             done = Done(job.result)
@@ -62,15 +65,30 @@ class ScopedJob:
         return job
 
     def _attempt(
-        self, scope: Scope, job: Job, attempt: BaseAttempt, work: Callable[[BaseAttempt], object]
+        self,
+        scope: Scope,
+        job: Job,
+        attempt: BaseAttempt,
+        work: Callable[[BaseAttempt], object],
+        has_resolver: bool,
     ) -> object:
         attempt._is_unscoped, attempt._is_in_transaction = False, True
         attempt._mark_entered("remove the inner with statement")
-        with as_current(attempt), scope.running(job, self.using, self.fence):
-            attempt.check()
-            job.has_other_effects = not self.retry_after_rollback
-            check_completed(result := work(attempt))
-            attempt.check()
+        has_result = False
+        try:
+            with as_current(attempt), scope.running(job, self.using, self.fence):
+                attempt.check()
+                job.has_other_effects = not self.retry_after_rollback
+                check_completed(result := work(attempt))
+                attempt.check()
+                has_result = True
+        except BaseException:
+            # After a failed commit hook, a resolver decides, because it may repeat the hook's work.
+            if has_result and scope.has_committed() and not has_resolver:
+                job.has_returned = True
+                with suppress(NoResult):
+                    _keep_result(job, result)
+            raise
         # If its data commits, the job completes even without a result that can be stored.
         job.has_returned = True
         return _keep_result(job, result)

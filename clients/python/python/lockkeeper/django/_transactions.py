@@ -64,10 +64,13 @@ class DjangoScope(Scope):
                 raise TransactionManagementError(why)
         return DEFAULT_TIMEOUT if self.blocks else None
 
+    def has_committed(self) -> bool:
+        return all(it.fate is Fate.COMMITTED for it in self.databases.values())
+
     def fate_of(self, job: Job) -> Fate:
         databases = self.databases.values()
         is_intact = job.has_returned and not job.is_reverted
-        if is_intact and all(it.fate is Fate.COMMITTED for it in databases):
+        if is_intact and self.has_committed():
             return Fate.COMMITTED
         if all(it.fate is Fate.ROLLED_BACK for it in databases if job in it.jobs):
             return Fate.ROLLED_BACK
