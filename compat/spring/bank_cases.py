@@ -10,6 +10,7 @@ from services import Process, Services, free_ports, wait_until, wall_clock
 
 SCHEMA = """
 CREATE TABLE account AS SELECT 1::bigint AS id, 0::bigint AS balance;
+CREATE TABLE contract AS SELECT 1::bigint AS id, lo_from_bytea(0, 'terms') AS terms;
 CREATE TABLE runs (job text, scheduled_ms bigint, at timestamptz);
 CREATE TABLE shedlock (
   name text PRIMARY KEY, lock_until timestamp, locked_at timestamp, locked_by text);
@@ -44,6 +45,8 @@ def deposits(services: Services, boot: str) -> None:
     with ThreadPoolExecutor(32) as pool:
         list(pool.map(lambda url: request(f"{url}/deposit", b""), urls * 50))
     assert services.sql("SELECT balance FROM account") == "100"
+    assert request(f"{urls[0]}/deposit-with-contract", b"") == b"terms"
+    assert services.sql("SELECT balance FROM account") == "101"
     health = json.loads(request(f"{urls[0]}/actuator/health"))
     assert health["components"]["lockkeeper"]["status"] == "UP", health
 

@@ -25,6 +25,11 @@ BOOT_3 = {
     r".*MapJobRegistry.*\n": "",
     r"JobOperator": "JobLauncher",
     r"operator\.start\(": "operator.run(",
+    # Batch 5's operator stops a job with this update.
+    r"site\.operator\.stop\(": (
+        "execution.setStatus(org.springframework.batch.core.BatchStatus.STOPPING); "
+        "site.repository.update("
+    ),
     r"JdbcJobRepositoryFactoryBean": "JobRepositoryFactoryBean",
     r"chunk\((\w+)\)\s*\.transactionManager\(": r"chunk(\1, ",
     r"boot\.health\.contributor": "boot.actuate.health",
@@ -88,8 +93,9 @@ def bank(boot: str) -> list[str]:
 
 
 def starter_tests(boot: str) -> list[str]:
-    """Returns the command that runs the starter's own tests."""
-    sources = (ROOT / "clients/java/spring-boot-starter/src/test").rglob("*.java")
+    """Returns the command that runs the starter's own tests, and the slow ones in src/starter."""
+    directories = ROOT / "clients/java/spring-boot-starter/src/test", HERE / "src/starter"
+    sources = [file for directory in directories for file in directory.rglob("*.java")]
     # Spring Framework 7 introduced @Retryable.
     supported = [file for file in sources if boot >= "4" or file.stem != "RetryableTest"]
     path = jars(boot, is_full=True)

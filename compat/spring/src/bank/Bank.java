@@ -2,6 +2,7 @@ package bank;
 
 import jakarta.persistence.Entity;
 import jakarta.persistence.Id;
+import jakarta.persistence.Lob;
 import java.time.Instant;
 import java.util.concurrent.TimeUnit;
 import javax.sql.DataSource;
@@ -45,6 +46,16 @@ class Bank {
 
     interface Accounts extends JpaRepository<Account, Long> { }
 
+    @Entity(name = "contract")
+    static class Contract {
+        @Id
+        long id;
+        @Lob
+        String terms;
+    }
+
+    interface Contracts extends JpaRepository<Contract, Long> { }
+
     @Component
     static class Deposits {
         @Autowired
@@ -58,7 +69,15 @@ class Bank {
     }
 
     @RestController
-    record Endpoint(Accounts accounts, Deposits deposits) {
+    record Endpoint(Accounts accounts, Contracts contracts, Deposits deposits) {
+        /** PostgreSQL reads a large object only in a transaction. */
+        @PostMapping("/deposit-with-contract")
+        String depositWithContract() {
+            Contract contract = contracts.findById(1L).orElseThrow();
+            deposit();
+            return contract.terms;
+        }
+
         @PostMapping("/deposit")
         void deposit() {
             deposits.deposit(accounts.findById(1L).orElseThrow().id);

@@ -4,221 +4,30 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import java.sql.SQLException;
 import java.time.Instant;
-import java.time.LocalDateTime;
-import java.util.Collections;
-import java.util.Date;
+import java.util.ArrayDeque;
 import java.util.List;
-import java.util.Optional;
-import java.util.UUID;
-import java.util.concurrent.Callable;
+import java.util.Queue;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
 import java.util.concurrent.atomic.AtomicInteger;
-import java.util.function.IntConsumer;
-import javax.sql.DataSource;
 import lockkeeper.OnceRecord;
 import lockkeeper.WorkInterruptedException;
-import org.apache.commons.logging.LogFactory;
-import org.junit.jupiter.api.AfterEach;
-import org.junit.jupiter.api.BeforeEach;
+import org.aopalliance.intercept.MethodInterceptor;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
-import org.springframework.batch.core.configuration.support.MapJobRegistry;
+import org.springframework.aop.framework.Advised;
 import org.springframework.batch.core.job.JobExecution;
-import org.springframework.batch.core.job.builder.JobBuilder;
 import org.springframework.batch.core.job.parameters.JobParametersBuilder;
-import org.springframework.batch.core.job.parameters.RunIdIncrementer;
-import org.springframework.batch.core.launch.JobOperator;
-import org.springframework.batch.core.launch.support.TaskExecutorJobOperator;
-import org.springframework.batch.core.partition.support.SimplePartitioner;
-import org.springframework.batch.core.repository.JobRepository;
-import org.springframework.batch.core.repository.support.JdbcJobRepositoryFactoryBean;
-import org.springframework.batch.core.scope.JobScope;
-import org.springframework.batch.core.step.Step;
-import org.springframework.batch.core.step.builder.StepBuilder;
-import org.springframework.batch.infrastructure.item.database.builder.JdbcCursorItemReaderBuilder;
-import org.springframework.batch.infrastructure.support.transaction.ResourcelessTransactionManager;
-import org.springframework.beans.factory.annotation.Autowired;
-import org.springframework.beans.factory.annotation.Value;
-import org.springframework.boot.SpringBootVersion;
-import org.springframework.context.ApplicationContext;
-import org.springframework.context.annotation.Bean;
-import org.springframework.context.annotation.Scope;
-import org.springframework.context.annotation.ScopedProxyMode;
-import org.springframework.core.io.ClassPathResource;
-import org.springframework.core.task.SimpleAsyncTaskExecutor;
-import org.springframework.core.task.support.TaskExecutorAdapter;
-import org.springframework.jdbc.core.JdbcTemplate;
-import org.springframework.jdbc.datasource.DriverManagerDataSource;
-import org.springframework.jdbc.datasource.init.ResourceDatabasePopulator;
-import org.springframework.jdbc.support.JdbcTransactionManager;
-import org.springframework.scheduling.annotation.Async;
-import org.springframework.scheduling.annotation.EnableAsync;
-import org.springframework.scheduling.annotation.Scheduled;
+import org.springframework.dao.CannotAcquireLockException;
+import org.springframework.transaction.TransactionSystemException;
 
 /** Runs Batch jobs with a JDBC repository. compat/spring adds PostgreSQL and process faults. */
-class BatchTest extends Applications {
-    private static final int ITEMS = 12;
-    private static final int GATED_ITEM = 6;
-
-    private final String url = "jdbc:h2:mem:" + UUID.randomUUID() + ";DB_CLOSE_DELAY=-1";
-    private final JdbcTemplate database = new JdbcTemplate(new DriverManagerDataSource(url));
-    private final CountDownLatch atGate = new CountDownLatch(1);
-    private final CompletableFuture<Void> gate = new CompletableFuture<>();
-
-    /** The configuration of one instance, and its jobs. */
-    static class Site {
-        final DataSource source;
-        final JdbcTransactionManager transactions;
-        /** What the annotated method does. */
-        volatile Callable<?> body;
-        volatile IntConsumer onItem = item -> { };
-        String shape = "simple";
-        JobRepository repository;
-        JobOperator operator;
-        Runnable method;
-        ApplicationContext context;
-
-        Site(@Value("${url}") String url) {
-            source = new DriverManagerDataSource(url);
-            transactions = new JdbcTransactionManager(source);
-        }
-
-        @Bean
-        JdbcTransactionManager transactions() {
-            return transactions;
-        }
-
-        @Bean
-        JdbcJobRepositoryFactoryBean repository() {
-            var factory = new JdbcJobRepositoryFactoryBean();
-            factory.setDataSource(source);
-            factory.setTransactionManager(transactions);
-            return factory;
-        }
-
-        @Bean
-        TaskExecutorJobOperator operator(JobRepository jobs, @Value("${async}") boolean isAsync) {
-            var launcher = new TaskExecutorJobOperator();
-            launcher.setJobRepository(jobs);
-            launcher.setJobRegistry(new MapJobRegistry());
-            launcher.setTaskExecutor(isAsync ? new SimpleAsyncTaskExecutor() : Runnable::run);
-            return launcher;
-        }
-
-        @Bean
-        static JobScope jobScope() {
-            JobScope scope = new JobScope();
-            scope.setAutoProxy(false);
-            return scope;
-        }
-
-        @Bean
-        @Scope(value = "job", proxyMode = ScopedProxyMode.INTERFACES)
-        Step scopedStep() {
-            return step("a");
-        }
-
-        JobExecution launch(String tenant, String style) throws Exception {
-            var parameters = new JobParametersBuilder()
-                .addString("tenant", tenant, !style.equals("inbox"));
-            switch (style) {
-                case "millis", "inbox" -> parameters.addLong("at", System.currentTimeMillis());
-                case "date" -> parameters.addDate("at", new Date());
-                case "local" -> parameters.addLocalDateTime("at", LocalDateTime.now());
-                case "text" -> parameters.addString("at", Instant.now().toString());
-                case "random" -> parameters.addString("id", UUID.randomUUID().toString());
-                case "token" -> parameters.addLong("token", CurrentLock.token());
-                case "incrementer" -> parameters.addLong("run.id", new JdbcTemplate(source)
-                    .queryForObject("SELECT count(*) FROM batch_job_instance", Long.class));
-                default -> parameters.addLong("note", System.nanoTime(), false);
-            }
-            JobBuilder job = new JobBuilder("assign", repository);
-            job = style.equals("incrementer") ? job.incrementer(new RunIdIncrementer()) : job;
-            job = shape.equals("single use") ? job.preventRestart() : job;
-            Step step = shape.equals("scoped") ? context.getBean(Step.class) : step(tenant);
-            return operator.start(shape.equals("flow") ? job.start(step).on("*").end().end().build()
-                : job.start(step).build(), parameters.toJobParameters());
-        }
-
-        private Step step(String tenant) {
-            var reader = new JdbcCursorItemReaderBuilder<Integer>().name("items").dataSource(source)
-                .sql("SELECT x FROM system_range(1, " + ITEMS + ")")
-                .rowMapper((row, index) -> row.getInt(1)).build();
-            var builder = new StepBuilder("step", repository)
-                .<Integer, Integer>chunk(2).transactionManager(transactions).reader(reader)
-                .writer(chunk -> chunk.forEach(item -> {
-                    new JdbcTemplate(source).update("INSERT INTO done VALUES (?, ?)", tenant, item);
-                    onItem.accept(item);
-                }));
-            if (shape.equals("unreliable") && SpringBootVersion.getVersion().startsWith("3")) {
-                builder.taskExecutor(new TaskExecutorAdapter(Runnable::run));
-            } else if (shape.equals("unreliable")) {
-                builder.transactionManager(new ResourcelessTransactionManager());
-            }
-            return !shape.equals("partitioned") ? builder.build()
-                : new StepBuilder("manager", repository)
-                    .partitioner("step", new SimplePartitioner()).step(builder.build()).gridSize(1)
-                    .taskExecutor(new SimpleAsyncTaskExecutor()).build();
-        }
-    }
-
-    @EnableAsync
-    static class Background {
-        @Autowired
-        JobOperator operator;
-
-        @Async
-        public void call(Callable<?> body) throws Exception {
-            body.call();
-        }
-    }
-
-    static class Nightly {
-        private final Site site;
-
-        Nightly(Site site) {
-            this.site = site;
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce(value = "nightly", takeOver = true)
-        public void run() {
-            try {
-                switch (site.shape) {
-                    case "lambda" -> {
-                        var task = new FutureTask<>(() -> site.body.call());
-                        new Thread(task).start();
-                        task.get();
-                    }
-                    case "background" -> site.context.getBean(Background.class).call(site.body);
-                    default -> site.body.call();
-                }
-            } catch (Exception error) {
-                // Many applications only log the launcher's checked exceptions.
-                LogFactory.getLog(Nightly.class).error("the launch failed", error);
-            }
-        }
-    }
-
-    @BeforeEach
-    void createTables() {
-        new ResourceDatabasePopulator(
-            new ClassPathResource("org/springframework/batch/core/schema-h2.sql"))
-            .execute(database.getDataSource());
-        database.execute("CREATE TABLE done (tenant varchar, item int)");
-    }
-
-    @AfterEach
-    void openGate() {
-        gate.complete(null);
-    }
-
+class BatchTest extends BatchApplications {
     @ParameterizedTest
     @CsvSource({"false, simple, fixed, true", "true, simple, millis, false",
         "false, flow, date, false", "true, flow, incrementer, true",
@@ -355,48 +164,55 @@ class BatchTest extends Applications {
         assertDoneOnce(1);
     }
 
-    private Site site(boolean isAsync, String shape, String style) {
-        var context = start(List.of(Site.class, Nightly.class, Background.class), cron,
-            "url=" + url,
-            "async=" + isAsync);
-        Site site = context.getBean(Site.class);
-        site.shape = shape;
-        site.context = context;
-        site.repository = context.getBean(JobRepository.class);
-        site.operator = context.getBean(JobOperator.class);
-        site.method = context.getBean(Nightly.class)::run;
-        site.body = () -> site.launch("a", style);
-        return site;
-    }
-
-    /** Leaves a chunk's transaction open. Like a driver, the gate ignores interrupts. */
-    private CompletableFuture<Void> runToGate(Site site) throws InterruptedException {
-        site.onItem = item -> {
-            if (item == GATED_ITEM) {
-                atGate.countDown();
-                gate.join();
-                Optional.ofNullable(CurrentLock.frame()).ifPresent(it -> it.lease().lost().join());
+    @Test
+    void onlySerializationFailuresOfALaunchAreRetried() throws Exception {
+        Site site = site(false, "simple", "fixed");
+        Queue<RuntimeException> errors = new ArrayDeque<>(List.of(
+            new TransactionSystemException("disk full", new SQLException("", "53100")),
+            new CannotAcquireLockException("conflict in a statement"),
+            new TransactionSystemException("conflict at commit", new SQLException("", "40001"))));
+        ((Advised) site.repository).addAdvice((MethodInterceptor) call -> {
+            Object result = call.proceed();
+            if (call.getMethod().getName().startsWith("createJob") && !errors.isEmpty()) {
+                throw errors.remove();
             }
+            return result;
+        });
+        assertFails(site, "disk full");
+        site.method.run();
+        assertTrue(errors.isEmpty());
+        assertDoneOnce(1);
+        assertEquals(List.of("COMPLETED"), statuses());
+    }
+
+    @Test
+    void onlyADirectCallResumesAJobThatAnOperatorStopped() throws Exception {
+        Site site = site(false, "simple", "fixed");
+        site.onItem = item -> {
+            atGate.countDown();
+            gate.join();
         };
-        var call = CompletableFuture.runAsync(site.method, task -> new Thread(task).start());
+        var run = CompletableFuture.runAsync(site.method, task -> new Thread(task).start());
         atGate.await();
-        return call;
-    }
+        JobExecution execution = site.repository.getLastJobExecution("assign",
+            new JobParametersBuilder().addString("tenant", "a").toJobParameters());
+        var stop = new FutureTask<>(() -> {
+            site.operator.stop(execution);
+            return null;
+        });
+        new Thread(stop).start();
+        await(() -> stop.isDone() || !statuses().contains("STARTED"));
+        gate.complete(null);
+        stop.get();
+        assertThrows(ExecutionException.class, run::get);
+        assertEquals(List.of("STOPPED"), statuses());
 
-    private List<String> statuses() {
-        return database.queryForList(
-            "SELECT status FROM batch_job_execution ORDER BY job_execution_id", String.class);
-    }
-
-    private void assertFails(Site site, String cause) throws Exception {
-        String message = assertThrows(IllegalStateException.class, site.method::run).getMessage();
-        assertTrue(message.contains(cause), message);
-        assertEquals(OnceRecord.State.FAILED, state("nightly"));
-    }
-
-    private void assertDoneOnce(int tenants) throws Exception {
-        assertEquals(Collections.nCopies(tenants * ITEMS, 1), database.queryForList(
-            "SELECT count(*) FROM done GROUP BY tenant, item", Integer.class));
-        assertEquals(OnceRecord.State.COMPLETED, state("nightly"));
+        Site standby = site(false, "simple", "fixed");
+        Runnable directCall = standby.method;
+        standby.method = () -> new Tick(Tick.Kind.DUE, Instant.now()).run(directCall);
+        assertFails(standby, "stopped on purpose");
+        assertEquals(List.of("STOPPED"), statuses());
+        directCall.run();
+        assertDoneOnce(1);
     }
 }

@@ -15,11 +15,15 @@ import jakarta.persistence.Entity;
 import jakarta.persistence.EntityManager;
 import jakarta.persistence.EntityManagerFactory;
 import jakarta.persistence.Id;
+import jakarta.persistence.IdClass;
 import jakarta.persistence.ManyToOne;
 import jakarta.persistence.OneToMany;
 import jakarta.persistence.Version;
+import java.io.Serializable;
+import java.time.LocalDateTime;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
 import java.util.UUID;
 import java.util.function.Supplier;
@@ -59,6 +63,7 @@ class JpaTest extends Applications {
         @ElementCollection
         Set<String> tags;
         Address address;
+        LocalDateTime updated;
     }
 
     @Embeddable
@@ -77,6 +82,39 @@ class JpaTest extends Applications {
         int version;
         @ManyToOne
         Account account;
+    }
+
+    @Entity(name = "seat")
+    @IdClass(SeatId.class)
+    static class Seat {
+        @Id
+        long coach;
+        @Id
+        long place;
+        int bookings;
+    }
+
+    @SuppressWarnings("serial")
+    static class SeatId implements Serializable {
+        long coach;
+        long place;
+
+        @Override
+        public boolean equals(Object object) {
+            return object instanceof SeatId that && coach == that.coach && place == that.place;
+        }
+
+        @Override
+        public int hashCode() {
+            return Objects.hash(coach, place);
+        }
+    }
+
+    @Entity(name = "report")
+    static class Report {
+        @Id
+        long id;
+        long total;
     }
 
     /** Converts a class without equals(). */
@@ -104,8 +142,8 @@ class JpaTest extends Applications {
             var factory = new LocalContainerEntityManagerFactoryBean();
             factory.setDataSource(source);
             factory.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
-            factory.setManagedTypes(
-                PersistenceManagedTypes.of(Account.class.getName(), Card.class.getName()));
+            factory.setManagedTypes(PersistenceManagedTypes.of(Account.class.getName(),
+                Card.class.getName(), Seat.class.getName(), Report.class.getName()));
             factory.setJpaPropertyMap(Map.of("hibernate.hbm2ddl.auto", "create"));
             return factory;
         }
@@ -219,6 +257,49 @@ class JpaTest extends Applications {
         manager.createQuery("FROM account a JOIN FETCH a.cards c WHERE c.id = 1", Account.class)
             .getResultList();
         assertThrows(OptimisticLockingFailureException.class, () -> service.locked(() -> 1));
+    }
+
+    @Test
+    void entitiesWithAnIdClassAreUpdated() {
+        other.update("INSERT INTO seat (coach, place, bookings) VALUES (1, 1, 0), (1, 2, 0)");
+        List<Seat> seats = manager.createQuery("FROM seat", Seat.class).getResultList();
+        other.update("UPDATE seat SET bookings = 10 * place");
+        service.locked(() -> seats.stream().map(seat -> ++seat.bookings).toList());
+        assertEquals("2", value("count(*) FROM seat WHERE bookings = 10 * place + 1"));
+    }
+
+    @Test
+    void roundedNanosecondsAreNotAConflict() {
+        Account account = manager.find(Account.class, 1L);
+        service.locked(() -> account.updated = LocalDateTime.of(2027, 1, 1, 0, 0, 0, 123_456_789));
+        account.updated = account.updated.plusYears(1);
+        service.locked(() -> ++account.balance);
+        assertEquals("2028", value("extract(year FROM updated) FROM account"));
+    }
+
+    @Test
+    void theOrderOfABagIsNotAConflict() {
+        Account account = manager.find(Account.class, 1L);
+        assertEquals(1, account.cards.size());
+        for (long id : List.of(2, 3)) {
+            Card card = new Card();
+            card.id = id;
+            card.account = account;
+            account.cards.add(0, card);
+            service.locked(() -> ++account.balance);
+        }
+        assertEquals("3", value("count(*) FROM card"));
+    }
+
+    @Test
+    void theResultOfANativeQueryNeedsNoTable() {
+        other.execute("DROP TABLE report");
+        Report report = (Report) manager
+            .createNativeQuery("SELECT 1 AS id, 5 AS total", Report.class).getSingleResult();
+        Account account = manager.find(Account.class, 1L);
+        other.update("UPDATE account SET balance = 10");
+        service.locked(() -> account.balance += report.total);
+        assertEquals("15", value("balance FROM account"));
     }
 
     private String value(String query) {

@@ -16,6 +16,10 @@ import lockkeeper.Lockkeeper;
 import lockkeeper.OnceRequest;
 import lockkeeper.WorkInterruptedException;
 import org.junit.jupiter.api.Test;
+import org.springframework.boot.Banner;
+import org.springframework.boot.WebApplicationType;
+import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
+import org.springframework.boot.builder.SpringApplicationBuilder;
 import org.springframework.boot.health.contributor.HealthIndicator;
 import org.springframework.boot.health.contributor.Status;
 import org.springframework.context.ApplicationContext;
@@ -26,6 +30,9 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 
 class WithLockTest extends Applications {
     private static final List<Class<?>> SERVICE = List.of(Service.class);
+
+    @ImportAutoConfiguration(LockkeeperAutoConfiguration.class)
+    static class Empty { }
 
     static class Service {
         private final Events events;
@@ -159,6 +166,16 @@ class WithLockTest extends Applications {
     void theApplicationStartsWithoutServersAndReportsItsHealth() {
         assertEquals(Status.UP, health(start(SERVICE)));
         assertEquals(Status.DOWN, health(start(SERVICE, "lockkeeper.url=unix:/nonexistent/a")));
+    }
+
+    @Test
+    void theHealthIndicatorCausesNoCircularReference() {
+        // Any other bean could resolve the indicator's type before the client is created.
+        try (var instance = new SpringApplicationBuilder(Empty.class).web(WebApplicationType.NONE)
+                .bannerMode(Banner.Mode.OFF)
+                .properties("lockkeeper.url=" + server.url(), "logging.level.root=off").run()) {
+            assertEquals(Status.UP, health(instance));
+        }
     }
 
     private static Status health(ApplicationContext instance) {
