@@ -37,6 +37,11 @@ final class BatchBeans implements BeanPostProcessor, PriorityOrdered {
         this.instance = instance;
     }
 
+    static boolean isLaunch(Class<?> owner, String method) {
+        return LAUNCHES.contains(method) && Stream.of(LAUNCHER, OPERATOR)
+            .anyMatch(it -> it.value() instanceof Class<?> type && type.isAssignableFrom(owner));
+    }
+
     @Override
     public Object postProcessAfterInitialization(Object bean, String name) {
         if (REPOSITORY.isTypeOf(bean)) {
@@ -97,7 +102,7 @@ final class BatchBeans implements BeanPostProcessor, PriorityOrdered {
         if (CurrentLock.run() != null) {
             return CurrentLock.run().batch.launch(invocation);
         }
-        JobRun owner = LaunchThreads.findOwner(instance.getObject().runs);
+        JobRun owner = LaunchThreads.findOwner(instance.getObject());
         return owner == null ? invocation.proceed()
             : CurrentLock.within(owner.frame(), () -> owner.batch.launch(invocation));
     }

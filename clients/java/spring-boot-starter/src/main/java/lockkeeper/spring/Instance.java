@@ -1,5 +1,6 @@
 package lockkeeper.spring;
 
+import java.lang.reflect.Method;
 import java.time.Instant;
 import java.util.Map;
 import java.util.Set;
@@ -27,12 +28,15 @@ final class Instance implements ApplicationListener<ContextClosedEvent>, Ordered
     private static final int NAME_LENGTH_MAX = 60;
 
     final ApplicationContext context;
+    final GuardedMethods methods;
     final Transactions transactions;
     final ClusterClock clock = new ClusterClock();
     /** What to do when the shutdown begins. */
     final Set<Runnable> onClose = ConcurrentHashMap.newKeySet();
     /** The runs that are in progress. */
     final Set<JobRun> runs = ConcurrentHashMap.newKeySet();
+    /** The methods whose latest run on this instance lost its lock or was interrupted. */
+    final Set<Method> stoppedJobs = ConcurrentHashMap.newKeySet();
     /** The latest time that this instance has begun, by key. */
     final Map<String, Instant> ownTimes = new ConcurrentHashMap<>();
 
@@ -40,8 +44,9 @@ final class Instance implements ApplicationListener<ContextClosedEvent>, Ordered
     private final Set<String> sharedKeys = ConcurrentHashMap.newKeySet();
     private volatile boolean isClosing;
 
-    Instance(ApplicationContext context) {
+    Instance(ApplicationContext context, GuardedMethods methods) {
         this.context = context;
+        this.methods = methods;
         transactions = new Transactions(context.getEnvironment()
             .getProperty("lockkeeper.allow-outer-transaction", Boolean.class, false));
         // An advisor is created before the other beans.

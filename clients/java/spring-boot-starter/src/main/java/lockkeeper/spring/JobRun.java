@@ -4,6 +4,7 @@ import java.time.Instant;
 import java.util.concurrent.CancellationException;
 import lockkeeper.AttemptLease;
 import org.aopalliance.intercept.MethodInvocation;
+import org.springframework.aop.framework.AopProxyUtils;
 
 /**
  * One attempt at a scheduled time. It lasts until the method and its Batch jobs have ended, and
@@ -27,6 +28,8 @@ final class JobRun {
     final BatchRun batch;
 
     final Thread thread = Thread.currentThread();
+    /** Set before the run is published in {@link Instance#runs}. */
+    Launches launches;
     private volatile boolean wasInterrupted;
 
     JobRun(Instance instance, ScheduledJob job, AttemptLease lease, Instant time,
@@ -49,7 +52,10 @@ final class JobRun {
     }
 
     void run(MethodInvocation invocation) throws Exception {
+        launches = instance.methods.requireAwaitedLaunches(
+            AopProxyUtils.ultimateTargetClass(invocation.getThis()), job.method());
         instance.runs.add(this);
+        instance.stoppedJobs.remove(job.method());
         try {
             try {
                 batch.prepare();
@@ -67,6 +73,9 @@ final class JobRun {
                     + "interrupted, so its run is recorded as interrupted");
             }
         } finally {
+            if (!lease.isHeld() || wasToldToStop()) {
+                instance.stoppedJobs.add(job.method());
+            }
             instance.runs.remove(this);
             batch.clear();
             if (wasToldToStop() || instance.isClosing()) {

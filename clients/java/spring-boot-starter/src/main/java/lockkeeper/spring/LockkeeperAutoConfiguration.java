@@ -30,6 +30,7 @@ import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Import;
 import org.springframework.context.annotation.ImportBeanDefinitionRegistrar;
 import org.springframework.context.annotation.Role;
+import org.springframework.core.env.Environment;
 import org.springframework.core.type.AnnotationMetadata;
 import org.springframework.scheduling.annotation.SchedulingConfigurer;
 import org.springframework.util.ClassUtils;
@@ -78,14 +79,15 @@ public class LockkeeperAutoConfiguration {
 
     @Bean
     @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
-    static GuardedMethods lockkeeperMethods(ConfigurableListableBeanFactory beans) {
-        return new GuardedMethods(beans);
+    static GuardedMethods lockkeeperMethods(ConfigurableListableBeanFactory beans,
+            Environment environment) {
+        return new GuardedMethods(beans, environment);
     }
 
     @Bean
     @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
-    static Instance lockkeeperInstance(ApplicationContext context) {
-        return new Instance(context);
+    static Instance lockkeeperInstance(ApplicationContext context, GuardedMethods methods) {
+        return new Instance(context, methods);
     }
 
     @Bean
