@@ -78,6 +78,9 @@ enum Task {
         /// Inject only this fault. By default, the seed selects the fault
         #[arg(long, value_name = "NAME")]
         fault: Option<LastingFault>,
+        /// Inject two faults per seed
+        #[arg(long, conflicts_with = "fault")]
+        pairs: bool,
     },
 }
 
@@ -112,8 +115,8 @@ fn main() -> anyhow::Result<ExitCode> {
         Some(Task::Bootstrap(seeds)) => {
             Ok(run_clusters(&seeds, &Options { suite: Suite::Bootstrap, ..Options::default() }))
         }
-        Some(Task::Progress { seeds, fault }) => {
-            let suite = Suite::Progress(fault);
+        Some(Task::Progress { seeds, fault, pairs }) => {
+            let suite = if pairs { Suite::FaultPairs } else { Suite::Progress(fault) };
             Ok(run_clusters(&seeds, &Options { suite, ..Options::default() }))
         }
         None => {

@@ -47,6 +47,7 @@ struct State {
     files: Vec<Content>,
     /// The maximum total size of all files, in bytes.
     capacity: u64,
+    is_low: bool,
     /// An injected failure. The next operation of this type on the log fails with this OS error
     /// code.
     failing: Option<(DiskStep, i32)>,
@@ -84,6 +85,7 @@ impl Machine {
             unsynced_names: Vec::new(),
             files: Vec::new(),
             capacity: CAPACITY_BYTES,
+            is_low: false,
             failing: None,
             stall: Duration::ZERO,
             frozen_until: None,
@@ -167,6 +169,12 @@ impl Machine {
         state.capacity = free_bytes.map_or(CAPACITY_BYTES, |free| state.used() + free);
     }
 
+    /// Reports no free space until the disk is healed. Writes still succeed, as they do while a
+    /// server uses its reserve.
+    pub(crate) fn report_low_space(&self) {
+        self.state.lock().is_low = true;
+    }
+
     /// Returns the latency that faults add to an operation that starts now.
     pub(crate) fn delay(&self) -> Duration {
         self.state.lock().delay()
@@ -186,6 +194,7 @@ impl Machine {
     pub(crate) fn heal(&self) {
         let mut state = self.state.lock();
         state.capacity = CAPACITY_BYTES;
+        state.is_low = false;
         state.failing = None;
         state.stall = Duration::ZERO;
     }
@@ -367,7 +376,7 @@ impl Disk for Mounted {
 
     fn free_bytes(&self, _: &Path) -> io::Result<u64> {
         let state = self.state()?;
-        Ok(state.capacity.saturating_sub(state.used()))
+        Ok(if state.is_low { 0 } else { state.capacity.saturating_sub(state.used()) })
     }
 
     fn latency(&self, step: DiskStep) -> Duration {

@@ -121,6 +121,8 @@ pub enum Suite {
     Bootstrap,
     /// One lasting fault. If none is given, the seed selects it.
     Progress(Option<LastingFault>),
+    /// Two lasting faults, which the seed selects.
+    FaultPairs,
 }
 
 impl Options {
@@ -134,6 +136,7 @@ impl Options {
             Suite::Bootstrap => "bootstrap ",
             Suite::Progress(None) => "progress ",
             Suite::Progress(Some(fault)) => &format!("progress --fault {} ", fault.name()),
+            Suite::FaultPairs => "progress --pairs ",
         };
         format!(
             "{subcommand}--seed {seed}{}{}{}{}",
@@ -275,6 +278,7 @@ pub fn run(seed: u64, options: &Options) -> Outcome {
         Suite::Scenarios => scenarios::run(seed, options),
         Suite::Bootstrap => bootstrap::run(seed, options),
         Suite::Progress(fault) => scenarios::progress::run(seed, fault, options),
+        Suite::FaultPairs => scenarios::fault_pairs::run(seed, options),
     }
 }
 

@@ -34,6 +34,11 @@ impl GlobalClock {
         self.0.load(Ordering::Relaxed)
     }
 
+    /// Returns the correct wall clock time.
+    pub(crate) fn wall_ms(&self) -> u64 {
+        WALL_MS as u64 + self.now() / MILLI
+    }
+
     pub(crate) fn set(&self, now: Nanos) {
         self.0.store(now, Ordering::Relaxed);
     }

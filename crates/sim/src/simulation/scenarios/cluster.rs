@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use lockkeeper_core::{Command, Event, OwnerRef, Reply, Secret, SessionId, Stamp, StateMachine};
 use lockkeeper_node::{Member, NodeHandle, NodeId, Sink, Unavailable, WatchId};
@@ -47,6 +48,7 @@ impl Cluster {
         for (id, (node, settings)) in (1..=size).zip(settings).enumerate() {
             net.name(id, &server::host(node));
             let mut machine = Machine::new(server::host(node), rng.fork(), global_clock.clone());
+            machine.set_wall_clock();
             let mut server = Server::new(node, id, Some(members.clone()), settings, rng.fork());
             let main = server.prepare(net.boot(id), recorder.clone());
             machine.start(0, main.expect("initial members are started"));
@@ -79,6 +81,18 @@ impl Cluster {
         for &server in servers {
             self.servers[server].disk.freeze(self.now + duration, &self.global_clock);
         }
+    }
+
+    /// Sets the wall clock of `server` forward or back.
+    pub(super) fn step_clock(&self, server: MachineId, by_ms: i64) {
+        self.machines[server].wall_jump_ms.fetch_add(by_ms, Ordering::Relaxed);
+    }
+
+    /// Returns how far the latest replicated timestamp is from the correct time.
+    pub(super) fn time_error_ms(&self) -> u64 {
+        let nodes = self.servers.iter().filter_map(Server::handle);
+        let latest = nodes.map(|node| node.query(|_, stamp| stamp.0)).max();
+        latest.unwrap_or(0).abs_diff(self.global_clock.wall_ms())
     }
 
     /// Adds a line to the trace.

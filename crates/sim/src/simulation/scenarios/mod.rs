@@ -6,6 +6,7 @@
 
 mod cluster;
 mod deposed_leader;
+pub(super) mod fault_pairs;
 mod paused_server;
 pub(super) mod progress;
 mod renewals;

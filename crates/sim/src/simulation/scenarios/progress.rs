@@ -22,7 +22,7 @@ use crate::{Nanos, Observation, Rng};
 
 /// How long a fault lasts. This exceeds the longest TTL, and the time after which leadership
 /// returns to a preferred server.
-const DURATION: Nanos = 30 * SECOND;
+pub(super) const DURATION: Nanos = 30 * SECOND;
 
 /// The leader priority in each site. The last site has only a witness.
 const PRIORITIES: [u32; 3] = [10, 5, 0];
@@ -31,8 +31,8 @@ const ROUND_TRIPS_MS: [[u64; 3]; 3] = [[0, 12, 70], [12, 0, 80], [70, 80, 0]];
 
 /// The placement of the servers.
 #[derive(Clone, Copy)]
-struct Layout {
-    size: usize,
+pub(super) struct Layout {
+    pub(super) size: usize,
     is_multi_site: bool,
 }
 
@@ -65,22 +65,34 @@ pub(in crate::simulation) fn run(
 ) -> Outcome {
     let index = (seed / 4) as usize % LastingFault::ALL.len();
     let fault = fault.unwrap_or(LastingFault::ALL[index]);
+    simulate(seed, fault.name(), options, |cluster, layout, errors| {
+        Some(vec![observe(cluster, layout, fault, errors)?])
+    })
+}
+
+/// Starts the cluster that the seed selects, and checks the windows that `observe` returns.
+pub(super) fn simulate(
+    seed: u64,
+    name: &'static str,
+    options: &Options,
+    observe: impl FnOnce(&mut Cluster, Layout, &mut Vec<String>) -> Option<Vec<Window>>,
+) -> Outcome {
     let layout = Layout { size: if seed & 2 == 0 { 3 } else { 5 }, is_multi_site: seed & 1 == 1 };
     let recorder = if options.verbose { Recorder::verbose() } else { Recorder::default() };
     let settings = (0..layout.size).map(|server| layout.settings(server)).collect();
     let mut cluster = Cluster::start_with(Rng::new(seed), settings, recorder.clone());
     let mut errors = Vec::new();
-    let window = observe(&mut cluster, layout, fault, &mut errors);
+    let windows = observe(&mut cluster, layout, &mut errors);
     let now = cluster.now;
     recorder.record(now, Observation::Finished);
     drop(cluster);
     let Record { mut history, contradictions, marks, trace, text } = recorder.finish();
-    history.windows.extend(window);
+    history.windows.extend(windows.unwrap_or_default());
     let mut violations = checker::check_all(&history);
     let errors = errors.into_iter().chain(contradictions);
-    violations.extend(errors.map(|message| Violation { checker: fault.name(), message }));
+    violations.extend(errors.map(|message| Violation { checker: name, message }));
     let network = if layout.is_multi_site { "wan" } else { "lan" };
-    let faults = [(fault.name(), 1)].into();
+    let faults = [(name, 1)].into();
     let mut stats = Stats { faults, marks, ..Stats::of(&history, now) };
     let rows = stats.progress.into_iter();
     stats.progress = rows.map(|(fault, row)| (format!("{fault} {network}"), row)).collect();
@@ -95,32 +107,38 @@ fn observe(
     fault: LastingFault,
     errors: &mut Vec<String>,
 ) -> Option<Window> {
-    let leader = prepare(cluster, layout, fault).map_err(|error| errors.push(error)).ok()?;
+    let leader = prepare(cluster, layout, Some(fault)).map_err(|error| errors.push(error)).ok()?;
     let window =
         fault.window(cluster.now..cluster.now + DURATION, layout.size, layout.is_multi_site);
     errors.extend(inject(cluster, layout, fault, leader).err());
-    while cluster.now < window.until {
+    run_until(cluster, window.until, errors);
+    Some(window)
+}
+
+/// Runs the cluster, and adds an error for each server that exits.
+pub(super) fn run_until(cluster: &mut Cluster, until: Nanos, errors: &mut Vec<String>) {
+    while cluster.now < until {
         cluster.run_for(10, 10);
-        for server in 0..layout.size {
+        for server in 0..cluster.servers.len() {
             if let Some(reason) = cluster.servers[server].ended() {
                 errors.push(format!("node {} exited: {reason}", server + 1));
                 cluster.kill(server, false);
             }
         }
     }
-    Some(window)
 }
 
-/// Brings the cluster and its canaries into a steady state, and returns the leader.
-fn prepare(
+/// Brings the cluster and its canaries into a steady state, and returns the leader. `fault` is
+/// `None` if the faults are drawn later.
+pub(super) fn prepare(
     cluster: &mut Cluster,
     layout: Layout,
-    fault: LastingFault,
+    fault: Option<LastingFault>,
 ) -> Result<MachineId, String> {
     let find_leader = |it: &mut Cluster| it.wait_for("a server leads", |it| it.leader(None));
     find_leader(cluster)?;
     cluster.run_for(1_000, 1_000);
-    if fault == LastingFault::LeaderCrashLongLog {
+    if fault == Some(LastingFault::LeaderCrashLongLog) {
         let leader = find_leader(cluster)?;
         fill_log(cluster, leader)?;
     }
@@ -136,11 +154,11 @@ fn prepare(
             number,
             holders: &Holder::ALL,
             probe_interval: Duration::from_millis(200),
-            has_large_writes: fault == LastingFault::LeaderMtu,
+            has_large_writes: matches!(fault, None | Some(LastingFault::LeaderMtu)),
         });
     }
     cluster.run_for(2_000, 2_000);
-    if fault == LastingFault::SilentFollower {
+    if fault == Some(LastingFault::SilentFollower) {
         layout.set_distances(cluster, |from, to| if from == to { 0 } else { 200 });
     }
     // The range covers every phase of the session heartbeats.
