@@ -19,14 +19,12 @@ async fn lock_and_release(name: &str) {
     guard.release().await.expect("release");
 }
 
-#[tokio::test]
-async fn shared_client_acquires_a_lock_on_the_shared_server() {
-    lock_and_release("a").await;
-}
-
-#[tokio::test]
-async fn shared_client_works_from_a_second_runtime() {
-    lock_and_release("a").await;
+#[test]
+fn shared_client_outlives_the_runtime_that_used_it_first() {
+    for _ in 0..2 {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.expect("a runtime").block_on(lock_and_release("a"));
+    }
 }
 
 #[tokio::test]

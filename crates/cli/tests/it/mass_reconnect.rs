@@ -335,7 +335,11 @@ fn lose_a_server(leader: Leader) {
     println!("terms so far: {}", status["term"]);
     assert_eq!(back.held.len(), clients);
     assert!(back.held.iter().all(|(_, guard)| guard.state().is_held()), "a client lost its lock");
-    let mut kept: Vec<u64> = back.held.iter().map(|(_, guard)| guard.token()).collect();
+    let (admin, mut kept) = (back.held[0].0.admin(), Vec::new());
+    for (_, guard) in &back.held {
+        let lock = runtime.block_on(admin.lock(guard.name(), 2)).expect("the server responds");
+        kept.extend(lock.expect("the server has the lock").holders.iter().map(|it| it.token));
+    }
     tokens.sort_unstable();
     kept.sort_unstable();
     assert_eq!(kept, tokens, "all fencing tokens must be unchanged");
