@@ -1,6 +1,7 @@
 //! State shared by all layers of a node: configuration, environment, tasks and the fatal error.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -9,12 +10,14 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::{Environment, Fault, Monotonic, NodeConfig};
+use crate::cluster_clock::ClusterClock;
+use crate::{Clock, Environment, Fault, Monotonic, NodeConfig};
 
 /// The configuration and environment of one node, and its tasks.
 pub(crate) struct Context {
     pub(crate) config: NodeConfig,
     pub(crate) environment: Environment,
+    pub(crate) cluster_clock: Arc<ClusterClock>,
     /// The fatal error that is stopping this node, if any.
     pub(crate) fault: watch::Sender<Option<Fault>>,
     pub(crate) is_stopping: AtomicBool,
@@ -27,6 +30,7 @@ impl Context {
     pub(crate) fn new(config: NodeConfig, environment: Environment) -> Self {
         Self {
             config,
+            cluster_clock: Arc::new(ClusterClock::new(Arc::clone(&environment.clock))),
             environment,
             fault: watch::Sender::new(None),
             is_stopping: AtomicBool::new(false),
@@ -37,6 +41,11 @@ impl Context {
 
     pub(crate) fn now(&self) -> Monotonic {
         self.environment.clock.monotonic()
+    }
+
+    /// Returns the cluster's wall clock time, in milliseconds since the Unix epoch.
+    pub(crate) fn wall_ms(&self) -> u64 {
+        self.cluster_clock.wall_ms()
     }
 
     /// Spawns a task that is cancelled when the node stops.

@@ -9,6 +9,7 @@
 //! | Layer | State | Responsibility |
 //! |---|---|---|
 //! | `storage/` | `Storage` | the data directory: log, snapshots, identity, lock, free space |
+//! | `leadership/` | `Policy` | when to campaign, step down and transfer; performs no I/O |
 //! | `raft/` | `Consensus` | openraft's traits, workarounds, and the peer protocol |
 //! | `commands/` | `Proposer` | batching, fair queueing, group commit, forwarding, reads |
 //! | `sessions/` | `SessionTracker` | heartbeats, expiry, readiness |
@@ -21,6 +22,7 @@
 //! leave this crate.
 
 mod blocking;
+mod cluster_clock;
 mod commands;
 mod config;
 mod context;
@@ -30,6 +32,7 @@ mod error;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
+mod leadership;
 mod listener;
 mod members;
 #[cfg(feature = "mutations")]
@@ -50,11 +53,12 @@ pub use env::{
     Observer, PeerStream, Random, Threads, Transport, TransportListener,
 };
 pub use error::{Fault, MembershipError, ReconfigureError, StartError, Unavailable};
+pub use leadership::Defect;
 pub use listener::{LockWatches, StateChange, StateListener};
 pub use members::ensemble::Ensemble;
 pub use node::{
     Attached, BackupStream, ClientConnection, Events, KeyNews, LeaseMargins, MemberStatus,
-    NodeHandle, ObservedEvent, Status,
+    NodeHandle, ObservedEvent, ServerHealth, Status,
 };
 pub use raft::entry::COMMAND_BYTES_MAX;
 pub use raft::member::{ClientAddresses, ClusterMember, Role};

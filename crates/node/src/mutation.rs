@@ -24,11 +24,17 @@ pub enum Mutation {
     FoundThoughCalled,
     /// A leader mistakes a response to an old message for a response to a new one.
     CountDelayedAcks,
+    /// A leader retries a rejected cluster ID without a pause.
+    RetryClusterIdAtOnce,
+    /// A leader starts its tasks again whenever it retries the cluster ID.
+    RestartLeaderTasks,
+    /// A leader steps down although its obstacle ended during the successor's proof.
+    StepDownAfterRecovery,
 }
 
 impl Mutation {
     /// All mutations.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 10] = [
         Self::AcknowledgeBeforeSync,
         Self::ReadWithoutQuorum,
         Self::ExpireInAnyTerm,
@@ -36,6 +42,9 @@ impl Mutation {
         Self::ApplyTwiceAfterRestart,
         Self::FoundThoughCalled,
         Self::CountDelayedAcks,
+        Self::RetryClusterIdAtOnce,
+        Self::RestartLeaderTasks,
+        Self::StepDownAfterRecovery,
     ];
 
     /// Runs `work` with this mutation, on this thread only.

@@ -21,17 +21,17 @@ use crate::sink::{Sink, WatchId};
 use crate::storage::disk_space;
 use crate::storage::snapshot::write_image;
 use crate::{
-    ClusterMember, Ensemble, Environment, Fault, Member, MembershipError, NodeConfig, NodeId,
-    Readiness, ReconfigureError, Role, StartError, StateListener, Unavailable,
+    Clock, ClusterMember, Defect, Ensemble, Environment, Fault, Member, MembershipError,
+    NodeConfig, NodeId, Readiness, ReconfigureError, Role, StartError, StateListener, Unavailable,
 };
 
 mod backup;
 mod client_connection;
-mod commit_latency;
 mod compaction;
 mod follower;
 mod leader;
 mod leader_tasks;
+mod leadership;
 mod lock_delays;
 mod once_retention;
 mod probe;
@@ -39,7 +39,6 @@ mod remaining_work;
 pub(crate) mod start;
 mod state;
 mod status;
-mod step_down;
 mod terms;
 mod tokens;
 mod watchdog;
@@ -48,7 +47,7 @@ pub use self::backup::BackupStream;
 pub use self::client_connection::{ClientConnection, Events, ObservedEvent};
 pub use self::state::KeyNews;
 pub(crate) use self::state::Node;
-pub use self::status::{LeaseMargins, MemberStatus, Status};
+pub use self::status::{LeaseMargins, MemberStatus, ServerHealth, Status};
 
 /// A handle to a running node. Cheap to clone and usable from any thread.
 #[derive(Clone)]
@@ -340,6 +339,12 @@ impl NodeHandle {
         self.node.consensus.leading().is_some()
     }
 
+    /// Returns a clock whose wall time is the median of the voters' clocks.
+    #[must_use]
+    pub fn clock(&self) -> Arc<dyn Clock> {
+        Arc::clone(&self.node.context.cluster_clock) as _
+    }
+
     /// Returns the latest Raft term known to this node.
     #[must_use]
     pub fn term(&self) -> u64 {
@@ -352,12 +357,24 @@ impl NodeHandle {
         status::status(&self.node)
     }
 
+    /// Returns the reason why this server is unfit, if it is.
+    #[must_use]
+    pub fn defect(&self) -> Option<Defect> {
+        self.node.consensus.fitness().defect()
+    }
+
+    /// Returns the health of this server first, and then of each other voter that reports it.
+    #[must_use]
+    pub fn health(&self) -> Vec<ServerHealth> {
+        status::health(&self.node)
+    }
+
     /// Returns how long writes have made no progress on this node's disk, or have not been
     /// committed although there is a leader.
     #[must_use]
     pub fn write_stall(&self) -> Duration {
         let forwarded = self.node.proposer.batcher.oldest_in_flight();
-        let uncommitted = *self.node.uncommitted_since.lock();
+        let uncommitted = self.node.consensus.with_policy(|policy| policy.uncommitted_since());
         let since = uncommitted.or(forwarded).filter(|_| self.node.tracker.is_served());
         let uncommitted = since.map(|since| self.node.context.now().since(since));
         self.node.storage.sync_age().max(uncommitted.unwrap_or_default())

@@ -189,7 +189,7 @@ async fn propose(proposer: &Proposer, Proposal { term, batch, count, refused }: 
             refused(forward.reason);
         }
     });
-    let timestamp = Stamp(proposer.context.environment.clock.wall_ms());
+    let timestamp = Stamp(proposer.context.wall_ms());
     let write = proposer.consensus.raft().write(Batch(entry::set_timestamp(batch, timestamp)));
     #[cfg(feature = "mutations")]
     let term = if mutated(Mutation::ExpireInAnyTerm) {

@@ -32,8 +32,8 @@ use futures_util::stream::FuturesUnordered;
 use lockkeeper_core::ClusterId;
 use tokio::time::sleep;
 
+use crate::leadership::Event;
 use crate::members::{ClusterAdmin, first_start, old_clusters, returned_cluster, standalone};
-use crate::raft::election_backoff;
 use crate::raft::member::MemberRecord;
 use crate::raft::peer::handshake::{self, ProbeResult};
 use crate::storage::cluster_id::is_same_cluster;
@@ -131,14 +131,12 @@ async fn open(admin: &Arc<ClusterAdmin>, known: &KnownMembers, is_fresh: bool) {
         let timers = admin.context.config.timers;
         timers.election_max.min(5 * timers.heartbeat)
     };
-    let _ = admin.consensus.no_votes_until.set(admin.context.now().plus(delay));
+    admin.consensus.report(Event::Admitted(delay));
     admin.consensus.contacts.is_open.send_replace(true);
     if is_alone {
-        admin.consensus.raft().runtime_config().elect(true);
         // openraft fails only if the node stops.
         let _ = admin.consensus.raft().trigger().elect(false).await;
     }
-    election_backoff::start_elections(&admin.consensus, delay);
 }
 
 /// The reason why a server with data may not participate in its cluster.

@@ -76,6 +76,10 @@ async fn check_target(admin: &ClusterAdmin, to: NodeId, is_tested: bool) -> Resu
     if !is_tested && admin.priorities.lock().get(&to) == Some(&0) {
         return Err(reject("its leader_priority is 0"));
     }
+    let space = &admin.storage.disk_space;
+    if !is_tested && space.is_low(to) && !space.is_refusing() {
+        return Err(reject("its disk is nearly full"));
+    }
     let mut metrics = consensus.raft().metrics();
     let (committed, last) = {
         let metrics = metrics.borrow_watched();
@@ -145,7 +149,7 @@ async fn hand_over(admin: &ClusterAdmin, to: NodeId, term: u64) -> Result<NodeId
 }
 
 /// Returns the reachable voters other than witnesses, with the best successor first.
-pub(crate) fn successors(admin: &ClusterAdmin) -> Vec<NodeId> {
+fn successors(admin: &ClusterAdmin) -> Vec<NodeId> {
     let mut ranked = ranked_voters(admin);
     ranked.retain(|voter| admin.priorities.lock().get(voter) != Some(&0));
     ranked

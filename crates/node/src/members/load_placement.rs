@@ -44,12 +44,8 @@ impl Load {
 }
 
 /// Samples the requests every `interval`. Returns a voter that would be a faster leader, once it
-/// has remained both faster and reachable for the duration `stable`. Runs on the leader.
-pub(super) async fn await_better_leader(
-    admin: &ClusterAdmin,
-    interval: Duration,
-    stable: Duration,
-) -> NodeId {
+/// has remained both faster and reachable for the transfer delay. Runs on the leader.
+pub(super) async fn await_better_leader(admin: &ClusterAdmin, interval: Duration) -> NodeId {
     admin.consensus.replica.lock().commands_by_origin.clear();
     *admin.load.lock() = Load::default();
     // When each voter became a better leader, keyed by its ID and reconnect count.
@@ -68,7 +64,7 @@ pub(super) async fn await_better_leader(
             .map(|voter| now.since(*better_since.entry(*voter).or_insert(now)))
             .collect();
         if let Some((best, _)) = better.first()
-            && lasted[0] >= stable
+            && lasted[0] >= admin.consensus.with_policy(|policy| policy.transfer_delay())
             && leadership_transfer::has_all_entries(admin, *best)
         {
             return *best;
@@ -103,7 +99,7 @@ async fn find_better_leaders(
     });
     let (own, others) = tokio::join!(measure_round_trips(consensus), join_all(queries));
     let voters = consensus.voters()?.into_iter().collect();
-    choose(requests, &voters, &own, others.into_iter().flatten())
+    choose(requests, &voters, (config.id, &own), others.into_iter().flatten())
 }
 
 /// Returns the voters in `others` that would be significantly faster leaders, best first. `own`
@@ -111,12 +107,17 @@ async fn find_better_leaders(
 fn choose(
     requests: &BTreeMap<NodeId, u64>,
     voters: &BTreeSet<NodeId>,
-    own: &RoundTrips,
+    (leader, own): (NodeId, &RoundTrips),
     others: impl Iterator<Item = (NodeId, RoundTrips)>,
 ) -> Option<Vec<NodeId>> {
     let now = mean_time(requests, voters, own)?;
     let reaches_as_many = |(_, its): &(_, RoundTrips)| own.keys().all(|id| its.contains_key(id));
-    let time = |(voter, its)| Some((mean_time(requests, voters, &its)?, voter));
+    let time = |(voter, its): (NodeId, RoundTrips)| {
+        // Both servers have measured the link between them, so any difference is an error. It may
+        // affect both round trips of a request.
+        let error = own.get(&voter)?.saturating_sub(*its.get(&leader)?);
+        Some((mean_time(requests, voters, &its)?.saturating_add(2 * error), voter))
+    };
     let times: BTreeSet<_> = others.filter(reaches_as_many).filter_map(time).collect();
     let limit = now.checked_sub(GAIN_MIN.max(now / GAIN_DIVISOR))?;
     Some(times.into_iter().filter(|(then, _)| *then <= limit).map(|(_, voter)| voter).collect())
@@ -153,7 +154,7 @@ mod tests {
         let mut others: BTreeMap<NodeId, _> = (1..).zip(sites.map(of_site)).collect();
         let own = others.remove(&leader).unwrap();
         let requests = (1..).zip(requests).filter(|(_, count)| *count > 0).collect();
-        choose(&requests, &[1, 2, 3].into(), &own, others.into_iter())?.first().copied()
+        choose(&requests, &[1, 2, 3].into(), (leader, &own), others.into_iter())?.first().copied()
     }
 
     #[test]
@@ -168,6 +169,11 @@ mod tests {
         assert_eq!(next_leader(SITES, 1, [45, 55, 0]), None);
         assert_eq!(next_leader(SITES, 1, [40, 0, 60]), None, "54 ms would become 98");
         assert_eq!(next_leader([[0, 1, 1], [1, 0, 1], [1, 1, 0]], 1, [0, 100, 0]), None);
+    }
+
+    #[test]
+    fn voter_that_measures_every_link_as_shorter_is_not_faster() {
+        assert_eq!(next_leader([[0, 4, 20], [1, 0, 17], [20, 20, 0]], 1, [30, 30, 30]), None);
     }
 
     #[test]

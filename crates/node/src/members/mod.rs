@@ -22,7 +22,7 @@ mod returned_cluster;
 mod standalone;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use lockkeeper_core::OldCluster;
@@ -34,9 +34,9 @@ use crate::commands::Proposer;
 use crate::context::Context;
 use crate::raft::LogId;
 use crate::raft::consensus::Consensus;
-use crate::sessions::{SessionTracker, cut_off};
+use crate::sessions::SessionTracker;
 use crate::storage::Storage;
-use crate::{Monotonic, NodeId, Unavailable};
+use crate::{Defect, Monotonic, NodeId, Unavailable};
 
 /// Manages the cluster membership and this server's role in it.
 pub(crate) struct ClusterAdmin {
@@ -52,8 +52,6 @@ pub(crate) struct ClusterAdmin {
     pub(crate) returned_old_cluster: Mutex<Option<OldCluster>>,
     /// Whether the restore grace period has restarted since a paused server caught up.
     pub(crate) has_grace_restarted: AtomicBool,
-    /// The reason why this leader cannot commit, if the cause is its network.
-    pub(crate) leader_problem: Mutex<Option<&'static str>>,
     /// Held by the leader during a membership change, and while it raises the feature level.
     pub(crate) membership_lock: Arc<tokio::sync::Mutex<()>>,
     /// The log ID of the latest membership in which every member confirmed that it supports
@@ -83,7 +81,6 @@ impl ClusterAdmin {
             startup_wait: Mutex::default(),
             returned_old_cluster: Mutex::default(),
             has_grace_restarted: AtomicBool::new(false),
-            leader_problem: Mutex::default(),
             membership_lock: Arc::default(),
             parts_supported_since: Mutex::default(),
             parts_check_failed_at: tokio::sync::Mutex::default(),
@@ -98,11 +95,9 @@ impl ClusterAdmin {
     /// Returns `None` if no action is needed.
     pub(crate) fn waits_for(&self) -> Option<String> {
         let stalled = || {
-            let is_behind = self.tracker.is_behind.load(Ordering::Relaxed);
-            self.leader_problem
-                .lock()
-                .or_else(|| is_behind.then_some(cut_off::BEHIND))
-                .map(str::to_owned)
+            let defect = self.consensus.fitness().defect()?;
+            matches!(defect, Defect::Behind | Defect::LosesPackets)
+                .then(|| defect.description().to_owned())
         };
         self.startup_wait.lock().clone().or_else(|| own_address::waits_for(self)).or_else(stalled)
     }

@@ -7,7 +7,10 @@ use tokio::time::sleep;
 
 use crate::commands::RETRY;
 use crate::members::{ensemble, feature_level, own_address, restore_grace};
+#[cfg(feature = "mutations")]
+use crate::mutation::{Mutation, mutated};
 use crate::node::{Node, once_retention, tokens};
+use crate::raft::peer::health;
 use crate::storage::cluster_id;
 
 /// Starts the tasks that the leader runs once per term. These include assigning the cluster ID and,
@@ -20,9 +23,14 @@ pub(super) async fn run(node: Arc<Node>) {
         // The previous leader may have left work unfinished.
         node.remaining_work.notify_one();
         assign_cluster_id(&node, term).await;
+        #[cfg(feature = "mutations")]
+        started_in.take_if(|_| mutated(Mutation::RestartLeaderTasks));
         // A rejected cluster ID proposal repeats this loop, but the tasks below retry on their own.
         if started_in.replace(term) == Some(term) {
             continue;
+        }
+        if let Some(observer) = &node.context.environment.observer {
+            observer.reached("leader-tasks-started");
         }
         node.context.spawn(tokens::raise(Arc::clone(&node), term));
         node.context.spawn(feature_level::raise(Arc::clone(&node.admin), term));
@@ -40,6 +48,7 @@ async fn assign_cluster_id(node: &Arc<Node>, term: u64) {
     if node.consensus.replica.lock().state.cluster().is_some() {
         return;
     }
+    health::await_first_poll(&node.consensus).await;
     let random = &node.context.environment.random;
     let provisional =
         node.storage.identity.cluster().filter(|cluster| !cluster_id::is_bootstrapped(*cluster));
@@ -55,6 +64,12 @@ async fn assign_cluster_id(node: &Arc<Node>, term: u64) {
         }
         let again = Arc::clone(&refusing);
         refusing.context.spawn(async move {
+            #[cfg(feature = "mutations")]
+            if mutated(Mutation::RetryClusterIdAtOnce) {
+                // Simulated time must still advance.
+                sleep(RETRY / 100).await;
+                return again.became_leader.notify_one();
+            }
             sleep(RETRY).await;
             again.became_leader.notify_one();
         });

@@ -13,7 +13,8 @@ use crate::members::bootstrap::{self, KnownMembers};
 use crate::members::own_address::warn_if_name_is_loopback;
 use crate::members::{ClusterAdmin, expected, own_address, preferred_leader};
 use crate::node::{
-    Node, compaction, leader, leader_tasks, lock_delays, remaining_work, step_down, terms, watchdog,
+    Node, compaction, leader, leader_tasks, leadership, lock_delays, remaining_work, terms,
+    watchdog,
 };
 use crate::raft::applier::{Applier, ApplyHooks};
 use crate::raft::consensus::Consensus;
@@ -175,6 +176,7 @@ fn open(
         snapshots: Snapshots::new(snapshots, newest, config.snapshot_log_bytes),
         receiving_snapshot: tokio::sync::Mutex::new(()),
         disk_space: DiskSpace::new(config, free_bytes),
+        write_test: Arc::default(),
         dir_lock,
         context,
     });
@@ -273,6 +275,7 @@ fn run_tasks(node: &Arc<Node>, listener: Option<Box<dyn TransportListener>>) {
     node.context.spawn(peer::handshake::remember_members(Arc::clone(&node.consensus)));
     node.context.spawn(peer::appends::reset_backoffs(Arc::clone(&node.consensus)));
     node.context.spawn(peer::spares::keep(Arc::clone(&node.consensus)));
+    node.context.spawn(peer::health::run(Arc::clone(&node.consensus)));
     node.context.spawn(timer_advice::run(Arc::clone(&node.consensus)));
     node.context.spawn(own_address::keep_listed(Arc::clone(&node.admin)));
     node.context.spawn(terms::run(Arc::clone(node)));
@@ -285,7 +288,7 @@ fn run_tasks(node: &Arc<Node>, listener: Option<Box<dyn TransportListener>>) {
     node.context.spawn(cut_off::run(Arc::clone(&node.tracker)));
     node.context.spawn(remaining_work::run(Arc::clone(node)));
     node.context.spawn(lock_delays::run(Arc::clone(node)));
-    node.context.spawn(step_down::run(Arc::clone(node)));
+    node.context.spawn(leadership::run(Arc::clone(node)));
     node.context.spawn(watchdog::run(Arc::clone(node)));
     node.context.spawn(watchdog::watch_disk_space(Arc::clone(node)));
     node.context.spawn(compaction::take_snapshots(Arc::clone(node)));
@@ -293,7 +296,6 @@ fn run_tasks(node: &Arc<Node>, listener: Option<Box<dyn TransportListener>>) {
     node.context.spawn(leader_tasks::run(Arc::clone(node)));
     node.context.spawn(expected::promote_pending(Arc::clone(&node.admin)));
     node.context.spawn(preferred_leader::run(Arc::clone(&node.admin)));
-    node.context.spawn(preferred_leader::campaign_as_witness(Arc::clone(&node.admin)));
 }
 
 /// Releases the resources of a stopped node: the log threads, then the data directory.

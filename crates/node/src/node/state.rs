@@ -45,8 +45,6 @@ pub(crate) struct Node {
     pub(crate) latest_probe: LatestProbe,
     /// When each follower last sent a request or a ping on its forwarding connection.
     pub(crate) forwarded_at: Mutex<BTreeMap<NodeId, Monotonic>>,
-    /// The time since which this leader has had entries to commit, but has committed none.
-    pub(crate) uncommitted_since: Mutex<Option<Monotonic>>,
 }
 
 /// The status of the etcd key-value store as applied on this node.
@@ -73,7 +71,6 @@ impl Node {
         Self {
             latest_probe: LatestProbe::default(),
             forwarded_at: Mutex::default(),
-            uncommitted_since: Mutex::default(),
             context: Arc::clone(&admin.context),
             storage: Arc::clone(&admin.storage),
             consensus: Arc::clone(&admin.consensus),

@@ -7,7 +7,8 @@ use openraft::async_runtime::WatchReceiver;
 
 use crate::members::restore_grace;
 use crate::node::Node;
-use crate::{Member, NodeId, Unavailable};
+use crate::raft::peer::health::Health;
+use crate::{Defect, Member, NodeId, Unavailable};
 
 pub(super) fn status(node: &Node) -> Status {
     let leadership = node.consensus.leadership();
@@ -79,6 +80,32 @@ pub(super) fn status(node: &Node) -> Status {
     }
 }
 
+pub(super) fn health(node: &Node) -> Vec<ServerHealth> {
+    let (consensus, clock) = (&node.consensus, &node.context.cluster_clock);
+    let own = ServerHealth {
+        id: node.context.config.id,
+        defect: consensus.fitness().defect(),
+        clock_skew_ms: clock.own_skew_ms(),
+    };
+    let others = consensus.other_voters().into_iter().filter_map(|id| {
+        let Health::Reported(defect) = consensus.peer_health.get(id) else { return None };
+        Some(ServerHealth { id, defect, clock_skew_ms: clock.skew_ms(id)? })
+    });
+    std::iter::once(own).chain(others).collect()
+}
+
+/// The fitness verdict and the clock of one server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ServerHealth {
+    /// The server's ID.
+    pub id: NodeId,
+    /// The reason why the server is unfit, if it is.
+    pub defect: Option<Defect>,
+    /// How far the server's wall clock is ahead of the cluster's.
+    pub clock_skew_ms: i64,
+}
+
 /// A node's view of itself and its cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
@@ -108,8 +135,7 @@ pub struct Status {
     pub queued_bytes: usize,
     /// Free bytes on the log's disk, as last checked.
     pub disk_free_bytes: u64,
-    /// Whether new work is rejected because this node, the leader or too many voters are low on
-    /// disk space.
+    /// Whether new work is rejected because the leader or too many voters are low on disk space.
     pub is_refusing_for_space: bool,
     /// A histogram of the fraction of the TTL that remained at each session renewal. It covers the
     /// renewals made while this node was the leader.

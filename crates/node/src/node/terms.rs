@@ -6,14 +6,14 @@ use std::sync::atomic::Ordering;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::ForwardReason;
-use tokio::sync::Notify;
 
 use crate::NodeId;
 use crate::commands::link::Route;
+use crate::leadership::Event;
 use crate::node::{Node, follower};
 use crate::raft::consensus::Leadership;
+use crate::raft::entry;
 use crate::raft::peer::dial::Backoff;
-use crate::raft::{entry, lost_leader, split_vote};
 
 /// Sends this node's batches, heartbeats and requests to the leader, until the node stops.
 pub(crate) async fn run(node: Arc<Node>) {
@@ -44,10 +44,7 @@ pub(crate) async fn run(node: Arc<Node>) {
 
 async fn serve_term(node: &Arc<Node>, Leadership { leader, term }: Leadership) {
     match leader {
-        None => {
-            split_vote::retry(&node.consensus, term).await;
-            std::future::pending().await
-        }
+        None => std::future::pending().await,
         Some(leader) if leader == node.context.config.id => {
             tracing::info!(term, "became leader");
             node.consensus.leader_lease.reset();
@@ -59,24 +56,19 @@ async fn serve_term(node: &Arc<Node>, Leadership { leader, term }: Leadership) {
         Some(leader) => {
             tracing::info!(term, leader, "following a new leader");
             node.tracker.expiry.end_term();
-            let refused = Notify::new();
-            tokio::select! {
-                () = follow(node, leader, term, &refused) => {}
-                () = lost_leader::replace(&node.consensus, leader, &refused) => {}
-            }
+            follow(node, leader, term).await;
         }
     }
 }
 
-/// Maintains the forwarding connection to the leader. Notifies `refused` if the leader's host
-/// refuses the connection.
-async fn follow(node: &Arc<Node>, leader: NodeId, term: u64, refused: &Notify) {
+/// Maintains the forwarding connection to the leader.
+async fn follow(node: &Arc<Node>, leader: NodeId, term: u64) {
     let mut backoff = Backoff::new(leader);
     loop {
         if let Err(error) = follower::keep_link(node, leader, term, &mut backoff).await {
             tracing::debug!(leader, %error, "connection to the leader closed");
             if error.kind() == io::ErrorKind::ConnectionRefused {
-                refused.notify_one();
+                node.consensus.report(Event::LeaderRefused(term));
             }
         }
         node.proposer.route.send_replace(Route::Unknown);

@@ -14,6 +14,7 @@ use lockkeeper_core::{Command, Revision, Stamp};
 
 use crate::members::compatibility;
 use crate::node::Node;
+use crate::raft::peer::health;
 
 /// The revision is not raised if it is less than this many milliseconds behind the wall clock. Such
 /// a small lag means that it was raised very recently.
@@ -22,6 +23,7 @@ const LAG_MIN_MS: u64 = 1_000;
 /// Raises the revision to match the wall clock once all members support the `RaiseRevision`
 /// command. Runs on the leader of `term`.
 pub(crate) async fn raise(node: Arc<Node>, term: u64) {
+    health::await_first_poll(&node.consensus).await;
     while is_behind(&node) && compatibility::await_support(&node.admin, term).await {
         if node.proposer.propose_and_wait(term, &raise_command(&node)).await {
             return;
@@ -31,13 +33,11 @@ pub(crate) async fn raise(node: Arc<Node>, term: u64) {
 
 /// Returns the command that raises the revision to match the wall clock.
 pub(crate) fn raise_command(node: &Node) -> Command<'static> {
-    Command::RaiseRevision {
-        to: Revision::of_clock(Stamp(node.context.environment.clock.wall_ms())),
-    }
+    Command::RaiseRevision { to: Revision::of_clock(Stamp(node.context.wall_ms())) }
 }
 
 fn is_behind(node: &Node) -> bool {
-    let now = node.context.environment.clock.wall_ms();
+    let now = node.context.wall_ms();
     let before = Stamp(now.saturating_sub(LAG_MIN_MS));
     node.consensus.replica.lock().state.revision() < Revision::of_clock(before)
 }

@@ -8,14 +8,13 @@ use tokio::time::sleep;
 
 use crate::Unavailable;
 use crate::node::Node;
-use crate::raft::election_backoff;
 use crate::storage::SLOW_SYNC;
 
 /// The interval between watchdog checks.
-pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A gap longer than this between checks means that the process was paused.
-pub(super) const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Interval between two checks of the free disk space.
 pub(super) const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(2);
@@ -39,8 +38,6 @@ pub(crate) async fn run(node: Arc<Node>) {
         if age <= SLOW_SYNC || now.since(before) > PAUSE_MIN {
             continue;
         }
-        // openraft would stop responding to heartbeats until this node's vote is durable.
-        election_backoff::back_off(&node.consensus, 2 * CHECK_INTERVAL);
         if now >= next_warning {
             next_warning = now.plus(WARN_INTERVAL);
             tracing::warn!(seconds = age.as_secs(), "an fsync is slow: requests are delayed");

@@ -20,8 +20,7 @@ use crate::raft::consensus::Consensus;
 use crate::raft::entry::BatchId;
 use crate::raft::replica::ApplyContext;
 use crate::raft::{
-    Batch, EntryOf, LogId, Membership, SnapshotMeta, SnapshotOf, StoredMembership, Types,
-    election_backoff, term_of,
+    Batch, EntryOf, LogId, Membership, SnapshotMeta, SnapshotOf, StoredMembership, Types, term_of,
 };
 use crate::sink::Waiters;
 use crate::storage::cluster_id;
@@ -102,7 +101,7 @@ impl Applier {
             (*since, *busy) = (begun, Duration::ZERO);
         }
         *busy += took;
-        election_backoff::record_apply_time(&self.consensus, *busy);
+        self.consensus.record_apply_time(*busy);
     }
 
     fn apply_entry(&mut self, entry: &EntryOf) -> io::Result<()> {

@@ -3,7 +3,7 @@
 //! Code that holds two locks must acquire the replica lock first. No lock is held across an await.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -13,8 +13,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::context::Context;
+use crate::raft::elections::SharedPolicy;
 use crate::raft::leader_lease::LeaderLease;
 use crate::raft::peer::contacts::Contacts;
+use crate::raft::peer::health::PeerHealth;
 use crate::raft::peer::presence::Presence;
 use crate::raft::peer::spares::Spares;
 use crate::raft::quorum::Acknowledgements;
@@ -42,6 +44,7 @@ pub(crate) struct Consensus {
     pub(super) roles: OnceLock<Roles>,
     pub(crate) contacts: Contacts,
     pub(crate) presence: Presence,
+    pub(crate) peer_health: PeerHealth,
     pub(crate) spares: Spares,
     pub(crate) acknowledgements: Acknowledgements,
     /// Signals that a follower's client may wait for a deferred commit notice.
@@ -55,25 +58,10 @@ pub(crate) struct Consensus {
     pub(crate) busy_disks: Mutex<BTreeMap<NodeId, Monotonic>>,
     /// The last committed entry according to the latest heartbeat that this node received.
     pub(crate) leader_commit: Mutex<Option<LogId>>,
-    /// Whether this node is stepping down or has stepped down because its large packets are lost,
-    /// and they still are.
-    pub(crate) loses_large_packets: AtomicBool,
     /// The last handshake rejection for each peer, so that repeated errors are logged only once.
     pub(crate) logged_rejections: Mutex<BTreeMap<NodeId, String>>,
-    /// This node does not vote or campaign before this time, because a restarted node has forgotten
-    /// the leader lease that it granted.
-    pub(crate) no_votes_until: OnceLock<Monotonic>,
-    /// This node does not campaign before this time.
-    pub(crate) no_election_until: Mutex<Monotonic>,
-    /// How long this node's latest vote took to persist.
-    pub(crate) vote_time: Mutex<Duration>,
-    /// Whether openraft is waiting for a vote to be persisted.
-    pub(crate) is_saving_vote: AtomicBool,
-    /// The latest term in which a voter rejected this node in favour of another candidate.
-    pub(crate) split_term: watch::Sender<u64>,
     pub(crate) leader_lease: LeaderLease,
-    /// When this node last ended the lease that it granted to its leader before the lease expired.
-    pub(crate) lease_ended: Mutex<Option<Monotonic>>,
+    pub(super) policy: SharedPolicy,
 }
 
 /// The leader and its term, as this node knows them.
@@ -87,12 +75,14 @@ impl Consensus {
     pub(crate) fn new(storage: Arc<Storage>, replica: Replica) -> Self {
         Self {
             context: Arc::clone(&storage.context),
+            policy: SharedPolicy::new(&storage.context),
             storage,
             replica: Mutex::new(replica),
             raft: OnceLock::new(),
             roles: OnceLock::new(),
             contacts: Contacts::new(),
             presence: Presence::default(),
+            peer_health: PeerHealth::default(),
             spares: Spares::default(),
             acknowledgements: Acknowledgements::default(),
             commit_awaited: watch::Sender::new(()),
@@ -100,15 +90,8 @@ impl Consensus {
             round_trips: Mutex::default(),
             busy_disks: Mutex::default(),
             leader_commit: Mutex::default(),
-            loses_large_packets: AtomicBool::new(false),
             logged_rejections: Mutex::default(),
-            no_votes_until: OnceLock::new(),
-            vote_time: Mutex::default(),
-            is_saving_vote: AtomicBool::new(false),
-            split_term: watch::Sender::default(),
-            no_election_until: Mutex::new(Monotonic(0)),
             leader_lease: LeaderLease::default(),
-            lease_ended: Mutex::default(),
         }
     }
 
@@ -230,6 +213,12 @@ impl Consensus {
         if gap.is_none_or(|gap| gap >= self.context.peer_timeout()) {
             self.peer_reachable_again.notify_one();
         }
+    }
+
+    /// Returns the highest known round-trip time to any of `nodes`.
+    pub(crate) fn round_trip_max(&self, nodes: &[NodeId]) -> Duration {
+        let round_trips = self.round_trips.lock();
+        nodes.iter().filter_map(|node| round_trips.get(node)).max().copied().unwrap_or_default()
     }
 
     /// Returns the upper median of the known round-trip times to the other voters.

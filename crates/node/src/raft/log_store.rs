@@ -19,9 +19,10 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::leadership::Event;
 use crate::raft::codec::{self, StoredVote};
 use crate::raft::consensus::Consensus;
-use crate::raft::{Batch, EntryOf, LogId, Types, VoteOf, election_backoff};
+use crate::raft::{Batch, EntryOf, LogId, Types, VoteOf};
 use crate::storage::log::{Log, LogEntry, Recovered};
 use crate::storage::meta::Id;
 use crate::{BoxFuture, Environment, Fault};
@@ -265,15 +266,14 @@ impl RaftLogStorage<Types> for LogStore {
             durably(|done| self.log.save_vote(bytes, done))
         };
         if let Some(node) = self.node.upgrade() {
-            node.is_saving_vote.store(true, Ordering::Relaxed);
+            node.report(Event::SavingVote);
         }
         let start = self.environment.clock.monotonic();
         save().await?;
         let took = self.environment.clock.monotonic().since(start);
         if let Some(node) = self.node.upgrade() {
             // A repeated write is queued before this call returns, so it precedes any later vote.
-            election_backoff::record_vote_time(&node, took, save);
-            node.is_saving_vote.store(false, Ordering::Relaxed);
+            node.record_vote_time(took, save);
         }
         Ok(())
     }

@@ -4,18 +4,16 @@
 pub(crate) mod applier;
 pub(crate) mod codec;
 pub(crate) mod consensus;
-pub(crate) mod election_backoff;
+pub(crate) mod elections;
 pub(crate) mod entry;
 pub(crate) mod leader_lease;
 pub(crate) mod log_store;
-pub(crate) mod lost_leader;
 pub(crate) mod member;
 pub(crate) mod peer;
 pub(crate) mod quorum;
 pub(crate) mod replica;
 pub(crate) mod roles;
 pub(crate) mod runtime;
-pub(crate) mod split_vote;
 pub(crate) mod timer_advice;
 
 use std::fmt;

@@ -13,7 +13,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -22,17 +22,14 @@ use tokio::time::{sleep, timeout};
 
 use crate::Monotonic;
 use crate::commands::link::Route;
+use crate::leadership::{Defect, Event};
 use crate::raft::peer::queries::has_active_leader;
 use crate::sessions::SessionTracker;
-
-const PARTITIONED: &str = "this server cannot reach the leader, but other servers can";
-pub(crate) const BEHIND: &str = "the other servers commit entries that this server does not \
-     apply, because its disk or network is slow or it is receiving a snapshot";
 
 /// The interval between checks of the applied index.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Updates [`SessionTracker::cut_off`] until the node stops.
+/// Reports both defects to the leadership policy until the node stops.
 pub(crate) async fn run(tracker: Arc<SessionTracker>) {
     tokio::join!(detect_partition(&tracker), detect_lag(&tracker));
 }
@@ -58,7 +55,7 @@ async fn detect_lag(tracker: &SessionTracker) {
         let is_stuck = std::mem::replace(&mut last, applied) == applied && !unapplied.is_empty();
         checks = if is_stuck { checks.saturating_add(1) } else { 0 };
         let limit = if consensus.storage.is_stalled() { limit / 4 } else { limit };
-        set(tracker, &tracker.is_behind, is_slow || checks * CHECK_INTERVAL >= limit, BEHIND);
+        report(tracker, Defect::Behind, is_slow || checks * CHECK_INTERVAL >= limit);
     }
 }
 
@@ -85,7 +82,7 @@ async fn detect_partition(tracker: &SessionTracker) {
             && is_leader_active_elsewhere(tracker).await
             && tracker.consensus.leadership() == leadership
             && lost_for().is_some_and(|lost| lost >= limit);
-        set(tracker, &tracker.is_partitioned, is_cut_off, PARTITIONED);
+        report(tracker, Defect::Partitioned, is_cut_off);
         let next = if left.is_zero() { limit } else { left };
         tokio::select! {
             // The sender lives as long as the node.
@@ -95,25 +92,9 @@ async fn detect_partition(tracker: &SessionTracker) {
     }
 }
 
-/// Updates one of the causes for redirecting clients.
-pub(crate) fn set(
-    tracker: &SessionTracker,
-    cause: &AtomicBool,
-    is_present: bool,
-    description: &str,
-) {
-    cause.store(is_present, Ordering::Relaxed);
-    let causes =
-        [&tracker.is_partitioned, &tracker.is_behind, &tracker.consensus.loses_large_packets];
-    let is_cut_off = causes.iter().any(|cause| cause.load(Ordering::Relaxed));
-    if tracker.cut_off.send_if_modified(|last| std::mem::replace(last, is_cut_off) != is_cut_off) {
-        if is_cut_off {
-            tracing::warn!("{description}: redirecting clients");
-        } else {
-            tracing::info!(
-                "no longer redirecting clients: this server has recovered, or there is no leader"
-            );
-        }
+fn report(tracker: &SessionTracker, defect: Defect, is_present: bool) {
+    if tracker.consensus.fitness().has(defect) != is_present {
+        tracker.consensus.report(Event::Detected(defect, is_present));
     }
 }
 

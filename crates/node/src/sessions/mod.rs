@@ -8,7 +8,6 @@ pub(crate) mod readiness;
 pub(crate) mod renewals;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use tokio::sync::{Notify, watch};
 
@@ -29,10 +28,6 @@ pub(crate) struct SessionTracker {
     pub(crate) heartbeats: Heartbeats,
     pub(crate) renewals: Renewals,
     pub(crate) readiness: watch::Sender<Readiness>,
-    /// Whether this node is partitioned from a leader that other nodes can reach.
-    is_partitioned: AtomicBool,
-    /// Whether this node has stopped applying the entries that the other nodes commit.
-    pub(crate) is_behind: AtomicBool,
     /// Whether this node redirects its clients, because other nodes can serve them and it cannot.
     pub(crate) cut_off: watch::Sender<bool>,
     /// Notified when the restore grace period begins or ends.
@@ -50,8 +45,6 @@ impl SessionTracker {
             heartbeats: Heartbeats::default(),
             renewals: Renewals::default(),
             readiness: watch::Sender::default(),
-            is_partitioned: AtomicBool::new(false),
-            is_behind: AtomicBool::new(false),
             cut_off: watch::Sender::default(),
             restore_grace_changed: Notify::new(),
         }

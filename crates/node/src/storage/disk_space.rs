@@ -1,9 +1,9 @@
 //! Tracks free disk space across the cluster and rejects new work when it is low.
 //!
-//! Every node's log grows with the commands of all nodes. A node therefore rejects new work if its
-//! own disk is nearly full, if the leader's is, or if the voters with enough space are not a
-//! majority. Followers report their status to the leader, which sends back its decision over the
-//! forwarding connection (`node/follower.rs`). Each message remains valid until the next.
+//! Every node's log grows with the commands of all nodes. A node therefore rejects new work if the
+//! leader's disk is nearly full, or if the voters with enough space are not a majority. Followers
+//! report their status to the leader, which sends back its decision over the forwarding connection
+//! (`node/follower.rs`). Each message remains valid until the next.
 //!
 //! The leader still accepts batches that a follower queued before it received the decision, since
 //! they may release locks. These batches use the reserved disk space, and total at most
@@ -36,7 +36,7 @@ pub(crate) struct DiskSpace {
     own: watch::Sender<Option<Shortage>>,
     /// The followers that are low on disk space.
     followers: Mutex<BTreeMap<NodeId, Shortage>>,
-    /// The leader's decision, which replaces `followers`. Always `None` on the leader itself.
+    /// The leader's decision, which replaces `own` and `followers`. `None` on the leader itself.
     from_leader: Mutex<Option<Option<Shortage>>>,
     /// The shortage that makes this node reject new work. Also sent to its followers.
     reason: watch::Sender<Option<Shortage>>,
@@ -79,6 +79,12 @@ impl DiskSpace {
     /// Free bytes on this node's own disk, as last checked.
     pub(crate) fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether `node` is low on space. Only a leader knows this about other nodes.
+    pub(crate) fn is_low(&self, node: NodeId) -> bool {
+        let own = *self.own.borrow();
+        own.is_some_and(|own| own.node == node) || self.followers.lock().contains_key(&node)
     }
 
     pub(crate) fn is_refusing(&self) -> bool {
@@ -140,7 +146,7 @@ impl DiskSpace {
         let own = *self.own.borrow();
         let from_leader = *self.from_leader.lock();
         let reason =
-            own.or_else(|| from_leader.unwrap_or_else(|| self.find_critical_follower(voters)));
+            from_leader.unwrap_or_else(|| own.or_else(|| self.find_critical_follower(voters)));
         let was = *self.reason.borrow();
         self.reason.send_if_modified(|now| std::mem::replace(now, reason) != reason);
         self.is_refusing.store(reason.is_some(), Ordering::Relaxed);

@@ -11,6 +11,7 @@ pub(crate) mod meta;
 mod shared_file;
 pub(crate) mod snapshot;
 pub(crate) mod snapshots;
+mod write_test;
 
 use std::io;
 use std::sync::Arc;
@@ -39,6 +40,7 @@ pub(crate) struct Storage {
     /// A mutex that is held while a snapshot is being received.
     pub(crate) receiving_snapshot: tokio::sync::Mutex<()>,
     pub(crate) disk_space: DiskSpace,
+    pub(crate) write_test: write_test::WriteTest,
     /// The lock on the data directory. It is released last, after the node has stopped.
     pub(crate) dir_lock: DirLock,
 }

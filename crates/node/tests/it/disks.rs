@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use lockkeeper_core::{Command, EndReason, Number, Reply};
 use lockkeeper_node::{
-    DirectoryGuard, Disk, DiskFile, Fault, NodeConfig, NodeId, StartError, Timers, Unavailable,
+    Defect, DirectoryGuard, Disk, DiskFile, Fault, NodeConfig, NodeHandle, NodeId, StartError,
+    Timers, Unavailable,
 };
 use parking_lot::{Condvar, Mutex};
 
@@ -490,19 +491,23 @@ fn single_node_waits_for_a_stuck_disk_instead_of_stopping() {
 }
 
 #[test]
-fn all_nodes_reject_acquires_when_the_disk_of_the_leader_is_full() {
+fn all_nodes_reject_acquires_but_renew_sessions_when_all_disks_are_full() {
     let cluster = Cluster::bootstrap(3);
     let mut clients: Vec<Client> =
         cluster.nodes.values().map(|node| Client::open(node.handle())).collect();
     let (held, _) = clients[0].acquire_free("held");
 
-    let mut full = None;
-    // If the machine stalls, the leader may change, which invalidates the attempt.
-    eventually("an attempt without a leader change", || {
-        full = fill_the_leaders_disk(&cluster, &mut clients);
-        full.is_some()
+    (1..=3).for_each(|id| cluster.network.disk_faults(id).set_full(true));
+    eventually("all nodes have noticed", || {
+        (1..=3).all(|id| cluster.node(id).defect() == Some(Defect::LowSpace))
     });
-    let (leader, after) = full.expect("an attempt succeeded");
+    let leader = cluster.leader();
+    for client in &mut clients {
+        eventually("acquires are rejected", || rejected_by_full_disk(client, "before").is_some());
+        assert!(rejected_by_full_disk(client, "after").is_some());
+        assert!(!*client.node().cut_off().borrow());
+        client.heartbeat_until_confirmed();
+    }
     // The leader reports that it does not accept acquires.
     eventually("the leader is ready but rejects acquires", || {
         let status = cluster.node(leader).status();
@@ -516,9 +521,9 @@ fn all_nodes_reject_acquires_when_the_disk_of_the_leader_is_full() {
         cluster.nodes[&leader].run(async |node| node.read_index().await).is_ok()
     });
     let is_known = |lock| cluster.node(leader).query(|state, _| state.lock(lock, 0).is_some());
-    assert!(!is_known(&after) && !is_known("held"));
+    assert!(!is_known("after") && !is_known("held"));
 
-    cluster.network.disk_faults(leader).set_full(false);
+    (1..=3).for_each(|id| cluster.network.disk_faults(id).set_full(false));
     for client in &mut clients {
         eventually("acquires are accepted again", || {
             rejected_by_full_disk(client, "later").is_none()
@@ -530,28 +535,24 @@ fn all_nodes_reject_acquires_when_the_disk_of_the_leader_is_full() {
     assert_eq!(clients[0].end(), Reply::Done);
 }
 
-/// Fills only the leader's disk, waits until all nodes reject lock requests, and requests another
-/// lock through each node. Returns the leader and the lock name, or `None` if the leader changed.
-fn fill_the_leaders_disk(cluster: &Cluster, clients: &mut [Client]) -> Option<(NodeId, String)> {
-    let leadership = cluster.leadership();
-    let (leader, term) = leadership;
-    for &id in cluster.nodes.keys() {
-        cluster.network.disk_faults(id).set_full(id == leader);
-    }
-    let (before, after) = (format!("before-{term}"), format!("after-{term}"));
-    let mut refused = Vec::new();
-    for client in clients {
-        eventually("acquires are rejected", || {
-            rejected_by_full_disk(client, &before) == Some(leader)
-                || cluster.leadership() != leadership
-        });
-        refused.push(rejected_by_full_disk(client, &after));
-    }
-    if cluster.leadership() != leadership {
-        return None;
-    }
-    assert_eq!(refused, [Some(leader); 3]);
-    Some((leader, after))
+#[test]
+fn leader_with_the_only_full_disk_hands_over_and_keeps_serving_its_clients() {
+    let cluster = Cluster::bootstrap(3);
+    let (full, other) = (cluster.leader(), cluster.followers()[0]);
+    let mut client = Client::open(cluster.node(full));
+    cluster.network.disk_faults(full).set_full(true);
+    eventually("another node leads, and the defect is known", || {
+        let (leader, health) = (cluster.node(other).status().leader, cluster.node(other).health());
+        leader.is_some_and(|leader| leader != full)
+            && health.iter().any(|it| (it.id, it.defect) == (full, Some(Defect::LowSpace)))
+    });
+    eventually("acquires are accepted", || rejected_by_full_disk(&mut client, "a").is_none());
+    eventually("a transfer back is rejected", || {
+        let transfer = async move |node: NodeHandle| node.transfer_leadership(Some(full)).await;
+        cluster.nodes[&other]
+            .run(transfer)
+            .is_err_and(|why| why.to_string().contains("nearly full"))
+    });
 }
 
 #[test]
@@ -563,11 +564,10 @@ fn leader_rejects_acquires_only_when_full_follower_disks_prevent_a_quorum() {
     let mut near_first = Client::open(cluster.node(first));
 
     cluster.network.disk_faults(first).set_full(true);
-    eventually("the follower rejects acquires", || {
-        rejected_by_full_disk(&mut near_first, "a") == Some(first)
+    eventually("the follower is unfit, but forwards acquires", || {
+        cluster.node(first).defect() == Some(Defect::LowSpace)
+            && rejected_by_full_disk(&mut near_first, "a").is_none()
     });
-    // Releases still reach the leader, which accepts them.
-    assert_eq!(near_first.end(), Reply::Done);
     // With slow disks, the node with the full disk may briefly be the leader, so retry.
     eventually("the leader accepts acquires", || rejected_by_full_disk(&mut client, "b").is_none());
 

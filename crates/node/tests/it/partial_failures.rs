@@ -58,8 +58,8 @@ fn new_leader_replaces_idle_connections_that_a_firewall_has_dropped() {
     let leader = cluster.leader();
     let [one, other] = cluster.followers()[..] else { panic!("expected two followers") };
     let mut client = Client::open(cluster.node(one));
-    // Each follower keeps two spare connections to the other.
-    cluster.network.forget_connections(one, other, 4);
+    // Each follower keeps two spare connections to the other, and one for health polls.
+    cluster.network.forget_connections(one, other, 6);
     cluster.kill(leader);
     let killed_at = Instant::now();
     client.acquire_free("afterwards");

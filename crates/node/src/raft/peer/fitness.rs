@@ -1,12 +1,12 @@
-//! Tests whether a server could replicate entries, before leadership is transferred to it.
+//! Tests whether a server could commit entries, before leadership is transferred to it.
 //!
-//! Heartbeats are small and need no disk, so they do not show this.
+//! Heartbeats are small and need no disk, so they do not show this. The proof is a padded message
+//! that a fit server writes and syncs.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use tokio::time::timeout;
 
 use super::message::{Call, CallResponse};
@@ -14,13 +14,34 @@ use super::queries::{call_once, send_call};
 use super::spares::Kind;
 use crate::NodeId;
 use crate::raft::consensus::Consensus;
+use crate::storage::SLOW_SYNC;
 
 /// Larger than a jumbo frame, but within TCP's initial congestion window.
 const PADDING_BYTES: usize = 10_000;
 
-/// Returns whether `voter` could commit entries without this node. Returns `false` for an earlier
-/// release, which does not support the query.
-pub(crate) async fn can_take_over(consensus: &Consensus, voter: NodeId) -> bool {
+/// What the receiver does with padding. The value is the byte of which the padding consists.
+/// Earlier releases always discard it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Padding {
+    Discard = 0,
+    Store = 1,
+}
+
+/// Returns the first of `voters` that could commit entries without this node.
+pub(crate) async fn find_successor(consensus: &Consensus, voters: Vec<NodeId>) -> Option<NodeId> {
+    let mut proofs = FuturesOrdered::new();
+    for voter in voters {
+        proofs.push_back(async move { can_take_over(consensus, voter).await.then_some(voter) });
+    }
+    loop {
+        if let Some(voter) = proofs.next().await? {
+            return Some(voter);
+        }
+    }
+}
+
+/// Returns `false` for a release that does not support the query.
+async fn can_take_over(consensus: &Consensus, voter: NodeId) -> bool {
     let Some(address) = consensus.address_of(voter) else { return false };
     let query = async {
         // A TLS handshake needs large packets, which this node may be unable to send.
@@ -35,48 +56,49 @@ pub(crate) async fn can_take_over(consensus: &Consensus, voter: NodeId) -> bool 
     matches!(response, Ok(Ok(Some(CallResponse::Fit(true)))))
 }
 
-/// Returns whether `voter` receives large packets and reports no fault of its own. An earlier
-/// release is assumed to have none.
+/// Returns whether `voter` is fit, and receives and stores a large message.
 pub(crate) async fn is_fit(consensus: &Consensus, voter: NodeId) -> bool {
-    matches!(send_padding(consensus, voter).await, Some(None | Some(CallResponse::Fit(true))))
-}
-
-/// Handles [`Call::Padding`].
-pub(super) fn has_no_fault(consensus: &Consensus) -> bool {
-    !consensus.storage.is_stalled() && !consensus.loses_large_packets.load(Ordering::Relaxed)
-}
-
-/// Returns `None` if the padding did not arrive, and otherwise the response, if there was one.
-async fn send_padding(consensus: &Consensus, voter: NodeId) -> Option<Option<CallResponse>> {
-    let (address, call) = (consensus.address_of(voter)?, Call::Padding(vec![0; PADDING_BYTES]));
-    timeout(time_limit(consensus), call_once(consensus, voter, &address, &call)).await.ok()?.ok()
-}
-
-/// Handles [`Call::CanTakeOver`] from `leader`.
-pub(super) async fn can_replace(consensus: &Consensus, leader: NodeId) -> bool {
-    let counts = |voter, is_fit| is_fit && voter != leader;
-    quorum_accepts_padding(consensus, counts).await && !consensus.storage.is_stalled()
+    accepts(consensus, voter, Padding::Store).await
 }
 
 /// Returns whether full-sized packets from this node reach a majority of the voters.
 pub(crate) async fn reaches_quorum(consensus: &Consensus) -> bool {
-    quorum_accepts_padding(consensus, |_, _| true).await
+    quorum_accepts(consensus, Padding::Discard, None).await
 }
 
-/// Sends padding to the other voters. `counts` is called for each voter that received it, with
-/// whether that voter reported no fault.
-async fn quorum_accepts_padding(
-    consensus: &Consensus,
-    counts: impl Fn(NodeId, bool) -> bool,
-) -> bool {
+/// Handles [`Call::Padding`].
+pub(super) async fn receive_padding(consensus: &Consensus, padding: &[u8]) -> bool {
+    let must_store = padding.first() == Some(&(Padding::Store as u8));
+    consensus.fitness().may_lead() && (!must_store || can_store(consensus).await)
+}
+
+/// Handles [`Call::CanTakeOver`] from `leader`.
+pub(super) async fn can_replace(consensus: &Consensus, leader: NodeId) -> bool {
+    let others = quorum_accepts(consensus, Padding::Store, Some(leader));
+    consensus.fitness().may_lead() && tokio::join!(can_store(consensus), others) == (true, true)
+}
+
+async fn can_store(consensus: &Consensus) -> bool {
+    matches!(timeout(SLOW_SYNC, consensus.storage.test_write(PADDING_BYTES)).await, Ok(Ok(())))
+}
+
+/// A release that does not support the call is assumed to be fit if the padding arrives.
+async fn accepts(consensus: &Consensus, voter: NodeId, padding: Padding) -> bool {
+    let Some(address) = consensus.address_of(voter) else { return false };
+    let call = Call::Padding(vec![padding as u8; PADDING_BYTES]);
+    match timeout(time_limit(consensus), call_once(consensus, voter, &address, &call)).await {
+        Ok(Ok(None | Some(CallResponse::Fit(true)))) => true,
+        Ok(Ok(Some(_))) => padding == Padding::Discard,
+        Ok(Err(_)) | Err(_) => false,
+    }
+}
+
+/// Returns whether this node and the voters that accept its padding are a majority.
+async fn quorum_accepts(consensus: &Consensus, padding: Padding, except: Option<NodeId>) -> bool {
     let voters = consensus.voters().unwrap_or_default();
-    let counts = &counts;
     let mut probes = FuturesUnordered::new();
-    for voter in consensus.other_voters() {
-        probes.push(async move {
-            let Some(response) = send_padding(consensus, voter).await else { return false };
-            counts(voter, matches!(response, None | Some(CallResponse::Fit(true))))
-        });
+    for voter in consensus.other_voters().into_iter().filter(|&voter| Some(voter) != except) {
+        probes.push(accepts(consensus, voter, padding));
     }
     let mut count = 1;
     while 2 * count <= voters.len() {

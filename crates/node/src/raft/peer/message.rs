@@ -10,7 +10,7 @@ use crate::raft::codec::{AppendedOnce, StoredVote, Transfer, VoteCall, VoteReply
 use crate::raft::peer::queries::RoundTrips;
 use crate::storage::disk_space::Shortage;
 use crate::storage::meta::Meta;
-use crate::{Member, MembershipError, NodeId, Unavailable};
+use crate::{Defect, Member, MembershipError, NodeId, Unavailable};
 
 /// A message from a follower to the leader on the forwarding connection.
 #[derive(Debug, Serialize, Deserialize)]
@@ -212,6 +212,8 @@ pub(crate) enum Call {
     CanTakeOver,
     /// Tests whether large packets reach the peer, and queries whether it is free of faults.
     Padding(Vec<u8>),
+    /// Queries the peer's clock and fitness. 0.3.0 and earlier cannot decode this variant.
+    Health,
 }
 
 /// The response to a [`Call`] or heartbeat.
@@ -229,6 +231,10 @@ pub(crate) enum CallResponse {
     RoundTrips(RoundTrips),
     /// The response to [`Call::CanTakeOver`] and [`Call::Padding`].
     Fit(bool),
+    Health {
+        wall_ms: u64,
+        defect: Option<Defect>,
+    },
 }
 
 /// The snapshot header, sent before the snapshot data.

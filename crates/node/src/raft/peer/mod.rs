@@ -23,6 +23,7 @@ pub(crate) mod dial;
 pub(crate) mod fitness;
 pub(crate) mod frame;
 pub(crate) mod handshake;
+pub(crate) mod health;
 pub(crate) mod message;
 pub(crate) mod network;
 pub(crate) mod presence;

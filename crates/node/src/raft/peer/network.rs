@@ -7,7 +7,6 @@
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -31,11 +30,11 @@ use super::snapshots;
 use super::spares::Kind;
 use crate::raft::codec::AppendedOnce;
 use crate::raft::consensus::Consensus;
-use crate::raft::election_backoff::VOTE_WAIT;
+use crate::raft::elections::VOTE_WAIT;
 use crate::raft::member::MemberRecord;
-use crate::raft::{SnapshotOf, Types, VoteOf, codec, split_vote};
+use crate::raft::{SnapshotOf, Types, VoteOf, codec};
 use crate::storage::snapshot::SnapshotFile;
-use crate::{Monotonic, NodeId};
+use crate::{Defect, Monotonic, NodeId};
 
 /// See [`Consensus::response_timeout`].
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
@@ -284,7 +283,7 @@ impl Peer {
             CallResponse::Voted(voted) => {
                 let response = voted.into();
                 if let Call::Vote(request) | Call::PreVote(request) = call {
-                    split_vote::record_response(&self.consensus, request.term(), &response);
+                    self.consensus.record_vote_response(request.term(), &response);
                 }
                 Ok(response)
             }
@@ -405,7 +404,7 @@ impl RaftNetworkV2<Types> for Peer {
         mut request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        if self.consensus.loses_large_packets.load(Ordering::Relaxed) {
+        if self.consensus.fitness().has(Defect::LosesPackets) {
             // The successor would wait for entries that cannot reach it. They are not committed, or
             // it would not win the election without them.
             let (from, to) = (*request.from_leader(), *request.to_node_id());

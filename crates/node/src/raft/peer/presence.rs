@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use crate::{Monotonic, NodeId};
 
@@ -38,8 +38,6 @@ pub(crate) struct Presence {
     /// The sender and time of the latest append. Only the leader sends appends.
     followed: Mutex<Option<(NodeId, Monotonic)>>,
     heartbeat_stats: Mutex<HeartbeatStats>,
-    /// Notified when this node has no leader and a candidate lacks some of this node's entries.
-    pub(crate) candidate_lags: Notify,
     /// The number of times that each peer has reconnected.
     reconnects: watch::Sender<BTreeMap<NodeId, u64>>,
 }

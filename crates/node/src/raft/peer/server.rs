@@ -24,11 +24,12 @@ use super::handshake::{self, Caller, Purpose};
 use super::message::{Call, CallResponse};
 use super::network::{APPEND, CALL};
 use super::queries::measure_round_trips;
-use super::{fitness, snapshots};
+use super::{fitness, health, snapshots};
+use crate::leadership::Event;
+use crate::raft::Types;
 use crate::raft::codec::{self, Appended, AppendedOnce, Hint};
 use crate::raft::consensus::Consensus;
-use crate::raft::election_backoff::VOTE_WAIT;
-use crate::raft::{Types, lost_leader};
+use crate::raft::elections::VOTE_WAIT;
 use crate::{BoxFuture, NodeId, PeerStream, TransportListener};
 
 /// The maximum number of peer connections, enough for several dozen peers.
@@ -263,7 +264,6 @@ async fn serve_calls(
     let mut out = Vec::new();
     loop {
         let frame = connection.reader.next().await?;
-        consensus.record_contact(caller.node);
         let (number, reply) = timeout(VOTE_WAIT, handle_call(consensus, caller, &frame)).await??;
         out.clear();
         frame::put(&mut out, |out| {
@@ -296,11 +296,13 @@ async fn handle_call(
 }
 
 async fn handle_rpc(consensus: &Consensus, caller: Caller, call: Call) -> io::Result<CallResponse> {
+    // Health polls are so rare that each would count as a reconnect.
+    if !matches!(call, Call::Health) {
+        consensus.record_contact(caller.node);
+    }
     if let Call::Vote(vote_call) | Call::PreVote(vote_call) = &call
-        && (withholds_votes(consensus)
-            || !consensus.storage.may_vote_for(caller.cluster)
-            || !(vote_call.is_transfer
-                || lost_leader::may_vote(consensus, caller.node, vote_call.term()).await))
+        && !(consensus.storage.may_vote_for(caller.cluster)
+            && consensus.may_vote(caller.node, vote_call).await)
     {
         return Ok(CallResponse::Silent);
     }
@@ -315,8 +317,8 @@ async fn handle_rpc(consensus: &Consensus, caller: Caller, call: Call) -> io::Re
             let request = vote_call.into_request(consensus.vote());
             let candidates_last = request.last_log_id;
             let response = consensus.raft().pre_vote(request).await.map_err(stopped)?;
-            if response.last_log_id > candidates_last && consensus.misses_leader() {
-                consensus.presence.candidate_lags.notify_waiters();
+            if response.last_log_id > candidates_last {
+                consensus.report(Event::CandidateLags);
             }
             CallResponse::Voted(response.into())
         }
@@ -324,11 +326,14 @@ async fn handle_rpc(consensus: &Consensus, caller: Caller, call: Call) -> io::Re
             let result = consensus.raft().handle_transfer_leader(transfer.into()).await;
             CallResponse::Transfer(result.map_err(stopped)?.err().map(|why| why.to_string()))
         }
+        Call::Health => health::respond(consensus),
         Call::HearsLeader => CallResponse::HearsLeader(consensus.has_active_leader()),
         Call::Priority => CallResponse::Priority(consensus.context.config.leader_priority),
         Call::RoundTrips => CallResponse::RoundTrips(measure_round_trips(consensus).await),
         Call::CanTakeOver => CallResponse::Fit(fitness::can_replace(consensus, caller.node).await),
-        Call::Padding(_) => CallResponse::Fit(fitness::has_no_fault(consensus)),
+        Call::Padding(bytes) => {
+            CallResponse::Fit(fitness::receive_padding(consensus, &bytes).await)
+        }
     })
 }
 
@@ -354,11 +359,6 @@ async fn handle_heartbeat(
 
 fn stopped<E>(_: E) -> io::Error {
     io::Error::other("this server has stopped")
-}
-
-/// Returns whether this node started too recently to know whether there is a leader.
-fn withholds_votes(consensus: &Consensus) -> bool {
-    consensus.no_votes_until.get().is_none_or(|until| consensus.context.now() < *until)
 }
 
 #[cfg(test)]
