@@ -125,7 +125,7 @@ conformance-list:
 	@clients/conformance/env.sh cargo nextest list --workspace --locked --cargo-quiet -E '$(CONFORMANCE)' | \
 		grep conformance:: > /dev/null || { echo "No conformance test was found." >&2; exit 1; }
 
-## Runs the simulations, their regression seeds and the quick mutation tests.
+## Runs the simulations and the quick mutation tests.
 simulations:
 	@$(NEXTEST) --features lockkeeper-sim/mutations --test-threads num-cpus \
 		--ignore-default-filter -E 'binary_id(lockkeeper-sim::it)'

@@ -15,6 +15,7 @@ cd "$(dirname "$0")/.."
 : "${SOAK_CORE_SEEDS:=10000}"
 : "${SOAK_SCENARIO_SEEDS:=20}"
 : "${SOAK_PROGRESS_SEEDS:=168}"
+: "${SOAK_PAIR_SEEDS:=200}"
 : "${SOAK_CHAOS_SECONDS:=90}"
 : "${SOAK_PAYMENTS:=300}"
 : "${SOAK_CLIENT_CHAOS_SECONDS:=60}"
@@ -25,7 +26,7 @@ cd "$(dirname "$0")/.."
 # The first seed. Each stage continues where the previous one ended.
 : "${SOAK_FROM:=$(($(od -An -N4 -tu4 /dev/urandom) * 1000 + 1))}"
 
-simulations='sim sim-zookeeper sim-etcd sim-consul bootstrap core scenarios progress'
+simulations='sim sim-zookeeper sim-etcd sim-consul bootstrap core scenarios progress progress-pairs'
 all_stages="$simulations chaos payments client-chaos client-payments stress backends diff-etcd diff-consul diff-zookeeper upgrades"
 read -ra stages <<< "${SOAK_STAGES:-$all_stages}"
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -139,6 +140,7 @@ run_stage() {
     sim-consul) simulate "$SOAK_SIM_CONSUL_SEEDS" --threads "$(nproc)" --with-consul ;;
     bootstrap) simulate "$SOAK_BOOTSTRAP_SEEDS" bootstrap --threads "$(nproc)" ;;
     scenarios) simulate "$SOAK_SCENARIO_SEEDS" scenarios ;;
+    progress-pairs) simulate "$SOAK_PAIR_SEEDS" progress --pairs --threads "$(nproc)" ;;
     progress) simulate "$SOAK_PROGRESS_SEEDS" progress --threads "$(nproc)" ;;
     core)
       n=$SOAK_CORE_SEEDS

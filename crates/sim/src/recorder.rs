@@ -131,10 +131,14 @@ impl Recorder {
         self.inner.lock().append_trace(at, &message);
     }
 
-    /// Counts a coverage mark: a rare situation that a seed in `seeds.txt` must reach. Marks affect
+    /// Counts a coverage mark: a rare situation that the simulations should reach. Marks affect
     /// neither the simulation nor its trace.
     pub fn mark(&self, name: &'static str) {
         self.inner.lock().mark(name);
+    }
+
+    pub(crate) fn marks(&self, name: &str) -> u64 {
+        self.inner.lock().marks.get(name).copied().unwrap_or(0)
     }
 
     /// Allocates a new client ID.

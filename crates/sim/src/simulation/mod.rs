@@ -327,8 +327,7 @@ struct ClientMachine {
 
 /// Returns the extra latency of each disk operation if all disks are slow with this seed. A write
 /// plus a sync then exceeds the election timeout, and sometimes exceeds 1 s.
-#[must_use]
-pub fn slow_disk_latency(seed: u64) -> Option<Duration> {
+fn slow_disk_latency(seed: u64) -> Option<Duration> {
     let mut rng = Rng::new(seed ^ SLOW_DISKS);
     rng.one_in(8).then(|| Duration::from_millis(rng.between(30, 150) * rng.pick(&[1, 4, 1])))
 }

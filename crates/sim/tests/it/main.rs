@@ -5,7 +5,6 @@ mod core;
 #[cfg(feature = "mutations")]
 mod core_mutations;
 mod progress;
-mod regression_seeds;
 #[cfg(feature = "mutations")]
 mod scenario_mutations;
 mod simulations;

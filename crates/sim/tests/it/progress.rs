@@ -57,3 +57,12 @@ fn split_vote_is_repeated_promptly_if_the_transfer_target_dies() {
 fn leader_that_goes_silent_just_after_its_election_is_replaced_promptly() {
     assert_progress(LastingFault::TransferTargetDies, 1_798_708_487_000_007);
 }
+
+#[test]
+fn cluster_makes_progress_and_keeps_its_time_during_pairs_of_faults() {
+    let options = Options { suite: Suite::FaultPairs, ..Options::default() };
+    for seed in [1, 6, 24] {
+        let progress = passes(seed, &options).stats.progress;
+        assert_eq!(progress.values().map(|it| it.windows).sum::<usize>(), 2, "{progress:?}");
+    }
+}

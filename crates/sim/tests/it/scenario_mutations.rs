@@ -22,3 +22,19 @@ fn scenarios_detect_a_leader_that_counts_delayed_acknowledgements() {
         ]
     );
 }
+
+#[test]
+fn scenarios_detect_needless_retries_and_transfers() {
+    let options = Options { suite: Suite::Scenarios, ..Options::default() };
+    for (mutation, expected) in [
+        (Mutation::RetryClusterIdAtOnce, "the leader retried the cluster ID without a pause"),
+        (Mutation::RestartLeaderTasks, "the leader started its tasks twice"),
+        (
+            Mutation::StepDownAfterRecovery,
+            "the leader changed although all disks were equally slow",
+        ),
+    ] {
+        let violations = mutation.during(|| run_seed(1, &options)).violations;
+        assert!(violations.iter().any(|it| it.message == expected), "{mutation:?}: {violations:?}");
+    }
+}

@@ -58,6 +58,11 @@ impl Cluster {
         Self { now: 0, net, rng, global_clock, machines, servers, recorder }
     }
 
+    /// Replaces a cluster that has not run yet.
+    pub(super) fn replace(&mut self, settings: Vec<Settings>) {
+        *self = Self::start_with(self.rng.fork(), settings, self.recorder.clone());
+    }
+
     /// Starts a canary on a new machine.
     pub(super) fn start_canary(&mut self, canary: Canary) {
         let (id, name) = (self.machines.len(), format!("canary{}", canary.number));
@@ -93,6 +98,11 @@ impl Cluster {
         let nodes = self.servers.iter().filter_map(Server::handle);
         let latest = nodes.map(|node| node.query(|_, stamp| stamp.0)).max();
         latest.unwrap_or(0).abs_diff(self.global_clock.wall_ms())
+    }
+
+    /// Returns how often the servers have reached a coverage mark.
+    pub(super) fn marks(&self, name: &str) -> u64 {
+        self.recorder.marks(name)
     }
 
     /// Adds a line to the trace.
@@ -163,7 +173,7 @@ impl Cluster {
         (0..self.servers.len()).find(|&id| Some(id) != except && self.servers[id].leads())
     }
 
-    fn node(&self, server: MachineId) -> NodeHandle {
+    pub(super) fn node(&self, server: MachineId) -> NodeHandle {
         self.servers[server].handle().expect("the server has started")
     }
 

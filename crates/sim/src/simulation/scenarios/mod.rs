@@ -6,6 +6,7 @@
 
 mod cluster;
 mod deposed_leader;
+mod elections;
 pub(super) mod fault_pairs;
 mod paused_server;
 pub(super) mod progress;
@@ -22,12 +23,14 @@ use crate::rng::Rng;
 /// A function that runs one scenario. It returns a description of the violation if it finds one.
 type Scenario = fn(&mut Cluster) -> Result<(), String>;
 
-const SCENARIOS: [(&str, Scenario); 5] = [
+const SCENARIOS: [(&str, Scenario); 7] = [
     ("delayed-acks-read", deposed_leader::serves_no_stale_read),
     ("delayed-acks-heartbeat", deposed_leader::renews_no_expired_session),
     ("delayed-acks-renewal", deposed_leader::renews_no_expired_lease),
     ("sequential-renewals", renewals::are_no_slower_than_writes),
     ("pause-during-fsync", paused_server::reports_no_stuck_disk),
+    ("equally-slow-disks", elections::equally_slow_disks_cause_no_transfer),
+    ("rejected-cluster-id", elections::rejected_cluster_id_is_retried_slowly),
 ];
 
 /// Runs every scenario once, each on a new cluster.
