@@ -26,9 +26,10 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The cluster rejects new locks because a disk is nearly full
+          summary: A server's disk is nearly full
           description: >-
-            Clients can still release locks. Free space on the server with the lowest
+            New locks are rejected unless a majority of the voters has space.
+            Free space on the server with the lowest
             lockkeeper_log_disk_free_bytes, then confirm the recovery with `lockkeeper explain`.
 
       - alert: LockkeeperWritesStalled
@@ -54,6 +55,26 @@ groups:
           description: >-
             The cluster still has a quorum, but tolerates fewer failures. Run
             `lockkeeper cluster status` to find the unreachable servers.
+
+      - alert: LockkeeperServerUnfit
+        expr: max by (job) (lockkeeper_problems{cause="server_unfit"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A server is running but unfit
+          description: >-
+            The cluster tolerates fewer failures. Run `lockkeeper explain` to find the server and
+            the cause.
+
+      - alert: LockkeeperClockSkew
+        expr: max by (job) (lockkeeper_problems{cause="clock_skew"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A server's clock differs from the others
+          description: >-
+            Scheduled jobs fail if a majority of the clocks is wrong. Run `lockkeeper explain` to
+            find the server, and check its time synchronization.
 
       - alert: LockkeeperCertificateExpired
         expr: lockkeeper_problems{cause="certificate_expired"} > 0

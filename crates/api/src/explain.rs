@@ -33,7 +33,8 @@ pub struct Problem {
     /// One of `no_quorum`, `restore_grace`, `disk_full`, `restore_gap`, `deadlock`, `long_hold`,
     /// `blocked`, `name_collision`, `interrupted`, `overdue`, `unresponsive`, `revoked`,
     /// `writes_stalled`, `store_filling`, `server_down`, `certificate_expired`,
-    /// `certificate_expiring`, `no_member_list`, `long_run` and `long_wait`.
+    /// `certificate_expiring`, `no_member_list`, `long_run`, `long_wait`, `server_unfit` and
+    /// `clock_skew`.
     pub cause: String,
     /// False if the problem will end by itself.
     pub needs_action: bool,

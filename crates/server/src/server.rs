@@ -90,7 +90,7 @@ impl Server {
         let tls = tls.map_err(ConfigError::from)?.map(Arc::new);
         let mut listeners = listeners::bind(&config, tls.as_ref()).await?;
         let addresses = Addresses::of(&listeners);
-        let (clock, random) = (Arc::clone(&environment.clock), Arc::clone(&environment.random));
+        let random = Arc::clone(&environment.random);
         let tls_handshakes = Arc::new(Handshakes::default());
         let peer_tls = peer_tls(&config, tls.as_ref())?;
         let has_tls = peer_tls.is_some() || listeners.iter().any(|it| it.tls.is_some());
@@ -103,6 +103,7 @@ impl Server {
         if config.ends_sessions_of_earlier_boots {
             end_earlier_sessions(&node, &config.node.data_dir).await?;
         }
+        let clock = node.clock();
         let detached = Detached::new(&node, (&clock, &random), &metrics.memory, &config);
         let (problems, web) = (ProblemMetrics::new(&inspector), Web::new(inspector, detached));
         let stopping = watch::Sender::new(false);
@@ -275,7 +276,8 @@ async fn start_node(
     let (queues, clock) = (Arc::default(), Arc::clone(&environment.clock));
     let stream = Box::new(LockStream::new(&queues, history.as_ref(), metrics, clock.wall_ms()));
     let node = NodeHandle::start_with_listener(config.node.clone(), environment, stream).await?;
-    let inspector = Inspector::new(&node, &clock, (queues, history.clone(), tls.clone()), config);
+    let inspector =
+        Inspector::new(&node, &node.clock(), (queues, history.clone(), tls.clone()), config);
     Ok((node, Arc::new(inspector), history))
 }
 

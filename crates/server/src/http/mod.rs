@@ -331,7 +331,12 @@ pub(crate) fn readiness(inspector: &Inspector, query: Option<&str>) -> (StatusCo
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{what}\n"));
     }
     if status.takes_locks() {
-        return (StatusCode::OK, ok(query, &["linearizable_read"]));
+        return match node.defect().filter(|defect| defect.prevents_readiness()) {
+            Some(defect) => {
+                (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", defect.description()))
+            }
+            None => (StatusCode::OK, ok(query, &["linearizable_read"])),
+        };
     }
     if let Some(reason) = status.refusal {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"));
@@ -357,8 +362,9 @@ async fn health_json(State(state): State<AppState>, RawQuery(query): RawQuery) -
         let response = "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n";
         return json(StatusCode::SERVICE_UNAVAILABLE, response.to_owned());
     }
+    let is_fit = state.node.defect().is_none_or(|defect| !defect.prevents_readiness());
     // Liveness probes pass this parameter, because a restart would not restore the quorum.
-    let is_ready = has("serializable=true") || state.node.status().takes_locks();
+    let is_ready = has("serializable=true") || (is_fit && state.node.status().takes_locks());
     let code = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     json(code, format!("{{\"health\":\"{is_ready}\"}}\n"))
 }

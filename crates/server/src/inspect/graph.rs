@@ -34,6 +34,8 @@ pub(super) enum Cause {
     WritesStalled,
     CertificateExpired,
     ServerDown,
+    ServerUnfit,
+    ClockSkew,
     StoreFilling,
     CertificateExpiring,
     NoMemberList,
@@ -51,13 +53,15 @@ pub(super) enum Cause {
 }
 
 impl Cause {
-    pub(super) const ALL: [(Self, &str); 20] = [
+    pub(super) const ALL: [(Self, &str); 22] = [
         (Self::NoQuorum, "no_quorum"),
         (Self::RestoreGrace, "restore_grace"),
         (Self::DiskFull, "disk_full"),
         (Self::WritesStalled, "writes_stalled"),
         (Self::CertificateExpired, "certificate_expired"),
         (Self::ServerDown, "server_down"),
+        (Self::ServerUnfit, "server_unfit"),
+        (Self::ClockSkew, "clock_skew"),
         (Self::StoreFilling, "store_filling"),
         (Self::CertificateExpiring, "certificate_expiring"),
         (Self::NoMemberList, "no_member_list"),

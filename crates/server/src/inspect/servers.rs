@@ -1,10 +1,11 @@
-//! The problems of the servers themselves: members that are down, certificates and settings.
+//! The problems of the servers themselves: members that are down or unfit, clocks, certificates
+//! and settings.
 
 use std::time::{Duration, SystemTime};
 
 use lockkeeper_api::Problem;
-use lockkeeper_api::text::Printable;
-use lockkeeper_node::Status;
+use lockkeeper_api::text::{Printable, span_ms};
+use lockkeeper_node::{Defect, ServerHealth, Status};
 use tokio::time::timeout;
 
 use super::graph::Cause;
@@ -19,6 +20,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The same limit for a request that has already waited for a leader without success.
 const PROBE_TIMEOUT_STALE: Duration = Duration::from_millis(750);
+
+/// A clock that differs from the cluster's by this much is a problem.
+const SKEW_MS_MAX: u64 = 2_000;
 
 const RENEWAL_ADVICE: &str = "Replace the certificate's file. The server loads it within 2 s.";
 
@@ -70,6 +74,9 @@ impl Scope {
         }
         let (inspector, mut found) = (&self.inspector, self.inspector.own_problems());
         let status = inspector.node.status();
+        for health in inspector.node.health() {
+            found.extend(of_defect(health).into_iter().chain(of_clock(health)));
+        }
         // With an expired certificate, this server cannot connect to any member.
         let down = match probe && inspector.expired_certificate().is_none() {
             true => {
@@ -102,6 +109,32 @@ impl Scope {
         }));
         found
     }
+}
+
+fn of_defect(ServerHealth { id, defect, .. }: ServerHealth) -> Option<(Cause, Problem)> {
+    let defect = defect.filter(|defect| defect.prevents_readiness())?;
+    let advice = match defect {
+        Defect::LowSpace => "Free space on that server. It stops when its disk is full.",
+        _ => "Check that server's disk and network.",
+    };
+    let problem = Problem {
+        why: vec![format!("It reports: {}.", defect.description())],
+        advice: advice.to_owned(),
+        command: ["cluster", "status"].map(str::to_owned).into(),
+        ..problem(Cause::ServerUnfit, format!("Server {id} is unfit"))
+    };
+    Some((Cause::ServerUnfit, problem))
+}
+
+fn of_clock(ServerHealth { id, clock_skew_ms, .. }: ServerHealth) -> Option<(Cause, Problem)> {
+    let skew = span_ms(Some(clock_skew_ms.unsigned_abs()).filter(|ms| *ms >= SKEW_MS_MAX)?);
+    let direction = if clock_skew_ms > 0 { "ahead of" } else { "behind" };
+    let problem = Problem {
+        why: vec![format!("It is {skew} {direction} the median of the voters' clocks.")],
+        advice: "Check the time synchronization on that server.".to_owned(),
+        ..problem(Cause::ClockSkew, format!("The clock of server {id} is wrong"))
+    };
+    Some((Cause::ClockSkew, problem))
 }
 
 /// Describes a probe by server `id` that is still waiting for an unknown member.

@@ -12,7 +12,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use lockkeeper_core::Stamp;
-use lockkeeper_node::{Clock, NodeHandle, Status};
+use lockkeeper_node::{Clock, Defect, NodeHandle, Status};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{
     DescriptorEncoder, EncodeGaugeValue, EncodeMetric, NoLabelSet, text,
@@ -92,15 +92,23 @@ impl Collector for NodeCollector {
         self.encode_queues(&mut writer)?;
         let status = self.node.status();
         encode_raft(&status, &mut writer)?;
-        encode_log(&status, &mut writer)?;
+        encode_log(&status, self.node.defect(), &mut writer)?;
         let help = "Time for which writes have made no progress";
         writer.gauge("write_stall_seconds", help, self.node.write_stall().as_secs())?;
         encode_peers(&status, &mut writer)?;
+        self.encode_clocks(&mut writer)?;
         encode_leases(&status, &mut writer)
     }
 }
 
 impl NodeCollector {
+    fn encode_clocks(&self, writer: &mut Writer<'_>) -> fmt::Result {
+        let servers = self.node.health().into_iter();
+        let skews = servers.map(|it| (it.id.to_string(), it.clock_skew_ms as f64 / 1_000.0));
+        let help = "How far a server's clock is ahead of the median of the voters' clocks";
+        writer.gauges("clock_skew_seconds", help, "server", skews)
+    }
+
     fn encode_connections(&self, writer: &mut Writer<'_>) -> fmt::Result {
         let connections = &self.connections;
         writer.gauge("connections", "Open client connections", connections.open_count() as u64)?;
@@ -178,7 +186,7 @@ fn encode_raft(status: &Status, writer: &mut Writer<'_>) -> fmt::Result {
     writer.counter("raft_leader_changes", "Leader changes seen by this node", status.leader_changes)
 }
 
-fn encode_log(status: &Status, writer: &mut Writer<'_>) -> fmt::Result {
+fn encode_log(status: &Status, defect: Option<Defect>, writer: &mut Writer<'_>) -> fmt::Result {
     let queued = status.queued_bytes as u64;
     writer.gauge("log_queued_bytes", "Bytes of commands waiting to be logged", queued)?;
     writer.counter("log_fsyncs", "Fsyncs of the log", status.fsyncs)?;
@@ -188,8 +196,9 @@ fn encode_log(status: &Status, writer: &mut Writer<'_>) -> fmt::Result {
         status.fsync_micros,
     )?;
     writer.gauge("log_disk_free_bytes", "Bytes free on the log's disk", status.disk_free_bytes)?;
-    let is_refusing = status.is_refusing_for_space.into();
-    let help = "1 while new work is refused because a disk of the cluster is nearly full";
+    let is_refusing = (status.is_refusing_for_space || defect == Some(Defect::LowSpace)).into();
+    let help =
+        "1 while this server's disk is nearly full, or new work is refused for lack of space";
     writer.gauge("disk_full", help, is_refusing)
 }
 
