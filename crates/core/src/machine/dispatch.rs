@@ -78,6 +78,7 @@ impl StateMachine {
                 Ok(Reply::Done)
             }
             Command::EndSilence => {
+                self.account_before_grace_ends(context.leader_time);
                 self.end_restore_grace(context);
                 Ok(Reply::Done)
             }
@@ -96,12 +97,14 @@ impl StateMachine {
                 collected.map_err(|error| Refusal::Tree { index: 0, error }).map(|()| Reply::Done)
             }
             Command::NoteSilence { passed_ms, left_ms } => {
+                self.account_for_running_old_cluster(context.leader_time);
                 self.record_grace_progress(passed_ms, left_ms, context.at);
                 Ok(Reply::Done)
             }
             Command::Part(ref part) => self.apply_part(part, context),
             Command::RenewSilence { left_ms } => {
                 self.renew_restore_grace(left_ms);
+                self.account_for_running_old_cluster(context.leader_time);
                 Ok(Reply::Done)
             }
             Command::GrantPending => {

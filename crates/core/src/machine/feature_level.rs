@@ -63,8 +63,11 @@ impl FeatureLevel {
     pub const SCHEDULE_TRACKING: Self = Self(2);
     /// The level from which a lease renewal on a follower does not wait for unrelated log entries.
     pub const INDEXED_RENEWALS: Self = Self(2);
+    /// The level from which a restored cluster can retire its old clusters, assumes that an old
+    /// cluster that returns has run jobs and issued tokens, and can record keys that it has lost.
+    pub const SUCCESSION: Self = Self(3);
     /// The highest level that this program supports.
-    pub const SUPPORTED: Self = Self(2);
+    pub const SUPPORTED: Self = Self(3);
 
     /// Returns the level as a number.
     #[must_use]
@@ -134,9 +137,15 @@ mod tests {
 
     #[test]
     fn feature_level_survives_snapshot_and_restore() {
-        for (level, has_had_parts, version) in
-            [(0, false, 2), (0, true, 4), (1, false, 5), (1, true, 5), (2, false, 6), (2, true, 6)]
-        {
+        for (level, has_had_parts, version) in [
+            (0, false, 2),
+            (0, true, 4),
+            (1, false, 5),
+            (1, true, 5),
+            (2, false, 6),
+            (2, true, 6),
+            (3, true, 7),
+        ] {
             let mut state = raised(FeatureLevel(level));
             state.uploads.were_used = has_had_parts;
             let bytes = snapshot(&state);

@@ -19,6 +19,7 @@ mod feature_level;
 mod invariants;
 mod restore_grace;
 mod snapshot;
+mod succession;
 mod upload;
 mod view;
 
@@ -44,7 +45,7 @@ use crate::{
 /// The complete replicated state: sessions, locks, run-once records, znodes, etcd keys, Consul
 /// keys and access rules.
 ///
-/// Only [`StateMachine::apply`], [`StateMachine::set_members`] and
+/// Only [`StateMachine::apply`], [`StateMachine::set_members`], [`StateMachine::retire`] and
 /// [`StateMachine::add_old_cluster`] modify the state. Query methods such as [`StateMachine::lock`]
 /// and [`StateMachine::session`] read it. [`StateMachine::write_snapshot`],
 /// [`StateMachine::read_snapshot`] and [`StateMachine::restored`] support snapshots and backups.
@@ -62,6 +63,8 @@ pub struct StateMachine {
     /// period. Locks can still be held only if the period was restarted after they were granted.
     pub(crate) restore_grace: Option<Silence>,
     pub(crate) old_clusters: Arc<[OldCluster]>,
+    /// The old clusters whose servers must stop permanently. A restore does not inherit the list.
+    pub(crate) retired_clusters: Vec<ClusterId>,
     /// The locks that could be granted to more waiters, but whose grants were deferred because a
     /// command reached its grant limit.
     pub(crate) pending_grants: BTreeSet<LockName>,

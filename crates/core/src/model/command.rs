@@ -310,7 +310,8 @@ pub enum Command<'a> {
     ResolveOnce {
         /// The run-once key.
         name: &'a str,
-        /// The fencing token of the key's latest attempt, which must be interrupted.
+        /// The fencing token of the key's latest attempt, which must be interrupted. From
+        /// [`FeatureLevel::SUCCESSION`], 0 completes a key whose record a restore may have lost.
         if_token: Token,
         /// Whether the work was done.
         #[serde(borrow)]

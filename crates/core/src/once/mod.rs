@@ -47,12 +47,11 @@ pub(crate) use history::OnceDetails;
 pub use history::{PastRun, RunOutcome};
 pub use operator::Resolution;
 pub use schedule::Schedule;
-pub(crate) use table::{OnceHead, OnceTable};
+pub(crate) use table::{OnceHead, OnceTable, RestoreGap};
 pub(crate) use tracking::Tracking;
 pub use view::{OnceCounts, OnceStatus, OnceView};
 
 use self::capacity::Priority;
-use self::table::RestoreGap;
 use self::tracking::CallOptions;
 use crate::access::Payer;
 use crate::locks::Hold;

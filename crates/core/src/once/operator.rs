@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::capacity::{Priority, forgotten_size_bytes};
-use super::{DoneRun, End, OnceRecord, Output, UNCOUNTED};
+use super::{DoneRun, End, OnceRecord, Output, Run, UNCOUNTED};
 use crate::model::Outcome;
 use crate::{FeatureLevel, LockName, Refusal, Reply, Stamp, StateMachine, Token, check_lock_name};
 
@@ -17,7 +17,8 @@ pub enum Resolution<'a> {
 }
 
 impl StateMachine {
-    /// Resolves the interrupted run whose latest attempt has the fencing token `token`.
+    /// Resolves the interrupted run whose latest attempt has the fencing token `token`. Token 0
+    /// refers to a run whose record a restore has lost.
     pub(crate) fn resolve_once(
         &mut self,
         name: &str,
@@ -28,9 +29,16 @@ impl StateMachine {
         if self.feature_level < FeatureLevel::ONCE_CAPACITY {
             return Err(Refusal::FeatureLevelTooLow);
         }
-        let mut record = self.once.get(name).ok_or(Refusal::NotBegun)?;
-        let open = record.open.pop_if(|open| open.attempts.last() == Some(&token));
-        let open = open.ok_or(Refusal::NotInterrupted)?;
+        let (mut record, run, token) = match self.once.get(name) {
+            Some(mut record) => {
+                let open = record.open.pop_if(|open| open.attempts.last() == Some(&token));
+                (record, open.ok_or(Refusal::NotInterrupted)?.run, token)
+            }
+            None if token == Token(0) && resolution != Resolution::Forgotten => {
+                (OnceRecord::default(), self.lost_run(name, at)?, Token(self.revision.0))
+            }
+            None => return Err(Refusal::NotBegun),
+        };
         // Even if the attempt has ended, a holder may be about to retry or resolve the run.
         if self.locks.get(name).is_some_and(|lock| lock.hold_count() > 0) {
             return Err(Refusal::Busy);
@@ -42,9 +50,30 @@ impl StateMachine {
         End::Done(output).check()?;
         let output = Some(output.into());
         record.open.clear();
-        record.done = Some(DoneRun { run: open.run, token, at, at_ms: UNCOUNTED, output });
+        record.done = Some(DoneRun { run, token, at, at_ms: UNCOUNTED, output });
         self.once.put_resolved(&name.into(), &record)?;
         Ok(Reply::Done)
+    }
+
+    /// Returns a substitute for a one-time run that happened during the restore gap.
+    fn lost_run(&self, name: &str, at: Stamp) -> Result<Run, Refusal> {
+        if self.feature_level < FeatureLevel::SUCCESSION {
+            return Err(Refusal::NotBegun);
+        }
+        let gap = self.once.head.doubt.ok_or(Refusal::NotBegun)?;
+        check_lock_name(name)?;
+        let begun = gap.until.min(at);
+        let (input, host) = Default::default();
+        Ok(Run {
+            asked: begun,
+            every_ms: 0,
+            keep_ms: 0,
+            input,
+            host,
+            pid: 0,
+            begun,
+            calendar: None,
+        })
     }
 
     /// Deletes the record of a key, so that the next client runs the job. `token` must be the
@@ -82,7 +111,10 @@ impl StateMachine {
 
     /// Records an operator's declaration that no job ran between the backup and the restore.
     pub(crate) fn trust_once(&mut self) {
-        self.once.head.doubt = None;
+        let gap = self.once.head.doubt.take();
+        if self.feature_level >= FeatureLevel::SUCCESSION {
+            self.once.trusted_gap = gap.or(self.once.trusted_gap);
+        }
         self.once.clear_forgotten();
     }
 }

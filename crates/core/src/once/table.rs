@@ -40,6 +40,8 @@ pub(crate) struct OnceTable {
     /// The records that count towards byte quotas.
     pub(crate) charges: Charges<LockName>,
     pub(crate) head: OnceHead,
+    /// The restore gap after an operator has closed it. An old cluster that returns reopens it.
+    pub(crate) trusted_gap: Option<RestoreGap>,
 }
 
 /// What a write or the expiry sweep needs to know about a record without decoding it.
@@ -100,10 +102,10 @@ pub(crate) struct OnceHead {
 
 /// The period between a backup and its restore, during which jobs may have run without a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RestoreGap {
+pub(crate) struct RestoreGap {
     /// The last timestamp in the backup.
     pub(super) since: Stamp,
-    /// The time of the restore.
+    /// The time of the restore, or the last time at which the old cluster may have been running.
     pub(super) until: Stamp,
 }
 
@@ -323,19 +325,37 @@ impl OnceTable {
     /// backup, and `now` is the time of the restore.
     pub(crate) fn restored(&self, since: Stamp, now: Stamp) -> Self {
         let mut restored = self.clone();
-        restored.clear_forgotten();
         self.running.iter().for_each(|(name, token)| restored.end_hold(name, *token, None));
-        for (name, _) in self.monitored.iter() {
-            if let Some(mut record) = restored.get(name)
+        let since = self.head.doubt.map_or(since, |doubt| doubt.since.min(since));
+        restored.open_gap(RestoreGap { since, until: now });
+        restored
+    }
+
+    /// Returns the end of the latest restore gap, whether it is open or closed.
+    pub(crate) fn gap_end(&self) -> Option<Stamp> {
+        self.head.doubt.or(self.trusted_gap).map(|gap| gap.until.max(gap.since))
+    }
+
+    /// Reopens the restore gap, and extends it to `now`. Its start is unknown if an operator closed
+    /// it below [`FeatureLevel::SUCCESSION`].
+    pub(crate) fn extend_gap(&mut self, now: Stamp) {
+        let unknown = RestoreGap { since: Stamp(0), until: now };
+        let gap = self.head.doubt.or(self.trusted_gap).unwrap_or(unknown);
+        self.open_gap(RestoreGap { until: gap.until.max(now), ..gap });
+    }
+
+    /// Discards every declaration that a job did not run, because none of them covers `gap`.
+    fn open_gap(&mut self, gap: RestoreGap) {
+        self.clear_forgotten();
+        for (name, _) in self.monitored.clone().iter() {
+            if let Some(mut record) = self.get(name)
                 && let Some(tracking) = &mut record.tracking
             {
-                tracking.restore(now);
-                restored.put(name, &record);
+                tracking.restore(gap.until);
+                self.put(name, &record);
             }
         }
-        let since = self.head.doubt.map_or(since, |doubt| doubt.since.min(since));
-        restored.head.doubt = Some(RestoreGap { since, until: now });
-        restored
+        (self.head.doubt, self.trusted_gap) = (Some(gap), None);
     }
 
     /// Checks the invariants of the run-once records.

@@ -344,6 +344,9 @@ impl<'a> Admin<'a> {
     /// Records that an interrupted run did complete, without running anything. Later calls replay
     /// `output`. `if_token` is the fencing token of the run's latest attempt.
     ///
+    /// In a restored cluster that is not trusted yet, token 0 records a one-time key that has no
+    /// record. This requires feature level 3.
+    ///
     /// # Errors
     ///
     /// - [`Error::Busy`] while a client holds the key's lock.

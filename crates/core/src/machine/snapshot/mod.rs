@@ -9,7 +9,8 @@
 //! Records are written in a fixed order, so equal states produce identical bytes:
 //!
 //! ```text
-//! Head · Features? · Silence? · OldCluster* · PendingGrant* · OnceHead? · OnceLimit?
+//! Head · Features? · Silence? · OldCluster* · Retired* · PendingGrant*
+//!      · OnceHead? · TrustedGap? · OnceLimit?
 //!      · (Once · OnceDetails? · OnceTracking?)* · OnceOrigin* · ForgottenOnce* · Access*
 //!      · (Session · Connection? · Lease? · Ids? · Answer*)*
 //!      · (Lock · (Hold · Handle*)* · Waiter*)* · (Data* · Znode)+ · (Data* · Upload)*
@@ -35,6 +36,7 @@
 //!   [feature level](FeatureLevel) is raised.
 //! - Version 6 adds `OnceLimit`, `OnceOrigin` and `OnceTracking`. It is written from feature level
 //!   2. A key that has only a registered schedule has its `OnceTracking` record first.
+//! - Version 7 adds `Retired` and `TrustedGap`. It is written from feature level 3.
 //!
 //! The reader treats its input as untrusted. Records are limited to 4 MiB, memory grows only with
 //! the records read, inconsistencies are errors, and the result must pass [`StateMachine::check`].
@@ -57,7 +59,7 @@ use crate::locks::{Lock, Ticket, Waiter};
 use crate::model::octets;
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
-use crate::once::{OnceDetails, OnceHead, OnceRecord, Tracking};
+use crate::once::{OnceDetails, OnceHead, OnceRecord, RestoreGap, Tracking};
 use crate::sessions::{CachedReply, Owner, Session};
 use crate::znodes::ZnodeRecord;
 use crate::{
@@ -94,6 +96,7 @@ impl StateMachine {
         for old in self.old_clusters.iter() {
             writer.write(&Record::OldCluster(old.clone()))?;
         }
+        self.retired_clusters.iter().try_for_each(|old| writer.write(&Record::Retired(*old)))?;
         for name in &self.pending_grants {
             writer.write(&Record::PendingGrant(name))?;
         }
@@ -133,6 +136,9 @@ impl StateMachine {
         if !self.once.is_unused() {
             writer.write(&Record::OnceHead(self.once.head.clone()))?;
         }
+        if let Some(gap) = self.once.trusted_gap {
+            writer.write(&Record::TrustedGap(gap))?;
+        }
         if let Some(bytes_max) = self.once.limit {
             writer.write(&Record::OnceLimit(bytes_max))?;
         }
@@ -165,6 +171,7 @@ impl StateMachine {
             && self.keys.is_unused()
             && self.key_users.is_unused();
         match (self.uploads.were_used, is_old) {
+            _ if self.feature_level >= FeatureLevel::SUCCESSION => 7,
             _ if self.feature_level >= FeatureLevel::ONCE_CAPACITY => 6,
             _ if self.feature_level > FeatureLevel::BASE => 5,
             (true, _) => 4,
@@ -326,6 +333,10 @@ enum Record<'a> {
     OnceOrigin(&'a str, crate::Origin),
     /// What a run-once key knows about its schedule.
     OnceTracking(&'a str, Tracking),
+    /// An old cluster that this cluster retires.
+    Retired(ClusterId),
+    /// The restore gap that an operator has closed.
+    TrustedGap(RestoreGap),
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -493,7 +504,7 @@ fn invalid(what: impl Into<String>) -> io::Error {
 
 const MAGIC: &[u8; 8] = b"LKSTATE\n";
 
-const VERSION: u8 = 6;
+const VERSION: u8 = 7;
 
 /// A marker in a record's 16-bit length field, which means that a 32-bit length follows.
 const LONG: u16 = u16::MAX;
@@ -646,11 +657,11 @@ mod tests {
     #[test]
     fn unknown_version_and_wrong_magic_are_reported() {
         let mut bytes = snapshot_bytes(&StateMachine::default());
-        bytes[MAGIC.len()] = 7;
+        bytes[MAGIC.len()] = 8;
         let error = StateMachine::read_snapshot(&mut &bytes[..]).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "unsupported snapshot version 7; this release supports versions up to 6"
+            "unsupported snapshot version 8; this release supports versions up to 7"
         );
         let error = StateMachine::read_snapshot(&mut &b"<!doctype html>"[..]).unwrap_err();
         assert_eq!(error.to_string(), "the data is not a Lockkeeper state snapshot");

@@ -89,6 +89,17 @@ impl Reader {
                 self.state.add_old_cluster(old);
                 Ok(())
             }
+            Record::Retired(_) | Record::TrustedGap(_) if self.version < 7 => {
+                Err("a succession record requires version 7".to_owned())
+            }
+            Record::Retired(old) => match self.state.retire(old) {
+                true => Ok(()),
+                false => Err("a retired cluster is not an old cluster".to_owned()),
+            },
+            Record::TrustedGap(gap) => {
+                self.state.once.trusted_gap = Some(gap);
+                Ok(())
+            }
             Record::Access(part) => Ok(self.state.access.add_part(part)?),
             Record::Ids(ids) => {
                 let session = self.session.ok_or("an identity record has no session")?;
@@ -287,7 +298,7 @@ impl Reader {
                 "the znode tree is missing or does not match the snapshot version".to_owned()
             );
         }
-        // Versions 5 and 6 belong to levels 1 and 2.
+        // Versions 5 to 7 belong to levels 1 to 3.
         if u32::from(self.version.saturating_sub(4)) != self.state.feature_level.get() {
             return Err("the feature level doesn't match the snapshot version".to_owned());
         }
