@@ -2,6 +2,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use lockkeeper_core::ClusterId;
+
 use crate::NodeId;
 
 /// A fatal error. The node logs it and stops without retrying; the rest of the cluster continues.
@@ -32,6 +34,16 @@ pub enum Fault {
         what: String,
         /// The location and nature of the corruption.
         detail: String,
+    },
+    /// A cluster that was restored from this server's cluster has retired it.
+    #[error(
+        "this server's cluster was retired by cluster {successor}, which was restored from it. To \
+         join that cluster, move the data directory aside and add this server with `lockkeeper \
+         cluster add`. To discard that cluster instead, see `lockkeeper cluster unretire --help`"
+    )]
+    Retired {
+        /// The restored cluster.
+        successor: ClusterId,
     },
     /// A bug in Lockkeeper.
     #[error("internal error: {0}")]

@@ -8,6 +8,7 @@
 //!
 //! | Layer | State | Responsibility |
 //! |---|---|---|
+//! | `admission/` | `Admission` | decides, without I/O, whether this server may vote and grant |
 //! | `storage/` | `Storage` | the data directory: log, snapshots, identity, lock, free space |
 //! | `raft/` | `Consensus` | openraft's traits, workarounds, and the peer protocol |
 //! | `commands/` | `Proposer` | batching, fair queueing, group commit, forwarding, reads |
@@ -20,6 +21,7 @@
 //! **Invariant.** No command is acknowledged before it is committed, and openraft's types do not
 //! leave this crate.
 
+mod admission;
 mod blocking;
 mod commands;
 mod config;
@@ -51,6 +53,7 @@ pub use env::{
 };
 pub use error::{Fault, MembershipError, ReconfigureError, StartError, Unavailable};
 pub use listener::{LockWatches, StateChange, StateListener};
+pub use lockkeeper_core::ClusterId;
 pub use members::ensemble::Ensemble;
 pub use node::{
     Attached, BackupStream, ClientConnection, Events, KeyNews, LeaseMargins, MemberStatus,
@@ -63,3 +66,4 @@ pub use restore::{Backup, OldClients, Restored, import_keys};
 pub use sessions::readiness::Readiness;
 pub use sink::{Sink, WatchId};
 pub use storage::identity::member_in;
+pub use storage::retirement::unretire;

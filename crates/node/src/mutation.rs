@@ -22,19 +22,46 @@ pub enum Mutation {
     ApplyTwiceAfterRestart,
     /// Server 1 bootstraps a cluster even though a member of an existing cluster has contacted it.
     FoundThoughCalled,
+    /// An old server stops waiting when its successor no longer responds.
+    ForgetSuccessor,
+    /// A restored server grants locks before it has probed the old cluster.
+    SkipOldClusterProbe,
+    /// A restart discards the fact that the old cluster was running.
+    ForgetSighting,
+    /// A follower discards the fact that the old cluster was running.
+    DropSightingAsFollower,
+    /// A follower misses a restart of the grace period that has already ended.
+    PollForGraceRestart,
+    /// A follower accepts a restart of the grace period from the entries that it had missed.
+    CountReplayedRestart,
+    /// A server that joins a restored cluster does not record that it has a log.
+    JoinWithoutStartMarker,
+    /// A restart discards the fact that the cluster was retired.
+    ForgetRetirement,
+    /// A successor ignores the work that a retired server reports.
+    IgnoreRetiredWork,
     /// A leader mistakes a response to an old message for a response to a new one.
     CountDelayedAcks,
 }
 
 impl Mutation {
     /// All mutations.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 16] = [
         Self::AcknowledgeBeforeSync,
         Self::ReadWithoutQuorum,
         Self::ExpireInAnyTerm,
         Self::ConfirmWithoutQuorum,
         Self::ApplyTwiceAfterRestart,
         Self::FoundThoughCalled,
+        Self::ForgetSuccessor,
+        Self::SkipOldClusterProbe,
+        Self::ForgetSighting,
+        Self::DropSightingAsFollower,
+        Self::PollForGraceRestart,
+        Self::CountReplayedRestart,
+        Self::JoinWithoutStartMarker,
+        Self::ForgetRetirement,
+        Self::IgnoreRetiredWork,
         Self::CountDelayedAcks,
     ];
 

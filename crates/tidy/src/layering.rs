@@ -9,6 +9,7 @@ use crate::{files, imports};
 /// import. A module includes its submodules. A capitalized name is a type in the crate root.
 const RULES: &[(&str, &[&str], &[&str])] = &[
     // The layers in the table in node's `lib.rs`.
+    ("node", &["admission"], &["context", "storage", "raft", "commands", "members", "node"]),
     ("node", &["storage"], &["raft", "commands", "sessions", "members", "node"]),
     ("node", &["raft"], &["commands", "sessions", "members", "node"]),
     ("node", &["commands"], &["sessions", "members", "node"]),

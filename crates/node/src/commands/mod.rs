@@ -12,7 +12,6 @@ pub(crate) mod link;
 pub(crate) mod proposed_batches;
 pub(crate) mod reads;
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -47,8 +46,6 @@ pub(crate) struct Proposer {
     pub(crate) local_leader: OnceLock<LocalLeader>,
     pub(crate) proposed_batches: Mutex<ProposedBatches>,
     pub(crate) reads: Reads,
-    /// Whether client commands wait in the queue. Internal commands are never paused.
-    is_paused: AtomicBool,
 }
 
 impl Proposer {
@@ -63,19 +60,13 @@ impl Proposer {
             local_leader: OnceLock::new(),
             proposed_batches: Mutex::default(),
             reads: Reads::default(),
-            is_paused: AtomicBool::new(false),
         }
-    }
-
-    pub(crate) fn set_paused(&self, is_paused: bool) {
-        self.is_paused.store(is_paused, Ordering::SeqCst);
-        self.batcher.ready.notify_one();
     }
 
     /// Returns the next batch for the leader of `term`, if commands are queued and the in-flight
     /// limits allow it.
     pub(crate) fn next_batch(&self, term: u64) -> Option<Bytes> {
-        if self.is_paused.load(Ordering::SeqCst) {
+        if !self.consensus.contacts.gate.permissions().may_grant {
             return None;
         }
         let replica = self.consensus.replica.lock();

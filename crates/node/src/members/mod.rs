@@ -3,6 +3,7 @@
 
 pub(crate) mod bootstrap;
 pub(crate) mod compatibility;
+mod conflict;
 pub(crate) mod ensemble;
 pub(crate) mod expected;
 pub(crate) mod feature_level;
@@ -18,14 +19,14 @@ pub(crate) mod own_address;
 pub(crate) mod preferred_leader;
 pub(crate) mod quorum_check;
 pub(crate) mod restore_grace;
-mod returned_cluster;
+mod retirement;
+pub(crate) mod returned_cluster;
 mod standalone;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
-use lockkeeper_core::OldCluster;
 use parking_lot::Mutex;
 
 use self::load_placement::Load;
@@ -34,6 +35,7 @@ use crate::commands::Proposer;
 use crate::context::Context;
 use crate::raft::LogId;
 use crate::raft::consensus::Consensus;
+use crate::raft::peer::gate::Gate;
 use crate::sessions::{SessionTracker, cut_off};
 use crate::storage::Storage;
 use crate::{Monotonic, NodeId, Unavailable};
@@ -48,10 +50,6 @@ pub(crate) struct ClusterAdmin {
     /// The reason why this server cannot participate in a cluster yet, or `None` if it is not
     /// waiting.
     pub(crate) startup_wait: Mutex<Option<String>>,
-    /// The old cluster for which client commands are paused. See [`returned_cluster`].
-    pub(crate) returned_old_cluster: Mutex<Option<OldCluster>>,
-    /// Whether the restore grace period has restarted since a paused server caught up.
-    pub(crate) has_grace_restarted: AtomicBool,
     /// The reason why this leader cannot commit, if the cause is its network.
     pub(crate) leader_problem: Mutex<Option<&'static str>>,
     /// Held by the leader during a membership change, and while it raises the feature level.
@@ -81,8 +79,6 @@ impl ClusterAdmin {
             proposer: Arc::clone(&tracker.proposer),
             tracker,
             startup_wait: Mutex::default(),
-            returned_old_cluster: Mutex::default(),
-            has_grace_restarted: AtomicBool::new(false),
             leader_problem: Mutex::default(),
             membership_lock: Arc::default(),
             parts_supported_since: Mutex::default(),
@@ -92,6 +88,10 @@ impl ClusterAdmin {
             peer_address: OnceLock::new(),
             reachability: Reachability::default(),
         }
+    }
+
+    fn gate(&self) -> &Gate {
+        &self.consensus.contacts.gate
     }
 
     /// Describes what an operator or another server must do before this server can handle requests.

@@ -14,6 +14,7 @@ use lockkeeper_core::OldCluster;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::sleep;
 
+use crate::admission::is_majority;
 use crate::members::ClusterAdmin;
 use crate::raft::peer::handshake;
 
@@ -23,10 +24,6 @@ pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
 /// Returns the clusters from which this cluster was restored.
 pub(super) fn all(admin: &ClusterAdmin) -> Arc<[OldCluster]> {
     admin.consensus.replica.lock().state.old_clusters().clone()
-}
-
-pub(super) fn is_majority(old: &OldCluster, servers: usize) -> bool {
-    2 * servers > old.voters.len()
 }
 
 /// Waits until a majority of an old cluster's voters responds.
@@ -53,7 +50,8 @@ pub(crate) async fn find_running(admin: &ClusterAdmin) -> Option<OldCluster> {
     while let Some(found) = probes.next().await {
         let Some(old) = found else { continue };
         responses.push(old.cluster);
-        if is_majority(old, responses.iter().filter(|id| **id == old.cluster).count()) {
+        if is_majority(responses.iter().filter(|id| **id == old.cluster).count(), old.voters.len())
+        {
             return Some(old.clone());
         }
     }

@@ -11,12 +11,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockkeeper_core::{Command, OldCluster, Silence};
+use lockkeeper_core::{Command, Silence};
 use tokio::time::sleep;
 
 use crate::Unavailable;
+use crate::admission::{Admission, Event};
 use crate::commands::RETRY;
-use crate::members::{ClusterAdmin, compatibility, old_clusters, returned_cluster};
+use crate::members::{ClusterAdmin, compatibility, old_clusters};
 
 /// The bounds on the interval at which progress is written to the Raft log. Within these bounds,
 /// the interval is 10% of the elapsed time.
@@ -51,34 +52,30 @@ pub(crate) async fn keep(admin: Arc<ClusterAdmin>, term: u64) {
             return;
         }
     }
-    restart_if_scheduled(&admin, term).await;
+    let gate = admin.gate();
     while admin.tracker.expiry.term() == Some(term) {
+        if gate.read(Admission::must_suspend_grace) {
+            suspend(&admin, term).await;
+            sleep(RETRY).await;
+            continue;
+        }
+        wait_for_old_cluster(&admin, term).await;
         let grace = admin.consensus.replica.lock().state.silence().copied();
-        let old_cluster = match grace {
-            Some(grace) if grace.is_rivalled() => old_clusters::find_running(&admin).await,
-            _ => None,
-        };
-        let old_cluster = match old_cluster {
-            Some(old_cluster) => old_cluster,
-            None => tokio::select! {
-                biased;
-                () = count(&admin, term, grace) => continue,
-                old_cluster = old_clusters::await_running(&admin) => old_cluster,
-            },
-        };
-        wait_for_old_cluster(&admin, term, &old_cluster).await;
+        tokio::select! {
+            biased;
+            () = await_end_of_term(&admin, term) => {}
+            () = gate.wait_until(Admission::must_suspend_grace) => {}
+            () = count(&admin, term, grace) => {}
+            old = old_clusters::await_running(&admin) => {
+                gate.handle(Event::OldClusterRan(old.cluster));
+            }
+        }
     }
 }
 
-/// Restarts the grace period if an old cluster was running when this server started.
-async fn restart_if_scheduled(admin: &ClusterAdmin, term: u64) {
-    let Some(old_cluster) = admin.returned_old_cluster.lock().clone() else { return };
+async fn await_end_of_term(admin: &ClusterAdmin, term: u64) {
     while admin.tracker.expiry.term() == Some(term) {
-        if is_suspended(admin) {
-            return returned_cluster::resume(admin).await;
-        }
-        suspend(admin, term, &old_cluster).await;
-        sleep(RETRY).await;
+        sleep(INTERVAL_MIN).await;
     }
 }
 
@@ -87,30 +84,35 @@ fn is_suspended(admin: &ClusterAdmin) -> bool {
     admin.consensus.replica.lock().state.silence().is_some_and(Silence::is_rivalled)
 }
 
-async fn suspend(admin: &ClusterAdmin, term: u64, old_cluster: &OldCluster) {
+/// Restarts the grace period with the longest lease of the old clusters that were seen running.
+async fn suspend(admin: &ClusterAdmin, term: u64) {
+    if is_suspended(admin) {
+        return;
+    }
+    let (all, sighted) = (old_clusters::all(admin), admin.gate().read(|it| it.sighted().to_vec()));
+    let leases = all.iter().filter(|old| sighted.contains(&old.cluster)).map(|old| old.lease_ms);
+    let left_ms = leases.max_by_key(|lease_ms| lease_ms.unwrap_or(u64::MAX)).flatten();
     // No compatibility check is needed: any member that has the state of a restored cluster
     // supports this command.
-    let renew = Command::RenewSilence { left_ms: old_cluster.lease_ms };
-    admin.proposer.propose_and_wait(term, &renew).await;
+    admin.proposer.propose_and_wait(term, &Command::RenewSilence { left_ms }).await;
 }
 
-/// Extends the restore grace period for as long as the old cluster is running.
-async fn wait_for_old_cluster(admin: &Arc<ClusterAdmin>, term: u64, old_cluster: &OldCluster) {
-    tracing::error!(
-        cluster = %old_cluster.cluster,
-        servers = old_clusters::running_servers(admin),
-        "this cluster was restored from a backup, but the original cluster is still running: no \
-         locks are granted until its servers are stopped"
-    );
-    while admin.tracker.expiry.term() == Some(term) {
-        if !is_suspended(admin) {
-            suspend(admin, term, old_cluster).await;
+/// Keeps a suspended grace period suspended for as long as the old cluster is running.
+async fn wait_for_old_cluster(admin: &ClusterAdmin, term: u64) {
+    let mut is_logged = false;
+    while admin.tracker.expiry.term() == Some(term) && is_suspended(admin) {
+        let Some(old) = old_clusters::find_running(admin).await else {
+            return tracing::warn!("the original cluster has stopped");
+        };
+        if !std::mem::replace(&mut is_logged, true) {
+            tracing::error!(
+                cluster = %old.cluster,
+                servers = old_clusters::running_servers(admin),
+                "this cluster was restored from a backup, but the original cluster is still \
+                 running: no locks are granted until its servers are stopped"
+            );
         }
         sleep(old_clusters::INTERVAL).await;
-        if old_clusters::find_running(admin).await.is_none() {
-            tracing::warn!("the original cluster has stopped");
-            return;
-        }
     }
 }
 

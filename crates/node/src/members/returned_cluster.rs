@@ -1,123 +1,138 @@
-//! Handles an old cluster that is running when a restored server starts.
-//!
-//! The old cluster's clients may hold locks, but the restored cluster needs a leader to restart the
-//! [restore grace period](super::restore_grace). Until then, the server pauses its clients'
-//! commands. A marker preserves the pause across restarts, because the old servers may have stopped
-//! by then. For the same reason, another leader may never find them, so a follower with a marker
-//! requests the leadership.
+//! Performs the [`Duty`] of a server that has seen an old cluster running.
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use lockkeeper_core::{OldCluster, Silence};
+use lockkeeper_core::{ClusterId, Silence, StateMachine};
 use tokio::time::sleep;
 
 use crate::Fault;
+use crate::admission::{Admission, Duty, Event, Progress};
 use crate::commands::RETRY;
 use crate::commands::link::Route;
-use crate::members::{ClusterAdmin, leadership_transfer, membership, old_clusters};
+use crate::members::{ClusterAdmin, leadership_transfer, membership};
+#[cfg(feature = "mutations")]
+use crate::mutation::{Mutation, mutated};
+use crate::raft::peer::handshake::{self, Purpose};
+use crate::storage::markers::SIGHTING;
 
-/// How often a follower checks whether the leader has restarted the grace period.
+/// How long a follower waits for a leader to act on its own sighting.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How many times a follower requests the leadership. A learner or a witness never receives it.
-const TRANSFER_ATTEMPTS: u32 = 5;
-
-/// Pauses client commands if an old cluster is running, or was running before a restart. Must
-/// complete before this server takes part in an election.
-pub(super) async fn detect(admin: &Arc<ClusterAdmin>) {
-    for old in old_clusters::all(admin).iter() {
-        match admin.storage.has_marker(&marker(old)).await {
-            Ok(false) => {}
-            Ok(true) => return pause(admin, old).await,
-            Err(error) => return fail(admin, old, &error),
-        }
-    }
-    if let Some(old) = old_clusters::find_running(admin).await {
-        pause(admin, &old).await;
-    }
-}
-
-/// Pauses client commands until [`resume`] is called.
-pub(super) async fn pause(admin: &Arc<ClusterAdmin>, old: &OldCluster) {
-    if admin.returned_old_cluster.lock().is_some() {
+/// Reports every suspension of the grace period. Polling would miss one that an operator ends.
+pub(crate) fn on_entry_applied(admin: &ClusterAdmin, state: &StateMachine) {
+    #[cfg(feature = "mutations")]
+    if mutated(Mutation::PollForGraceRestart) && admin.consensus.leading().is_none() {
         return;
     }
-    *admin.returned_old_cluster.lock() = Some(old.clone());
-    admin.proposer.set_paused(true);
-    tracing::error!(
-        cluster = %old.cluster,
-        "the original cluster has run since the restore, so its clients may hold locks: the \
-         restore grace period will restart"
-    );
-    if let Err(error) = admin.storage.create_marker(&marker(old)).await {
-        return fail(admin, old, &error);
-    }
-    admin.context.spawn(resume_as_follower(Arc::clone(admin)));
-}
-
-pub(super) async fn resume(admin: &ClusterAdmin) {
-    let Some(old) = admin.returned_old_cluster.lock().take() else { return };
-    match admin.storage.remove_marker(&marker(&old)).await {
-        Ok(()) => admin.proposer.set_paused(false),
-        Err(error) => fail(admin, &old, &error),
+    if state.silence().is_some_and(Silence::is_rivalled) {
+        admin.gate().handle(Event::GraceSuspended);
     }
 }
 
-/// Resumes if another leader has restarted the grace period, and otherwise replaces that leader.
-async fn resume_as_follower(admin: Arc<ClusterAdmin>) {
-    let id = admin.context.config.id;
-    let is_follower = || admin.consensus.active_leader().is_some_and(|leader| leader != id);
-    let mut attempts = 0;
-    ignore_earlier_restarts(&admin).await;
-    while admin.returned_old_cluster.lock().is_some() {
-        // Allow a new leader one interval to act on its own marker.
-        let was_follower = is_follower();
-        sleep(CHECK_INTERVAL).await;
-        if !was_follower || admin.proposer.reads.wait().await.is_err() || !is_follower() {
-            continue;
+/// Performs duties until the node stops.
+pub(super) async fn run(admin: Arc<ClusterAdmin>) {
+    loop {
+        let (number, duty) = admin.gate().wait_for(Admission::duty).await;
+        match perform(&admin, number, duty).await {
+            Ok(progress) => admin.gate().handle(Event::Progressed(number, progress)),
+            Err(error) => return admin.context.fail(Fault::Disk(format!("{SIGHTING}*: {error}"))),
         }
-        // An operator may already have ended the restarted period.
-        if admin.has_grace_restarted.load(Ordering::Relaxed) {
-            return resume(&admin).await;
-        }
-        if attempts == TRANSFER_ATTEMPTS {
-            tracing::error!(
-                "this server cannot become the leader to restart the restore grace period: stop \
-                 the original cluster's servers and clients"
-            );
-            return resume(&admin).await;
-        }
-        attempts += 1;
-        let request = leadership_transfer::transfer_request(&admin, Some(id));
-        // The next round checks the result.
-        let _ = membership::request_change(&admin, request).await;
+        // A suspension that is still in effect also counts, because its timer has not started.
+        on_entry_applied(&admin, &admin.consensus.replica.lock().state);
+        admin.proposer.batcher.ready.notify_one();
     }
 }
 
-/// Catches up with the leader, and forgets the restarts in the entries that this server had missed.
-/// They may precede the marker, unless their timer has not started yet.
-async fn ignore_earlier_restarts(admin: &ClusterAdmin) {
+async fn perform(admin: &Arc<ClusterAdmin>, number: u64, duty: Duty) -> io::Result<Progress> {
+    let clusters = admin.gate().read(|it| it.sighted().to_vec());
+    match duty {
+        Duty::StoreMarkers => {
+            for cluster in clusters {
+                tracing::error!(
+                    %cluster,
+                    "the original cluster has run since the restore, so its clients may hold \
+                     locks: the restore grace period will restart"
+                );
+                admin.storage.create_marker(&format!("{SIGHTING}{cluster}")).await?;
+            }
+        }
+        Duty::CatchUp => while_current(admin, number, catch_up(admin)).await,
+        Duty::AwaitRestart { .. } => {
+            while_current(admin, number, follow_for_an_interval(admin)).await;
+            #[cfg(feature = "mutations")]
+            if mutated(Mutation::PollForGraceRestart)
+                && admin.consensus.replica.lock().state.is_silent()
+            {
+                admin.gate().handle(Event::GraceSuspended);
+            }
+            return Ok(Progress::LeaderIsUnaware);
+        }
+        Duty::RequestLeadership { .. } => {
+            let request =
+                leadership_transfer::transfer_request(admin, Some(admin.context.config.id));
+            // The next duty checks the result.
+            if membership::request_change(admin, request).await.is_err() {
+                while_current(admin, number, notify_leader(admin, &clusters)).await;
+            }
+        }
+        Duty::RemoveMarkers { has_given_up } => {
+            if has_given_up {
+                tracing::error!(
+                    "this server cannot become the leader to restart the restore grace period: \
+                     stop the original cluster's servers and clients"
+                );
+            }
+            for cluster in clusters {
+                admin.storage.remove_marker(&format!("{SIGHTING}{cluster}")).await?;
+            }
+        }
+    }
+    Ok(Progress::Done)
+}
+
+/// Cancels `work` when duty `number` is replaced. The state machine then ignores its outcome.
+async fn while_current(admin: &ClusterAdmin, number: u64, work: impl Future<Output = ()>) {
+    tokio::select! {
+        biased;
+        () = admin.gate().wait_until(|it| it.duty().is_none_or(|(next, _)| next != number)) => {}
+        () = work => {}
+    }
+}
+
+async fn notify_leader(admin: &ClusterAdmin, clusters: &[ClusterId]) {
+    let (consensus, members) = (&admin.consensus, admin.consensus.members().0);
+    let Some(leader) = consensus.active_leader() else { return };
+    let Some(node) = members.get_node(&leader) else { return };
+    for &old in clusters {
+        // A leader of an earlier release closes the connection.
+        let _ =
+            handshake::connect(consensus, leader, &node.peer_address, Purpose::Sighting(old)).await;
+    }
+}
+
+async fn catch_up(admin: &ClusterAdmin) {
+    admin.gate().wait_until(|it| it.permissions().may_vote).await;
     let mut route = admin.proposer.route.subscribe();
     loop {
         let has_leader = route.wait_for(|route| *route != Route::Unknown).await.is_ok();
         if has_leader && admin.proposer.reads.wait().await.is_ok() {
-            break;
+            return;
         }
         sleep(RETRY).await;
     }
-    // The lock prevents another entry from being applied before the flag is written.
-    let replica = admin.consensus.replica.lock();
-    let is_suspended = replica.state.silence().is_some_and(Silence::is_rivalled);
-    admin.has_grace_restarted.store(is_suspended, Ordering::Relaxed);
 }
 
-fn marker(old: &OldCluster) -> String {
-    format!("old-cluster-{}", old.cluster)
-}
-
-fn fail(admin: &ClusterAdmin, old: &OldCluster, error: &io::Error) {
-    admin.context.fail(Fault::Disk(format!("{}: {error}", marker(old))));
+/// Waits until another server has led for [`CHECK_INTERVAL`], and this one has applied its entries.
+async fn follow_for_an_interval(admin: &ClusterAdmin) {
+    let id = admin.context.config.id;
+    let is_follower = || admin.consensus.active_leader().is_some_and(|leader| leader != id);
+    loop {
+        let was_follower = is_follower();
+        sleep(CHECK_INTERVAL).await;
+        if was_follower && admin.proposer.reads.wait().await.is_ok() && is_follower() {
+            return;
+        }
+    }
 }

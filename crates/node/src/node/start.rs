@@ -75,7 +75,11 @@ async fn start_inner(
     let snapshot = node.storage.snapshots.newest().map(|snapshot| snapshot.meta.index());
     let is_fresh = store.is_fresh() && snapshot.is_none();
     let last_index = store.last_index().max(snapshot);
-    match run_raft(&node, store).await {
+    let recovered = async {
+        bootstrap::load_markers(&node.admin)?;
+        run_raft(&node, store).await
+    };
+    match recovered.await {
         Ok(known) => {
             run_tasks(&node, listener);
             bootstrap::participate(&node.admin, known.with_log(last_index), is_fresh).await;

@@ -11,7 +11,7 @@ use tokio::sync::{Notify, watch};
 use super::probe::LatestProbe;
 use crate::commands::Proposer;
 use crate::context::Context;
-use crate::members::ClusterAdmin;
+use crate::members::{ClusterAdmin, returned_cluster};
 use crate::node::remaining_work;
 use crate::raft::applier::ApplyHooks;
 use crate::raft::consensus::Consensus;
@@ -159,9 +159,7 @@ impl ApplyHooks for Node {
         });
         let version = state.access().version();
         self.access_version.send_if_modified(|seen| std::mem::replace(seen, version) != version);
-        if state.silence().is_some_and(lockkeeper_core::Silence::is_rivalled) {
-            self.admin.has_grace_restarted.store(true, Ordering::Relaxed);
-        }
+        returned_cluster::on_entry_applied(&self.admin, state);
         if state.is_silent() != was_in_grace_period {
             self.tracker.restore_grace_changed.notify_one();
         }

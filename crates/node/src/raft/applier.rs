@@ -238,7 +238,10 @@ impl RaftStateMachine<Types> for Applier {
             }
         };
         let meta = Meta::from(meta);
-        if let Some(cluster) = state.cluster().filter(|_| meta.is_restored()) {
+        let restored = state.cluster().filter(|_| meta.is_restored());
+        #[cfg(feature = "mutations")]
+        let restored = restored.filter(|_| !mutated(Mutation::JoinWithoutStartMarker));
+        if let Some(cluster) = restored {
             self.consensus.storage.create_marker(&started_marker(cluster)).await?;
         }
         let store = self.consensus.storage.snapshots.store.clone();

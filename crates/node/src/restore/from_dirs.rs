@@ -79,7 +79,7 @@ async fn read(directory: &Path, environment: &Environment) -> Result<Backup, Sta
     let server = identity::server_of(directory, &**disk)?;
     let snapshot = SnapshotStore::new(directory.join("snapshots"), environment).load()?;
     let (meta, state) = snapshot.map(|(file, state)| (file.meta, state)).unwrap_or_default();
-    let backup = Backup { meta, state, servers_read: vec![server] };
+    let backup = Backup { meta, state, servers_read: vec![server], retired: Vec::new() };
     let log = directory.join("log");
     // Creating an empty log would hide its loss from the server's next start.
     if !Log::exists(&log, &**disk)? {
@@ -95,7 +95,7 @@ async fn read(directory: &Path, environment: &Environment) -> Result<Backup, Sta
 
 /// Applies all log entries after the snapshot.
 fn replay(log: &Log, backup: Backup) -> Result<Backup, String> {
-    let Backup { mut meta, mut state, servers_read } = backup;
+    let Backup { mut meta, mut state, .. } = backup;
     let there = log.state();
     // The initial membership entry may have index 0.
     let mut next = meta.last_log_id().map_or_else(|| there.first.min(1), |id| id.index + 1);
@@ -117,7 +117,7 @@ fn replay(log: &Log, backup: Backup) -> Result<Backup, String> {
             meta = applied.ok_or_else(|| format!("cannot decode entry {}", found.index))?;
         }
     }
-    Ok(Backup { meta, state, servers_read })
+    Ok(Backup { meta, state, ..backup })
 }
 
 /// Applies an entry and returns the new metadata, or `None` if the entry cannot be decoded.

@@ -26,6 +26,8 @@ pub struct Backup {
     pub(crate) meta: Meta,
     pub(crate) state: StateMachine,
     servers_read: Vec<NodeId>,
+    /// The old clusters that the restored cluster will retire.
+    retired: Vec<ClusterId>,
 }
 
 /// The status of the old cluster's clients, which may still rely on their locks.
@@ -58,7 +60,7 @@ impl Backup {
         let (meta, state) = read_image(&mut &bytes[..]).map_err(|error| {
             StartError::Config(format!("the file is not a valid backup: {error}"))
         })?;
-        Ok(Self { meta, state, servers_read: Vec::new() })
+        Ok(Self { meta, state, servers_read: Vec::new(), retired: Vec::new() })
     }
 
     /// Returns the servers whose data directories were read. The server that supplied the state
@@ -66,6 +68,19 @@ impl Backup {
     #[must_use]
     pub fn servers_read(&self) -> &[NodeId] {
         &self.servers_read
+    }
+
+    /// Returns the ID of the old cluster.
+    #[must_use]
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.state.cluster()
+    }
+
+    /// Makes the restored cluster stop the servers of `clusters` permanently. Each must be the old
+    /// cluster or one from which that was restored, or else [`Backup::restore`] fails.
+    #[must_use]
+    pub fn retiring(self, clusters: Vec<ClusterId>) -> Self {
+        Self { retired: clusters, ..self }
     }
 
     /// Returns the members of the old cluster, sorted by ID.
@@ -124,6 +139,15 @@ impl Backup {
         state.set_members(&[], &mut Vec::new());
         if let Some(old) = self.old_cluster(clients) {
             state.add_old_cluster(old);
+        }
+        for &old in &self.retired {
+            if !state.retire(old) {
+                let own = self.cluster().map_or_else(|| "none".to_owned(), |it| it.to_string());
+                return Err(StartError::Config(format!(
+                    "cannot retire cluster {old}: the backup is from cluster {own}. Check that \
+                     this is the right backup"
+                )));
+            }
         }
         create_directory(config, environment, cluster, &self.meta, &state)?;
         Ok(Restored { cluster, is_clock_behind: self.state.is_ahead_of(now) })

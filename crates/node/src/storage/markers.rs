@@ -5,8 +5,26 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use lockkeeper_core::ClusterId;
+
 use super::Storage;
 use crate::Disk;
+use crate::admission::Stored;
+
+/// The prefixes of the markers whose names end with a cluster ID. See [`Stored`].
+pub(crate) const SIGHTING: &str = "old-cluster-";
+pub(crate) const RETIRED_BY: &str = "retired-by-";
+pub(super) const IGNORED: &str = "ignored-successor-";
+
+/// Reads the markers that affect a server's admission.
+pub(crate) fn load(disk: &dyn Disk, directory: &Path) -> io::Result<Stored> {
+    let files = disk.list(directory)?;
+    let [sightings, retired_by, ignored] = [SIGHTING, RETIRED_BY, IGNORED].map(|prefix| {
+        let ids = files.iter().filter_map(|file| file.file_name()?.to_str()?.strip_prefix(prefix));
+        ids.filter_map(|id| u128::from_str_radix(id, 16).ok().map(ClusterId)).collect()
+    });
+    Ok(Stored { sightings, retired_by, ignored })
+}
 
 pub(super) fn exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     match disk.open(path, false) {

@@ -33,6 +33,22 @@ pub(crate) const ROLLED_BACK: &str = "has seen it go on to entry";
 /// Other servers match this exact text, so it must not change.
 pub(crate) const SUCCESSOR: &str = "it was restored from the caller's cluster";
 
+/// The text that identifies a rejection by a cluster that retires the caller's cluster. Other
+/// servers match this exact text, so it must not change.
+const RETIRES: &str = "and retires it";
+
+/// Returns the rejection for a caller whose cluster this cluster retires.
+pub(super) fn reject_retired(consensus: &Consensus, from: PeerIdentity) -> Option<String> {
+    let state = &consensus.replica.lock().state;
+    let ours = state.cluster().filter(|_| from.cluster.is_some_and(|it| state.retires(it)))?;
+    Some(format!("{}; {SUCCESSOR} {RETIRES}", mismatch(from.node, from.cluster, ours)))
+}
+
+/// Returns the successor that sent a rejection from [`reject_retired`].
+pub(super) fn retiring_cluster_in(rejection: &str) -> Option<ClusterId> {
+    cluster_in(rejection).filter(|_| rejection.contains(RETIRES))
+}
+
 pub(crate) fn denied(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, why)
 }

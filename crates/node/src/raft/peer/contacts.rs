@@ -5,14 +5,14 @@ use std::sync::Once;
 
 use lockkeeper_core::ClusterId;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
+use super::gate::Gate;
 use crate::NodeId;
 
 /// Peer contact state, used mainly before this server has joined a cluster.
 pub(crate) struct Contacts {
-    /// Whether the peer port accepts handshakes and this server takes part in elections.
-    pub(crate) is_open: watch::Sender<bool>,
+    /// Decides whether this server accepts peers, votes and grants locks.
+    pub(crate) gate: Gate,
     /// A member of an existing cluster that contacted this server while it was empty.
     pub(crate) caller: Mutex<Option<(NodeId, ClusterId)>>,
     /// Members that were unreachable at their registered address. The next attempt uses the
@@ -27,7 +27,7 @@ pub(crate) struct Contacts {
 impl Contacts {
     pub(crate) fn new() -> Self {
         Self {
-            is_open: watch::Sender::new(false),
+            gate: Gate::default(),
             caller: Mutex::default(),
             moved: Mutex::default(),
             candidates: Mutex::default(),
@@ -36,13 +36,12 @@ impl Contacts {
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        *self.is_open.borrow()
+        self.gate.permissions().accepts_peers
     }
 
     /// Waits until the peer port accepts handshakes.
     pub(crate) async fn opened(&self) {
-        // The sender lives as long as the node.
-        let _ = self.is_open.subscribe().wait_for(|is_open| *is_open).await;
+        self.gate.wait_until(|it| it.permissions().accepts_peers).await;
     }
 
     /// Switches between a peer's registered and configured address after a failed connection.

@@ -19,10 +19,12 @@ use tokio::time::{sleep, timeout};
 
 use super::admission::{self, denied};
 use super::frame::{self, Connection, invalid, put_message};
+use super::retirement;
+use crate::admission::Event;
 use crate::raft::codec;
 use crate::raft::consensus::Consensus;
 use crate::storage::cluster_id;
-use crate::{Environment, NodeId, PeerStream};
+use crate::{Environment, Member, NodeId, PeerStream};
 
 /// Identifies this protocol and its version.
 pub(crate) const MAGIC: [u8; 8] = *b"LKPEER\0\x01";
@@ -58,15 +60,21 @@ pub(crate) enum Purpose {
     /// Queries the peer's highest supported feature level. The peer sends the level as a `u32`
     /// after its handshake response. Releases that predate feature levels close the connection.
     FeatureLevel,
+    /// A message between an old cluster and its successor, which has its own response. Releases
+    /// before feature level 3 close the connection.
+    Retirement(retirement::Message),
+    /// A member that cannot become the leader has seen this old cluster running. Releases before
+    /// feature level 3 close the connection.
+    Sighting(ClusterId),
 }
 
 /// The handshake request.
 #[derive(Debug, Serialize, Deserialize)]
-struct Hello {
-    purpose: Purpose,
-    from: PeerIdentity,
+pub(super) struct Hello {
+    pub(super) purpose: Purpose,
+    pub(super) from: PeerIdentity,
     /// The ID of the server that the caller expects to reach.
-    to: NodeId,
+    pub(super) to: NodeId,
 }
 
 /// The identity that a server presents in the handshake.
@@ -139,16 +147,30 @@ async fn exchange_hellos(
     address: &str,
     hello: &Hello,
 ) -> io::Result<(Reply, Connection)> {
-    let mut stream = consensus.context.environment.transport.connect(address).await?;
-    let mut out = MAGIC.to_vec();
-    put_message(&mut out, hello);
-    frame::send(&mut stream, &out).await?;
+    let mut connection = send_hello(&consensus.context.environment, address, hello).await?;
     let sent = consensus.context.now();
-    let mut connection = Connection::new(stream);
     let reply = connection.reader.next().await?;
     consensus.record_handshake(hello.to, consensus.context.now().since(sent));
     let reply = codec::decode(&reply).ok_or_else(|| invalid("malformed handshake response"))?;
+    if let Reply::Refused(reason) = &reply
+        && let Some(successor) = admission::retiring_cluster_in(reason)
+    {
+        let callee = Some(Member { id: hello.to, peer_address: address.to_owned() });
+        consensus.contacts.gate.handle(Event::Retired { successor, callee });
+    }
     Ok((reply, connection))
+}
+
+pub(super) async fn send_hello(
+    environment: &Environment,
+    address: &str,
+    hello: &Hello,
+) -> io::Result<Connection> {
+    let mut stream = environment.transport.connect(address).await?;
+    let mut out = MAGIC.to_vec();
+    put_message(&mut out, hello);
+    frame::send(&mut stream, &out).await?;
+    Ok(Connection::new(stream))
 }
 
 /// The result of [`probe_cluster`].
@@ -308,11 +330,9 @@ pub(crate) async fn may_run_at(environment: &Environment, peer: NodeId, address:
 async fn anonymous_probe(environment: &Environment, peer: NodeId, address: &str) -> Option<Reply> {
     let outsider = PeerIdentity { node: NodeId::MAX, directory: 0, cluster: Some(ClusterId(1)) };
     let calling = async {
-        let mut stream = environment.transport.connect(address).await.ok()?;
-        let mut out = MAGIC.to_vec();
-        put_message(&mut out, &Hello { purpose: Purpose::Probe, from: outsider, to: peer });
-        frame::send(&mut stream, &out).await.ok()?;
-        let reply = Connection::new(stream).reader.next().await.ok()?;
+        let hello = Hello { purpose: Purpose::Probe, from: outsider, to: peer };
+        let reply =
+            send_hello(environment, address, &hello).await.ok()?.reader.next().await.ok()?;
         codec::decode(&reply)
     };
     timeout(CALL_TIMEOUT, calling).await.ok().flatten()
@@ -422,6 +442,15 @@ pub(crate) async fn accept(
         let hello = connection.reader.next().await?;
         let hello = codec::decode(&hello).ok_or_else(|| invalid("malformed handshake request"))?;
         let Hello { purpose, from, to } = hello;
+        let caller = Caller { node: from.node, purpose, cluster: from.cluster };
+        // Retirement applies in every state, and regardless of server IDs.
+        if matches!(purpose, Purpose::Retirement(_)) {
+            return Ok((caller, connection));
+        }
+        if let Some(why) = admission::reject_retired(consensus, from) {
+            connection.send(&Reply::Refused(why.clone())).await?;
+            return Err(denied(why));
+        }
         if !consensus.contacts.is_open() {
             if matches!(purpose, Purpose::Probe | Purpose::Return { .. }) {
                 // Do not wait here: two servers that start together would deadlock.
@@ -441,12 +470,10 @@ pub(crate) async fn accept(
         connection.send(&reply).await?;
         checked?;
         connection.reader.trust();
-        Ok((Caller { node: from.node, purpose, cluster: from.cluster }, connection))
+        consensus.record_contact(caller.node);
+        Ok((caller, connection))
     };
-    let accepted = timeout(TIMEOUT, handshake).await;
-    let accepted = accepted.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
-    consensus.record_contact(accepted.0.node);
-    Ok(accepted)
+    timeout(TIMEOUT, handshake).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 /// This server's identity.

@@ -24,7 +24,8 @@ use super::handshake::{self, Caller, Purpose};
 use super::message::{Call, CallResponse};
 use super::network::{APPEND, CALL};
 use super::queries::measure_round_trips;
-use super::{fitness, snapshots};
+use super::{fitness, retirement, snapshots};
+use crate::admission::Event;
 use crate::raft::codec::{self, Appended, AppendedOnce, Hint};
 use crate::raft::consensus::Consensus;
 use crate::raft::election_backoff::VOTE_WAIT;
@@ -141,6 +142,15 @@ async fn serve(
         Purpose::Snapshot => snapshots::receive(consensus, caller, connection).await,
         Purpose::Forward => serve_link(caller.node, connection).await,
         Purpose::FeatureLevel => connection.send(&FeatureLevel::SUPPORTED.get()).await,
+        Purpose::Retirement(message) => {
+            retirement::serve(consensus, caller, message, connection).await
+        }
+        Purpose::Sighting(old) => {
+            if consensus.replica.lock().state.old_clusters().iter().any(|it| it.cluster == old) {
+                consensus.contacts.gate.handle(Event::OldClusterRan(old));
+            }
+            Ok(())
+        }
         Purpose::Probe | Purpose::Entries | Purpose::Return { .. } => Ok(()),
     }
 }
@@ -297,7 +307,8 @@ async fn handle_call(
 
 async fn handle_rpc(consensus: &Consensus, caller: Caller, call: Call) -> io::Result<CallResponse> {
     if let Call::Vote(vote_call) | Call::PreVote(vote_call) = &call
-        && (withholds_votes(consensus)
+        && (!consensus.contacts.gate.permissions().may_vote
+            || withholds_votes(consensus)
             || !consensus.storage.may_vote_for(caller.cluster)
             || !(vote_call.is_transfer
                 || lost_leader::may_vote(consensus, caller.node, vote_call.term()).await))
