@@ -22,6 +22,7 @@ sim-zookeeper 120 soak SOAK_STAGES=sim-zookeeper SOAK_SIM_ZOOKEEPER_SEEDS=400
 sim-etcd 120 soak SOAK_STAGES=sim-etcd SOAK_SIM_ETCD_SEEDS=800
 sim-consul 120 soak SOAK_STAGES=sim-consul SOAK_SIM_CONSUL_SEEDS=800
 bootstrap 120 soak SOAK_STAGES=bootstrap SOAK_BOOTSTRAP_SEEDS=2000
+restore 120 soak SOAK_STAGES=restore SOAK_RESTORE_SEEDS=2000
 core 120 soak SOAK_STAGES=core SOAK_CORE_SEEDS=200000
 endurance 120 endurance MINUTES=60
 chaos 90 chaos MINUTES=30

@@ -11,6 +11,7 @@ cd "$(dirname "$0")/.."
 : "${SOAK_SIM_ZOOKEEPER_SEEDS:=60}"
 : "${SOAK_SIM_ETCD_SEEDS:=150}"
 : "${SOAK_SIM_CONSUL_SEEDS:=100}"
+: "${SOAK_RESTORE_SEEDS:=200}"
 : "${SOAK_BOOTSTRAP_SEEDS:=200}"
 : "${SOAK_CORE_SEEDS:=10000}"
 : "${SOAK_SCENARIO_SEEDS:=20}"
@@ -25,7 +26,7 @@ cd "$(dirname "$0")/.."
 # The first seed. Each stage continues where the previous one ended.
 : "${SOAK_FROM:=$(($(od -An -N4 -tu4 /dev/urandom) * 1000 + 1))}"
 
-simulations='sim sim-zookeeper sim-etcd sim-consul bootstrap core scenarios progress'
+simulations='sim sim-zookeeper sim-etcd sim-consul bootstrap restore core scenarios progress'
 all_stages="$simulations chaos payments client-chaos client-payments stress backends diff-etcd diff-consul diff-zookeeper upgrades"
 read -ra stages <<< "${SOAK_STAGES:-$all_stages}"
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -53,7 +54,7 @@ is_selected() { [[ ${stages[*]} =~ $1 ]]; }
 # Builds everything first, so that stage timeouts do not include compilation.
 build() {
   local release
-  if is_selected 'sim|bootstrap|core|scenarios|progress'; then
+  if is_selected 'sim|bootstrap|restore|core|scenarios|progress'; then
     cargo build --locked --profile hunt --package lockkeeper-sim --features lockkeeper-sim/mutations || return
   fi
   if is_selected 'chaos|payments|diff|upgrades'; then
@@ -137,6 +138,7 @@ run_stage() {
     sim-zookeeper) simulate "$SOAK_SIM_ZOOKEEPER_SEEDS" --threads "$(nproc)" --through-zookeeper ;;
     sim-etcd) simulate "$SOAK_SIM_ETCD_SEEDS" --threads "$(nproc)" --with-etcd ;;
     sim-consul) simulate "$SOAK_SIM_CONSUL_SEEDS" --threads "$(nproc)" --with-consul ;;
+    restore) simulate "$SOAK_RESTORE_SEEDS" restore --threads "$(nproc)" ;;
     bootstrap) simulate "$SOAK_BOOTSTRAP_SEEDS" bootstrap --threads "$(nproc)" ;;
     scenarios) simulate "$SOAK_SCENARIO_SEEDS" scenarios ;;
     progress) simulate "$SOAK_PROGRESS_SEEDS" progress --threads "$(nproc)" ;;

@@ -69,6 +69,8 @@ enum Task {
     Core(Core),
     /// Run the directed scenarios, with timings that vary by seed
     Scenarios(Seeds),
+    /// Simulate a restore from a backup, lost logs and the return of the old cluster
+    Restore(Seeds),
     /// Simulate cluster bootstrap with operator mistakes, such as wrong flags and copied disks
     Bootstrap(Seeds),
     /// Inject one lasting fault per seed, and check that clients get grants and keep their locks
@@ -108,6 +110,9 @@ fn main() -> anyhow::Result<ExitCode> {
         }
         Some(Task::Scenarios(seeds)) => {
             Ok(run_clusters(&seeds, &Options { suite: Suite::Scenarios, ..Options::default() }))
+        }
+        Some(Task::Restore(seeds)) => {
+            Ok(run_clusters(&seeds, &Options { suite: Suite::Restore, ..Options::default() }))
         }
         Some(Task::Bootstrap(seeds)) => {
             Ok(run_clusters(&seeds, &Options { suite: Suite::Bootstrap, ..Options::default() }))

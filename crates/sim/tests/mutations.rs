@@ -86,6 +86,24 @@ fn detects_bootstrap_by_a_member_of_an_existing_cluster() {
 }
 
 #[test]
+fn detects_each_missing_restore_protection() {
+    let options = Options { suite: Suite::Restore, ..Options::default() };
+    for mutation in [
+        OfNode::ForgetSuccessor,
+        OfNode::SkipOldClusterProbe,
+        OfNode::ForgetSighting,
+        OfNode::DropSightingAsFollower,
+        OfNode::PollForGraceRestart,
+        OfNode::CountReplayedRestart,
+        OfNode::JoinWithoutStartMarker,
+        OfNode::ForgetRetirement,
+        OfNode::IgnoreRetiredWork,
+    ] {
+        assert_detected_within(Bug::Node(mutation), 100, &options);
+    }
+}
+
+#[test]
 fn detects_lease_measured_from_response_time() {
     // The bug needs a late heartbeat confirmation, which occurs in about 1 of 300 seeds.
     assert_detected_within(Bug::Client(OfClient::CountFromReceipt), 1_000, &Options::default());

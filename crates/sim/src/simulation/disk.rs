@@ -38,6 +38,15 @@ pub(crate) struct Machine {
 #[derive(Clone, Default)]
 pub(crate) struct Image(BTreeMap<PathBuf, Vec<u8>>);
 
+impl Image {
+    /// Returns a copy without the files in `directory`.
+    pub(crate) fn without(&self, directory: &Path) -> Self {
+        let mut files = self.0.clone();
+        files.retain(|path, _| !path.starts_with(directory));
+        Self(files)
+    }
+}
+
 struct State {
     rng: Rng,
     generation: Generation,

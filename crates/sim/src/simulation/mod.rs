@@ -13,6 +13,7 @@ mod health;
 mod network;
 mod process;
 mod read_probes;
+pub mod restore;
 pub mod scenarios;
 mod server;
 mod time;
@@ -119,6 +120,8 @@ pub enum Suite {
     Scenarios,
     /// A cluster [`bootstrap`] with operator mistakes.
     Bootstrap,
+    /// A [`restore`] from a backup, after which the old cluster returns.
+    Restore,
     /// One lasting fault. If none is given, the seed selects it.
     Progress(Option<LastingFault>),
 }
@@ -132,6 +135,7 @@ impl Options {
             Suite::RandomFaults => "",
             Suite::Scenarios => "scenarios ",
             Suite::Bootstrap => "bootstrap ",
+            Suite::Restore => "restore ",
             Suite::Progress(None) => "progress ",
             Suite::Progress(Some(fault)) => &format!("progress --fault {} ", fault.name()),
         };
@@ -274,6 +278,7 @@ pub fn run(seed: u64, options: &Options) -> Outcome {
         Suite::RandomFaults => Simulation::new(seed, options).run(options),
         Suite::Scenarios => scenarios::run(seed, options),
         Suite::Bootstrap => bootstrap::run(seed, options),
+        Suite::Restore => restore::run(seed, options),
         Suite::Progress(fault) => scenarios::progress::run(seed, fault, options),
     }
 }

@@ -6,6 +6,7 @@ mod core;
 mod core_mutations;
 mod progress;
 mod regression_seeds;
+mod restore;
 #[cfg(feature = "mutations")]
 mod scenario_mutations;
 mod simulations;
