@@ -12,7 +12,7 @@ const EARLY_MS_MAX: u64 = 30_000;
 pub struct RestorePeriod {
     /// The time of the last change in the backup.
     pub since_ms: u64,
-    /// The time of the restore.
+    /// The time of the restore, or the last time at which the old cluster may have been running.
     pub until_ms: u64,
 }
 
@@ -50,10 +50,10 @@ impl RestorePeriod {
     /// Describes the period in two sentences. `time` formats a timestamp.
     pub fn describe(self, time: impl Fn(u64) -> String) -> String {
         format!(
-            "The cluster was restored at {} from a backup whose last change was at {}. It is \
-             unknown which jobs ran between those times.",
-            time(self.until_ms),
-            time(self.since_ms)
+            "The cluster was restored from a backup whose last change was at {}, and the old \
+             cluster may have run until {}. It is unknown which jobs ran between those times.",
+            if self.since_ms == 0 { "an unknown time".to_owned() } else { time(self.since_ms) },
+            time(self.until_ms)
         )
     }
 }

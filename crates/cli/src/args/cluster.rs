@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use lockkeeper_node::ClusterId;
 
 use super::values::{duration, member};
 
@@ -54,6 +55,16 @@ pub(crate) enum ClusterCommand {
     },
     /// Create the data directory of a new cluster from a backup
     Restore(Restore),
+    /// Let a server start again after a restored cluster has retired it
+    ///
+    /// First stop the restored cluster and its clients permanently, because both clusters would
+    /// grant the same locks. Then run this command on each retired server. The server ignores that
+    /// restored cluster from then on, and has no record of the jobs that ran there.
+    Unretire {
+        /// Data directory of the retired server
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+    },
     /// End the restore grace period and start granting locks
     EndSilence {
         /// Confirm that all clients of the old cluster are stopped
@@ -97,6 +108,17 @@ pub(crate) struct Restore {
     /// Omit the servers given with --from-data
     #[arg(long, value_name = "ID,…", value_delimiter = ',')]
     pub(crate) gone: Vec<u64>,
+
+    /// Permanently stop the servers of the old cluster, which has this ID, whenever they come into
+    /// contact with the new cluster. Omit this option in a drill. Repeat it to also retire clusters
+    /// from which the old cluster was restored
+    #[arg(long, value_name = "CLUSTER_ID", value_parser = cluster_id)]
+    pub(crate) retire: Vec<ClusterId>,
+}
+
+fn cluster_id(text: &str) -> Result<ClusterId, &'static str> {
+    let id = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32);
+    id.map(ClusterId).ok_or("a cluster ID has 32 hexadecimal digits, as in `cluster status`")
 }
 
 #[derive(Subcommand, Debug)]

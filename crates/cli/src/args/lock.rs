@@ -343,11 +343,18 @@ pub(crate) enum OnceCommand {
     SetSchedule(SetSchedule),
     /// Record interrupted runs as completed, without running anything. Requires the `operate`
     /// permission
+    ///
+    /// Between a restore and `once trust`, a named key without a record is recorded as a completed
+    /// one-time job.
     MarkCompleted {
         /// Key names
-        #[arg(required_unless_present = "prefix")]
+        #[arg(required_unless_present_any = ["prefix", "keys_from"])]
         #[arg(conflicts_with_all = ["prefix", "older_than", "before"])]
         names: Vec<String>,
+        /// Read the key names from a file with one name per line; `-` reads stdin
+        #[arg(long, value_name = "FILE")]
+        #[arg(conflicts_with_all = ["names", "if_token", "prefix", "older_than", "before"])]
+        keys_from: Option<std::path::PathBuf>,
         /// Change the key only if its latest attempt has this fencing token, as shown by `once
         /// show`. Requires a single key
         #[arg(long, value_name = "T", conflicts_with = "prefix")]

@@ -38,6 +38,7 @@ mod operator;
 mod quotas;
 mod released;
 mod restore;
+mod retirement;
 mod rust_client;
 mod server;
 mod silent_server;

@@ -27,7 +27,8 @@ fn once_jobs_are_blocked_after_a_restore_until_an_operator_resolves_them() {
     let pay = |key| server.run(&home, &["once", key, "--", "echo", "paid"]);
     pay("known").assert(0, &[]);
     // The failed job may have been retried since the backup.
-    pay("failed").assert(65, &["failed with exit code 1", "was restored at", "may have completed"]);
+    pay("failed")
+        .assert(65, &["failed with exit code 1", "may have run until", "may have completed"]);
     let forget = server.run(&home, &["once", "forget", "--prefix", "failed", "--yes"]);
     assert!(forget.stdout.contains("skipping 1 unknown key"), "{forget:?}");
     server.run(&home, &["once", "forget", "failed", "--yes"]).assert(0, &[]);
@@ -64,6 +65,33 @@ fn once_jobs_are_blocked_after_a_restore_until_an_operator_resolves_them() {
     server
         .run(&home, &["once", "forget", "pay/3", "--yes"])
         .assert(64, &["no record exists for this key"]);
+    server.stop();
+}
+
+#[test]
+fn completed_keys_can_be_imported_during_the_grace_period() {
+    let home = Home::new();
+    let old = Server::start(&home, "old");
+    old.run(&home, &["once", "failed", "--", "false"]).assert(1, &[]);
+    old.run(&home, &["cluster", "snapshot", "b"]).assert(0, &[]);
+    old.stop();
+    Finished::run(&mut home.command(&["cluster", "restore", "b", "--data-dir=new"])).assert(0, &[]);
+    let server = Server::start(&home, "new");
+    let run = |line: &str| server.run(&home, &Vec::from_iter(line.split(' ')));
+
+    std::fs::write(home.path("paid"), "\u{feff}pay/1\r\n\nfailed\npay/2\npay/2").unwrap();
+    for expected in ["marked as completed: 3 of 3", "pay/1: already completed"] {
+        let import = run("once mark-completed --keys-from paid --yes");
+        import.assert(0, &[]);
+        assert!(import.stdout.contains(expected), "{import:?}");
+    }
+    assert!(run("once mark-completed pay/3 --dry-run").stdout.contains("UNKNOWN, no record"));
+    run("once trust --yes").assert(0, &[]);
+    assert!(run("once mark-completed pay/3 --yes").stdout.contains("it has no record"));
+    run("cluster end-silence --clients-are-stopped").assert(0, &[]);
+    for (key, code) in [("pay/1", 0), ("pay/2", 0), ("failed", 0), ("pay/3", 1)] {
+        run(&format!("once {key} -- false")).assert(code, &[]);
+    }
     server.stop();
 }
 

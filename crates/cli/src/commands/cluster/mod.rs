@@ -2,6 +2,7 @@
 
 mod restore;
 mod stores;
+mod unretire;
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
@@ -22,23 +23,15 @@ use crate::output::text::{Printable, count, seconds};
 use crate::output::{self, Rows, stderr_line};
 
 pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Result<u8, Failure> {
-    if let ClusterCommand::Restore(flags) = command {
-        return restore::run(&flags).await;
+    match &command {
+        ClusterCommand::Restore(flags) => return restore::run(flags).await,
+        ClusterCommand::Unretire { data_dir } => return unretire::run(data_dir),
+        _ => {}
     }
     let client = Target::of(global)?.connect(global).await?;
     let admin = client.admin();
     match command {
-        ClusterCommand::Status => {
-            let cluster = require_complete(admin.probe_cluster().await?)?;
-            match global.output {
-                Output::Json => output::document(&json::Cluster::from(&cluster))?,
-                Output::Table => {
-                    summary(&cluster)?;
-                    feature_level(&cluster)?;
-                    members(&cluster)?;
-                }
-            }
-        }
+        ClusterCommand::Status => print_members(global, &client).await?,
         ClusterCommand::Add { members, learner } => add(admin, &members, learner).await?,
         ClusterCommand::Remove { id } => {
             admin.remove_member(id).await.map_err(not_changed)?;
@@ -86,9 +79,22 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Result<u8, 
             admin.end_silence().await?;
             output::line("the restore grace period has ended; the cluster now grants locks")?;
         }
-        ClusterCommand::Restore(_) => {}
+        ClusterCommand::Restore(_) | ClusterCommand::Unretire { .. } => {}
     }
     Ok(0)
+}
+
+async fn print_members(global: &Global, client: &lockkeeper::Client) -> Result<(), Failure> {
+    let cluster = require_complete(client.admin().probe_cluster().await?)?;
+    match global.output {
+        Output::Json => output::document(&json::Cluster::from(&cluster))?,
+        Output::Table => {
+            summary(&cluster)?;
+            feature_level(&cluster)?;
+            members(&cluster)?;
+        }
+    }
+    Ok(())
 }
 
 /// Converts the error from a membership change to a `Failure`. Adds a recovery hint if the cluster

@@ -26,13 +26,26 @@ pub(crate) async fn run(flags: &Restore) -> Result<u8, Failure> {
         false => OldClients::LeaseAtMost(flags.longest_lease),
     };
     let config = NodeConfig::new(id, flags.data_dir.clone());
-    let restored = backup.restore(&config, &environment, clients)?;
+    let spared = backup.cluster().filter(|old| !flags.retire.contains(old));
+    let restored = backup.retiring(flags.retire.clone()).restore(&config, &environment, clients)?;
     output::line(format!(
         "{} now contains the data for the first server of the new cluster {}",
         flags.data_dir.display(),
         restored.cluster
     ))?;
     output::line(how_to_start(&members, id, flags))?;
+    for old in &flags.retire {
+        output::line(format!(
+            "The new cluster retires cluster {old}: its servers stop permanently on contact, \
+             unless they run release 0.3.0 or earlier."
+        ))?;
+    }
+    if let Some(old) = spared {
+        output::line(format!(
+            "The old cluster is not retired, so its servers can grant locks if they return. Unless \
+             this is a drill, restore into an empty directory again with --retire {old}."
+        ))?;
+    }
     if restored.is_clock_behind {
         output::line(
             "This machine's clock is behind the fencing tokens in the backup. New tokens start \
@@ -195,6 +208,7 @@ mod tests {
                 clients_are_stopped: true,
                 longest_lease: None,
                 gone: gone.to_vec(),
+                retire: Vec::new(),
             };
             check_gone(&members, left, &flags).is_ok()
         };

@@ -29,7 +29,8 @@ pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Fai
         OnceCommand::Show { name } => show(global, &name).await?,
         OnceCommand::Check { names } => check::run(global, &names).await?,
         OnceCommand::SetSchedule(flags) => set_schedule::run(global, &flags).await?,
-        OnceCommand::MarkCompleted { names, if_token, result, bulk } => {
+        OnceCommand::MarkCompleted { names, keys_from, if_token, result, bulk } => {
+            let names = keys_from.map_or(Ok(names), |file| resolve::read_names(&file))?;
             resolve::mark_completed(global, &names, if_token, result, &bulk).await?;
         }
         OnceCommand::Forget { names, interrupted, bulk } => match &names[..] {

@@ -3,8 +3,10 @@
 //! Each change names the attempt that was listed, so it cannot affect a later one.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
 use lockkeeper::views::{self, Once, OnceState};
 use lockkeeper::{Begun, Client, Error, RefusedCode};
@@ -35,6 +37,10 @@ const KEYS_PER_CONNECTION_MIN: usize = 100;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+const NO_RECORD: &str = "it has no record";
+
+const NOT_IMPORTED: &str = "it has no record, and the cluster is trusted or below feature level 3";
+
 const EARLIER_TIME: &str = "its latest run has another token, and has completed; to record an \
     earlier time, call `once` with the job's --schedule and `--at TIME --again -- true`";
 
@@ -47,8 +53,8 @@ enum Action {
 /// The state that the connections share.
 #[derive(Default)]
 struct Progress {
-    /// The keys that have not been sent yet, with the next one last.
-    pending: Vec<Once>,
+    /// The keys that have not been sent yet, and their tokens. The next one is last.
+    pending: Vec<(String, u64)>,
     changed: Vec<String>,
     /// The keys that have changed since they were listed, and how.
     rejected: Vec<(String, &'static str)>,
@@ -59,10 +65,29 @@ struct Progress {
 /// The interrupted keys that a command will change.
 struct Selection {
     keys: Vec<Once>,
+    /// The named keys without a record, which may have completed after the backup.
+    lost: Vec<String>,
     /// The named keys that cannot be changed, and why.
     rejected: Vec<(String, &'static str)>,
     before_ms: Option<u64>,
     restore: Option<RestorePeriod>,
+}
+
+/// Reads the non-empty lines of a file, or of stdin for `-`.
+pub(super) fn read_names(file: &Path) -> Result<Vec<String>, Failure> {
+    let text = match file.as_os_str() == "-" {
+        true => io::read_to_string(io::stdin()),
+        false => fs::read_to_string(file),
+    };
+    let text = text.map_err(|it| Failure::new(Reason::Io, format!("{}: {it}", file.display())))?;
+    // A spreadsheet's byte order mark would become part of the first key, whose job would repeat.
+    let lines = text.trim_start_matches('\u{feff}').lines().filter(|line| !line.is_empty());
+    let names: Vec<_> = lines.take(KEYS_MAX + 1).map(str::to_owned).collect();
+    if names.len() > KEYS_MAX {
+        return Err(Failure::new(Reason::Limit, format!("the list has more than {KEYS_MAX} keys"))
+            .advise("Nothing was changed. Split the list."));
+    }
+    Ok(names)
 }
 
 pub(super) async fn mark_completed(
@@ -80,6 +105,10 @@ pub(super) async fn mark_completed(
     let is_other = |key: &mut Once| if_token.is_some_and(|if_token| if_token != token(key));
     let others = selection.keys.extract_if(.., is_other);
     selection.rejected.extend(others.map(|key| (key.name, "its latest attempt has another token")));
+    if selection.restore.is_some() && if_token.is_none() {
+        let lost = selection.rejected.extract_if(.., |(_, why)| *why == NO_RECORD);
+        selection.lost = lost.map(|(name, _)| name).collect();
+    }
     // An empty output never makes a record larger, so it also fits in a full store.
     let output = views::Output { result: result.unwrap_or_default().into(), errors: Vec::new() };
     apply(global, client, selection, Action::Complete(output), bulk).await
@@ -135,7 +164,7 @@ async fn select(
     // A list that was saved on Windows has a carriage return after each key.
     for name in names.iter().map(|name| name.trim_end_matches('\r')).collect::<BTreeSet<_>>() {
         match client.admin().get_once(name).await? {
-            None => rejected.push((name.to_owned(), "it has no record")),
+            None => rejected.push((name.to_owned(), NO_RECORD)),
             Some(key) => match key.state {
                 OnceState::Running => rejected.push((key.name, "its job is running")),
                 OnceState::Registered => rejected.push((key.name, "its job has not run")),
@@ -150,7 +179,7 @@ async fn select(
             },
         }
     }
-    Ok(Selection { keys, rejected, before_ms, restore })
+    Ok(Selection { keys, lost: Vec::new(), rejected, before_ms, restore })
 }
 
 fn has_completed(key: &Once, attempt: u64) -> bool {
@@ -166,19 +195,21 @@ fn token(key: &Once) -> u64 {
 async fn apply(
     global: &Global,
     client: Client,
-    Selection { keys, mut rejected, before_ms, restore }: Selection,
+    Selection { keys, lost, mut rejected, before_ms, restore }: Selection,
     action: Action,
     &Bulk { yes, dry_run, age, .. }: &Bulk,
 ) -> Result<(), Failure> {
-    let (is_json, total) = (global.output == Output::Json, keys.len());
-    let selected: Vec<_> = keys.iter().map(|key| key.name.clone()).collect();
+    let (is_json, total) = (global.output == Output::Json, keys.len() + lost.len());
+    let recorded = keys.iter().map(|key| (key.name.clone(), token(key)));
+    let runs: Vec<_> = recorded.chain(lost.iter().map(|name| (name.clone(), 0))).collect();
+    let selected: Vec<_> = runs.iter().map(|(name, _)| name.clone()).collect();
     let (done, effect) = match action {
         Action::Complete(_) => ("marked as completed", "Their work will not be repeated."),
         Action::Forget => ("forgotten", "The next call for each key will run its job again."),
     };
     let describe = |number: usize| count(number as u64, "interrupted key");
     if !is_json && total > 0 {
-        preview(&keys, restore, if dry_run { total } else { SHOWN_MAX })?;
+        preview(&keys, &lost, restore, if dry_run { total } else { SHOWN_MAX })?;
         output::line(format!("  {} will be {done}. {effect}", describe(total)))?;
         if let Some(before_ms) = before_ms.filter(|_| dry_run && age.older_than.is_some()) {
             let time = rfc3339(before_ms);
@@ -188,7 +219,7 @@ async fn apply(
     let mut progress = Progress::default();
     let is_decided = total == 0 || (is_json && dry_run);
     if !is_decided && confirm(Confirmation { yes, dry_run, now: false }, "Continue?")? {
-        progress = change(global, client, keys, action).await;
+        progress = change(global, client, runs, action).await;
         rejected.append(&mut progress.rejected);
         note(global, format!("{done}: {} of {}", progress.changed.len(), describe(total)))?;
     } else if total == 0 {
@@ -214,7 +245,12 @@ async fn apply(
     }
 }
 
-fn preview(keys: &[Once], restore: Option<RestorePeriod>, shown_max: usize) -> Result<(), Failure> {
+fn preview(
+    keys: &[Once],
+    lost: &[String],
+    restore: Option<RestorePeriod>,
+    shown_max: usize,
+) -> Result<(), Failure> {
     let mut rows = Rows::new(&["KEY", "STATE", "BEGUN", "BY", ">TOKEN"]);
     for key in keys.iter().take(shown_max) {
         rows.add(vec![
@@ -225,14 +261,23 @@ fn preview(keys: &[Once], restore: Option<RestorePeriod>, shown_max: usize) -> R
             token(key).to_string(),
         ]);
     }
+    for name in lost.iter().take(shown_max.saturating_sub(keys.len())) {
+        let name = Printable(name).to_string();
+        rows.add([&name, "UNKNOWN, no record", "-", "-", "-"].map(str::to_owned).into());
+    }
     rows.print("")?;
-    match keys.len().saturating_sub(shown_max) {
+    match (keys.len() + lost.len()).saturating_sub(shown_max) {
         0 => Ok(()),
         more => output::line(format!("… and {more} more; --dry-run lists all keys")),
     }
 }
 
-async fn change(global: &Global, client: Client, mut keys: Vec<Once>, action: Action) -> Progress {
+async fn change(
+    global: &Global,
+    client: Client,
+    mut keys: Vec<(String, u64)>,
+    action: Action,
+) -> Progress {
     let mut clients = vec![client];
     while clients.len() < (keys.len() / KEYS_PER_CONNECTION_MIN).min(CONNECTIONS_MAX) {
         let connect = async { Target::of(global)?.connect_for_query(global).await };
@@ -249,12 +294,14 @@ async fn change(global: &Global, client: Client, mut keys: Vec<Once>, action: Ac
 
 async fn work(client: Client, action: Action, progress: Arc<Mutex<Progress>>) {
     let next = || progress.lock().pending.pop();
-    while let Some(key) = next() {
-        let (admin, if_token, name) = (client.admin(), token(&key), key.name);
+    while let Some((name, if_token)) = next() {
+        let admin = client.admin();
         let result = match &action {
             Action::Complete(output) => {
                 match admin.complete_interrupted(&name, if_token, output.clone()).await {
-                    Err(Error::Refused(it)) if it.code == RefusedCode::Unsupported => {
+                    Err(Error::Refused(it))
+                        if it.code == RefusedCode::Unsupported && if_token != 0 =>
+                    {
                         complete_under_lock(&client, &name, if_token, output.clone()).await
                     }
                     result => result.map(|()| true),
@@ -267,6 +314,9 @@ async fn work(client: Client, action: Action, progress: Arc<Mutex<Progress>>) {
             Ok(true) => progress.changed.push(name),
             Ok(false) => progress.rejected.push((name, "it has been retried or resolved")),
             Err(Error::Busy { .. }) => progress.rejected.push((name, "a client holds its lock")),
+            Err(Error::Refused(it)) if it.code == RefusedCode::NotBegun && if_token == 0 => {
+                progress.rejected.push((name, NOT_IMPORTED));
+            }
             Err(Error::Refused(it))
                 if matches!(it.code, RefusedCode::StaleToken | RefusedCode::NotBegun) =>
             {

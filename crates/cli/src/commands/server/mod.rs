@@ -114,7 +114,7 @@ pub(crate) async fn serve(
         }
         fault = server.fault() => {
             tracing::error!(%fault, "stopping because of a fatal error");
-            return Err(Failure::new(Reason::Fault, fault.to_string()));
+            return Err(Failure::new(reason_of_fault(&fault), fault.to_string()));
         }
     }
     // An embedded server may have inherited the socket of its client's unit.
@@ -189,7 +189,15 @@ const fn reason_of(error: &lockkeeper_node::StartError) -> Reason {
         E::ForeignDirectory { .. } | E::Config(_) => Reason::Config,
         E::Listen { .. } => Reason::Listen,
         E::Io(_) => Reason::Io,
-        E::Fault(_) => Reason::Fault,
+        E::Fault(fault) => reason_of_fault(fault),
+    }
+}
+
+const fn reason_of_fault(fault: &lockkeeper_node::Fault) -> Reason {
+    match fault {
+        // The systemd unit does not restart a server after this exit code.
+        lockkeeper_node::Fault::Retired { .. } => Reason::Config,
+        _ => Reason::Fault,
     }
 }
 
