@@ -8,6 +8,7 @@
 //!
 //! | Layer | State | Responsibility |
 //! |---|---|---|
+//! | `admission/` | `Admission` | decides, without I/O, whether this server may vote and grant |
 //! | `storage/` | `Storage` | the data directory: log, snapshots, identity, lock, free space |
 //! | `leadership/` | `Policy` | when to campaign, step down and transfer; performs no I/O |
 //! | `raft/` | `Consensus` | openraft's traits, workarounds, and the peer protocol |
@@ -21,6 +22,7 @@
 //! **Invariant.** No command is acknowledged before it is committed, and openraft's types do not
 //! leave this crate.
 
+mod admission;
 mod blocking;
 mod cluster_clock;
 mod commands;
@@ -55,6 +57,7 @@ pub use env::{
 pub use error::{Fault, MembershipError, ReconfigureError, StartError, Unavailable};
 pub use leadership::Defect;
 pub use listener::{LockWatches, StateChange, StateListener};
+pub use lockkeeper_core::ClusterId;
 pub use members::ensemble::Ensemble;
 pub use node::{
     Attached, BackupStream, ClientConnection, Events, KeyNews, LeaseMargins, MemberStatus,
@@ -67,3 +70,4 @@ pub use restore::{Backup, OldClients, Restored, import_keys};
 pub use sessions::readiness::Readiness;
 pub use sink::{Sink, WatchId};
 pub use storage::identity::member_in;
+pub use storage::retirement::unretire;

@@ -3,6 +3,7 @@
 
 pub(crate) mod bootstrap;
 pub(crate) mod compatibility;
+mod conflict;
 pub(crate) mod ensemble;
 pub(crate) mod expected;
 pub(crate) mod feature_level;
@@ -18,14 +19,13 @@ pub(crate) mod own_address;
 pub(crate) mod preferred_leader;
 pub(crate) mod quorum_check;
 pub(crate) mod restore_grace;
-mod returned_cluster;
+mod retirement;
+pub(crate) mod returned_cluster;
 mod standalone;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
-use lockkeeper_core::OldCluster;
 use parking_lot::Mutex;
 
 use self::load_placement::Load;
@@ -34,6 +34,7 @@ use crate::commands::Proposer;
 use crate::context::Context;
 use crate::raft::LogId;
 use crate::raft::consensus::Consensus;
+use crate::raft::peer::gate::Gate;
 use crate::sessions::SessionTracker;
 use crate::storage::Storage;
 use crate::{Defect, Monotonic, NodeId, Unavailable};
@@ -48,10 +49,6 @@ pub(crate) struct ClusterAdmin {
     /// The reason why this server cannot participate in a cluster yet, or `None` if it is not
     /// waiting.
     pub(crate) startup_wait: Mutex<Option<String>>,
-    /// The old cluster for which client commands are paused. See [`returned_cluster`].
-    pub(crate) returned_old_cluster: Mutex<Option<OldCluster>>,
-    /// Whether the restore grace period has restarted since a paused server caught up.
-    pub(crate) has_grace_restarted: AtomicBool,
     /// Held by the leader during a membership change, and while it raises the feature level.
     pub(crate) membership_lock: Arc<tokio::sync::Mutex<()>>,
     /// The log ID of the latest membership in which every member confirmed that it supports
@@ -79,8 +76,6 @@ impl ClusterAdmin {
             proposer: Arc::clone(&tracker.proposer),
             tracker,
             startup_wait: Mutex::default(),
-            returned_old_cluster: Mutex::default(),
-            has_grace_restarted: AtomicBool::new(false),
             membership_lock: Arc::default(),
             parts_supported_since: Mutex::default(),
             parts_check_failed_at: tokio::sync::Mutex::default(),
@@ -89,6 +84,10 @@ impl ClusterAdmin {
             peer_address: OnceLock::new(),
             reachability: Reachability::default(),
         }
+    }
+
+    fn gate(&self) -> &Gate {
+        &self.consensus.contacts.gate
     }
 
     /// Describes what an operator or another server must do before this server can handle requests.

@@ -24,8 +24,9 @@ use super::handshake::{self, Caller, Purpose};
 use super::message::{Call, CallResponse};
 use super::network::{APPEND, CALL};
 use super::queries::measure_round_trips;
-use super::{fitness, health, snapshots};
-use crate::leadership::Event;
+use super::{fitness, health, retirement, snapshots};
+use crate::admission::Event;
+use crate::leadership;
 use crate::raft::Types;
 use crate::raft::codec::{self, Appended, AppendedOnce, Hint};
 use crate::raft::consensus::Consensus;
@@ -142,6 +143,15 @@ async fn serve(
         Purpose::Snapshot => snapshots::receive(consensus, caller, connection).await,
         Purpose::Forward => serve_link(caller.node, connection).await,
         Purpose::FeatureLevel => connection.send(&FeatureLevel::SUPPORTED.get()).await,
+        Purpose::Retirement(message) => {
+            retirement::serve(consensus, caller, message, connection).await
+        }
+        Purpose::Sighting(old) => {
+            if consensus.replica.lock().state.old_clusters().iter().any(|it| it.cluster == old) {
+                consensus.contacts.gate.handle(Event::OldClusterRan(old));
+            }
+            Ok(())
+        }
         Purpose::Probe | Purpose::Entries | Purpose::Return { .. } => Ok(()),
     }
 }
@@ -301,7 +311,8 @@ async fn handle_rpc(consensus: &Consensus, caller: Caller, call: Call) -> io::Re
         consensus.record_contact(caller.node);
     }
     if let Call::Vote(vote_call) | Call::PreVote(vote_call) = &call
-        && !(consensus.storage.may_vote_for(caller.cluster)
+        && !(consensus.contacts.gate.permissions().may_vote
+            && consensus.storage.may_vote_for(caller.cluster)
             && consensus.may_vote(caller.node, vote_call).await)
     {
         return Ok(CallResponse::Silent);
@@ -318,7 +329,7 @@ async fn handle_rpc(consensus: &Consensus, caller: Caller, call: Call) -> io::Re
             let candidates_last = request.last_log_id;
             let response = consensus.raft().pre_vote(request).await.map_err(stopped)?;
             if response.last_log_id > candidates_last {
-                consensus.report(Event::CandidateLags);
+                consensus.report(leadership::Event::CandidateLags);
             }
             CallResponse::Voted(response.into())
         }
