@@ -8,7 +8,9 @@
 //!
 //! | Layer | State | Responsibility |
 //! |---|---|---|
+//! | `admission/` | `Admission` | decides, without I/O, whether this server may vote and grant |
 //! | `storage/` | `Storage` | the data directory: log, snapshots, identity, lock, free space |
+//! | `leadership/` | `Policy` | when to campaign, step down and transfer; performs no I/O |
 //! | `raft/` | `Consensus` | openraft's traits, workarounds, and the peer protocol |
 //! | `commands/` | `Proposer` | batching, fair queueing, group commit, forwarding, reads |
 //! | `sessions/` | `SessionTracker` | heartbeats, expiry, readiness |
@@ -20,7 +22,9 @@
 //! **Invariant.** No command is acknowledged before it is committed, and openraft's types do not
 //! leave this crate.
 
+mod admission;
 mod blocking;
+mod cluster_clock;
 mod commands;
 mod config;
 mod context;
@@ -30,6 +34,7 @@ mod error;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
+mod leadership;
 mod listener;
 mod members;
 #[cfg(feature = "mutations")]
@@ -50,11 +55,13 @@ pub use env::{
     Observer, PeerStream, Random, Threads, Transport, TransportListener,
 };
 pub use error::{Fault, MembershipError, ReconfigureError, StartError, Unavailable};
+pub use leadership::Defect;
 pub use listener::{LockWatches, StateChange, StateListener};
+pub use lockkeeper_core::ClusterId;
 pub use members::ensemble::Ensemble;
 pub use node::{
     Attached, BackupStream, ClientConnection, Events, KeyNews, LeaseMargins, MemberStatus,
-    NodeHandle, ObservedEvent, Status,
+    NodeHandle, ObservedEvent, ServerHealth, Status,
 };
 pub use raft::entry::COMMAND_BYTES_MAX;
 pub use raft::member::{ClientAddresses, ClusterMember, Role};
@@ -63,3 +70,4 @@ pub use restore::{Backup, OldClients, Restored, import_keys};
 pub use sessions::readiness::Readiness;
 pub use sink::{Sink, WatchId};
 pub use storage::identity::member_in;
+pub use storage::retirement::unretire;

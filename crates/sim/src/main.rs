@@ -69,6 +69,8 @@ enum Task {
     Core(Core),
     /// Run the directed scenarios, with timings that vary by seed
     Scenarios(Seeds),
+    /// Simulate a restore from a backup, lost logs and the return of the old cluster
+    Restore(Seeds),
     /// Simulate cluster bootstrap with operator mistakes, such as wrong flags and copied disks
     Bootstrap(Seeds),
     /// Inject one lasting fault per seed, and check that clients get grants and keep their locks
@@ -78,6 +80,9 @@ enum Task {
         /// Inject only this fault. By default, the seed selects the fault
         #[arg(long, value_name = "NAME")]
         fault: Option<LastingFault>,
+        /// Inject two faults per seed
+        #[arg(long, conflicts_with = "fault")]
+        pairs: bool,
     },
 }
 
@@ -109,11 +114,14 @@ fn main() -> anyhow::Result<ExitCode> {
         Some(Task::Scenarios(seeds)) => {
             Ok(run_clusters(&seeds, &Options { suite: Suite::Scenarios, ..Options::default() }))
         }
+        Some(Task::Restore(seeds)) => {
+            Ok(run_clusters(&seeds, &Options { suite: Suite::Restore, ..Options::default() }))
+        }
         Some(Task::Bootstrap(seeds)) => {
             Ok(run_clusters(&seeds, &Options { suite: Suite::Bootstrap, ..Options::default() }))
         }
-        Some(Task::Progress { seeds, fault }) => {
-            let suite = Suite::Progress(fault);
+        Some(Task::Progress { seeds, fault, pairs }) => {
+            let suite = if pairs { Suite::FaultPairs } else { Suite::Progress(fault) };
             Ok(run_clusters(&seeds, &Options { suite, ..Options::default() }))
         }
         None => {

@@ -3,6 +3,7 @@
 
 pub(crate) mod bootstrap;
 pub(crate) mod compatibility;
+mod conflict;
 pub(crate) mod ensemble;
 pub(crate) mod expected;
 pub(crate) mod feature_level;
@@ -18,14 +19,13 @@ pub(crate) mod own_address;
 pub(crate) mod preferred_leader;
 pub(crate) mod quorum_check;
 pub(crate) mod restore_grace;
-mod returned_cluster;
+mod retirement;
+pub(crate) mod returned_cluster;
 mod standalone;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use lockkeeper_core::OldCluster;
 use parking_lot::Mutex;
 
 use self::load_placement::Load;
@@ -34,9 +34,10 @@ use crate::commands::Proposer;
 use crate::context::Context;
 use crate::raft::LogId;
 use crate::raft::consensus::Consensus;
-use crate::sessions::{SessionTracker, cut_off};
+use crate::raft::peer::gate::Gate;
+use crate::sessions::SessionTracker;
 use crate::storage::Storage;
-use crate::{Monotonic, NodeId, Unavailable};
+use crate::{Defect, Monotonic, NodeId, Unavailable};
 
 /// Manages the cluster membership and this server's role in it.
 pub(crate) struct ClusterAdmin {
@@ -48,12 +49,6 @@ pub(crate) struct ClusterAdmin {
     /// The reason why this server cannot participate in a cluster yet, or `None` if it is not
     /// waiting.
     pub(crate) startup_wait: Mutex<Option<String>>,
-    /// The old cluster for which client commands are paused. See [`returned_cluster`].
-    pub(crate) returned_old_cluster: Mutex<Option<OldCluster>>,
-    /// Whether the restore grace period has restarted since a paused server caught up.
-    pub(crate) has_grace_restarted: AtomicBool,
-    /// The reason why this leader cannot commit, if the cause is its network.
-    pub(crate) leader_problem: Mutex<Option<&'static str>>,
     /// Held by the leader during a membership change, and while it raises the feature level.
     pub(crate) membership_lock: Arc<tokio::sync::Mutex<()>>,
     /// The log ID of the latest membership in which every member confirmed that it supports
@@ -81,9 +76,6 @@ impl ClusterAdmin {
             proposer: Arc::clone(&tracker.proposer),
             tracker,
             startup_wait: Mutex::default(),
-            returned_old_cluster: Mutex::default(),
-            has_grace_restarted: AtomicBool::new(false),
-            leader_problem: Mutex::default(),
             membership_lock: Arc::default(),
             parts_supported_since: Mutex::default(),
             parts_check_failed_at: tokio::sync::Mutex::default(),
@@ -94,15 +86,17 @@ impl ClusterAdmin {
         }
     }
 
+    fn gate(&self) -> &Gate {
+        &self.consensus.contacts.gate
+    }
+
     /// Describes what an operator or another server must do before this server can handle requests.
     /// Returns `None` if no action is needed.
     pub(crate) fn waits_for(&self) -> Option<String> {
         let stalled = || {
-            let is_behind = self.tracker.is_behind.load(Ordering::Relaxed);
-            self.leader_problem
-                .lock()
-                .or_else(|| is_behind.then_some(cut_off::BEHIND))
-                .map(str::to_owned)
+            let defect = self.consensus.fitness().defect()?;
+            matches!(defect, Defect::Behind | Defect::LosesPackets)
+                .then(|| defect.description().to_owned())
         };
         self.startup_wait.lock().clone().or_else(|| own_address::waits_for(self)).or_else(stalled)
     }

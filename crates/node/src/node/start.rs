@@ -13,7 +13,8 @@ use crate::members::bootstrap::{self, KnownMembers};
 use crate::members::own_address::warn_if_name_is_loopback;
 use crate::members::{ClusterAdmin, expected, own_address, preferred_leader};
 use crate::node::{
-    Node, compaction, leader, leader_tasks, lock_delays, remaining_work, step_down, terms, watchdog,
+    Node, compaction, leader, leader_tasks, leadership, lock_delays, remaining_work, terms,
+    watchdog,
 };
 use crate::raft::applier::{Applier, ApplyHooks};
 use crate::raft::consensus::Consensus;
@@ -75,7 +76,11 @@ async fn start_inner(
     let snapshot = node.storage.snapshots.newest().map(|snapshot| snapshot.meta.index());
     let is_fresh = store.is_fresh() && snapshot.is_none();
     let last_index = store.last_index().max(snapshot);
-    match run_raft(&node, store).await {
+    let recovered = async {
+        bootstrap::load_markers(&node.admin)?;
+        run_raft(&node, store).await
+    };
+    match recovered.await {
         Ok(known) => {
             run_tasks(&node, listener);
             bootstrap::participate(&node.admin, known.with_log(last_index), is_fresh).await;
@@ -175,6 +180,7 @@ fn open(
         snapshots: Snapshots::new(snapshots, newest, config.snapshot_log_bytes),
         receiving_snapshot: tokio::sync::Mutex::new(()),
         disk_space: DiskSpace::new(config, free_bytes),
+        write_test: Arc::default(),
         dir_lock,
         context,
     });
@@ -273,6 +279,7 @@ fn run_tasks(node: &Arc<Node>, listener: Option<Box<dyn TransportListener>>) {
     node.context.spawn(peer::handshake::remember_members(Arc::clone(&node.consensus)));
     node.context.spawn(peer::appends::reset_backoffs(Arc::clone(&node.consensus)));
     node.context.spawn(peer::spares::keep(Arc::clone(&node.consensus)));
+    node.context.spawn(peer::health::run(Arc::clone(&node.consensus)));
     node.context.spawn(timer_advice::run(Arc::clone(&node.consensus)));
     node.context.spawn(own_address::keep_listed(Arc::clone(&node.admin)));
     node.context.spawn(terms::run(Arc::clone(node)));
@@ -285,7 +292,7 @@ fn run_tasks(node: &Arc<Node>, listener: Option<Box<dyn TransportListener>>) {
     node.context.spawn(cut_off::run(Arc::clone(&node.tracker)));
     node.context.spawn(remaining_work::run(Arc::clone(node)));
     node.context.spawn(lock_delays::run(Arc::clone(node)));
-    node.context.spawn(step_down::run(Arc::clone(node)));
+    node.context.spawn(leadership::run(Arc::clone(node)));
     node.context.spawn(watchdog::run(Arc::clone(node)));
     node.context.spawn(watchdog::watch_disk_space(Arc::clone(node)));
     node.context.spawn(compaction::take_snapshots(Arc::clone(node)));
@@ -293,7 +300,6 @@ fn run_tasks(node: &Arc<Node>, listener: Option<Box<dyn TransportListener>>) {
     node.context.spawn(leader_tasks::run(Arc::clone(node)));
     node.context.spawn(expected::promote_pending(Arc::clone(&node.admin)));
     node.context.spawn(preferred_leader::run(Arc::clone(&node.admin)));
-    node.context.spawn(preferred_leader::campaign_as_witness(Arc::clone(&node.admin)));
 }
 
 /// Releases the resources of a stopped node: the log threads, then the data directory.

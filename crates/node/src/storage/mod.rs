@@ -6,11 +6,13 @@ pub(crate) mod disk_space;
 pub(crate) mod identity;
 pub(crate) mod log;
 pub(crate) mod lost_log;
-mod markers;
+pub(crate) mod markers;
 pub(crate) mod meta;
+pub(crate) mod retirement;
 mod shared_file;
 pub(crate) mod snapshot;
 pub(crate) mod snapshots;
+mod write_test;
 
 use std::io;
 use std::sync::Arc;
@@ -39,6 +41,7 @@ pub(crate) struct Storage {
     /// A mutex that is held while a snapshot is being received.
     pub(crate) receiving_snapshot: tokio::sync::Mutex<()>,
     pub(crate) disk_space: DiskSpace,
+    pub(crate) write_test: write_test::WriteTest,
     /// The lock on the data directory. It is released last, after the node has stopped.
     pub(crate) dir_lock: DirLock,
 }

@@ -13,6 +13,7 @@ mod health;
 mod network;
 mod process;
 mod read_probes;
+pub mod restore;
 pub mod scenarios;
 mod server;
 mod time;
@@ -119,8 +120,12 @@ pub enum Suite {
     Scenarios,
     /// A cluster [`bootstrap`] with operator mistakes.
     Bootstrap,
+    /// A [`restore`] from a backup, after which the old cluster returns.
+    Restore,
     /// One lasting fault. If none is given, the seed selects it.
     Progress(Option<LastingFault>),
+    /// Two lasting faults, which the seed selects.
+    FaultPairs,
 }
 
 impl Options {
@@ -132,8 +137,10 @@ impl Options {
             Suite::RandomFaults => "",
             Suite::Scenarios => "scenarios ",
             Suite::Bootstrap => "bootstrap ",
+            Suite::Restore => "restore ",
             Suite::Progress(None) => "progress ",
             Suite::Progress(Some(fault)) => &format!("progress --fault {} ", fault.name()),
+            Suite::FaultPairs => "progress --pairs ",
         };
         format!(
             "{subcommand}--seed {seed}{}{}{}{}",
@@ -274,7 +281,9 @@ pub fn run(seed: u64, options: &Options) -> Outcome {
         Suite::RandomFaults => Simulation::new(seed, options).run(options),
         Suite::Scenarios => scenarios::run(seed, options),
         Suite::Bootstrap => bootstrap::run(seed, options),
+        Suite::Restore => restore::run(seed, options),
         Suite::Progress(fault) => scenarios::progress::run(seed, fault, options),
+        Suite::FaultPairs => scenarios::fault_pairs::run(seed, options),
     }
 }
 
@@ -323,8 +332,7 @@ struct ClientMachine {
 
 /// Returns the extra latency of each disk operation if all disks are slow with this seed. A write
 /// plus a sync then exceeds the election timeout, and sometimes exceeds 1 s.
-#[must_use]
-pub fn slow_disk_latency(seed: u64) -> Option<Duration> {
+fn slow_disk_latency(seed: u64) -> Option<Duration> {
     let mut rng = Rng::new(seed ^ SLOW_DISKS);
     rng.one_in(8).then(|| Duration::from_millis(rng.between(30, 150) * rng.pick(&[1, 4, 1])))
 }

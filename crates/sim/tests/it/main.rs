@@ -5,7 +5,7 @@ mod core;
 #[cfg(feature = "mutations")]
 mod core_mutations;
 mod progress;
-mod regression_seeds;
+mod restore;
 #[cfg(feature = "mutations")]
 mod scenario_mutations;
 mod simulations;
