@@ -150,6 +150,7 @@ fn messages(bytes: &[u8]) {
             | Call::Priority
             | Call::RoundTrips
             | Call::CanTakeOver
+            | Call::Health
             | Call::Padding(_),
         )
         | None => {}
