@@ -42,6 +42,7 @@ impl Release {
         match self.0 {
             "d30e6e2" | "51a58a4" => 0,
             "d56ea9f" => 1,
+            "9ad02a4" => 2,
             other => panic!("add the feature level of {other}"),
         }
     }

@@ -2,6 +2,7 @@
 //! the released binaries, so `make soak` runs them and `make test` does not.
 
 use std::path::Path;
+use std::process::Command;
 
 use lockkeeper_core::FeatureLevel;
 use lockkeeper_test_support::cluster::Cluster;
@@ -31,8 +32,18 @@ fn from_d56ea9f() {
     upgrade(Release("d56ea9f"));
 }
 
+#[test]
+fn from_9ad02a4() {
+    upgrade(Release("9ad02a4"));
+}
+
 /// Checks that a released client leaves the upgraded embedded server running, and uses it.
 fn use_upgraded_embedded_server(old: &Path) {
+    // Only a higher version number replaces an embedded server.
+    let version = Finished::run(Command::new(old).arg("--version")).stdout;
+    if version.split_whitespace().any(|word| word == env!("CARGO_PKG_VERSION")) {
+        return;
+    }
     let home = Home::new();
     let lock_with_old = || {
         let mut shell = home.shell();
@@ -103,8 +114,7 @@ fn upgrade(release: Release) {
         if release.has_records() && (program, id) == (new, 2) {
             // Below feature level 2, a failed run reserves space that the upgrade must free.
             cli(new, &url, &format!("once failed/{step} -- false")).assert(1, &[]);
-            let limit = cli(new, &servers.url_of(&[id]), "cluster once-limit 2GiB");
-            limit.assert(64, &["[LK-UNSUPPORTED]"]);
+            assert_once_limit_needs_level_2(&servers, release, id);
         }
         replicas::assert_identical(&servers);
     }
@@ -117,6 +127,15 @@ fn upgrade(release: Release) {
     }
     znode_lock.release();
     replicas::assert_identical(&servers);
+}
+
+fn assert_once_limit_needs_level_2(servers: &Cluster, release: Release, id: u64) {
+    let limit = cli(Path::new(LOCKKEEPER), &servers.url_of(&[id]), "cluster once-limit 2GiB");
+    if release.feature_level() < 2 {
+        limit.assert(64, &["[LK-UNSUPPORTED]"]);
+    } else {
+        limit.assert(0, &[]);
+    }
 }
 
 fn start_cluster(release: Release, program: &Path) -> Cluster {
