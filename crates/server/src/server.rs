@@ -103,16 +103,15 @@ impl Server {
         if config.ends_sessions_of_earlier_boots {
             end_earlier_sessions(&node, &config.node.data_dir).await?;
         }
-        let clock = node.clock();
-        let detached = Detached::new(&node, (&clock, &random), &metrics.memory, &config);
+        let detached = Detached::new(&node, (&node.clock(), &random), &metrics.memory, &config);
         let (problems, web) = (ProblemMetrics::new(&inspector), Web::new(inspector, detached));
         let stopping = watch::Sender::new(false);
-        lock_events::start(&node, &metrics, &clock, stopping.subscribe());
+        lock_events::start(&node, &metrics, &node.clock(), stopping.subscribe());
         let access_log = Arc::new(AccessLog::default());
         let context = Context {
             config: &config,
             node: &node,
-            clock: &clock,
+            clock: &node.clock(),
             random: &random,
             metrics: &metrics,
             access_log: &access_log,
@@ -127,7 +126,7 @@ impl Server {
         collectors.push(Box::new(Stalls::start(stopping.subscribe())));
         let (open, memory) = (Arc::clone(&connections), Arc::clone(&metrics.memory));
         let metrics =
-            Arc::new(Metrics::new(node.clone(), open, metrics, clock, problems, collectors));
+            Arc::new(Metrics::new(node.clone(), open, metrics, node.clock(), problems, collectors));
         let (frame_timeout, is_stopping) = (config.frame_timeout, stopping.subscribe());
         let rules = http::Rules::new(&node, config.enforcement(), &access_log);
         let http = http::start(rules, metrics, memory, pages, frame_timeout, is_stopping);

@@ -343,9 +343,8 @@ fn lose_a_server(leader: Leader) {
     tokens.sort_unstable();
     kept.sort_unstable();
     assert_eq!(kept, tokens, "all fencing tokens must be unchanged");
-    let sessions = back.held.iter().map(|(_, guard)| guard.session().id);
-    let sessions: std::collections::BTreeSet<_> = sessions.map(|id| id.to_string()).collect();
-    assert_eq!(sessions.len(), clients);
+    let sessions = back.held.iter().map(|(_, guard)| guard.session().id.to_string());
+    assert_eq!(sessions.collect::<std::collections::BTreeSet<_>>().len(), clients);
     assert!(
         during.percentile(50) < MEDIAN_MAX,
         "the median latency of an uncontended lock is too high"

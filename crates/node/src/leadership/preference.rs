@@ -75,7 +75,7 @@ impl Preference {
         if self.is_transferring {
             return None;
         }
-        let voter = self.by_priority(settings, now, view).or(self.faster.take())?;
+        let voter = self.by_priority(settings, now, view).or_else(|| self.faster.take())?;
         self.is_transferring = true;
         Some(Action::Prefer(voter))
     }

@@ -22,28 +22,28 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum pause between transfers, each of which interrupts renewals.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(2);
 
-/// The step at which client work is stuck.
+/// The reason why client work is stuck.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Obstacle {
-    NotCommitted,
-    NotReceived,
-    NotAccepted,
-    NotStored,
+    Uncommitted,
+    Unreachable,
+    LowSpace,
+    SlowSync,
 }
 
 impl Obstacle {
     pub(crate) const fn description(self) -> &'static str {
         match self {
-            Self::NotCommitted => {
+            Self::Uncommitted => {
                 "this leader cannot commit: check the voters' disks, and the network's MTU and \
                  packet loss"
             }
-            Self::NotReceived => {
+            Self::Unreachable => {
                 "the followers cannot connect to this leader: check its peer address and the \
                  firewall"
             }
-            Self::NotAccepted => "this leader rejects new work, because its disk is nearly full",
-            Self::NotStored => "an fsync is slow on this leader",
+            Self::LowSpace => "this leader rejects new work, because its disk is nearly full",
+            Self::SlowSync => "an fsync is slow on this leader",
         }
     }
 }
@@ -155,10 +155,10 @@ impl StepDown {
         let limit = limit.max(8 * view.round_trip_median);
         let is_overdue = |last: Monotonic| begun.since(last.max(self.quorum_since)) >= limit;
         let obstacles = [
-            (Obstacle::NotCommitted, is_overdue(self.progress_at)),
-            (Obstacle::NotReceived, is_overdue(view.linked_at)),
-            (Obstacle::NotAccepted, view.is_low_on_space),
-            (Obstacle::NotStored, view.sync_age > SLOW_SYNC + now.since(begun)),
+            (Obstacle::Uncommitted, is_overdue(self.progress_at)),
+            (Obstacle::Unreachable, is_overdue(view.linked_at)),
+            (Obstacle::LowSpace, view.is_low_on_space),
+            (Obstacle::SlowSync, view.sync_age > SLOW_SYNC + now.since(begun)),
         ];
         let (obstacle, _) = obstacles.into_iter().find(|(_, exists)| *exists)?;
         (self.quorum_since < begun).then_some(obstacle)

@@ -22,7 +22,7 @@ impl Storage {
             let _running = running;
             let file = disk.open(&path, true)?;
             let written = file.write_all_at(&vec![1; len], 0).and_then(|()| file.sync_data());
-            written.and(disk.remove(&path))
+            disk.remove(&path).and(written)
         })
         .await
     }
