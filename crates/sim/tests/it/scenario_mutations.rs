@@ -31,7 +31,7 @@ fn scenarios_detect_needless_retries_and_transfers() {
         (Mutation::RestartLeaderTasks, "the leader started its tasks twice"),
         (
             Mutation::StepDownAfterRecovery,
-            "the leader changed although all disks were equally slow",
+            "the leader changed although all disks were similarly slow",
         ),
     ] {
         let violations = mutation.during(|| run_seed(1, &options)).violations;

@@ -13,23 +13,23 @@ use crate::simulation::{MILLI, SECOND};
 
 const TTL_MS: u32 = 600_000;
 
-/// A transfer would cost several fsyncs, and gain nothing.
-pub(super) fn equally_slow_disks_cause_no_transfer(cluster: &mut Cluster) -> Result<(), String> {
+/// A transfer would cost several fsyncs, and gain little.
+pub(super) fn similarly_slow_disks_cause_no_transfer(cluster: &mut Cluster) -> Result<(), String> {
     // With short timers, a lost packet alone could cause an election.
     let settings = Settings::production(Timers::LAN, LEADER_PRIORITY_DEFAULT);
     cluster.replace(vec![settings; cluster.servers.len()]);
     let leader = stable_leader(cluster)?;
     cluster.commit_session(leader, SessionId(1), TTL_MS)?;
     let term = cluster.node(leader).term();
-    // A write and its fsync take twice as long, so every disk counts as stalled at times.
-    let latency = Duration::from_millis(cluster.rng.between(650, 850));
-    cluster.servers.iter().for_each(|server| server.disk.stall(latency));
+    // A write and its fsync take twice as long, so only the leader's disk counts as stalled.
+    cluster.servers.iter().for_each(|server| server.disk.stall(Duration::from_millis(470)));
+    cluster.servers[leader].disk.stall(Duration::from_millis(cluster.rng.between(650, 700)));
     for session in 2..6 {
         cluster.commit_session(leader, SessionId(session), TTL_MS)?;
     }
     match cluster.node(leader).term() == term {
         true => Ok(()),
-        false => Err("the leader changed although all disks were equally slow".to_owned()),
+        false => Err("the leader changed although all disks were similarly slow".to_owned()),
     }
 }
 

@@ -29,7 +29,7 @@ const SCENARIOS: [(&str, Scenario); 7] = [
     ("delayed-acks-renewal", deposed_leader::renews_no_expired_lease),
     ("sequential-renewals", renewals::are_no_slower_than_writes),
     ("pause-during-fsync", paused_server::reports_no_stuck_disk),
-    ("equally-slow-disks", elections::equally_slow_disks_cause_no_transfer),
+    ("similarly-slow-disks", elections::similarly_slow_disks_cause_no_transfer),
     ("rejected-cluster-id", elections::rejected_cluster_id_is_retried_slowly),
 ];
 
