@@ -68,6 +68,41 @@ fn dead_server_is_reported_by_the_leader_and_by_a_follower() {
     assert_reported(&servers, (&servers.url_of(&[follower]), leader), "server_down");
 }
 
+/// Starts three servers. Server 1 bootstraps the cluster, and is the only one with `variables`.
+fn start_with_faulty_first_server(variables: &[(&'static str, &str)]) -> Cluster {
+    let mut servers = Cluster::new(LOCKKEEPER);
+    (2..=3).for_each(|id| servers.start_member(id, &[]));
+    servers.variables.extend(variables.iter().map(|&(name, value)| (name, value.to_owned())));
+    servers.start_member(1, &[]);
+    servers.variables.retain(|name, _| variables.iter().all(|(own, _)| own != name));
+    servers.wait_for_readyz(2, "200 OK");
+    servers
+}
+
+#[test]
+fn server_that_is_low_on_space_is_reported_and_still_serves_its_clients() {
+    let reserve = [("LOCKKEEPER_FREE_SPACE_BYTES_MIN", "1000000000GiB")];
+    let servers = start_with_faulty_first_server(&reserve);
+    assert_reported(&servers, (&servers.url_of(&[2]), 2), "server_unfit");
+    servers.run_at(&servers.url_of(&[1]), &["lock", "a", "--", "true"]).assert(0, &[]);
+    servers.wait_for_readyz(1, "503");
+}
+
+#[test]
+fn faketime_one_wrong_clock_is_reported_and_does_not_affect_jobs() {
+    let servers = start_with_faulty_first_server(&[
+        ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1"),
+        ("FAKETIME", "+30d"),
+        ("DONT_FAKE_MONOTONIC", "1"),
+    ]);
+    assert_reported(&servers, (&servers.url_of(&[2]), 2), "clock_skew");
+    let url = servers.url_of(&[1]);
+    servers.run_at(&url, &["once", "a", "--every", "1h", "--", "true"]).assert(0, &[]);
+    servers.run_at(&url, &["once", "check", "a"]).assert(0, &[]);
+    let metrics = servers.get(2, "/metrics").unwrap();
+    assert!(metrics.contains("lockkeeper_clock_skew_seconds{server=\"1\"} 259"), "{metrics}");
+}
+
 #[test]
 fn explain_responds_while_the_other_servers_are_frozen() {
     let mut servers = Cluster::new(LOCKKEEPER);
