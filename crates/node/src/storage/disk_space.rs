@@ -159,7 +159,7 @@ impl DiskSpace {
                 );
             }
             None if was.is_some() => {
-                tracing::info!("disk space has recovered: accepting new work again");
+                tracing::info!("the leader and a majority have disk space: accepting new work");
             }
             _ => {}
         }
