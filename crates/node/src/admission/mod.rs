@@ -17,8 +17,9 @@
 //! - A server that has seen an old cluster running proposes no client commands until the restore
 //!   grace period has restarted. [`sighting`] describes the exception.
 //!
-//! An admitted server without data still has to bootstrap or join a cluster (`first_start`).
+//! An admitted server without data still has to bootstrap or join a cluster ([`FirstStep`]).
 
+mod first_start;
 mod peers;
 mod sighting;
 #[cfg(test)]
@@ -26,6 +27,7 @@ mod tests;
 
 use lockkeeper_core::ClusterId;
 
+pub(crate) use self::first_start::{BOOTSTRAP_SERVER, FirstStep, REACHABLE_MIN, Round};
 pub(crate) use self::peers::{Conflict, Peer};
 use self::sighting::Sightings;
 pub(crate) use self::sighting::{Duty, Progress};
@@ -70,6 +72,8 @@ pub(crate) enum Event {
     OwnAddressProbed { has_copy: bool },
     /// The result of [`Step::ProbePeers`], without the servers that reported no cluster.
     PeersProbed(Vec<(NodeId, Peer)>),
+    /// A member of an existing cluster has contacted this server, which has no data.
+    Contacted(NodeId, ClusterId),
     /// A majority of an old cluster has responded, or one of its servers has reported work.
     OldClusterRan(ClusterId),
     /// The grace period is suspended in the applied state.
@@ -141,6 +145,7 @@ pub(crate) struct Admission {
     phase: Phase,
     conflict: Option<Conflict>,
     sightings: Sightings,
+    caller: Option<(NodeId, ClusterId)>,
 }
 
 /// Returns whether `responding` servers of an old cluster could grant locks.
@@ -164,6 +169,9 @@ impl Admission {
             (Event::PeersProbed(peers), Phase::LostLog | Phase::Peers | Phase::Rivals) => {
                 self.phase = self.check_peers(&peers);
             }
+            #[cfg(feature = "mutations")]
+            (Event::Contacted(..), _) if mutated(Mutation::FoundThoughCalled) => {}
+            (Event::Contacted(server, cluster), _) => self.caller = Some((server, cluster)),
             (Event::OldClusterRan(old), _) => self.record_sighting(old),
             (Event::GraceSuspended, _) => self.sightings.grace_suspended(),
             (Event::Progressed(number, progress), _) => self.sightings.advance(number, progress),
@@ -190,6 +198,11 @@ impl Admission {
             Phase::Recovering | Phase::Superseded | Phase::Retired(_) => Step::Wait,
             Phase::Outdated(why) => Step::ExitAsOutdated(why.clone()),
         }
+    }
+
+    /// Returns the member of an existing cluster that contacted this server while it had no data.
+    pub(crate) fn caller(&self) -> Option<(NodeId, ClusterId)> {
+        self.caller
     }
 
     /// Returns why the latest step failed. The caller should pause before the next step.

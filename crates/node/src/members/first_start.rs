@@ -1,4 +1,4 @@
-//! The first start of a server without data, which either bootstraps a cluster or waits to join.
+//! Performs the [`FirstStep`]s of a server without data, and describes what it waits for.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,23 +7,16 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use lockkeeper_core::ClusterId;
 
+use crate::admission::{Admission, BOOTSTRAP_SERVER, FirstStep, REACHABLE_MIN, Round};
 use crate::members::bootstrap::{KnownMembers, Waiting};
 use crate::members::host_port::is_unspecified;
 use crate::members::{ClusterAdmin, own_address, standalone};
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::raft::member::MemberRecord;
 use crate::raft::peer::dial;
 use crate::raft::peer::handshake::{self, ProbeResult};
 use crate::storage::cluster_id::{self, is_bootstrapped};
 use crate::{Member, NodeId, Start};
 
-/// The ID of the only server that may bootstrap a cluster.
-pub(super) const BOOTSTRAP_SERVER: NodeId = 1;
-
-/// How long an empty server 1 must be reachable before it bootstraps a cluster. Exceeds the maximum
-/// reconnect backoff, so that the leader of an existing cluster can contact it first.
-const REACHABLE_MIN: Duration = Duration::from_millis(1_500);
 const _: () = assert!(REACHABLE_MIN.as_millis() > dial::BACKOFF_MAX.as_millis());
 
 /// Waits until this empty server has bootstrapped or joined a cluster.
@@ -32,16 +25,13 @@ pub(super) async fn join_or_bootstrap(admin: &ClusterAdmin) {
     let mut must_record = admin.context.config.id == BOOTSTRAP_SERVER;
     // `KnownMembers::of` returns `None` when the node stops.
     while KnownMembers::of(admin).await.is_some_and(|known| known.is_empty()) {
-        let has_listened = !has_known_port(admin) || waiting.time() >= REACHABLE_MIN;
-        let step = next_step(admin).await;
-        if must_record && check_not_contacted(admin).is_err() {
+        let members = run_round(admin, waiting.time()).await;
+        if must_record && members.is_err() && check_not_contacted(admin).is_err() {
             // The next round retries a failed write.
             must_record = standalone::record_contact(admin).await.is_err();
         }
-        // A cluster may have contacted this server while the step waited for the disk or for peers.
-        match step.and_then(|members| check_not_contacted(admin).map(|()| members)) {
-            Ok(members) if has_listened => initialize(admin, &members).await,
-            Ok(_) => waiting.pause("about to bootstrap a new cluster".to_owned()).await,
+        match members {
+            Ok(members) => initialize(admin, &members).await,
             Err(why) => waiting.pause(why).await,
         }
     }
@@ -57,35 +47,42 @@ fn has_known_port(admin: &ClusterAdmin) -> bool {
 }
 
 /// Returns the members to bootstrap with, or the reason why this server must wait.
-async fn next_step(admin: &ClusterAdmin) -> Result<Vec<Member>, String> {
-    let id = admin.context.config.id;
-    if let Some(cluster) =
-        admin.storage.identity.cluster().filter(|cluster| is_bootstrapped(*cluster))
-    {
-        return Err(format!("receiving data from the leader of cluster {cluster}"));
+async fn run_round(admin: &ClusterAdmin, waited: Duration) -> Result<Vec<Member>, String> {
+    let config = &admin.context.config;
+    let members = match &config.start {
+        Start::Together(members) => members.clone(),
+        _ => vec![Member { id: config.id, peer_address: own_address(admin) }],
+    };
+    let mut round = Round {
+        id: config.id,
+        start: &config.start,
+        was_contacted: standalone::was_contacted(admin).await?,
+        adopted: admin.storage.identity.cluster().filter(|cluster| is_bootstrapped(*cluster)),
+        reachable_for: has_known_port(admin).then_some(waited),
+        is_gathered: false,
+    };
+    if admin.gate().read(|it| it.first_step(&round)) == FirstStep::Gather {
+        check_all_waiting(admin, &members).await?;
+        round.is_gathered = true;
     }
-    if standalone::is_configured(&admin.context.config) {
-        check_not_contacted(admin)?;
-        standalone::check_never_contacted(admin).await?;
-    }
-    match &admin.context.config.start {
-        Start::Join => Err(format!("waiting to join an existing cluster: {}", how_to_join(admin))),
+    Err(match admin.gate().read(|it| it.first_step(&round)) {
+        FirstStep::Bootstrap => return Ok(members),
+        FirstStep::Gather | FirstStep::Listen => "about to bootstrap a new cluster".to_owned(),
+        FirstStep::Follow => follow_bootstrap_server(admin, &members).await,
+        FirstStep::AwaitData(id) => format!("receiving data from the leader of cluster {id}"),
+        FirstStep::AwaitJoin if config.start == Start::Join => {
+            format!("waiting to join an existing cluster: {}", how_to_join(admin))
+        }
         // Do not suggest changing the ID to 1: next to a running cluster, that would bootstrap a
         // second cluster.
-        Start::Single if id != BOOTSTRAP_SERVER => Err(format!(
-            "only server {BOOTSTRAP_SERVER} can bootstrap a cluster, and this is server {id}: {}",
+        FirstStep::AwaitJoin => format!(
+            "only server {BOOTSTRAP_SERVER} can bootstrap a cluster, and this is server {}: {}",
+            config.id,
             how_to_join(admin)
-        )),
-        Start::Single => {
-            provisional_id(admin).await?;
-            Ok(vec![Member { id, peer_address: own_address(admin) }])
-        }
-        Start::Together(members) if id == BOOTSTRAP_SERVER => {
-            check_not_contacted(admin)?;
-            check_all_waiting(admin, members).await.map(|()| members.clone())
-        }
-        Start::Together(members) => Err(follow_bootstrap_server(admin, members).await),
-    }
+        ),
+        FirstStep::ReportLostData(Some(caller)) => describe_contact(admin, caller),
+        FirstStep::ReportLostData(None) => standalone::describe_earlier_contact(admin),
+    })
 }
 
 /// Returns instructions for adding this server to an existing cluster.
@@ -100,7 +97,7 @@ fn how_to_join(admin: &ClusterAdmin) -> String {
     }
     let add = format!("run `lockkeeper cluster add {id}={address}` on the existing cluster");
     // The cluster contacts a new server only while adding it, so this may be a former member.
-    match *admin.consensus.contacts.caller.lock() {
+    match admin.gate().read(Admission::caller) {
         None => add,
         Some(_) => format!(
             "{add}. If this server was a member and has lost its data, run `lockkeeper cluster \
@@ -117,12 +114,12 @@ fn own_address(admin: &ClusterAdmin) -> String {
 
 /// Checks that no member of an existing cluster has contacted this server.
 fn check_not_contacted(admin: &ClusterAdmin) -> Result<(), String> {
-    #[cfg(feature = "mutations")]
-    if mutated(Mutation::FoundThoughCalled) {
-        return Ok(());
-    }
-    let Some((caller, cluster)) = *admin.consensus.contacts.caller.lock() else { return Ok(()) };
-    Err(lost(admin, &format!("contacted by server {caller} of cluster {cluster}")))
+    let caller = admin.gate().read(Admission::caller);
+    caller.map_or(Ok(()), |caller| Err(describe_contact(admin, caller)))
+}
+
+fn describe_contact(admin: &ClusterAdmin, (caller, cluster): (NodeId, ClusterId)) -> String {
+    lost(admin, &format!("contacted by server {caller} of cluster {cluster}"))
 }
 
 /// Formats the recovery instructions for a member whose data directory is empty.

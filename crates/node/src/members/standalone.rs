@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver;
 
+use crate::admission::BOOTSTRAP_SERVER;
 use crate::members::ClusterAdmin;
-use crate::members::first_start::BOOTSTRAP_SERVER;
 use crate::{NodeConfig, Start};
 
 const MARKER: &str = "cluster-exists";
@@ -27,19 +27,21 @@ pub(super) async fn record_contact(admin: &ClusterAdmin) -> io::Result<()> {
     admin.storage.create_marker(MARKER).await
 }
 
-/// Checks that no existing cluster contacted this server before its last restart.
-pub(super) async fn check_never_contacted(admin: &ClusterAdmin) -> Result<(), String> {
-    let shown = admin.context.config.data_dir.join(MARKER).display().to_string();
-    match admin.storage.has_marker(MARKER).await {
-        Ok(false) => Ok(()),
-        Err(error) => Err(format!("cannot read {shown}: {error}")),
-        Ok(true) => Err(format!(
-            "the data directory is empty, but an existing cluster contacted this server before its \
-             restart. If the disk is not mounted, mount it and restart. If the data is lost, \
-             remove this server from that cluster and add it again. To create a new cluster, stop \
-             the old cluster and delete {shown}"
-        )),
-    }
+/// Returns whether [`record_contact`] has run, in this process or an earlier one.
+pub(super) async fn was_contacted(admin: &ClusterAdmin) -> Result<bool, String> {
+    let path = admin.context.config.data_dir.join(MARKER);
+    let exists = admin.storage.has_marker(MARKER).await;
+    exists.map_err(|error| format!("cannot read {}: {error}", path.display()))
+}
+
+pub(super) fn describe_earlier_contact(admin: &ClusterAdmin) -> String {
+    format!(
+        "the data directory is empty, but an existing cluster contacted this server before its \
+         restart. If the disk is not mounted, mount it and restart. If the data is lost, remove \
+         this server from that cluster and add it again. To create a new cluster, stop the old \
+         cluster and delete {}",
+        admin.context.config.data_dir.join(MARKER).display()
+    )
 }
 
 /// Logs a warning as soon as the cluster has another member.

@@ -18,6 +18,7 @@ use openraft::async_runtime::WatchReceiver;
 
 use super::handshake::{PeerIdentity, Purpose, own_identity};
 use crate::NodeId;
+use crate::admission::Event;
 use crate::raft::consensus::Consensus;
 use crate::storage::cluster_id::{is_bootstrapped, is_same_cluster};
 
@@ -145,7 +146,7 @@ pub(crate) fn check_caller(
 /// or is being added.
 fn record_existing_cluster_caller(consensus: &Consensus, from: PeerIdentity) {
     if let Some(cluster) = from.cluster.filter(|cluster| is_bootstrapped(*cluster)) {
-        consensus.contacts.record_caller(from.node, cluster);
+        consensus.contacts.gate.handle(Event::Contacted(from.node, cluster));
     }
 }
 
@@ -213,7 +214,7 @@ pub(crate) async fn check_called(
     }
 }
 
-fn another_directory(node: NodeId) -> io::Error {
+pub(super) fn another_directory(node: NodeId) -> io::Error {
     denied(format!(
         "server {node} is not using the data directory that it joined the cluster with. If its \
          data was lost, remove it from the cluster (`lockkeeper cluster remove {node}`) and add it \

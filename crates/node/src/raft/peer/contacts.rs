@@ -13,8 +13,6 @@ use crate::NodeId;
 pub(crate) struct Contacts {
     /// Decides whether this server accepts peers, votes and grants locks.
     pub(crate) gate: Gate,
-    /// A member of an existing cluster that contacted this server while it was empty.
-    pub(crate) caller: Mutex<Option<(NodeId, ClusterId)>>,
     /// Members that were unreachable at their registered address. The next attempt uses the
     /// configured member list, so that servers find each other even if all addresses change
     /// together.
@@ -28,7 +26,6 @@ impl Contacts {
     pub(crate) fn new() -> Self {
         Self {
             gate: Gate::default(),
-            caller: Mutex::default(),
             moved: Mutex::default(),
             candidates: Mutex::default(),
             rival_logged: Once::new(),
@@ -76,10 +73,5 @@ impl Contacts {
                  again with --join and an empty data directory"
             );
         });
-    }
-
-    /// Records that a member of an existing cluster has contacted this empty server.
-    pub(crate) fn record_caller(&self, node: NodeId, cluster: ClusterId) {
-        *self.caller.lock() = Some((node, cluster));
     }
 }
