@@ -35,8 +35,8 @@ const INTERVALS_MIN: u32 = 4;
 #[derive(Default)]
 pub(crate) struct Presence {
     contacts: Mutex<BTreeMap<NodeId, Contact>>,
-    /// The sender and time of the latest append. Only the leader sends appends.
-    followed: Mutex<Option<(NodeId, Monotonic)>>,
+    /// The time of each peer's latest append. A deposed leader may still be sending them.
+    followed: Mutex<BTreeMap<NodeId, Monotonic>>,
     heartbeat_stats: Mutex<HeartbeatStats>,
     /// The number of times that each peer has reconnected.
     reconnects: watch::Sender<BTreeMap<NodeId, u64>>,
@@ -118,11 +118,9 @@ impl Presence {
         gap
     }
 
-    /// Records an append or heartbeat. Returns the time of the previous such message if it came
-    /// from the same leader.
+    /// Records an append or heartbeat. Returns the time of the peer's previous one.
     pub(crate) fn follow(&self, peer: NodeId, now: Monotonic) -> Option<Monotonic> {
-        let before = self.followed.lock().replace((peer, now));
-        before.filter(|(last, _)| *last == peer).map(|(_, at)| at)
+        self.followed.lock().insert(peer, now)
     }
 
     /// Records a heartbeat from the leader. Intervals of `outage` or longer are ignored.
@@ -138,14 +136,14 @@ impl Presence {
         is_known.then(|| 2 * heartbeat_stats.interval + 4 * heartbeat_stats.deviation)
     }
 
-    /// Returns the time of the latest append or heartbeat, if `peer` sent it.
+    /// Returns the time of the latest append or heartbeat from `peer`.
     pub(crate) fn last_followed(&self, peer: NodeId) -> Option<Monotonic> {
-        self.followed.lock().filter(|(last, _)| *last == peer).map(|(_, at)| at)
+        self.followed.lock().get(&peer).copied()
     }
 
     /// When a leader last sent an append or a heartbeat.
     pub(crate) fn led_at(&self) -> Option<Monotonic> {
-        self.followed.lock().map(|(_, at)| at)
+        self.followed.lock().values().max().copied()
     }
 
     /// Subscribes to the peers' reconnect counts.
@@ -224,6 +222,14 @@ impl Presence {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn deposed_leader_does_not_hide_the_heartbeats_of_its_successor() {
+        let presence = Presence::default();
+        presence.follow(2, Monotonic(1));
+        presence.follow(1, Monotonic(2));
+        assert_eq!(presence.last_followed(2), Some(Monotonic(1)));
+    }
 
     #[test]
     fn irregular_heartbeats_increase_the_leader_failure_timeout() {
