@@ -372,6 +372,13 @@ fn log_rejection(consensus: &Consensus, peer: NodeId, error: &io::Error) {
         return;
     }
     let rejection = error.to_string();
+    // Only the leader can tell a member that awaits its first entries from one that has lost them.
+    if rejection == admission::another_directory(peer).to_string()
+        && !consensus.storage.identity.has_peer(peer)
+        && consensus.has_active_leader()
+    {
+        return;
+    }
     if consensus.logged_rejections.lock().insert(peer, rejection.clone()).as_ref()
         != Some(&rejection)
     {
