@@ -35,15 +35,21 @@ impl Samples {
         self.sorted.sort_unstable();
     }
 
-    fn agreed_ms(&self, own_ms: u64, now: Monotonic) -> u64 {
+    /// Returns the clock at position `at` if `own_ms` were inserted into the sorted clocks.
+    fn nth_ms(&self, at: usize, own_ms: u64, now: Monotonic) -> u64 {
         let other = |at: usize| Some(ms(now).saturating_add_signed(*self.sorted.get(at)?));
-        // The clock at this position if `own_ms` were inserted into the sorted clocks.
-        let nth = |at: usize| {
-            let below = at.checked_sub(1).and_then(other).unwrap_or(0);
-            own_ms.max(below).min(other(at).unwrap_or(u64::MAX))
-        };
+        let below = at.checked_sub(1).and_then(other).unwrap_or(0);
+        own_ms.max(below).min(other(at).unwrap_or(u64::MAX))
+    }
+
+    fn majority_limit_ms(&self, voters: usize, own_ms: u64, now: Monotonic) -> Option<u64> {
+        (voters / 2 <= self.sorted.len()).then(|| self.nth_ms(voters / 2, own_ms, now))
+    }
+
+    fn agreed_ms(&self, own_ms: u64, now: Monotonic) -> u64 {
+        let nth = |at| self.nth_ms(at, own_ms, now);
         let (early, late) = (nth(self.sorted.len() / 2), nth(self.sorted.len().div_ceil(2)));
-        // Replicated time cannot go back, so a tie goes to the earlier clock unless the log
+        // Only a majority can set time back, so a tie goes to the earlier clock unless the log
         // contradicts only that one.
         let is_refuted = |time: u64| time.saturating_add(TOLERANCE_MS) < self.logged_ms;
         let median = if is_refuted(early) && !is_refuted(late) { late } else { early };
@@ -77,6 +83,12 @@ impl ClusterClock {
         let mut samples = self.samples.lock();
         samples.offsets.retain(|voter, _| voters.contains(voter));
         samples.sort();
+    }
+
+    /// Returns a time that the clocks of a majority of `voters` servers have not passed, or `None`
+    /// if too few clocks are known.
+    pub(crate) fn majority_limit_ms(&self, voters: usize) -> Option<u64> {
+        self.samples.lock().majority_limit_ms(voters, self.local.wall_ms(), self.monotonic())
     }
 
     /// Returns how far this server's clock is ahead of the cluster's.
@@ -130,6 +142,17 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn slow_minority_does_not_lower_the_majority_limit() {
+        let limit = |voters, own_ms, others: &[u64]| {
+            let sorted = others.iter().map(|it| it.cast_signed()).collect();
+            Samples { sorted, ..Samples::default() }.majority_limit_ms(voters, own_ms, Monotonic(0))
+        };
+        assert_eq!([limit(3, 0, &[]), limit(5, 0, &[0]), limit(2, 0, &[])], [None; 3]);
+        assert_eq!([limit(3, 0, &[NOW]), limit(5, NOW, &[0, 0])], [Some(NOW); 2]);
+        assert_eq!([limit(1, NOW, &[]), limit(3, NOW + DAY, &[NOW, NOW])], [Some(NOW); 2]);
     }
 
     #[test]

@@ -40,6 +40,7 @@ pub(crate) mod start;
 mod state;
 mod status;
 mod terms;
+mod time_correction;
 mod tokens;
 mod watchdog;
 

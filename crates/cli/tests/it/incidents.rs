@@ -104,6 +104,37 @@ fn faketime_one_wrong_clock_is_reported_and_does_not_affect_jobs() {
 }
 
 #[test]
+fn faketime_cluster_time_returns_from_the_future() {
+    let home = Home::new();
+    let mut servers = start_with_fake_clock(&home);
+    let token = |servers: &Cluster| -> u64 {
+        let output = servers.run(&["lock", "a", "--", "printenv", "LOCKKEEPER_TOKEN"]);
+        output.stdout.trim().parse().unwrap()
+    };
+    let runs = home.path("runs");
+    let append = format!("echo run >> {}", runs.display());
+    let hourly = ["once", "hourly", "--every", "1h", "--", "sh", "-c", &append];
+    let payment = ["once", "payment", "--", "sh", "-c", &append];
+    servers.run(&hourly).assert(0, &[]);
+    set_clock(&home, "+30d");
+    servers.stop(1);
+    servers.start(1, &[]);
+    servers.wait_for_leader(1);
+    servers.run(&payment).assert(0, &[]);
+    let future = token(&servers);
+    let is_overdue = || servers.run(&["once", "ls"]).stdout.contains("OVERDUE");
+    assert!(is_overdue());
+
+    set_clock(&home, "+0");
+    wait_for("the correct time", || (!is_overdue()).then_some(()));
+    servers.run(&["once", "check", "hourly"]).assert(0, &[]);
+    servers.run(&hourly).assert(0, &[]);
+    servers.run(&payment).assert(0, &[]);
+    assert_eq!(fs::read_to_string(runs).unwrap(), "run\nrun\n");
+    assert!(token(&servers) > future);
+}
+
+#[test]
 fn explain_responds_while_the_other_servers_are_frozen() {
     let mut servers = Cluster::new(LOCKKEEPER);
     // With the default timers, the wait for a leader and the probe together exceed 3 s.

@@ -170,6 +170,7 @@ fn requirement<'a>(command: &Command<'a>) -> Requirement<'a> {
         | Command::FoundCluster { .. }
         | Command::CollectNode { .. }
         | Command::RaiseRevision { .. }
+        | Command::RewindTime
         | Command::RaiseFeatureLevel { .. }
         | Command::NoteSilence { .. }
         | Command::RenewSilence { .. }

@@ -31,7 +31,7 @@ impl StateMachine {
             let client = self.client(session);
             let queued = client.waits.remove(&number).expect("the request is queued");
             client.replies.settle(number, Refusal::NotAllowed { right: Right::Write });
-            let waited_ms = context.at.0 - self.leave_queue(&queued).since.0;
+            let waited_ms = context.ms_since(self.leave_queue(&queued).since);
             locks.push(queued.lock.clone());
             let lock = queued.lock;
             context.push(Event::Cancelled { lock, session, number, waited_ms, ended: None });

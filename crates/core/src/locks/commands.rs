@@ -198,7 +198,7 @@ impl StateMachine {
                 session,
                 number: acquire,
                 token,
-                held_ms: context.at.0 - hold.since.0,
+                held_ms: context.ms_since(hold.since),
             });
             self.grant_waiters(&name, context);
         }
@@ -227,7 +227,7 @@ impl StateMachine {
                 lock: queued.lock.clone(),
                 session,
                 number: acquire,
-                waited_ms: context.at.0 - waiter.since.0,
+                waited_ms: context.ms_since(waiter.since),
                 ended: None,
             });
             #[cfg(feature = "mutations")]
@@ -320,7 +320,7 @@ impl StateMachine {
                 number,
                 token,
                 mode,
-                waited_ms: Some(context.at.0 - since.0),
+                waited_ms: Some(context.ms_since(since)),
             });
         }
         if lock.is_unused() {
@@ -344,7 +344,7 @@ impl StateMachine {
             session,
             number,
             token: handle.token,
-            held_ms: context.at.0 - hold.since.0,
+            held_ms: context.ms_since(hold.since),
             reason,
         });
     }

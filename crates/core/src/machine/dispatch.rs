@@ -120,6 +120,7 @@ impl StateMachine {
                 self.resolve_once(name, if_token, resolution, context.at)
             }
             Command::SetOnceLimit { bytes_max } => self.set_once_limit(bytes_max),
+            Command::RewindTime => self.rewind_time(context.leader_time),
             Command::TrustOnce => {
                 self.trust_once();
                 Ok(Reply::Done)

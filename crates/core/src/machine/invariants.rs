@@ -29,7 +29,7 @@ impl StateMachine {
             counted.sessions += 1;
         }
         self.once.check(&self.locks, self.feature_level)?;
-        self.tree.check(self.revision, self.timestamp)?;
+        self.tree.check(self.revision, self.highest_stamp())?;
         self.keys.check()?;
         self.check_consul()?;
         for lease in self.keys.leases() {
@@ -78,7 +78,7 @@ impl StateMachine {
             ensure(newest < Some(token), "holds are not in fencing token order")?;
             newest = Some(token);
             ensure(token.0 <= self.revision.0, "a fencing token is ahead of the revision")?;
-            ensure(hold.since <= self.timestamp, "a hold starts after the latest timestamp")?;
+            ensure(hold.since <= self.highest_stamp(), "a hold starts after the latest timestamp")?;
             let session = self.sessions.get(&hold.session);
             let session =
                 session.ok_or_else(|| format!("the session of hold {token} does not exist"))?;
@@ -98,7 +98,10 @@ impl StateMachine {
         let current = lock.current_mode();
         for (ticket, waiter) in lock.waiters() {
             ensure(ticket.0 <= self.revision.0, "a waiter's ticket is ahead of the revision")?;
-            ensure(waiter.since <= self.timestamp, "a wait starts after the latest timestamp")?;
+            ensure(
+                waiter.since <= self.highest_stamp(),
+                "a wait starts after the latest timestamp",
+            )?;
             let is_same_kind = current.is_some_and(|mode| mode.is_same_kind(waiter.mode));
             ensure(is_same_kind, "a waiter's mode conflicts with the lock type")?;
             ensure(is_valid_mode(waiter.mode), "a waiter has an invalid permit count")?;
@@ -117,7 +120,7 @@ impl StateMachine {
         ensure(self.sessions.get(&id).is_some(), "the entry is stored in the wrong shard")?;
         ensure(session.item_count() <= ITEMS_PER_SESSION_MAX, "too many holds and waiters")?;
         ensure(
-            session.opened <= self.timestamp,
+            session.opened <= self.highest_stamp(),
             "the session was opened after the latest timestamp",
         )?;
         let mut revoked_hold_count = 0;

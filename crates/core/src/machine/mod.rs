@@ -20,6 +20,7 @@ mod invariants;
 mod restore_grace;
 mod snapshot;
 mod succession;
+mod time;
 mod upload;
 mod view;
 
@@ -55,8 +56,9 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 pub struct StateMachine {
     pub(crate) revision: Revision,
-    /// The highest timestamp of any applied command.
+    /// The highest timestamp of any command since the last rewind.
     pub(crate) timestamp: Stamp,
+    pub(crate) rewinds: time::Rewinds,
     pub(crate) cluster: Option<ClusterId>,
     pub(crate) feature_level: FeatureLevel,
     /// The state of the restore grace period, if one is in effect. No locks are granted during the

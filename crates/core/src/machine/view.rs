@@ -9,7 +9,7 @@ impl StateMachine {
         self.revision
     }
 
-    /// Returns the highest timestamp of any applied command.
+    /// Returns the highest timestamp of any command in the current [era](Self::era).
     #[must_use]
     pub fn stamp(&self) -> Stamp {
         self.timestamp

@@ -7,7 +7,7 @@ pub(crate) type Outcome = Result<Reply, Refusal>;
 
 /// The context for applying one log entry.
 pub(crate) struct ApplyContext<'a> {
-    /// The entry's timestamp, clamped so that it never decreases.
+    /// The entry's timestamp, or the replicated time if that is later.
     pub(crate) at: Stamp,
     /// The leader's timestamp before clamping.
     pub(crate) leader_time: Stamp,
@@ -24,6 +24,11 @@ pub(crate) struct ApplyContext<'a> {
 impl<'a> ApplyContext<'a> {
     pub(crate) fn new(at: Stamp, leader_time: Stamp, events: &'a mut Vec<Event>) -> Self {
         Self { at, leader_time, events, has_granted: false, granted: 0, wants_reply: true }
+    }
+
+    /// Returns the time since `start`, or 0 if the time has been set back beyond it.
+    pub(crate) const fn ms_since(&self, start: Stamp) -> u64 {
+        self.at.0.saturating_sub(start.0)
     }
 
     pub(crate) fn push(&mut self, event: Event) {

@@ -324,6 +324,10 @@ pub enum Command<'a> {
         /// The limit in bytes.
         bytes_max: u64,
     },
+    /// Sets the replicated time back to this entry's timestamp.
+    ///
+    /// Requires [`FeatureLevel::SUCCESSION`].
+    RewindTime,
 }
 
 /// An operator's request to take a hold or a session away from its client.

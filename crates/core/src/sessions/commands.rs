@@ -79,7 +79,7 @@ impl StateMachine {
                 lock: queued.lock.clone(),
                 session: id,
                 number,
-                waited_ms: context.at.0 - waiter.since.0,
+                waited_ms: context.ms_since(waiter.since),
                 ended: Some(reason),
             });
         }

@@ -155,7 +155,7 @@ impl Writer<'_> {
             // unused.
             node.version = -1;
             node.mzxid = zxid;
-            node.mtime = at;
+            node.mtime = node.mtime.max(at);
         });
         let (key, node) =
             self.tree.nodes.get(location.order()).expect("the member list znode exists");
@@ -326,7 +326,7 @@ impl Writer<'_> {
             node.data = data.map(Into::into);
             node.version = node.version.wrapping_add(1);
             node.mzxid = zxid;
-            node.mtime = at;
+            node.mtime = node.mtime.max(at);
         });
         self.count(path, 0, growth, undo);
         let node = Arc::clone(self.find(path)?);

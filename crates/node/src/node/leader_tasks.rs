@@ -9,7 +9,7 @@ use crate::commands::RETRY;
 use crate::members::{ensemble, feature_level, own_address, restore_grace};
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
-use crate::node::{Node, once_retention, tokens};
+use crate::node::{Node, once_retention, time_correction, tokens};
 use crate::raft::peer::health;
 use crate::storage::cluster_id;
 
@@ -36,6 +36,7 @@ pub(super) async fn run(node: Arc<Node>) {
         node.context.spawn(feature_level::raise(Arc::clone(&node.admin), term));
         node.context.spawn(restore_grace::keep(Arc::clone(&node.admin), term));
         node.context.spawn(once_retention::run(Arc::clone(&node), term));
+        node.context.spawn(time_correction::run(Arc::clone(&node), term));
         own_address::announce(&node.admin).await;
         node.context.spawn(ensemble::finish(Arc::clone(&node.admin), term));
     }

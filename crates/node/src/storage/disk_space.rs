@@ -241,6 +241,7 @@ pub(crate) fn frees(command: &Command<'_>) -> bool {
         | Command::GrantLease { .. }
         | Command::FoundCluster { .. }
         | Command::RaiseRevision { .. }
+        | Command::RewindTime
         | Command::RaiseFeatureLevel { .. }
         | Command::Part(_) => false,
     }

@@ -29,6 +29,9 @@ pub(super) enum Line {
 /// Orders the records, and identifies each one on all servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Position {
+    /// How often the cluster's time had been set back.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) era: u16,
     /// The log timestamp of the end.
     pub(crate) at: u64,
     /// The index of the log entry.
@@ -37,10 +40,14 @@ pub(crate) struct Position {
     pub(crate) number: u32,
 }
 
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
 impl fmt::Display for Position {
     /// Formats the position so that text order equals numeric order.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}-{:016x}-{:08x}", self.at, self.index, self.number)
+        write!(f, "{:04x}{:012x}-{:016x}-{:08x}", self.era, self.at, self.index, self.number)
     }
 }
 
@@ -48,9 +55,11 @@ impl FromStr for Position {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
+        let (era, text) = text.split_at_checked(4).ok_or(())?;
+        let era = u16::from_str_radix(era, 16).map_err(drop)?;
         let parts: Vec<_> = text.splitn(3, '-').map(|it| u64::from_str_radix(it, 16)).collect();
         let [Ok(at), Ok(index), Ok(number)] = parts[..] else { return Err(()) };
-        Ok(Self { at, index, number: number.try_into().map_err(drop)? })
+        Ok(Self { era, at, index, number: number.try_into().map_err(drop)? })
     }
 }
 

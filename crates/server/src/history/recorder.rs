@@ -51,16 +51,17 @@ impl Recorder {
 
     /// Continues from the state after log entry `index`.
     pub(crate) fn reset(&mut self, index: u64, state: &StateMachine) {
-        let at = state.stamp().0;
+        let (era, at) = (state.era(), state.stamp().0);
         // A restored state has the backup's time, but the old cluster ran until the restore.
         let to = state.once_doubt().map_or(at, |(_, restored)| at.max(restored.0));
         if self.stored.is_none() {
             self.stored = Some(self.history.open(index, to));
         } else {
-            let gap = Gap { from: self.next.at, to, cause: GapCause::NotRecorded };
+            let from = if self.next.era == era { self.next.at } else { 0 };
+            let gap = Gap { from, to, cause: GapCause::NotRecorded };
             self.history.push(Series::Long, Line::Gap(gap));
         }
-        (self.next, self.reset_at) = (Position { at, index, number: 0 }, at);
+        (self.next, self.reset_at) = (Position { era, at, index, number: 0 }, at);
         self.waits.clear();
         let is_open = |session: u64| state.owner(SessionId(session)).is_some();
         self.history.revocations.lock().retain(|(session, _), _| is_open(*session));
@@ -69,7 +70,8 @@ impl Recorder {
     /// Prepares for the events of a command.
     pub(crate) fn begin(&mut self, change: &StateChange<'_>) {
         let number = if self.next.index == change.index { self.next.number } else { 0 };
-        self.next = Position { at: change.state.stamp().0, index: change.index, number };
+        let (era, at) = (change.state.era(), change.state.stamp().0);
+        self.next = Position { era, at, index: change.index, number };
         // Check the events first, because decoding a wrapped command is slower.
         let session = change.events.iter().find_map(|event| match *event {
             Event::Revoked { session, .. }

@@ -50,7 +50,9 @@ impl Query {
     }
 
     fn may_match(&self, summary: &Summary, series: Series) -> bool {
-        summary.first_at <= self.last_end(series).min(self.after.map_or(u64::MAX, |it| it.at))
+        // Records of an earlier era can have any time.
+        let after = self.after.filter(|it| it.era <= summary.first_era);
+        summary.first_at <= self.last_end(series).min(after.map_or(u64::MAX, |it| it.at))
             && (summary.has_incident || !self.only_incidents)
             && (self.names.is_empty() || self.names.iter().any(|name| summary.may_contain(name)))
     }

@@ -26,6 +26,8 @@ pub(super) struct Summary {
     /// The times of the first and the last line. `first_at` is `u64::MAX` if there is none.
     pub(super) first_at: u64,
     pub(super) last_at: u64,
+    /// The era of the first record.
+    pub(super) first_era: u16,
     /// The position of the last record.
     pub(super) last: Position,
     pub(super) gaps: Vec<Gap>,
@@ -40,6 +42,7 @@ impl Summary {
         Self {
             first_at: u64::MAX,
             last_at: 0,
+            first_era: u16::MAX,
             last: Position::default(),
             gaps: Vec::new(),
             has_incident: false,
@@ -67,6 +70,7 @@ impl Summary {
                 let (word, bits) = self.bits(&record.lock);
                 self.names[word] |= bits;
                 self.has_incident |= record.is_incident();
+                self.first_era = self.first_era.min(record.position.era);
                 self.last = record.position;
                 record.position.at
             }

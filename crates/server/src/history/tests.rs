@@ -256,3 +256,26 @@ fn failed_writes_are_counted_and_reported_after_the_disk_recovers() {
     let (ends, later_gaps) = server.ends("a");
     assert_eq!((ends[0], later_gaps), (202_000, gaps));
 }
+
+#[test]
+fn records_keep_their_order_after_time_is_set_back() {
+    let mut server = Server::new();
+    server.run(1, Command::RaiseFeatureLevel { to: lockkeeper_core::FeatureLevel::SUCCESSION });
+    let mut expected = Vec::new();
+    for start in [9_000_000, 1_000_000] {
+        server.run(start, Command::RewindTime);
+        // Each era fills several files.
+        for at in (0..200).map(|n| start + n * 2_000) {
+            server.hold("a", at, at + 1_500);
+            expected.insert(0, at + 1_500);
+        }
+        server.restart(|_| {});
+    }
+    assert_eq!(server.ends("a"), (expected.clone(), vec![]));
+    let mut query = Query::latest(30);
+    for page in expected.chunks(30) {
+        let records = server.recorder.history().search(&query, |_| true).unwrap().records;
+        assert_eq!(records.iter().map(|it| it.position.at).collect::<Vec<_>>(), page);
+        query.after = records.last().map(|it| it.position.to_string().parse().unwrap());
+    }
+}

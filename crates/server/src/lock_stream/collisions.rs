@@ -62,7 +62,7 @@ impl Collisions {
     }
 
     fn log(&mut self, granted: &LockEvent<'_>, other: Kind, now_ms: u64) {
-        self.logged.retain(|_, at| now_ms.saturating_sub(*at) < PERIOD_MS);
+        self.logged.retain(|_, at| now_ms.abs_diff(*at) < PERIOD_MS);
         let name = base(granted.lock);
         if self.logged.len() >= LOGGED_MAX || self.logged.contains_key(name) {
             return;

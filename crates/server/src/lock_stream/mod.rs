@@ -67,6 +67,10 @@ impl StateListener for LockStream {
         let Self { queues, recorder, collisions, metrics, started_ms } = self;
         let (state, queues) = (change.state, &mut *queues.lock());
         let is_new = state.stamp().0 >= *started_ms;
+        if is_new {
+            // Later entries are new even if the time is set back.
+            *started_ms = 0;
+        }
         recorder.iter_mut().for_each(|recorder| recorder.begin(change));
         events(change, queues, |event, queues| {
             recorder.iter_mut().for_each(|recorder| recorder.record(event, state));

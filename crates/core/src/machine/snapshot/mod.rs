@@ -9,7 +9,7 @@
 //! Records are written in a fixed order, so equal states produce identical bytes:
 //!
 //! ```text
-//! Head · Features? · Silence? · OldCluster* · Retired* · PendingGrant*
+//! Head · Features? · Silence? · OldCluster* · Retired* · Rewinds? · PendingGrant*
 //!      · OnceHead? · TrustedGap? · OnceLimit?
 //!      · (Once · OnceDetails? · OnceTracking?)* · OnceOrigin* · ForgottenOnce* · Access*
 //!      · (Session · Connection? · Lease? · Ids? · Answer*)*
@@ -36,7 +36,7 @@
 //!   [feature level](FeatureLevel) is raised.
 //! - Version 6 adds `OnceLimit`, `OnceOrigin` and `OnceTracking`. It is written from feature level
 //!   2. A key that has only a registered schedule has its `OnceTracking` record first.
-//! - Version 7 adds `Retired` and `TrustedGap`. It is written from feature level 3.
+//! - Version 7 adds `Retired`, `Rewinds` and `TrustedGap`. It is written from feature level 3.
 //!
 //! The reader treats its input as untrusted. Records are limited to 4 MiB, memory grows only with
 //! the records read, inconsistencies are errors, and the result must pass [`StateMachine::check`].
@@ -97,6 +97,9 @@ impl StateMachine {
             writer.write(&Record::OldCluster(old.clone()))?;
         }
         self.retired_clusters.iter().try_for_each(|old| writer.write(&Record::Retired(*old)))?;
+        if self.era() > 0 {
+            writer.write(&Record::Rewinds(self.rewinds))?;
+        }
         for name in &self.pending_grants {
             writer.write(&Record::PendingGrant(name))?;
         }
@@ -238,6 +241,7 @@ impl StateMachine {
         Self {
             revision,
             timestamp: self.timestamp,
+            rewinds: self.rewinds,
             cluster: Some(cluster),
             feature_level: self.feature_level,
             restore_grace: silence,
@@ -337,6 +341,8 @@ enum Record<'a> {
     Retired(ClusterId),
     /// The restore gap that an operator has closed.
     TrustedGap(RestoreGap),
+    /// How often the time has been set back.
+    Rewinds(super::time::Rewinds),
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]

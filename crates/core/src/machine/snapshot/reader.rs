@@ -89,13 +89,17 @@ impl Reader {
                 self.state.add_old_cluster(old);
                 Ok(())
             }
-            Record::Retired(_) | Record::TrustedGap(_) if self.version < 7 => {
-                Err("a succession record requires version 7".to_owned())
+            Record::Retired(_) | Record::TrustedGap(_) | Record::Rewinds(_) if self.version < 7 => {
+                Err("a record of feature level 3 requires version 7".to_owned())
             }
             Record::Retired(old) => match self.state.retire(old) {
                 true => Ok(()),
                 false => Err("a retired cluster is not an old cluster".to_owned()),
             },
+            Record::Rewinds(rewinds) => {
+                self.state.rewinds = rewinds;
+                Ok(())
+            }
             Record::TrustedGap(gap) => {
                 self.state.once.trusted_gap = Some(gap);
                 Ok(())

@@ -126,6 +126,7 @@ impl Model {
             | Command::ChangeKeyUsers(_)
             | Command::SetKeyServer { .. }
             | Command::SetKeyAlarm { .. }
+            | Command::RewindTime
             | Command::SetOnceLimit { .. }
             | Command::AsKeyUser { .. }
             | Command::RevokeLease { .. } => unreachable!("the test generates no such command"),
