@@ -89,6 +89,22 @@ fn server_that_is_low_on_space_is_reported_and_still_serves_its_clients() {
 }
 
 #[test]
+fn locks_are_granted_with_one_server_down_and_one_low_on_space() {
+    let reserve = [("LOCKKEEPER_FREE_SPACE_BYTES_MIN", "1000000000GiB")];
+    let mut servers = start_with_faulty_first_server(&reserve);
+    let leader = wait_for("a fit leader", || Some(servers.leader()).filter(|id| *id != 1));
+    // The other fit server misses entries, so only server 1 can win the next election.
+    let other = 5 - leader;
+    servers.kill(other);
+    let lock = ["lock", "a", "--wait=60s", "--", "true"];
+    servers.run(&lock).assert(0, &[]);
+    servers.kill(leader);
+    servers.respawn(other);
+    wait_for("a grant", || servers.run(&lock).code.filter(|code| *code == 0));
+    assert_eq!(servers.wait_for_leader(other), other);
+}
+
+#[test]
 fn faketime_one_wrong_clock_is_reported_and_does_not_affect_jobs() {
     let servers = start_with_faulty_first_server(&[
         ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1"),

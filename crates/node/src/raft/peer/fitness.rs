@@ -9,10 +9,12 @@ use futures_util::StreamExt;
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use tokio::time::timeout;
 
+use super::health::Health;
 use super::message::{Call, CallResponse};
 use super::queries::{call_once, send_call};
 use super::spares::Kind;
 use crate::NodeId;
+use crate::leadership::Defect;
 use crate::raft::consensus::Consensus;
 use crate::storage::SLOW_SYNC;
 
@@ -25,6 +27,8 @@ const PADDING_BYTES: usize = 10_000;
 enum Padding {
     Discard = 0,
     Store = 1,
+    /// Store it even if space is low, as a follower stores entries.
+    StoreInReserve = 2,
 }
 
 /// Returns the first of `voters` that could commit entries without this node.
@@ -68,6 +72,9 @@ pub(crate) async fn reaches_quorum(consensus: &Consensus) -> bool {
 
 /// Handles [`Call::Padding`].
 pub(super) async fn receive_padding(consensus: &Consensus, padding: &[u8]) -> bool {
+    if padding.first() == Some(&(Padding::StoreInReserve as u8)) {
+        return can_store(consensus).await;
+    }
     let must_store = padding.first() == Some(&(Padding::Store as u8));
     consensus.fitness().may_lead() && (!must_store || can_store(consensus).await)
 }
@@ -93,12 +100,17 @@ async fn accepts(consensus: &Consensus, voter: NodeId, padding: Padding) -> bool
     }
 }
 
-/// Returns whether this node and the voters that accept its padding are a majority.
-async fn quorum_accepts(consensus: &Consensus, padding: Padding, except: Option<NodeId>) -> bool {
+/// Returns whether this node and the voters that accept its padding are a majority. A
+/// `leader` that hands over counts only if it lacks nothing but space.
+async fn quorum_accepts(consensus: &Consensus, padding: Padding, leader: Option<NodeId>) -> bool {
     let voters = consensus.voters().unwrap_or_default();
     let mut probes = FuturesUnordered::new();
-    for voter in consensus.other_voters().into_iter().filter(|&voter| Some(voter) != except) {
-        probes.push(accepts(consensus, voter, padding));
+    for voter in consensus.other_voters() {
+        if Some(voter) != leader {
+            probes.push(accepts(consensus, voter, padding));
+        } else if consensus.peer_health.get(voter) == Health::Reported(Some(Defect::LowSpace)) {
+            probes.push(accepts(consensus, voter, Padding::StoreInReserve));
+        }
     }
     let mut count = 1;
     while 2 * count <= voters.len() {
