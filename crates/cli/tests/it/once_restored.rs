@@ -136,6 +136,7 @@ fn every_restored_server_reports_runs_since_the_backup_as_unknown() {
         let url = group.url_of(&[id]);
         let run = |line: &str| group.run_at(&url, &Vec::from_iter(line.split(' ')));
         has(&run("once ls").stdout, "UNKNOWN, completed in the backup");
+        has(&run("once mark-completed bill --yes").stdout, "not changed: a later run");
         has(&run("once show failed").stdout, "UNKNOWN, FAILED");
         assert!(!run("once show yearly").stdout.contains("UNKNOWN"));
         run("once show new").assert(64, &["unknown which jobs ran"]);

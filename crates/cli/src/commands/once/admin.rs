@@ -30,7 +30,7 @@ pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Fai
         OnceCommand::Check { names } => check::run(global, &names).await?,
         OnceCommand::SetSchedule(flags) => set_schedule::run(global, &flags).await?,
         OnceCommand::MarkCompleted { names, keys_from, if_token, result, bulk } => {
-            let names = keys_from.map_or(Ok(names), |file| resolve::read_names(&file))?;
+            let names = keys_from.map_or(Ok(names), |file| super::key_list::read(&file))?;
             resolve::mark_completed(global, &names, if_token, result, &bulk).await?;
         }
         OnceCommand::Forget { names, interrupted, bulk } => match &names[..] {

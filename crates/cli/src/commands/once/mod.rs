@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 mod check;
+mod key_list;
 mod listing;
 mod mark_done;
 pub(crate) mod options;

@@ -3,10 +3,8 @@
 //! Each change names the attempt that was listed, so it cannot affect a later one.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use lockkeeper::views::{self, Once, OnceState};
 use lockkeeper::{Begun, Client, Error, RefusedCode};
@@ -16,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::admin::{restore_period, state};
+use super::key_list::KEYS_MAX;
 use super::listing::{self, Filter};
 use crate::args::{Bulk, Confirmation, Global, Output};
 use crate::connect::target::Target;
@@ -24,9 +23,6 @@ use crate::output::json::RestorePeriod;
 use crate::output::prompt::confirm;
 use crate::output::text::{Printable, count, local_time, rfc3339};
 use crate::output::{self, Rows};
-
-/// The maximum number of keys that one command changes.
-const KEYS_MAX: usize = 1_000_000;
 
 /// The number of keys that are listed before a prompt. A dry run lists all keys.
 const SHOWN_MAX: usize = 20;
@@ -40,6 +36,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const NO_RECORD: &str = "it has no record";
 
 const NOT_IMPORTED: &str = "it has no record, and the cluster is trusted or below feature level 3";
+
+const LOST_RUN: &str = "a later run may be missing from the backup; to record that run, call \
+    `once` with the job's --schedule or --every and `--again -- true`";
 
 const EARLIER_TIME: &str = "its latest run has another token, and has completed; to record an \
     earlier time, call `once` with the job's --schedule and `--at TIME --again -- true`";
@@ -71,23 +70,6 @@ struct Selection {
     rejected: Vec<(String, &'static str)>,
     before_ms: Option<u64>,
     restore: Option<RestorePeriod>,
-}
-
-/// Reads the non-empty lines of a file, or of stdin for `-`.
-pub(super) fn read_names(file: &Path) -> Result<Vec<String>, Failure> {
-    let text = match file.as_os_str() == "-" {
-        true => io::read_to_string(io::stdin()),
-        false => fs::read_to_string(file),
-    };
-    let text = text.map_err(|it| Failure::new(Reason::Io, format!("{}: {it}", file.display())))?;
-    // A spreadsheet's byte order mark would become part of the first key, whose job would repeat.
-    let lines = text.trim_start_matches('\u{feff}').lines().filter(|line| !line.is_empty());
-    let names: Vec<_> = lines.take(KEYS_MAX + 1).map(str::to_owned).collect();
-    if names.len() > KEYS_MAX {
-        return Err(Failure::new(Reason::Limit, format!("the list has more than {KEYS_MAX} keys"))
-            .advise("Nothing was changed. Split the list."));
-    }
-    Ok(names)
 }
 
 pub(super) async fn mark_completed(
@@ -173,6 +155,9 @@ async fn select(
                     let why =
                         if is_scheduled { EARLIER_TIME } else { "another attempt completed it" };
                     rejected.push((key.name, why));
+                }
+                OnceState::Done if restore.is_some_and(|it| it.may_hide_run_of(&key)) => {
+                    rejected.push((key.name, LOST_RUN));
                 }
                 OnceState::Done => note(global, format!("{}: already completed", Printable(name)))?,
                 _ => keys.push(key),
