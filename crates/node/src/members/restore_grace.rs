@@ -102,7 +102,10 @@ async fn wait_for_old_cluster(admin: &ClusterAdmin, term: u64) {
     let mut is_logged = false;
     while admin.tracker.expiry.term() == Some(term) && is_suspended(admin) {
         let Some(old) = old_clusters::find_running(admin).await else {
-            return tracing::warn!("the original cluster has stopped");
+            return tracing::warn!(
+                "most of the original cluster's addresses do not respond: check that its servers \
+                 have stopped"
+            );
         };
         if !std::mem::replace(&mut is_logged, true) {
             tracing::error!(

@@ -60,7 +60,7 @@ pub(super) async fn exit_when_retired(admin: Arc<ClusterAdmin>) {
     let marker = format!("{RETIRED_BY}{successor}");
     let reporting = async {
         match &callee {
-            Some(callee) => retirement::report(&admin.consensus, callee).await,
+            Some(callee) => retirement::report(&admin.consensus, successor, callee).await,
             None => gate.wait_until(|it| it.retirement().is_some_and(|it| it.is_reported)).await,
         }
     };

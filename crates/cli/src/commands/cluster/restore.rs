@@ -97,7 +97,7 @@ fn how_to_start(members: &[Member], id: u64, flags: &Restore) -> String {
         "Start the server with its old configuration and these options: `lockkeeper server --id \
          {id} --data-dir {data_dir}{listen}`. Then start the other servers with empty \
          data directories and either their old `cluster` setting or --join, and add them with \
-         `lockkeeper cluster add`."
+         `lockkeeper cluster add`. On other machines, use their own addresses."
     )
 }
 
@@ -181,7 +181,8 @@ fn check_not_running(running: &[Member]) -> Result<(), Failure> {
     );
     Err(Failure::new(Reason::Membership, what).advise(
         "Both clusters would grant the same locks. Stop those servers permanently first. To \
-         inspect a backup, restore it on a machine that cannot reach them.",
+         inspect a backup, restore it on a machine that cannot reach them. Servers with TLS \
+         cannot be identified, so also stop empty replacements until the restore has finished.",
     ))
 }
 

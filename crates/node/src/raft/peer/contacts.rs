@@ -20,6 +20,7 @@ pub(crate) struct Contacts {
     /// The directory IDs of servers that were contacted before they became members.
     candidates: Mutex<BTreeMap<NodeId, u128>>,
     rival_logged: Once,
+    failed_retirement_logged: Once,
 }
 
 impl Contacts {
@@ -29,6 +30,7 @@ impl Contacts {
             moved: Mutex::default(),
             candidates: Mutex::default(),
             rival_logged: Once::new(),
+            failed_retirement_logged: Once::new(),
         }
     }
 
@@ -59,6 +61,18 @@ impl Contacts {
     /// Returns whether a member had this directory ID before it joined.
     pub(crate) fn was_candidate(&self, node: NodeId, directory: u128) -> bool {
         self.candidates.lock().get(&node) == Some(&directory)
+    }
+
+    /// Logs the first old address that responds, but with which this server cannot communicate.
+    pub(crate) fn log_failed_retirement(&self, address: &str, error: &std::io::Error) {
+        self.failed_retirement_logged.call_once(|| {
+            tracing::error!(
+                address,
+                %error,
+                "cannot retire the server at an address of the original cluster, so both clusters \
+                 may grant the same locks. Stop that server, or use its TLS files here"
+            );
+        });
     }
 
     /// Logs the first contact from another cluster that treats this server as a member. The server
