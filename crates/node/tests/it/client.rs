@@ -1,18 +1,20 @@
 //! A test client that calls a node in the same way as a front end. Its sink records all calls.
+//!
+//! The simulator's node tests also use this file, with their own nodes and a virtual clock.
 
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lockkeeper_core::{
     Command, Event, Mode, Number, OwnerRef, Refusal, Reply, Request, Secret, SessionId, Stamp,
     StateMachine, Token,
 };
-use lockkeeper_node::{NodeHandle, Sink, Unavailable, WatchId};
+use lockkeeper_node::{Sink, Unavailable, WatchId};
 use parking_lot::{Condvar, Mutex};
 
-use crate::cluster::{TIMEOUT, eventually};
+use super::client_environment::{Instant, NodeHandle, TIMEOUT, eventually, sleep, wait_for_change};
 
 /// A recorded call to a [`Sink`].
 #[derive(Clone, Debug, PartialEq)]
@@ -37,13 +39,15 @@ impl RecordingSink {
 
     /// Waits for the first recorded call for which `pick` returns a value.
     pub(crate) fn wait<T>(&self, what: &str, mut pick: impl FnMut(&Received) -> Option<T>) -> T {
-        let deadline = Instant::now() + TIMEOUT;
-        let mut received = self.received.lock();
+        let started = Instant::now();
+        let (mut received, mut checked) = (self.received.lock(), 0);
         loop {
-            if let Some(found) = received.iter().find_map(&mut pick) {
+            if let Some(found) = received[checked..].iter().find_map(&mut pick) {
                 return found;
             }
-            let is_late = self.arrived.wait_until(&mut received, deadline).timed_out();
+            checked = received.len();
+            wait_for_change(&self.arrived, &mut received);
+            let is_late = started.elapsed() >= TIMEOUT;
             assert!(!is_late, "timed out waiting for {what}; received so far: {received:?}");
         }
     }
@@ -167,12 +171,13 @@ impl Client {
 
     /// Proposes a command and returns the reply. Retries while the cluster is unavailable.
     pub(crate) fn execute<'a>(&self, command: impl Fn() -> Command<'a>) -> Reply {
-        let deadline = Instant::now() + TIMEOUT;
+        let started = Instant::now();
         loop {
             match self.try_execute(&command()) {
                 Ok(reply) => return reply,
                 Err(why) => {
-                    assert!(Instant::now() < deadline, "the cluster stayed unavailable: {why}")
+                    assert!(started.elapsed() < TIMEOUT, "the cluster stayed unavailable: {why}");
+                    sleep(Duration::from_millis(1));
                 }
             }
         }
@@ -264,9 +269,9 @@ impl Client {
     pub(crate) fn heartbeat_until_confirmed(&self) {
         eventually("a confirmation", || {
             let beat = self.heartbeat();
-            let soon = Instant::now() + Duration::from_secs(1);
-            while !self.is_confirmed(beat) && Instant::now() < soon {
-                std::thread::sleep(Duration::from_millis(5));
+            let sent = Instant::now();
+            while !self.is_confirmed(beat) && sent.elapsed() < Duration::from_secs(1) {
+                sleep(Duration::from_millis(5));
             }
             self.is_confirmed(beat)
         });

@@ -34,7 +34,6 @@ pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) network: Arc<Network>,
     members: Vec<Member>,
-    pub(crate) timers: Timers,
     root: TempDir,
 }
 
@@ -49,11 +48,6 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) fn handle(&self) -> &NodeHandle {
         self.handle.as_ref().expect("the node runs")
-    }
-
-    /// Returns a handle to the node's runtime.
-    pub(crate) fn runtime(&self) -> tokio::runtime::Handle {
-        self.runtime.clone()
     }
 
     /// Runs `work` on the node's runtime and waits for the result.
@@ -86,32 +80,18 @@ impl Drop for Node {
 
 impl Cluster {
     /// Bootstraps a cluster of `count` nodes.
-    pub(crate) fn bootstrap(count: usize) -> Self {
-        Self::with_timers(&vec![Timers::RELAXED; count])
-    }
-
-    /// Bootstraps a cluster with one node for each element of `timers`.
-    pub(crate) fn with_timers(timers: &[Timers]) -> Self {
-        let cluster = Self::starting(timers);
+    pub(crate) fn bootstrap(count: u64) -> Self {
+        let cluster = Self::starting(count);
         cluster.leader();
         cluster
     }
 
-    /// Like [`Cluster::with_timers`], but does not wait for the bootstrap.
-    pub(crate) fn starting(timers: &[Timers]) -> Self {
-        let count = timers.len() as u64;
+    /// Like [`Cluster::bootstrap`], but does not wait for the bootstrap.
+    pub(crate) fn starting(count: u64) -> Self {
         let members =
             (1..=count).map(|id| Member { id, peer_address: free_address() }).collect::<Vec<_>>();
-        let mut cluster = Self {
-            nodes: BTreeMap::new(),
-            network: Arc::default(),
-            members,
-            timers: Timers::RELAXED,
-            root: tempfile::tempdir().expect("a directory for the test"),
-        };
-        for (id, &timers) in (1..).zip(timers) {
-            cluster.start_with(cluster.config(id), |config| NodeConfig { timers, ..config });
-        }
+        let mut cluster = Self { members, ..Self::empty() };
+        (1..=count).for_each(|id| cluster.start(id));
         cluster
     }
 
@@ -128,7 +108,6 @@ impl Cluster {
             nodes: BTreeMap::new(),
             network: Arc::default(),
             members: Vec::new(),
-            timers: Timers::RELAXED,
             root: tempfile::tempdir().expect("a directory for the test"),
         }
     }
@@ -140,7 +119,7 @@ impl Cluster {
     pub(crate) fn config(&self, id: NodeId) -> NodeConfig {
         let address = self.members.iter().find(|member| member.id == id);
         NodeConfig {
-            timers: self.timers,
+            timers: Timers::LAN,
             start: if self.members.is_empty() {
                 Start::Single
             } else {
@@ -257,10 +236,6 @@ pub(crate) fn free_address() -> String {
 #[derive(Default)]
 pub(crate) struct Network {
     cuts: Mutex<BTreeMap<NodeId, watch::Sender<Cut>>>,
-    /// Faults that affect only the connections that a node opens.
-    outward: Mutex<BTreeMap<NodeId, watch::Sender<Cut>>>,
-    /// Faults that affect only the connections that a node accepts.
-    inward: Mutex<BTreeMap<NodeId, watch::Sender<Cut>>>,
     /// Faults between two nodes, keyed with the lower ID first.
     between: Mutex<BTreeMap<(NodeId, NodeId), watch::Sender<Cut>>>,
     /// The permanent faults of connections that a firewall has forgotten.
@@ -276,17 +251,9 @@ pub(crate) struct Network {
 enum Cut {
     #[default]
     None,
-    /// Messages are delayed until the fault ends.
-    Held,
-    /// Existing connections are closed and new ones are refused.
-    Severed,
     /// Messages are dropped. A connection that loses a message, or is opened during the fault,
     /// hangs without an error at either end.
     Lost,
-    /// Messages are delayed by this time.
-    Slow(Duration),
-    /// A connection hangs once it carries a large message.
-    LargeLost,
 }
 
 impl Network {
@@ -296,11 +263,6 @@ impl Network {
 
     fn cut(&self, id: NodeId, how: Cut) {
         self.cuts.lock().entry(id).or_default().send_replace(how);
-    }
-
-    /// Delays all messages to and from a node until the network heals.
-    pub(crate) fn cut_off(&self, id: NodeId) {
-        self.cut(id, Cut::Held);
     }
 
     /// Drops all messages to and from a node.
@@ -318,54 +280,20 @@ impl Network {
         self.dials.lock().get(&id).copied().unwrap_or_default()
     }
 
-    /// Closes a node's connections, and refuses new ones.
-    pub(crate) fn sever(&self, id: NodeId) {
-        self.cut(id, Cut::Severed);
-    }
-
-    /// Closes and refuses a node's outbound connections. Inbound connections still work.
-    pub(crate) fn block_outbound(&self, id: NodeId) {
-        self.outward.lock().entry(id).or_default().send_replace(Cut::Severed);
-    }
-
-    /// Drops the messages on a node's inbound connections. Outbound connections still work.
-    pub(crate) fn filter_inbound(&self, id: NodeId) {
-        self.inward.lock().entry(id).or_default().send_replace(Cut::Lost);
-    }
-
-    /// Drops large messages to and from a node.
-    pub(crate) fn lose_large_messages(&self, id: NodeId) {
-        self.cut(id, Cut::LargeLost);
-    }
-
-    /// Delays all messages between two nodes.
-    pub(crate) fn partition(&self, one: NodeId, other: NodeId) {
-        let pair = (one.min(other), one.max(other));
-        self.between.lock().entry(pair).or_default().send_replace(Cut::Held);
-    }
-
     /// Waits for `count` connections between two nodes, and then drops their messages. New
     /// connections work.
     pub(crate) fn forget_connections(&self, one: NodeId, other: NodeId, count: usize) {
         let pair = (one.min(other), one.max(other));
-        // `forward` has three receivers for each connection.
-        let open = || self.between.lock().entry(pair).or_default().receiver_count() / 3;
+        // `forward` has two receivers for each connection.
+        let open = || self.between.lock().entry(pair).or_default().receiver_count() / 2;
         eventually("the connections are open", || open() >= count);
         let old = self.between.lock().remove(&pair).expect("the pair has connections");
         old.send_replace(Cut::Lost);
         self.forgotten.lock().push(old);
     }
 
-    /// Sets the latency of all messages from and to a node.
-    pub(crate) fn slow_down(&self, id: NodeId, delay: Duration) {
-        self.cut(id, Cut::Slow(delay));
-    }
-
     pub(crate) fn heal(&self) {
-        for cut in self.cuts.lock().values().chain(self.outward.lock().values()) {
-            cut.send_replace(Cut::None);
-        }
-        for cut in self.between.lock().values().chain(self.inward.lock().values()) {
+        for cut in self.cuts.lock().values() {
             cut.send_replace(Cut::None);
         }
     }
@@ -401,17 +329,12 @@ impl Transport for FaultyTransport {
             }
             let switches = [Some(self.id), target].into_iter().flatten();
             let mut switches: Vec<_> = switches.map(|id| self.network.switch(id)).collect();
-            switches.push(self.network.outward.lock().entry(self.id).or_default().subscribe());
             if let Some(target) = target {
-                switches.push(self.network.inward.lock().entry(target).or_default().subscribe());
                 let pair = (self.id.min(target), self.id.max(target));
                 switches.push(self.network.between.lock().entry(pair).or_default().subscribe());
             }
-            for mut cut in switches.clone() {
-                if is_severed(&mut cut).await {
-                    return Err(std::io::ErrorKind::ConnectionRefused.into());
-                }
-                hang_if_lost(&cut).await;
+            for cut in &switches {
+                hang_if_lost(cut).await;
             }
             let theirs = self.system.connect(address).await?;
             let (ours, inside) = tokio::io::duplex(1 << 20);
@@ -438,40 +361,24 @@ async fn forward(
     outside: Box<dyn PeerStream>,
     switches: Vec<watch::Receiver<Cut>>,
 ) {
-    let severed = switches.clone().into_iter().map(|mut cut| {
-        Box::pin(async move {
-            let _ = cut.wait_for(|cut| *cut == Cut::Severed).await;
-        })
-    });
     let (from_inside, to_inside) = tokio::io::split(inside);
     let (from_outside, to_outside) = tokio::io::split(outside);
     tokio::select! {
         () = forward_one_way(from_inside, to_outside, switches.clone()) => {}
         () = forward_one_way(from_outside, to_inside, switches) => {}
-        _ = futures_util::future::select_all(severed) => {}
     }
 }
 
 async fn forward_one_way(
     mut from: impl tokio::io::AsyncRead + Unpin,
     mut to: impl tokio::io::AsyncWrite + Unpin,
-    mut switches: Vec<watch::Receiver<Cut>>,
+    switches: Vec<watch::Receiver<Cut>>,
 ) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let mut buffer = vec![0; 64 << 10];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
-        for cut in &mut switches {
-            if is_severed(cut).await {
-                return;
-            }
+        for cut in &switches {
             hang_if_lost(cut).await;
-            let now = *cut.borrow();
-            if now == Cut::LargeLost && count > 1_000 {
-                std::future::pending::<()>().await;
-            }
-            if let Cut::Slow(delay) = now {
-                tokio::time::sleep(delay).await;
-            }
         }
         if to.write_all(&buffer[..count]).await.is_err() {
             return;
@@ -485,9 +392,4 @@ async fn hang_if_lost(cut: &watch::Receiver<Cut>) {
     if is_lost {
         std::future::pending::<()>().await;
     }
-}
-
-/// Waits while messages are delayed, then returns whether the connection must be closed.
-async fn is_severed(cut: &mut watch::Receiver<Cut>) -> bool {
-    cut.wait_for(|cut| *cut != Cut::Held).await.is_ok_and(|cut| *cut == Cut::Severed)
 }

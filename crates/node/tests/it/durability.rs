@@ -98,38 +98,6 @@ fn lagging_node_catches_up_from_a_snapshot_after_the_log_is_purged() {
 }
 
 #[test]
-fn installing_a_snapshot_closes_the_client_connections_of_a_node() {
-    let cluster = Cluster::bootstrap(3);
-    let late = cluster.followers()[0];
-    let others: Vec<_> = (1..=3).filter(|id| *id != late).collect();
-    let is_installed = |round: u32| {
-        let client = Client::open(cluster.node(late));
-        cluster.network.sever(late);
-        let mut busy = Client::open(cluster.node(others[0]));
-        // Write more entries than the leader retains for slightly lagging peers.
-        for _ in 0..300 {
-            let (held, _) = busy.acquire_free("busy");
-            busy.release(held);
-        }
-        for id in &others {
-            cluster.nodes[id].run(async |node| node.snapshot().await).unwrap();
-        }
-        busy.acquire_free(&format!("after-the-snapshot-{round}"));
-        // The leader retains the log for a peer until another connection attempt fails. The purge
-        // is not observable, so sleep.
-        std::thread::sleep(Duration::from_secs(3) * round);
-        cluster.network.heal();
-        eventually("the node has caught up", || {
-            let applied = |id| cluster.node(id).query(|state, _| state.revision());
-            applied(late) == applied(others[0])
-        });
-        client.sink.has(|received| *received == crate::client::Received::Closed)
-    };
-    // On a slow machine, the node may catch up from the log instead. Retry in that case.
-    assert!((1..=4).any(is_installed), "the client connections were never closed");
-}
-
-#[test]
 fn streamed_backup_equals_the_backup_in_memory() {
     let cluster = Cluster::bootstrap(1);
     let mut client = Client::open(cluster.node(1));

@@ -1,14 +1,10 @@
-//! Adding and removing members, and members that restart with the wrong data.
-
-use std::fs;
-use std::time::Duration;
+//! Adding and removing members.
 
 use lockkeeper_core::{ENSEMBLE_PATH, Listing};
 use lockkeeper_node::{
-    ClientAddresses, ClusterMember, Member, MembershipError, NodeConfig, NodeHandle, NodeId,
-    ReconfigureError, Role, Start,
+    ClientAddresses, ClusterMember, Member, MembershipError, NodeConfig, NodeId, ReconfigureError,
+    Role, Start,
 };
-use tokio::task::JoinHandle;
 
 use crate::client::Client;
 use crate::cluster::{Cluster, Node, eventually, free_address};
@@ -92,77 +88,6 @@ fn invalid_membership_changes_are_rejected() {
 }
 
 #[test]
-fn leadership_is_transferred_to_the_named_node() {
-    let cluster = Cluster::bootstrap(3);
-    for to in cluster.followers() {
-        let via = cluster.followers()[0];
-        // Retry if a machine stall causes another node to be elected.
-        eventually("the target node is the leader", || {
-            let transfer = async move |node: NodeHandle| node.transfer_leadership(Some(to)).await;
-            cluster.nodes[&via].run(transfer) == Ok(to) && cluster.leader() == to
-        });
-    }
-}
-
-#[test]
-fn concurrent_transfers_do_not_keep_reversing_each_other() {
-    let cluster = Cluster::bootstrap(3);
-    for _ in 0..5 {
-        let (_, term) = cluster.leadership();
-        let start = |id| {
-            let node = cluster.nodes[&id].handle().clone();
-            let transfer = async move { node.transfer_leadership(Some(id)).await };
-            cluster.nodes[&id].runtime().spawn(transfer)
-        };
-        let transfers: Vec<_> = cluster.followers().into_iter().map(start).collect();
-        eventually("both transfers end", || transfers.iter().all(JoinHandle::is_finished));
-        // Three transfers are possible, and a machine stall can add elections.
-        let elections = cluster.leadership().1 - term;
-        assert!(elections <= 8, "{elections} elections");
-    }
-}
-
-#[test]
-fn transfer_succeeds_through_a_starting_node_that_missed_several_terms() {
-    let mut cluster = Cluster::bootstrap(3);
-    let transfer = |cluster: &Cluster, through, to| {
-        cluster.nodes[&through].run(async move |node| node.transfer_leadership(Some(to)).await)
-    };
-    for remembered in [1, 2] {
-        eventually("the leader changes", || transfer(&cluster, 3, remembered).is_ok());
-        cluster.stop(3);
-        for to in [1, 2, 1, 2, 1] {
-            eventually("the leader changes", || transfer(&cluster, to, to).is_ok());
-        }
-        cluster.start(3);
-        assert_eq!(transfer(&cluster, 3, 2).unwrap(), 2);
-    }
-}
-
-#[test]
-fn voter_that_lost_its_data_directory_is_rejected() {
-    let mut cluster = Cluster::bootstrap(3);
-    let lost = cluster.followers()[0];
-    // Make sure that every node, including the followers, has stored the directory IDs of all
-    // members.
-    for id in 1..=3 {
-        Client::open(cluster.node(id)).acquire_free(&format!("met-{id}"));
-    }
-    cluster.stop(lost);
-    fs::remove_dir_all(cluster.directory(lost)).unwrap();
-    cluster.start(lost);
-    // The rejection appears only in the logs, so wait for several election timeouts.
-    std::thread::sleep(Duration::from_secs(3));
-    let status = cluster.node(lost).status();
-    assert!(!status.is_ready, "{status:?}");
-    assert_eq!(status.applied_index, 0, "the node must not have received any entry");
-
-    // The other two nodes still form a quorum.
-    cluster.kill(lost);
-    Client::open(cluster.node(cluster.leader())).acquire_free("with-two");
-}
-
-#[test]
 fn node_of_another_cluster_cannot_be_added() {
     let cluster = Cluster::bootstrap(3);
     let mut other = Cluster::empty();
@@ -185,26 +110,6 @@ fn node_of_another_cluster_cannot_be_added() {
     assert!(matches!(added, Err(MembershipError::Unreachable { node: 7, .. })), "{added:?}");
     let state = other.node(7).query(|state, _| state.lock("of-another-cluster", 1));
     assert!(state.is_some(), "the foreign node's state must be unchanged");
-}
-
-#[test]
-fn a_stopping_leader_transfers_its_leadership() {
-    let mut cluster = Cluster::bootstrap(3);
-    // Retry if a machine stall causes an extra election.
-    let is_one_election = |round: u64| {
-        let leader = cluster.leader();
-        let follower = cluster.followers()[0];
-        let mut client = Client::open(cluster.node(follower));
-        let before = cluster.node(follower).status().term;
-        cluster.stop(leader);
-        let next = cluster.leader();
-        let terms = cluster.node(next).status().term - before;
-        client.acquire_free(&format!("afterwards-{round}"));
-        cluster.start(leader);
-        cluster.leader();
-        terms == 1
-    };
-    assert!((0..5).any(is_one_election), "every transfer needed more than one election");
 }
 
 fn listing(port: u16) -> Option<Listing> {
@@ -347,34 +252,4 @@ fn removal_that_would_lose_the_quorum_is_rejected() {
     removed.expect("the running member can then be removed");
     eventually("only one node remains", || voters(&cluster, leader) == [leader]);
     Client::open(cluster.node(leader)).acquire_free("alone");
-}
-
-#[test]
-fn new_member_becomes_a_voter_only_after_catching_up() {
-    let mut cluster = Cluster::bootstrap(3);
-    let leader = cluster.leader();
-    let mut client = Client::open(cluster.node(leader));
-    for number in 0..200 {
-        client.acquire_free(&format!("{}-{number}", "long".repeat(200)));
-    }
-    // Take a snapshot, so that the new member receives its data as a snapshot.
-    cluster.nodes[&leader].run(async |node| node.snapshot().await).expect("a snapshot is taken");
-    let before = cluster.node(leader).status().applied_index;
-    let (node, member) = joining(&cluster, 4);
-    cluster.network.slow_down(4, Duration::from_millis(20));
-    cluster.nodes.insert(4, node);
-    let via = cluster.node(leader).clone();
-    let adding = std::thread::spawn({
-        let runtime = cluster.nodes[&leader].runtime();
-        move || runtime.block_on(async move { via.add_member(member).await })
-    });
-    eventually("the new member is a voter", || {
-        let members = cluster.node(leader).status().members;
-        let new = members.iter().find(|member| member.member.id == 4);
-        let is_voter = new.is_some_and(|new| new.is_voter);
-        let stored = new.and_then(|new| new.matched_index);
-        assert!(!is_voter || stored >= Some(before), "{new:?} lacks entries up to {before}");
-        is_voter
-    });
-    adding.join().expect("the task or process finishes").expect("the member is added");
 }

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use lockkeeper_core::{Revision, Stamp};
-use lockkeeper_node::{Backup, Clock, Environment, Monotonic, OldClients, Timers};
+use lockkeeper_node::{Backup, Clock, Environment, Monotonic, OldClients};
 
 use crate::client::Client;
 use crate::cluster::{Cluster, eventually, start_node};
@@ -42,7 +42,7 @@ fn newly_bootstrapped_cluster_issues_higher_fencing_tokens() {
 #[test]
 fn requests_that_wait_for_the_bootstrap_get_clock_based_fencing_tokens() {
     let start = current_revision();
-    let cluster = Cluster::starting(&[Timers::RELAXED; 3]);
+    let cluster = Cluster::starting(3);
     thread::scope(|scope| {
         for id in 1..=3 {
             let node = cluster.node(id);

@@ -26,8 +26,8 @@ pub(super) struct Cluster {
     pub(super) now: Nanos,
     pub(super) net: Net,
     pub(super) rng: Rng,
-    global_clock: GlobalClock,
-    machines: Vec<Machine>,
+    pub(super) global_clock: GlobalClock,
+    pub(super) machines: Vec<Machine>,
     pub(super) servers: Vec<Server>,
     recorder: Recorder,
 }
@@ -110,7 +110,7 @@ impl Cluster {
         self.recorder.note(self.now, description);
     }
 
-    fn tick(&mut self) {
+    pub(super) fn tick(&mut self) {
         self.now += MILLI;
         self.global_clock.set(self.now);
         self.net.advance(self.now);

@@ -8,6 +8,8 @@ mod cluster;
 mod deposed_leader;
 mod elections;
 pub(super) mod fault_pairs;
+#[cfg(test)]
+mod node_tests;
 mod paused_server;
 pub(super) mod progress;
 mod renewals;

@@ -1,20 +1,21 @@
 //! Unreachable peers: reconnect backoff, recovery and elections.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use lockkeeper_node::{NodeConfig, Timers, Unavailable};
+use lockkeeper_node::{Timers, Unavailable};
 
-use crate::client::Client;
-use crate::cluster::{Cluster, eventually, free_address};
-use crate::members::joining;
+use super::cluster::Cluster;
+use super::time::{Instant, eventually};
 
 #[test]
 fn reconnects_to_a_stopped_follower_use_backoff() {
     let mut cluster = Cluster::bootstrap(3);
     let down = cluster.followers()[0];
     cluster.kill(down);
-    let (begun, before) = (Instant::now(), cluster.network.dials(down));
-    eventually("ten more connection attempts", || cluster.network.dials(down) >= before + 10);
+    let (begun, before) = (Instant::now(), cluster.network.connection_attempts(down));
+    eventually("ten more connection attempts", || {
+        cluster.network.connection_attempts(down) >= before + 10
+    });
     // Without backoff, each attempt would take only a few milliseconds.
     assert!(begun.elapsed() >= Duration::from_millis(500), "{:?}", begun.elapsed());
     cluster.start(down);
@@ -22,24 +23,10 @@ fn reconnects_to_a_stopped_follower_use_backoff() {
 }
 
 #[test]
-fn a_follower_reconnects_after_a_partition() {
-    let cluster = Cluster::bootstrap(3);
-    let cut = cluster.followers()[0];
-    let mut client = Client::open(cluster.node(cut));
-    client.acquire_free("before");
-    cluster.network.lose(cut);
-    eventually("the follower is no longer ready", || !cluster.node(cut).status().is_ready);
-    cluster.network.heal();
-    cluster.leader();
-    client.acquire_free("after");
-}
-
-#[test]
 fn leadership_is_transferred_to_the_nearest_follower() {
     let cluster = Cluster::bootstrap(3);
     let leader = cluster.leader();
     let [near, far] = cluster.followers()[..] else { panic!("expected two followers") };
-    // Large enough that the near follower is faster even on a busy machine.
     let delay = Duration::from_millis(50);
     cluster.network.slow_down(far, delay);
     eventually("the leader has measured both round-trip times", || {
@@ -50,7 +37,7 @@ fn leadership_is_transferred_to_the_nearest_follower() {
         };
         round_trip(far) >= Some(delay) && round_trip(near).is_some_and(|near| near < delay / 2)
     });
-    let next = cluster.nodes[&leader].run(async |node| node.transfer_leadership(None).await);
+    let next = cluster.node(leader).run(async |node| node.transfer_leadership(None).await);
     assert_eq!(next, Ok(near));
 }
 
@@ -58,15 +45,13 @@ fn leadership_is_transferred_to_the_nearest_follower() {
 fn long_leases(election_min: Duration) -> Cluster {
     let election_max = Duration::from_secs(7_200);
     let mut cluster = Cluster::empty();
-    cluster.timers = Timers { election_min, election_max, ..Timers::RELAXED };
+    cluster.timers = Timers { election_min, election_max, ..Timers::LAN };
     // A single node elects itself immediately, and the other nodes then join it.
-    let listen_peer = Some(free_address());
-    cluster.start_with(cluster.config(1), |config| NodeConfig { listen_peer, ..config });
+    cluster.start(1);
     cluster.leader();
     for id in [2, 3] {
-        let (node, member) = joining(&cluster, id);
-        cluster.nodes.insert(id, node);
-        let added = cluster.nodes[&1].run(async |node| node.add_member(member).await);
+        let member = cluster.start_joining(id);
+        let added = cluster.node(1).run(async |node| node.add_member(member).await);
         added.expect("the member is added");
     }
     cluster
@@ -82,7 +67,7 @@ fn crashed_leader_is_replaced_without_waiting_for_the_election_timeout() {
 
 #[test]
 fn unresponsive_leader_is_replaced_before_its_lease_expires() {
-    let cluster = long_leases(Duration::from_millis(300));
+    let cluster = long_leases(Timers::LAN.election_min);
     let (leader, other) = (cluster.leader(), cluster.followers()[0]);
     cluster.network.cut_off(leader);
     eventually("another node leads", || {
@@ -99,13 +84,11 @@ fn follower_that_reconnects_to_its_leader_does_not_vote_for_other_candidates() {
     // it.
     for follower in cluster.followers() {
         cluster.network.partition(leader, follower);
-        eventually("the follower detects the partition", || {
-            *cluster.node(follower).cut_off().borrow()
-        });
+        eventually("the follower detects the partition", || cluster.node(follower).is_cut_off());
         assert_eq!(cluster.node(leader).status().term, term, "no election was needed");
         cluster.network.heal();
         eventually("the node has rejoined the cluster", || {
-            !*cluster.node(follower).cut_off().borrow() && cluster.node(follower).status().is_ready
+            !cluster.node(follower).is_cut_off() && cluster.node(follower).status().is_ready
         });
     }
     assert_eq!(cluster.leadership(), (leader, term));
@@ -130,12 +113,12 @@ fn only_the_follower_partitioned_from_the_leader_reports_being_isolated() {
     let cluster = Cluster::bootstrap(3);
     let (leader, term) = cluster.leadership();
     let [cut, other] = cluster.followers()[..] else { panic!("expected two followers") };
-    let is_cut_off = |id| *cluster.node(id).cut_off().borrow();
+    let is_cut_off = |id| cluster.node(id).is_cut_off();
     cluster.network.partition(leader, cut);
     eventually("the follower detects that only it is partitioned", || is_cut_off(cut));
     assert!(!is_cut_off(leader) && !is_cut_off(other));
     assert!(!cluster.node(cut).status().is_ready);
-    let read = cluster.nodes[&cut].run(async |node| node.read_index().await);
+    let read = cluster.node(cut).run(async |node| node.read_index().await);
     assert_eq!(read, Err(Unavailable::CutOff), "requests must be rejected immediately");
     assert_eq!(cluster.node(other).status().term, term, "no election was needed");
 

@@ -8,8 +8,9 @@ use lockkeeper_core::{
 use lockkeeper_node::{NodeConfig, NodeId, Timers};
 use tokio::time::timeout;
 
-use crate::client::Client;
-use crate::cluster::{Cluster, eventually};
+use super::client::Client;
+use super::cluster::Cluster;
+use super::time::eventually;
 
 const LEASE: SessionId = SessionId(7);
 
@@ -23,12 +24,12 @@ struct Lagging {
 
 impl Lagging {
     fn start() -> Self {
-        let mut cluster = Cluster::with_timers(&[Timers::LAN; 3]);
+        let mut cluster = Cluster::bootstrap(3);
         let follower = cluster.followers()[0];
         let [election_min, election_max] = [1_200, 2_400].map(Duration::from_secs);
         let timers = Timers { election_min, election_max, ..Timers::LAN };
         cluster.stop(follower);
-        cluster.start_with(cluster.config(follower), |config| NodeConfig { timers, ..config });
+        cluster.start_with(NodeConfig { timers, ..cluster.config(follower) });
         let client = Client::open(cluster.node(cluster.leader()));
         eventually("the level is raised", || {
             cluster.node(follower).query(|it, _| it.feature_level()) == FeatureLevel::SUPPORTED
@@ -38,10 +39,10 @@ impl Lagging {
 
     /// Lets the follower catch up, and then stops it from applying further entries.
     fn stall(&self) {
-        self.cluster.nodes[&self.follower].run(async |node| node.read_index().await).unwrap();
+        self.cluster.node(self.follower).run(async |node| node.read_index().await).unwrap();
         self.cluster.network.lose_large_messages(self.follower);
         // This entry blocks the replication stream. Heartbeats and renewals have other connections.
-        Client::open(self.client.node()).acquire(&"x".repeat(1_024));
+        Client::open(self.client.node()).spawn_large_acquire().join("the large entry is committed");
     }
 
     fn commit(&self, command: &Command<'_>) {
@@ -54,12 +55,12 @@ impl Lagging {
     }
 
     fn renews(&self, session: SessionId) -> bool {
-        self.cluster.nodes[&self.follower].run(async move |node| node.renew_promptly(session).await)
+        self.cluster.node(self.follower).run(async move |node| node.renew_promptly(session).await)
     }
 
     /// Asserts that a renewal is confirmed only after the stall, which this function ends.
     fn assert_renewal_waits(&self, session: SessionId) {
-        let early = self.cluster.nodes[&self.follower].run(async move |node| {
+        let early = self.cluster.node(self.follower).run(async move |node| {
             timeout(Duration::from_secs(1), node.renew_promptly(session)).await.ok()
         });
         assert_eq!(early, None, "the follower responded from a stale state");
@@ -74,7 +75,7 @@ fn renewal_does_not_wait_for_changes_of_other_sessions() {
     test.grant_lease(600);
     test.stall();
     test.client.acquire_free("unrelated");
-    let (other, follower) = (test.client.session, &test.cluster.nodes[&test.follower]);
+    let (other, follower) = (test.client.session, test.cluster.node(test.follower));
     follower.run(async move |node| {
         let prompt =
             async { node.renew_promptly(LEASE).await && node.renew_with_current_ttl(LEASE).await };
@@ -85,7 +86,7 @@ fn renewal_does_not_wait_for_changes_of_other_sessions() {
             is_renewed = prompt => assert!(is_renewed),
         }
     });
-    assert!(follower.handle().query(|state, _| state.lock("unrelated", 1).is_none()));
+    assert!(follower.query(|state, _| state.lock("unrelated", 1).is_none()));
 }
 
 #[test]

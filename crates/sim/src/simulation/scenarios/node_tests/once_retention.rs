@@ -1,11 +1,12 @@
 //! Tests that the leader expires run-once records.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lockkeeper_core::{Again, Begin, Command, End, Number, Output, Request, Schedule, Stamp};
 
-use crate::client::{Client, acquire};
-use crate::cluster::{Cluster, eventually};
+use super::client::{Client, acquire};
+use super::cluster::Cluster;
+use super::time::{Instant, eventually};
 
 /// Completes `count` jobs with new keys, and waits until the last one has a record.
 fn run_jobs(client: &mut Client, count: u64, keep: Duration) {
@@ -41,10 +42,13 @@ fn large_table_expires_within_the_first_minute_of_a_term() {
     }
     cluster.stop(1);
     cluster.start(1);
+    let started = Instant::now();
     cluster.leader();
+    assert!(cluster.node(1).query(|state, _| state.has_once_records()));
     eventually("all records expire", || {
         !cluster.node(1).query(|state, _| state.has_once_records())
     });
+    assert!(started.elapsed() < Duration::from_secs(60), "{:?}", started.elapsed());
 }
 
 #[test]

@@ -1,17 +1,20 @@
 //! Session lifetime: heartbeats, confirmations, expiry, revocation, and moves between nodes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lockkeeper_core::{Command, EndReason, Event, LossReason, Reply, Request, Secret};
 
-use lockkeeper_node::NodeHandle;
+use super::client::{Client, Received};
+use super::cluster::Cluster;
+use super::time::{Instant, eventually, sleep};
 
-use crate::client::{Client, Received};
-use crate::cluster::{Cluster, eventually};
-
-/// The session TTL in these tests. It is longer than a stall on a busy machine and shorter than the
-/// wait timeout.
+/// The session TTL in these tests.
 const TTL_MS: u32 = 6_000;
+
+/// The shortest valid duration of a lease. A simulated clock runs up to 0.5% fast.
+fn lease_min(ttl_ms: u32) -> Duration {
+    Duration::from_millis(ttl_ms.into()) * 995 / 1_000
+}
 
 #[test]
 fn single_node_confirms_heartbeats() {
@@ -45,10 +48,7 @@ fn session_without_heartbeats_expires_and_its_lock_goes_to_the_next_waiter() {
     let all: Vec<_> = (1..=3).map(begin).collect();
     for (idle, token, waiter, queued, begun) in all {
         assert!(waiter.granted(queued) > token);
-        assert!(
-            begun.elapsed() > Duration::from_millis(u64::from(TTL_MS) * 8 / 10),
-            "the session expired too early"
-        );
+        assert!(begun.elapsed() > lease_min(TTL_MS), "the session expired too early");
         let reason = LossReason::SessionEnded(EndReason::Expired);
         idle.sink.wait("the lock is lost", |received| match received {
             Received::Event(None, Event::Lost { reason: received, .. }) if *received == reason => {
@@ -68,12 +68,12 @@ fn a_session_with_heartbeats_stays_alive() {
     let clients: Vec<_> =
         (1..=3).map(|id| Client::open_with_ttl(cluster.node(id), TTL_MS)).collect();
     // Keep the sessions alive for 1.5 × TTL.
-    let end = Instant::now() + Duration::from_millis(u64::from(TTL_MS) * 3 / 2);
-    while Instant::now() < end {
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_millis(u64::from(TTL_MS) * 3 / 2) {
         for client in &clients {
             client.node().heard(client.session);
         }
-        std::thread::sleep(Duration::from_millis(100));
+        sleep(Duration::from_millis(100));
     }
     for client in &clients {
         client.heartbeat_until_confirmed();
@@ -100,7 +100,7 @@ fn node_without_quorum_confirms_no_heartbeats_and_grants_no_locks() {
         session,
         number: lockkeeper_core::Number(number),
         floor: lockkeeper_core::Number(1),
-        request: crate::client::acquire("minority"),
+        request: super::client::acquire("minority"),
     });
     // The request has failed only after any confirmation would have arrived.
     assert!(lone.is_err(), "an isolated leader replied {lone:?}");
@@ -122,32 +122,22 @@ fn node_without_quorum_confirms_no_heartbeats_and_grants_no_locks() {
 #[test]
 fn a_new_leader_gives_every_session_a_full_lease() {
     let mut cluster = Cluster::bootstrap(3);
-    // Retry if a machine stall causes an election.
-    for round in 0..5 {
-        let name = format!("kept-{round}");
-        let leader = cluster.leader();
-        let survivor = cluster.followers()[0];
-        let term = cluster.node(survivor).status().term;
-        let mut other = Client::open(cluster.node(survivor));
-        let mut client = Client::open_with_ttl(cluster.node(survivor), 8_000);
-        let (held, token) = client.acquire_free(&name);
-        let queued = other.queue(&name);
-        // Let 3 s of the lease pass without a heartbeat, then kill the leader.
-        std::thread::sleep(Duration::from_secs(3));
-        if cluster.node(survivor).status().term != term {
-            continue;
-        }
-        let begun = Instant::now();
-        cluster.kill(leader);
-        let next = other.granted(queued);
-        assert!(next > token);
-        // The old leader would have expired the session after another 5 s.
-        assert!(begun.elapsed() > Duration::from_millis(6_400), "{:?}", begun.elapsed());
-        let released = client.release(held);
-        assert!(matches!(released, Reply::Refused(_)), "{released:?}");
-        return;
-    }
-    panic!("there was never one leader for three seconds");
+    let leader = cluster.leader();
+    let survivor = cluster.followers()[0];
+    let mut other = Client::open(cluster.node(survivor));
+    let mut client = Client::open_with_ttl(cluster.node(survivor), 8_000);
+    let (held, token) = client.acquire_free("kept");
+    let queued = other.queue("kept");
+    // Let 3 s of the lease pass without a heartbeat, then kill the leader.
+    sleep(Duration::from_secs(3));
+    let begun = Instant::now();
+    cluster.kill(leader);
+    let next = other.granted(queued);
+    assert!(next > token);
+    // The old leader would have expired the session after another 5 s.
+    assert!(begun.elapsed() > lease_min(8_000), "{:?}", begun.elapsed());
+    let released = client.release(held);
+    assert!(matches!(released, Reply::Refused(_)), "{released:?}");
 }
 
 #[test]
@@ -168,7 +158,8 @@ fn session_moved_to_another_node_receives_events_from_the_new_node() {
 
 fn attach(cluster: &Cluster, node: u64, client: &Client) {
     let (session, secret, sink) = (client.session, client.secret, client.sink());
-    let attached = cluster.nodes[&node]
+    let attached = cluster
+        .node(node)
         .run(async move |node| node.attach(session, &secret, &sink).await)
         .expect("the node is available")
         .expect("the session is alive");
@@ -180,7 +171,8 @@ fn attaching_with_a_wrong_secret_does_not_disconnect_the_session_owner() {
     let cluster = Cluster::single();
     let client = Client::open(cluster.node(1));
     let (session, sink) = (client.session, client.sink());
-    let refused_attach = cluster.nodes[&1]
+    let refused_attach = cluster
+        .node(1)
         .run(async move |node| node.attach(session, &Secret([9; 16]), &sink).await)
         .expect("the node is available");
     assert!(refused_attach.is_err());
@@ -202,16 +194,13 @@ fn revoked_session_gets_no_heartbeat_confirmations_and_ends_after_one_ttl() {
     eventually("the end of the session", || {
         heartbeats.push(client.heartbeat());
         // Much more frequent than real heartbeats, but not a busy loop.
-        std::thread::sleep(Duration::from_millis(50));
+        sleep(Duration::from_millis(50));
         client.sink.has(|received| {
             matches!(received, Received::Event(None, Event::SessionEnded { reason, .. })
                 if *reason == EndReason::Revoked)
         })
     });
-    assert!(
-        begun.elapsed() > Duration::from_millis(u64::from(TTL_MS) * 8 / 10),
-        "the session expired too early"
-    );
+    assert!(begun.elapsed() > lease_min(TTL_MS), "the session expired too early");
     assert!(!heartbeats.iter().any(|heartbeat| client.is_confirmed(*heartbeat)));
     let mut next = Client::open(cluster.node(follower));
     assert!(next.acquire_free("asked-back").1 > token);
@@ -238,11 +227,9 @@ fn every_node_reports_the_remaining_lease() {
     let client = Client::open_with_ttl(cluster.node(1), 50_000);
     let (session, unknown) = (client.session, lockkeeper_core::SessionId(1));
     for id in 1..=3 {
-        // The remaining lease is unknown while there is no leader, so retry.
-        eventually("the remaining lease is known", || {
-            let query = async move |node: NodeHandle| node.leases_left(&[session, unknown]).await;
-            matches!(cluster.nodes[&id].run(query)[..], [Some(1..=50_000), None])
-        });
+        let left =
+            cluster.node(id).run(async move |node| node.leases_left(&[session, unknown]).await);
+        assert!(matches!(left[..], [Some(49_000..=50_000), None]), "{left:?}");
     }
 }
 

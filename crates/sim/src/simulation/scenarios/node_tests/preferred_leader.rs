@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use lockkeeper_node::{Member, NodeConfig, NodeId, Start, Timers};
+use lockkeeper_node::{NodeConfig, NodeId, Start, Timers};
 
-use crate::client::Client;
-use crate::cluster::{Cluster, eventually, free_address};
+use super::client::Client;
+use super::cluster::Cluster;
+use super::time::eventually;
+use crate::simulation::server::member;
 
 /// Restarts a node with a different leader priority.
 fn restart(cluster: &mut Cluster, id: NodeId, leader_priority: u32) {
@@ -14,7 +16,7 @@ fn restart(cluster: &mut Cluster, id: NodeId, leader_priority: u32) {
 }
 
 fn start(cluster: &mut Cluster, id: NodeId, leader_priority: u32) {
-    cluster.start_with(cluster.config(id), |config| NodeConfig { leader_priority, ..config });
+    cluster.start_with(NodeConfig { leader_priority, ..cluster.config(id) });
 }
 
 #[test]
@@ -37,7 +39,7 @@ fn leadership_returns_to_the_preferred_server_without_losing_locks() {
         let priorities = status.members.iter().map(|member| member.leader_priority);
         priorities.eq([Some(10), Some(1), Some(0)])
     });
-    let to_witness = cluster.nodes[&1].run(async |node| node.transfer_leadership(Some(3)).await);
+    let to_witness = cluster.node(1).run(async |node| node.transfer_leadership(Some(3)).await);
     assert!(to_witness.is_err(), "a transfer to a witness must fail");
 }
 
@@ -54,8 +56,6 @@ fn witness_remains_leader_only_until_another_node_has_caught_up() {
     eventually("the witness has applied the grant", || {
         cluster.node(3).query(|state, _| state.counts().holds) == 1
     });
-    // The client holds a handle to the node.
-    drop(client);
     cluster.kill(leader);
     // This node's log lacks the grant, so the witness does not vote for it.
     cluster.start(other);
@@ -83,21 +83,15 @@ fn leadership_moves_to_the_server_that_receives_the_requests() {
 #[test]
 fn witness_with_the_only_reachable_copy_of_an_entry_starts_an_election_immediately() {
     let mut cluster = Cluster::empty();
-    cluster.timers = Timers { election_max: Duration::from_secs(7_200), ..Timers::RELAXED };
+    cluster.timers = Timers { election_max: Duration::from_secs(7_200), ..Timers::LAN };
     for (id, start, leader_priority) in
         [(1, Start::Single, 1), (2, Start::Join, 1), (3, Start::Join, 0)]
     {
-        let member = Member { id, peer_address: free_address() };
-        let listen_peer = Some(member.peer_address.clone());
-        cluster.start_with(cluster.config(id), |it| NodeConfig {
-            listen_peer,
-            start,
-            leader_priority,
-            ..it
-        });
+        cluster.start_with(NodeConfig { start, leader_priority, ..cluster.config(id) });
         if id > 1 {
-            cluster.nodes[&1]
-                .run(async |node| node.add_member(member).await)
+            cluster
+                .node(1)
+                .run(async move |node| node.add_member(member(id)).await)
                 .expect("the member is added");
         }
         cluster.leader();

@@ -1,11 +1,12 @@
 //! Lasting faults that leave the leader's heartbeats intact, and nodes with different timers.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lockkeeper_node::{MembershipError, NodeConfig, Timers};
 
-use crate::client::Client;
-use crate::cluster::{Cluster, eventually};
+use super::client::Client;
+use super::cluster::Cluster;
+use super::time::eventually;
 
 #[test]
 fn leader_that_accepts_no_connections_steps_down() {
@@ -15,7 +16,7 @@ fn leader_that_accepts_no_connections_steps_down() {
     cluster.network.filter_inbound(leader);
     client.acquire_free("during the fault");
     assert_ne!(cluster.node(follower).status().leader, Some(leader));
-    eventually("the old leader redirects its clients", || *cluster.node(leader).cut_off().borrow());
+    eventually("the old leader redirects its clients", || cluster.node(leader).is_cut_off());
 }
 
 #[test]
@@ -25,21 +26,21 @@ fn leader_that_cannot_send_large_messages_steps_down_and_redirects_clients() {
     let mut client = Client::open(cluster.node(follower));
     let mut large = Client::open(cluster.node(leader));
     cluster.network.lose_large_messages(leader);
-    let acquiring = std::thread::spawn(move || large.acquire_free(&"x".repeat(1_024)));
-    eventually("the old leader redirects its clients", || *cluster.node(leader).cut_off().borrow());
+    let acquiring = large.spawn_large_acquire();
+    eventually("the old leader redirects its clients", || cluster.node(leader).is_cut_off());
     client.acquire_free("during the fault");
     cluster.network.heal();
-    acquiring.join().expect("the lock is granted after the fault");
+    acquiring.join("the lock is granted after the fault");
 }
 
 #[test]
 fn leader_that_cannot_commit_says_why_and_stays_if_no_voter_can_do_better() {
-    let cluster = Cluster::with_timers(&[Timers::LAN; 3]);
+    let cluster = Cluster::bootstrap(3);
     let (leader, term) = cluster.leadership();
     let holder = Client::open(cluster.node(cluster.followers()[0]));
     let mut large = Client::open(cluster.node(leader));
     (1..=3).for_each(|id| cluster.network.lose_large_messages(id));
-    let acquiring = std::thread::spawn(move || large.acquire_free(&"x".repeat(1_024)));
+    let acquiring = large.spawn_large_acquire();
     let node = cluster.node(leader);
     eventually("the leader has looked for a successor", || {
         node.write_stall() >= Duration::from_secs(7)
@@ -48,32 +49,17 @@ fn leader_that_cannot_commit_says_why_and_stays_if_no_voter_can_do_better() {
     holder.heartbeat_until_confirmed();
     assert_eq!((node.status().term, node.status().is_ready), (term, false));
     cluster.network.heal();
-    acquiring.join().expect("the lock is granted after the fault");
+    acquiring.join("the lock is granted after the fault");
     cluster.leader();
 }
 
 #[test]
-fn new_leader_replaces_idle_connections_that_a_firewall_has_dropped() {
-    let mut cluster = Cluster::with_timers(&[Timers::LAN; 3]);
-    let leader = cluster.leader();
-    let [one, other] = cluster.followers()[..] else { panic!("expected two followers") };
-    let mut client = Client::open(cluster.node(one));
-    // Each follower keeps two spare connections to the other, and one for health polls.
-    cluster.network.forget_connections(one, other, 6);
-    cluster.kill(leader);
-    let killed_at = Instant::now();
-    client.acquire_free("afterwards");
-    let gap = killed_at.elapsed();
-    assert!(gap < Duration::from_secs(9), "the leader waited for the 10 s timeout: {gap:?}");
-}
-
-#[test]
 fn transfer_to_a_dead_server_is_rejected_without_an_election() {
-    let mut cluster = Cluster::with_timers(&[Timers::LAN; 3]);
+    let mut cluster = Cluster::bootstrap(3);
     let leadership = cluster.leadership();
     let [dead, alive] = cluster.followers()[..] else { panic!("expected two followers") };
     cluster.kill(dead);
-    let leader = &cluster.nodes[&leadership.0];
+    let leader = cluster.node(leadership.0);
     let why = format!("cannot transfer leadership to server {dead}: it does not respond");
     let moved = leader.run(async move |node| node.transfer_leadership(Some(dead)).await);
     assert_eq!(moved, Err(MembershipError::Refused(why)));
@@ -84,13 +70,13 @@ fn transfer_to_a_dead_server_is_rejected_without_an_election() {
 
 #[test]
 fn followers_with_short_timers_keep_a_leader_with_rare_heartbeats() {
-    let mut cluster = Cluster::with_timers(&[Timers::LAN; 3]);
+    let mut cluster = Cluster::bootstrap(3);
     let rare = cluster.followers()[0];
     let [heartbeat, election_min, election_max] = [600, 1_200, 2_400].map(Duration::from_secs);
     let timers = Timers { heartbeat, election_min, election_max };
     cluster.stop(rare);
-    cluster.start_with(cluster.config(rare), |config| NodeConfig { timers, ..config });
-    let leader = &cluster.nodes[&cluster.leader()];
+    cluster.start_with(NodeConfig { timers, ..cluster.config(rare) });
+    let leader = cluster.node(cluster.leader());
     assert_eq!(leader.run(async move |node| node.transfer_leadership(Some(rare)).await), Ok(rare));
     let leadership = cluster.leadership();
     let client = Client::open(cluster.node(cluster.followers()[0]));

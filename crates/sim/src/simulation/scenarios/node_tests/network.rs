@@ -1,0 +1,133 @@
+//! Faults of the simulated network, addressed by node ID.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockkeeper_node::{BoxFuture, NodeId, PeerStream, Transport, TransportListener};
+use parking_lot::Mutex;
+
+use super::cluster::{NODES_MAX, machine};
+use crate::Nanos;
+use crate::simulation::network::{Impairment, MachineId, Net, Peers};
+use crate::simulation::server::member;
+
+pub(super) struct Network {
+    net: Net,
+    firewall: Arc<Mutex<Firewall>>,
+}
+
+/// Counts and refuses connection attempts.
+#[derive(Default)]
+struct Firewall {
+    attempts_by_address: BTreeMap<String, u64>,
+    /// Pairs of a connecting node and a destination address.
+    refused: BTreeSet<(NodeId, String)>,
+}
+
+fn peers(id: NodeId) -> impl Iterator<Item = NodeId> {
+    (1..=NODES_MAX).filter(move |&peer| peer != id)
+}
+
+/// Returns both directions of the link between two nodes.
+fn directions(one: NodeId, other: NodeId) -> [(MachineId, MachineId); 2] {
+    [(machine(one), machine(other)), (machine(other), machine(one))]
+}
+
+impl Network {
+    pub(super) fn new(net: Net) -> Self {
+        Self { net, firewall: Arc::default() }
+    }
+
+    /// Returns the transport for a new process of node `id`.
+    pub(super) fn boot(&self, id: NodeId) -> Arc<dyn Transport> {
+        let peers = Peers(self.net.boot(machine(id)));
+        Arc::new(FilteredTransport { id, peers, firewall: Arc::clone(&self.firewall) })
+    }
+
+    /// Blocks all messages between two nodes.
+    pub(super) fn partition(&self, one: NodeId, other: NodeId) {
+        for (from, to) in directions(one, other) {
+            self.net.set_link(from, to, true, Duration::ZERO);
+        }
+    }
+
+    /// Blocks all messages to and from a node.
+    pub(super) fn cut_off(&self, id: NodeId) {
+        peers(id).for_each(|peer| self.partition(id, peer));
+    }
+
+    /// Resets a node's connections. Afterwards, only its peers can open new ones.
+    pub(super) fn block_outbound(&self, id: NodeId) {
+        peers(id).for_each(|peer| self.refuse(id, peer));
+    }
+
+    /// Resets a node's connections, and refuses new ones.
+    pub(super) fn sever(&self, id: NodeId) {
+        self.block_outbound(id);
+        peers(id).for_each(|peer| self.refuse(peer, id));
+    }
+
+    fn refuse(&self, from: NodeId, to: NodeId) {
+        self.firewall.lock().refused.insert((from, member(to).peer_address));
+        self.net.reset(machine(from), machine(to));
+    }
+
+    /// Drops the messages on a node's inbound connections. Outbound connections still work.
+    pub(super) fn filter_inbound(&self, id: NodeId) {
+        for peer in peers(id) {
+            self.net.impair(machine(peer), machine(id), Some(Impairment::FilteredPorts));
+        }
+    }
+
+    /// Drops large messages to and from a node.
+    pub(super) fn lose_large_messages(&self, id: NodeId) {
+        self.impair(id, Impairment::MtuBlackHole);
+    }
+
+    /// Sets the latency of all messages to and from a node.
+    pub(super) fn slow_down(&self, id: NodeId, delay: Duration) {
+        self.impair(id, Impairment::Latency(delay.as_nanos() as Nanos));
+    }
+
+    fn impair(&self, id: NodeId, impairment: Impairment) {
+        for (from, to) in peers(id).flat_map(|peer| directions(id, peer)) {
+            self.net.impair(from, to, Some(impairment));
+        }
+    }
+
+    pub(super) fn heal(&self) {
+        self.firewall.lock().refused.clear();
+        self.net.heal();
+    }
+
+    /// Returns the number of attempts to connect to a node.
+    pub(super) fn connection_attempts(&self, id: NodeId) -> u64 {
+        self.firewall.lock().attempts_by_address.get(&member(id).peer_address).copied().unwrap_or(0)
+    }
+}
+
+struct FilteredTransport {
+    id: NodeId,
+    peers: Peers,
+    firewall: Arc<Mutex<Firewall>>,
+}
+
+impl Transport for FilteredTransport {
+    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Box<dyn PeerStream>>> {
+        let mut firewall = self.firewall.lock();
+        *firewall.attempts_by_address.entry(address.to_owned()).or_default() += 1;
+        if firewall.refused.contains(&(self.id, address.to_owned())) {
+            return Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) });
+        }
+        self.peers.connect(address)
+    }
+
+    fn listen<'a>(
+        &'a self,
+        address: &'a str,
+    ) -> BoxFuture<'a, io::Result<Box<dyn TransportListener>>> {
+        self.peers.listen(address)
+    }
+}
