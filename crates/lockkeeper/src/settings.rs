@@ -85,6 +85,12 @@ impl Settings {
         }
     }
 
+    /// Whether a new connection could reach another server. Any TCP address may belong to a load
+    /// balancer. An external backend switches servers by itself.
+    pub(crate) fn can_switch(&self) -> bool {
+        self.sessions.is_none() && !matches!(self.target.endpoints[..], [Endpoint::Unix(_)])
+    }
+
     /// Returns 64 random bits from the configured RNG.
     pub(crate) fn random(&self) -> Result<u64, Error> {
         let none =

@@ -60,7 +60,7 @@ pub(crate) fn endpoints(settings: &Settings) -> (Vec<Endpoint>, Option<Arc<Disco
 /// Connects to a discovered server, in place of one in the URL that cannot be used.
 pub(super) async fn substitute(settings: &Settings, until: Instant) -> Option<Reached> {
     let discovered = settings.servers.discovered.lock().clone()?;
-    reach_among(settings, &[], Some(&discovered), None, Handshake::Plain, until).await.ok()
+    reach_among(settings, &[], Some(&discovered), Handshake::Plain, until).await.ok()
 }
 
 /// Connects to a discovered server, and checks that it belongs to `cluster`.

@@ -14,6 +14,9 @@
 //! costs a single 200 ms delay.
 //!
 //! [Discovered](discovery) servers are tried after those in the URL.
+//!
+//! An address does not identify a server, because it may belong to a load balancer. A session that
+//! needs a new connection therefore repeats a late attempt in parallel: see [`reach_to_resume`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -56,6 +59,13 @@ const FAILURE_AGE_MAX: Duration = Duration::from_secs(30);
 /// The maximum number of recorded failures. This bounds memory use as addresses change over a
 /// client's lifetime.
 const FAILURES_MAX: usize = 256;
+
+/// The maximum number of a session's concurrent handshakes with one address, and of its concurrent
+/// resume requests.
+pub(crate) const RACERS_MAX: u32 = 4;
+
+/// The maximum delay before a late attempt is repeated in parallel.
+const STAGGER_MAX: Duration = Duration::from_secs(1);
 
 /// A server, identified by its endpoint in the URL and its resolved address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -112,7 +122,8 @@ impl Servers {
         }
     }
 
-    fn serves(&self, server: &Server) {
+    /// Records a success, so that the server is tried first.
+    pub(crate) fn serves(&self, server: &Server) {
         *self.last.lock() = Some(server.clone());
         let mut failures = self.failures.lock();
         failures.remove(&server.endpoint);
@@ -146,7 +157,9 @@ pub(crate) struct Reached {
     pub(crate) handshake_time: Duration,
 }
 
-type Attempt<'a> = Pin<Box<dyn Future<Output = Result<Reached, ConnectErrors>> + Send + 'a>>;
+pub(crate) type Racer<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+type Attempt<'a> = Racer<'a, Result<Reached, ConnectErrors>>;
 
 /// Connects to the first server in the URL that completes the handshake, or else to a discovered
 /// server. The URL takes precedence because its host names may now lead to another cluster. All
@@ -157,27 +170,48 @@ pub(crate) async fn reach(
     until: Instant,
 ) -> Result<Reached, ConnectErrors> {
     let (url, discovered) = discovery::endpoints(settings);
-    let mut errors = match reach_among(settings, &url, None, None, handshake, until).await {
+    let mut errors = match reach_among(settings, &url, None, handshake, until).await {
         Ok(reached) => return Ok(reached),
         Err(errors) => errors,
     };
-    reach_among(settings, &[], discovered.as_deref(), None, handshake, until).await.map_err(
-        |more| {
-            errors.0.extend(more.0);
-            errors
-        },
-    )
+    reach_among(settings, &[], discovered.as_deref(), handshake, until).await.map_err(|more| {
+        errors.0.extend(more.0);
+        errors
+    })
 }
 
-/// Connects to any server but `except`, in order to resume a session. Only the session's own
-/// cluster can resume it, so discovered servers need not wait for those in the URL to fail.
+/// Connects to any server, in order to resume a session. Only the session's own cluster can resume
+/// it, so discovered servers need not wait for those in the URL to fail.
+///
+/// While the first round of attempts is running, further rounds start at intervals of [`stagger`].
+/// They end with the first round, so a refused connection is not repeated.
 pub(crate) async fn reach_to_resume(
     settings: &Settings,
-    except: Option<&Server>,
     until: Instant,
 ) -> Result<Reached, ConnectErrors> {
     let (url, discovered) = discovery::endpoints(settings);
-    reach_among(settings, &url, discovered.as_deref(), except, Handshake::Plain, until).await
+    let round = || reach_among(settings, &url, discovered.as_deref(), Handshake::Plain, until);
+    let repeat = |number| -> Racer<'_, _> {
+        Box::pin(async move {
+            sleep(stagger(settings) * number).await;
+            round().await.ok()
+        })
+    };
+    let mut repeats = (1..RACERS_MAX).map(repeat).collect();
+    let reached = tokio::select! {
+        biased;
+        outcome = round() => outcome?,
+        Some(reached) = first_success(&mut repeats), if settings.can_switch() => reached,
+    };
+    // Dropping the other rounds can record a failure for the winner's address.
+    drop(repeats);
+    settings.servers.serves(&reached.server);
+    Ok(reached)
+}
+
+/// Returns the delay before a late attempt is repeated in parallel.
+pub(crate) fn stagger(settings: &Settings) -> Duration {
+    (settings.dial_limit() / RACERS_MAX).clamp(HEAD_START, STAGGER_MAX)
 }
 
 /// Races the endpoints of the URL and the discovered ones.
@@ -185,7 +219,6 @@ pub(super) async fn reach_among(
     settings: &Settings,
     url: &[Endpoint],
     discovered: Option<&Discovered>,
-    except: Option<&Server>,
     handshake: Handshake,
     until: Instant,
 ) -> Result<Reached, ConnectErrors> {
@@ -196,7 +229,7 @@ pub(super) async fn reach_among(
     let far = Notify::new();
     let attempt = |endpoint| -> Attempt<'_> {
         let cluster = discovered.filter(|_| others.contains(&endpoint)).map(|it| &*it.cluster);
-        let attempt = reach_endpoint(settings, endpoint, cluster, except, handshake, until, &far);
+        let attempt = reach_endpoint(settings, endpoint, cluster, handshake, until, &far);
         match cluster {
             Some(_) => Box::pin(async { attempt.await.map_err(ConnectErrors::temporary) }),
             None => Box::pin(attempt),
@@ -211,7 +244,6 @@ async fn reach_endpoint(
     settings: &Settings,
     endpoint: Endpoint,
     cluster: Option<&str>,
-    except: Option<&Server>,
     handshake: Handshake,
     until: Instant,
     far: &Notify,
@@ -226,7 +258,6 @@ async fn reach_endpoint(
         let count = addresses.len() + settings.target.endpoints.len() - 1;
         settings.servers.count.fetch_max(count, Ordering::Relaxed);
     }
-    addresses.retain(|address| except.is_none_or(|server| server.address != *address));
     let mut healthy = addresses.len();
     if addresses.len() > 1 {
         // If the RNG fails, start at the first address. This only affects load balancing.
@@ -361,8 +392,20 @@ async fn race(
     }
 }
 
+/// Returns the first connection, or `None` when all attempts have failed. Cancel-safe.
+pub(crate) async fn first_success(
+    running: &mut Vec<Racer<'_, Option<Reached>>>,
+) -> Option<Reached> {
+    while !running.is_empty() {
+        if let Some(reached) = first_of(running).await {
+            return Some(reached);
+        }
+    }
+    None
+}
+
 /// Waits for the first attempt to finish, removes it and returns its result.
-async fn first_of(running: &mut Vec<Attempt<'_>>) -> Result<Reached, ConnectErrors> {
+async fn first_of<T>(running: &mut Vec<Racer<'_, T>>) -> T {
     poll_fn(|cx| {
         for index in 0..running.len() {
             if let Poll::Ready(outcome) = running[index].as_mut().poll(cx) {

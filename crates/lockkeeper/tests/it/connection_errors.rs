@@ -67,7 +67,9 @@ async fn request_is_retried_with_the_same_number_when_the_server_is_unavailable(
     for outcome in [unavailable::Outcome::NotDone, unavailable::Outcome::Unknown] {
         let (number, _) = link.acquire().await;
         assert_eq!(number, 2);
-        link.send(number, no_majority(outcome)).await;
+        let (outcome, message) = (outcome.into(), "no leader yet".to_owned());
+        let electing = native::Unavailable { outcome, message, reached: 2, of: 3 };
+        link.send(number, response::Body::Unavailable(electing)).await;
     }
     let (number, _) = link.acquire().await;
     assert_eq!(number, 2);
@@ -104,20 +106,20 @@ async fn acquire_without_quorum_fails_after_connect_timeout_and_is_cancelled() {
     let builder = Peer::builder(&[&peer]).connect_timeout(SHORT);
     let (client, _guard, mut link) = holder(&[&peer], builder).await;
     let pending = acquire(&client, "b");
-    let cancelled = async {
-        loop {
-            let request = link.next().await;
-            match request.body {
-                Some(request::Body::Acquire(_)) => {
-                    link.send(request.id, no_majority(unavailable::Outcome::Unknown)).await;
-                }
-                Some(request::Body::Cancel(cancel)) => break cancel.acquire,
-                other => panic!("{other:?}"),
-            }
+    let (number, _) = link.acquire().await;
+    link.send(number, no_majority(unavailable::Outcome::Unknown)).await;
+    // The same address may lead to a server that has a quorum.
+    let mut link = peer.accept_without_handshake().await;
+    let error = soon("the error", pending).await.unwrap().unwrap_err();
+    link.send_handshake().await;
+    let hold = native::HeldItem { acquire: 1, lock: "a".into(), token: 10, is_revoked: false };
+    link.confirm_session(native::SessionState { holds: vec![hold], ..Default::default() }).await;
+    let cancelled = loop {
+        if let Some(request::Body::Cancel(cancel)) = link.next().await.body {
+            break cancel.acquire;
         }
     };
-    assert_eq!(soon("the cancel", cancelled).await, 2);
-    let error = soon("the error", pending).await.unwrap().unwrap_err();
+    assert_eq!(cancelled, number);
     assert!(matches!(error, Error::NoQuorum { reached: 1, of: 3 }), "{error:?}");
     let text = "no majority: the server can reach only 1 of 3 voters. Nothing was acquired";
     assert_eq!(error.to_string(), text);

@@ -17,6 +17,7 @@ mod high_level;
 mod kazoo;
 mod lease;
 mod limits;
+mod load_balancer;
 mod once;
 mod once_combined;
 #[cfg(feature = "zookeeper")]

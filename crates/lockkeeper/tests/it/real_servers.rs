@@ -84,14 +84,14 @@ impl StoppedNode {
 }
 
 /// A cluster of three in-process servers.
-struct Cluster {
+pub(crate) struct Cluster {
     servers: [Option<Server>; 3],
-    addresses: [String; 3],
+    pub(crate) addresses: [String; 3],
     _directory: TempDir,
 }
 
 impl Cluster {
-    async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let peers: [String; 3] = free_addresses();
         let members: Vec<_> =

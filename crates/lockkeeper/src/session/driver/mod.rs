@@ -7,7 +7,7 @@
 //!   in the first round and then with jittered exponential backoff. A new connection opens or
 //!   resumes the session, and retransmits all pending requests with their original numbers.
 //! - **Heartbeats** are sent every third of the TTL, and at least every 10 s. If a heartbeat is
-//!   overdue, the driver tries another server in parallel (see [`standby`]). If it stays
+//!   overdue, the driver tries new connections in parallel (see [`standby`]). If it stays
 //!   unconfirmed for that whole period, the driver closes the connection. An external backend
 //!   switches servers itself, and gets more frequent heartbeats if its renewals are slow.
 //! - **Timeouts.** A request fails if no server could process it within `connect_timeout`.
@@ -50,6 +50,8 @@ pub(crate) struct Driver {
     /// first connection attempt.
     first: Option<Reached>,
     nearest: Nearest,
+    /// The address at which a heartbeat was overdue, until any heartbeat is confirmed.
+    suspect: Option<Server>,
     /// The number of connection failures since the last confirmed heartbeat.
     failures: u32,
     /// How many of those failures were timeouts of an established connection.
@@ -118,7 +120,7 @@ enum Event {
     Dialed(Result<Reached, ConnectErrors>),
     /// A connection to a nearer server is ready.
     Nearer(Reached),
-    /// Another server has resumed the session while the current one was silent.
+    /// A new connection has resumed the session while the current one was silent.
     Resumed(Reached),
     Written(io::Result<()>),
     Read(io::Result<usize>),
@@ -142,6 +144,7 @@ impl Driver {
             link: Link::Down(now),
             first,
             nearest: Nearest::default(),
+            suspect: None,
             failures: 0,
             timeouts: 0,
             last_server_report: None,
@@ -354,6 +357,7 @@ impl Driver {
         let session = native::SessionState::default();
         self.unconfirmed.clear();
         let is_flushed = true;
+        let standby = Standby::new(self.suspect.as_ref() == Some(&server));
         let up = Up {
             server,
             socket,
@@ -365,7 +369,7 @@ impl Driver {
             is_ending,
             session,
             nearer,
-            standby: Standby::default(),
+            standby,
         };
         self.link = Link::Up(Box::new(up));
     }

@@ -145,6 +145,7 @@ impl Driver {
             #[cfg(feature = "mutations")]
             let sent = if mutated(Mutation::CountFromReceipt) { now.boottime } else { sent };
             self.revoked_at.take_if(|revoked_at| *revoked_at < sent);
+            self.note_confirmation();
             state.heartbeat_rtt = now.boottime.since(sent);
             (self.failures, self.timeouts, self.last_server_report) = (0, 0, None);
             if self.postponements == 0 {
@@ -209,7 +210,7 @@ impl Driver {
     fn postponed(&mut self, why: Error, state: &State, now: Moment) -> Result<(), Break> {
         debug_assert!(state.requests.has_postponed());
         self.unserved(&why, state, now);
-        if matches!(why, Error::NoQuorum { .. }) && self.shared.settings.servers.count() > 1 {
+        if matches!(why, Error::NoQuorum { .. }) && self.shared.settings.can_switch() {
             return Err(Break::Link(why));
         }
         if self.resend_at.is_none() {

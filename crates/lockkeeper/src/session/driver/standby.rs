@@ -1,8 +1,9 @@
 //! Moves a session away from a silent server before its connection times out.
 //!
-//! If a heartbeat is overdue, the driver resumes the session on a *standby* connection to another
-//! server. It keeps the current connection, and uses the one that responds first. A resume needs a
-//! quorum, so no session moves while the whole cluster is stalled.
+//! If a heartbeat is overdue, the driver resumes the session on *standby* connections. It tries all
+//! addresses, with the current one last: a load balancer may lead to another server. It keeps the
+//! current connection, and uses the one that responds first. A resume needs a quorum, so no session
+//! moves while the whole cluster is stalled.
 //!
 //! An overdue request only triggers an early heartbeat. If that is confirmed, the request is
 //! waiting for something that another server would also wait for, such as slow disks.
@@ -24,7 +25,9 @@ use super::upkeep::{OPENING_MIN, REACH_MAX};
 use super::{Driver, Link, resume_session};
 use crate::clock::{Boottime, Moment};
 use crate::session::{Phase, Shared, State, UNNUMBERED};
-use crate::transport::servers::{Reached, Server, reach_to_resume};
+use crate::transport::servers::{
+    RACERS_MAX, Racer, Reached, Server, first_success, reach_to_resume, stagger,
+};
 use crate::transport::socket::write_frame;
 
 /// A heartbeat is overdue after this time, unless confirmations are slow or the TTL is short.
@@ -36,6 +39,11 @@ const RESUME_ID: u64 = UNNUMBERED;
 /// The backoff rounds that a standby skips. Its retries start about 500 ms apart.
 const SKIPPED_ROUNDS: u32 = 5;
 
+/// The number of heartbeats that must be confirmed before a connection to the same address is
+/// replaced early again. The server may only be slow, and each resume makes it discard the
+/// responses in progress. The first heartbeat does not suffice, because it precedes all requests.
+const GRACE_HEARTBEATS: u8 = 2;
+
 /// The silence of one connection, and the search for its replacement.
 #[derive(Default)]
 pub(super) struct Standby {
@@ -46,10 +54,17 @@ pub(super) struct Standby {
     /// When the driver must next call [`Driver::maintain_standby`].
     pub(super) check_at: Option<Boottime>,
     search: Option<Probe>,
+    /// How many of the [`GRACE_HEARTBEATS`] remain.
+    grace: u8,
 }
 
 impl Standby {
-    /// Ends the silence, and closes the standby connection.
+    /// `is_repeat` is true if the connection replaces an overdue one to the same address.
+    pub(super) fn new(is_repeat: bool) -> Self {
+        Self { grace: if is_repeat { GRACE_HEARTBEATS } else { 0 }, ..Self::default() }
+    }
+
+    /// Ends the silence, and closes the standby connections.
     pub(super) fn cancel(&mut self) {
         (self.silent_since, self.search) = (None, None);
     }
@@ -59,7 +74,7 @@ impl Standby {
         self.unanswered_since = None;
     }
 
-    /// Waits until another server has resumed the session. Cancel-safe.
+    /// Waits until a standby connection has resumed the session. Cancel-safe.
     pub(super) async fn resumed(&mut self) -> Reached {
         let Some(search) = &mut self.search else { return pending().await };
         let reached = search.await;
@@ -69,10 +84,13 @@ impl Standby {
 }
 
 impl Driver {
-    /// Whether the session could move to another server. An external backend switches by itself.
-    pub(super) fn has_other_servers(&self) -> bool {
-        let settings = &self.shared.settings;
-        settings.sessions.is_none() && settings.servers.count() > 1
+    /// Records that the current server has confirmed a heartbeat.
+    pub(super) fn note_confirmation(&mut self) {
+        let Link::Up(up) = &mut self.link else { return };
+        up.standby.grace = up.standby.grace.saturating_sub(1);
+        if self.suspect.take().is_some() {
+            self.shared.settings.servers.serves(&up.server);
+        }
     }
 
     /// Sends an early heartbeat or starts the search for another server, if either is due.
@@ -81,12 +99,12 @@ impl Driver {
         let is_enabled = state.is_bound
             && matches!(state.phase, Phase::Open)
             && !state.requests.any_revoked()
-            && self.has_other_servers();
+            && self.shared.settings.can_switch();
         let overdue = OVERDUE.min(self.response_timeout() / 2).max(state.heartbeat_rtt * 3 / 2);
         let Link::Up(up) = &mut self.link else { return };
         let standby = &mut up.standby;
         if !is_enabled {
-            *standby = Standby::default();
+            *standby = Standby { grace: standby.grace, ..Standby::default() };
             return;
         }
         let is_waiting = state.requests.has_pending() || !state.queries.is_empty();
@@ -99,7 +117,7 @@ impl Driver {
             standby.unanswered_since.map(next)
         } else {
             let since = *standby.silent_since.get_or_insert(now.boottime);
-            standby.search.is_none().then_some(since + overdue)
+            (standby.search.is_none() && standby.grace == 0).then_some(since + overdue)
         };
         if due.is_none_or(|due| now.boottime < due) {
             // An earlier alarm stays, because moving it would cost a system call for each request.
@@ -111,6 +129,7 @@ impl Driver {
             self.send_heartbeat(state, now);
         } else {
             standby.check_at = None;
+            self.suspect = Some(up.server.clone());
             standby.search = Some(Box::pin(search(Arc::clone(&self.shared), up.server.clone())));
         }
     }
@@ -120,7 +139,6 @@ impl Driver {
         let (Link::Up(up), Phase::Open) = (&self.link, &state.phase) else { return };
         let (session, from, to) = (self.shared.id, &up.server, &reached.server);
         tracing::info!(%session, %from, %to, "switched servers because a heartbeat was overdue");
-        self.shared.settings.servers.failed(from);
         state.unbind();
         self.resend_at = None;
         self.use_connection(reached, RESUME_ID, BytesMut::new(), state, now);
@@ -128,20 +146,46 @@ impl Driver {
     }
 }
 
-/// Tries the servers other than `current` until one resumes the session. The timeout of the current
+/// Opens connections until one resumes the session. A late resume continues while the next one
+/// starts, because a server without a quorum still completes handshakes. The timeout of the current
 /// connection ends the search.
 async fn search(shared: Arc<Shared>, current: Server) -> Reached {
-    let (settings, mut round) = (&shared.settings, 0);
+    let (shared, settings) = (&*shared, &shared.settings);
+    let mut resumes: Vec<Racer<'_, Option<Reached>>> = Vec::new();
+    let (mut round, mut start) = (0, Instant::now());
     loop {
+        let connect = async {
+            sleep_until(start).await;
+            // The most recent failure is tried last.
+            settings.servers.failed(&current);
+            reach_to_resume(settings, start + REACH_MAX).await
+        };
+        let connected = tokio::select! {
+            biased;
+            Some(resumed) = first_success(&mut resumes) => return resumed,
+            connected = connect => connected,
+        };
         round += 1;
-        let begun = Instant::now();
-        if let Ok(mut other) = reach_to_resume(settings, Some(&current), begun + REACH_MAX).await {
-            if timeout(OPENING_MIN * round, resume(&shared, &mut other)).await == Ok(Some(())) {
-                return other;
+        start += settings.pause(SKIPPED_ROUNDS + round);
+        if let Ok(mut reached) = connected {
+            let server = reached.server.clone();
+            if resumes.len() == RACERS_MAX as usize {
+                drop(resumes.remove(0));
             }
-            settings.servers.failed(&other.server);
+            resumes.push(Box::pin(
+                async move { resume(shared, &mut reached).await.map(|()| reached) },
+            ));
+            // With more addresses, fewer attempts are needed to get past one faulty server.
+            let addresses = u32::try_from(settings.servers.count()).unwrap_or(u32::MAX);
+            let head_start = OPENING_MIN.min(stagger(settings) * addresses);
+            match timeout(head_start, first_success(&mut resumes)).await {
+                Ok(Some(resumed)) => return resumed,
+                Ok(None) => {}
+                Err(_) => start = Instant::now(),
+            }
+            settings.servers.failed(&server);
         }
-        sleep_until(begun + settings.pause(SKIPPED_ROUNDS + round)).await;
+        start = start.max(Instant::now());
     }
 }
 

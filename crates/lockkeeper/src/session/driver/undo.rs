@@ -30,7 +30,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut cancellations: Vec<Request>) {
     let (settings, until) = (&shared.settings, Instant::now() + OUTAGE_MAX);
     let (mut round, mut sends) = (0, 0);
     while sends < SENDS_MAX && Instant::now() < until {
-        if let Ok(mut reached) = reach_to_resume(settings, None, Instant::now() + REACH_MAX).await {
+        if let Ok(mut reached) = reach_to_resume(settings, Instant::now() + REACH_MAX).await {
             if timeout(OPENING_MIN, resume(&shared, &mut reached)).await == Ok(Some(())) {
                 sends += 1;
                 let sent = send(&mut reached, &mut cancellations);

@@ -86,7 +86,7 @@ impl Driver {
                 match first {
                     Some(reached) => Ok(reached),
                     None if is_opening => cluster_check::reach(&settings, until, limit).await,
-                    None => reach_to_resume(&settings, None, until).await,
+                    None => reach_to_resume(&settings, until).await,
                 }
             };
             self.link = Link::Dialing(Box::pin(dial));
@@ -100,7 +100,7 @@ impl Driver {
         // Refused connections do not indicate slow disks, so they do not extend this timeout.
         let handshake = || up.since + self.handshake_limit(state, self.timeouts);
         match self.unconfirmed.front() {
-            _ if up.is_ending && self.has_other_servers() => handshake(),
+            _ if up.is_ending && self.shared.settings.can_switch() => handshake(),
             // The bridge replaces its own connections, and reports it if renewals keep failing.
             Some(_) if self.shared.settings.sessions.is_some() => Boottime::MAX,
             Some((_, sent)) => self.last_revocation_seen.max(*sent) + self.response_timeout(),
