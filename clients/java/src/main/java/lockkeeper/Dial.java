@@ -12,6 +12,7 @@ import java.util.Map;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.Condition;
 import java.util.concurrent.locks.ReentrantLock;
+import java.util.function.BooleanSupplier;
 import java.util.regex.Pattern;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
@@ -21,8 +22,15 @@ import javax.net.ssl.SSLException;
  * One round of connection attempts. The URL's servers are tried in order, then the discovered
  * servers, and those that failed recently come last. A slow attempt continues while the next one
  * starts, and the first handshake wins.
+ *
+ * <p>An address does not identify a server, because it may belong to a load balancer. For an
+ * existing session, a late attempt is therefore repeated in parallel.
  */
 final class Dial {
+    /** The limit on concurrent handshakes with one address, and on concurrent resume requests. */
+    static final int RACERS_MAX = 4;
+
+    private static final long STAGGER_MAX = TimeUnit.SECONDS.toNanos(1);
     private static final long HEAD_START = TimeUnit.MILLISECONDS.toNanos(200);
     private static final long HEAD_START_BEFORE_FAILED = TimeUnit.MILLISECONDS.toNanos(600);
     private static final Pattern NO_SUCH_HOST = Pattern.compile("not known|No such|No address");
@@ -46,14 +54,15 @@ final class Dial {
     private final Settings settings;
     private final Servers servers;
     private final Purpose purpose;
-    /** A server that must not be tried, or null. */
-    private final Server except;
+    private final BooleanSupplier isCancelled;
     private final ReentrantLock lock = new ReentrantLock();
     private final Condition changed = lock.newCondition();
     private final Deque<Server> waiting = new ArrayDeque<>();
     /** The discovered servers that must wait for the outcome of the URL's servers. */
     private final List<Server> deferred = new ArrayList<>();
     private final Map<Server, Long> running = new HashMap<>();
+    /** The number of attempts for each address whose first attempt was repeated. */
+    private final Map<Server, Integer> racers = new HashMap<>();
     private final List<Connection> opening = new ArrayList<>();
     private final List<Miss> misses = new ArrayList<>();
     private Discovered discovered = Discovered.NONE;
@@ -65,14 +74,19 @@ final class Dial {
     private Connection fallback;
 
     Dial(Settings settings, Purpose purpose) {
-        this(settings, purpose, null);
+        this(settings, purpose, () -> false);
     }
 
-    Dial(Settings settings, Purpose purpose, Server except) {
+    Dial(Settings settings, Purpose purpose, BooleanSupplier isCancelled) {
         this.settings = settings;
         this.purpose = purpose;
-        this.except = except;
+        this.isCancelled = isCancelled;
         servers = settings.servers();
+    }
+
+    /** Returns the delay before a late attempt is repeated in parallel. */
+    static long stagger(Settings settings) {
+        return Math.min(settings.dialTimeout() / RACERS_MAX, STAGGER_MAX);
     }
 
     /** Opens a client's first connection. Retries temporary errors until the connect timeout. */
@@ -148,10 +162,10 @@ final class Dial {
         long start = System.nanoTime();
         while (winner == null && !(waiting.isEmpty() && running.isEmpty())) {
             long left = timeout - (System.nanoTime() - start);
-            if (left <= 0) {
+            if (left <= 0 || isCancelled.getAsBoolean()) {
                 return;
             }
-            changed.awaitNanos(Math.min(left, startIfDue(target)));
+            changed.awaitNanos(Math.min(left, Math.min(startIfDue(target), repeatIfDue(target))));
         }
     }
 
@@ -173,36 +187,38 @@ final class Dial {
         return 0;
     }
 
+    /** Repeats the late attempts, and returns the time until the next check. */
+    private long repeatIfDue(Target target) {
+        long next = Waits.FOREVER;
+        for (Server server : running.keySet()) {
+            int count = racers.getOrDefault(server, 1);
+            if (purpose == Purpose.RESUME && server.address() != null && count < RACERS_MAX) {
+                long left = count * stagger(settings) - (System.nanoTime() - running.get(server));
+                if (left <= 0) {
+                    racers.put(server, count + 1);
+                    Background.executeInternal(() -> repeat(server, target));
+                }
+                next = Math.min(next, left);
+            }
+        }
+        return next;
+    }
+
+    private void repeat(Server server, Target target) {
+        try {
+            connect(server, target);
+        } catch (IOException | RuntimeException | Error ignored) {
+            // The first attempt determines whether the address has failed.
+        }
+    }
+
     private void attempt(Server candidate, Target target) {
         Server server = candidate;
         try {
             if (server.address() == null) {
                 server = resolve(candidate);
             }
-            if (except != null && (server.equals(except) || server.hasAddressOf(except))) {
-                skip(server);
-                return;
-            }
-            Connection connection = new Connection(server);
-            if (!update(() -> opening.add(connection))) {
-                connection.close();
-                return;
-            }
-            connection.open(target, settings.dialTimeout());
-            if (discovered.contains(server)) {
-                discovered.verify(connection);
-            } else if (purpose != Purpose.FIRST) {
-                ClusterCheck.recheck(servers, target, connection);
-                if (purpose == Purpose.OPEN && discovered.canReplace(connection)) {
-                    update(() -> {
-                        running.remove(connection.server());
-                        fallback = connection;
-                        startsNext = true;
-                    });
-                    return;
-                }
-            }
-            update(() -> winner = winner == null ? connection : winner);
+            connect(server, target);
         } catch (IOException | RuntimeException | Error error) {
             Miss miss = new Miss(server, error);
             update(() -> {
@@ -214,11 +230,27 @@ final class Dial {
         }
     }
 
-    private void skip(Server server) {
-        update(() -> {
-            running.remove(server);
-            startsNext = true;
-        });
+    private void connect(Server server, Target target) throws IOException {
+        Connection connection = new Connection(server);
+        if (!update(() -> opening.add(connection))) {
+            connection.close();
+            return;
+        }
+        connection.open(target, settings.dialTimeout());
+        if (discovered.contains(server)) {
+            discovered.verify(connection);
+        } else if (purpose != Purpose.FIRST) {
+            ClusterCheck.recheck(servers, target, connection);
+            if (purpose == Purpose.OPEN && discovered.canReplace(connection)) {
+                update(() -> {
+                    running.remove(server);
+                    fallback = connection;
+                    startsNext = true;
+                });
+                return;
+            }
+        }
+        update(() -> winner = winner == null ? connection : winner);
     }
 
     /** Returns the preferred address of a host, and queues its other addresses. */

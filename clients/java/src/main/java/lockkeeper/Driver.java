@@ -21,6 +21,12 @@ final class Driver {
     private static final long OUTAGE_MIN = SECOND;
     /** A heartbeat is overdue after this time, unless confirmations are slow or the TTL short. */
     private static final long OVERDUE = 3 * SECOND / 4;
+    /**
+     * The number of heartbeats that must be confirmed before a connection to the same address is
+     * replaced early again. The server may only be slow, and each resume makes it discard the
+     * responses in progress. The first heartbeat does not suffice: it precedes all requests.
+     */
+    private static final int GRACE_HEARTBEATS = 2;
 
     private record Heartbeat(long id, long sent) { }
 
@@ -48,6 +54,10 @@ final class Driver {
     private long unansweredSince = NEVER;
     private long lastInput;
     private Standby standby;
+    /** The address at which a heartbeat was overdue, until any heartbeat is confirmed. */
+    private Server suspect;
+    /** How many of the {@link #GRACE_HEARTBEATS} remain. */
+    private int grace;
     private long lastRevocation;
     private boolean wasRevoked;
     private long resendAt = NEVER;
@@ -187,7 +197,6 @@ final class Driver {
     /** Replaces the current connection with one on which {@code state} has arrived. */
     void promote(Connection connection, Response.SessionState state) {
         Server silent = link.server();
-        settings.servers().failed(silent);
         dropLink();
         link = new Link(session, this, connection);
         handshakeId = Standby.RESUME_ID;
@@ -234,7 +243,7 @@ final class Driver {
      * waiting for something that another server would also wait for, such as slow disks.
      */
     private long maintainStandby(long now) {
-        if (standby != null || settings.servers().count() < 2) {
+        if (standby != null || !settings.servers().canSwitch()) {
             return NEVER;
         }
         long overdue = Math.max(Math.min(OVERDUE, responseTimeout() / 2), heartbeatRtt * 3 / 2);
@@ -247,14 +256,15 @@ final class Driver {
             }
             sendHeartbeat(now);
         }
-        if (unconfirmed.isEmpty()) {
+        if (unconfirmed.isEmpty() || grace > 0) {
             return NEVER;
         }
         long due = Math.max(unconfirmed.peek().sent, Math.max(lastInput, lastRevocation)) + overdue;
         if (now < due) {
             return due;
         }
-        standby = new Standby(session, this, link.server());
+        suspect = link.server();
+        standby = new Standby(session, this, suspect);
         Background.executeInternal(standby);
         return NEVER;
     }
@@ -396,7 +406,7 @@ final class Driver {
     private void postpone(long id, Response body) {
         if (calls.postpone(id, Failure.of(body))) {
             if (body instanceof Response.Unavailable why && why.lacksQuorum()
-                    && settings.servers().count() > 1) {
+                    && settings.servers().canSwitch()) {
                 disconnect(Failure.of(body), true);
             } else if (resendAt == NEVER) {
                 resendAt = session.now() + Waits.backoff(++postponements);
@@ -429,6 +439,7 @@ final class Driver {
     }
 
     private void attached(Response.SessionState state) {
+        grace = suspect != null && link.server().hasAddressOf(suspect) ? GRACE_HEARTBEATS : 0;
         sendHeartbeat(session.now());
         if (session.phase() == Session.Phase.OPEN) {
             calls.reconcile(state);
@@ -464,10 +475,15 @@ final class Driver {
     }
 
     private void confirmed(long id) {
+        if (suspect != null) {
+            suspect = null;
+            settings.servers().succeeded(link.server());
+        }
         // A confirmation also covers all earlier heartbeats.
         while (!unconfirmed.isEmpty() && unconfirmed.peek().id <= id) {
             long sent = unconfirmed.remove().sent;
             heartbeatRtt = session.now() - sent;
+            grace = Math.max(0, grace - 1);
             failures = 0;
             timeouts = 0;
             keepErrorUntil = 0;

@@ -29,7 +29,7 @@ record LateUndo(Session session, long floor, Map<Long, byte[]> cancellations) im
                     && System.nanoTime() - start < OUTAGE_MAX; round++) {
                 TimeUnit.NANOSECONDS.sleep(Waits.backoff(round));
                 Connection connection =
-                    new Dial(session.settings, Dial.Purpose.RESUME, null).run(Driver.DIAL_MAX);
+                    new Dial(session.settings, Dial.Purpose.RESUME).run(Driver.DIAL_MAX);
                 if (connection != null && send(connection, Driver.OPENING_MIN * (sends + 1))) {
                     sends++;
                 }

@@ -88,6 +88,11 @@ final class Servers {
         return count.get() + discovered.endpoints().size();
     }
 
+    /** Whether a new connection could reach another server, for example through a load balancer. */
+    boolean canSwitch() {
+        return !target.endpoints().get(0).isUnix();
+    }
+
     void resolved(int addresses) {
         count.accumulateAndGet(addresses + target().endpoints().size() - 1, Math::max);
     }

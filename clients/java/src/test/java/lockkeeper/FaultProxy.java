@@ -6,6 +6,7 @@ import java.net.ServerSocket;
 import java.net.Socket;
 import java.time.Duration;
 import java.util.Arrays;
+import java.util.Collections;
 import java.util.List;
 import java.util.Queue;
 import java.util.concurrent.CompletableFuture;
@@ -23,6 +24,7 @@ final class FaultProxy implements AutoCloseable {
     private final ScheduledExecutorService delayed =
         Executors.newSingleThreadScheduledExecutor(task -> Background.thread("proxy", task));
     private final Thread acceptor = Background.thread("proxy", this::accept);
+    private final Queue<FaultProxy> detours = new ConcurrentLinkedQueue<>();
     private volatile int serverPort;
     private volatile long latencyMs;
     private volatile long bytesPerSecond = Long.MAX_VALUE;
@@ -73,6 +75,11 @@ final class FaultProxy implements AutoCloseable {
         cut();
     }
 
+    /** Forwards the next {@code count} connections to {@code other}, as a load balancer might. */
+    void detour(FaultProxy other, int count) {
+        detours.addAll(Collections.nCopies(count, other));
+    }
+
     /** Sends bytes to the client of the first connection, ahead of the delayed replies. */
     void injectReply(byte[] bytes) throws IOException {
         sockets.element().getOutputStream().write(bytes);
@@ -109,7 +116,9 @@ final class FaultProxy implements AutoCloseable {
             while (true) {
                 Socket client = listener.accept();
                 sockets.add(client);
-                Socket server = new Socket(InetAddress.getLoopbackAddress(), serverPort);
+                FaultProxy detour = detours.poll();
+                int port = detour == null ? serverPort : detour.listener.getLocalPort();
+                Socket server = new Socket(InetAddress.getLoopbackAddress(), port);
                 sockets.add(server);
                 Background.thread("proxy", () -> pump(client, server, false)).start();
                 Background.thread("proxy", () -> pump(server, client, true)).start();

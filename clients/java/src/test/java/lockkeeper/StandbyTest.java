@@ -67,6 +67,24 @@ class StandbyTest {
     }
 
     @Test
+    void aHolderBehindALoadBalancerSurvivesRepeatedConnectionsToASilentServer() throws Exception {
+        ServerFixture.discard(client);
+        try (FaultProxy balancer = new FaultProxy(cluster.get(1))) {
+            // The first connection and the next three lead to the same server.
+            balancer.detour(own, 4);
+            String url = "lockkeeper://" + balancer.address() + "?discover=false";
+            client = Lockkeeper.builder().url(url).ttl(Duration.ofSeconds(10)).connect();
+            held = client.lock(name + "/balanced").acquire();
+            CompletableFuture<HeldLock> waiter = ServerFixture.enqueue(client.lock(held.name()));
+            own.blackHole();
+            assertEquals(held.sessionId(), client.lock(name).acquire().sessionId());
+            held.confirm();
+            held.release();
+            assertEquals(held.sessionId(), waiter.get().sessionId());
+        }
+    }
+
+    @Test
     void theConnectionIsKeptIfNoOtherServerResponds() throws Exception {
         int connections = own.connections();
         int attempts = distant.connections();
