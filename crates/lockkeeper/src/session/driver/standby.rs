@@ -3,7 +3,8 @@
 //! If a heartbeat is overdue, the driver resumes the session on *standby* connections. It tries all
 //! addresses, with the current one last: a load balancer may lead to another server. It keeps the
 //! current connection, and uses the one that responds first. A resume needs a quorum, so no session
-//! moves while the whole cluster is stalled.
+//! moves while the whole cluster is stalled. An overdue resume on the current connection starts the
+//! same search.
 //!
 //! An overdue request only triggers an early heartbeat. If that is confirmed, the request is
 //! waiting for something that another server would also wait for, such as slow disks.
@@ -49,7 +50,7 @@ const GRACE_HEARTBEATS: u8 = 2;
 pub(super) struct Standby {
     /// Since when requests have been pending without a response to any of them.
     unanswered_since: Option<Boottime>,
-    /// Since when a heartbeat has been pending without any input.
+    /// Since when a heartbeat or a resume has been pending without any input.
     silent_since: Option<Boottime>,
     /// When the driver must next call [`Driver::maintain_standby`].
     pub(super) check_at: Option<Boottime>,
@@ -96,21 +97,23 @@ impl Driver {
     /// Sends an early heartbeat or starts the search for another server, if either is due.
     pub(super) fn maintain_standby(&mut self, state: &mut State, now: Moment) {
         // Servers confirm no heartbeats during a revocation.
-        let is_enabled = state.is_bound
-            && matches!(state.phase, Phase::Open)
+        let is_enabled = matches!(state.phase, Phase::Open)
             && !state.requests.any_revoked()
             && self.shared.settings.can_switch();
         let overdue = OVERDUE.min(self.response_timeout() / 2).max(state.heartbeat_rtt * 3 / 2);
         let Link::Up(up) = &mut self.link else { return };
         let standby = &mut up.standby;
-        if !is_enabled {
+        if !is_enabled || up.is_ending {
             *standby = Standby { grace: standby.grace, ..Standby::default() };
             return;
         }
         let is_waiting = state.requests.has_pending() || !state.queries.is_empty();
         standby.unanswered_since =
             is_waiting.then_some(standby.unanswered_since.unwrap_or(now.boottime));
-        let due = if self.unconfirmed.is_empty() {
+        let is_confirmed = state.is_bound && self.unconfirmed.is_empty();
+        // A resume gets more time, because many sessions resume at once after a failure.
+        let overdue = if state.is_bound { overdue } else { 2 * overdue };
+        let due = if is_confirmed {
             // The interval between early heartbeats doubles while the requests stay unanswered.
             let last = self.last_heartbeat;
             let next = |since| last.max(since) + last.since(since).max(overdue / 3);
@@ -123,7 +126,7 @@ impl Driver {
             // An earlier alarm stays, because moving it would cost a system call for each request.
             let earlier = standby.check_at.filter(|at| now.boottime < *at);
             standby.check_at = earlier.into_iter().chain(due).min();
-        } else if self.unconfirmed.is_empty() {
+        } else if is_confirmed {
             standby.silent_since = Some(now.boottime);
             standby.check_at = Some(now.boottime + overdue);
             self.send_heartbeat(state, now);
