@@ -313,21 +313,27 @@ impl Session {
                 break;
             }
         }
-        if rng.one_in(10)
-            && let Ok(again) = guard.reenter().await
-        {
-            tokio::select! {
-                biased;
-                reason = guard.lost() => {
-                    self.recorder.mark("reentered-lock-lost");
-                    return self.lost(attempt, &guard, reason);
-                }
-                () = sleep(Duration::from_millis(length)) => {}
-            }
-            // The outer guard keeps the lock held.
-            let _ = again.release().await;
+        if rng.one_in(10) && !self.reenter(attempt, &guard, Duration::from_millis(length)).await {
+            return;
         }
         self.release(attempt, guard).await;
+    }
+
+    /// Reenters a lock for `duration`. Returns false if it has recorded the loss of the lock.
+    async fn reenter(&self, attempt: Attempt, guard: &Guard, duration: Duration) -> bool {
+        let Ok(again) = guard.reenter().await else { return true };
+        tokio::select! {
+            biased;
+            reason = guard.lost() => {
+                self.recorder.mark("reentered-lock-lost");
+                self.lost(attempt, guard, reason);
+                return false;
+            }
+            () = sleep(duration) => {}
+        }
+        // The outer guard keeps the lock held.
+        let _ = again.release().await;
+        true
     }
 
     async fn release(&self, attempt: Attempt, guard: Guard) {
@@ -420,6 +426,19 @@ impl Session {
         self.end();
         self.client.close().await;
     }
+}
+
+/// Runs only the step of the workload that reenters a lock.
+#[cfg(test)]
+pub(crate) async fn reenter_for_a_minute(
+    client: Client,
+    guard: &Guard,
+    clock: Arc<MachineClock>,
+    recorder: Recorder,
+) {
+    let (id, attempt, is_over) = (recorder.client(), recorder.attempt(), Arc::default());
+    let session = Session { id, client, clock, recorder, is_over, holds_long: true };
+    session.reenter(attempt, guard, Duration::from_secs(60)).await;
 }
 
 /// Returns whether `reason` means that the whole session has ended, rather than that a single lock

@@ -38,3 +38,12 @@ fn scenarios_detect_needless_retries_and_transfers() {
         assert!(violations.iter().any(|it| it.message == expected), "{mutation:?}: {violations:?}");
     }
 }
+
+#[test]
+fn scenarios_detect_a_zookeeper_session_that_is_resumed_without_confirmation() {
+    let options = Options { suite: Suite::Scenarios, ..Options::default() };
+    let mutation = lockkeeper_server::mutation::Mutation::AnswerUnconfirmed;
+    let violations = mutation.during(|| run_seed(1, &options)).violations;
+    let expected = "a server resumed a session that the leader had decided to expire";
+    assert!(violations.iter().any(|it| it.message == expected), "{violations:?}");
+}

@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 use crate::Nanos;
 use crate::recorder::Recorder;
 use crate::rng::Rng;
-use crate::simulation::network::{MachineId, Net};
+use crate::simulation::network::{MachineId, Net, Sockets};
 use crate::simulation::process::{Machine, ProcessState};
 use crate::simulation::server::{self, Server, Settings};
-use crate::simulation::time::GlobalClock;
+use crate::simulation::time::{GlobalClock, MachineClock};
 use crate::simulation::{MILLI, SECOND, canary_host};
 use crate::workload::canary::Canary;
 
@@ -65,12 +65,25 @@ impl Cluster {
 
     /// Starts a canary on a new machine.
     pub(super) fn start_canary(&mut self, canary: Canary) {
-        let (id, name) = (self.machines.len(), format!("canary{}", canary.number));
+        let (size, recorder) = (self.servers.len(), self.recorder.clone());
+        self.start_client(format!("canary{}", canary.number), |sockets, clock, rng| {
+            canary_host::run(canary, size, sockets, clock, recorder, rng)
+        });
+    }
+
+    /// Starts a client process on a new machine.
+    pub(super) fn start_client<F>(
+        &mut self,
+        name: String,
+        main: impl FnOnce(Sockets, Arc<MachineClock>, Rng) -> F,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let id = self.machines.len();
         self.net.name(id, &name);
         let mut machine = Machine::new(name, self.rng.fork(), self.global_clock.clone());
-        let (sockets, recorder, rng) = (self.net.boot(id), self.recorder.clone(), self.rng.fork());
-        let size = self.servers.len();
-        machine.start(self.now, |it| canary_host::run(canary, size, sockets, it, recorder, rng));
+        let (sockets, rng) = (self.net.boot(id), self.rng.fork());
+        machine.start(self.now, |clock| main(sockets, clock, rng));
         self.machines.push(machine);
     }
 

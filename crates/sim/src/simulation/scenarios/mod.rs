@@ -12,7 +12,10 @@ pub(super) mod fault_pairs;
 mod node_tests;
 mod paused_server;
 pub(super) mod progress;
+#[cfg(test)]
+mod reentered_lock;
 mod renewals;
+mod resumed_session;
 
 use std::time::Duration;
 
@@ -25,7 +28,7 @@ use crate::rng::Rng;
 /// A function that runs one scenario. It returns a description of the violation if it finds one.
 type Scenario = fn(&mut Cluster) -> Result<(), String>;
 
-const SCENARIOS: [(&str, Scenario); 7] = [
+const SCENARIOS: [(&str, Scenario); 8] = [
     ("delayed-acks-read", deposed_leader::serves_no_stale_read),
     ("delayed-acks-heartbeat", deposed_leader::renews_no_expired_session),
     ("delayed-acks-renewal", deposed_leader::renews_no_expired_lease),
@@ -33,6 +36,7 @@ const SCENARIOS: [(&str, Scenario); 7] = [
     ("pause-during-fsync", paused_server::reports_no_stuck_disk),
     ("similarly-slow-disks", elections::similarly_slow_disks_cause_no_transfer),
     ("rejected-cluster-id", elections::rejected_cluster_id_is_retried_slowly),
+    ("resumed-session", resumed_session::is_rejected_while_its_expiry_commits),
 ];
 
 /// Runs every scenario once, each on a new cluster.
