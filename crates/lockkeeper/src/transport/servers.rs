@@ -65,7 +65,7 @@ const FAILURES_MAX: usize = 256;
 pub(crate) const RACERS_MAX: u32 = 4;
 
 /// The maximum delay before a late attempt is repeated in parallel.
-const STAGGER_MAX: Duration = Duration::from_secs(1);
+pub(crate) const STAGGER_MAX: Duration = Duration::from_secs(1);
 
 /// A server, identified by its endpoint in the URL and its resolved address.
 #[derive(Clone, Debug, PartialEq, Eq)]

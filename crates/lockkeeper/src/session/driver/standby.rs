@@ -22,12 +22,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::nearest::Probe;
-use super::upkeep::{OPENING_MIN, REACH_MAX};
+use super::upkeep::REACH_MAX;
 use super::{Driver, Link, resume_session};
 use crate::clock::{Boottime, Moment};
 use crate::session::{Phase, Shared, State, UNNUMBERED};
 use crate::transport::servers::{
-    RACERS_MAX, Racer, Reached, Server, first_success, reach_to_resume, stagger,
+    RACERS_MAX, Racer, Reached, STAGGER_MAX, Server, first_success, reach_to_resume, stagger,
 };
 use crate::transport::socket::write_frame;
 
@@ -171,7 +171,8 @@ async fn search(shared: Arc<Shared>, current: Server) -> Reached {
         round += 1;
         start += settings.pause(SKIPPED_ROUNDS + round);
         if let Ok(mut reached) = connected {
-            let server = reached.server.clone();
+            // A handshake proves nothing yet, and the search may end before the resume does.
+            settings.servers.failed(&reached.server);
             if resumes.len() == RACERS_MAX as usize {
                 drop(resumes.remove(0));
             }
@@ -180,13 +181,12 @@ async fn search(shared: Arc<Shared>, current: Server) -> Reached {
             ));
             // With more addresses, fewer attempts are needed to get past one faulty server.
             let addresses = u32::try_from(settings.servers.count()).unwrap_or(u32::MAX);
-            let head_start = OPENING_MIN.min(stagger(settings) * addresses);
+            let head_start = STAGGER_MAX.min(stagger(settings) * addresses);
             match timeout(head_start, first_success(&mut resumes)).await {
                 Ok(Some(resumed)) => return resumed,
                 Ok(None) => {}
                 Err(_) => start = Instant::now(),
             }
-            settings.servers.failed(&server);
         }
         start = start.max(Instant::now());
     }
