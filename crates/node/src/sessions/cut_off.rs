@@ -62,18 +62,19 @@ async fn detect_lag(tracker: &SessionTracker) {
 async fn detect_partition(tracker: &SessionTracker) {
     let mut route = tracker.proposer.route.subscribe();
     let (mut link_lost, mut followed) = (None, tracker.consensus.leadership());
+    let mut followed_since = tracker.context.now();
     loop {
         let (now, leadership) = (tracker.context.now(), tracker.consensus.leadership());
         let limit = tracker.consensus.leader_failure_timeout();
         // Restart the timer after a leader change: time without a leader is not a partition.
         if std::mem::replace(&mut followed, leadership) != leadership {
-            link_lost = None;
+            (link_lost, followed_since) = (None, now);
         }
         let is_down = *route.borrow_and_update() == Route::Unknown
             || tracker.proposer.link.has_timed_out.load(Ordering::Relaxed);
         link_lost = is_down.then(|| link_lost.unwrap_or(now));
         let lost_for = || {
-            let since = tracker.leader_lost_since(link_lost)?;
+            let since = tracker.leader_lost_since(followed_since, link_lost)?;
             Some(tracker.context.now().since(since))
         };
         let left = limit.saturating_sub(lost_for().unwrap_or_default());
@@ -124,12 +125,18 @@ async fn is_leader_active_elsewhere(tracker: &SessionTracker) -> bool {
 impl SessionTracker {
     /// Returns when this node lost contact with the leader, or `None` if it is the leader.
     /// `link_lost` is when the forwarding connection went down.
-    fn leader_lost_since(&self, link_lost: Option<Monotonic>) -> Option<Monotonic> {
+    fn leader_lost_since(
+        &self,
+        followed_since: Monotonic,
+        link_lost: Option<Monotonic>,
+    ) -> Option<Monotonic> {
         let leader = self.consensus.leadership().leader;
         if leader == Some(self.context.config.id) {
             return None;
         }
-        let last_contact = leader.and_then(|leader| self.consensus.presence.last_followed(leader));
+        // A node can learn of a leader from a response, and never receive a heartbeat.
+        let heartbeat = leader.map(|leader| self.consensus.presence.last_followed(leader));
+        let last_contact = heartbeat.map(|at| at.unwrap_or_default().max(followed_since));
         match (last_contact, link_lost) {
             (Some(last_contact), Some(lost)) => Some(last_contact.min(lost)),
             (last_contact, lost) => last_contact.or(lost),
