@@ -116,9 +116,10 @@ impl StepDown {
         self.has_waiting_entries = !has_advanced && view.committed < view.appended;
         if !self.has_waiting_entries {
             self.progress_at = now;
-            if !self.is_transferring() {
-                fitness.set(Defect::LosesPackets, false);
-            }
+        }
+        // The defect means that heartbeats arrive and entries do not.
+        if !(self.is_transferring() || (view.has_quorum && self.has_waiting_entries)) {
+            fitness.set(Defect::LosesPackets, false);
         }
         match self.step {
             Step::Idle if now >= self.next_attempt => {

@@ -65,9 +65,12 @@ pub(crate) async fn is_fit(consensus: &Consensus, voter: NodeId) -> bool {
     accepts(consensus, voter, Padding::Store).await
 }
 
-/// Returns whether full-sized packets from this node reach a majority of the voters.
+/// Returns `false` if full-sized packets from this node to a majority of the voters are lost. Only
+/// a timeout shows that, because a stopped server refuses the connection immediately.
 pub(crate) async fn reaches_quorum(consensus: &Consensus) -> bool {
+    let begun = consensus.context.now();
     quorum_accepts(consensus, Padding::Discard, None).await
+        || consensus.context.now().since(begun) < time_limit(consensus) / 2
 }
 
 /// Handles [`Call::Padding`].

@@ -127,10 +127,7 @@ fn batches_interrupted_by_a_partition_are_applied_exactly_once() {
     }
 }
 
-/// Known bug: a leader whose followers have crashed reports an MTU problem. Remove `should_panic`
-/// with the fix.
 #[test]
-#[should_panic(expected = "check the network's MTU")]
 fn node_in_a_minority_reports_that_there_is_no_quorum() {
     assert_minority_reports_no_quorum(Timers::LAN);
 }
