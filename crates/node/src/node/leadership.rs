@@ -106,7 +106,7 @@ async fn prefer(node: &Node, to: NodeId) {
     if !fitness::is_fit(&node.consensus, to).await {
         tracing::warn!(
             to,
-            "the preferred server cannot lead: check its disk and the network's MTU"
+            "the preferred server cannot lead: check its disk, its links and the network's MTU"
         );
     } else if node.consensus.leading() == term {
         let own = node.context.config.leader_priority;

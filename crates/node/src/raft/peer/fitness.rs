@@ -29,6 +29,8 @@ enum Padding {
     Store = 1,
     /// Store it even if space is low, as a follower stores entries.
     StoreInReserve = 2,
+    /// Store it on a majority, as a leader stores entries.
+    Replicate = 3,
 }
 
 /// Returns the first of `voters` that could commit entries without this node.
@@ -60,9 +62,9 @@ async fn can_take_over(consensus: &Consensus, voter: NodeId) -> bool {
     matches!(response, Ok(Ok(Some(CallResponse::Fit(true)))))
 }
 
-/// Returns whether `voter` is fit, and receives and stores a large message.
+/// Returns whether `voter` is fit, and can store a large message on a majority of the voters.
 pub(crate) async fn is_fit(consensus: &Consensus, voter: NodeId) -> bool {
-    accepts(consensus, voter, Padding::Store).await
+    accepts(consensus, voter, Padding::Replicate).await
 }
 
 /// Returns `false` if full-sized packets from this node to a majority of the voters are lost. Only
@@ -75,16 +77,23 @@ pub(crate) async fn reaches_quorum(consensus: &Consensus) -> bool {
 
 /// Handles [`Call::Padding`].
 pub(super) async fn receive_padding(consensus: &Consensus, padding: &[u8]) -> bool {
-    if padding.first() == Some(&(Padding::StoreInReserve as u8)) {
-        return can_store(consensus).await;
+    let kinds = [Padding::Store, Padding::StoreInReserve, Padding::Replicate];
+    let kind = kinds.into_iter().find(|kind| padding.first() == Some(&(*kind as u8)));
+    match kind.unwrap_or(Padding::Discard) {
+        Padding::Discard => consensus.fitness().may_lead(),
+        Padding::Store => consensus.fitness().may_lead() && can_store(consensus).await,
+        Padding::StoreInReserve => can_store(consensus).await,
+        Padding::Replicate => can_commit(consensus, Padding::StoreInReserve, None).await,
     }
-    let must_store = padding.first() == Some(&(Padding::Store as u8));
-    consensus.fitness().may_lead() && (!must_store || can_store(consensus).await)
 }
 
 /// Handles [`Call::CanTakeOver`] from `leader`.
 pub(super) async fn can_replace(consensus: &Consensus, leader: NodeId) -> bool {
-    let others = quorum_accepts(consensus, Padding::Store, Some(leader));
+    can_commit(consensus, Padding::Store, Some(leader)).await
+}
+
+async fn can_commit(consensus: &Consensus, padding: Padding, leader: Option<NodeId>) -> bool {
+    let others = quorum_accepts(consensus, padding, leader);
     consensus.fitness().may_lead() && tokio::join!(can_store(consensus), others) == (true, true)
 }
 
@@ -96,7 +105,9 @@ async fn can_store(consensus: &Consensus) -> bool {
 async fn accepts(consensus: &Consensus, voter: NodeId, padding: Padding) -> bool {
     let Some(address) = consensus.address_of(voter) else { return false };
     let call = Call::Padding(vec![padding as u8; PADDING_BYTES]);
-    match timeout(time_limit(consensus), call_once(consensus, voter, &address, &call)).await {
+    let hops = if padding == Padding::Replicate { 2 } else { 1 };
+    match timeout(hops * time_limit(consensus), call_once(consensus, voter, &address, &call)).await
+    {
         Ok(Ok(None | Some(CallResponse::Fit(true)))) => true,
         Ok(Ok(Some(_))) => padding == Padding::Discard,
         Ok(Err(_)) | Err(_) => false,

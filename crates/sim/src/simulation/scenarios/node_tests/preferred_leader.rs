@@ -6,7 +6,7 @@ use lockkeeper_node::{NodeConfig, NodeId, Start, Timers};
 
 use super::client::Client;
 use super::cluster::Cluster;
-use super::time::eventually;
+use super::time::{eventually, sleep};
 use crate::simulation::server::member;
 
 /// Restarts a node with a different leader priority.
@@ -41,6 +41,21 @@ fn leadership_returns_to_the_preferred_server_without_losing_locks() {
     });
     let to_witness = cluster.node(1).run(async |node| node.transfer_leadership(Some(3)).await);
     assert!(to_witness.is_err(), "a transfer to a witness must fail");
+}
+
+#[test]
+fn preferred_server_that_reaches_no_majority_causes_no_election() {
+    let mut cluster = Cluster::bootstrap(5);
+    let followers = cluster.followers();
+    let (&preferred, others) = followers.split_first().unwrap();
+    restart(&mut cluster, preferred, 10);
+    eventually("the preferred server is ready", || cluster.node(preferred).status().is_ready);
+    let before = cluster.leadership();
+    others.iter().for_each(|&other| cluster.network.partition(preferred, other));
+    sleep(Duration::from_secs(60));
+    assert_eq!(cluster.leadership(), before);
+    cluster.network.heal();
+    eventually("the preferred server leads", || cluster.leader() == preferred);
 }
 
 #[test]
