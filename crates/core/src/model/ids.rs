@@ -66,7 +66,8 @@ pub struct Token(pub u64);
 pub struct ClusterId(pub u128);
 
 /// A timestamp from the leader's wall clock, in milliseconds since the Unix epoch, clamped so that
-/// it never decreases. Mutual exclusion and session expiry do not depend on it.
+/// it decreases only by [`Command::RewindTime`](crate::Command::RewindTime). Mutual exclusion and
+/// session expiry do not depend on it.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
