@@ -30,6 +30,7 @@ mod mass_reconnect;
 mod membership;
 mod old_cluster;
 mod once;
+mod once_calls;
 mod once_operator;
 mod once_output;
 mod once_restored;

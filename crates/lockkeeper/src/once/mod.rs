@@ -10,6 +10,8 @@
 mod attempt;
 #[cfg(feature = "schedule")]
 mod scheduled;
+#[cfg(feature = "schedule")]
+mod warnings;
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -62,6 +64,8 @@ struct Begin {
     schedule: Option<Schedule>,
     #[cfg(feature = "schedule")]
     started_ms: Option<u64>,
+    #[cfg(feature = "schedule")]
+    prepared: Option<Box<lockkeeper_types::schedule::Call>>,
     /// The call's scheduled time, which is determined when the call starts.
     times: Option<native::Schedule>,
     check: begin_once::ScheduleCheck,
@@ -242,7 +246,10 @@ impl OnceRequest {
                 if let Some(earlier) = job.sent.filter(|sent| *sent != request) {
                     own.extend(attempt_of(&guard, earlier, until).await?);
                 }
-                begin.under(guard, begun, requested_at, &own, until).await
+                let begun = begin.under(guard, begun, requested_at, &own, until).await?;
+                #[cfg(feature = "schedule")]
+                begin.warn(self.lock.name(), &begun);
+                Ok(begun)
             };
             match outcome.await {
                 // The caller never received that attempt, so no work ran under it.

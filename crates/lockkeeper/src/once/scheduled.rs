@@ -2,15 +2,15 @@
 
 use std::time::{Duration, SystemTime};
 
-use jiff::Timestamp;
 use lockkeeper_types::responses;
-use lockkeeper_types::schedule::{is_equivalent, times_around};
+use lockkeeper_types::schedule::{Call, is_equivalent, require_certain_zone, times_around, utc};
 use lockkeeper_wire::native::begin_once::{Again, ScheduleCheck};
 use lockkeeper_wire::native::{self, request};
 
 use super::{Begin, OnceRequest, Schedule, by_deadline, millis, read, record};
 use crate::error::{Error, Refused, RefusedCode};
 use crate::lock::guard::Guard;
+use crate::lock::request::LockRequest;
 use crate::views::{Once, OnceState};
 
 /// A scheduled time that has passed this recently stays due when its schedule is stored, because
@@ -23,6 +23,9 @@ impl OnceRequest {
     /// The call belongs to [the latest scheduled time](Schedule::time_of) at or before the moment
     /// it starts, and keeps that time while it waits. If that time has already run, the call
     /// returns its result. An interrupted run blocks only its own scheduled time.
+    ///
+    /// If the start suggests that the scheduler uses another schedule, zone or dialect, the call
+    /// logs a `tracing` warning and continues.
     ///
     /// [`OnceRequest::begin`] fails with
     ///
@@ -90,14 +93,16 @@ impl OnceRequest {
 
     fn own_schedule(&self) -> Result<&Schedule, Error> {
         let missing = || Error::Config("the request has no schedule".to_owned());
-        self.begin.schedule.as_ref().ok_or_else(missing)
+        let schedule = self.begin.schedule.as_ref().ok_or_else(missing)?;
+        require_certain_zone(schedule).map(|()| schedule)
     }
 
     /// Stores the [schedule](OnceRequest::schedule) of this request under the key's lock, and runs
     /// nothing. Returns the key's new record.
     ///
     /// A key without a record is registered, so that it becomes overdue if its job never starts.
-    /// If the key already has a schedule with the same times, only its start delay changes.
+    /// If the key already has a schedule with the same times, only its start delay changes. If the
+    /// delay is also the same, the call does not wait for a running job.
     ///
     /// # Errors
     ///
@@ -108,7 +113,19 @@ impl OnceRequest {
     pub async fn set_schedule(self) -> Result<Once, Error> {
         let schedule = self.own_schedule()?;
         let (name, client) = (self.lock.name(), self.lock.client());
-        let guard = self.lock.clone().acquire().await?;
+        let (record, lock) = self.read_before_locking().await;
+        // Even a request that does not wait makes the servers check the right to write.
+        let guard = match record.filter(|record| is_stored(schedule, record, client.wall_ms())) {
+            Some(record) => match lock.clone().wait_at_most(Duration::ZERO).acquire().await {
+                Err(Error::Busy { .. }) => return Ok(record),
+                acquired => acquired.ok(),
+            },
+            None => None,
+        };
+        let guard = match guard {
+            Some(guard) => guard,
+            None => lock.acquire().await?,
+        };
         let session = guard.shared_session();
         let until = session.settings.background.now().checked_add(session.settings.connect_timeout);
         let stored = match read(session, name, until).await {
@@ -132,6 +149,32 @@ impl OnceRequest {
             (Ok(_), _) => read(session, name, until).await.map(Into::into),
         }
     }
+
+    /// Returns the key's record, and the request for its lock with the rest of the timeout.
+    async fn read_before_locking(&self) -> (Option<Once>, LockRequest) {
+        let (lock, client) = (self.lock.clone(), self.lock.client());
+        let (admin, background) = (client.admin(), client.background());
+        let limit = self.wait_at_most.filter(|limit| !limit.is_zero());
+        // If the query fails, the lock request reports the cause.
+        let query = async { admin.get_once(self.lock.name()).await.ok().flatten() };
+        let Some(until) = limit.and_then(|limit| background.now().checked_add(limit)) else {
+            return (query.await, lock);
+        };
+        let record = background.timeout_at(until, query).await.ok().flatten();
+        // A limit of zero would wait for the servers again.
+        (record, lock.wait_at_most((until - background.now()).max(Duration::from_millis(1))))
+    }
+}
+
+/// Returns whether a record has the times and the start delay of `schedule`.
+fn is_stored(schedule: &Schedule, record: &Once, now_ms: u64) -> bool {
+    record.schedule.as_ref().is_some_and(|stored| {
+        let next_ms = stored.next_stamp_ms;
+        millis(stored.start_delay) == millis(schedule.start_delay())
+            && is_equivalent(schedule, &stored.expression, &stored.zone, now_ms)
+            // Two hosts can have different offsets under one zone name, such as `local`.
+            && times_around(schedule, next_ms).is_ok_and(|times| times.at_stamp_ms == next_ms)
+    })
 }
 
 /// Returns the times under which a schedule is stored, and whether it replaces the key's schedule.
@@ -186,20 +229,14 @@ impl Begin {
             return Err(Error::Config("a job cannot have both an interval and a schedule".into()));
         }
         let started_ms = self.started_ms.unwrap_or(now_ms);
-        let times = times_around(schedule, started_ms)?;
-        if self.is_catch_up && started_ms > now_ms {
-            return Err(Error::Config(format!("the time {} is in the future", utc(started_ms))));
-        }
-        if self.is_catch_up && started_ms != times.at_stamp_ms {
-            return Err(Error::Config(format!(
-                "{} is not a time of the schedule {schedule}; the nearest are {} and {}",
-                utc(started_ms),
-                utc(times.at_stamp_ms),
-                utc(times.next_stamp_ms)
-            )));
-        }
+        let call = match self.is_catch_up {
+            true => Call::catch_up(schedule, started_ms, now_ms)?,
+            false => Call::new(schedule, started_ms)?,
+        };
+        let times = call.times();
         self.every_ms = times.next_stamp_ms - times.at_stamp_ms;
-        self.times = Some(times);
+        self.times = Some(times.clone());
+        self.prepared = Some(Box::new(call));
         Ok(())
     }
 
@@ -212,9 +249,10 @@ impl Begin {
         check: ScheduleCheck,
         mut rejection: Box<Refused>,
     ) -> Result<(), Error> {
-        let (Some(own), Some(times)) = (&self.schedule, &self.times) else {
+        let (Some(own), Some(call)) = (&self.schedule, &self.prepared) else {
             return Err(Error::Refused(rejection));
         };
+        let times = call.times();
         let (record, name, at) = (record(guard).await?, guard.name(), utc(times.at_stamp_ms));
         if rejection.code == RefusedCode::Superseded && record.asked_stamp_ms < times.at_stamp_ms {
             rejection.message = format!(
@@ -231,7 +269,7 @@ impl Begin {
             rejection.message = unresolved(name, &record);
         } else if let Some(stored) = record.schedule {
             if check == ScheduleCheck::Same
-                && is_equivalent(own, &stored.expression, &stored.zone, times.at_stamp_ms)
+                && call.is_other_spelling_of(&stored.expression, &stored.zone)
             {
                 return Ok(());
             }
@@ -245,9 +283,4 @@ impl Begin {
         }
         Err(Error::Refused(rejection))
     }
-}
-
-fn utc(stamp_ms: u64) -> Timestamp {
-    let time = i64::try_from(stamp_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-    time.unwrap_or(Timestamp::MAX)
 }

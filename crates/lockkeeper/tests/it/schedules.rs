@@ -1,6 +1,7 @@
 //! Calendar schedules on every backend that has run-once jobs. Calls claim to have started days
 //! ago, which is equivalent to having waited that long.
 
+use std::fmt::Debug;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
@@ -8,10 +9,13 @@ use lockkeeper::views::{OnceState, Output};
 use lockkeeper::{Begun, Client, Error, RefusedCode, Schedule};
 use lockkeeper_test_support::etcd::Etcd;
 use lockkeeper_test_support::zookeeper::ZooKeeper;
+use parking_lot::Mutex;
+use tracing::field::Field;
+use tracing::{Event, Level, Metadata, Subscriber, span};
 
 use crate::real_servers::Node;
 
-fn code<T: std::fmt::Debug>(result: Result<T, Error>) -> RefusedCode {
+fn code<T: Debug>(result: Result<T, Error>) -> RefusedCode {
     match result {
         Err(Error::Refused(refused)) => refused.code,
         other => panic!("{other:?}"),
@@ -90,4 +94,71 @@ async fn each_scheduled_time_runs_once_on_etcd() {
 #[tokio::test]
 async fn each_scheduled_time_runs_once_on_zookeeper() {
     check_schedules(&ZooKeeper::start("", "-Dzookeeper.extendedTypesEnabled=true").url()).await;
+}
+
+/// The fields of the warnings about keys that start with `vector/`.
+static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+struct WarningRecorder;
+
+impl Subscriber for WarningRecorder {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        *metadata.level() == Level::WARN && metadata.target().starts_with("lockkeeper::once")
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let mut fields = Vec::new();
+        event.record(&mut |_: &Field, value: &dyn Debug| fields.push(format!("{value:?}")));
+        WARNINGS.lock().extend(Some(fields.join(" ")).filter(|text| text.contains("vector/")));
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+    fn enter(&self, _: &span::Id) {}
+    fn exit(&self, _: &span::Id) {}
+}
+
+/// The Java client has its own implementation, and is tested with the same file.
+#[tokio::test]
+async fn warnings_match_the_shared_test_vectors() {
+    tracing::subscriber::set_global_default(WarningRecorder).unwrap();
+    let node = Node::start().await;
+    let client = Client::connect(&node.url()).await.unwrap();
+    let time = |text: &str| SystemTime::from(text.parse::<jiff::Timestamp>().unwrap());
+    let lines = include_str!("../../../types/testdata/schedule-calls.txt").lines();
+    for (index, line) in lines.filter(|line| !line.starts_with('#')).enumerate() {
+        let columns: Vec<_> = line.split('|').collect();
+        let [expression, zone, delay, start, at, on_run, on_replay] = columns[..] else {
+            panic!("expected seven columns: {line}");
+        };
+        let expect = |part: &str| match &std::mem::take(&mut *WARNINGS.lock())[..] {
+            [] => assert_eq!(part, "-", "{line}"),
+            [text] => assert!(part != "-" && text.contains(part), "{line}: {text}"),
+            texts => panic!("{line}: {texts:?}"),
+        };
+        let delay = Duration::from_secs(delay.parse().unwrap());
+        let schedule = Schedule::in_zone(expression, zone).unwrap().with_start_delay(delay);
+        let call = |key, start| {
+            let request = client.once(format!("vector/{index}/{key}"));
+            request.schedule(schedule.clone()).started_at(time(start))
+        };
+        let run = async |request: lockkeeper::OnceRequest| {
+            let Ok(Begun::Now(attempt)) = request.begin::<u8>().await else { panic!("{line}") };
+            assert_eq!(attempt.scheduled_at(), Some(time(at)), "{line}");
+            attempt.done(&1).await.unwrap();
+        };
+        run(call("forced", start).force()).await;
+        run(call("replay", start).change_schedule()).await;
+        expect("-");
+        run(call("run", start)).await;
+        expect(on_run);
+        for part in [on_replay, "-"] {
+            assert!(matches!(call("replay", start).begin().await, Ok(Begun::Done(1))), "{line}");
+            expect(part);
+        }
+    }
 }

@@ -1,32 +1,49 @@
 //! Detects a `CRON_TZ` variable that contradicts the default zone of a schedule.
 //!
 //! cronie starts jobs in that zone, but Debian's cron only passes the variable on. Neither zone is
-//! therefore a safe default, and the wrong one skips runs or gives them the wrong date.
+//! therefore a safe default, and the wrong one skips runs or gives them the wrong date. A call that
+//! starts on time in the default zone is accepted, because it suggests that the scheduler uses it.
 
 use jiff::tz::TimeZone;
 
 use super::Schedule;
 use crate::error::Error;
 
+/// Describes how `CRON_TZ` contradicts the default zone of `schedule`, if it does.
+#[must_use]
+pub fn cron_tz_conflict(schedule: &Schedule) -> Option<&str> {
+    schedule.zone_conflict.as_deref()
+}
+
+/// Checks the zone of a request whose start does not show which zone the scheduler uses.
+///
+/// # Errors
+///
+/// [`Error::Config`] if `CRON_TZ` contradicts the default zone of `schedule`.
+pub fn require_certain_zone(schedule: &Schedule) -> Result<(), Error> {
+    cron_tz_conflict(schedule).map_or(Ok(()), |conflict| Err(Error::Config(conflict.to_owned())))
+}
+
 impl Schedule {
-    /// Fails unless the schedule has the same times from `now_ms` on in the zone `value`.
-    pub(super) fn check_cron_tz(&self, value: &str, now_ms: u64) -> Result<(), Error> {
+    /// Records a conflict unless the zone `value` gives the same times from `now_ms` on.
+    pub(super) fn with_cron_tz(self, value: &str, now_ms: u64) -> Self {
         let name = value.trim_matches(|c: char| c.is_whitespace() || matches!(c, '"' | '\''));
         let name = name.strip_prefix(':').unwrap_or(name);
         let name = name.rsplit_once("/zoneinfo/").map_or(name, |(_, name)| name);
         if name.is_empty() || name.eq_ignore_ascii_case(&self.zone_name) {
-            return Ok(());
+            return self;
         }
         let problem = match self.cron_zone(name).map(|zone| Self { zone, ..self.clone() }) {
-            Some(other) if self.has_times_of(&other, now_ms) => return Ok(()),
+            Some(other) if self.has_times_of(&other, now_ms) => return self,
             Some(_) => "gives the schedule other times than",
             None => "is not a known zone and may differ from",
         };
-        Err(Error::Config(format!(
+        let conflict = format!(
             "CRON_TZ is {value:?}, which {problem} the system's zone {}. Only some schedulers \
              obey CRON_TZ, so specify the zone that yours uses (--tz on the command line)",
             self.zone_name.escape_debug()
-        )))
+        );
+        Self { zone_conflict: Some(conflict.into()), ..self }
     }
 
     fn cron_zone(&self, name: &str) -> Option<TimeZone> {

@@ -1,5 +1,6 @@
 //! Calendar schedules in crontab syntax, and the scheduled times that they describe.
 
+mod call;
 mod cron_tz;
 mod fields;
 #[cfg(test)]
@@ -15,6 +16,8 @@ use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{Span, Timestamp};
 use lockkeeper_wire::native;
 
+pub use self::call::{Call, Warning, utc};
+pub use self::cron_tz::{cron_tz_conflict, require_certain_zone};
 pub use self::fields::Dialect;
 use self::fields::{Fields, split_prefixes};
 use crate::error::Error;
@@ -65,16 +68,20 @@ pub struct Schedule {
     zone: TimeZone,
     fields: Arc<Fields>,
     start_delay: Duration,
+    /// Describes how `CRON_TZ` contradicts the default zone, if it does.
+    zone_conflict: Option<Arc<str>>,
 }
 
 impl Schedule {
     /// Parses a schedule in the system's time zone, which comes from `TZ` or `/etc/localtime`.
     ///
+    /// Only some schedulers obey `CRON_TZ`. If that variable names a zone that is unknown or gives
+    /// the schedule different times, a call that starts at a scheduled time logs a warning. Any
+    /// other request fails with [`Error::Config`]. Use [`Schedule::in_zone`] in that case.
+    ///
     /// # Errors
     ///
-    /// [`Error::Config`] if the expression is invalid or never matches, if `TZ` is invalid, or if
-    /// `CRON_TZ` names a zone that is unknown or gives the schedule different times. Only some
-    /// schedulers obey `CRON_TZ`, so use [`Schedule::in_zone`] in that case.
+    /// [`Error::Config`] if the expression is invalid or never matches, or if `TZ` is invalid.
     pub fn new(expression: &str) -> Result<Self, Error> {
         if let (_, Some(zone), _) = split_prefixes(expression) {
             return Self::in_zone(expression, zone);
@@ -89,11 +96,9 @@ impl Schedule {
         let variable = variable.filter(|name| zone_named(name).is_ok());
         let name = zone.iana_name().or(variable.as_deref()).unwrap_or(UNNAMED_ZONE).to_owned();
         let schedule = Self::with_zone(expression, name, zone)?;
-        if let Some(value) = std::env::var_os("CRON_TZ") {
-            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-            schedule.check_cron_tz(&value.to_string_lossy(), millis(now))?;
-        }
-        Ok(schedule)
+        let Some(value) = std::env::var_os("CRON_TZ") else { return Ok(schedule) };
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        Ok(schedule.with_cron_tz(&value.to_string_lossy(), millis(now)))
     }
 
     /// Parses a schedule in the given time zone, such as `Europe/Berlin` or `UTC`.
@@ -128,7 +133,7 @@ impl Schedule {
             _ => text,
         };
         let (fields, start_delay) = (Arc::new(fields), Duration::ZERO);
-        Ok(Self { expression, zone_name, zone, fields, start_delay })
+        Ok(Self { expression, zone_name, zone, fields, start_delay, zone_conflict: None })
     }
 
     /// Declares that the scheduler starts each call up to `delay` after its scheduled time, for
@@ -163,7 +168,8 @@ impl Schedule {
     pub fn in_dialect(&self, dialect: Dialect) -> Option<Self> {
         let expression = format!("{dialect}: {}", split_prefixes(&self.expression).2);
         let other = Self::with_zone(&expression, self.zone_name.clone(), self.zone.clone());
-        Some(other.ok()?.with_start_delay(self.start_delay))
+        let Self { expression, fields, .. } = other.ok()?;
+        Some(Self { expression, fields, ..self.clone() })
     }
 
     /// Returns the first scheduled time after `time`.

@@ -206,10 +206,10 @@ fn times_match_the_shared_test_vectors() {
 }
 
 #[test]
-fn cron_tz_is_rejected_unless_it_gives_the_same_times() {
+fn cron_tz_conflicts_unless_it_gives_the_same_times() {
     let accepts = |expression, zone, value| {
         let schedule = Schedule::in_zone(expression, zone).unwrap();
-        schedule.check_cron_tz(value, ms("2027-01-01T00:00Z")).is_ok()
+        cron_tz_conflict(&schedule.with_cron_tz(value, ms("2027-01-01T00:00Z"))).is_none()
     };
     for value in ["", " ", "Etc/UTC", "utc", "GMT", "UTC0", "\"UTC\" ", ":UTC", "Local"] {
         assert!(accepts("0 3 * * *", "UTC", value), "{value}");
@@ -223,4 +223,42 @@ fn cron_tz_is_rejected_unless_it_gives_the_same_times() {
     }
     assert!(accepts("@hourly", "UTC", "Asia/Tokyo"));
     assert!(!accepts("@hourly", "UTC", "Asia/Kolkata"));
+}
+
+#[test]
+fn conflicting_cron_tz_allows_only_calls_that_start_on_time() {
+    let at_ms = ms("2027-01-04T03:00Z");
+    for (value, conflicts) in [("Asia/Tokyo", true), ("Berlin", true), ("Etc/UTC", false)] {
+        let parsed = Schedule::in_zone("0 3 * * *", "UTC").unwrap().with_cron_tz(value, at_ms);
+        for schedule in [parsed.in_dialect(Dialect::Kubernetes).unwrap(), parsed] {
+            for (start, delay_s, is_on_time) in [
+                ("02:59:29", 0, false),
+                ("02:59:30", 0, true),
+                ("03:05:00", 0, true),
+                ("03:05:01", 0, false),
+                ("03:15:00", 600, true),
+                ("18:00:00", 600, false),
+            ] {
+                let schedule = schedule.clone().with_start_delay(Duration::from_secs(delay_s));
+                let call = Call::new(&schedule, ms(&format!("2027-01-04T{start}Z")));
+                assert_eq!(call.is_ok(), is_on_time || !conflicts, "{value} {start}");
+            }
+            assert_eq!(Call::catch_up(&schedule, at_ms, at_ms).is_err(), conflicts);
+        }
+    }
+}
+
+#[test]
+fn catch_up_requires_a_past_scheduled_time() {
+    let schedule = Schedule::in_zone("0 3 * * *", "Europe/Berlin").unwrap();
+    let call = |time| Call::catch_up(&schedule, ms(time), ms("2027-01-04T02:00Z"));
+    assert!(call("2027-01-04T02:00Z").is_ok());
+    for (time, cause) in [
+        ("2027-01-05T02:00Z", "in the future"),
+        ("2027-01-03T01:59:59Z", "is not a time"),
+        ("2027-01-03T03:00Z", "2027-01-03 03:00 CET and 2027-01-04 03:00 CET"),
+    ] {
+        let error = call(time).unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
 }

@@ -13,21 +13,14 @@ use super::timing;
 use crate::args::{Global, Output, SetSchedule};
 use crate::connect::target::Target;
 use crate::output;
-use crate::output::exit::{Failure, Reason};
+use crate::output::exit::Failure;
 use crate::output::text::{self, Printable};
 
 /// The number of times in the preview.
 const PREVIEW: usize = 5;
 
 pub(super) async fn run(global: &Global, flags: &SetSchedule) -> Result<(), Failure> {
-    let missing = || Failure::new(Reason::Usage, "--schedule is required");
-    let (name, schedule) = (&*flags.name, timing::schedule(&flags.timing)?.ok_or_else(missing)?);
-    let next = schedule.time_after(SystemTime::now())?;
-    if schedule.time_after(next)?.duration_since(next).is_ok_and(|gap| gap < schedule.start_delay())
-    {
-        let what = "--start-delay is longer than the time between two scheduled times";
-        return Err(Failure::new(Reason::Usage, what));
-    }
+    let (name, schedule) = (&*flags.name, timing::schedule_to_store(&flags.timing)?);
     let client = Target::of(global)?.connect_for_query(global).await?;
     let before = client.admin().get_once(name).await?;
     let request = client.once(name).schedule(schedule.clone()).purpose("set-schedule");

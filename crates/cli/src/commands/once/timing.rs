@@ -1,22 +1,41 @@
-//! The schedule options of `once`, and the checks that a call's start fits its schedule.
+//! The schedule options of `once`, and the messages for a call that does not fit its schedule.
 
 use std::fs;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, civil};
 use lockkeeper::{Dialect, Error, Schedule};
+use lockkeeper_types::once::millis;
+use lockkeeper_types::schedule::{Call, Warning, cron_tz_conflict, require_certain_zone, utc};
 
 use crate::args::{self, ScheduleOptions};
 use crate::output::exit::{Failure, Reason};
 use crate::output::text::{self, Printable};
 
-/// A call that starts this long after its scheduled time and its start delay was probably not
-/// started by the scheduler, or the scheduler uses another zone.
-const LATE: Duration = Duration::from_secs(300);
+/// Parses the schedule of a call that starts now.
+pub(super) fn schedule(options: &ScheduleOptions) -> Result<Option<Schedule>, Failure> {
+    let started_ms = text::now_ms();
+    let Some(schedule) = parse(options)? else { return Ok(None) };
+    Call::new(&schedule, started_ms).map_err(usage)?;
+    Ok(Some(schedule))
+}
+
+/// Parses the schedule that `once set-schedule` stores.
+pub(super) fn schedule_to_store(options: &ScheduleOptions) -> Result<Schedule, Failure> {
+    let missing = || Failure::new(Reason::Usage, "--schedule is required");
+    let schedule = parse(options)?.ok_or_else(missing)?;
+    require_certain_zone(&schedule).map_err(usage)?;
+    let next = Call::new(&schedule, epoch_ms(schedule.time_after(SystemTime::now())?))?;
+    if next.run_warning() == Some(Warning::DelayTooLong) {
+        let what = "--start-delay is longer than the time between two scheduled times";
+        return Err(Failure::new(Reason::Usage, what));
+    }
+    Ok(schedule)
+}
 
 /// Parses `--schedule` with the options that modify it.
-pub(super) fn schedule(options: &ScheduleOptions) -> Result<Option<Schedule>, Failure> {
+fn parse(options: &ScheduleOptions) -> Result<Option<Schedule>, Failure> {
     let Some(expression) = &options.schedule else { return Ok(None) };
     let expression = match options.dialect {
         Some(args::Dialect::Cron) => format!("{}: {expression}", Dialect::Cron),
@@ -47,15 +66,15 @@ pub(super) fn missed_time(text: &str, schedule: &Schedule) -> Result<SystemTime,
     let invalid = |why: &str| Failure::new(Reason::Usage, format!("--at {text:?}: {why}"));
     let form = "expected a time such as \"2027-01-12 03:00\" or 2027-01-12T02:00:00Z";
     let time = SystemTime::from(time.ok_or_else(|| invalid(form))?);
-    let at = schedule.time_of(time).map_err(usage)?;
-    if at != time {
-        let [at, next] = [at, schedule.time_after(at).map_err(usage)?];
-        let [at, next] = [at, next].map(|time| text::scheduled_time(time, zone));
-        return Err(invalid(&format!(
-            "this is no scheduled time; the nearest are {at} and {next}"
-        )));
+    match Call::catch_up(schedule, epoch_ms(time), text::now_ms()) {
+        Ok(call) => Ok(utc(call.times().at_stamp_ms).into()),
+        Err(Error::Config(why)) => Err(invalid(&why)),
+        Err(error) => Err(error.into()),
     }
-    if time > SystemTime::now() { Err(invalid("the time is in the future")) } else { Ok(time) }
+}
+
+fn epoch_ms(time: SystemTime) -> u64 {
+    millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
 }
 
 /// Parses a time as messages print it, followed by `UTC` or by an abbreviation of `zone`.
@@ -78,56 +97,61 @@ pub(super) struct Start<'a> {
 impl Start<'_> {
     /// Returns the call's scheduled time if the call started too late to come from the scheduler.
     pub(super) fn late_for(self) -> Option<SystemTime> {
-        let at = self.schedule.time_of(self.time).ok()?;
-        let late = self.time.duration_since(at).ok()?;
-        (late > LATE.saturating_add(self.schedule.start_delay())).then_some(at)
+        self.call().filter(Call::is_late).map(|call| utc(call.times().at_stamp_ms).into())
     }
 
     /// Describes the mismatch if the start fits the schedule only under another scheduler's rules.
     pub(super) fn other_dialect(self) -> Option<String> {
-        let (at, own) = (self.late_for()?, self.schedule.dialect());
-        let dialect = if own == Dialect::Cron { Dialect::Kubernetes } else { Dialect::Cron };
-        let schedule = &self.schedule.in_dialect(dialect)?;
-        let other = schedule.time_of(self.time).ok().filter(|other| *other > at)?;
-        let is_on_time = Start { schedule, time: self.time }.late_for().is_none();
-        is_on_time.then(|| {
-            format!(
-                "{} is a scheduled time in the {dialect} dialect, but not in the {own} dialect \
-                 that this call uses; if that scheduler starts the job, add --dialect {dialect}, \
-                 and store it with `once set-schedule`",
-                text::scheduled_time(other, schedule.zone())
-            )
-        })
+        let Warning::OtherDialect { dialect, at_ms } = self.call()?.replay_warning()? else {
+            return None;
+        };
+        Some(format!(
+            "{} is a scheduled time in the {dialect} dialect, but not in the {} dialect that this \
+             call uses; if that scheduler starts the job, add --dialect {dialect}, and store it \
+             with `once set-schedule`",
+            self.show(at_ms),
+            self.schedule.dialect()
+        ))
     }
 
     /// Returns a warning if the run that this call starts may be for the wrong time.
     pub(super) fn warning(self) -> Option<String> {
-        let (schedule, zone) = (self.schedule, self.schedule.zone());
-        let at = schedule.time_of(self.time).ok()?;
-        let (shown, next) = (text::scheduled_time(at, zone), schedule.time_after(at).ok()?);
-        if next.duration_since(at).is_ok_and(|gap| gap < schedule.start_delay()) {
-            let what = "--start-delay is longer than the time until the next scheduled time, so \
-                        runs can be skipped";
-            return Some(what.to_owned());
-        }
-        if let Some(cause) = self.other_dialect() {
-            return Some(format!("this run is for the scheduled time {shown}: {cause}"));
-        }
-        // A scheduler in another zone would run every job in the last 10% before the next time.
-        let late = self.time.duration_since(self.late_for()?).ok()?;
-        let next = schedule.time_of(self.time + late / 9).ok().filter(|next| *next > at)?;
-        Some(format!(
-            "this run is for the scheduled time {shown}, not yet for {}; check that the scheduler \
-             uses this schedule and the zone {}",
-            text::scheduled_time(next, zone),
-            Printable(zone)
-        ))
+        let call = self.call()?;
+        let at = self.show(call.times().at_stamp_ms);
+        Some(match call.run_warning()? {
+            Warning::DelayTooLong => String::from(
+                "--start-delay is longer than the time until the next scheduled time, so runs can \
+                 be skipped",
+            ),
+            Warning::OtherDialect { .. } => {
+                format!("this run is for the scheduled time {at}: {}", self.other_dialect()?)
+            }
+            Warning::BeforeNextTime => format!(
+                "this run is for the scheduled time {at}, not yet for {}; check that the scheduler \
+                 uses this schedule and the zone {}",
+                self.show(call.times().next_stamp_ms),
+                Printable(self.schedule.zone())
+            ),
+            Warning::LateReplay => return None,
+        })
+    }
+
+    fn call(self) -> Option<Call> {
+        Call::new(self.schedule, epoch_ms(self.time)).ok()
+    }
+
+    fn show(self, time_ms: u64) -> String {
+        text::scheduled_time(utc(time_ms).into(), self.schedule.zone())
     }
 }
 
-/// Returns a warning if the schedule's zone comes from `TZ` and differs from `/etc/localtime`. cron
-/// passes a crontab's `TZ` to the job, but does not start the job by it.
+/// Returns a warning if the schedule's default zone contradicts `CRON_TZ`, or comes from `TZ` and
+/// differs from `/etc/localtime`. cron passes a crontab's `TZ` to the job, but does not start the
+/// job by it.
 pub(super) fn zone_warning(options: &ScheduleOptions, schedule: &Schedule) -> Option<String> {
+    if let Some(conflict) = cron_tz_conflict(schedule) {
+        return Some(conflict.to_owned());
+    }
     if options.tz.is_some() || options.schedule.as_ref()?.contains("TZ=") {
         return None;
     }
