@@ -136,6 +136,9 @@ pub struct BeginJob {
     pub schedule: Option<String>,
     /// The schedule's time zone, such as `Europe/Berlin`.
     pub tz: Option<String>,
+    /// The longest delay between a scheduled time and the call. The job becomes overdue this much
+    /// later. Requires `schedule`. The default is the key's stored delay.
+    pub start_delay_ms: Option<u64>,
     /// How long to keep the record and the result.
     pub keep_ms: Option<u64>,
     /// Run the job even if an earlier attempt was interrupted.
@@ -162,6 +165,9 @@ pub struct JobState {
     /// The stored result.
     #[cfg_attr(test, schemars(with = "Option<Value>"))]
     pub result: Option<Box<RawValue>>,
+    /// Signs that the scheduler uses another schedule, zone or dialect. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The outcome of an attempt. Repeating the request is safe.

@@ -317,6 +317,48 @@ fn scheduled_job_runs_once_for_equivalent_schedules() {
 }
 
 #[test]
+fn call_that_fits_only_the_other_dialect_warns_and_is_replayed() {
+    let server = Running::start();
+    let api = Api(&server, "");
+    // Kubernetes matches every day, and cron only a weekday that is 3 days away.
+    let day = jiff::Timestamp::now() + Duration::from_millis(72 * HOUR_MS);
+    let schedule = day.strftime("* * */2,2-30/2 * %w").to_string();
+    for runs in [true, false] {
+        let request = with(&api.request("job"), json!({ "schedule": schedule, "tz": "UTC" }));
+        let begun = api.ok("once/begin", &request);
+        assert_eq!(begun["run"], runs);
+        assert!(begun["warnings"][0].as_str().unwrap().contains("kubernetes dialect"), "{begun}");
+        if runs {
+            api.ok("once/end", &end(&request, &begun, "completed"));
+        }
+    }
+}
+
+#[test]
+fn start_delay_is_kept_unless_the_call_declares_one() {
+    let server = Running::start();
+    let api = Api(&server, "");
+    api.fails("once/begin", &with(&api.request("job"), json!({ "start_delay_ms": 1 })), INVALID);
+    let at = jiff::Timestamp::now() - Duration::from_millis(2 * HOUR_MS);
+    let job = json!({ "schedule": at.strftime("%M %H * * *").to_string(), "tz": "UTC" });
+    let delays = [None, Some(0), Some(HOUR_MS), Some(3 * HOUR_MS), Some(u64::MAX)];
+    for (stored, declared) in delays.into_iter().flat_map(|first| delays.map(|it| (first, it))) {
+        let request = |delay: Option<u64>| {
+            let request = with(&api.request(&format!("{stored:?}/{declared:?}")), job.clone());
+            with(&request, json!({ "start_delay_ms": delay, "again": true }))
+        };
+        let (first, retry) = (request(stored), request(declared));
+        api.ok("once/end", &end(&first, &api.ok("once/begin", &first), "failed"));
+        let (begun, delay_ms) = (api.ok("once/begin", &retry), declared.or(stored).unwrap_or(0));
+        assert_eq!(begun.get("warnings").is_some(), delay_ms > 24 * HOUR_MS, "{retry}");
+        assert_eq!(api.ok("once/begin", &retry)["token"], begun["token"]);
+        api.ok("once/end", &end(&retry, &begun, "completed"));
+        let replay = api.ok("once/begin", &request(None));
+        assert_eq!(replay.get("warnings").is_some(), delay_ms < 2 * HOUR_MS, "{retry}");
+    }
+}
+
+#[test]
 fn call_belongs_to_the_interval_in_which_its_handle_was_opened() {
     let server = Running::start();
     let api = Api(&server, "");

@@ -31,6 +31,7 @@ mod handle;
 mod lease;
 mod once;
 mod queue;
+mod scheduled;
 
 const ACQUIRE: Number = Number(1);
 const BEGIN: Number = Number(2);

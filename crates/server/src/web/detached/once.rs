@@ -1,17 +1,13 @@
 //! Starts run-once jobs under a detached lock, and records their outcomes.
 
-use std::sync::Arc;
-
 use hyper::StatusCode;
 use lockkeeper_api::detached::{BeginJob, EndJob, JobState, Outcome, Recorded};
 use lockkeeper_api::text::rfc3339;
 use lockkeeper_core::{
-    Again, Begin, Begun, Calendar, End, Mode, ONCE_RESULT_BYTES_MAX, OnceStatus, OnceView, Output,
-    Refusal, Reply, Request, Right, RunKind, RunOutcome, Schedule, ScheduleCheck, ScheduledTimes,
-    Stamp, StateMachine, Token,
+    Again, Begin, Begun, End, Mode, ONCE_RESULT_BYTES_MAX, OnceStatus, OnceView, Output, Refusal,
+    Reply, Request, Right, RunOutcome, Schedule, Stamp, StateMachine, Token,
 };
 use lockkeeper_types::once::digest;
-use lockkeeper_types::schedule::{self, is_equivalent, times_around};
 
 use super::handle::{Handle, lock_of};
 use super::queue::{Wanted, progress};
@@ -41,17 +37,19 @@ impl Call<'_> {
         }
         // Every repetition of the call must belong to the same scheduled time or interval.
         let opened = session.ok_or_else(Failure::lost)?.opened;
-        let kind = self.run_kind(job, opened).await?;
+        let schedule = self.schedule(job, opened).await?;
         let token = self.wait_for_grant(&handle, &wanted).await?;
+        let prepared = self.prepare(job, schedule, opened).await?;
         let now = Stamp(self.server.clock.wall_ms());
         (begin.schedule.asked, begin.schedule.now) = (opened.min(now), now);
-        let request = match kind {
+        let request = match prepared.kind {
             Some(kind) => Request::BeginRun { acquire: ACQUIRE, begin, kind },
             None => Request::BeginOnce { acquire: ACQUIRE, begin },
         };
         let ended = match self.execute_checked(&handle.request(BEGIN, request)).await? {
             Reply::Begun(Begun::Now { interrupted }) => {
-                return self.start_attempt(&handle, (token, ttl_ms), &interrupted).await;
+                let started = self.start_attempt(&handle, (token, ttl_ms), &interrupted).await?;
+                return Ok(JobState { warnings: Vec::from_iter(prepared.run_warning), ..started });
             }
             Reply::Begun(Begun::Interrupted { attempts, .. }) => {
                 Err(Failure::interrupted(name, numbers(&attempts)))
@@ -62,7 +60,7 @@ impl Call<'_> {
             _ => self.state(|state| completed(state, name)).ok_or_else(Failure::lost),
         };
         self.close(&handle).await?;
-        ended
+        Ok(JobState { warnings: Vec::from_iter(prepared.replay_warning), ..ended? })
     }
 
     fn parameters<'a>(&self, job: &BeginJob, input: &'a [u8]) -> Result<Begin<'a>> {
@@ -71,6 +69,9 @@ impl Call<'_> {
         }
         if job.schedule.is_some() && job.every_ms.is_some() {
             return Err(Error::bad_request("a job cannot have both every_ms and a schedule").into());
+        }
+        if job.schedule.is_none() && job.start_delay_ms.is_some() {
+            return Err(Error::bad_request("start_delay_ms requires a schedule").into());
         }
         if job.every_ms == Some(0) || job.keep_ms == Some(0) {
             return Err(Error::bad_request("every_ms and keep_ms cannot be 0; omit them").into());
@@ -93,33 +94,6 @@ impl Call<'_> {
         Ok(self.state(|state| completed(state, name).filter(|_| state.is_replay(name, begin))))
     }
 
-    /// Determines the scheduled time of a call whose handle was opened at `opened`.
-    async fn run_kind(&self, job: &BeginJob, opened: Stamp) -> Result<Option<RunKind>> {
-        let Some((expression, zone)) = job.schedule.clone().zip(job.tz.clone()) else {
-            return Ok(None);
-        };
-        let stored = self.state(|state| state.once(&job.name)?.calendar);
-        let kind = self.node.run_blocking(move || {
-            let schedule = schedule::Schedule::in_zone(&expression, &zone)?;
-            let own = times_around(&schedule, opened.0)?;
-            let is_rewritten = stored.is_some_and(|it| {
-                (&*it.expression, &*it.zone) != (&*own.expression, &*own.zone)
-                    && is_equivalent(&schedule, &it.expression, &it.zone, own.at_stamp_ms)
-            });
-            let times = ScheduledTimes {
-                previous: Stamp(own.previous_stamp_ms),
-                at: Stamp(own.at_stamp_ms),
-                next: Stamp(own.next_stamp_ms),
-                after_next: Stamp(own.after_next_stamp_ms),
-            };
-            let calendar =
-                Calendar { expression: own.expression.into(), zone: own.zone.into(), times };
-            let check = if is_rewritten { ScheduleCheck::Equivalent } else { ScheduleCheck::Same };
-            Ok::<_, lockkeeper_types::error::Error>(RunKind::Scheduled(Arc::new(calendar), check))
-        });
-        Ok(Some(kind.await?.map_err(|error| Error::bad_request(error.to_string()))?))
-    }
-
     async fn start_attempt(
         &self,
         handle: &Handle,
@@ -140,6 +114,7 @@ impl Call<'_> {
             scheduled_at: scheduled_at(&run.ok_or_else(Failure::lost)?),
             has_result: false,
             result: None,
+            warnings: Vec::new(),
         })
     }
 
@@ -215,6 +190,7 @@ fn completed(state: &StateMachine, name: &str) -> Option<JobState> {
         scheduled_at: scheduled_at(&job),
         has_result: result.is_some(),
         result,
+        warnings: Vec::new(),
     })
 }
 

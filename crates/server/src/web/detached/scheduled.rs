@@ -1,0 +1,79 @@
+//! Converts the schedule of an HTTP call to the state machine's request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockkeeper_api::detached::BeginJob;
+use lockkeeper_core::{Calendar, FeatureLevel, RunKind, ScheduleCheck, ScheduledTimes, Stamp};
+use lockkeeper_types::schedule::{self, Schedule};
+
+use super::{Call, Result};
+use crate::inspect::Error;
+
+/// The kind of a call's run and its possible warnings. The default is a call without a schedule.
+#[derive(Default)]
+pub(super) struct Prepared {
+    pub(super) kind: Option<RunKind>,
+    pub(super) run_warning: Option<String>,
+    pub(super) replay_warning: Option<String>,
+}
+
+impl Call<'_> {
+    /// Validates the schedule of a call whose handle was opened at `opened`.
+    pub(super) async fn schedule(&self, job: &BeginJob, opened: Stamp) -> Result<Option<Schedule>> {
+        let Some((expression, zone)) = job.schedule.clone().zip(job.tz.clone()) else {
+            return Ok(None);
+        };
+        let parsed = self.node.run_blocking(move || {
+            let schedule = Schedule::in_zone(&expression, &zone)?;
+            schedule::Call::new(&schedule, opened.0).map(|_| Some(schedule))
+        });
+        Ok(parsed.await?.map_err(|error| Error::bad_request(error.to_string()))?)
+    }
+
+    /// Compares a call with the key's record. The call must hold the key's lock, because an earlier
+    /// waiter can change the stored schedule and its start delay.
+    pub(super) async fn prepare(
+        &self,
+        job: &BeginJob,
+        schedule: Option<Schedule>,
+        opened: Stamp,
+    ) -> Result<Prepared> {
+        let Some(schedule) = schedule else { return Ok(Prepared::default()) };
+        let (record, level) = self.state(|state| (state.once(&job.name), state.feature_level()));
+        let (stored, stored_ms) =
+            record.and_then(|it| Some((it.calendar?, it.start_delay_ms))).unzip();
+        let delay = Duration::from_millis(job.start_delay_ms.or(stored_ms).unwrap_or(0));
+        let prepared = self.node.run_blocking(move || {
+            schedule::Call::new(&schedule.with_start_delay(delay), opened.0).map(|call| Prepared {
+                kind: Some(run_kind(&call, stored.as_ref(), level)),
+                run_warning: call.run_warning().map(|it| call.describe(it)),
+                replay_warning: call.replay_warning().map(|it| call.describe(it)),
+            })
+        });
+        Ok(prepared.await?.map_err(|error| Error::bad_request(error.to_string()))?)
+    }
+}
+
+fn run_kind(call: &schedule::Call, stored: Option<&Calendar>, level: FeatureLevel) -> RunKind {
+    let own = call.times();
+    let times = ScheduledTimes {
+        previous: Stamp(own.previous_stamp_ms),
+        at: Stamp(own.at_stamp_ms),
+        next: Stamp(own.next_stamp_ms),
+        after_next: Stamp(own.after_next_stamp_ms),
+    };
+    let (expression, zone) = (own.expression.as_str().into(), own.zone.as_str().into());
+    let calendar = Arc::new(Calendar { expression, zone, times });
+    let check = match stored {
+        Some(it) if call.is_other_spelling_of(&it.expression, &it.zone) => {
+            ScheduleCheck::Equivalent
+        }
+        _ => ScheduleCheck::Same,
+    };
+    if own.start_delay_ms > 0 && level >= FeatureLevel::SCHEDULE_TRACKING {
+        RunKind::Delayed { calendar, check, start_delay_ms: own.start_delay_ms }
+    } else {
+        RunKind::Scheduled(calendar, check)
+    }
+}
