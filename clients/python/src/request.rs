@@ -87,6 +87,7 @@ pub(crate) struct OnceOptions {
     keep: Option<f64>,
     schedule: Option<String>,
     tz: Option<String>,
+    start_delay: Option<f64>,
     change_schedule: bool,
     force: bool,
     repeat_interrupted: bool,
@@ -112,10 +113,12 @@ impl OnceOptions {
             request = request.keep(duration(keep));
         }
         if let Some(expression) = &self.schedule {
-            request = request.schedule(match &self.tz {
+            let schedule = match &self.tz {
                 Some(zone) => Schedule::in_zone(expression, zone)?,
                 None => Schedule::new(expression)?,
-            });
+            };
+            let delay = self.start_delay.map_or(Duration::ZERO, duration);
+            request = request.schedule(schedule.with_start_delay(delay));
         }
         if self.change_schedule {
             request = request.change_schedule();

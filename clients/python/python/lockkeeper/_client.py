@@ -121,6 +121,7 @@ class Client(BaseClient):
         keep: Duration | None = None,
         schedule: str | None = None,
         tz: str | ZoneInfo | None = None,
+        start_delay: Duration | None = None,
         change_schedule: bool = False,
         force: bool = False,
         repeat_interrupted: bool = False,
@@ -136,10 +137,11 @@ class Client(BaseClient):
         A later request with a different `input` raises `InputMismatch`. `keep` sets how long the
         record is retained. `force` makes an extra run, whose result is not stored.
         `repeat_interrupted` retries an interrupted run, so its work may be done twice.
+        `start_delay` is the longest delay between a scheduled time and the call.
         """
         options = once_options(
-            key, input, every, keep, schedule, tz, change_schedule, force, repeat_interrupted,
-            timeout, purpose, max_hold,
+            key, input, every, keep, schedule, tz, start_delay, change_schedule, force,
+            repeat_interrupted, timeout, purpose, max_hold,
         )  # fmt: skip
         return OnceRequest(self, options, on_wait, cancel, warn_in_transaction)
 

@@ -59,6 +59,7 @@ class OnceOptions(RequestOptions, total=False):
     keep: Duration | None
     schedule: str | None
     tz: str | ZoneInfo | None
+    start_delay: Duration | None
     change_schedule: bool
     repeat_interrupted: bool
 

@@ -102,6 +102,7 @@ def once_options(
     keep: Duration | None,
     schedule: str | None,
     tz: str | ZoneInfo | None,
+    start_delay: Duration | None,
     change_schedule: bool,
     force: bool,
     repeat_interrupted: bool,
@@ -109,8 +110,8 @@ def once_options(
     purpose: str,
     max_hold: Duration | None,
 ) -> dict[str, Any]:
-    if schedule is None and (tz is not None or change_schedule):
-        raise InvalidArgument("tz and change_schedule require a schedule")
+    if schedule is None and (tz is not None or start_delay is not None or change_schedule):
+        raise InvalidArgument("tz, start_delay and change_schedule require a schedule")
     return {
         "key": text("the key", key),
         "input": [] if input is NO_INPUT else [plain_input(input)],
@@ -118,6 +119,7 @@ def once_options(
         "keep": seconds("keep", keep),
         "schedule": None if schedule is None else text("schedule", schedule),
         "tz": None if tz is None else text("tz", tz.key if isinstance(tz, ZoneInfo) else tz),
+        "start_delay": seconds("start_delay", start_delay),
         "change_schedule": bool(change_schedule),
         "force": bool(force),
         "repeat_interrupted": bool(repeat_interrupted),
