@@ -89,6 +89,15 @@ final class Background {
         execute(new LogEntry(level, message));
     }
 
+    /** Logs on the caller's thread, so that the message is not lost if the JVM exits next. */
+    static void logNow(System.Logger.Level level, String message) {
+        try {
+            LOGGER.log(level, message);
+        } catch (RuntimeException ignored) {
+            // A failing log handler must not interrupt a job.
+        }
+    }
+
     /**
      * Replaces a lambda in code that reports a loss. A lambda is linked on first use, and stays
      * unusable if a full heap fails that step.

@@ -22,13 +22,16 @@ final class CronExpression {
     /** Whether a date must match both day fields, because one of them is unrestricted. */
     private final boolean needsBothDays;
     private final boolean followsClock;
+    private final boolean isKubernetes;
+    /** The five fields, without a prefix. */
+    private final String text;
 
     /** Parses an expression whose fields are separated by single spaces. */
     CronExpression(String expression) {
         Matcher prefix = DIALECT.matcher(expression.toUpperCase(Locale.ROOT));
         String dialect = prefix.lookingAt() ? prefix.group(1) : null;
-        String text = expand(prefix.replaceFirst(""));
-        boolean isKubernetes = dialect == null
+        text = expand(prefix.replaceFirst(""));
+        isKubernetes = dialect == null
                 ? Stream.of(text.split("[ ,]", -1)).anyMatch(CronField::isOfKubernetes)
                 : "KUBERNETES".equals(dialect);
         String[] fields = text.split(" ");
@@ -78,6 +81,15 @@ final class CronExpression {
         boolean isWeekday = weekdays.get(date.getDayOfWeek().getValue() % 7);
         boolean matches = needsBothDays ? isDay && isWeekday : isDay || isWeekday;
         return matches && months.get(date.getMonthValue()) ? times : List.of();
+    }
+
+    /** Returns the name of the dialect that this expression does not use. */
+    String otherDialect() {
+        return isKubernetes ? "cron" : "kubernetes";
+    }
+
+    String text() {
+        return text;
     }
 
     /** Returns whether the times follow the wall clock through a daylight saving change. */

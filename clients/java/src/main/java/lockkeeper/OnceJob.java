@@ -7,13 +7,13 @@ import java.util.concurrent.CompletableFuture;
  * The parameters of one run-once call, and the BeginOnce exchange.
  *
  * @param schedule the schedule, or null
- * @param times the call's scheduled time, or null without a schedule
+ * @param scheduled the call's start and scheduled time, or null without a schedule
  * @param requestedAt when the call started, on the client's {@link BootClock}
  * @param clockOffsetMs the correction of the wall clock
  * @param isRegistration whether the call only stores the schedule
  */
 record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedule schedule,
-        Schedule.Times times, ScheduleCheck check, long requestedAt, long clockOffsetMs,
+        ScheduledCall scheduled, ScheduleCheck check, long requestedAt, long clockOffsetMs,
         boolean isRegistration) {
     private static final int STALE_RETRIES_MAX = 8;
 
@@ -36,6 +36,18 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
         }
     }
 
+    /** Returns the call's scheduled time and its neighbours, or null without a schedule. */
+    Schedule.Times times() {
+        return scheduled == null ? null : scheduled.times();
+    }
+
+    /** Logs a warning if the call should come from a scheduler, but does not fit its schedule. */
+    void warn(String name, boolean isReplay) {
+        if (scheduled != null && !isExtra && !isRegistration && check != ScheduleCheck.REPLACE) {
+            scheduled.warn(name, isReplay);
+        }
+    }
+
     /** Returns the start that the acquire request carries, which only a one-time job has. */
     JobStart start(BootClock clock, Again again) {
         long nowMs = clock.wallMillis();
@@ -45,8 +57,8 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
 
     /** Returns a new attempt's scheduled time, or null. A retry keeps the interrupted run's. */
     Instant scheduledAt(Hold hold, boolean isRetry) throws InterruptedException {
-        if (times != null) {
-            return Instant.ofEpochMilli(times.atMs());
+        if (scheduled != null) {
+            return Instant.ofEpochMilli(times().atMs());
         }
         if (!isRetry || isExtra) {
             return null;
@@ -87,7 +99,7 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
             // A request that was delayed has a stale timestamp, although the clocks agree.
             boolean isStale = Failure.isRefusal(response, Response.Refused.CLOCKS_DIFFER)
                 && (System.nanoTime() - sent) / 1_000_000 > everyMs / 20;
-            if (times != null && Failure.isRefusal(response, Response.Refused.OTHER_SCHEDULE)) {
+            if (scheduled != null && Failure.isRefusal(response, Response.Refused.OTHER_SCHEDULE)) {
                 requireEquivalentSchedule(hold, current, (Response.Refused) response);
                 current = ScheduleCheck.EQUIVALENT;
             } else if (!isStale || ++staleRetries > STALE_RETRIES_MAX) {
@@ -125,7 +137,7 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
                 + " was interrupted; resolve it with the old schedule before you change it";
         } else if (!stored.expression().isEmpty()) {
             if (current == ScheduleCheck.SAME
-                    && schedule.isEquivalentTo(stored.expression(), stored.zone(), times.atMs())) {
+                    && scheduled.isOtherSpellingOf(stored.expression(), stored.zone())) {
                 return;
             }
             why = hold.name + " has the schedule \"" + stored.expression() + "\" (" + stored.zone()

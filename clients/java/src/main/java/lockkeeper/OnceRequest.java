@@ -97,7 +97,8 @@ public final class OnceRequest {
     /**
      * Runs the job once for each time of {@code schedule}. A call belongs to the latest scheduled
      * time at its start. It fails with {@code LK-OTHER-SCHEDULE} if the key's schedule has other
-     * times, and with {@code LK-SUPERSEDED} if a later scheduled time has already started.
+     * times, and with {@code LK-SUPERSEDED} if a later scheduled time has already started. It logs
+     * a warning if its start suggests that the scheduler uses another schedule, zone or dialect.
      */
     public OnceRequest schedule(Schedule schedule) {
         return new OnceRequest(this, next -> next.schedule = Objects.requireNonNull(schedule));
@@ -230,8 +231,12 @@ public final class OnceRequest {
         Instant now =
             Objects.requireNonNullElse(options.startedAt, Instant.ofEpochMilli(wallMillis()));
         OnceRequest once = startedAt(now).timeout(Duration.ZERO);
-        Begun<Void> begun = new SkippingStart(options.lock, once.job().times().atMs(),
+        OnceJob job = once.job();
+        Begun<Void> begun = new SkippingStart(options.lock, job.times().atMs(),
             options.timeout, () -> once.start(Void.class)).await();
+        if (begun instanceof Begun.Done) {
+            job.warn(options.lock.name(), true);
+        }
         return finish(begun, work);
     }
 
@@ -359,6 +364,9 @@ public final class OnceRequest {
             // All unresolved attempts came from this call, and did no work.
             begun = job.begin(hold, OnceJob.Again.SETTLED, timeLeft(start));
         }
+        if (begun.state() != Response.Begun.INTERRUPTED) {
+            job.warn(hold.name, begun.state() == Response.Begun.DONE);
+        }
         List<Long> attempts = begun.attempts().stream().filter(it -> !own.contains(it)).toList();
         Function<T, Json.Encoded> encoder = result -> json.encode(hold.name, result, type);
         return switch (begun.state()) {
@@ -385,24 +393,24 @@ public final class OnceRequest {
     }
 
     private OnceJob job() {
-        Schedule.Times times = null;
+        ScheduledCall scheduled = null;
         long everyMs = options.everyMs;
         if (options.schedule != null) {
             if (everyMs > 0) {
                 throw new ConfigException("a job cannot have both an interval and a schedule");
             }
             try {
-                times = options.schedule.timesAt(options.startedAt == null ? wallMillis()
-                    : Math.max(0, options.startedAt.toEpochMilli()));
+                scheduled = new ScheduledCall(options.schedule, options.startedAt == null
+                    ? wallMillis() : Math.max(0, options.startedAt.toEpochMilli()));
             } catch (IllegalArgumentException | ArithmeticException error) {
                 throw new ConfigException("cannot evaluate the schedule: " + error.getMessage());
             }
-            everyMs = times.nextMs() - times.atMs();
+            everyMs = scheduled.times().nextMs() - scheduled.times().atMs();
         } else if (options.check == OnceJob.ScheduleCheck.REPLACE) {
             throw new ConfigException("changeSchedule() requires a schedule");
         }
         return new OnceJob(options.input, everyMs, options.keepMs, options.isExtra,
-            options.schedule, times, options.check, clock.now(), options.clockOffsetMs,
+            options.schedule, scheduled, options.check, clock.now(), options.clockOffsetMs,
             options.isRegistration);
     }
 

@@ -166,6 +166,16 @@ public final class Schedule {
         return "\"" + expression + "\" (" + zoneName + ")";
     }
 
+    /** Returns the parsed expression, or null if the caller evaluates the schedule itself. */
+    CronExpression cron() {
+        return cron;
+    }
+
+    /** Returns the earliest start of a call that belongs to the scheduled time {@code atMs}. */
+    static long earliestMs(long previousMs, long atMs) {
+        return atMs - Math.min(EARLY_MS_MAX, (atMs - previousMs) / 10);
+    }
+
     long startDelayMs() {
         return startDelayMs;
     }
@@ -224,8 +234,7 @@ public final class Schedule {
             int found = Arrays.binarySearch(times, wallMs);
             int at = found >= 0 ? found : -found - 2;
             if (at >= 1 && at + 3 < times.length) {
-                long earlyMs = Math.min(EARLY_MS_MAX, (times[at + 1] - times[at]) / 10);
-                if (wallMs >= times[at + 1] - earlyMs) {
+                if (wallMs >= earliestMs(times[at], times[at + 1])) {
                     at++;
                 }
                 return Optional.of(
