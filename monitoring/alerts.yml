@@ -291,9 +291,9 @@ groups:
         annotations:
           summary: '{{ or $labels.key "A run-once job" }} failed or was interrupted'
           description: >-
-            Run `lockkeeper once show KEY` to see how the run ended, and `lockkeeper explain` for
-            the next steps. If the work was done, use `lockkeeper once mark-completed KEY`. After a
-            restore, this alert also names jobs whose state is unknown, which may have completed.
+            Run `lockkeeper once show KEY` to see how the run ended, and `lockkeeper once check KEY`
+            for the commands that repair it. After a restore, this alert also names jobs
+            whose state is unknown, which may have completed.
 
       - alert: LockkeeperRunOverdue
         expr: |
@@ -328,6 +328,20 @@ groups:
           description: >-
             Run `lockkeeper explain KEY` to find its host, and check whether it is stuck. If such
             runs are normal, add the key to the long_holds_expected setting.
+
+      - alert: LockkeeperRunUnrepaired
+        expr: |
+          max by (job, key) (
+            lockkeeper_job_problems{cause="unrepaired"}
+              and on (job, instance) max_over_time(lockkeeper_ready[2m]) == 1
+          ) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ or $labels.key "A run-once job" }} has earlier runs that never completed'
+          description: >-
+            Run `lockkeeper once check KEY`, and retry each listed time or mark it as completed.
+            Otherwise, the alert ends after 7 days or 20 runs.
 
       - alert: LockkeeperOnceNeedsTrust
         expr: |

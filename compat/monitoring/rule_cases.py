@@ -254,5 +254,6 @@ CASES = [
     *job_cases("RunInterrupted", "interrupted"),
     *job_cases("RunOverdue", "overdue"),
     *job_cases("RunTooLong", "long_run"),
+    *job_cases("RunUnrepaired", "unrepaired"),
     *gauge_cases("OnceNeedsTrust", "once_needs_trust"),
 ]

@@ -33,8 +33,8 @@ pub struct Problem {
     /// One of `no_quorum`, `restore_grace`, `disk_full`, `restore_gap`, `deadlock`, `long_hold`,
     /// `blocked`, `name_collision`, `interrupted`, `overdue`, `unresponsive`, `revoked`,
     /// `writes_stalled`, `store_filling`, `server_down`, `certificate_expired`,
-    /// `certificate_expiring`, `no_member_list`, `long_run`, `long_wait`, `server_unfit` and
-    /// `clock_skew`.
+    /// `certificate_expiring`, `no_member_list`, `long_run`, `long_wait`, `server_unfit`,
+    /// `clock_skew` and `unrepaired`.
     pub cause: String,
     /// False if the problem will end by itself.
     pub needs_action: bool,
@@ -50,6 +50,9 @@ pub struct Problem {
     pub advice: String,
     /// The arguments of a suggested `lockkeeper` command. Empty if there is none.
     pub command: Vec<String>,
+    /// The arguments of the commands that can repair a job. `CMD` stands for the job's command.
+    #[serde(default)]
+    pub repairs: Vec<Vec<String>>,
     /// The number of waiters that the problem blocks, directly or through other locks.
     pub blocked_count: u32,
     /// The wait chain: the holder of each lock waits for the next lock. For a name collision, the

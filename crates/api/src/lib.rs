@@ -10,7 +10,7 @@ mod action;
 pub mod detached;
 mod explain;
 mod history;
-mod job_times;
+pub mod jobs;
 #[cfg(test)]
 mod openapi;
 mod restore;
@@ -20,7 +20,7 @@ pub mod text;
 pub use action::{EndSession, Error, ErrorDetails, Preview, Unlock};
 pub use explain::{Explanation, Link, Problem};
 pub use history::{Gap, History, HistoryEntry, Time};
-pub use job_times::{RecentTime, recent_times};
+pub use jobs::{RecentTime, recent_times};
 pub use restore::RestorePeriod;
 pub use state::*;
 

@@ -2,7 +2,7 @@
 
 use lockkeeper_types::views::{self, OnceState};
 
-use crate::{Once, ms};
+use crate::ms;
 
 /// How long before its scheduled time a run can start, at most.
 const EARLY_MS_MAX: u64 = 30_000;
@@ -61,13 +61,4 @@ impl RestorePeriod {
 /// Returns the shortest time between two runs of a key that has an interval.
 fn spacing_ms(key: &views::Once) -> Option<u64> {
     key.every.map(|every| ms(every) - ms(every) / 10)
-}
-
-impl Once {
-    /// Converts a key's record, and sets `doubt` if a restore may have lost a later state.
-    #[must_use]
-    pub fn new(key: &views::Once, restore: Option<RestorePeriod>) -> Self {
-        let restore = restore.filter(|restore| restore.may_hide_run_of(key));
-        Self { doubt: restore.map(|it| (it.since_ms, it.until_ms).into()), ..key.into() }
-    }
 }

@@ -250,6 +250,11 @@ pub struct Once {
     pub recent_times: Vec<RecentTime>,
     /// Set if the state comes from a backup and the job may have run again before the restore.
     pub doubt: Option<RestoreGap>,
+    /// Why the job needs attention: any of `unknown`, `interrupted`, `overdue`, `hung` and
+    /// `unrepaired`.
+    pub problems: Vec<&'static str>,
+    /// The state and the problems in a few words. The text may change.
+    pub summary: String,
 }
 
 /// The schedule of a run-once key.
@@ -288,12 +293,15 @@ pub struct PastRun {
     pub is_forced: bool,
     /// Whether the run was made later for a missed time, with `--at`.
     pub is_catch_up: bool,
+    /// Whether the run was marked as completed, so that `done` is not the end of its work.
+    pub is_marked: bool,
 }
 
 impl Once {
-    /// Formats the state of the latest run.
-    pub fn describe(&self) -> String {
-        run_state(parse_state(self.state), self.exit_code)
+    /// Converts a job to an entry of a list, which has no history.
+    #[must_use]
+    pub fn listed(health: &crate::jobs::JobHealth) -> Self {
+        Self { runs: Vec::new(), ..health.into() }
     }
 }
 
@@ -370,6 +378,8 @@ impl From<&views::Once> for Once {
             runs: once.history.iter().map(Into::into).collect(),
             recent_times: Vec::new(),
             doubt: None,
+            problems: Vec::new(),
+            summary: run_state(once.state, once.failed),
         }
     }
 }
@@ -386,6 +396,7 @@ impl From<&views::PastRun> for PastRun {
             exit_code: run.failed,
             is_forced: run.is_forced,
             is_catch_up: run.is_catch_up,
+            is_marked: run.is_marked,
         }
     }
 }

@@ -1,37 +1,13 @@
 //! Formats names, clients, commands and durations for people.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::time::Duration;
 
 use jiff::Timestamp;
+pub use lockkeeper_types::printable::{Printable, is_printable};
 use lockkeeper_types::views::OnceState;
 
 use crate::{HistoryEntry, Holder, Owner, Session, Waiter};
-
-/// Displays untrusted text safely, by escaping control characters and bidirectional
-/// formatting characters.
-#[derive(Debug)]
-pub struct Printable<'a>(pub &'a str);
-
-impl fmt::Display for Printable<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for c in self.0.chars() {
-            if is_printable(c) {
-                f.write_char(c)?;
-            } else {
-                write!(f, "{}", c.escape_default())?;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Returns whether a character can be printed to a terminal without escaping.
-pub fn is_printable(c: char) -> bool {
-    let is_bidi_control =
-        matches!(c, '\u{200e}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    !c.is_control() && !is_bidi_control
-}
 
 /// Displays a string as one word of a POSIX shell, using only printable characters.
 ///
@@ -135,7 +111,7 @@ pub const fn run_word(state: OnceState, exit_code: Option<i32>) -> &'static str 
 pub fn run_state(state: OnceState, exit_code: Option<i32>) -> String {
     let word = run_word(state, exit_code);
     match exit_code {
-        Some(..0) => format!("{word} (stopped)"),
+        Some(..0) => format!("{word} (stopped or failed)"),
         Some(code) => format!("{word} (exit code {code})"),
         None => word.to_owned(),
     }

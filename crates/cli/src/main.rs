@@ -28,7 +28,7 @@ use std::{env, fs};
 use clap::CommandFactory;
 use clap::error::{ContextKind, ErrorKind};
 
-use crate::args::{Cli, Command};
+use crate::args::{Cli, Command, OnceCommand};
 use crate::commands::inspect::{explain, history, ls, session, watch, who};
 use crate::commands::server::{as_etcd, embedded};
 use crate::commands::{
@@ -106,6 +106,7 @@ fn run(cli: Cli, fds: Option<SupervisorFds>) -> Result<u8, Failure> {
             Command::Sem(flags) => hold(flags.into()).await,
             Command::Rw(flags) => hold(flags.into()).await,
             Command::Once(flags) => match flags.command {
+                Some(OnceCommand::Retry(retry)) => hold(retry.into()).await,
                 Some(command) => once::admin::run(&global, command).await,
                 None => hold((*flags).try_into()?).await,
             },
@@ -148,7 +149,7 @@ fn completion(shell: clap_complete::Shell) -> Result<u8, Failure> {
 
 fn man_pages(directory: &Path) -> Result<u8, Failure> {
     fs::create_dir_all(directory)
-        .and_then(|()| clap_mangen::generate_to(Cli::command(), directory))
+        .and_then(|()| clap_mangen::generate_to(Cli::with_help(), directory))
         .map_err(|error| Failure::new(Reason::Io, format!("{}: {error}", directory.display())))?;
     Ok(0)
 }
@@ -163,6 +164,8 @@ fn report_parse_error(mut error: clap::Error) -> ExitCode {
         error.remove(ContextKind::Suggested);
     }
     let wrong = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    let guess = arguments().skip_while(|word| word != "once").nth(1);
+    let guess = guess.and_then(|word| once::options::subcommand_advice(&word));
     let _ = error.print();
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => return ExitCode::SUCCESS,
@@ -179,6 +182,9 @@ fn report_parse_error(mut error: clap::Error) -> ExitCode {
             "Put the schedule in quotes: --schedule '0 3 * * *'. [{}]",
             Reason::Usage.code()
         )),
+        ErrorKind::UnknownArgument | ErrorKind::ArgumentConflict if guess.is_some() => {
+            stderr_line(&format!("{} [{}]", guess.unwrap_or_default(), Reason::Usage.code()));
+        }
         // Users may omit `--`, because `flock` and `env` do not require it.
         ErrorKind::UnknownArgument if command.is_some() => stderr_line(&format!(
             "Put the command to run after two dashes: lockkeeper {} NAME -- CMD. [{}]",

@@ -8,6 +8,7 @@
 
 pub mod error;
 pub mod once;
+pub mod printable;
 pub mod responses;
 #[cfg(feature = "schedule")]
 pub mod schedule;

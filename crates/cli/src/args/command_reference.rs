@@ -2,8 +2,8 @@
 
 use std::{env, fs};
 
+use clap::Command;
 use clap::builder::Resettable;
-use clap::{Command, CommandFactory};
 
 use crate::args::Cli;
 
@@ -38,7 +38,7 @@ fn render(page: &mut String, path: &str, command: &Command) {
 #[test]
 fn command_reference_page_matches_the_cli_help() {
     let mut page = INTRODUCTION.to_owned();
-    render(&mut page, "lockkeeper", &Cli::command());
+    render(&mut page, "lockkeeper", &Cli::with_help());
     if env::var_os("UPDATE").is_some() {
         fs::write(PAGE, &page).expect("write the page");
     }

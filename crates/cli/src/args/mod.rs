@@ -9,8 +9,10 @@ mod cluster;
 mod command_reference;
 mod detached;
 mod etcd;
+mod help;
 mod inspect;
 mod lock;
+mod once;
 mod server;
 mod values;
 
@@ -29,9 +31,9 @@ pub(crate) use self::etcd::EtcdCommand;
 pub(crate) use self::inspect::{
     Confirmation, Explain, History, Ls, SessionCommand, Ui, Unlock, Watch, Who,
 };
-pub(crate) use self::lock::{
-    Age, Bulk, Dialect, HoldOptions, Lock, Names, Once, OnceCommand, ProgressFormat, Rw,
-    ScheduleOptions, Sem, SetSchedule, Try, WaitFor,
+pub(crate) use self::lock::{HoldOptions, Lock, Names, ProgressFormat, Rw, Sem, Try, WaitFor};
+pub(crate) use self::once::{
+    Age, Bulk, Check, Dialect, Once, OnceCommand, Retry, RunSelection, ScheduleOptions, SetSchedule,
 };
 pub(crate) use self::server::{Dev, Server};
 pub(crate) use self::values::{OnLost, Ttl, duration};
@@ -41,7 +43,7 @@ const EXIT_CODES: &str = "\
 Exit codes:
   Lockkeeper returns the child process's exit code (128+N if killed by signal N), or one of these:
    64  invalid arguments
-   65  `once` only: the previous run was interrupted, or the call conflicts with the job's record
+   65  `once` only: a run was interrupted, a check failed, or the call conflicts with the record
    69  the cluster is unavailable, or the outcome of the request is unknown
    70  internal error
    74  I/O error
@@ -58,10 +60,7 @@ All codes are listed in docs/reference/exit-codes.md.";
 #[derive(Debug, Parser)]
 #[command(name = "lockkeeper", max_term_width = 100, subcommand_required = true)]
 #[command(version = env!("VERSION_WITH_COMMIT"))]
-#[command(
-    after_help = "Example: lockkeeper lock nightly-batch -- ./assign-trucks.sh",
-    after_long_help = EXIT_CODES
-)]
+#[command(after_long_help = EXIT_CODES)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) global: Global,
@@ -71,10 +70,15 @@ pub(crate) struct Cli {
 
 /// The subcommands of `once` that earlier releases read as keys, each with a name that no argument
 /// can have.
-const FORMER_KEYS: [(&str, &str); 3] =
-    [("check", "\0a"), ("mark-completed", "\0b"), ("set-schedule", "\0c")];
+const FORMER_KEYS: [(&str, &str); 4] =
+    [("check", "\0a"), ("mark-completed", "\0b"), ("set-schedule", "\0c"), ("retry", "\0d")];
 
 impl Cli {
+    /// Returns the definition of the command line, with its help text.
+    pub(crate) fn with_help() -> clap::Command {
+        help::arrange(Self::command())
+    }
+
     /// Parses a command line. `once check -- CMD` still runs the job whose key is `check`.
     pub(crate) fn parse_words(words: &[OsString]) -> Result<Self, clap::Error> {
         let (own, command) = words.split_at(words.iter().take_while(|it| *it != "--").count());
@@ -92,7 +96,7 @@ impl Cli {
                 return Self::from_arg_matches(&matches);
             }
         }
-        Self::try_parse_from(words)
+        Self::from_arg_matches(&Self::with_help().try_get_matches_from(words)?)
     }
 }
 
@@ -258,7 +262,11 @@ impl Command {
             | Self::Try(Try { holding, .. })
             | Self::Sem(Sem { holding, .. })
             | Self::Rw(Rw { holding, .. }) => Some(holding),
-            Self::Once(once) if once.command.is_none() => Some(&once.holding),
+            Self::Once(once) => match &once.command {
+                None => Some(&once.holding),
+                Some(OnceCommand::Retry(retry)) => Some(&retry.holding),
+                Some(_) => None,
+            },
             _ => None,
         }
     }
@@ -279,7 +287,7 @@ mod tests {
 
     #[test]
     fn clap_definitions_are_valid() {
-        Cli::command().debug_assert();
+        Cli::with_help().debug_assert();
     }
 
     #[test]
@@ -291,6 +299,10 @@ mod tests {
         };
         assert_eq!(parse("lk once check -- ./check.sh").as_deref(), Some("check"));
         assert_eq!(parse("lk -q once check --every 1d -- true").as_deref(), Some("check"));
+        for options in ["", "--again ", "--schedule @daily --at 2027-01-01 ", "-w 1s "] {
+            assert_eq!(parse(&format!("lk once retry {options}-- x")).as_deref(), Some("retry"));
+        }
+        assert_eq!(parse("lk once retry retry -- x"), None);
         for line in ["lk once check a", "lk once check -- -a", "lk once mark-completed -y -- a"] {
             assert_eq!(parse(line), None, "{line}");
         }

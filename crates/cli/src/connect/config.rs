@@ -102,6 +102,12 @@ fn url_in(path: &Path) -> Result<Option<String>, Failure> {
 fn parse(bytes: &[u8]) -> Result<Option<String>, String> {
     let text = str::from_utf8(bytes).map_err(|_| "save the file as UTF-8".to_owned())?;
     let text = text.trim_start_matches('\u{feff}');
+    // The output of `access token` can be saved as it is.
+    let printed = text.trim().trim_start_matches("export ").strip_prefix("LOCKKEEPER_URL=");
+    let is_bare = |url: &&str| !url.is_empty() && !url.contains(['"', '\'', ' ', '\n']);
+    if let Some(url) = printed.filter(is_bare) {
+        return Ok(Some(url.to_owned()));
+    }
     let line_of = |offset: usize| text.bytes().take(offset).filter(|it| *it == b'\n').count() + 1;
     let table = DeTable::parse(text).map_err(|error| {
         let line = line_of(error.span().map_or(0, |span| span.start));
@@ -134,6 +140,8 @@ mod tests {
     fn file_from_any_editor_gives_the_same_url() {
         for text in [
             "url = \"lockkeeper://a\"",
+            "LOCKKEEPER_URL=lockkeeper://a\n",
+            "export LOCKKEEPER_URL=lockkeeper://a\r\n",
             "\u{feff}# the cluster\r\n\r\n\turl='lockkeeper://a ' # production\r\n",
         ] {
             assert_eq!(parse(text.as_bytes()), Ok(Some("lockkeeper://a".to_owned())));

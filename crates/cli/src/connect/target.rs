@@ -11,6 +11,7 @@ use std::os::unix::process::CommandExt;
 use std::pin::pin;
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lockkeeper::{Client, ClientBuilder, printable_url};
@@ -165,7 +166,8 @@ impl Target {
     /// If the embedded server was selected by default, warns that its locks apply only to this
     /// machine. `--quiet` does not suppress this, because a crontab line may have been pasted.
     pub(crate) fn warn_if_implicit(&self) {
-        if self.is_implicit {
+        static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+        if self.is_implicit && !HAS_WARNED.swap(true, Ordering::Relaxed) {
             stderr_line(&format!(
                 "lockkeeper: no servers are configured (in LOCKKEEPER_URL or {}): locks apply \
                  only to this user on this machine",

@@ -314,8 +314,8 @@ impl From<Error> for Failure {
             }
             Error::Refused(refused) if refused.code == RefusedCode::NotMissed => {
                 Self::new(reason, error.to_string()).advise(
-                    "The command did not run. If the job's own records show that the work is \
-                     missing, replace --at with `--force -- env LOCKKEEPER_SCHEDULED_AT=TIME CMD`.",
+                    "Nothing ran. If the job's own records show that the work is missing, use \
+                     `once KEY --force -- env LOCKKEEPER_SCHEDULED_AT=TIME CMD`.",
                 )
             }
             Error::NoQuorum { reached, of } => {

@@ -291,3 +291,41 @@ fn waiter_that_may_read_only_its_lock_names_the_current_holder() {
     wait_for("the new holder", || clients[2].output_text().lines().any(is_current).then_some(()));
     assert!(!servers.log(1).contains("request denied"), "{}", servers.log(1));
 }
+
+#[test]
+fn faketime_every_report_shows_the_same_hung_jobs() {
+    let home = Home::new();
+    let mut servers = start_with_fake_clock(&home);
+    servers.stop(1);
+    servers.variables.insert("LOCKKEEPER_LONG_HOLDS_EXPECTED", "slow".to_owned());
+    servers.start(1, &[]);
+    servers.wait_for_leader(1);
+    let run = |line: &str| servers.run(&Vec::from_iter(line.split(' ')));
+    run("once short --every=300d -- true").assert(0, &[]);
+    run("once marked --every=300d -- false").assert(1, &[]);
+    run("once mark-completed marked --yes").assert(0, &[]);
+    let calls = ["first --every=300d", "marked --force", "short --force", "single", "slow"];
+    let _running = calls.map(|call| {
+        let script =
+            ["--url", &servers.url(), "--", "sh", "-c", &format!("touch '{call}'; {UNTIL_GO}")];
+        let running =
+            home.spawn(&Vec::from_iter(["once"].into_iter().chain(call.split(' ')).chain(script)));
+        wait_for("the run", || home.path(call).exists().then_some(()));
+        running
+    });
+    run("once check --all").assert(0, &[]);
+    for (offset, hung) in [("+23h", "short"), ("+25h", "first, marked, short, single")] {
+        set_clock(&home, offset);
+        let (names, count) = (format!(": {hung}."), hung.split(' ').count());
+        wait_for(&names, || run("once check --all").stderr.find(&names));
+        run("once check first marked short single slow").assert(65, &[&names]);
+        assert_eq!(run("once ls").stdout.matches("HUNG").count(), count);
+        assert_eq!(causes(&servers, &servers.url()), vec!["long_run"; count]);
+        assert_eq!(servers.get(1, "/jobs").unwrap().matches(", hung").count(), count);
+        let series = format!("lockkeeper_problems{{cause=\"long_run\"}} {count}\n");
+        wait_for(&series, || servers.get(1, "/metrics")?.find(&series));
+        servers.wait_for_log(1, if count == 1 { "key=\"short\"" } else { "key=\"marked\"" });
+    }
+    assert_eq!(servers.log(1).matches("key=\"short\"").count(), 1);
+    home.touch("go");
+}

@@ -189,7 +189,7 @@ fn closed_stdout_pipe_terminates_the_command_with_sigpipe() {
 fn invalid_once_arguments_are_reported() {
     let home = Home::new();
     let bare = home.run(&["once", "x", "--every", "1d"]);
-    check(&bare, 64, &["missing the command", "once x --every 1d", "-- CMD`", "[LK-USAGE]"]);
+    check(&bare, 64, &["missing the command", "`-- CMD`", "-- CMD`", "[LK-USAGE]"]);
     check(&home.run(&["once", "-n", "ls"]), 64, &["`lockkeeper once ls --local`"]);
     check(&home.run(&["once", "show", "x"]), 64, &["no record exists", "[LK-NOT-FOUND]"]);
     check(&once(&home, &["--input", "10 EUR"], "true"), 0, &[]);

@@ -146,3 +146,30 @@ fn dry_run_prints_a_cutoff_that_excludes_later_failures() {
     let forgotten = store.json("once forget --interrupted pay/new pay/done --yes");
     assert_eq!(forgotten["changed"], json!(["pay/new"]));
 }
+
+#[test]
+fn key_that_was_retried_after_it_was_listed_is_left_unchanged() {
+    let (store, home) = (Store::start(), crate::home::Home::new());
+    for action in ["forget", "mark-completed"] {
+        for form in ["file", "xargs", "before"] {
+            let [kept, listed] = ["a", "b"].map(|it| format!("{action}/{form}/{it}"));
+            for key in [&kept, &listed] {
+                store.run(&format!("once {key} -- false")).assert(1, &[]);
+            }
+            let list = store.expect(&format!("once ls {action}/{form}/ --tokens"), &[]);
+            let list = format!("\u{feff}{}\r\n", list.replace('\n', "\r\n"));
+            std::fs::write(home.path("list"), &list).unwrap();
+            let keys = match form {
+                "file" => format!("--keys-from {}", home.path("list").display()),
+                "xargs" => list.replace('\n', " "),
+                _ => format!("\u{feff}{listed} {kept} --before {}", jiff::Timestamp::now()),
+            };
+            store.run(&format!("once retry {kept} -- false")).assert(1, &[]);
+            let resolved = store.run(&format!("once {action} --yes -o json {keys}"));
+            resolved.assert(75, &[]);
+            let expected = json!({ "selected": [listed], "changed": [listed], "rejected": [kept] });
+            assert_eq!(serde_json::from_str::<Value>(&resolved.stdout).unwrap(), expected);
+            store.run(&format!("once {kept} -- true")).assert(65, &[]);
+        }
+    }
+}

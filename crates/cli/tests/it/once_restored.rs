@@ -69,6 +69,30 @@ fn once_jobs_are_blocked_after_a_restore_until_an_operator_resolves_them() {
 }
 
 #[test]
+fn suggested_command_records_a_scheduled_run_that_the_backup_lacks() {
+    let home = Home::new();
+    let old = Server::start(&home, "old");
+    // A time that has just passed stays due when its schedule is stored.
+    let schedule = Timestamp::now().strftime("--schedule=CRON_TZ=UTC %M %H * * *").to_string();
+    old.run(&home, &["once", "set-schedule", "known", &schedule]).assert(0, &[]);
+    old.run(&home, &["cluster", "snapshot", "b"]).assert(0, &[]);
+    old.stop();
+    let restore = ["cluster", "restore", "b", "--data-dir=new", "--clients-are-stopped"];
+    Finished::run(&mut home.command(&restore)).assert(0, &[]);
+    let server = Server::start(&home, "new");
+    for key in ["known", "new"] {
+        let call = || server.run(&home, &["once", key, &schedule, "--", "false"]);
+        let hints = call().stderr;
+        let mark = hints.split('`').find(|it| it.contains("mark-completed")).expect(&hints);
+        let words = Vec::from_iter(mark.split(' ').skip(1).chain(["--yes"]));
+        Finished::run(&mut home.command(&words)).assert(0, &[]);
+        call().assert(0, &[]);
+    }
+    server.run(&home, &["once", "check", "--all"]).assert(65, &["once trust"]);
+    server.stop();
+}
+
+#[test]
 fn completed_keys_can_be_imported_during_the_grace_period() {
     let home = Home::new();
     let old = Server::start(&home, "old");

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::home::{Finished, Home, LOCKKEEPER};
 
-struct Site {
+pub(crate) struct Site {
     home: Home,
     schedule: &'static str,
     /// The wall clock of the latest call, in seconds since the Unix epoch.
@@ -17,12 +17,12 @@ struct Site {
 }
 
 impl Site {
-    fn new(schedule: &'static str) -> Self {
+    pub(crate) fn new(schedule: &'static str) -> Self {
         Self { home: Home::new(), schedule, now: Cell::new(0) }
     }
 
     /// Runs `lockkeeper` at a time such as `04 03:00` in January 2036, whose 7th is a Monday.
-    fn run(&self, time: &str, arguments: &[&str]) -> Finished {
+    pub(crate) fn run(&self, time: &str, arguments: &[&str]) -> Finished {
         let time: Timestamp = format!("2036-01-{time}+01:00").parse().unwrap();
         if self.now.replace(time.as_second()) != time.as_second() {
             let offset = time.as_second() - Timestamp::now().as_second();
@@ -40,7 +40,7 @@ impl Site {
     }
 
     /// Calls the job, which logs its scheduled time and then runs `end`.
-    fn call(&self, time: &str, options: &[&str], end: &str) -> Finished {
+    pub(crate) fn call(&self, time: &str, options: &[&str], end: &str) -> Finished {
         let script =
             format!("echo $LOCKKEEPER_SCHEDULED_AT ${{LOCKKEEPER_INTERRUPTED:+!}} >> log; {end}");
         let job = ["once", "job", "-q", "--schedule", self.schedule];
@@ -48,12 +48,12 @@ impl Site {
         self.run(time, &[&job, zone, options, &["--", "sh", "-c", &script]].concat())
     }
 
-    fn succeed(&self, times: &[&str]) {
+    pub(crate) fn succeed(&self, times: &[&str]) {
         times.iter().for_each(|time| self.call(time, &[], "").assert(0, &[]));
     }
 
     /// Returns the scheduled times that ran, in UTC. `!` marks a reported interruption.
-    fn runs(&self) -> String {
+    pub(crate) fn runs(&self) -> String {
         let log = self.home.read("log").replace("2036-01-", "").replace(":00Z", "");
         log.trim_end().replace('\n', ", ")
     }
@@ -63,7 +63,7 @@ impl Site {
         self.run(time, &[&set[..], &["--tz", "Europe/Berlin"], options].concat())
     }
 
-    fn check(&self, time: &str) -> Value {
+    pub(crate) fn check(&self, time: &str) -> Value {
         let checked = self.run(time, &["once", "check", "job", "-o", "json"]);
         let problem =
             serde_json::from_str::<Value>(&checked.stdout).unwrap()["jobs"][0]["problem"].take();
@@ -72,7 +72,7 @@ impl Site {
     }
 
     /// Returns the states of the recent scheduled times.
-    fn times(&self, time: &str) -> String {
+    pub(crate) fn times(&self, time: &str) -> String {
         let times = self.show(time)["recent_times"].as_array().unwrap().clone();
         times.iter().map(|it| it["state"].as_str().unwrap()).collect::<Vec<_>>().join(" ")
     }
@@ -106,7 +106,7 @@ fn trial_and_extra_runs_do_not_skip_a_night() {
 fn repairs_of_a_failed_run_do_not_skip_a_night() {
     let site = Site::new("0 2 * * *");
     site.call("07 02:00", &[], "false").assert(1, &[]);
-    let hint = "once mark-completed job --if-token";
+    let hint = "once mark-completed job --at 2036-01-07T01:00:00Z";
     site.call("07 02:01", &[], "").assert(65, &[hint, "due at 2036-01-08 02:00:00"]);
     site.call("08 00:30", &["--again"], "").assert(0, &[]);
     site.call("08 02:00", &[], "false").assert(1, &[]);
@@ -207,14 +207,13 @@ fn marking_a_run_as_completed_too_late_does_not_skip_the_next_run() {
 }
 
 #[test]
-fn conflicting_cron_tz_requires_an_explicit_zone() {
+fn explicit_zone_overrides_cron_tz() {
     let home = Home::new();
     let call = |key, cron_tz, options: &[&str]| {
         let mut command = home.command(&["once", key, "--local", "--schedule", "0 3 * * *"]);
         command.envs([("TZ", "UTC"), ("CRON_TZ", cron_tz)]).args(options);
         Finished::run(command.args(["--", "printenv", "LOCKKEEPER_SCHEDULED_AT"]))
     };
-    call("a", "Asia/Tokyo", &[]).assert(64, &["CRON_TZ", "--tz"]);
     assert!(call("a", "Asia/Tokyo", &["--tz=Asia/Tokyo"]).stdout.ends_with("T18:00:00Z\n"));
     assert!(call("b", "Asia/Tokyo", &["--tz=UTC"]).stdout.ends_with("T03:00:00Z\n"));
     assert!(call("c", "Etc/UTC", &[]).stdout.ends_with("T03:00:00Z\n"));
@@ -225,7 +224,7 @@ fn schedule_can_be_changed_after_the_suggested_repair() {
     let mut site = Site::new("0 3 * * *");
     site.call("07 03:00", &[], "false").assert(1, &[]);
     site.schedule = "0 5 * * *";
-    let advice = ["was interrupted", "`lockkeeper once mark-completed job"];
+    let advice = ["was interrupted", "`lockkeeper once check job"];
     site.call("07 04:00", &["--change-schedule"], "").assert(65, &advice);
     site.set_schedule("07 04:00", &[]).assert(65, &advice);
     site.run("07 04:00", &["once", "mark-completed", "job", "--yes"]).assert(0, &[]);
@@ -314,10 +313,10 @@ fn missed_and_failed_times_can_be_run_later_once() {
     catch_up("2036-01-09 03:00 CET", &[]).assert(0, &[]);
     let runs = site.show("11 09:00")["runs"].as_array().unwrap().clone();
     let failed = runs.iter().find(|run| run["exit_code"] == 1).unwrap()["token"].to_string();
-    let mark = ["once", "mark-completed", "job", "--yes", "--if-token", &failed];
+    let mark = ["once", "mark-completed", "job", "--dry-run", "--if-token", &failed];
     let marked = site.run("11 09:00", &mark);
-    assert!(marked.code == Some(75) && marked.stdout.contains("--at TIME"), "{marked:?}");
-    catch_up("2036-01-08T02:00:00Z", &[]).assert(65, &["--at 2036-01-08T02:00:00Z", "--again"]);
+    assert!(marked.stdout.contains("the run for 2036-01-08T02:00:00Z will be"), "{marked:?}");
+    catch_up("2036-01-08T02:00:00Z", &[]).assert(65, &["retry job --at 2036-01-08T02:00:00Z"]);
     catch_up("2036-01-08T02:00:00Z", &["--again"]).assert(0, &[]);
     for at in ["2036-01-08 03:00", "2036-01-09 02:00 UTC", "2036-01-10 03:00"] {
         catch_up(at, &["--again"]).assert(65, &["already completed", "[LK-NOT-MISSED]"]);
@@ -388,7 +387,7 @@ fn hung_catch_up_run_is_reported() {
         format!("echo {:+} > clock; {LOCKKEEPER} explain > report", offset_of("09 20:00"));
     site.call("09 09:00", &["--at", "2036-01-08 03:00", "--on-lost", "warn"], &explain);
     let report = site.home.read("report");
-    assert!(report.contains("A catch-up run or an extra run has been running"), "{report}");
+    assert!(report.contains("far longer than expected"), "{report}");
 }
 
 /// Returns the offset in seconds from the real clock to a time in January 2036.

@@ -16,9 +16,12 @@ fn suggested_commands_pass_the_exact_key() {
             let call = || Finished::run(&mut home.command(&call));
             call().assert(1, &[]);
             let explained = home.run(&["explain"]).stdout;
-            let shown = paste(&home, shell, explained.lines().last().unwrap());
+            let shown =
+                paste(&home, shell, explained.lines().find(|it| it.contains("once show")).unwrap());
             assert!(!home.path("injected").exists(), "{shell}: {explained}");
             assert!(shown.stdout.contains("exit code 1"), "{shell}: {shown:?}");
+            let retry = explained.lines().find(|it| it.contains("once retry")).unwrap();
+            paste(&home, shell, &retry.replace("CMD", "sh -c 'exit 7'")).assert(7, &[]);
             let hints = call().stderr;
             let mark_done = hints.split('`').find(|part| part.contains("mark-completed")).unwrap();
             paste(&home, shell, &format!("{mark_done} --yes")).assert(0, &[]);

@@ -32,6 +32,10 @@ fn invalid_command_line_reports_the_specific_error() {
         (&["sem", "x"], &["--permits"]),
         (&["cluster", "add", "4"], &["ID=HOST:PORT"]),
         (&["session", "show", "xyz"], &["hexadecimal"]),
+        (&["once", "list"], &["`lockkeeper once ls`"]),
+        (&["once", "logs", "x"], &["`lockkeeper once show KEY`"]),
+        (&["once", "retry", "x"], &["`-- CMD`"]),
+        (&["once", "forget", "x", "token=1"], &["--keys-from"]),
         (&["lokc", "x"], &["lock"]),
     ] {
         let finished = run(arguments);

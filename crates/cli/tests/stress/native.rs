@@ -185,7 +185,7 @@ async fn scraped_periodic_keys(load: &Load) -> Result<()> {
             [
                 acquire(format!("daily/{id}")),
                 Body::BeginOnce(begin),
-                Body::EndOnce(wire::EndOnce { acquire: id, end, release: false }),
+                Body::EndOnce(wire::EndOnce { acquire: id, end, ..Default::default() }),
                 Body::Release(wire::Release { acquire: id }),
             ]
         };

@@ -66,6 +66,9 @@ impl FeatureLevel {
     /// The level from which a restored cluster can retire its old clusters, assumes that an old
     /// cluster that returns has run jobs and issued tokens, and can record keys that it has lost.
     pub const SUCCESSION: Self = Self(3);
+    /// The level from which the history shows which runs were marked as completed, and a schedule
+    /// change keeps the retention of the key's record.
+    pub const JOB_REPAIRS: Self = Self(3);
     /// The highest level that this program supports.
     pub const SUPPORTED: Self = Self(3);
 

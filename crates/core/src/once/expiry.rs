@@ -101,6 +101,13 @@ impl Run {
         self.kept_or(ONCE_KEPT_MS)
     }
 
+    /// Returns the retention of this run once it has the schedule of `call`. The record expires no
+    /// earlier than before, and outlives two further times of the new schedule.
+    pub(super) fn kept_ms_under(&self, call: &Self) -> u64 {
+        let further_ms = call.calendar.as_ref().map_or(0, |calendar| calendar.times.kept_ms());
+        self.kept_ms().max(call.asked.0.saturating_add(further_ms).saturating_sub(self.asked.0))
+    }
+
     /// Returns how long the run's output is retained, in milliseconds.
     pub(super) fn output_kept_ms(&self) -> u64 {
         self.kept_or(ONCE_OUTPUT_KEPT_MS)

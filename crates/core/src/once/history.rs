@@ -48,6 +48,8 @@ pub enum RunOutcome {
     Done(Stamp),
     /// The attempt failed with this exit code.
     Failed(i32),
+    /// The run of a recurring job was marked as completed at this time, so its duration is unknown.
+    Marked(Stamp),
 }
 
 /// The parts of a record that snapshots store separately, because version 3 has no fields for them.
@@ -90,7 +92,11 @@ impl OnceRecord {
     pub(super) fn latest_attempt(&self) -> Option<PastRun> {
         let Some(open) = self.open.last() else {
             let done = self.done.as_ref()?;
-            return Some(PastRun::new(&done.run, done.token, RunOutcome::Done(done.at)));
+            let marked = RunOutcome::Marked(done.at);
+            let is_marked = |run: &PastRun| (run.token, run.outcome) == (done.token, marked);
+            let outcome =
+                if self.history.iter().any(is_marked) { marked } else { RunOutcome::Done(done.at) };
+            return Some(PastRun::new(&done.run, done.token, outcome));
         };
         let failed = open.failure.as_ref().map(|failure| RunOutcome::Failed(failure.code));
         Some(PastRun::new(&open.run, *open.attempts.last()?, failed.unwrap_or(RunOutcome::Unknown)))
@@ -103,6 +109,14 @@ impl OnceRecord {
         }
     }
 
+    /// Notes that the completed run was only marked as such. A one-time key has no usual duration,
+    /// so its record stays small.
+    pub(super) fn archive_as_marked(&mut self) {
+        if let Some(done) = self.done.as_ref().filter(|done| done.run.every_ms > 0) {
+            self.add_to_history(PastRun::new(&done.run, done.token, RunOutcome::Marked(done.at)));
+        }
+    }
+
     /// Records the outcome of an extra run. Returns `false` if `token` has no unfinished extra run.
     pub(super) fn end_extra(&mut self, token: Token, end: &End<'_>, at: Stamp) -> bool {
         let is_own = |run: &PastRun| {
@@ -110,8 +124,11 @@ impl OnceRecord {
         };
         let Some(index) = self.history.iter().position(is_own) else { return false };
         match *end {
-            End::Done(_) => {
-                self.history[index].outcome = RunOutcome::Done(at);
+            End::Done(_) | End::Marked(_) => {
+                self.history[index].outcome = match end {
+                    End::Marked(_) => RunOutcome::Marked(at),
+                    _ => RunOutcome::Done(at),
+                };
                 // A catch-up run resolves the interrupted run of its scheduled time.
                 let scheduled = self.history[index].scheduled;
                 self.open.retain(|open| Some(open.run.asked) != scheduled);

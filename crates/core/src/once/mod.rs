@@ -126,6 +126,9 @@ pub enum End<'a> {
         #[serde(borrow)]
         output: Output<'a>,
     },
+    /// Like [`Self::Done`], for an attempt that did no work. Requires
+    /// [`FeatureLevel::JOB_REPAIRS`].
+    Marked(#[serde(borrow)] Output<'a>),
 }
 
 /// The output of a run, limited to [`ONCE_RESULT_BYTES_MAX`] bytes in total.
@@ -341,7 +344,7 @@ impl StateMachine {
             record.track(&run, options, begin.schedule.now, is_due);
         }
         if !is_due && let Some(reply) = record.reply_without_retry(begin.again)? {
-            if record.adopt_schedule(run, options.check) {
+            if record.adopt_schedule(run, options.check, self.feature_level) {
                 self.once.put_begun((&name, token), &record, priority, payer)?;
             }
             return Ok(Reply::Begun(reply));
@@ -370,6 +373,10 @@ impl StateMachine {
         context: &ApplyContext<'_>,
     ) -> Outcome {
         end.check()?;
+        let is_marked = matches!(end, End::Marked(_));
+        if is_marked && self.feature_level < FeatureLevel::JOB_REPAIRS {
+            return Err(Refusal::FeatureLevelTooLow);
+        }
         let (name, token) = self.exclusive_hold(session, acquire)?;
         let mut record = self.once.get(&name).unwrap_or_default();
         if record.end_extra(token, end, context.at) {
@@ -383,7 +390,7 @@ impl StateMachine {
         let is_own = |open: &mut OpenRun| is_own(open) || mutated(Mutation::TakeAnyResult);
         let Some(mut open) = record.open.pop_if(is_own) else { return Err(Refusal::NotBegun) };
         match *end {
-            End::Done(output) => {
+            End::Done(output) | End::Marked(output) => {
                 record.open.clear();
                 record.done = Some(DoneRun {
                     run: open.run,
@@ -392,6 +399,9 @@ impl StateMachine {
                     at_ms: UNCOUNTED,
                     output: Some(output.into()),
                 });
+                if is_marked {
+                    record.archive_as_marked();
+                }
             }
             // Removing the entry restores the record to its state before the attempt.
             End::Undone => {}
@@ -465,7 +475,7 @@ impl OnceRecord {
 
     /// Gives the newest run the schedule of a call that started no run, if the call replaces the
     /// schedule or the run has none. Returns whether the record changed.
-    fn adopt_schedule(&mut self, call: Run, check: ScheduleCheck) -> bool {
+    fn adopt_schedule(&mut self, call: Run, check: ScheduleCheck, level: FeatureLevel) -> bool {
         let open = self.open.last_mut().map(|open| &mut open.run);
         let Some(newest) = open.or_else(|| self.done.as_mut().map(|done| &mut done.run)) else {
             return false;
@@ -474,6 +484,9 @@ impl OnceRecord {
             && newest.calendar != call.calendar
             && (check == ScheduleCheck::Replace || newest.calendar.is_none());
         if is_adopted {
+            if level >= FeatureLevel::JOB_REPAIRS {
+                newest.keep_ms = newest.kept_ms_under(&call);
+            }
             (newest.calendar, newest.every_ms) = (call.calendar, call.every_ms);
         }
         is_adopted
@@ -602,7 +615,7 @@ impl Begin<'_> {
 impl End<'_> {
     fn check(&self) -> Result<(), Refusal> {
         match self {
-            Self::Done(output) | Self::Failed { output, .. }
+            Self::Done(output) | Self::Marked(output) | Self::Failed { output, .. }
                 if output.result.len() + output.errors.len() > ONCE_RESULT_BYTES_MAX =>
             {
                 Err(Refusal::limit(Limit::OnceResultBytes))

@@ -51,7 +51,14 @@ impl StateMachine {
         let output = Some(output.into());
         record.open.clear();
         record.done = Some(DoneRun { run, token, at, at_ms: UNCOUNTED, output });
-        self.once.put_resolved(&name.into(), &record)?;
+        let (name, mut marked) = (name.into(), record.clone());
+        if self.feature_level >= FeatureLevel::JOB_REPAIRS {
+            marked.archive_as_marked();
+        }
+        // A full store has no space for the history entry, but must not prevent the resolution.
+        if self.once.put_resolved(&name, &marked).is_err() {
+            self.once.put_resolved(&name, &record)?;
+        }
         Ok(Reply::Done)
     }
 

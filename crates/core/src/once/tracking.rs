@@ -170,7 +170,7 @@ impl StateMachine {
         }
         record.track(&call, options, call.asked, false);
         if is_change && record.newest().is_some() {
-            record.adopt_schedule(call, ScheduleCheck::Replace);
+            record.adopt_schedule(call, ScheduleCheck::Replace, self.feature_level);
         } else if is_change {
             let registration = (Run { calendar: None, ..call }, calendar);
             record.tracking.get_or_insert_default().registration = Some(registration);
@@ -193,7 +193,10 @@ impl StateMachine {
         let mut record = self.once.get(&name).unwrap_or_default();
         record.check_schedule(&calendar, options.check)?;
         let attempts = record.attempts_for(at);
-        if attempts.iter().any(|run| matches!(run.outcome, RunOutcome::Done(_))) {
+        if attempts
+            .iter()
+            .any(|run| matches!(run.outcome, RunOutcome::Done(_) | RunOutcome::Marked(_)))
+        {
             return Err(Refusal::TimeCompleted);
         }
         let is_known = record.tracking.as_ref().is_some_and(|tracking| tracking.known_since <= at);

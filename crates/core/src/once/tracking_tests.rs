@@ -139,6 +139,54 @@ fn catch_up_runs_once_and_changes_neither_the_latest_run_nor_what_is_due() {
 }
 
 #[test]
+fn marked_runs_stay_marked_and_are_never_repeated() {
+    let marked = Some(End::Marked(Output::default()));
+    let mut job = Job::new(FeatureLevel::JOB_REPAIRS);
+    assert_eq!(job.on(10).run(10, FAILED), Ok(true));
+    let (if_token, resolution) = (
+        job.state.once("job").unwrap().attempts[0],
+        crate::Resolution::Completed(Output::default()),
+    );
+    let resolve = Command::ResolveOnce { name: "job", if_token, resolution };
+    assert_eq!(job.state.apply(job.now, &resolve, &mut Vec::new()), Reply::Done);
+    assert_eq!(job.on(12).catch_up(11, Again::Ask, marked), Ok(true));
+    assert_eq!(job.run(12, marked), Ok(true));
+    job.run_daily([13]);
+    let history = job.state.once_history("job");
+    let marks = history.iter().map(|run| matches!(run.outcome, RunOutcome::Marked(_)));
+    assert_eq!(Vec::from_iter(marks), [true, true, true, false]);
+    for day in 10..=13 {
+        assert_eq!(job.catch_up(day, Again::Repeat, DONE), Err(Refusal::TimeCompleted));
+    }
+}
+
+#[test]
+fn schedule_change_keeps_the_retention_and_covers_two_new_times() {
+    let calendar = |at: u64, gap: u64| {
+        let [previous, at, next, after_next] = [0, 1, 2, 3].map(|it| Stamp(at - gap + it * gap));
+        let times = ScheduledTimes { previous, at, next, after_next };
+        Arc::new(Calendar { expression: gap.to_string().into(), zone: "UTC".into(), times })
+    };
+    let gaps = [HOUR, DAY, 7 * DAY, 30 * DAY];
+    for (old, new) in gaps.into_iter().flat_map(|old| gaps.map(|new| (old, new))) {
+        for age in [1, 14] {
+            let mut job = Job::new(FeatureLevel::JOB_REPAIRS);
+            let first = RunKind::Scheduled(calendar(100 * DAY, old), ScheduleCheck::Same);
+            assert_eq!(job.on(100).call(first, Again::Ask, DONE), Ok(true));
+            for passed_ms in [0, age * DAY] {
+                job.state.pass_time(passed_ms);
+            }
+            let before = job.state.once("job").unwrap().kept_ms.unwrap();
+            let (calendar, check) = (calendar((100 + age) * DAY, new), ScheduleCheck::Replace);
+            let change = RunKind::SetSchedule { calendar, check, start_delay_ms: 0 };
+            assert_eq!(job.on(100 + age).call(change, Again::Ask, None), Ok(false));
+            job.state.pass_time(before.max(2 * new) - 1);
+            assert!(job.state.once("job").is_some(), "{old} to {new} after {age} days");
+        }
+    }
+}
+
+#[test]
 fn obscured_times_are_rejected() {
     let causes: [fn(&mut Job); 4] = [
         Job::restore,

@@ -293,7 +293,43 @@ impl<'a> Admin<'a> {
         count_max: u32,
     ) -> Result<Onces, Error> {
         let (prefix, after) = (prefix.to_owned(), after.unwrap_or_default().to_owned());
-        let mut query = native::ListOnces { prefix, after, count_max, noted };
+        self.onces(native::ListOnces { prefix, after, count_max, noted, history: false }).await
+    }
+
+    /// Like [`Admin::list_onces`], but with the history of each recurring key. External backends
+    /// and releases up to 0.3.0 need one more request for each such key.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Admin#errors).
+    pub async fn list_onces_with_history(
+        &self,
+        prefix: &str,
+        after: Option<&str>,
+        noted: bool,
+        count_max: u32,
+    ) -> Result<Onces, Error> {
+        let (prefix, after) = (prefix.to_owned(), after.unwrap_or_default().to_owned());
+        let query = native::ListOnces { prefix, after, count_max, noted, history: true };
+        let mut page = self.onces(query).await?;
+        for key in &mut page.items {
+            let lacks_history = match &key.schedule {
+                Some(schedule) => schedule.history_start_stamp_ms.is_none(),
+                None => key.every.is_some(),
+            };
+            if lacks_history
+                && key.history.is_empty()
+                && let Some(whole) = self.get_once(&key.name).await?
+            {
+                *key = whole;
+                key.output = None;
+            }
+        }
+        Ok(page)
+    }
+
+    async fn onces(&self, mut query: native::ListOnces) -> Result<Onces, Error> {
+        let native::ListOnces { count_max, noted, .. } = query;
         if self.settings.sessions.is_none() {
             return self.onces_page(query).await;
         }

@@ -32,6 +32,7 @@ pub struct Attempt {
     interrupted: Vec<u64>,
     scheduled_ms: Option<u64>,
     is_extra: bool,
+    is_marked: bool,
 }
 
 /// An interrupted run whose outcome is unknown. This value holds the key's lock until the caller
@@ -62,7 +63,7 @@ impl Attempt {
         };
         guard.hand_to_caller()?;
         std::mem::forget(rollback);
-        Ok(Self { guard, interrupted, scheduled_ms, is_extra: begin.is_extra })
+        Ok(Self { guard, interrupted, scheduled_ms, is_extra: begin.is_extra, is_marked: false })
     }
 
     /// Returns the scheduled time of the run, or `None` if it has no schedule. A retry keeps the
@@ -124,6 +125,17 @@ impl Attempt {
     /// The same errors as [`Attempt::done`].
     pub async fn done_with(self, output: Output) -> Result<(), Error> {
         self.complete(check_len(&output).map(|()| output)).await
+    }
+
+    /// Like [`Attempt::done_with`], if the work was done outside this attempt or is not needed. The
+    /// attempt does not count towards the job's usual duration.
+    ///
+    /// # Errors
+    ///
+    /// The same errors as [`Attempt::done_with`].
+    pub async fn mark_completed(mut self, output: Output) -> Result<(), Error> {
+        self.is_marked = true;
+        self.done_with(output).await
     }
 
     async fn complete(self, output: Result<Output, String>) -> Result<(), Error> {
@@ -198,7 +210,7 @@ impl Undecided {
     pub async fn done<T: Serialize + ?Sized>(self, result: &T) -> Result<(), Error> {
         let output = output_of(result).map_err(|why| no_result(self.name(), why))?;
         // Use `Repeat`, so that the earlier attempts stay unresolved until the result is stored.
-        self.begin(begin_once::Again::Repeat).await?.done_with(output).await
+        self.begin(begin_once::Again::Repeat).await?.mark_completed(output).await
     }
 
     /// Records that the earlier attempts had no effect, so that the next caller runs the job.
@@ -224,12 +236,12 @@ impl Undecided {
 
 /// Records the outcome of an attempt, and releases the lock in the same commit or afterwards.
 async fn end(attempt: Attempt, end: end_once::End) -> Result<(), Error> {
-    let Attempt { guard, is_extra, .. } = attempt;
+    let Attempt { guard, is_extra, is_marked: marked, .. } = attempt;
     guard.retain(Worker::Thread)?;
     let settings = &guard.shared_session().settings;
     let (background, timeouts) = (settings.background.clone(), settings.connect_timeout);
     let release = settings.sessions.is_none();
-    let body = native::EndOnce { acquire: guard.number(), end: Some(end), release };
+    let body = native::EndOnce { acquire: guard.number(), end: Some(end), release, marked };
     let response = background.spawn(async move {
         // This task keeps the guard until the response arrives, even if the caller stops waiting.
         let response = guard.number_request(request::Body::EndOnce(body)).await;
@@ -283,7 +295,7 @@ async fn end(attempt: Attempt, end: end_once::End) -> Result<(), Error> {
 /// release the lock afterwards.
 pub(super) fn roll_back(guard: &Guard) {
     let end = Some(end_once::End::Undone(true));
-    let end = native::EndOnce { acquire: guard.number(), end, release: false };
+    let end = native::EndOnce { acquire: guard.number(), end, ..Default::default() };
     guard.post(request::Body::EndOnce(end));
 }
 

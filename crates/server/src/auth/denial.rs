@@ -60,7 +60,7 @@ fn action_on_name(right: Right, name: &str) -> String {
         Right::Write => format!("acquire {kind} {name:?}"),
         Right::Operate | Right::Admin if kind == "znode" => format!("revoke {kind} {name:?}"),
         Right::Operate | Right::Admin => {
-            format!("revoke {kind} {name:?} or delete its `once` record")
+            format!("revoke {kind} {name:?} or resolve its `once` job")
         }
     }
 }
@@ -146,7 +146,7 @@ mod tests {
             (
                 None,
                 Need::On(Right::Operate, "it's"),
-                "anonymous clients may not revoke lock \"it's\" or delete its `once` record; ask \
+                "anonymous clients may not revoke lock \"it's\" or resolve its `once` job; ask \
                  an administrator for a URL with an access token: lockkeeper access token NAME \
                  operate 'it'\\''s'",
             ),

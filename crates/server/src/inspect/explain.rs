@@ -10,7 +10,7 @@ use lockkeeper_wire::native::{self as wire, lock::Kind};
 
 use super::facts::{Examined, Facts, HOLDERS_MAX};
 use super::graph::{Cause, Finding, Graph};
-use super::jobs::{self, JobProblem};
+use super::jobs::{self, JobFinding};
 use super::{Result, Scan, Scope, problems};
 use crate::lock_view::same_name::base;
 
@@ -25,7 +25,7 @@ enum Found<'a> {
     Cluster(Cause, Box<Problem>),
     Chain(Finding<'a>),
     Collision(Vec<&'a wire::Lock>),
-    Job(&'a JobProblem),
+    Job(&'a JobFinding),
     LongWait(&'a Examined),
 }
 
@@ -114,22 +114,16 @@ impl Scope {
         cluster.chain(groups.filter(collides).map(Found::Collision)).collect()
     }
 
-    /// Returns whether the client may see a job's problem, and no setting declares it normal.
-    fn is_reported(&self, JobProblem { job, cause, .. }: &JobProblem) -> bool {
-        let mut expected = self.inspector.long_holds_expected.iter();
-        self.may_see(&job.name)
-            && !(*cause == Cause::LongRun && expected.any(|prefix| job.name.starts_with(prefix)))
-    }
-
     /// Adds the problems of jobs. A long run with waiters is already reported as a long hold.
-    fn add_jobs<'a>(&self, found: &mut Vec<Found<'a>>, jobs: &'a [JobProblem]) {
+    fn add_jobs<'a>(&self, found: &mut Vec<Found<'a>>, jobs: &'a [JobFinding]) {
         let roots = found.iter().filter_map(|it| match it {
             Found::Chain(it) if it.cause == Cause::LongHold => it.chain.last(),
             _ => None,
         });
         let roots: HashSet<_> = roots.map(|(examined, _)| examined.lock.name.clone()).collect();
-        let is_new = |it: &&JobProblem| it.cause != Cause::LongRun || !roots.contains(&it.job.name);
-        found.extend(jobs.iter().filter(|it| self.is_reported(it)).filter(is_new).map(Found::Job));
+        let is_new = |it: &&JobFinding| it.cause != Cause::LongRun || !roots.contains(it.key());
+        found
+            .extend(jobs.iter().filter(|it| self.may_see(it.key())).filter(is_new).map(Found::Job));
     }
 
     fn all_problems<'a>(
@@ -185,10 +179,10 @@ impl Scope {
     pub(super) async fn tally(&self) -> Result<Tally> {
         let of_servers = self.server_problems(false).await;
         self.diagnose(|this, facts| {
-            let jobs = facts.jobs.iter().filter(|it| this.is_reported(it));
+            let jobs = facts.jobs.iter().filter(|it| this.may_see(it.key()));
             Tally {
                 causes: this.all_problems(facts, of_servers).iter().map(Found::cause).collect(),
-                jobs: jobs.map(|it| (it.job.name.clone(), it.cause)).collect(),
+                jobs: jobs.map(|it| (it.key().clone(), it.cause)).collect(),
                 is_truncated: facts.is_truncated,
             }
         })
@@ -231,7 +225,8 @@ impl Scope {
             is_delayed && self.may_see(&it.1)
         };
         let is_delayed = crate::lock_view::same_name::candidates(name).iter().any(is_delayed);
-        let (job, problem) = self.job_named(name).await?;
+        let job = self.job_named(name).await?;
+        let problems: Vec<_> = job.clone().into_iter().flat_map(JobFinding::all).collect();
         let (this, name) = (self.clone(), name.to_owned());
         let explain = move || {
             let graph = this.graph(&facts, &own);
@@ -248,9 +243,9 @@ impl Scope {
                 found.iter().any(|it| matches!(it, Found::Chain(it) if it.cause.needs_action()));
             let waits = own.iter().filter(|it| !is_explained && graph.has_long_wait(it));
             found.extend(waits.map(Found::LongWait));
-            this.add_jobs(&mut found, problem.as_slice());
+            this.add_jobs(&mut found, &problems);
             let summary = match job.filter(|_| own.is_empty()) {
-                Some(job) => jobs::summary(&job, facts.restore),
+                Some(job) => jobs::summary(&job),
                 None => summary(&name, &own, is_delayed),
             };
             let is_truncated = facts.is_truncated && !own.is_empty();

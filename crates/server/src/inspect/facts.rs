@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use lockkeeper_api::jobs::LONG_MS_MIN;
 use lockkeeper_api::{RestorePeriod, WAITS_FOR_ANY_LABEL};
 use lockkeeper_core::{RunOutcome, SessionId, Stamp, StateMachine};
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::jobs::JobProblem;
+use super::graph::Cause;
+use super::jobs::{self, JobFinding};
 use super::{Inspector, LEADER_TIMEOUT, Result, Scan};
 use crate::lock_stream::Queues;
 use crate::lock_view::convert::saturated;
@@ -42,7 +44,7 @@ pub(super) struct Facts {
     /// What each session waits for, itself or through a nested command.
     pub(super) waits: HashMap<SessionId, Vec<Wait>>,
     /// The run-once keys that need attention, with the recurring jobs first.
-    pub(super) jobs: Vec<JobProblem>,
+    pub(super) jobs: Vec<JobFinding>,
     /// The names of `locks` whose holder is running a recurring job.
     pub(super) running_jobs: HashSet<String>,
     pub(super) restore: Option<RestorePeriod>,
@@ -76,8 +78,9 @@ impl Inspector {
     /// Collects the facts. `previous` saves searches of the history.
     pub(super) async fn collect(self: &Arc<Self>, previous: Option<Arc<Facts>>) -> Result<Facts> {
         let this = Arc::clone(self);
-        let mut facts =
-            self.scan(Scan::Diagnosis, move |locks| Facts::of(locks, &this.queues)).await?;
+        let collect =
+            move |locks: Locks<'_>| Facts::of(locks, &this.queues, &this.long_holds_expected);
+        let mut facts = self.scan(Scan::Diagnosis, collect).await?;
         self.add_leases(facts.locks.iter_mut().flat_map(|it| &mut it.lock.holds).collect()).await;
         for examined in &mut facts.locks {
             let key = (examined.lock.kind(), examined.lock.name.clone());
@@ -86,7 +89,7 @@ impl Inspector {
             examined.usual_ms =
                 known.filter(|it| token(it) == token(examined)).and_then(|it| it.usual_ms);
         }
-        self.add_usual_durations(facts.locks.iter_mut().collect(), super::graph::LONG_MS_MIN).await;
+        self.add_usual_durations(facts.locks.iter_mut().collect(), LONG_MS_MIN).await;
         Ok(facts)
     }
 
@@ -112,7 +115,11 @@ impl Inspector {
 }
 
 impl Facts {
-    pub(super) fn of(locks: Locks<'_>, queues: &Mutex<Queues>) -> Self {
+    pub(super) fn of(
+        locks: Locks<'_>,
+        queues: &Mutex<Queues>,
+        long_runs_expected: &[String],
+    ) -> Self {
         let (mut facts, state) = (Self::default(), locks.state);
         facts.unknown_hold_ms = locks.now.0.saturating_sub(queues.lock().loaded_at().0);
         for (kind, name) in contended(state) {
@@ -134,7 +141,7 @@ impl Facts {
             facts.locks.push(Examined { lock, usual_ms: None });
         }
         facts.restore = restore_period(state);
-        facts.add_jobs(locks);
+        facts.add_jobs(locks, long_runs_expected);
         facts.collisions = collisions(locks);
         for lock in facts.collisions.iter_mut().flatten() {
             queues.lock().add_times(lock, locks.now);
@@ -143,17 +150,24 @@ impl Facts {
         facts
     }
 
-    /// Examines every monitored key. Failed one-time keys never displace a recurring job.
-    fn add_jobs(&mut self, locks: Locks<'_>) {
-        let mut one_time = Vec::new();
+    /// Examines every monitored key. Nothing displaces the current problem of a recurring job.
+    fn add_jobs(&mut self, locks: Locks<'_>, long_runs_expected: &[String]) {
+        let (mut one_time, mut unrepaired) = (Vec::new(), Vec::new());
         for view in locks.state.monitored_onces(None) {
-            let list = if view.every_ms > 0 { &mut self.jobs } else { &mut one_time };
-            match JobProblem::of(locks, view) {
-                Some(_) if list.len() == ITEMS_MAX => self.is_truncated = true,
-                found => list.extend(found),
+            let is_recurring = view.every_ms > 0;
+            for found in JobFinding::all(jobs::health(locks, view, long_runs_expected)) {
+                let list = match found.cause {
+                    Cause::Unrepaired => &mut unrepaired,
+                    _ if is_recurring => &mut self.jobs,
+                    _ => &mut one_time,
+                };
+                match list.len() {
+                    ITEMS_MAX => self.is_truncated = true,
+                    _ => list.push(found),
+                }
             }
         }
-        self.jobs.append(&mut one_time);
+        self.jobs.extend(one_time.into_iter().chain(unrepaired));
     }
 
     /// Notes that a session, and thereby each command that encloses it, waits for the next lock.

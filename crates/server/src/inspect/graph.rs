@@ -6,14 +6,11 @@
 //! holds are expected: a standby of a leader election keeps working while it waits.
 
 use lockkeeper_api::DETACHED_LABEL;
+use lockkeeper_api::jobs::long_ms;
 use lockkeeper_core::SessionId;
 use lockkeeper_wire::native::{self as wire, lock::Kind, mode};
 
 use super::facts::{Examined, Facts};
-
-/// A hold is long if it lasts this many times the usual duration, and at least [`LONG_MS_MIN`].
-const LONG_FACTOR: u64 = 3;
-pub(super) const LONG_MS_MIN: u64 = 60_000;
 
 /// A hold of a lock without a history is long after this many milliseconds.
 const LONG_MS_DEFAULT: u64 = 600_000;
@@ -48,12 +45,13 @@ pub(super) enum Cause {
     Interrupted,
     Overdue,
     LongRun,
+    Unrepaired,
     Unresponsive,
     Revoked,
 }
 
 impl Cause {
-    pub(super) const ALL: [(Self, &str); 22] = [
+    pub(super) const ALL: [(Self, &str); 23] = [
         (Self::NoQuorum, "no_quorum"),
         (Self::RestoreGrace, "restore_grace"),
         (Self::DiskFull, "disk_full"),
@@ -74,6 +72,7 @@ impl Cause {
         (Self::Interrupted, "interrupted"),
         (Self::Overdue, "overdue"),
         (Self::LongRun, "long_run"),
+        (Self::Unrepaired, "unrepaired"),
         (Self::Unresponsive, "unresponsive"),
         (Self::Revoked, "revoked"),
     ];
@@ -86,11 +85,6 @@ impl Cause {
     pub(super) const fn needs_action(self) -> bool {
         !matches!(self, Self::Blocked | Self::Unresponsive | Self::Revoked)
     }
-}
-
-/// Returns the duration from which a hold or a run is long.
-pub(super) fn long_ms(usual_ms: u64) -> u64 {
-    LONG_MS_MIN.max(LONG_FACTOR.saturating_mul(usual_ms))
 }
 
 /// The dependency of a lock on another.

@@ -31,7 +31,7 @@ fn facts(requests: &str, later_ms: u64) -> Facts {
             state.apply(Stamp(at), &command, &mut Vec::new());
         }
     }
-    Facts::of(Locks { state: &state, now: Stamp(at + later_ms) }, &Default::default())
+    Facts::of(Locks { state: &state, now: Stamp(at + later_ms) }, &Default::default(), &[])
 }
 
 /// Returns each problem's cause, root and number of blocked waiters.
@@ -173,8 +173,8 @@ fn failed_recurring_job_is_found_among_more_failed_keys_than_the_analysis_lists(
             apply(Command::Request { session, number, floor: number, request });
         }
     }
-    let facts = Facts::of(Locks { state: &state, now }, &Default::default());
-    assert_eq!((&*facts.jobs[0].job.name, facts.is_truncated), ("nightly", true));
+    let facts = Facts::of(Locks { state: &state, now }, &Default::default(), &[]);
+    assert_eq!((facts.jobs[0].key().as_str(), facts.is_truncated), ("nightly", true));
 }
 
 #[test]

@@ -82,13 +82,16 @@ impl Scope {
     pub(crate) async fn jobs(&self, filter: Filter) -> Result<api::Onces> {
         let kind = filter.scan();
         let (Filter { prefix, after, count_max, .. }, this) = (filter, self.clone());
-        let list =
-            wire::ListOnces { prefix, after, count_max: convert::count(count_max), noted: true };
-        let page =
-            move |Locks { state, now }: Locks<'_>| jobs::page(state, &list, now, &this.caller);
-        let views::Onces { items, more, doubt, .. } = self.inspector.scan(kind, page).await?.into();
-        let onces = items.iter().map(|it| api::Once::new(it, doubt.map(Into::into))).collect();
-        Ok(api::Onces { onces, more, doubt: doubt.map(Into::into) })
+        let count_max = convert::count(count_max);
+        let list = wire::ListOnces { prefix, after, count_max, noted: true, history: true };
+        let page = move |locks @ Locks { state, now }: Locks<'_>| {
+            let wire::Onces { onces, more, .. } = jobs::page(state, &list, now, &this.caller);
+            let expected = &this.inspector.long_holds_expected;
+            let listed = |job| api::Once::listed(&super::jobs::health_of(locks, job, expected));
+            let doubt = state.once_doubt().map(|(since, until)| (since.0, until.0).into());
+            api::Onces { onces: onces.into_iter().map(listed).collect(), more, doubt }
+        };
+        self.inspector.scan(kind, page).await
     }
 
     /// Lists sessions in ID order.

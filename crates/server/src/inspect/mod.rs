@@ -36,6 +36,7 @@ mod explain;
 mod facts;
 mod graph;
 mod history_queues;
+mod job_log;
 mod jobs;
 mod lists;
 mod metrics;
@@ -52,11 +53,11 @@ pub(crate) struct Inspector {
     clock: Arc<dyn Clock>,
     queues: Arc<Mutex<Queues>>,
     history: Option<Arc<History>>,
-    long_holds_expected: Vec<String>,
+    pub(crate) long_holds_expected: Vec<String>,
     /// The capacity of the etcd key space, or `None` if the etcd API is disabled.
     key_bytes_max: Option<u64>,
     /// One queue for each kind of [`Scan`].
-    state_scans: [ScanQueue; 4],
+    state_scans: [ScanQueue; 5],
     history_scans: HistoryQueues,
     facts: Cache<Facts>,
     incidents: Cache<Vec<Record>>,
@@ -81,6 +82,7 @@ enum Scan {
     ShortList,
     /// A large page, or a text search of all locks.
     LongList,
+    JobLog,
 }
 
 /// One authorized request.

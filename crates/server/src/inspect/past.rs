@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
+use lockkeeper_api::jobs::{median, usual_ms};
 use lockkeeper_api::text::run_state;
 use lockkeeper_api::{History, HistoryEntry, Holder, Kind, Lock, Time};
-use lockkeeper_core::{RunOutcome, StateMachine};
+use lockkeeper_core::StateMachine;
 use lockkeeper_types::views::{self, LockInfo};
 use lockkeeper_wire::native as wire;
 use tokio::time::timeout;
 
 use super::facts::{Examined, restore_period};
 use super::history_queues::Searcher;
-use super::jobs::{median, run_durations};
 use super::{Error, Inspector, Result, Scan, Scope};
 use crate::history::{self, Query, Record};
 use crate::lock_view::Locks;
@@ -62,10 +62,8 @@ impl Inspector {
         locks.retain(|it| it.usual_ms.is_none() && held_ms(it) >= Some(held_ms_min));
         locks.sort_by_key(|it| Reverse(held_ms(it)));
         for examined in locks.into_iter().take(USUAL_LOOKUPS_MAX) {
-            if let Some(durations) =
-                self.node.query(|state, _| job_durations(state, &examined.lock))
-            {
-                examined.usual_ms = Some(median(durations));
+            if let Some(job) = self.node.query(|state, _| running_job(state, &examined.lock)) {
+                examined.usual_ms = Some(usual_ms(&job));
                 continue;
             }
             let bare = wire::Lock { kind: examined.lock.kind, ..wire::Lock::default() };
@@ -83,13 +81,11 @@ impl Inspector {
     }
 }
 
-/// Returns the durations of a run-once key's completed runs, if the lock's holder is running its
-/// job. The lock's holds are no measure, because most of them only replay a result.
-fn job_durations(state: &StateMachine, lock: &wire::Lock) -> Option<Vec<u64>> {
-    let runs = state.once_history(&lock.name);
-    let is_running = runs.iter().any(|run| run.outcome == RunOutcome::Running);
-    (is_running && lock.kind() == wire::lock::Kind::Native)
-        .then(|| run_durations(state, &lock.name))
+/// Returns the job that a lock's holder is running. The lock's holds are no measure for such a run,
+/// because most of them only replay a result.
+fn running_job(state: &StateMachine, lock: &wire::Lock) -> Option<views::Once> {
+    let job = views::Once::from(jobs::one(state, &lock.name, state.stamp())?);
+    (job.running_for.is_some() && lock.kind() == wire::lock::Kind::Native).then_some(job)
 }
 
 /// Adds to each hold what its job did, as far as the job's own history reaches.

@@ -9,6 +9,12 @@ use crate::net::limits::{PAGE_DEFAULT, PAGE_MAX};
 
 /// Looks up the run-once record of a key.
 pub(crate) fn one(state: &StateMachine, name: &str, now: Stamp) -> Option<wire::Once> {
+    Some(with_history(state, once(state.once(name)?, now)))
+}
+
+/// Adds what a list omits by default, except for the output.
+pub(crate) fn with_history(state: &StateMachine, job: wire::Once) -> wire::Once {
+    let name = &job.name;
     let history = state.once_history(name).into_iter().map(past_run).collect();
     let origin = state.once_origin(name).map(|origin| wire::Origin {
         token: origin.token.0,
@@ -16,7 +22,12 @@ pub(crate) fn one(state: &StateMachine, name: &str, now: Stamp) -> Option<wire::
         acquire: origin.acquire.0,
     });
     let history_start_stamp_ms = state.once_history_start(name).map_or(0, |start| start.0);
-    Some(wire::Once { history, origin, history_start_stamp_ms, ..once(state.once(name)?, now) })
+    wire::Once { history, origin, history_start_stamp_ms, ..job }
+}
+
+/// Notes whether one of the prefixes in `long_holds_expected` covers a job.
+pub(crate) fn expect_long_runs(job: &mut wire::Once, prefixes: &[String]) {
+    job.long_runs_expected = prefixes.iter().any(|prefix| job.name.starts_with(prefix));
 }
 
 pub(crate) fn page(
@@ -39,7 +50,10 @@ pub(crate) fn page(
     let found = state.onces_where(&list.prefix, after, list.noted, count_max + 1, is_shown);
     let found_count = found.len();
     let mut space = ListSpace::default();
-    let listed = found.into_iter().take(count_max).map(|view| once(view, now));
+    let listed = found.into_iter().take(count_max).map(|view| match once(view, now) {
+        job if list.history && job.every_ms > 0 => with_history(state, job),
+        job => job,
+    });
     let onces: Vec<_> = listed.take_while(|once| space.fits(once)).collect();
     let (since, until) = state.once_doubt().unwrap_or_default();
     wire::Onces {
@@ -88,6 +102,7 @@ pub(crate) fn once(view: OnceView, now: Stamp) -> wire::Once {
         history: Vec::new(),
         origin: None,
         history_start_stamp_ms: 0,
+        long_runs_expected: false,
     }
 }
 
@@ -95,7 +110,7 @@ fn past_run(run: PastRun) -> wire::PastRun {
     let (state, done, failed) = match run.outcome {
         RunOutcome::Unknown => (once::State::Interrupted, Stamp(0), None),
         RunOutcome::Running => (once::State::Running, Stamp(0), None),
-        RunOutcome::Done(at) => (once::State::Done, at, None),
+        RunOutcome::Done(at) | RunOutcome::Marked(at) => (once::State::Done, at, None),
         RunOutcome::Failed(code) => (once::State::Interrupted, Stamp(0), Some(code)),
     };
     wire::PastRun {
@@ -107,5 +122,6 @@ fn past_run(run: PastRun) -> wire::PastRun {
         host: run.host.into(),
         failed,
         extra: run.is_extra,
+        marked: matches!(run.outcome, RunOutcome::Marked(_)),
     }
 }

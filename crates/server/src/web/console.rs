@@ -304,6 +304,7 @@ async fn lock(scope: &Scope, frame: Frame, fields: &Fields, is_refresh: bool) ->
     let past = if is_refresh { None } else { Some(past(scope, name, fields).await?) };
     let (job, now_ms) = (scope.job(name).await?, scope.now_ms());
     let durations = job.as_ref().and_then(|job| Durations::new(job, now_ms));
+    let frame = if job.is_some() { Frame { section: "jobs", ..frame } } else { frame };
     render(StatusCode::OK, &LockPage { frame, lock, explanation, job, durations, now_ms, past })
 }
 

@@ -37,7 +37,7 @@ fn time(text: &str) -> u64 {
 /// Returns how long a run took or has been running. Other attempts have no recorded end.
 pub(super) fn duration_ms(run: &PastRun, now_ms: u64) -> Option<u64> {
     let end = run.done.as_deref().map(time).or_else(|| (run.state == "running").then_some(now_ms));
-    Some(end?.saturating_sub(time(&run.begun)))
+    Some(end.filter(|_| !run.is_marked)?.saturating_sub(time(&run.begun)))
 }
 
 impl Durations {

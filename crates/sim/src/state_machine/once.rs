@@ -164,7 +164,7 @@ impl Model {
         let key = self.keys.get_mut(name).filter(is_current);
         let key = key.ok_or("the attempt ended without having started")?;
         match end {
-            End::Done(_) => {
+            End::Done(_) | End::Marked(_) => {
                 let (done_ms, done_keep_ms) = (Some(self.counted_ms), key.keep_ms);
                 *key = Key { open: Vec::new(), before: None, done_ms, done_keep_ms, ..key.clone() };
             }

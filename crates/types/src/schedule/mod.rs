@@ -234,9 +234,17 @@ impl Schedule {
         let dates = std::iter::successors(Some(first), |date| date.tomorrow().ok());
         let dates =
             dates.take_while(|date| *date <= last).filter(|date| self.fields.matches(*date));
+        // Servers examine every job often, so skip the hours that are clearly out of range.
+        let may_overlap = |date: Date, hour: i8| {
+            let ms = |minute| {
+                let time = self.zone.to_ambiguous_timestamp(date.at(hour, minute, 0, 0));
+                u64::try_from(time.unambiguous().ok()?.as_millisecond()).ok()
+            };
+            ms(0).zip(ms(59)).is_none_or(|(first, last)| first <= end_ms && start_ms <= last)
+        };
         let mut times = BTreeSet::new();
         for date in dates {
-            for &hour in &self.fields.hours {
+            for &hour in self.fields.hours.iter().filter(|hour| may_overlap(date, **hour)) {
                 for &minute in &self.fields.minutes {
                     let instants = self.instants(date, hour, minute).into_iter().flatten();
                     times.extend(instants.filter_map(|it| u64::try_from(it.as_millisecond()).ok()));

@@ -10,6 +10,7 @@ use std::time::Duration;
 use lockkeeper_wire::native::{self, mode};
 
 use crate::error::Error;
+use crate::printable::Printable;
 
 pub use info::{
     ClusterInfo, HolderInfo, KeySpace, LockChange, LockInfo, Protocol, ServerInfo, SessionDetails,
@@ -119,22 +120,6 @@ impl fmt::Display for Owner {
             (pid, true) => write!(f, " (pid {pid})"),
             (pid, false) => write!(f, " (pid {pid}, {:?})", self.purpose),
         }
-    }
-}
-
-/// Displays untrusted text with control characters escaped, to prevent terminal injection.
-struct Printable<'a>(&'a str);
-
-impl fmt::Display for Printable<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for c in self.0.chars() {
-            if c.is_control() {
-                write!(f, "{}", c.escape_default())?
-            } else {
-                fmt::Write::write_char(f, c)?
-            }
-        }
-        Ok(())
     }
 }
 

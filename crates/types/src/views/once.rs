@@ -44,6 +44,10 @@ pub struct Once {
     /// The last 20 attempts, oldest first. It is empty if the record is returned as part of a list,
     /// or by a server whose release keeps no history.
     pub history: Vec<PastRun>,
+    /// How long the current attempt has been running, on the responding server's clock.
+    pub running_for: Option<Duration>,
+    /// Whether the responding server's `long_holds_expected` setting covers the key.
+    pub expects_long_runs: bool,
 }
 
 /// The schedule of a run-once key. Times are in milliseconds since the Unix epoch.
@@ -87,6 +91,8 @@ pub struct PastRun {
     pub is_forced: bool,
     /// Whether the run was made later for a missed time, with `OnceRequest::catch_up`.
     pub is_catch_up: bool,
+    /// Whether this run of a recurring job was marked as completed, so its duration is unknown.
+    pub is_marked: bool,
 }
 
 /// The state of one run of a job.
@@ -160,6 +166,7 @@ impl From<native::PastRun> for PastRun {
             failed: run.failed,
             is_forced: run.extra && run.scheduled_stamp_ms == 0,
             is_catch_up: run.extra && run.scheduled_stamp_ms > 0,
+            is_marked: run.marked,
         }
     }
 }
@@ -169,6 +176,11 @@ impl From<native::Once> for Once {
         let state = once.state().into();
         let has_interval = once.every_ms > 0 && once.schedule.is_none();
         let is_done = state == OnceState::Done;
+        // A catch-up run or an extra run exists only in the history.
+        let running = once.history.iter().rfind(|run| run.state() == once::State::Running);
+        let begun_ms = (state == OnceState::Running).then_some(once.begun_stamp_ms);
+        let begun_ms = begun_ms.or(running.map(|run| run.begun_stamp_ms));
+        let running_ms = begun_ms.map(|begun_ms| once.now_stamp_ms.saturating_sub(begun_ms));
         Self {
             name: once.name,
             state,
@@ -194,6 +206,8 @@ impl From<native::Once> for Once {
                 history_start_stamp_ms: Some(once.history_start_stamp_ms).filter(|at| *at > 0),
             }),
             history: once.history.into_iter().map(Into::into).collect(),
+            running_for: running_ms.map(Duration::from_millis),
+            expects_long_runs: once.long_runs_expected,
         }
     }
 }

@@ -816,6 +816,9 @@ pub struct EndOnce {
     /// Release, because a cluster below feature level 2 ignores this field.
     #[prost(bool, tag = "5")]
     pub release: bool,
+    /// With `done`: the attempt did no work, and only records the run. Ignored below feature level 3.
+    #[prost(bool, tag = "6")]
+    pub marked: bool,
     #[prost(oneof = "end_once::End", tags = "2, 3, 4")]
     pub end: ::core::option::Option<end_once::End>,
 }
@@ -913,6 +916,9 @@ pub struct Once {
     /// moment, and in list responses.
     #[prost(uint64, tag = "20")]
     pub history_start_stamp_ms: u64,
+    /// The server's `long_holds_expected` setting covers the key.
+    #[prost(bool, tag = "21")]
+    pub long_runs_expected: bool,
 }
 /// Nested message and enum types in `Once`.
 pub mod once {
@@ -996,6 +1002,9 @@ pub struct PastRun {
     /// A forced run, or a catch-up run if it has a scheduled time.
     #[prost(bool, tag = "8")]
     pub extra: bool,
+    /// The run was marked as completed, so its duration is unknown.
+    #[prost(bool, tag = "9")]
+    pub marked: bool,
 }
 /// Lists `once` keys in name order. For the next page, set `after` to the last name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1010,6 +1019,9 @@ pub struct ListOnces {
     /// List only keys that have an incomplete run, an interval or a schedule.
     #[prost(bool, tag = "4")]
     pub noted: bool,
+    /// Adds the history of each recurring key. Releases up to 0.3.0 ignore this field.
+    #[prost(bool, tag = "5")]
+    pub history: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Onces {

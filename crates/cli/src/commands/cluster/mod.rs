@@ -213,12 +213,14 @@ async fn advise(admin: Admin<'_>, ids: &[u64]) -> Result<(), Failure> {
 /// Runs `status`, which prints a short summary of cluster health.
 pub(crate) async fn status(global: &Global) -> Result<u8, Failure> {
     let target = Target::of(global)?;
-    let cluster = require_complete(target.connect(global).await?.admin().probe_cluster().await?)?;
+    let client = target.connect(global).await?;
+    let cluster = require_complete(client.admin().probe_cluster().await?)?;
     match global.output {
         Output::Json => output::document(&json::Cluster::from(&cluster))?,
         Output::Table => {
             output::line(Printable(&printable_url(&target.url())))?;
             summary(&cluster)?;
+            super::inspect::explain::print_count(&client).await?;
         }
     }
     Ok(0)
@@ -231,7 +233,8 @@ fn require_complete(cluster: ClusterInfo) -> Result<ClusterInfo, Failure> {
         return Ok(cluster);
     }
     let what = "permission denied: this client may not see the whole cluster";
-    let advice = "An administrator can grant access with: lockkeeper access allow NAME read '*'.";
+    let advice = "`health`, `explain` and `once check --all` work with any permission. For this \
+                  command, an administrator can run: lockkeeper access allow NAME read '*'.";
     Err(Failure::new(Reason::Denied, what).advise(advice))
 }
 

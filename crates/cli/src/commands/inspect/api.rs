@@ -1,5 +1,7 @@
 //! Queries the servers' HTTP API over the native protocol.
 
+use std::time::Duration;
+
 use lockkeeper::{Client, HttpResponse};
 use serde::de::DeserializeOwned;
 
@@ -7,7 +9,7 @@ use crate::output::exit::{Failure, Reason};
 use crate::output::json;
 
 /// Builds the target of a request to `/api/v1/ROUTE`. Fields without a value are omitted.
-pub(super) fn target(route: &str, fields: &[(&str, Option<String>)]) -> String {
+pub(crate) fn target(route: &str, fields: &[(&str, Option<String>)]) -> String {
     let fields = fields.iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
     let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish();
     format!("/api/v1/{route}?{query}")
@@ -15,6 +17,11 @@ pub(super) fn target(route: &str, fields: &[(&str, Option<String>)]) -> String {
 
 pub(crate) async fn get<T: DeserializeOwned>(client: &Client, target: &str) -> Result<T, Failure> {
     parse(&client.admin().http_get(target).await?)
+}
+
+/// Like [`get`], for details that a command can omit if the server is old, slow or another backend.
+pub(crate) async fn get_optional<T: DeserializeOwned>(client: &Client, target: &str) -> Option<T> {
+    tokio::time::timeout(Duration::from_secs(3), get(client, target)).await.ok()?.ok()
 }
 
 /// Parses the result of a request, or converts its error.

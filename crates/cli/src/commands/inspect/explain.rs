@@ -42,6 +42,16 @@ pub(crate) async fn run(global: &Global, flags: Explain) -> Result<u8, Failure> 
     Ok(0)
 }
 
+/// Prints how many problems need attention, if there are any and the server reports them quickly.
+pub(crate) async fn print_count(client: &Client) -> Result<(), Failure> {
+    match api::get_optional::<Explanation>(client, &api::target("explain", &[])).await {
+        Some(all) if all.action_count > 0 => {
+            output::line(format!("{}; see `{}`", all.summary, hints::line(&["explain"])))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Adds the problems that only the other servers in the URL know, such as those of their
 /// certificates. Returns whether there are any.
 async fn add_other_servers(client: &Client, first: &Value, all: &mut Explanation) -> bool {
@@ -65,7 +75,7 @@ async fn add_other_servers(client: &Client, first: &Value, all: &mut Explanation
     count > 0
 }
 
-fn print(problem: &Problem) -> Result<(), Failure> {
+pub(crate) fn print(problem: &Problem) -> Result<(), Failure> {
     let lock = problem.lock.as_ref().map(|lock| format!("{}: ", Printable(lock)));
     let blocked = match problem.blocked_count {
         0 => String::new(),
@@ -79,9 +89,11 @@ fn print(problem: &Problem) -> Result<(), Failure> {
         output::line(format!("  {:<5}{sentence}", if at == 0 { "why" } else { "" }))?;
     }
     output::line(format!("  do   {}", problem.advice))?;
-    if problem.command.is_empty() {
-        return Ok(());
+    for command in
+        [&problem.command].into_iter().chain(&problem.repairs).filter(|it| !it.is_empty())
+    {
+        let words: Vec<_> = command.iter().map(String::as_str).collect();
+        output::line(format!("       {}", hints::line(&words)))?;
     }
-    let words: Vec<_> = problem.command.iter().map(String::as_str).collect();
-    output::line(format!("       {}", hints::line(&words)))
+    Ok(())
 }

@@ -92,7 +92,7 @@ fn print_text(session: &SessionDetails) -> Result<(), Failure> {
     let mut rows = Rows::new(&[]);
     let mut add = |what: &str, value: String| rows.add(vec![what.to_owned(), value]);
     if let Some(id) = &session.proven {
-        add("proved to be", Printable(id).to_string());
+        add("identity", Printable(id).to_string());
     }
     if !session.owner.program.is_empty() {
         add("program", Printable(&session.owner.program).to_string());

@@ -80,7 +80,11 @@ fn print_text(lock: &LockInfo) -> Result<(), Failure> {
     match (lock.holder_count, lock.holders.first()) {
         (_, None) => output::line(format!("{name} has no holder"))?,
         (1, Some(hold)) => {
-            output::line(format!("{name} is held by {}", describe_holder(hold)))?;
+            let mut named = Hold::clone(hold);
+            if named.owner.user.is_empty() && named.owner.host.is_empty() {
+                named.owner.user = hold.proven.clone().unwrap_or_default();
+            }
+            output::line(format!("{name} is held by {}", describe_holder(&named)))?;
             details(hold)?;
         }
         (holds, Some(_)) => {
@@ -147,7 +151,7 @@ fn details(hold: &HolderInfo) -> Result<(), Failure> {
         add("lease", lease(hold));
     }
     if let Some(id) = &hold.proven {
-        add("proved to be", Printable(id).to_string());
+        add("identity", Printable(id).to_string());
     }
     if !hold.owner.program.is_empty() {
         add("program", Printable(&hold.owner.program).to_string());

@@ -50,12 +50,15 @@ const OUTAGE_CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
 /// This function runs in the guardian process.
 pub(crate) async fn run(
     global: &Global,
-    request: LockRequest,
+    mut request: LockRequest,
     fds: SupervisorFds,
 ) -> Result<u8, Failure> {
     let mut signals = Signals::for_guardian()?;
     let mut rx = Receiver::new(fds.pipe)?;
     check(&request)?;
+    if let Some(plan) = &mut request.once {
+        plan.select_repair(global, &request.name).await?;
+    }
     let target = Target::of(global)?;
     let (options, owner) = (&request.holding, owner(&request));
     let mut progress = Progress::new(options.progress, global, &request.name);

@@ -84,6 +84,20 @@ impl TryFrom<args::Once> for LockRequest {
     }
 }
 
+impl From<args::Retry> for LockRequest {
+    fn from(retry: args::Retry) -> Self {
+        let (wait, once) = (retry.waiting.limit(), Some(OnceOptions::from(&retry)));
+        Self {
+            name: retry.name,
+            set: None,
+            mode: Mode::Exclusive,
+            wait,
+            holding: retry.holding,
+            once,
+        }
+    }
+}
+
 const fn shared(shared: bool) -> Mode {
     if shared { Mode::Shared } else { Mode::Exclusive }
 }

@@ -1,20 +1,32 @@
-//! Lists the run-once keys that match a filter.
+//! Reads the records of run-once keys, by name or with a filter.
 
-use lockkeeper::views::{Once, OnceState, Onces};
+use std::time::Duration;
+
+use lockkeeper::views::{Once, OnceState};
 use lockkeeper::{Client, Error};
+use lockkeeper_api::jobs::{JobHealth, UNREPAIRED_WINDOW};
 
-use crate::args::Age;
-use crate::output::text::now_ms;
+use crate::args::{Age, Global};
+use crate::connect::target::Target;
+use crate::output::exit::{Failure, Reason};
+use crate::output::hints::line;
+use crate::output::json::RestorePeriod;
+use crate::output::text::{Printable, local_time, now_ms};
 
 /// The number of keys fetched per request.
 const PAGE: u32 = 1_000;
 
+#[derive(Default)]
 pub(super) struct Filter<'a> {
     pub(super) prefix: &'a str,
     /// Whether to include completed one-time keys.
     pub(super) all: bool,
     /// Whether to list only interrupted keys.
     pub(super) interrupted: bool,
+    /// Whether to list only the keys that need attention.
+    pub(super) with_problems: bool,
+    /// Replaces the default period in which an unrepaired time is a problem.
+    pub(super) window: Option<Duration>,
     /// The latest attempt must have started before this time, in milliseconds since the Unix epoch.
     pub(super) before_ms: Option<u64>,
 }
@@ -26,23 +38,77 @@ pub(super) fn cutoff_ms(age: Age) -> Option<u64> {
     absolute.or_else(|| u64::try_from(relative?).ok())
 }
 
+/// The result of [`list`].
+pub(super) struct Listed {
+    pub(super) jobs: Vec<JobHealth>,
+    pub(super) more: bool,
+    pub(super) restore: Option<RestorePeriod>,
+}
+
 /// Returns the first `max` matching keys.
-pub(super) async fn list(client: &Client, filter: &Filter<'_>, max: usize) -> Result<Onces, Error> {
-    let Filter { prefix, all, interrupted, before_ms } = *filter;
-    let matches = |key: &Once| {
-        (!interrupted || key.state == OnceState::Interrupted)
-            && before_ms.is_none_or(|before_ms| key.begun_stamp_ms < before_ms)
+pub(super) async fn list(
+    client: &Client,
+    filter: &Filter<'_>,
+    max: usize,
+) -> Result<Listed, Error> {
+    let Filter { prefix, all, interrupted, with_problems, before_ms, window } = *filter;
+    let matches = |JobHealth { job, problems, .. }: &JobHealth| {
+        (!interrupted || job.state == OnceState::Interrupted)
+            && (!with_problems || !problems.is_empty())
+            && before_ms.is_none_or(|before_ms| job.begun_stamp_ms < before_ms)
     };
-    let (mut keys, mut after) = (Vec::new(), None::<String>);
+    let (mut jobs, mut after) = (Vec::new(), None::<String>);
     loop {
-        let mut page = client.admin().list_onces(prefix, after.as_deref(), !all, PAGE).await?;
+        let page =
+            client.admin().list_onces_with_history(prefix, after.as_deref(), !all, PAGE).await?;
         after = page.items.last().filter(|_| page.more).map(|key| key.name.clone());
-        keys.extend(page.items.drain(..).filter(matches));
-        if after.is_none() || keys.len() > max {
-            page.more = keys.len() > max;
-            keys.truncate(max);
-            page.items = keys;
-            return Ok(page);
+        let restore = page.doubt.map(RestorePeriod::from);
+        let health =
+            |job| JobHealth::of(job, restore, now_ms(), window.unwrap_or(UNREPAIRED_WINDOW));
+        jobs.extend(page.items.into_iter().map(health).filter(matches));
+        if after.is_none() || jobs.len() > max {
+            let more = jobs.len() > max;
+            jobs.truncate(max);
+            return Ok(Listed { jobs, more, restore });
         }
     }
+}
+
+pub(super) fn health(job: Once, restore: Option<RestorePeriod>) -> JobHealth {
+    JobHealth::of(job, restore, now_ms(), UNREPAIRED_WINDOW)
+}
+
+/// Returns a job that must have a record, and the cluster's restore period.
+pub(super) async fn get(
+    global: &Global,
+    client: &Client,
+    name: &str,
+) -> Result<(JobHealth, Option<RestorePeriod>), Failure> {
+    match (client.admin().get_once(name).await?, restore_period(global, client, name).await?) {
+        (Some(job), restore) => Ok((health(job, restore), restore)),
+        (None, Some(restore)) => Err(unknown(name).advise(restore.describe(local_time))),
+        (None, None) => Err(unknown(name)),
+    }
+}
+
+pub(super) fn unknown(name: &str) -> Failure {
+    let what = format!("{}: no record exists for this key", Printable(name));
+    Failure::new(Reason::NotFound, what)
+        .advise(format!("`{}` lists all recorded keys.", line(&["once", "ls", "--all"])))
+}
+
+/// Returns the period for which run records may be missing after a restore, if any.
+/// `prefix` only limits the cost of the query.
+pub(super) async fn restore_period(
+    global: &Global,
+    client: &Client,
+    prefix: &str,
+) -> Result<Option<RestorePeriod>, Failure> {
+    // The other backends record no restores, and a list can make them scan all their keys.
+    let url = Target::of(global)?.url();
+    let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
+    if ["etcd", "zookeeper", "consul"].iter().any(|backend| scheme.starts_with(backend)) {
+        return Ok(None);
+    }
+    Ok(client.admin().list_onces(prefix, None, false, 1).await?.doubt.map(Into::into))
 }

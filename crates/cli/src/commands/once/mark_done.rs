@@ -4,9 +4,10 @@
 //! it late, it would record the next run as completed, and the real job would be skipped.
 
 use lockkeeper::{Attempt, Client};
+use lockkeeper_api::jobs::RunId;
 
-use super::admin::restore_period;
-use super::options::OnceOptions;
+use super::listing::restore_period;
+use super::options::{OnceOptions, mark_run_command};
 use crate::args::Global;
 use crate::output::exit::{Failure, Reason};
 use crate::output::text::{Printable, local_time};
@@ -28,7 +29,10 @@ pub(super) async fn check(
         Some(restore) if restore.may_be_repeated_by(&new_run) => return Ok(()),
         _ if !attempt.interrupted().is_empty() => format!(
             "To record the earlier, interrupted run as completed, use `{}`.",
-            plan.mark_done_command(name, attempt.interrupted().last().copied())
+            mark_run_command(
+                name,
+                RunId::Token(attempt.interrupted().last().copied().unwrap_or(0))
+            )
         ),
         Some(_) => "Runs from before the restore are no longer due, so they need no record.".into(),
         None => return Ok(()),

@@ -3,23 +3,46 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use lockkeeper::views::Output;
 use lockkeeper::{Client, OnceRequest, Schedule};
+use lockkeeper_api::jobs::RunId;
 
+use super::listing;
+use super::repair::{self, Repair};
 use super::timing::{self, Start};
-use crate::args::{self, ScheduleOptions};
+use crate::args::{self, Global, RunSelection, ScheduleOptions};
+use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
-use crate::output::hints::{line, option, with_name};
-use crate::output::text::{self, Printable};
+use crate::output::hints::{line, with_name};
+use crate::output::text::Printable;
 
 /// The words that `once` reads as a subcommand if they are its first argument.
 const SUBCOMMANDS: [&str; 8] =
     ["ls", "show", "check", "set-schedule", "mark-completed", "forget", "trust", "help"];
 
-/// Returns the command line that records an interrupted attempt as completed.
-pub(super) fn mark_completed_command(name: &str, token: Option<u64>) -> String {
-    let token = token.map(|token| token.to_string());
-    let options = token.as_deref().map_or_else(Vec::new, |token| vec!["--if-token", token]);
-    line(&with_name(&["once", "mark-completed"], name, &options))
+/// Returns the advice for a word that users expect to be a subcommand of `once`.
+pub(crate) fn subcommand_advice(word: &str) -> Option<String> {
+    let command = match word {
+        "list" | "jobs" => "ls",
+        "status" => "check --all",
+        "log" | "logs" | "history" | "info" => "show KEY",
+        "retry" | "rerun" => "retry KEY -- CMD",
+        "rm" | "delete" | "remove" => "forget KEY",
+        _ => return None,
+    };
+    Some(format!("Did you mean `lockkeeper once {command}`?"))
+}
+
+/// Returns the command line that records a run as completed.
+pub(super) fn mark_run_command(name: &str, run: RunId) -> String {
+    let [option, value] = run.option();
+    line(&with_name(&["once", "mark-completed"], name, &[&option, &value]))
+}
+
+/// Returns the advice for a schedule change that an interrupted run prevents.
+pub(super) fn check_advice(name: &str) -> String {
+    let check = line(&with_name(&["once", "check"], name, &[]));
+    format!("Nothing ran. `{check}` shows how to repair that run.")
 }
 
 /// The `once` options that determine whether a command runs and what is recorded.
@@ -42,6 +65,33 @@ pub(crate) struct OnceOptions {
     pub(super) truncated_exit_code: Option<u8>,
     /// When this call started, which determines its scheduled time.
     started: SystemTime,
+    /// The options with which `once retry` selects its run.
+    retry: Option<RunSelection>,
+    /// The run that `retry` has selected.
+    pub(super) repair: Option<Repair>,
+}
+
+impl From<&args::Retry> for OnceOptions {
+    fn from(retry: &args::Retry) -> Self {
+        Self {
+            every: None,
+            schedule: None,
+            timing: ScheduleOptions::default(),
+            at: None,
+            changes_schedule: false,
+            again: false,
+            marks_done: false,
+            force: false,
+            input: None,
+            keep: None,
+            stores_output: !retry.no_store_output,
+            replayed_exit_code: 0,
+            truncated_exit_code: None,
+            started: SystemTime::now(),
+            retry: Some(retry.run.clone()),
+            repair: None,
+        }
+    }
 }
 
 impl TryFrom<&args::Once> for OnceOptions {
@@ -69,18 +119,40 @@ impl TryFrom<&args::Once> for OnceOptions {
             replayed_exit_code: once.replayed_exit_code,
             truncated_exit_code: once.truncated_exit_code,
             started,
+            retry: None,
+            repair: None,
         })
     }
 }
 
 impl OnceOptions {
+    /// Selects the run to repair if the command is `once retry`, and fails if there is none.
+    pub(crate) async fn select_repair(
+        &mut self,
+        global: &Global,
+        name: &str,
+    ) -> Result<(), Failure> {
+        let Some(selection) = &self.retry else { return Ok(()) };
+        let client = Target::of(global)?.connect_for_query(global).await?;
+        let (health, _) = listing::get(global, &client, name).await?;
+        let what = match selection.at.is_some() || selection.if_token.is_some() {
+            true => "nothing to repair: that run has already completed".to_owned(),
+            false => format!("nothing to repair: the job's state is {}", health.state()),
+        };
+        let nothing = || repair::failure(&health.job, Reason::NotMissed, &what);
+        self.repair = Some(Repair::select(&health, selection)?.ok_or_else(nothing)?);
+        self.stores_output &= health.job.output != Some(Output::not_stored());
+        Ok(())
+    }
+
     pub(crate) fn request(
         &self,
         client: &Client,
         name: &str,
         wait: Option<Duration>,
     ) -> OnceRequest {
-        let mut request = client.once(name);
+        let mut request =
+            self.repair.as_ref().map_or_else(|| client.once(name), |it| it.request(client, name));
         if let Some(limit) = wait {
             request = request.wait_at_most(limit);
         }
@@ -119,67 +191,22 @@ impl OnceOptions {
         Some(Start { schedule, time: self.started })
     }
 
-    /// Returns a `lockkeeper once` command line with the same key and options, followed by the
-    /// arguments in `more`.
-    fn line(&self, name: &str, more: &[&str]) -> String {
-        let zone = self.schedule.as_ref().map(Schedule::zone);
-        let options = [
-            ("--every", self.every.map(text::duration)),
-            ("--schedule", self.schedule.as_ref().map(|it| it.expression().to_owned())),
-            ("--tz", zone.filter(|zone| *zone != "local").map(str::to_owned)),
-            (
-                "--start-delay",
-                self.timing.start_delay.filter(|_| zone.is_some()).map(text::duration),
-            ),
-            ("--at", self.at.map(text::utc_seconds)),
-            ("--input", self.input.clone()),
-            ("--keep", self.keep.map(text::duration)),
-        ];
-        let options = options.into_iter().filter_map(|(name, value)| Some(option(name, &value?)));
-        let options: Vec<_> = options.flatten().collect();
-        let mut words = vec!["once"];
-        words.extend(options.iter().map(String::as_str));
-        words.extend((!self.stores_output).then_some("--no-store-output"));
-        words.extend(more);
-        let dashes = words.iter().position(|word| *word == "--");
-        words.insert(dashes.filter(|_| SUBCOMMANDS.contains(&name)).unwrap_or(1), name);
-        line(&words)
-    }
-
-    /// Returns the command line that retries an interrupted run with `command`. It omits the
-    /// schedule and the interval, so that it cannot start a later run if it is used late. A call
-    /// for a missed time keeps both that time and its schedule.
-    pub(super) fn retry_command(&self, name: &str, command: &str) -> String {
-        let schedule = self.schedule.clone().filter(|_| self.at.is_some());
-        Self { schedule, every: None, ..self.clone() }.line(name, &["--again", "--", command])
-    }
-
-    /// Returns the command line that records the interrupted attempt `token` as completed.
-    /// `mark-completed` applies only to a key's latest run, which a missed time may not be.
-    pub(super) fn mark_done_command(&self, name: &str, token: Option<u64>) -> String {
-        match self.at {
-            Some(_) => self.retry_command(name, "true"),
-            None => mark_completed_command(name, token),
-        }
+    /// Returns the advice for a run that has not completed.
+    pub(super) fn repair_advice(&self, name: &str, run: RunId) -> String {
+        let [option, value] = run.option();
+        let mut retry = vec!["once", "retry", name, &option, &value];
+        retry.extend((!self.stores_output).then_some("--no-store-output"));
+        format!(
+            "If its work was completed, record that with `{}`. Otherwise, retry with `{}`.",
+            mark_run_command(name, run),
+            line(&[&retry[..], &["--", "CMD"]].concat())
+        )
     }
 
     /// Returns the advice for a rejected `--change-schedule`, if this call has that option. Only an
     /// interrupted run prevents the change.
     pub(crate) fn change_advice(&self, name: &str) -> Option<String> {
-        self.changes_schedule.then(|| {
-            format!(
-                "The command did not run. `{}` shows the run and the old schedule. If the run's \
-                 work was completed, record that with `{}`. Otherwise, retry with `{}`.",
-                line(&["once", "show", name]),
-                self.mark_done_command(name, None),
-                self.retry_command(name, "CMD")
-            )
-        })
-    }
-
-    /// Returns the command line that records the run that is now due as completed.
-    pub(super) fn mark_due_run_done_command(&self, name: &str) -> String {
-        self.line(name, &["--again", "--", "true"])
+        self.changes_schedule.then(|| check_advice(name))
     }
 
     pub(crate) fn zone_warning(&self) -> Option<String> {
@@ -189,10 +216,12 @@ impl OnceOptions {
     /// Returns the usage error for running `once KEY` without a command.
     pub(crate) fn missing_command(&self, name: &str) -> Failure {
         let what = format!("{}: missing the command to run", Printable(name));
-        let advice = if SUBCOMMANDS.contains(&name) {
-            format!("Put options after the subcommand: `{}`.", line(&["once", name]))
-        } else {
-            format!("Put the command after two dashes: `{}`.", self.line(name, &["--", "CMD"]))
+        let advice = match subcommand_advice(name).filter(|_| self.retry.is_none()) {
+            Some(advice) => advice,
+            None if self.retry.is_none() && SUBCOMMANDS.contains(&name) => {
+                format!("Put options after the subcommand: `{}`.", line(&["once", name]))
+            }
+            None => "Add the job's command at the end, after two dashes: `-- CMD`.".to_owned(),
         };
         Failure::new(Reason::Usage, what).advise(advice)
     }

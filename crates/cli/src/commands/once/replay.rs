@@ -37,8 +37,7 @@ pub(super) fn replay(
             text::scheduled_time(timestamp(stored.next_stamp_ms).into(), &stored.zone)
         )),
         (Some(stored), None) if plan.every.is_none() && plan.again => progress.warn(&format!(
-            "not run: the run for {} is already completed, and a call that has no --schedule \
-             starts no later run",
+            "not run: the run for {} is already completed; to repair another run, use `once retry`",
             text::scheduled_time(timestamp(stored.at_stamp_ms).into(), &stored.zone)
         )),
         (Some(stored), None) if plan.every.is_none() => progress.warn(&format!(

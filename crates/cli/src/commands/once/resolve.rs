@@ -7,16 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockkeeper::views::{self, Once, OnceState};
-use lockkeeper::{Begun, Client, Error, RefusedCode};
+use lockkeeper::{Client, Error, RefusedCode};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::admin::{restore_period, state};
-use super::key_list::KEYS_MAX;
-use super::listing::{self, Filter};
-use crate::args::{Bulk, Confirmation, Global, Output};
+use super::key_list::{Entry, KEYS_MAX};
+use super::listing::{self, Filter, restore_period};
+use super::mark_run;
+use super::repair::Repair;
+use crate::args::{Bulk, Confirmation, Global, Output, RunSelection};
 use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
 use crate::output::json::RestorePeriod;
@@ -31,17 +32,16 @@ const SHOWN_MAX: usize = 20;
 const CONNECTIONS_MAX: usize = 16;
 const KEYS_PER_CONNECTION_MIN: usize = 100;
 
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const NO_RECORD: &str = "it has no record";
 
 const NOT_IMPORTED: &str = "it has no record, and the cluster is trusted or below feature level 3";
 
-const LOST_RUN: &str = "a later run may be missing from the backup; to record that run, call \
-    `once` with the job's --schedule or --every and `--again -- true`";
+const LOST_RUN: &str =
+    "a later run may be missing from the backup; name it with --at, as `once check` shows";
 
-const EARLIER_TIME: &str = "its latest run has another token, and has completed; to record an \
-    earlier time, call `once` with the job's --schedule and `--at TIME --again -- true`";
+const MISSED_RUN: &str = "; to mark another run, name it with --at, as `once check` shows";
 
 #[derive(Clone)]
 enum Action {
@@ -74,31 +74,37 @@ struct Selection {
 
 pub(super) async fn mark_completed(
     global: &Global,
-    names: &[String],
-    if_token: Option<u64>,
+    entries: &[Entry],
+    at: Option<String>,
     result: Option<String>,
     bulk: &Bulk,
 ) -> Result<(), Failure> {
-    if if_token.is_some() && names.len() != 1 {
-        return Err(Failure::new(Reason::Usage, "--if-token requires a single key"));
-    }
-    let client = Target::of(global)?.connect_for_query(global).await?;
-    let mut selection = select(global, &client, names, if_token, bulk).await?;
-    let is_other = |key: &mut Once| if_token.is_some_and(|if_token| if_token != token(key));
-    let others = selection.keys.extract_if(.., is_other);
-    selection.rejected.extend(others.map(|key| (key.name, "its latest attempt has another token")));
-    if selection.restore.is_some() && if_token.is_none() {
-        let lost = selection.rejected.extract_if(.., |(_, why)| *why == NO_RECORD);
-        selection.lost = lost.map(|(name, _)| name).collect();
-    }
     // An empty output never makes a record larger, so it also fits in a full store.
     let output = views::Output { result: result.unwrap_or_default().into(), errors: Vec::new() };
+    let client = Target::of(global)?.connect_for_query(global).await?;
+    let run = RunSelection { at, if_token: bulk.if_token };
+    match entries {
+        [entry] if run.at.is_some() || run.if_token.is_some() => {
+            let (name, record) = entry.look_up(&client).await?;
+            let is_earlier = |it: Once| it.schedule.is_some() && Some(token(&it)) != run.if_token;
+            if run.at.is_some() || record.is_some_and(is_earlier) {
+                let (health, _) = listing::get(global, &client, &name).await?;
+                return mark_run::run(global, &client, (&health, &run), output, bulk).await;
+            }
+        }
+        _ if run.at.is_some() => {
+            return Err(Failure::new(Reason::Usage, "--at requires a single key"));
+        }
+        _ => {}
+    }
+    let selection = select(global, &client, entries, bulk).await?;
     apply(global, client, selection, Action::Complete(output), bulk).await
 }
 
-pub(super) async fn forget(global: &Global, names: &[String], bulk: &Bulk) -> Result<(), Failure> {
+pub(super) async fn forget(global: &Global, entries: &[Entry], bulk: &Bulk) -> Result<(), Failure> {
     let client = Target::of(global)?.connect_for_query(global).await?;
-    let mut selection = select(global, &client, names, None, bulk).await?;
+    let mut selection = select(global, &client, entries, bulk).await?;
+    selection.rejected.extend(selection.lost.drain(..).map(|name| (name, NO_RECORD)));
     let restore = selection.restore;
     let mut skip = |kind: &str, is_skipped: &dyn Fn(&Once) -> bool| match selection
         .keys
@@ -116,16 +122,15 @@ pub(super) async fn forget(global: &Global, names: &[String], bulk: &Bulk) -> Re
 }
 
 /// Prints a line unless the output is JSON.
-fn note(global: &Global, text: String) -> Result<(), Failure> {
+pub(super) fn note(global: &Global, text: String) -> Result<(), Failure> {
     if global.output == Output::Json { Ok(()) } else { output::line(text) }
 }
 
-/// Selects the interrupted keys among `names`, or under `--prefix`.
+/// Selects the interrupted keys among `entries`, or under `--prefix`.
 async fn select(
     global: &Global,
     client: &Client,
-    names: &[String],
-    if_token: Option<u64>,
+    entries: &[Entry],
     bulk: &Bulk,
 ) -> Result<Selection, Failure> {
     let (before_ms, restore) =
@@ -133,38 +138,57 @@ async fn select(
     if let Some(restore) = restore {
         note(global, restore.describe(local_time))?;
     }
-    let (mut keys, mut rejected) = (Vec::new(), Vec::new());
+    let (mut keys, mut lost, mut rejected) = (Vec::new(), Vec::new(), Vec::new());
     if let Some(prefix) = &bulk.prefix {
-        let filter = Filter { prefix, all: false, interrupted: true, before_ms };
+        let filter = Filter { prefix, interrupted: true, before_ms, ..Filter::default() };
         let found = listing::list(client, &filter, KEYS_MAX).await?;
         if found.more {
             return Err(Failure::new(Reason::Limit, format!("more than {KEYS_MAX} keys match"))
                 .advise("Nothing was changed. Use a longer --prefix, or --before."));
         }
-        keys = found.items;
+        keys = found.jobs.into_iter().map(|health| health.job).collect();
     }
-    // A list that was saved on Windows has a carriage return after each key.
-    for name in names.iter().map(|name| name.trim_end_matches('\r')).collect::<BTreeSet<_>>() {
-        match client.admin().get_once(name).await? {
-            None => rejected.push((name.to_owned(), NO_RECORD)),
-            Some(key) => match key.state {
-                OnceState::Running => rejected.push((key.name, "its job is running")),
-                OnceState::Registered => rejected.push((key.name, "its job has not run")),
-                OnceState::Done if if_token.is_some_and(|it| !has_completed(&key, it)) => {
-                    let is_scheduled = key.schedule.is_some();
-                    let why =
-                        if is_scheduled { EARLIER_TIME } else { "another attempt completed it" };
-                    rejected.push((key.name, why));
+    for entry in entries.iter().collect::<BTreeSet<_>>() {
+        match entry.look_up(client).await? {
+            (name, None) if restore.is_some() && entry.token.is_none_or(|it| it == 0) => {
+                lost.push(name)
+            }
+            (name, None) => rejected.push((name, NO_RECORD)),
+            (name, Some(key)) => match obstacle(&key, entry.token, before_ms, restore) {
+                Some(why) => rejected.push((name, why)),
+                None if key.state == OnceState::Done => {
+                    let has_more = !listing::health(key, restore).problems.is_empty();
+                    let more = if has_more { MISSED_RUN } else { "" };
+                    note(global, format!("{}: already completed{more}", Printable(&name)))?;
                 }
-                OnceState::Done if restore.is_some_and(|it| it.may_hide_run_of(&key)) => {
-                    rejected.push((key.name, LOST_RUN));
-                }
-                OnceState::Done => note(global, format!("{}: already completed", Printable(name)))?,
-                _ => keys.push(key),
+                None => keys.push(key),
             },
         }
     }
-    Ok(Selection { keys, lost: Vec::new(), rejected, before_ms, restore })
+    keys.dedup_by(|key, previous| key.name == previous.name);
+    lost.dedup();
+    Ok(Selection { keys, lost, rejected, before_ms, restore })
+}
+
+/// Returns why a named key must not be changed. Its latest attempt must be the one that the
+/// operator has examined, as far as a token or a time identifies that attempt.
+fn obstacle(
+    key: &Once,
+    if_token: Option<u64>,
+    before_ms: Option<u64>,
+    restore: Option<RestorePeriod>,
+) -> Option<&'static str> {
+    Some(match key.state {
+        OnceState::Running => "its job is running",
+        OnceState::Registered => "its job has not run",
+        OnceState::Done if if_token.is_some_and(|it| !has_completed(key, it)) => {
+            "a later attempt has completed"
+        }
+        OnceState::Done => return restore?.may_hide_run_of(key).then_some(LOST_RUN),
+        _ if if_token.is_some_and(|it| it != token(key)) => "its latest attempt has another token",
+        _ if key.begun_stamp_ms >= before_ms? => "its latest attempt started after the given time",
+        _ => return None,
+    })
 }
 
 fn has_completed(key: &Once, attempt: u64) -> bool {
@@ -172,7 +196,7 @@ fn has_completed(key: &Once, attempt: u64) -> bool {
     key.attempts.contains(&attempt) || completed.any(|run| run.token == attempt)
 }
 
-fn token(key: &Once) -> u64 {
+pub(super) fn token(key: &Once) -> u64 {
     key.attempts.last().copied().unwrap_or(0)
 }
 
@@ -240,7 +264,7 @@ fn preview(
     for key in keys.iter().take(shown_max) {
         rows.add(vec![
             Printable(&key.name).to_string(),
-            state(key, restore),
+            listing::health(key.clone(), restore).state(),
             local_time(key.begun_stamp_ms),
             Printable(&key.host).to_string(),
             token(key).to_string(),
@@ -287,7 +311,8 @@ async fn work(client: Client, action: Action, progress: Arc<Mutex<Progress>>) {
                     Err(Error::Refused(it))
                         if it.code == RefusedCode::Unsupported && if_token != 0 =>
                     {
-                        complete_under_lock(&client, &name, if_token, output.clone()).await
+                        // External backends and older servers need an attempt under the lock.
+                        Repair::of_token(if_token).mark(&client, &name, output.clone()).await
                     }
                     result => result.map(|()| true),
                 }
@@ -313,24 +338,6 @@ async fn work(client: Client, action: Action, progress: Arc<Mutex<Progress>>) {
             }
         }
     }
-    // Without this, the last lock of `complete_under_lock` could stay held for a whole TTL.
+    // Without this, the last lock of `Repair::mark` could stay held for a whole TTL.
     let _ = timeout(CLOSE_TIMEOUT, client.close()).await;
-}
-
-/// Completes a run with an attempt that does no work, for external backends and older servers.
-/// Returns `false` if `if_token` is no longer the latest, interrupted attempt.
-async fn complete_under_lock(
-    client: &Client,
-    name: &str,
-    if_token: u64,
-    output: views::Output,
-) -> Result<bool, Error> {
-    let request = client.once(name).repeat_interrupted().wait_at_most(Duration::ZERO);
-    match request.begin_record().await? {
-        Begun::Now(attempt) if attempt.interrupted().last() == Some(&if_token) => {
-            attempt.done_with(output).await.map(|()| true)
-        }
-        Begun::Now(attempt) => attempt.undone().await.map(|()| false),
-        Begun::Done(_) | Begun::Interrupted { .. } => Ok(false),
-    }
 }

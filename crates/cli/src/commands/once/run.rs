@@ -7,15 +7,16 @@ use std::time::{Duration, SystemTime};
 
 use lockkeeper::views::{Once, Output};
 use lockkeeper::{Attempt, Begun, Client, Error, Schedule};
+use lockkeeper_api::jobs::{RunId, latest_run, next_due_ms};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::admin::restore_period;
-use super::mark_done;
-use super::options::OnceOptions;
+use super::listing::restore_period;
+use super::options::{OnceOptions, mark_run_command};
 use super::replay::{by, replay};
 use super::timing::Start;
+use super::{mark_done, repair};
 use crate::args::Global;
 use crate::connect::secrets;
 use crate::output::exit::{Failure, Reason};
@@ -46,8 +47,25 @@ pub(crate) async fn resolve(
     client: Option<&Client>,
     progress: &mut Progress,
 ) -> Result<Attempt, Result<u8, Failure>> {
-    let ended = match begun {
-        Begun::Now(attempt) => match mark_done::check(global, plan, &attempt, client).await {
+    let ended = match (begun, &plan.repair) {
+        (begun, Some(selected)) => {
+            let name = match &begun {
+                Begun::Now(attempt) => attempt.name().to_owned(),
+                Begun::Done(record) => record.name.clone(),
+                Begun::Interrupted { attempt, .. } => attempt.name().to_owned(),
+            };
+            progress.erase();
+            match selected.admit(begun).await {
+                Ok(Some(attempt)) => {
+                    announce(plan, &attempt, progress);
+                    return Ok(attempt);
+                }
+                Ok(None) => Err(repair::changed(&name)),
+                Err(error) => Err(error.into()),
+            }
+        }
+        (Begun::Now(attempt), None) => match mark_done::check(global, plan, &attempt, client).await
+        {
             Ok(()) => {
                 announce(plan, &attempt, progress);
                 return Ok(attempt);
@@ -58,28 +76,26 @@ pub(crate) async fn resolve(
                 Err(attempt.undone().await.map_or_else(Into::into, |()| failure))
             }
         },
-        Begun::Done(record) => {
+        (Begun::Done(record), None) => {
             progress.erase();
             replay(global, plan, &record, progress)
         }
-        Begun::Interrupted { attempt, token, since } => {
+        (Begun::Interrupted { attempt, since, .. }, None) => {
             progress.erase();
-            let (name, latest) = (attempt.name().to_owned(), attempt.attempts().last().copied());
+            let name = attempt.name();
+            let (record, restore) = match client.filter(|_| plan.at.is_none()) {
+                Some(client) => (
+                    client.admin().get_once(name).await.ok().flatten(),
+                    restore_period(global, client, name).await.ok().flatten(),
+                ),
+                None => (None, None),
+            };
             // A missing fencing token means that a restore is the cause, regardless of older
             // records.
-            if token.is_none() {
-                Err(possibly_run_before_restore(&name, plan, since))
-            } else {
-                let record = match client.filter(|_| plan.at.is_none()) {
-                    Some(client) => client.admin().get_once(&name).await.ok().flatten(),
-                    None => None,
-                };
-                let restore = match client.filter(|_| record.is_some()) {
-                    Some(client) => restore_period(global, client, &name).await.ok().flatten(),
-                    None => None,
-                };
-                Err(interrupted(&name, plan, (record.as_ref(), restore), (latest, since)))
-            }
+            Err(match attempt.attempts().last() {
+                Some(token) => interrupted(name, plan, (record.as_ref(), restore), (*token, since)),
+                None => possibly_run_before_restore(name, plan, record.as_ref(), since),
+            })
         }
     };
     if let Some(client) = client {
@@ -93,7 +109,7 @@ pub(crate) async fn resolve(
 fn announce(plan: &OnceOptions, attempt: &Attempt, progress: &mut Progress) {
     progress.acquired(attempt.token());
     let zone = plan.schedule.as_ref().map_or("local", Schedule::zone);
-    if let Some(at) = plan.at {
+    if let Some(at) = plan.at.or_else(|| plan.repair.as_ref().and(attempt.scheduled_at())) {
         progress.note(&format!("running the command for {}", text::scheduled_time(at, zone)));
     } else if !attempt.interrupted().is_empty() && !plan.force {
         let which = match attempt.scheduled_at() {
@@ -111,19 +127,30 @@ fn announce(plan: &OnceOptions, attempt: &Attempt, progress: &mut Progress) {
 
 /// Returns the error to report if the job may have run after the backup was taken and before the
 /// cluster was restored.
-fn possibly_run_before_restore(name: &str, plan: &OnceOptions, since: SystemTime) -> Failure {
+fn possibly_run_before_restore(
+    name: &str,
+    plan: &OnceOptions,
+    record: Option<&Once>,
+    since: SystemTime,
+) -> Failure {
     let what = format!(
         "{}: not run: the cluster was restored from a backup whose last change was at {}, and the \
          job may have run since then",
         Printable(name),
         text::time(since)
     );
-    let advice = format!(
-        "If the job did not run, retry with --again. If it did, record that with `{}`. If no job \
-         has run since the backup, use `{}`.",
-        plan.mark_due_run_done_command(name),
-        line(&["once", "trust"])
-    );
+    let repair = match (record, plan.scheduled_time()) {
+        (Some(record), Some(at)) if record.schedule.is_some() => {
+            plan.repair_advice(name, run_id(Some(at), 0))
+        }
+        (Some(record), _) => plan.repair_advice(name, RunId::At(next_due_ms(record))),
+        (None, _) => format!(
+            "If its work was completed, record that with `{}`. Otherwise, add --again to this call.",
+            mark_run_command(name, RunId::Token(0))
+        ),
+    };
+    let trust = line(&["once", "trust"]);
+    let advice = format!("{repair} If no job has run since the backup, use `{trust}`.");
     Failure::new(Reason::OnceInterrupted, what).advise(advice)
 }
 
@@ -131,7 +158,7 @@ fn interrupted(
     name: &str,
     plan: &OnceOptions,
     (record, restore): (Option<&Once>, Option<RestorePeriod>),
-    (token, since): (Option<u64>, SystemTime),
+    (token, since): (u64, SystemTime),
 ) -> Failure {
     let (shown, since) = (Printable(name), text::time(since));
     let how = match record.and_then(|record| record.failed) {
@@ -159,12 +186,8 @@ fn interrupted(
         ),
         None => format!("Inspect the run with `{}`.", line(&["once", "show", name])),
     };
-    let advice = format!(
-        "{check} If its work was completed, record that with `{}`. Otherwise, retry with \
-         `{}`.{next}",
-        plan.mark_done_command(name, token),
-        plan.retry_command(name, "CMD")
-    );
+    let run = record.map_or_else(|| run_id(plan.at, token), latest_run);
+    let advice = format!("{check} {}{next}", plan.repair_advice(name, run));
     Failure::new(Reason::OnceInterrupted, what).advise(advice)
 }
 
@@ -214,7 +237,9 @@ pub(crate) async fn attempt(
             // A command that handles the stop signal may exit with 0 without having finished its
             // work.
             let result = match result {
-                Ok(0) if was_cancelled => Err(cancelled(&name, plan, lease.token())),
+                Ok(0) if was_cancelled => {
+                    Err(cancelled(&name, plan, run_id(attempt.scheduled_at(), lease.token())))
+                }
                 result => result,
             };
             let details = json!({ "exit_code": result.as_ref().ok(), "scheduled_at": scheduled });
@@ -242,15 +267,15 @@ async fn record(
     ended: Result<u8, Failure>,
     output: Output,
 ) -> Result<u8, Failure> {
-    let (name, token) = (&attempt.name().to_owned(), attempt.token());
+    let (name, run) = (&attempt.name().to_owned(), run_id(attempt.scheduled_at(), attempt.token()));
     match ended {
-        Ok(0) => match attempt.done_with(output).await {
+        Ok(0) => match complete(plan, attempt, output).await {
             Ok(()) => Ok(0),
             // Marking the key as done would consume a run that is still due.
             Err(error) if plan.force => Err(Failure::from(error).about(name).advise(
                 "The command succeeded, but the key's history may list it as interrupted.",
             )),
-            Err(error) => Err(unrecorded(name, plan, token, &error)),
+            Err(error) => Err(unrecorded(name, run, &error)),
         },
         ended => {
             let code = ended.as_ref().map_or(STOPPED, |code| i32::from(*code));
@@ -261,17 +286,29 @@ async fn record(
     }
 }
 
+async fn complete(plan: &OnceOptions, attempt: Attempt, output: Output) -> Result<(), Error> {
+    if plan.marks_done {
+        attempt.mark_completed(output).await
+    } else {
+        attempt.done_with(output).await
+    }
+}
+
+/// Names a run by its scheduled time. A run that began with an interval has the millisecond of its
+/// call instead, so its token names it.
+fn run_id(scheduled_at: Option<SystemTime>, token: u64) -> RunId {
+    let at = scheduled_at.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok());
+    let at_ms = at.map(lockkeeper_api::ms).filter(|ms| ms.is_multiple_of(60_000));
+    at_ms.map_or(RunId::Token(token), RunId::At)
+}
+
 /// Returns the error to report if the command exited with code 0 after it was asked to stop.
-fn cancelled(name: &str, plan: &OnceOptions, token: u64) -> Failure {
+fn cancelled(name: &str, plan: &OnceOptions, run: RunId) -> Failure {
     let what = "the command received a stop signal, so its work may be incomplete";
     if plan.force {
         return Failure::new(Reason::OnceInterrupted, what);
     }
-    let advice = format!(
-        "If the work was completed, record that with `{}`. Otherwise, retry with `{}`.",
-        plan.mark_done_command(name, Some(token)),
-        plan.retry_command(name, "CMD")
-    );
+    let advice = plan.repair_advice(name, run);
     Failure::new(Reason::OnceInterrupted, what).advise(advice)
 }
 
@@ -288,7 +325,7 @@ fn not_written(name: &str, error: &io::Error) -> Failure {
 
 /// Returns the error to report if the command succeeded, but the cluster did not confirm that it
 /// recorded the completion.
-fn unrecorded(name: &str, plan: &OnceOptions, token: u64, error: &Error) -> Failure {
+fn unrecorded(name: &str, run: RunId, error: &Error) -> Failure {
     let reason = match error {
         Error::Unknown { .. } => Reason::UnknownOutcome,
         _ => Reason::Lost,
@@ -301,7 +338,7 @@ fn unrecorded(name: &str, plan: &OnceOptions, token: u64, error: &Error) -> Fail
         Reason::UnknownOutcome => {
             format!("Check the key's state with `{}`.", line(&["once", "show", name]))
         }
-        _ => format!("Record the completion with `{}`.", plan.mark_done_command(name, Some(token))),
+        _ => format!("Record the completion with `{}`.", mark_run_command(name, run)),
     };
     Failure::new(reason, what).advise(advice)
 }

@@ -8,7 +8,7 @@ use lockkeeper_api::text::timestamp;
 use lockkeeper_types::schedule::is_equivalent;
 use serde_json::json;
 
-use super::options::mark_completed_command;
+use super::options::check_advice;
 use super::timing;
 use crate::args::{Global, Output, SetSchedule};
 use crate::connect::target::Target;
@@ -53,12 +53,8 @@ pub(super) async fn run(global: &Global, flags: &SetSchedule) -> Result<(), Fail
 fn explain(error: Error, name: &str, record: Option<&Once>) -> Failure {
     let token = record.and_then(|record| record.attempts.last().copied());
     match (&error, token) {
-        (Error::Refused(it), Some(token)) if it.code == RefusedCode::OtherSchedule => {
-            Failure::from(error).advise(format!(
-                "If the run's work was completed, record that with `{}`. Otherwise, retry it with \
-                 --again.",
-                mark_completed_command(name, Some(token))
-            ))
+        (Error::Refused(it), Some(_)) if it.code == RefusedCode::OtherSchedule => {
+            Failure::from(error).advise(check_advice(name))
         }
         (Error::Busy { .. } | Error::TimedOut { .. }, _) => {
             Failure::from(error).advise("The job is running. Try again later, or raise --wait.")

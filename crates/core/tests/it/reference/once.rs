@@ -169,7 +169,7 @@ impl OnceModel {
             End::Failed { code, output } => {
                 self.attempts[newest].outcome = Outcome::Failed { code, output: texts(output) };
             }
-            End::Done(output) => {
+            End::Done(output) | End::Marked(output) => {
                 let mut done = self.attempts.remove(newest);
                 done.outcome = Outcome::Done { at, counted_ms: None, output: Some(texts(output)) };
                 self.attempts.retain(|attempt| !is_key(attempt));

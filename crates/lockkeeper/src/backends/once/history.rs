@@ -83,6 +83,7 @@ impl Record {
                 None => once::State::Interrupted,
             };
             native::PastRun {
+                marked: false,
                 token: run.token,
                 state: state.into(),
                 scheduled_stamp_ms: run.scheduled_ms.unwrap_or(0),

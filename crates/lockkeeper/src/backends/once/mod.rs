@@ -212,6 +212,9 @@ impl Record {
             && newest.calendar != call.calendar
             && (check == ScheduleCheck::Replace || newest.calendar.is_none());
         if is_adopted {
+            // The record expires no earlier than before, and outlives two further new times.
+            let until_ms = call.asked_ms + call.calendar.as_ref().map_or(0, Calendar::kept_ms);
+            newest.keep_ms = newest.kept_ms().max(until_ms.saturating_sub(newest.asked_ms));
             (newest.calendar, newest.every_ms) = (call.calendar, call.every_ms);
         }
         is_adopted
@@ -310,10 +313,7 @@ impl Record {
 
     /// Returns the retention time in milliseconds, or `None` while a run is unresolved.
     pub(super) fn kept_ms(&self) -> Option<u64> {
-        let run = &self.done.as_ref().filter(|_| self.open.is_empty())?.run;
-        let keep_ms = if run.keep_ms == 0 { KEPT_MS } else { run.keep_ms };
-        let periods_ms = run.calendar.as_ref().map(Calendar::kept_ms);
-        Some(keep_ms.max(periods_ms.unwrap_or_else(|| run.every_ms.saturating_mul(2))))
+        Some(self.done.as_ref().filter(|_| self.open.is_empty())?.run.kept_ms())
     }
 
     /// Returns the wall-clock time at which the retention ends, or `None` while a run is
@@ -380,6 +380,7 @@ impl Record {
             history: self.history_view(is_running),
             origin: None,
             history_start_stamp_ms: 0,
+            long_runs_expected: false,
         })
     }
 }
@@ -391,6 +392,12 @@ impl OpenRun {
 }
 
 impl Run {
+    fn kept_ms(&self) -> u64 {
+        let keep_ms = if self.keep_ms == 0 { KEPT_MS } else { self.keep_ms };
+        let periods_ms = self.calendar.as_ref().map(Calendar::kept_ms);
+        keep_ms.max(periods_ms.unwrap_or_else(|| self.every_ms.saturating_mul(2)))
+    }
+
     fn new(begin: &native::BeginOnce, worker: &Worker<'_>) -> Self {
         let calendar = begin.schedule.clone().map(Calendar::from);
         let asked_ms = begin.asked_stamp_ms.min(begin.now_stamp_ms);

@@ -126,7 +126,10 @@ impl Requests {
         self.when_supported(id, ONCE, move |this| {
             let (acquire, empty) = (Number(end.acquire), wire::Output::default());
             let releases = end.release && this.may_combine();
+            let is_marked = end.marked
+                && this.node.query(|state, _| state.feature_level() >= FeatureLevel::JOB_REPAIRS);
             let end = match &end.end {
+                Some(wire::end_once::End::Done(it)) if is_marked => End::Marked(to_core(it)),
                 Some(wire::end_once::End::Done(output)) => End::Done(to_core(output)),
                 Some(wire::end_once::End::Undone(_)) => End::Undone,
                 Some(wire::end_once::End::Failed(failed)) => {

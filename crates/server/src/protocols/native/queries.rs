@@ -253,8 +253,13 @@ impl Queries {
         let name = get.name.clone();
         let query = move |state: &StateMachine, now| jobs::one(state, &name, now);
         let (found, permit) = self.query(|_| false, query).await?;
-        let found = found.ok_or_else(|| once::unknown(&get.name))?;
+        let mut found = found.ok_or_else(|| once::unknown(&get.name))?;
+        jobs::expect_long_runs(&mut found, self.long_holds_expected());
         self.respond(id, permit, move || Body::Once(found)).await
+    }
+
+    fn long_holds_expected(&self) -> &[String] {
+        self.web.as_ref().map_or(&[], |web| &web.inspector().long_holds_expected)
     }
 
     pub(super) fn expired_certificate(&self) -> Option<String> {
@@ -264,7 +269,8 @@ impl Queries {
     pub(super) async fn list_onces(self, id: u64, list: wire::ListOnces) -> Result<(), ErrorBody> {
         let caller = Arc::clone(self.outbox.caller());
         let query = move |state: &StateMachine, now| jobs::page(state, &list, now, &caller);
-        let (page, permit) = self.query(|_| true, query).await?;
+        let (mut page, permit) = self.query(|_| true, query).await?;
+        page.onces.iter_mut().for_each(|it| jobs::expect_long_runs(it, self.long_holds_expected()));
         self.respond(id, permit, move || Body::Onces(page)).await
     }
 

@@ -152,9 +152,7 @@ fn example(request: &str, secured: &SecuredServer, own: &HeldLock) -> RequestBod
                 _ => RequestBody::SetSchedule(begin),
             }
         }
-        "EndOnce" => {
-            RequestBody::EndOnce(wire::EndOnce { acquire: UNKNOWN, end: None, release: false })
-        }
+        "EndOnce" => RequestBody::EndOnce(wire::EndOnce { acquire: UNKNOWN, ..Default::default() }),
         "GetLock" => {
             RequestBody::GetLock(wire::GetLock { lock, list_max: 0, with_same_name: false })
         }

@@ -58,6 +58,22 @@ pub fn recent_times(
     times.into_iter().skip(skipped).map(|(at, state)| RecentTime { at: Time(at), state }).collect()
 }
 
+/// Parses a key's schedule. Returns `None` if this host lacks its zone, or has other rules for it.
+#[must_use]
+pub fn stored_schedule(stored: &OnceSchedule) -> Option<Schedule> {
+    let parsed = match &*stored.zone {
+        // The job's host has a zone file without a name, which this host may share.
+        "local" => Schedule::new(&stored.expression),
+        zone => Schedule::in_zone(&stored.expression, zone),
+    };
+    let schedule = parsed.ok()?.with_start_delay(stored.start_delay);
+    has_time(&schedule, stored.next_stamp_ms).then_some(schedule)
+}
+
+fn has_time(schedule: &Schedule, at_ms: u64) -> bool {
+    !last_times(schedule, (at_ms, at_ms), 1).is_empty()
+}
+
 /// Returns the recent times of a schedule, each with the state that it has if the history lists no
 /// run for it.
 fn without_run(
@@ -67,10 +83,7 @@ fn without_run(
     (now_ms, count): (u64, usize),
 ) -> Vec<(u64, &'static str)> {
     let next_ms = stored.next_stamp_ms;
-    let has_time = |schedule: &Schedule, at: u64| !last_times(schedule, (at, at), 1).is_empty();
-    // This host may lack the zone, or have other rules for it.
-    let schedule = Schedule::in_zone(&stored.expression, &stored.zone).ok();
-    let Some(schedule) = schedule.filter(|schedule| has_time(schedule, next_ms)) else {
+    let Some(schedule) = stored_schedule(stored) else {
         let is_missed = key.is_overdue && restored_ms.is_none();
         let state = if is_missed { "missed" } else { "unknown" };
         return Vec::from_iter((next_ms <= now_ms).then_some((next_ms, state)));
@@ -78,7 +91,7 @@ fn without_run(
     let recorded = || key.history.iter().filter_map(|run| run.scheduled_stamp_ms);
     let known_ms = stored.history_start_stamp_ms.unwrap_or(next_ms);
     // The times before a change of the schedule were never due.
-    let was_changed = recorded().any(|at| !has_time(&schedule, at));
+    let was_changed = recorded().any(|at| at < known_ms && !has_time(&schedule, at));
     let oldest_ms = recorded().min().filter(|_| !was_changed).unwrap_or(known_ms);
     let times = last_times(&schedule, (oldest_ms.min(known_ms).min(next_ms), now_ms), count + 1);
     let previous_ms = times.len().checked_sub(2).map_or(key.asked_stamp_ms, |at| times[at]);

@@ -1,0 +1,193 @@
+//! Decides whether a run-once job needs attention.
+//!
+//! **Invariant.** [`JobHealth::of`] is the only place that decides this. `once check`, `once ls`,
+//! `once retry`, `explain`, the console, the metrics and the log only present its result.
+
+mod report;
+mod times;
+
+use std::time::Duration;
+
+use lockkeeper_types::views::{Once, OnceState, PastRun};
+
+pub use self::times::{RecentTime, recent_times, stored_schedule};
+use crate::{RestorePeriod, ms};
+
+/// How long an unrepaired time stays visible by default.
+pub const UNREPAIRED_WINDOW: Duration = Duration::from_hours(7 * 24);
+
+/// No hold or run is unusually long before this many milliseconds.
+pub const LONG_MS_MIN: u64 = 60_000;
+
+/// A run without a usual duration is hung after its period, or after this time if that is shorter.
+const FIRST_RUN_MS_MAX: u64 = 86_400_000;
+
+/// The number of scheduled times that are examined, which covers a week of an hourly job.
+const TIMES_MAX: usize = 200;
+
+/// Names a run in a way that stays correct while the job continues to run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum RunId {
+    /// The time at which the run was due, in Unix milliseconds.
+    At(u64),
+    /// The fencing token of the run's latest attempt, for a run without a scheduled time.
+    Token(u64),
+}
+
+/// One reason why a job needs attention.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JobProblem {
+    /// A restore may have lost this run, or its outcome.
+    Unknown(RunId),
+    /// The latest run failed, or ended without an outcome.
+    Interrupted(RunId),
+    /// This run should have started.
+    Overdue(RunId),
+    /// The attempt with this fencing token is running far longer than expected.
+    Hung(u64),
+    /// These other scheduled times, oldest first, failed or were missed.
+    Unrepaired(Vec<RecentTime>),
+}
+
+impl JobProblem {
+    /// Returns the name of the problem in JSON and in the log.
+    #[must_use]
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Unknown(_) => "unknown",
+            Self::Interrupted(_) => "interrupted",
+            Self::Overdue(_) => "overdue",
+            Self::Hung(_) => "hung",
+            Self::Unrepaired(_) => "unrepaired",
+        }
+    }
+
+    /// Returns whether the problem concerns the job's present state.
+    #[must_use]
+    pub const fn is_current(&self) -> bool {
+        !matches!(self, Self::Unrepaired(_))
+    }
+
+    /// Returns the runs that a retry would repair, oldest first.
+    #[must_use]
+    pub fn runs(&self) -> Vec<RunId> {
+        match self {
+            Self::Unknown(run) | Self::Interrupted(run) | Self::Overdue(run) => vec![*run],
+            Self::Hung(_) => Vec::new(),
+            Self::Unrepaired(times) => times.iter().map(|time| RunId::At(time.at.0)).collect(),
+        }
+    }
+}
+
+/// A job's record with its problems.
+#[derive(Clone, Debug)]
+pub struct JobHealth {
+    /// The record.
+    pub job: Once,
+    /// The problems, with the current ones first.
+    pub problems: Vec<JobProblem>,
+    /// The period in which a restore may have lost a later state of this job.
+    pub restore: Option<RestorePeriod>,
+}
+
+impl JobHealth {
+    /// Finds the problems of a job. A recurring job's record must have its history. Unrepaired
+    /// times are reported if they were due within `window`.
+    #[must_use]
+    pub fn of(job: Once, restore: Option<RestorePeriod>, now_ms: u64, window: Duration) -> Self {
+        let mut times = match job.schedule {
+            Some(_) => recent_times(&job, restore, now_ms, TIMES_MAX),
+            None => Vec::new(),
+        };
+        let restore = restore.filter(|restore| restore.may_hide_run_of(&job));
+        let interrupted = (job.state == OnceState::Interrupted).then(|| latest_run(&job));
+        let due = due_run(&job, &times);
+        let mut problems = Vec::new();
+        if restore.is_some() {
+            problems.push(JobProblem::Unknown(interrupted.unwrap_or(due)));
+        } else {
+            problems.extend(interrupted.map(JobProblem::Interrupted));
+            problems.extend(job.is_overdue.then_some(JobProblem::Overdue(due)));
+        }
+        problems.extend(hung_attempt(&job).map(JobProblem::Hung));
+
+        let current: Vec<_> = problems.iter().flat_map(JobProblem::runs).collect();
+        let known_ms = job.schedule.as_ref().and_then(|it| it.history_start_stamp_ms);
+        let since_ms = now_ms.saturating_sub(ms(window)).max(known_ms.unwrap_or(0));
+        times.retain(|time| {
+            matches!(time.state, "failed" | "interrupted" | "missed")
+                && time.at.0 >= since_ms
+                && !current.contains(&RunId::At(time.at.0))
+        });
+        problems.extend((!times.is_empty()).then_some(JobProblem::Unrepaired(times)));
+        Self { job, problems, restore }
+    }
+}
+
+/// Names the latest regular run of a job.
+#[must_use]
+pub fn latest_run(job: &Once) -> RunId {
+    let token = job.attempts.last().copied().unwrap_or(0);
+    let attempt = job.history.iter().find(|run| run.token == token && !run.is_catch_up);
+    attempt.and_then(|run| run.scheduled_stamp_ms).map_or(RunId::Token(token), RunId::At)
+}
+
+/// Returns the latest attempt for a scheduled time.
+#[must_use]
+pub fn last_attempt(job: &Once, at_ms: u64) -> Option<&PastRun> {
+    job.history.iter().rfind(|run| run.scheduled_stamp_ms == Some(at_ms))
+}
+
+/// Returns when the run after the latest one of a recurring job is due, in whole seconds.
+#[must_use]
+pub fn next_due_ms(job: &Once) -> u64 {
+    let after_interval = job.asked_stamp_ms.saturating_add(job.every.map_or(0, ms)) / 1_000 * 1_000;
+    job.schedule.as_ref().map_or(after_interval, |schedule| schedule.next_stamp_ms)
+}
+
+/// Names the latest missed time since the job's last run, or else the time that is due.
+fn due_run(job: &Once, times: &[RecentTime]) -> RunId {
+    let next_ms = next_due_ms(job);
+    let since = || times.iter().rev().take_while(|time| time.at.0 >= next_ms);
+    let time = since().find(|time| time.state == "missed").or_else(|| since().next());
+    RunId::At(time.map_or(next_ms, |time| time.at.0))
+}
+
+fn hung_attempt(job: &Once) -> Option<u64> {
+    let running_ms = ms(job.running_for.filter(|_| !job.expects_long_runs)?);
+    let period_ms = match &job.schedule {
+        Some(schedule) => schedule.next_stamp_ms.saturating_sub(schedule.at_stamp_ms),
+        None => job.every.map_or(u64::MAX, ms),
+    };
+    let limit_ms = usual_ms(job).map_or(period_ms.clamp(LONG_MS_MIN, FIRST_RUN_MS_MAX), long_ms);
+    let running = job.history.iter().rfind(|run| run.state == OnceState::Running);
+    let token = running.map(|run| run.token).or_else(|| job.attempts.last().copied());
+    token.filter(|_| running_ms >= limit_ms)
+}
+
+/// Returns the median duration of the attempts that did all the work of a run. That excludes runs
+/// that were marked as completed, and retries, which may only have finished the work.
+#[must_use]
+pub fn usual_ms(job: &Once) -> Option<u64> {
+    let is_retry = |run: &PastRun| {
+        let mut earlier = job.history.iter().filter(|it| it.token < run.token);
+        let at = run.scheduled_stamp_ms;
+        at.is_some() && earlier.any(|it| it.scheduled_stamp_ms == at)
+    };
+    let whole = job.history.iter().filter(|run| !run.is_marked && !is_retry(run));
+    let took = |run: &PastRun| Some(run.done_stamp_ms?.saturating_sub(run.begun_stamp_ms));
+    median(whole.filter_map(took).collect())
+}
+
+/// Returns the upper median.
+#[must_use]
+pub fn median(mut durations: Vec<u64>) -> Option<u64> {
+    durations.sort_unstable();
+    durations.get(durations.len() / 2).copied()
+}
+
+/// Returns the duration from which a hold or a run is unusually long.
+#[must_use]
+pub fn long_ms(usual_ms: u64) -> u64 {
+    LONG_MS_MIN.max(usual_ms.saturating_mul(3))
+}

@@ -1,0 +1,220 @@
+//! Describes the problems of a job, with the commands that repair them.
+
+use lockkeeper_types::views::OnceState;
+
+use super::{JobHealth, JobProblem, RecentTime, RunId, last_attempt, next_due_ms, usual_ms};
+use crate::text::{Printable, clock, rfc3339, run_state, run_word, span_ms, with_name};
+use crate::{Once, Problem};
+
+/// The number of unrepaired times that are described.
+const TIMES_SHOWN: usize = 5;
+
+const REPAIR: &str = "Check the job's effects. Then retry the run, with the job's command as CMD, \
+                      or mark it as completed.";
+
+const OVERDUE: &str = "Check the scheduler and its error output on the job's hosts. Then retry the \
+                       run, with the job's command as CMD. If the job is retired, use `once \
+                       forget`.";
+
+const STUCK: &str = "Check whether the job is stuck. If it is, stop it with `lockkeeper unlock`.";
+
+impl RunId {
+    /// Returns the option that selects this run in `once retry` and `once mark-completed`.
+    #[must_use]
+    pub fn option(self) -> [String; 2] {
+        match self {
+            Self::At(at_ms) => ["--at".to_owned(), time(at_ms)],
+            Self::Token(token) => ["--if-token".to_owned(), token.to_string()],
+        }
+    }
+}
+
+impl JobHealth {
+    /// Formats the job's state for a table. Words in capitals need attention.
+    #[must_use]
+    pub fn state(&self) -> String {
+        let (state, failed) = (self.job.state, self.job.failed);
+        let (word, mut text) = (run_word(state, failed), run_state(state, failed));
+        if state == OnceState::Interrupted {
+            text = text.replacen(word, &word.to_uppercase(), 1);
+        }
+        self.problems.iter().fold(text, |text, problem| match problem {
+            JobProblem::Unknown(_) => format!("UNKNOWN, {text} in the backup"),
+            JobProblem::Interrupted(_) => text,
+            JobProblem::Overdue(_) if state == OnceState::Done => "OVERDUE".to_owned(),
+            JobProblem::Overdue(_) => format!("{text}, OVERDUE"),
+            JobProblem::Hung(_) => format!("{text}, HUNG"),
+            JobProblem::Unrepaired(_) => format!("{text}, UNREPAIRED times"),
+        })
+    }
+
+    /// Returns the cause under which `explain` and the metrics report a problem.
+    #[must_use]
+    pub fn cause(&self, problem: &JobProblem) -> &'static str {
+        match problem {
+            JobProblem::Unknown(_) if self.job.state == OnceState::Interrupted => "interrupted",
+            JobProblem::Unknown(_) if self.job.is_overdue => "overdue",
+            // After a restore, calls treat the next run as interrupted.
+            JobProblem::Unknown(_) => "interrupted",
+            JobProblem::Hung(_) => "long_run",
+            other => other.name(),
+        }
+    }
+
+    /// Describes one of the job's problems.
+    #[must_use]
+    pub fn describe(&self, problem: &JobProblem) -> Problem {
+        let (job, started) = (&self.job, self.last_start());
+        let (due, is_running) = (time(next_due_ms(job)), job.state == OnceState::Running);
+        let (title, why, advice) = match problem {
+            JobProblem::Unknown(_) => {
+                ("the job's state is unknown after a restore", vec![self.lost_runs(&due)], REPAIR)
+            }
+            JobProblem::Interrupted(_) => (
+                if job.failed >= Some(0) { "the job failed" } else { "the job was interrupted" },
+                vec![format!("{started}, and {}.", ending(job.failed))],
+                REPAIR,
+            ),
+            JobProblem::Overdue(_) if is_running => (
+                "the job is overdue",
+                vec![format!("{started}, and is still running. The next run was due at {due}.")],
+                "The next run starts when this one ends, if its call is still waiting.",
+            ),
+            JobProblem::Overdue(_) => (
+                "the job is overdue",
+                vec![format!("{started}. The next was due at {due}, but no regular run started.")],
+                OVERDUE,
+            ),
+            JobProblem::Hung(token) => {
+                ("the job is running far longer than expected", vec![self.long_run(*token)], STUCK)
+            }
+            JobProblem::Unrepaired(times) => {
+                ("earlier runs were never completed", self.unrepaired(times), REPAIR)
+            }
+        };
+        Problem {
+            cause: self.cause(problem).to_owned(),
+            needs_action: true,
+            lock: Some(job.name.clone()),
+            title: title.to_owned(),
+            why,
+            advice: advice.to_owned(),
+            command: self.command(&["once", "show"], &[]),
+            repairs: self.repairs(problem),
+            ..Problem::default()
+        }
+    }
+
+    fn repairs(&self, problem: &JobProblem) -> Vec<Vec<String>> {
+        let job = &self.job;
+        let has_catch_up =
+            job.schedule.as_ref().is_some_and(|it| it.history_start_stamp_ms.is_some());
+        let can_mark = match problem {
+            JobProblem::Hung(token) => {
+                return vec![self.command(&["unlock"], &RunId::Token(*token).option())];
+            }
+            JobProblem::Overdue(_) if job.state == OnceState::Running => return Vec::new(),
+            JobProblem::Unrepaired(_) if !has_catch_up => return Vec::new(),
+            JobProblem::Overdue(_) => job.schedule.is_some(),
+            _ => true,
+        };
+        let mut commands = Vec::new();
+        for option in problem.runs().into_iter().take(TIMES_SHOWN).map(RunId::option) {
+            // Only the libraries can run a key that looks like an option.
+            if !job.name.starts_with('-') {
+                let program = ["--", "CMD"].map(str::to_owned);
+                commands
+                    .push(self.command(&["once", "retry"], &[option.clone(), program].concat()));
+            }
+            commands.extend(can_mark.then(|| self.command(&["once", "mark-completed"], &option)));
+        }
+        commands
+    }
+
+    fn command(&self, words: &[&str], options: &[String]) -> Vec<String> {
+        let options: Vec<_> = options.iter().map(String::as_str).collect();
+        with_name(words, &self.job.name, &options).into_iter().map(str::to_owned).collect()
+    }
+
+    fn last_start(&self) -> String {
+        let origin = origin(&self.job.host, self.job.begun_stamp_ms);
+        match self.job.state {
+            OnceState::Registered => format!("The job was registered {origin}"),
+            _ if self.restore.is_some() => format!("The last run in the backup started {origin}"),
+            _ => format!("The last run started {origin}"),
+        }
+    }
+
+    fn lost_runs(&self, due: &str) -> String {
+        let what = match self.job.state {
+            OnceState::Interrupted => "that run or a later one was completed".to_owned(),
+            _ => format!("the run that was due at {due} took place"),
+        };
+        format!(
+            "{}. It is unknown whether {what} before the restore. No regular run is recorded \
+             since the restore.",
+            self.last_start()
+        )
+    }
+
+    fn long_run(&self, token: u64) -> String {
+        let job = &self.job;
+        let origin = match job.history.iter().rfind(|run| run.token == token) {
+            Some(run) => origin(&run.host, run.begun_stamp_ms),
+            None => origin(&job.host, job.begun_stamp_ms),
+        };
+        let usual = match usual_ms(job) {
+            Some(usual_ms) => format!("It usually takes {}.", span_ms(usual_ms)),
+            None => "No earlier duration is recorded.".to_owned(),
+        };
+        let running = clock(job.running_for.unwrap_or_default());
+        format!("A run started {origin}, and has been running for {running}. {usual}")
+    }
+
+    fn unrepaired(&self, times: &[RecentTime]) -> Vec<String> {
+        let describe = |it: &RecentTime| match (time(it.at.0), last_attempt(&self.job, it.at.0)) {
+            (at, Some(run)) => {
+                format!(
+                    "The run for {at} started on {}, and {}.",
+                    host(&run.host),
+                    ending(run.failed)
+                )
+            }
+            (at, None) => format!("The run for {at} was missed."),
+        };
+        let more = times.last().filter(|_| times.len() > TIMES_SHOWN);
+        let more = more.map(|last| format!("There are more, up to {}.", time(last.at.0)));
+        times.iter().take(TIMES_SHOWN).map(describe).chain(more).collect()
+    }
+}
+
+impl From<&JobHealth> for Once {
+    fn from(health: &JobHealth) -> Self {
+        Self {
+            doubt: health.restore.map(|it| (it.since_ms, it.until_ms).into()),
+            problems: health.problems.iter().map(JobProblem::name).collect(),
+            summary: health.state().to_lowercase(),
+            ..(&health.job).into()
+        }
+    }
+}
+
+fn ending(exit_code: Option<i32>) -> String {
+    match exit_code {
+        Some(..0) => "was stopped before it finished, or failed without an exit code".to_owned(),
+        Some(code) => format!("failed with exit code {code}"),
+        None => "its outcome is unknown".to_owned(),
+    }
+}
+
+const fn host(name: &str) -> Printable<'_> {
+    Printable(if name.is_empty() { "an unknown host" } else { name })
+}
+
+fn origin(name: &str, begun_ms: u64) -> String {
+    format!("on {} at {}", host(name), time(begun_ms))
+}
+
+fn time(ms: u64) -> String {
+    rfc3339(ms - ms % 1_000)
+}

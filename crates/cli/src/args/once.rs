@@ -1,0 +1,287 @@
+//! Arguments of `once` and its subcommands.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+
+use super::lock::{HoldOptions, WaitOptions};
+use super::values::duration;
+
+#[derive(Args, Debug)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(subcommand_help_heading = "Commands", subcommand_value_name = "COMMAND")]
+pub(crate) struct Once {
+    #[command(subcommand)]
+    pub(crate) command: Option<OnceCommand>,
+
+    /// Key that identifies the job, such as charge/order-42. It is also the name of the lock held
+    /// while the job runs
+    #[arg(required = true)]
+    pub(crate) name: Option<String>,
+
+    #[command(flatten)]
+    pub(crate) timing: ScheduleOptions,
+
+    /// Run the job for this missed time of --schedule. Prefer `once retry --at`
+    #[arg(long, value_name = "TIME", requires = "schedule")]
+    #[arg(conflicts_with_all = ["force", "change_schedule"])]
+    pub(crate) at: Option<String>,
+
+    /// Replace the key's schedule if it differs from --schedule and --tz. The job may run at once;
+    /// `once set-schedule` never runs it
+    #[arg(long, requires = "schedule", conflicts_with_all = ["every", "force"])]
+    pub(crate) change_schedule: bool,
+
+    /// Minimum interval between runs. The next run is due when 90% of the interval has passed since
+    /// the previous run was requested. For a job at fixed times, use --schedule
+    #[arg(long, value_name = "DUR", value_parser = duration)]
+    #[arg(conflicts_with_all = ["schedule", "tz", "dialect", "start_delay", "at"])]
+    pub(crate) every: Option<Duration>,
+
+    /// Make an extra run under the key's lock. It does not count as a scheduled run, and does not
+    /// change the key's state or stored output
+    #[arg(long, conflicts_with = "again")]
+    pub(crate) force: bool,
+
+    /// Take over if the run failed or was interrupted, for a job that is safe to repeat. The child
+    /// process receives the fencing tokens of earlier attempts in LOCKKEEPER_INTERRUPTED. For a
+    /// manual repair, use `once retry`
+    #[arg(long)]
+    pub(crate) again: bool,
+
+    /// Input to record with the key; a later call with a different input is rejected
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) input: Option<String>,
+
+    /// How long to keep the job's record and output. After the record expires, the job can run
+    /// again. A recurring job keeps both until at least two further runs were due [default: 15 days
+    /// for the record, 24 hours for the output]
+    #[arg(long, value_name = "DUR", value_parser = duration)]
+    pub(crate) keep: Option<Duration>,
+
+    /// Do not store the output. The child process writes directly to stdout and stderr
+    #[arg(long)]
+    pub(crate) no_store_output: bool,
+
+    /// Exit code if the job has already run, so that its output is replayed
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub(crate) replayed_exit_code: u8,
+
+    /// Exit code if the replayed output is truncated, missing, or mixed with stderr [default: the
+    /// value of --replayed-exit-code]
+    #[arg(long, value_name = "N")]
+    pub(crate) truncated_exit_code: Option<u8>,
+
+    #[command(flatten)]
+    pub(crate) waiting: WaitOptions,
+    #[command(flatten)]
+    pub(crate) holding: HoldOptions,
+}
+
+/// The options that describe when a scheduler starts a job.
+#[derive(Args, Clone, Debug, Default)]
+pub(crate) struct ScheduleOptions {
+    /// Run once for each time of this schedule, in crontab syntax, such as '0 3 * * *' or @daily. A
+    /// call belongs to the latest scheduled time, which the child process receives in
+    /// LOCKKEEPER_SCHEDULED_AT
+    #[arg(long, value_name = "CRON")]
+    pub(crate) schedule: Option<String>,
+
+    /// Time zone of the scheduler that starts the job, such as Europe/Berlin. Set this if CRON_TZ
+    /// gives the schedule other times than the system's zone [default: the system's zone]
+    #[arg(long, value_name = "ZONE", requires = "schedule")]
+    pub(crate) tz: Option<String>,
+
+    /// The scheduler whose rules apply: `cron` for Debian's cron and cronie, or `kubernetes`
+    /// [default: cron, unless only Kubernetes accepts the schedule]
+    #[arg(long, value_name = "NAME", requires = "schedule", ignore_case = true)]
+    #[arg(hide_possible_values = true)]
+    pub(crate) dialect: Option<Dialect>,
+
+    /// Longest delay between a scheduled time and the call, such as a random sleep. Later calls
+    /// print a warning, and the job becomes overdue this much later
+    #[arg(long, value_name = "DUR", value_parser = duration, requires = "schedule")]
+    pub(crate) start_delay: Option<Duration>,
+}
+
+/// The schedulers whose rules differ.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Dialect {
+    /// Debian's cron and cronie
+    #[value(alias = "debian", alias = "cronie")]
+    Cron,
+    /// A Kubernetes CronJob
+    #[value(alias = "k8s")]
+    Kubernetes,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct SetSchedule {
+    /// Key name
+    #[arg(requires = "schedule")]
+    pub(crate) name: String,
+    #[command(flatten)]
+    pub(crate) timing: ScheduleOptions,
+    /// Maximum time to wait for a running job
+    #[arg(short, long, value_name = "DUR", value_parser = duration, default_value = "10s")]
+    pub(crate) wait: Duration,
+    /// Show the next times without changing anything
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Check {
+    /// Key names, or a prefix with --all
+    #[arg(required_unless_present = "all")]
+    pub(crate) names: Vec<String>,
+    /// Check every job that you may read, and print only the jobs that have a problem
+    #[arg(long)]
+    pub(crate) all: bool,
+    /// With --all, check only the keys with this prefix
+    #[arg(long, requires = "all", conflicts_with = "names")]
+    pub(crate) prefix: Option<String>,
+    /// Also fail for each scheduled time in this period, such as 7d, that failed or was missed and
+    /// has not been repaired [default: list those of 7 days, without failing]
+    #[arg(long, value_name = "DUR", value_parser = duration)]
+    pub(crate) since: Option<Duration>,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Retry {
+    /// Key name
+    pub(crate) name: String,
+    #[command(flatten)]
+    pub(crate) run: RunSelection,
+    /// Do not store the output [default: as in the job's latest run, if that reported an outcome]
+    #[arg(long)]
+    pub(crate) no_store_output: bool,
+    #[command(flatten)]
+    pub(crate) waiting: WaitOptions,
+    #[command(flatten)]
+    pub(crate) holding: HoldOptions,
+}
+
+/// Selects one run of a job.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct RunSelection {
+    /// The scheduled time to run, such as "2027-01-12 03:00" in the schedule's zone [default: the
+    /// run that has just failed or is overdue, or else the only unrepaired time]
+    #[arg(long, value_name = "TIME")]
+    pub(crate) at: Option<String>,
+    /// Retry only the run whose latest attempt has this fencing token
+    #[arg(long, value_name = "T", conflicts_with = "at")]
+    pub(crate) if_token: Option<u64>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum OnceCommand {
+    /// Exit with code 65 if a job is failed, interrupted, overdue, hung or missing
+    #[command(after_help = "Example: lockkeeper once check --all --since 7d")]
+    Check(Check),
+    /// Run a failed or missed run, or fail if there is nothing to repair
+    #[command(
+        after_help = "Example: lockkeeper once retry nightly --at '2027-01-12 03:00' -- ./job.sh"
+    )]
+    Retry(Retry),
+    /// List interrupted, running and recurring jobs
+    Ls {
+        /// Show only names with this prefix
+        #[arg(default_value = "", hide_default_value = true)]
+        prefix: String,
+        /// Include completed jobs
+        #[arg(long)]
+        all: bool,
+        /// Show only interrupted jobs, which includes failed ones
+        #[arg(long, conflicts_with = "all")]
+        interrupted: bool,
+        /// Print the interrupted keys with their fencing tokens, as a list for --keys-from
+        #[arg(long, conflicts_with = "all")]
+        tokens: bool,
+        #[command(flatten)]
+        age: Age,
+        /// Maximum number of jobs to list
+        #[arg(long, value_name = "N", default_value_t = 10_000)]
+        max: usize,
+    },
+    /// Show the state, the last 20 runs and the output of a job
+    Show {
+        /// Key name
+        name: String,
+    },
+    /// Register a job or change its schedule, without running it
+    SetSchedule(SetSchedule),
+    /// Record failed, interrupted or missed runs as completed, without running anything
+    ///
+    /// Requires the `operate` permission. Between a restore and `once trust`, a named key without a
+    /// record is recorded as completed.
+    MarkCompleted {
+        #[command(flatten)]
+        bulk: Bulk,
+        /// Mark the failed or missed run for this scheduled time, such as "2027-01-12 03:00" in the
+        /// schedule's zone. Requires a single key, and only the `write` permission
+        #[arg(long, value_name = "TIME")]
+        #[arg(conflicts_with_all = ["if_token", "keys_from", "prefix", "older_than", "before"])]
+        at: Option<String>,
+        /// The result that later calls receive: a command's output, or JSON for a library
+        /// [default: no result]
+        #[arg(long, value_name = "TEXT")]
+        result: Option<String>,
+    },
+    /// Delete a job's record, so that the job can run again
+    ///
+    /// Requires the `operate` permission. With any option that selects keys, only interrupted
+    /// one-time keys are deleted.
+    Forget {
+        /// Delete the named keys only if they are interrupted
+        #[arg(long)]
+        interrupted: bool,
+        #[command(flatten)]
+        bulk: Bulk,
+    },
+    /// After a restore, confirm that no job has run since the backup
+    Trust {
+        /// Skip the confirmation prompt
+        #[arg(short, long)]
+        yes: bool,
+    },
+}
+
+/// Options of the commands that resolve interrupted runs.
+#[derive(Args, Debug)]
+pub(crate) struct Bulk {
+    /// Key names
+    #[arg(required_unless_present_any = ["prefix", "keys_from"], conflicts_with = "prefix")]
+    pub(crate) names: Vec<String>,
+    /// Read one key per line, optionally with its token from `once ls --tokens`; `-` reads stdin
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["names", "prefix"])]
+    pub(crate) keys_from: Option<PathBuf>,
+    /// Change the run only if its latest attempt has this fencing token, as shown by `once show`.
+    /// Requires a single key
+    #[arg(long, value_name = "T", conflicts_with_all = ["prefix", "keys_from"])]
+    pub(crate) if_token: Option<u64>,
+    /// Select all interrupted keys with this prefix
+    #[arg(long)]
+    pub(crate) prefix: Option<String>,
+    #[command(flatten)]
+    pub(crate) age: Age,
+    /// Skip the confirmation prompt
+    #[arg(short, long)]
+    pub(crate) yes: bool,
+    /// List the selected keys without changing anything
+    #[arg(long, conflicts_with = "yes")]
+    pub(crate) dry_run: bool,
+}
+
+/// Selects run-once keys by the start of their latest attempt.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct Age {
+    /// Select only keys whose latest attempt started at least this long ago
+    #[arg(long, value_name = "DUR", value_parser = duration)]
+    pub(crate) older_than: Option<Duration>,
+    /// Select only keys whose latest attempt started before this time, such as
+    /// 2026-03-01T14:00:00Z
+    #[arg(long, value_name = "TIME", conflicts_with = "older_than")]
+    pub(crate) before: Option<jiff::Timestamp>,
+}

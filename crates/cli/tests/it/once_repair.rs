@@ -1,0 +1,171 @@
+//! Tests that `once check` reports each incident of a job, and that its suggestions repair it.
+
+use serde_json::Value;
+
+use crate::home::{Finished, Home, wait_for};
+use crate::once_scheduled::Site;
+
+const LOG: [&str; 3] = ["sh", "-c", "echo $LOCKKEEPER_SCHEDULED_AT repair >> log"];
+
+/// Runs a command line, with a command that logs its scheduled time as `CMD`.
+fn paste(site: &Site, time: &str, line: &str) -> Finished {
+    let line = line.trim().trim_start_matches("lockkeeper ");
+    let words = line.split(' ').flat_map(|word| match word {
+        "CMD" => LOG.to_vec(),
+        "mark-completed" => vec![word, "--yes"],
+        _ => vec![word],
+    });
+    site.run(time, &Vec::from_iter(words))
+}
+
+fn suggestion(site: &Site, time: &str, subcommand: &str) -> String {
+    let (check, start) =
+        (paste(site, time, "once check --all"), format!("lockkeeper once {subcommand}"));
+    check.assert(65, &["[LK-CHECK-FAILED]"]);
+    check.stdout.lines().find(|line| line.contains(&start)).expect(&check.stdout).to_owned()
+}
+
+#[test]
+fn suggestion_repairs_only_its_own_night_whenever_it_is_pasted() {
+    for incident in ["failed", "missed"] {
+        for later in ["no nights", "completed", "failed", "missed"] {
+            for subcommand in ["retry", "mark-completed"] {
+                repair_night(incident, later, subcommand);
+            }
+        }
+    }
+}
+
+fn repair_night(incident: &str, later: &str, subcommand: &str) {
+    let (site, case) = (Site::new("0 3 * * *"), format!("{incident}, {later}, {subcommand}"));
+    let night = |time, outcome| match outcome {
+        "completed" => site.succeed(&[time]),
+        "failed" => site.call(time, &[], "false").assert(1, &[]),
+        _ => {}
+    };
+    night("07 03:00", "completed");
+    night("08 03:00", incident);
+    let line = suggestion(&site, "08 09:00", subcommand);
+    night("09 03:00", later);
+    night("10 03:00", later);
+    let (now, rest) = match later {
+        "no nights" => ("08 09:00", String::new()),
+        _ => ("10 09:00", format!(" {later} {later}")),
+    };
+    let is_retry = subcommand == "retry";
+    paste(&site, now, &line).assert(0, &[]);
+    paste(&site, now, &line).assert(if is_retry { 65 } else { 0 }, &[]);
+    assert_eq!(site.times(now), format!("completed completed{rest}"), "{case}");
+    let runs = site.runs();
+    let repairs = Vec::from_iter(runs.split(", ").filter(|run| run.ends_with("repair")));
+    assert_eq!(repairs, ["08T02:00 repair"][..usize::from(is_retry)], "{case}");
+    let check = paste(&site, now, "once check --all --since 7d");
+    let is_well = !matches!(later, "failed" | "missed");
+    let is_silent = check.stdout.is_empty() && check.stderr.is_empty();
+    assert_eq!((check.code == Some(0), is_silent), (is_well, is_well), "{case}: {check:?}");
+    night("11 03:00", "completed");
+    assert!(site.runs().contains("11T02:00"), "{case}");
+}
+
+#[test]
+fn unrepaired_nights_stay_visible_for_a_week_and_fail_only_with_since() {
+    let site = Site::new("0 3 * * *");
+    site.call("05 03:00", &[], "exit 3").assert(3, &[]);
+    site.succeed(&["07 03:00"]);
+    let run = |line| paste(&site, "07 09:00", line);
+    for line in ["once check job", "once check --all", "once check --all j", "explain"] {
+        let report = run(line);
+        report.assert(0, &[]);
+        for part in ["failed with exit code 3", "2036-01-06T02:00:00Z was missed"] {
+            assert!(report.stdout.contains(part), "{line}: {report:?}");
+        }
+    }
+    assert!(run("once ls").stdout.contains("completed, UNREPAIRED"));
+    assert!(run("status").stdout.contains("1 problem needs attention"));
+    run("once check job --since 2d").assert(65, &[]);
+    run("once check job --since 1d").assert(0, &[]);
+    run("once check --all --prefix other --since 7d").assert(0, &[]);
+    run("once retry job -- CMD").assert(64, &["--at 2036-01-05T02:00:00Z, or --at 2036-01-06"]);
+    site.succeed(&["08 03:00", "09 03:00", "10 03:00", "11 03:00", "12 03:00"]);
+    paste(&site, "12 09:00", "once retry job -- CMD").assert(0, &["for 2036-01-06 03:00 CET"]);
+    assert_eq!(paste(&site, "12 09:00", "explain").stdout, "Nothing needs attention\n");
+}
+
+#[test]
+fn retry_runs_nothing_unless_a_run_needs_it() {
+    let site = Site::new("0 3 * * *");
+    site.succeed(&["07 03:00"]);
+    for (options, code, cause) in [
+        ("job", 65, "nothing to repair"),
+        ("jbo", 64, "no record"),
+        ("job --if-token 5", 75, "[LK-STALE-TOKEN]"),
+        ("job --at 2036-01-07T03:00", 65, "already completed"),
+        ("job --at 2036-01-06T03:00", 65, "it is unknown"),
+        ("job --at 2036-01-07T04:00", 64, "the nearest are"),
+        ("job --at 2036-01-08T03:00", 64, "future"),
+    ] {
+        paste(&site, "07 09:00", &format!("once retry {options} -- CMD")).assert(code, &[cause]);
+    }
+    assert_eq!(site.runs(), "07T02:00");
+}
+
+#[test]
+fn retry_keeps_the_start_delay_and_stores_no_secret_output() {
+    let site = Site::new("0 3 * * *");
+    site.call("07 03:00", &["--start-delay=2h", "--no-store-output"], "").assert(0, &[]);
+    paste(&site, "08 09:00", "once retry job -- echo secret").assert(0, &[]);
+    let shown = paste(&site, "08 09:00", "once show job").stdout;
+    assert!(shown.contains("start delay") && !shown.contains("secret"), "{shown}");
+}
+
+#[test]
+fn suggestion_for_a_job_without_a_schedule_expires_with_the_next_attempt() {
+    for timing in ["--keep=9d", "--every=1d"] {
+        let site = Site::new("");
+        paste(&site, "07 03:00", &format!("once job {timing} -- false")).assert(1, &[]);
+        let stale = ["retry", "mark-completed"].map(|it| suggestion(&site, "07 09:00", it));
+        paste(&site, "07 09:00", "once retry job -- false").assert(1, &[]);
+        stale.iter().for_each(|line| paste(&site, "07 09:00", line).assert(75, &[]));
+        paste(&site, "07 09:00", &suggestion(&site, "07 09:00", "retry")).assert(0, &[]);
+        assert_eq!((site.check("07 09:00"), &*site.runs()), (Value::Null, "repair"));
+    }
+}
+
+#[test]
+fn overdue_interval_can_be_retried_but_not_marked() {
+    let site = Site::new("");
+    paste(&site, "07 03:00", "once job --every=1d -- true").assert(0, &[]);
+    let retry = suggestion(&site, "08 09:00", "retry");
+    let mark = retry.replace("retry", "mark-completed").replace(" -- CMD", "");
+    paste(&site, "08 09:00", &mark).assert(65, &["would be skipped"]);
+    paste(&site, "08 09:00", &retry).assert(0, &[]);
+    paste(&site, "11 09:00", &retry).assert(65, &[]);
+    assert_eq!(site.runs(), "repair");
+}
+
+#[test]
+fn two_operators_who_paste_one_retry_start_one_attempt() {
+    for (end, code) in [("true", 0), ("false", 1)] {
+        let home = Home::new();
+        home.start_as("once", &[], "false").assert(1, &[]);
+        let _holder = home.start(&[], "touch held; until [ -e go ]; do sleep 0.02; done");
+        wait_for("the lock is held", || home.path("held").exists().then_some(()));
+        let script = format!("echo ran >> log; {end}");
+        let [mut first, mut second] = [(); 2].map(|()| {
+            let retry = home.spawn(&["once", "retry", "x", "--local", "--", "sh", "-c", &script]);
+            wait_for("the retry waits", || retry.output_text().find("queue"));
+            retry
+        });
+        home.touch("go");
+        first.assert(code, &[]);
+        second.assert(75, &["in the meantime"]);
+        assert_eq!(home.read("log"), "ran\n");
+    }
+}
+
+#[test]
+fn check_fails_if_the_cluster_does_not_respond() {
+    let (home, check) = (Home::new(), ["once", "check", "--all", "--url"]);
+    let url = format!("unix:{}", home.path("absent.sock").display());
+    Finished::run(home.command(&check).arg(url)).assert(69, &["[LK-UNREACHABLE]"]);
+}
