@@ -1,12 +1,14 @@
 #!/bin/bash
-# Runs the documented crontab line under Debian's cron on two hosts, against three TLS servers:
-# `make cron`. Each host and server has its own network namespace. Needs root, and takes 4 minutes.
+# Runs the documented crontab lines under Debian's cron on two hosts, against three TLS servers:
+# `make cron`. Each host and server has its own network namespace. Needs root, and takes 7 minutes.
 #
 # Usage: compat/cron/run.sh LOCKKEEPER WORK_DIRECTORY
 set -euo pipefail
 # shellcheck source=scripts/checks.sh
 . "$(dirname "$0")/../../scripts/checks.sh"
-supervise 1 900 "$@"
+supervise 2 900 "$@"
+# shellcheck source=compat/cron/nights.sh
+. "$(dirname "$0")/nights.sh"
 
 fail() { echo "cron: FAILED: $*; see $work" >&2; exit 1; }
 
@@ -91,9 +93,9 @@ EOF
 # expect FILE TEXT
 expect() { [ "$(< "$work/$1")" = "$2" ] || fail "$1 is '$(< "$work/$1")' instead of '$2'"; }
 
-run_isolated() {
-  local directory site first minute
-  for directory in /etc /usr/bin; do
+isolate() {
+  local directory
+  for directory in /etc /usr/bin /usr/sbin; do
     mkdir -p "$work/overlay$directory"/{upper,work}
     mount -t overlay none "$directory" \
       -o "lowerdir=$directory,upperdir=$work/overlay$directory/upper,workdir=$work/overlay$directory/work"
@@ -105,6 +107,10 @@ run_isolated() {
   export HOME=$work PATH=/usr/bin:/usr/sbin:/bin:/sbin
   unset TZ LOCKKEEPER_URL
   ip link add switch up type bridge
+}
+
+run_partition() {
+  local site first minute
   start_servers
   first=$((($(date +%s) + 75) / 60 * 60))
   set_zone $first
@@ -134,19 +140,22 @@ run_isolated() {
       fail "the runs of the other job are: $(< "$work/minutely.runs")"
   done
   ip netns exec site2 lockkeeper once show minutely
-  echo "cron: passed"
 }
 
 if [ "${1:-}" = --isolated ]; then
   binary=$2 cron=$3 work=$4 repository=$5
-  run_isolated
+  isolate
+  "run_$6"
+  echo "cron: $6 passed"
   exit
 fi
 [ $# = 2 ] || { echo "usage: $0 LOCKKEEPER WORK_DIRECTORY" >&2; exit 2; }
 mkdir -p "$2"
 fetch_cron "$2"
-work=$(mktemp -d)
-unshare --net --pid --fork --mount-proc --kill-child "$0" --isolated "$(realpath "$1")" \
-  "$(realpath "$2")/package/usr/sbin/cron" "$work" "$(realpath "$(dirname "$0")/../..")"
-rm -rf "$work"
-echo 'PASSED 1 FAILED 0 SKIPPED 0'
+for scenario in nights partition; do
+  work=$(mktemp -d)
+  unshare --net --pid --fork --mount-proc --kill-child "$0" --isolated "$(realpath "$1")" \
+    "$(realpath "$2")/package/usr/sbin/cron" "$work" "$(realpath "$(dirname "$0")/../..")" $scenario
+  rm -rf "$work"
+done
+echo 'PASSED 2 FAILED 0 SKIPPED 0'
