@@ -15,18 +15,36 @@ pub(crate) fn process_group(process: Pid) -> Option<i32> {
 
 /// Returns whether `process`, which is an ID or `self`, ignores `signal`.
 pub(crate) fn ignores(process: impl Display, signal: i32) -> bool {
-    is_in_mask(process, "SigIgn:", signal)
+    mask(process, "SigIgn:").contains(signal)
 }
 
 /// Returns whether `process` has a handler for `signal`.
 pub(crate) fn catches(process: Pid, signal: i32) -> bool {
-    is_in_mask(process, "SigCgt:", signal)
+    mask(process, "SigCgt:").contains(signal)
 }
 
-fn is_in_mask(process: impl Display, field: &str, signal: i32) -> bool {
+/// Returns the signals that were sent to `process` and have not been delivered yet.
+pub(crate) fn pending(process: Pid) -> SignalMask {
+    mask(process, "ShdPnd:")
+}
+
+/// A set of signal numbers.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct SignalMask(u64);
+
+impl SignalMask {
+    pub(crate) const fn contains(self, signal: i32) -> bool {
+        // Bit 0 is signal 1.
+        self.0 & (1 << (signal - 1)) != 0
+    }
+
+    pub(crate) const fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+}
+
+fn mask(process: impl Display, field: &str) -> SignalMask {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix(field));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-    // Bit 0 is signal 1.
-    mask & (1 << (signal - 1)) != 0
+    SignalMask(mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0))
 }

@@ -8,6 +8,7 @@ use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -32,16 +33,28 @@ pub(crate) enum Control {
     /// up to date while the supervisor is suspended. Sending each deadline as a message would fill
     /// the socket buffer instead.
     Alarm,
-    /// The supervisor received a signal.
+    /// The supervisor or the guardian received a signal.
     Signal {
         number: i32,
-        /// Whether the terminal sent the signal to the whole job, including the command.
+        /// Whether the terminal sent the signal.
         is_terminals: bool,
+        reach: Reach,
     },
     /// The events that end a hold without a command. This is the response to [`Report::Holds`].
     Ties(Ties),
     /// The lock is no longer needed, because these events have occurred.
     LetGo(Ties),
+}
+
+/// The processes that the sender of a signal has reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Reach {
+    /// Only the supervisor, the guardian or both.
+    Lockkeeper,
+    /// The job's process group, as with Ctrl-C or `timeout`.
+    Group,
+    /// Every process of the job, as with `systemctl stop` or the loss of an enclosing lock.
+    All,
 }
 
 /// The events that release a lock without a command, besides signals.
@@ -61,6 +74,10 @@ pub(crate) enum Report {
     /// The lock is held. The supervisor uses these values to end the session if the guardian is
     /// killed.
     Holds { url: String, session: u64, secret: [u8; 16] },
+    /// The guardian received the signal with this number.
+    Signal(i32),
+    /// The supervisor must close the attached file descriptor once it has reported all signals.
+    Flush,
     /// The guardian is exiting because SIGINT interrupted the wait or the command.
     Interrupted,
     /// The supervisor must exit immediately with this code. The guardian keeps trying to release
@@ -153,9 +170,18 @@ impl Receiver {
         Reporter(Arc::clone(&self.socket))
     }
 
-    /// Returns a pending message without waiting.
-    pub(crate) fn take(&self) -> Option<Control> {
-        receive(&*self.socket).ok().flatten().map(|(control, _)| control)
+    /// Returns the pending messages, including one for each signal that the supervisor has received
+    /// so far. A suspended supervisor does not respond, so the wait ends after `limit`.
+    pub(crate) async fn flush(&self, limit: Duration) -> Vec<Control> {
+        let request = pair().and_then(|(ours, theirs)| {
+            send(&*self.socket, &Report::Flush, Some(&theirs))?;
+            Self::new(ours)
+        });
+        if let Ok(mut closed) = request {
+            let _ = tokio::time::timeout(limit, closed.next()).await;
+        }
+        let pending = std::iter::from_fn(|| receive(&*self.socket).ok().flatten());
+        pending.map(|(control, _)| control).collect()
     }
 
     /// Waits for the next message. After the supervisor has exited, one call returns `None` and

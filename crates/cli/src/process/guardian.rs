@@ -40,10 +40,10 @@ use crate::output::exit::{Failure, Reason};
 use crate::output::hints::sudo_hint;
 use crate::output::progress::Progress;
 use crate::output::text;
-use crate::process::channel::{self, Control, Receiver, Report, Reporter};
+use crate::process::channel::{self, Control, Reach, Receiver, Report, Reporter};
 use crate::process::process_tree::{ProcessTree, exit_code_of, set_variables};
 use crate::process::recorder::Recorder;
-use crate::process::signals::Signals;
+use crate::process::signals::{Signals, is_termination};
 
 /// The `errno` values that indicate that the command was not found.
 const NO_COMMAND: [i32; 2] =
@@ -60,6 +60,9 @@ const USER_CHECKS: [Duration; 4] = [
 
 /// The interval between rounds of SIGKILL. Processes can fork while a round is in progress.
 const KILL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a suspended supervisor can delay the command's start or the lock's release.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A command to run under a lock, and the options for stopping it.
 pub(crate) struct Job<'a> {
@@ -126,7 +129,7 @@ pub(crate) async fn run(
     (receiver, kill_timer): (&mut Receiver, &OwnedFd),
     progress: &mut Progress,
 ) -> Ended {
-    match start(job, guard, (receiver, kill_timer), progress) {
+    match start(job, guard, (receiver, kill_timer), progress).await {
         Ok((mut guardian, mut exits, mut signals)) => {
             guardian.watch(&mut exits, &mut signals).await;
             Ended::Over { result: guardian.result(), was_cancelled: guardian.was_cancelled }
@@ -138,13 +141,17 @@ pub(crate) async fn run(
 type ChildExits = tokio::signal::unix::Signal;
 
 /// Starts the command and returns the guardian state, the SIGCHLD stream and the signal listener.
-fn start<'a>(
+async fn start<'a>(
     job: &'a Job<'a>,
     guard: &'a Lease,
     (receiver, kill_timer): (&'a mut Receiver, &'a OwnedFd),
     progress: &'a mut Progress,
 ) -> Result<(Guardian<'a>, ChildExits, Signals), Failure> {
     let internal = |error: io::Error| Failure::new(Reason::Internal, error.to_string());
+    let mut signals = Signals::for_guardian().map_err(internal)?;
+    if let Some(failure) = interrupted(receiver).await {
+        return Err(failure);
+    }
     let deadline = Boottime::from_nanos(guard.deadline_boottime_ns());
     if job.on_lost != OnLost::Warn && now() >= minus(deadline, job.grace) {
         let what = "the command was not started because the session was about to expire";
@@ -157,14 +164,14 @@ fn start<'a>(
     // Do this before the command starts, so that no exit is missed and no descendant escapes.
     let exits = signal(SignalKind::child()).map_err(internal)?;
     set_child_subreaper(Some(getpid())).map_err(|error| internal(error.into()))?;
-    if let Some(failure) = interrupted(receiver) {
-        return Err(failure);
-    }
     let processes = ProcessTree::start(job.command, &job.variables, job.recorder)
         .map_err(|error| not_started(job, &error))?;
     detach_from_terminal();
-    // Earlier signals were sent to the whole job, so the command has received them too.
-    let signals = Signals::for_guardian().map_err(internal)?;
+    // A group signal since the check above may have preceded the command. This process was still in
+    // the group, so it has a copy.
+    for signal in signals.take().await {
+        processes.forward(signal, Reach::Lockkeeper);
+    }
     let started = now();
     let guardian = Guardian {
         job,
@@ -182,22 +189,18 @@ fn start<'a>(
         stop: None,
         is_cancelled: false,
         was_cancelled: false,
-        was_signalled: false,
         has_escaped: false,
     };
     Ok((guardian, exits, signals))
 }
 
 /// Returns a failure if a termination signal arrived after the lock was granted but before the
-/// command started. The command did not exist yet, so it cannot have received that signal from the
-/// terminal.
-fn interrupted(receiver: &Receiver) -> Option<Failure> {
-    let is_end = |signal: &Signal| {
-        matches!(*signal, Signal::INT | Signal::TERM | Signal::HUP | Signal::QUIT)
-    };
-    while let Some(control) = receiver.take() {
-        let Control::Signal { number, is_terminals } = control else { continue };
-        let Some(signal) = Signal::from_named_raw(number).filter(is_end) else { continue };
+/// command started. The command did not exist yet, so it cannot have received that signal.
+async fn interrupted(receiver: &Receiver) -> Option<Failure> {
+    for control in receiver.flush(FLUSH_TIMEOUT).await {
+        let Control::Signal { number, is_terminals, .. } = control else { continue };
+        let signal = Signal::from_named_raw(number);
+        let Some(signal) = signal.filter(|signal| is_termination(*signal)) else { continue };
         if is_terminals && signal == Signal::INT {
             receiver.reporter().send(&Report::Interrupted);
         }
@@ -232,12 +235,10 @@ struct Guardian<'a> {
     /// The reason why the hold is ending while the command is still running.
     cause: Option<Cause>,
     stop: Option<Stop>,
-    /// Whether another process has sent `lockkeeper` a termination signal.
+    /// Whether a termination signal has cancelled the job, regardless of how the command exits.
     is_cancelled: bool,
     /// Whether the command received a request to stop, from any source, while it was running.
     was_cancelled: bool,
-    /// Whether the supervisor has reported a termination signal.
-    was_signalled: bool,
     /// Whether one of the command's processes could not be killed.
     has_escaped: bool,
 }
@@ -270,7 +271,11 @@ impl Guardian<'_> {
         loop {
             // Check the deadlines after every wakeup, because this process may have been suspended.
             self.check_deadlines();
+            let was_running = self.is_running();
             self.processes.reap();
+            if was_running && !self.is_running() && self.stop.is_none() {
+                self.collect_last_signals(signals).await;
+            }
             if self.is_over() {
                 return;
             }
@@ -297,45 +302,53 @@ impl Guardian<'_> {
                     }
                 }
                 control = self.receiver.next() => match control {
-                    Some(Control::Signal { number, is_terminals }) => {
-                        self.handle_signal(number, is_terminals);
-                    }
-                    Some(_) => {}
+                    Some(control) => self.handle_signal(control, self.is_running()),
                     None => self.begin_stop(),
                 },
-                signal = signals.next_detached() => {
-                    // The terminal may have sent this SIGINT just before `setsid`. In that case the
-                    // command has received it too.
-                    if signal == Signal::INT {
-                        self.mark_cancelled();
-                    } else {
-                        self.begin_stop();
+                signal = signals.next() => {
+                    if signal != Signal::TSTP {
+                        self.reporter.send(&Report::Signal(signal.as_raw()));
                     }
                 }
             }
         }
     }
 
-    /// Handles a signal that the supervisor received. Terminal signals are not sent to the command
-    /// again, because many programs treat a second signal as a request to exit immediately.
-    fn handle_signal(&mut self, number: i32, is_terminals: bool) {
+    fn is_running(&self) -> bool {
+        self.processes.leader_status().is_none()
+    }
+
+    /// Handles the signals that preceded the command's exit. A signal that reaches the command
+    /// directly can end it before the supervisor has reported that signal.
+    async fn collect_last_signals(&mut self, signals: &mut Signals) {
+        for signal in signals.take().await {
+            self.reporter.send(&Report::Signal(signal.as_raw()));
+        }
+        let limit = FLUSH_TIMEOUT.min(self.guard.remaining().saturating_sub(self.job.grace));
+        for control in self.receiver.flush(limit).await {
+            self.handle_signal(control, true);
+        }
+    }
+
+    /// Handles a signal that the supervisor reports. `was_running` tells whether the command was
+    /// running when the signal arrived.
+    fn handle_signal(&mut self, control: Control, was_running: bool) {
+        let Control::Signal { number, is_terminals, reach } = control else { return };
         let Some(signal) = Signal::from_named_raw(number) else { return };
-        let is_end = matches!(signal, Signal::INT | Signal::TERM | Signal::HUP | Signal::QUIT);
-        let is_first = is_end && !std::mem::replace(&mut self.was_signalled, true);
-        if is_first && is_terminals && self.processes.fatal_interrupt() == Some(signal) {
-            // The command died from this signal before the supervisor reported it.
+        if self.stop.is_some() {
             return;
         }
-        if is_end && self.processes.leader_status().is_some() {
-            // The command has exited, and its background processes may ignore SIGINT.
-            self.begin_stop();
-        } else if self.stop.is_none() {
-            self.is_cancelled |= is_end && !is_terminals;
-            if is_end {
-                self.mark_cancelled();
+        if is_termination(signal) {
+            if !was_running && self.must_all_end() {
+                // A repeated request ends the wait for the remaining processes.
+                return self.begin_stop();
             }
-            self.processes.signal(signal, is_terminals);
+            self.was_cancelled |= was_running;
+            // An interactive command can survive Ctrl-C and finish normally much later.
+            self.is_cancelled |= !(was_running && is_terminals && reach == Reach::Group);
+            self.processes.record_recipients(signal, reach);
         }
+        self.processes.forward(signal, reach);
     }
 
     fn check_deadlines(&mut self) {
@@ -417,15 +430,11 @@ impl Guardian<'_> {
         }
     }
 
-    fn mark_cancelled(&mut self) {
-        self.was_cancelled |= self.processes.leader_status().is_none();
-    }
-
     fn begin_stop(&mut self) {
         if self.stop.is_some() {
             return;
         }
-        self.mark_cancelled();
+        self.was_cancelled |= self.is_running();
         let now = now();
         let kill_at = match self.job.on_lost {
             // Allow the full grace period, even if the lease has already expired.
@@ -490,35 +499,40 @@ impl Guardian<'_> {
         }
     }
 
+    /// Returns whether the job was cancelled, so that none of its processes may outlive the lock.
+    fn must_all_end(&self) -> bool {
+        self.is_cancelled || self.processes.was_interrupted()
+    }
+
     fn is_over(&mut self) -> bool {
-        if self.processes.leader_status().is_none() {
+        if self.is_running() {
             return false;
         }
         if self.processes.is_empty() {
             return true;
         }
-        // A wrapper such as `xargs` dies from Ctrl-C while its child is still cleaning up.
-        let interrupt = self.processes.fatal_interrupt();
-        let must_all_end = self.stop.is_some() || self.job.waits_for_all || interrupt.is_some();
-        let is_handled = interrupt.is_some() && !self.processes.has_foreground_process();
-        if (self.is_cancelled || is_handled) && self.stop.is_none() {
-            // The command was interrupted. Stop its remaining processes before the next holder
-            // starts.
-            self.begin_stop();
+        if self.stop.is_some() {
             return false;
         }
-        if !must_all_end {
-            return true;
-        }
-        if self.stop.is_none() {
-            self.progress.note_once(if interrupt.is_some() {
-                "the command has exited; waiting for the processes that it left running (press \
-                 Ctrl-C again to stop them)"
+        if self.must_all_end() {
+            // A shell or `xargs` dies from a group signal while its child is still cleaning up.
+            // Many programs abort their cleanup if they receive a second signal.
+            if self.processes.is_shutting_down() {
+                self.progress.note_once(
+                    "the command has exited; waiting for the processes that it left running \
+                     (Ctrl-C or SIGTERM stops them)",
+                );
             } else {
-                "the command has exited; waiting for the processes that it left running"
-            });
+                self.begin_stop();
+            }
+            return false;
         }
-        false
+        if self.job.waits_for_all {
+            self.progress.note_once(
+                "the command has exited; waiting for the processes that it left running",
+            );
+        }
+        !self.job.waits_for_all
     }
 
     /// If the hold ended while the command was still running, returns the reason and the error

@@ -9,7 +9,7 @@
 //! Two kinds of process cannot be reached: those of other users, which only root can signal, and
 //! those that another service starts on request (`docker run`, `ssh`, `systemd-run`).
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::env;
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -25,6 +25,7 @@ use rustix::process::{
 };
 
 use crate::connect::embedded;
+use crate::process::channel::Reach;
 use crate::process::recorder::Recorder;
 use crate::procfs::{catches, ignores, process_group};
 
@@ -51,6 +52,8 @@ pub(crate) struct ProcessTree {
     group: Option<i32>,
     /// The processes that have been sent the stop signal.
     signalled: HashSet<Pid>,
+    /// The processes that received a termination signal directly from its sender.
+    recipients: HashMap<Pid, Signal>,
 }
 
 impl ProcessTree {
@@ -84,7 +87,13 @@ impl ProcessTree {
         let leader = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
         let leader = leader.ok_or_else(|| io::Error::other("the command has no process ID"))?;
         let group = process_group(getpid());
-        Ok(Self { leader, leader_status: None, group, signalled: HashSet::new() })
+        Ok(Self {
+            leader,
+            leader_status: None,
+            group,
+            signalled: HashSet::new(),
+            recipients: HashMap::new(),
+        })
     }
 
     /// Returns the command's process ID.
@@ -102,41 +111,48 @@ impl ProcessTree {
         children(getpid()).is_empty()
     }
 
-    /// Returns the signal of Ctrl-C or Ctrl-\ if it killed the command.
-    pub(crate) fn fatal_interrupt(&self) -> Option<Signal> {
-        let signal = Signal::from_named_raw(self.leader_status?.terminating_signal()?)?;
-        matches!(signal, Signal::INT | Signal::QUIT).then_some(signal)
+    /// Returns whether the signal of Ctrl-C or Ctrl-\ killed the command.
+    pub(crate) fn was_interrupted(&self) -> bool {
+        let signal = self.leader_status.and_then(WaitStatus::terminating_signal);
+        matches!(signal.and_then(Signal::from_named_raw), Some(Signal::INT | Signal::QUIT))
     }
 
-    /// Returns whether a descendant may still be handling a terminal signal. Other process groups
-    /// do not receive such signals. A script's background jobs ignore both SIGINT and SIGQUIT,
-    /// whereas a handler that protects its cleanup usually ignores only SIGINT.
-    pub(crate) fn has_foreground_process(&self) -> bool {
-        let [interrupt, quit] = [Signal::INT, Signal::QUIT].map(Signal::as_raw);
-        let mut all = descendants(getpid());
-        all.retain(|(_, process)| process_group(*process) == self.group);
-        all.into_iter().any(|(parent, process)| {
-            if ignores(process, interrupt) {
-                return !ignores(process, quit);
+    /// Sends a signal to the command, unless its sender has already reached the command.
+    pub(crate) fn forward(&self, signal: Signal, reach: Reach) {
+        if self.leader_status.is_none() && !self.is_reached(self.leader, reach) {
+            let _ = kill_process(self.leader, signal);
+        }
+    }
+
+    fn is_reached(&self, process: Pid, reach: Reach) -> bool {
+        match reach {
+            Reach::Lockkeeper => false,
+            Reach::Group => process_group(process) == self.group,
+            Reach::All => true,
+        }
+    }
+
+    /// Records which processes have received a termination signal from its sender.
+    pub(crate) fn record_recipients(&mut self, signal: Signal, reach: Reach) {
+        let recipients = descendants(getpid()).into_iter().filter_map(|(_, process)| {
+            let earlier = self.recipients.get(&process).copied();
+            Some((process, self.is_reached(process, reach).then_some(signal).or(earlier)?))
+        });
+        self.recipients = recipients.collect();
+    }
+
+    /// Returns whether a descendant may still be handling a termination signal.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        descendants(getpid()).into_iter().any(|(parent, process)| {
+            let Some(signal) = self.recipients.get(&process) else { return false };
+            if ignores(process, signal.as_raw()) {
+                // A script's background jobs ignore both SIGINT and SIGQUIT, whereas a handler that
+                // protects its cleanup usually ignores only SIGINT.
+                return *signal == Signal::INT && !ignores(process, Signal::QUIT.as_raw());
             }
             // Bash restores the default action in the children of a background subshell.
-            parent == getpid() || catches(process, interrupt)
+            parent == getpid() || catches(process, signal.as_raw())
         })
-    }
-
-    /// Sends a signal to every descendant in the job's process group, as a terminal would. Also
-    /// signals the command if it has created its own group, as `timeout` does.
-    ///
-    /// Set `has_group` if the job's process group has already received the signal. That group is
-    /// then skipped.
-    pub(crate) fn signal(&self, signal: Signal, has_group: bool) {
-        for (parent, process) in descendants(getpid()) {
-            let is_in_group = process_group(process) == self.group;
-            let is_wanted = if is_in_group { !has_group } else { process == self.leader };
-            if is_wanted {
-                let _ = send(parent, process, signal);
-            }
-        }
     }
 
     /// Sends the stop signal to every descendant, followed by SIGCONT so that suspended processes

@@ -4,11 +4,21 @@ use std::future::poll_fn;
 use std::io;
 use std::task::Poll;
 
+use futures_util::FutureExt;
 use nix::sys::signal::SigSet;
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::signal::unix::{self, SignalKind};
 
 use crate::procfs;
+
+/// The signals that `lockkeeper` forwards to a command.
+pub(crate) const FORWARDED: [Signal; 6] =
+    [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
+
+/// Returns whether `signal` is a request to stop.
+pub(crate) const fn is_termination(signal: Signal) -> bool {
+    matches!(signal, Signal::INT | Signal::TERM | Signal::HUP | Signal::QUIT)
+}
 
 /// A listener for a set of signals. A signal that was ignored at startup stays ignored, both in
 /// this process and in the command. This happens under `nohup` and in a shell's background jobs,
@@ -23,9 +33,9 @@ impl Signals {
         Self::of(&[Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::TSTP])
     }
 
-    /// Unblocks all signals, and listens for those that terminate the guardian or suspend its job.
+    /// Unblocks all signals, and listens for SIGTSTP and the forwarded signals.
     pub(crate) fn for_guardian() -> io::Result<Self> {
-        let signals = Self::for_viewer()?;
+        let signals = Self::of(&[&FORWARDED[..], &[Signal::TSTP]].concat())?;
         // The supervisor blocked these signals, and the command must not inherit that mask.
         SigSet::all().thread_unblock()?;
         Ok(signals)
@@ -58,13 +68,21 @@ impl Signals {
         .await
     }
 
+    /// Returns the forwarded signals that have already arrived.
+    pub(crate) async fn take(&mut self) -> Vec<Signal> {
+        // The runtime passes signals to their listeners only between two polls of this task.
+        tokio::task::yield_now().await;
+        let arrived = std::iter::from_fn(|| self.next().now_or_never());
+        arrived.filter(|signal| FORWARDED.contains(signal)).collect()
+    }
+
     /// Waits for a termination signal and ignores SIGTSTP. Use this after detaching from the
     /// terminal, when an earlier Ctrl-Z must no longer suspend the process.
     pub(crate) async fn next_detached(&mut self) -> Signal {
         loop {
-            match self.next().await {
-                Signal::TSTP => {}
-                signal => return signal,
+            let signal = self.next().await;
+            if is_termination(signal) {
+                return signal;
             }
         }
     }
@@ -74,7 +92,8 @@ impl Signals {
         loop {
             match self.next().await {
                 Signal::TSTP => stop_self(),
-                signal => return signal,
+                signal if is_termination(signal) => return signal,
+                _ => {}
             }
         }
     }

@@ -7,8 +7,7 @@
 //!
 //! The supervisor has three tasks:
 //!
-//! - It forwards signals to the guardian, noting which came from the terminal, and exits with the
-//!   guardian's status.
+//! - It reports the signals in its [`Inbox`] to the guardian, and exits with the guardian's status.
 //! - It kills the command if the guardian is killed, or is suspended when the lease expires.
 //! - If there is no command, it requests a release when its parent exits or its stdout pipe is
 //!   closed.
@@ -24,7 +23,6 @@ use std::process::{Child, Command, ExitCode, ExitStatus};
 
 use lockkeeper::SessionId;
 use nix::sys::signal::{SigSet, Signal as NixSignal, raise};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
 use rustix::process::{
@@ -35,30 +33,21 @@ use rustix::time::{TimerfdClockId, TimerfdFlags, timerfd_create};
 use crate::args::HoldOptions;
 use crate::output::exit::{Failure, Reason};
 use crate::process::channel::{self, Control, Report, Ties};
+use crate::process::inbox::Inbox;
 use crate::process::process_tree;
 use crate::process::signals::is_ignored;
+use crate::process::witness::Witness;
 
 /// The guardian's `argv[0]`. The program runs as the guardian when it is started with this name,
 /// which also appears in the process list.
 pub(crate) const GUARDIAN: &str = "lockkeeper-guardian";
 
-/// The signals that the supervisor handles. All others keep their default action, so Ctrl-Z
-/// suspends the supervisor.
-const HANDLED_SIGNALS: [NixSignal; 7] = [
-    NixSignal::SIGINT,
-    NixSignal::SIGTERM,
-    NixSignal::SIGHUP,
-    NixSignal::SIGQUIT,
-    NixSignal::SIGUSR1,
-    NixSignal::SIGUSR2,
-    NixSignal::SIGCONT,
-];
-
 /// Starts the guardian and supervises it. Returns the exit code that the guardian chooses.
 pub(crate) fn run(holding: &HoldOptions) -> ExitCode {
-    let is_tied = holding.command.is_empty() && !holding.until_signal;
-    let ended = Supervisor::start(is_tied).and_then(|mut supervisor| {
+    let ended = Supervisor::start(holding).and_then(|mut supervisor| {
         let status = supervisor.watch()?;
+        // The cleanup after a killed guardian reaps all children, so end the witness first.
+        supervisor.signals.set_witness(None);
         supervisor.exit_code_for(status)
     });
     match ended {
@@ -77,7 +66,7 @@ pub(crate) fn run(holding: &HoldOptions) -> ExitCode {
 struct Supervisor {
     guardian: Child,
     pipe: OwnedFd,
-    signals: SignalFd,
+    signals: Inbox,
     /// A timer that expires at the deadline by which all of the command's processes must have
     /// exited. The guardian sets this timer.
     alarm: OwnedFd,
@@ -95,16 +84,13 @@ struct Supervisor {
 }
 
 impl Supervisor {
-    /// Starts the guardian. If `is_tied` is set, the lock is released when the parent process exits
-    /// or the stdout pipe is closed.
-    fn start(is_tied: bool) -> io::Result<Self> {
+    /// Starts the guardian, and the witness if there is a command.
+    fn start(holding: &HoldOptions) -> io::Result<Self> {
+        // Whether the lock is released when the parent process exits or the stdout pipe is closed.
+        let is_tied = holding.command.is_empty() && !holding.until_signal;
         // If the guardian is killed, its descendants are reparented to this process.
         set_child_subreaper(Some(getpid()))?;
-        let handled: SigSet =
-            HANDLED_SIGNALS.into_iter().filter(|signal| !is_ignored(*signal as i32)).collect();
-        handled.thread_block()?;
-        let signals =
-            SignalFd::with_flags(&handled, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
+        let mut signals = Inbox::new()?;
         // Under `nohup`, the lock must outlive the parent. A parent that exits before the lock is
         // requested, as in `( lockkeeper lock x & )`, is ignored too: see `Report::Asks`.
         let has_parent = is_tied && !is_ignored(NixSignal::SIGHUP as i32);
@@ -116,6 +102,7 @@ impl Supervisor {
             .args(env::args_os().skip(1))
             .stdin(guardian_end)
             .spawn()?;
+        signals.set_witness((!holding.command.is_empty()).then(Witness::start).transpose()?);
         let alarm = timerfd_create(
             TimerfdClockId::Boottime,
             TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK,
@@ -137,7 +124,7 @@ impl Supervisor {
 
     /// Handles events until the guardian exits or allows the supervisor to exit.
     fn watch(&mut self) -> io::Result<ExitStatus> {
-        let mut is_requested = false;
+        let (mut is_requested, mut flush) = (false, None);
         loop {
             let stdout = io::stdout();
             let mut polled = vec![
@@ -149,7 +136,8 @@ impl Supervisor {
             polled.extend(self.has_reader.then(|| PollFd::new(&stdout, PollFlags::empty())));
             let parent = self.parent.as_ref().filter(|_| is_requested);
             polled.extend(parent.map(|parent| PollFd::new(parent, PollFlags::IN)));
-            match poll(&mut polled, None) {
+            let timeout = self.signals.timeout().and_then(|left| Timespec::try_from(left).ok());
+            match poll(&mut polled, timeout.as_ref()) {
                 Err(rustix::io::Errno::INTR) => continue,
                 polled => polled?,
             };
@@ -160,19 +148,23 @@ impl Supervisor {
                         is_requested = true;
                         self.parent.take_if(|parent| has_ended(parent));
                     }
+                    Ok(Some((Report::Signal(number), _))) => {
+                        self.signals.add_guardian_copy(number)?
+                    }
+                    Ok(Some((Report::Flush, response))) => flush = response,
                     Ok(Some((Report::Leave(code), _))) => {
                         return Ok(ExitStatus::from_raw(i32::from(code) << 8));
                     }
                     Ok(Some((report, _))) => self.handle_report(report),
                     Ok(None) | Err(_) => {
-                        self.forward_signals()?;
+                        self.report_signals(true)?;
                         return self.guardian.wait();
                     }
                 }
             }
-            if is_ready[1] {
-                self.forward_signals()?;
-            }
+            self.report_signals(false)?;
+            // A flush must not shorten the merge window, because the sender may still be at work.
+            drop(flush.take_if(|_| self.signals.timeout().is_none()));
             // The read fails if the guardian has reset the timer since it expired.
             if is_ready[2] && rustix::io::read(&self.alarm, &mut [0; 8]).is_ok() {
                 // The guardian must be suspended, or it would have killed the command by now.
@@ -188,7 +180,7 @@ impl Supervisor {
 
     fn handle_report(&mut self, report: Report) {
         match report {
-            Report::Asks | Report::Leave(_) => {}
+            Report::Asks | Report::Flush | Report::Leave(_) | Report::Signal(_) => {}
             Report::Holds { url, session, secret } => {
                 self.session = Some((url, SessionId(session), secret));
                 self.send(Control::Ties(Ties {
@@ -200,11 +192,9 @@ impl Supervisor {
         }
     }
 
-    fn forward_signals(&mut self) -> io::Result<()> {
-        while let Some(signal) = self.signals.read_signal()? {
-            let number = i32::try_from(signal.ssi_signo).unwrap_or(0);
-            // Signals that the kernel sends on behalf of a terminal have a positive `si_code`.
-            let is_terminals = signal.ssi_code > 0;
+    fn report_signals(&mut self, is_final: bool) -> io::Result<()> {
+        for message in self.signals.take(is_final)? {
+            let Control::Signal { number, is_terminals, .. } = message else { continue };
             if number == Signal::CONT.as_raw() {
                 // While it waits for the lock, the guardian is suspended together with this
                 // process.
@@ -212,7 +202,7 @@ impl Supervisor {
                 continue;
             }
             self.is_interrupted |= is_terminals && number == Signal::INT.as_raw();
-            self.send(Control::Signal { number, is_terminals });
+            self.send(message);
         }
         Ok(())
     }

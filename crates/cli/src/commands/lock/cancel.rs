@@ -6,7 +6,7 @@ use super::request::LockRequest;
 use crate::output::exit::{Failure, Reason};
 use crate::output::text;
 use crate::process::channel::{Control, Receiver, Report, Reporter};
-use crate::process::signals::Signals;
+use crate::process::signals::{Signals, is_termination};
 
 /// The reason why a wait was cancelled.
 #[derive(Clone, Copy)]
@@ -26,9 +26,9 @@ pub(super) async fn cancelled(receiver: &mut Receiver, signals: &mut Signals) ->
     loop {
         tokio::select! {
             control = receiver.next() => match control {
-                Some(Control::Signal { number, is_terminals }) => {
+                Some(Control::Signal { number, is_terminals, .. }) => {
                     let signal = Signal::from_named_raw(number).unwrap_or(Signal::TERM);
-                    if !matches!(signal, Signal::USR1 | Signal::USR2) {
+                    if is_termination(signal) {
                         return Cancellation::Signal { signal, is_terminals };
                     }
                 }

@@ -17,7 +17,7 @@ use crate::output::progress::Progress;
 use crate::output::text;
 use crate::process::channel::{Control, Receiver, Report, Reporter, Ties};
 use crate::process::guardian::detach_from_terminal;
-use crate::process::signals::Signals;
+use crate::process::signals::{Signals, is_termination};
 
 /// The maximum time that the program waits for a release to complete before it exits.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ pub(crate) async fn until_signal(
         loop {
             match receiver.next().await {
                 Some(Control::Signal { number, .. })
-                    if [Signal::USR1, Signal::USR2].iter().any(|usr| usr.as_raw() == number) => {}
+                    if !Signal::from_named_raw(number).is_some_and(is_termination) => {}
                 Some(Control::Begin | Control::Alarm) => {}
                 Some(Control::Ties(ties)) => progress.advise(&rule(ties, holding), ACQUIRE_ADVICE),
                 Some(Control::Signal { .. }) => return SIGNAL,
