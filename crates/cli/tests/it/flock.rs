@@ -80,6 +80,17 @@ const SCENARIOS: &[Scenario] = &[
         ],
     },
     Scenario {
+        what: "a pager reads from the terminal while the command runs",
+        steps: &[
+            Enter(
+                "$L sh -c 'echo; until [ -s out ]; do sleep 0.02; done' | \
+                 { read -r; touch up; read -r key < /dev/tty; echo $key >> out; }; touch done",
+            ),
+            Await("up"),
+            Enter("q"),
+        ],
+    },
+    Scenario {
         what: "a shell with job control",
         steps: &[
             Enter("$L bash --norc -i -c 'sleep 0.01 & wait; jobs -l; echo in' > said 2>&1"),
@@ -100,8 +111,10 @@ const SCENARIOS: &[Scenario] = &[
     Scenario {
         what: "one Ctrl-C reaches the command once",
         steps: &[
+            // The parent sleeps once it has finished starting the command.
             Enter(
-                "$L bash -c 'trap \"echo int >> out\" INT; touch up; \
+                "$L bash -c 'trap \"echo int >> out\" INT; \
+                 until grep -q ^State:.S /proc/$PPID/status; do :; done; touch up; \
                  until [ -e go ]; do sleep 0.02; done; sleep 0.3; touch up'",
             ),
             Await("up"),

@@ -43,6 +43,7 @@ mod restore;
 mod retirement;
 mod rust_client;
 mod server;
+mod signals;
 mod silent_server;
 mod slow_link;
 mod stored_output;

@@ -137,22 +137,6 @@ fn sigterm_terminates_lock_command_at_any_point_during_startup() {
     home.wait_until_free();
 }
 
-#[test]
-fn signals_reach_the_command() {
-    let home = Home::new();
-    for (signal, name) in
-        [(Signal::TERM, "TERM"), (Signal::INT, "INT"), (Signal::USR1, "USR1"), (Signal::HUP, "HUP")]
-    {
-        let script = format!(
-            "trap 'exit 5' {name}; echo $$ > {name}; while :; do sleep 1000 & wait $!; done"
-        );
-        let mut holder = home.start(&[], &script);
-        home.wait_for_number(name);
-        holder.signal(signal);
-        assert_eq!(holder.wait(), Some(5), "{name}");
-    }
-}
-
 /// `timeout` creates a new process group, which must also receive signals sent to `lockkeeper`.
 #[test]
 fn command_in_a_separate_process_group_receives_signals() {

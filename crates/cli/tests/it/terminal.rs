@@ -149,7 +149,8 @@ fn ctrl_c_stops_a_background_loop_whose_children_do_not_ignore_it() {
 /// Presses Ctrl-C, which kills the command but makes its child clean up until the file `go` exists.
 /// Returns the process IDs of that child and of its background job.
 fn interrupt_wrapped_worker(home: &Home, terminal: &mut Terminal) -> [i32; 2] {
-    let worker = "trap 'echo $$ > worker; until [ -e go ]; do sleep 0.05; done; : > clean' INT
+    // The trap exits, because it can run before `wait` has started.
+    let worker = "trap 'echo $$ > worker; until [ -e go ]; do sleep 0.05; done; : >clean; exit' INT
         sh -c 'echo $$ > pid; exec sleep 300' & wait";
     std::fs::write(home.path("job"), worker).expect("write the script");
     terminal.enter("echo job | $LOCKKEEPER lock x --local -- xargs sh");
