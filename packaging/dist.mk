@@ -8,7 +8,7 @@ DIST_OUT := $(TARGET_DIR)/artifacts
 DIST_BIN := $(abspath $(or $(LOCKKEEPER_BIN),$(DIST_WORK)/lockkeeper))
 
 DIST_PARTS := $(addprefix dist-,tarball deb image licences crates helm wheels jars)
-DIST_TESTS := $(addprefix dist-test-,tarball deb image crates helm wheels)
+DIST_TESTS := $(addprefix dist-test-,tarball deb timer image crates helm wheels)
 .PHONY: dist dist-test dist-bin dist-stage dist-out dist-test-checksums $(DIST_PARTS) $(DIST_TESTS)
 
 ## Builds all release artifacts and SHA256SUMS in target/artifacts. Packages LOCKKEEPER_BIN if it
@@ -66,6 +66,10 @@ dist-test-deb: dist-deb
 	@$(MAKE) --no-print-directory packages \
 		PACKAGES="mmdebstrap:mmdebstrap lintian:lintian systemd-nspawn:systemd-container"
 	packaging/tests/deb.sh $(DIST_OUT)/lockkeeper_*.deb $(DIST_STAGE)
+
+dist-test-timer: dist-bin
+	@$(MAKE) --no-print-directory packages PACKAGES="ip:iproute2 systemctl:systemd"
+	packaging/tests/timer.sh $(DIST_BIN)
 
 dist-test-image: dist-image
 	@$(MAKE) --no-print-directory packages PACKAGES="ip:iproute2 skopeo:skopeo umoci:umoci"
