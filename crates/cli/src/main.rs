@@ -39,7 +39,7 @@ use crate::connect::target::{self, Target};
 use crate::output::exit::{Failure, Reason};
 use crate::output::{hints, logs, stderr_line};
 use crate::process::guardian::SupervisorFds;
-use crate::process::{relay, supervisor};
+use crate::process::{relay, supervisor, witness};
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -47,6 +47,9 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 fn main() -> ExitCode {
     if env::args_os().next().is_some_and(|name| name == relay::RELAY) {
         return relay::run();
+    }
+    if env::args_os().next().is_some_and(|name| name == witness::PARENT) {
+        return witness::run_parent().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     if let Some(arguments) = as_etcd::arguments() {
         return exit_code(block_on(as_etcd::run(arguments)));

@@ -12,4 +12,4 @@ pub(crate) mod recorder;
 pub(crate) mod relay;
 pub(crate) mod signals;
 pub(crate) mod supervisor;
-mod witness;
+pub(crate) mod witness;

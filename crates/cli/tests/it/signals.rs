@@ -277,3 +277,14 @@ fn lock_is_released_while_the_supervisor_is_suspended() {
     job.home.touch("go");
     job.home.wait_until_free();
 }
+
+#[test]
+fn signal_to_lockkeeper_and_its_children_reaches_the_command_once() {
+    let mut job = Job::start("$LOCK sh probe command", &["command", "child"]);
+    let pid = job.running.pid();
+    let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
+    let all = children.split_whitespace().map(|child| child.parse().unwrap()).chain([pid]);
+    job.deliver(Signal::TERM, || all.for_each(|pid| kill(pid, Signal::TERM)));
+    job.deliver(Signal::USR2, || job.send(Signal::USR2, Target::Process));
+    assert_eq!(job.finish()[0], [Signal::USR2, Signal::TERM].map(Signal::as_raw));
+}

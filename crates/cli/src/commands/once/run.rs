@@ -109,7 +109,8 @@ pub(crate) async fn resolve(
 fn announce(plan: &OnceOptions, attempt: &Attempt, progress: &mut Progress) {
     progress.acquired(attempt.token());
     let zone = plan.schedule.as_ref().map_or("local", Schedule::zone);
-    if let Some(at) = plan.at.or_else(|| plan.repair.as_ref().and(attempt.scheduled_at())) {
+    if let Some(at) = plan.at.or_else(|| plan.repair.as_ref().and_then(|_| attempt.scheduled_at()))
+    {
         progress.note(&format!("running the command for {}", text::scheduled_time(at, zone)));
     } else if !attempt.interrupted().is_empty() && !plan.force {
         let which = match attempt.scheduled_at() {
