@@ -11,7 +11,7 @@ use super::capacity::Priority;
 use super::{Begun, Calendar, End, OnceRecord, Run, tokens_of};
 use crate::access::Payer;
 use crate::model::Outcome;
-use crate::{LockName, Reply, Stamp, StateMachine, Token};
+use crate::{FeatureLevel, LockName, Reply, Stamp, StateMachine, Token};
 
 /// The number of attempts that are listed for a key.
 const HISTORY_MAX: usize = 20;
@@ -75,15 +75,26 @@ impl PastRun {
 
 impl OnceRecord {
     /// Adds an attempt to the history, or updates it. The oldest attempts beyond the limit are
-    /// dropped, and their scheduled times become unknown.
-    pub(super) fn add_to_history(&mut self, run: PastRun) {
+    /// dropped, and the scheduled times up to theirs become unknown.
+    ///
+    /// From [`FeatureLevel::JOB_REPAIRS`], an attempt is as old as its scheduled time. Otherwise, a
+    /// series of catch-up runs would displace a later regular run, and so hide the remaining times.
+    pub(super) fn add_to_history(&mut self, run: PastRun, level: FeatureLevel) {
         let history = &mut self.history;
         let is_same = |past: &mut PastRun| (past.token, past.is_extra) == (run.token, run.is_extra);
         let mut dropped: Vec<_> = history.extract_if(.., is_same).collect();
         // One hold can make several extra runs, but only the last is listed.
         dropped.retain(|past| past.is_extra);
         history.insert(history.partition_point(|past| past.token <= run.token), run);
-        dropped.extend(history.drain(..history.len().saturating_sub(HISTORY_MAX)));
+        if history.len() > HISTORY_MAX {
+            // The last attempt may still be running.
+            let candidates = (0..HISTORY_MAX).filter(|_| level >= FeatureLevel::JOB_REPAIRS);
+            let time = |index: &usize| history[*index].scheduled.unwrap_or(history[*index].begun);
+            let is_candidate = |index: &usize| *index == 0 || history[*index].is_extra;
+            dropped.push(
+                history.remove(candidates.filter(is_candidate).min_by_key(time).unwrap_or(0)),
+            );
+        }
         if let Some(tracking) = &mut self.tracking {
             dropped.iter().filter_map(|past| past.scheduled).for_each(|at| tracking.obscure(at));
         }
@@ -103,9 +114,9 @@ impl OnceRecord {
     }
 
     /// Copies the latest attempt to the history.
-    pub(super) fn archive_latest(&mut self) {
+    pub(super) fn archive_latest(&mut self, level: FeatureLevel) {
         if let Some(latest) = self.latest_attempt() {
-            self.add_to_history(latest);
+            self.add_to_history(latest, level);
         }
     }
 
@@ -113,7 +124,10 @@ impl OnceRecord {
     /// so its record stays small.
     pub(super) fn archive_as_marked(&mut self) {
         if let Some(done) = self.done.as_ref().filter(|done| done.run.every_ms > 0) {
-            self.add_to_history(PastRun::new(&done.run, done.token, RunOutcome::Marked(done.at)));
+            self.add_to_history(
+                PastRun::new(&done.run, done.token, RunOutcome::Marked(done.at)),
+                FeatureLevel::JOB_REPAIRS,
+            );
         }
     }
 
@@ -180,7 +194,7 @@ impl StateMachine {
         if let Some(mut record) = self.once.get(&name) {
             interrupted = tokens_of(&record.open);
             let run = PastRun { is_extra: true, ..PastRun::new(run, token, RunOutcome::Unknown) };
-            record.add_to_history(run);
+            record.add_to_history(run, self.feature_level);
             self.once.put_begun((&name, token), &record, Priority::of(&record), payer)?;
         }
         Ok(Reply::Begun(Begun::Now { interrupted }))

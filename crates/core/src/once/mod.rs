@@ -350,7 +350,7 @@ impl StateMachine {
             return Ok(Reply::Begun(reply));
         }
         if self.feature_level >= FeatureLevel::SCHEDULES {
-            record.archive_latest();
+            record.archive_latest(self.feature_level);
         }
         let interrupted = match is_due {
             true => record.begin_run(run, token),

@@ -221,7 +221,7 @@ impl StateMachine {
             }
             _ => {
                 let run = PastRun::new(&call, token, RunOutcome::Unknown);
-                record.add_to_history(PastRun { is_extra: true, ..run });
+                record.add_to_history(PastRun { is_extra: true, ..run }, self.feature_level);
                 let tracking = record.tracking.get_or_insert_default();
                 tracking.caught_up = tracking.caught_up.max(at);
                 self.once.put_begun((&name, token), &record, Priority::of(&record), payer)?;

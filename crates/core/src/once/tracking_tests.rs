@@ -187,6 +187,18 @@ fn schedule_change_keeps_the_retention_and_covers_two_new_times() {
 }
 
 #[test]
+fn outage_longer_than_the_history_can_be_repaired_while_the_job_continues() {
+    let mut job = Job::new(FeatureLevel::JOB_REPAIRS);
+    job.run_daily(1..30);
+    for day in 30..100 {
+        job.run_daily((day % 10 == 0).then_some(97 + day / 10));
+        assert!(job.state.once_history_start("job") <= Some(Stamp(day * DAY)), "day {day}");
+        assert_eq!(job.catch_up(day, Again::Ask, DONE), Ok(true), "day {day}");
+    }
+    assert!((1..100).all(|day| job.catch_up(day, Again::Repeat, DONE).is_err()));
+}
+
+#[test]
 fn obscured_times_are_rejected() {
     let causes: [fn(&mut Job); 4] = [
         Job::restore,
@@ -227,12 +239,13 @@ fn new_requests_need_their_feature_level_and_earlier_gaps_stay_unknown() {
 #[test]
 fn random_calls_never_repeat_a_completed_time_or_an_attempt_without_consent() {
     let mut catch_ups = 0;
-    for mut seed in 0..40_u64 {
+    for mut seed in 0..80_u64 {
+        let level = [FeatureLevel::SCHEDULE_TRACKING, FeatureLevel::JOB_REPAIRS][seed as usize % 2];
         let mut random = |bound: u64| {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (seed >> 33) % bound
         };
-        let (mut job, mut today) = (Job::new(FeatureLevel::SCHEDULE_TRACKING), 100);
+        let (mut job, mut today) = (Job::new(level), 100);
         let (mut attempted, mut completed) = (BTreeSet::new(), BTreeSet::new());
         for _ in 0..200 {
             today += random(2) * random(3);

@@ -127,7 +127,7 @@ impl StateMachine {
 
     fn once_with_history(&self, name: &str) -> OnceRecord {
         let mut record = self.once.get(name).unwrap_or_default();
-        record.archive_latest();
+        record.archive_latest(self.feature_level);
         record
     }
 

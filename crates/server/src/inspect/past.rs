@@ -29,6 +29,12 @@ const USUAL_HOLDS: usize = 20;
 /// the rest.
 const USUAL_LOOKUPS_MAX: usize = 32;
 
+/// The length of a job's own history.
+const JOB_RUNS_MAX: usize = 20;
+
+/// A longer hold has probably done more than replay a result.
+const REPLAY_MS_MAX: u64 = 1_000;
+
 /// How far back, and how many, lost and revoked holds are listed.
 const INCIDENTS_MS: u64 = 86_400_000;
 const INCIDENTS_MAX: usize = 200;
@@ -95,6 +101,10 @@ fn add_runs(Locks { state, now }: Locks<'_>, entries: &mut [HistoryEntry]) {
         let (Some(job), Some(token)) = (job, entry.token) else { continue };
         let run = job.history.iter().rfind(|run| run.token == token);
         let is_covered = match job.history.first() {
+            // A full history may have dropped a catch-up run before older attempts.
+            Some(_) if job.history.len() >= JOB_RUNS_MAX && entry.held_ms > Some(REPLAY_MS_MAX) => {
+                false
+            }
             Some(oldest) => oldest.token < token,
             None => entry.since > Some(Time(job.begun_stamp_ms)),
         };
