@@ -61,6 +61,9 @@ const USER_CHECKS: [Duration; 4] = [
 /// The interval between rounds of SIGKILL. Processes can fork while a round is in progress.
 const KILL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The number of grace periods for which descendants can handle a signal after the command's exit.
+const SHUTDOWN_GRACE_PERIODS: u32 = 12;
+
 /// How long a suspended supervisor can delay the command's start or the lock's release.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -187,6 +190,7 @@ async fn start<'a>(
         max_hold_at: job.max_hold.map(|limit| started + limit),
         cause: None,
         stop: None,
+        shutdown_ends: None,
         is_cancelled: false,
         was_cancelled: false,
         has_escaped: false,
@@ -235,6 +239,8 @@ struct Guardian<'a> {
     /// The reason why the hold is ending while the command is still running.
     cause: Option<Cause>,
     stop: Option<Stop>,
+    /// When the wait for the descendants of a cancelled command ends.
+    shutdown_ends: Option<Boottime>,
     /// Whether a termination signal has cancelled the job, regardless of how the command exits.
     is_cancelled: bool,
     /// Whether the command received a request to stop, from any source, while it was running.
@@ -393,12 +399,13 @@ impl Guardian<'_> {
             Some(stop) => stop.kill_at,
             None => {
                 let max_hold = self.max_hold_at.filter(|_| self.cause.is_none()).unwrap_or(never);
+                let limit = max_hold.min(self.shutdown_ends.unwrap_or(never));
                 if self.job.on_lost == OnLost::Warn {
-                    return max_hold;
+                    return limit;
                 }
                 let check =
                     USER_CHECKS.get(self.user_checks).map_or(never, |check| self.started + *check);
-                check.min(self.stop_at()).min(max_hold)
+                check.min(self.stop_at()).min(limit)
             }
         }
     }
@@ -517,7 +524,13 @@ impl Guardian<'_> {
         if self.must_all_end() {
             // A shell or `xargs` dies from a group signal while its child is still cleaning up.
             // Many programs abort their cleanup if they receive a second signal.
-            if self.processes.is_shutting_down() {
+            // Only after Ctrl-C is a user there to end the wait for a daemon that survives.
+            if self.is_cancelled {
+                let limit = self.job.grace * SHUTDOWN_GRACE_PERIODS;
+                self.shutdown_ends.get_or_insert_with(|| now() + limit);
+            }
+            if self.shutdown_ends.is_none_or(|end| now() < end) && self.processes.is_shutting_down()
+            {
                 self.progress.note_once(
                     "the command has exited; waiting for the processes that it left running \
                      (Ctrl-C or SIGTERM stops them)",

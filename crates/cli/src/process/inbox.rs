@@ -27,6 +27,9 @@ const MERGE_WINDOW: Duration = Duration::from_millis(100);
 /// How late a busy guardian may report its copy of a signal without it counting as a new signal.
 const GUARDIAN_DELAY_MAX: Duration = Duration::from_secs(2);
 
+/// How often a signal that only the witness received, as from `killall cat`, is discarded.
+const WITNESS_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The copies of one signal.
 struct Copies {
     number: i32,
@@ -89,9 +92,15 @@ impl Inbox {
         Ok(())
     }
 
-    /// Returns the time until the next signal is due.
+    /// Returns whether every signal has been reported.
+    pub(super) const fn is_empty(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Returns the time until [`Self::take`] must be called.
     pub(super) fn timeout(&self) -> Option<Duration> {
-        self.open.first().map(|copies| copies.due.saturating_duration_since(Instant::now()))
+        let due = self.open.first().map(|it| it.due.saturating_duration_since(Instant::now()));
+        due.or_else(|| self.witness.is_some().then_some(WITNESS_INTERVAL))
     }
 
     /// Returns a message for each signal that is due. If `is_final` is set, all signals are due.
@@ -100,7 +109,7 @@ impl Inbox {
         let now = Instant::now();
         let count = self.open.partition_point(|copies| is_final || copies.due <= now);
         let mut due: Vec<_> = self.open.drain(..count).collect();
-        if let Some(witness) = self.witness.as_mut().filter(|_| count > 0) {
+        if let Some(witness) = self.witness.as_mut().filter(|_| count > 0 || self.open.is_empty()) {
             let witnessed = witness.take();
             // The witness may have seen a signal that arrived after the first read.
             self.read()?;

@@ -164,7 +164,7 @@ impl Supervisor {
             }
             self.report_signals(false)?;
             // A flush must not shorten the merge window, because the sender may still be at work.
-            drop(flush.take_if(|_| self.signals.timeout().is_none()));
+            drop(flush.take_if(|_| self.signals.is_empty()));
             // The read fails if the guardian has reset the timer since it expired.
             if is_ready[2] && rustix::io::read(&self.alarm, &mut [0; 8]).is_ok() {
                 // The guardian must be suspended, or it would have killed the command by now.

@@ -288,3 +288,25 @@ fn signal_to_lockkeeper_and_its_children_reaches_the_command_once() {
     job.deliver(Signal::USR2, || job.send(Signal::USR2, Target::Process));
     assert_eq!(job.finish()[0], [Signal::USR2, Signal::TERM].map(Signal::as_raw));
 }
+
+#[test]
+fn descendant_that_survives_a_group_signal_does_not_keep_the_lock() {
+    let line =
+        format!("{LOCKKEEPER} lock x --local --grace 100ms -- sh -c 'sh probe child & wait'");
+    let mut job = Job::start(&line, &["child"]);
+    job.send(Signal::HUP, Target::Group);
+    assert_eq!(job.running.wait(), Some(129));
+    job.home.lock(&["-n"], &["true"]).assert(0, &[]);
+}
+
+#[test]
+fn stray_signal_to_the_witness_does_not_hide_a_later_one() {
+    let mut job = Job::start("$LOCK sh probe command", &["command", "child"]);
+    let is_witness = |pid: &i32| command_line(*pid).starts_with("/bin/cat");
+    let witness = tree(job.running.pid()).into_iter().find(is_witness).unwrap();
+    kill(witness, Signal::TERM);
+    wait_until_dead(witness);
+    job.deliver(Signal::USR2, || job.send(Signal::USR2, Target::Process));
+    job.deliver(Signal::TERM, || job.send(Signal::TERM, Target::Process));
+    assert_eq!(job.finish()[0], [Signal::USR2, Signal::TERM].map(Signal::as_raw));
+}
