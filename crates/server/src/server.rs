@@ -104,11 +104,10 @@ impl Server {
             end_earlier_sessions(&node, &config.node.data_dir).await?;
         }
         let detached = Detached::new(&node, (&node.clock(), &random), &metrics.memory, &config);
-        let stopping = watch::Sender::new(false);
+        let (stopping, access_log) = (watch::Sender::new(false), Arc::new(AccessLog::default()));
         inspector.start_job_log(stopping.subscribe());
         let (problems, web) = (ProblemMetrics::new(&inspector), Web::new(inspector, detached));
         lock_events::start(&node, &metrics, &node.clock(), stopping.subscribe());
-        let access_log = Arc::new(AccessLog::default());
         let context = Context {
             config: &config,
             node: &node,

@@ -41,8 +41,9 @@ pub enum JobProblem {
     Unknown(RunId),
     /// The latest run failed, or ended without an outcome.
     Interrupted(RunId),
-    /// This run should have started.
-    Overdue(RunId),
+    /// A run should have started. It is named if a retry can replace it: not while the job is
+    /// running, and not with an interval, where a late run would suppress the next one.
+    Overdue(Option<RunId>),
     /// The attempt with this fencing token is running far longer than expected.
     Hung(u64),
     /// These other scheduled times, oldest first, failed or were missed.
@@ -72,7 +73,8 @@ impl JobProblem {
     #[must_use]
     pub fn runs(&self) -> Vec<RunId> {
         match self {
-            Self::Unknown(run) | Self::Interrupted(run) | Self::Overdue(run) => vec![*run],
+            Self::Unknown(run) | Self::Interrupted(run) => vec![*run],
+            Self::Overdue(run) => Vec::from_iter(*run),
             Self::Hung(_) => Vec::new(),
             Self::Unrepaired(times) => times.iter().map(|time| RunId::At(time.at.0)).collect(),
         }
@@ -101,13 +103,19 @@ impl JobHealth {
         };
         let restore = restore.filter(|restore| restore.may_hide_run_of(&job));
         let interrupted = (job.state == OnceState::Interrupted).then(|| latest_run(&job));
-        let due = due_run(&job, &times);
+        let next_ms = next_due_ms(&job);
+        let later = &times[times.partition_point(|time| time.at.0 < next_ms)..];
+        let absent = later.iter().rfind(|time| matches!(time.state, "missed" | "unknown"));
+        let due = RunId::At(absent.map_or(next_ms, |time| time.at.0));
+        let is_caught_up =
+            absent.is_none() && matches!(later, [_, .., last] if last.state == "due");
         let mut problems = Vec::new();
         if restore.is_some() {
             problems.push(JobProblem::Unknown(interrupted.unwrap_or(due)));
         } else {
             problems.extend(interrupted.map(JobProblem::Interrupted));
-            problems.extend(job.is_overdue.then_some(JobProblem::Overdue(due)));
+            let due = (job.schedule.is_some() && job.state != OnceState::Running).then_some(due);
+            problems.extend((job.is_overdue && !is_caught_up).then_some(JobProblem::Overdue(due)));
         }
         problems.extend(hung_attempt(&job).map(JobProblem::Hung));
 
@@ -145,21 +153,14 @@ pub fn next_due_ms(job: &Once) -> u64 {
     job.schedule.as_ref().map_or(after_interval, |schedule| schedule.next_stamp_ms)
 }
 
-/// Names the latest missed time since the job's last run, or else the time that is due.
-fn due_run(job: &Once, times: &[RecentTime]) -> RunId {
-    let next_ms = next_due_ms(job);
-    let since = || times.iter().rev().take_while(|time| time.at.0 >= next_ms);
-    let time = since().find(|time| time.state == "missed").or_else(|| since().next());
-    RunId::At(time.map_or(next_ms, |time| time.at.0))
-}
-
 fn hung_attempt(job: &Once) -> Option<u64> {
     let running_ms = ms(job.running_for.filter(|_| !job.expects_long_runs)?);
     let period_ms = match &job.schedule {
         Some(schedule) => schedule.next_stamp_ms.saturating_sub(schedule.at_stamp_ms),
         None => job.every.map_or(u64::MAX, ms),
     };
-    let limit_ms = usual_ms(job).map_or(period_ms.clamp(LONG_MS_MIN, FIRST_RUN_MS_MAX), long_ms);
+    let first_ms = period_ms.clamp(LONG_MS_MIN, FIRST_RUN_MS_MAX);
+    let limit_ms = usual_ms(job).map_or(first_ms, long_ms);
     let running = job.history.iter().rfind(|run| run.state == OnceState::Running);
     let token = running.map(|run| run.token).or_else(|| job.attempts.last().copied());
     token.filter(|_| running_ms >= limit_ms)

@@ -16,6 +16,10 @@ const OVERDUE: &str = "Check the scheduler and its error output on the job's hos
                        run, with the job's command as CMD. If the job is retired, use `once \
                        forget`.";
 
+const OVERDUE_INTERVAL: &str = "Check the scheduler and its error output on the job's hosts. To \
+    run the job now without delaying its next run, call it with --force. If the job is retired, \
+    use `once forget`.";
+
 const STUCK: &str = "Check whether the job is stuck. If it is, stop it with `lockkeeper unlock`.";
 
 impl RunId {
@@ -80,10 +84,10 @@ impl JobHealth {
                 vec![format!("{started}, and is still running. The next run was due at {due}.")],
                 "The next run starts when this one ends, if its call is still waiting.",
             ),
-            JobProblem::Overdue(_) => (
+            JobProblem::Overdue(run) => (
                 "the job is overdue",
                 vec![format!("{started}. The next was due at {due}, but no regular run started.")],
-                OVERDUE,
+                if run.is_some() { OVERDUE } else { OVERDUE_INTERVAL },
             ),
             JobProblem::Hung(token) => {
                 ("the job is running far longer than expected", vec![self.long_run(*token)], STUCK)
@@ -109,15 +113,13 @@ impl JobHealth {
         let job = &self.job;
         let has_catch_up =
             job.schedule.as_ref().is_some_and(|it| it.history_start_stamp_ms.is_some());
-        let can_mark = match problem {
+        match problem {
             JobProblem::Hung(token) => {
                 return vec![self.command(&["unlock"], &RunId::Token(*token).option())];
             }
-            JobProblem::Overdue(_) if job.state == OnceState::Running => return Vec::new(),
             JobProblem::Unrepaired(_) if !has_catch_up => return Vec::new(),
-            JobProblem::Overdue(_) => job.schedule.is_some(),
-            _ => true,
-        };
+            _ => {}
+        }
         let mut commands = Vec::new();
         for option in problem.runs().into_iter().take(TIMES_SHOWN).map(RunId::option) {
             // Only the libraries can run a key that looks like an option.
@@ -126,7 +128,7 @@ impl JobHealth {
                 commands
                     .push(self.command(&["once", "retry"], &[option.clone(), program].concat()));
             }
-            commands.extend(can_mark.then(|| self.command(&["once", "mark-completed"], &option)));
+            commands.push(self.command(&["once", "mark-completed"], &option));
         }
         commands
     }

@@ -143,7 +143,8 @@ pub(crate) struct Check {
     #[arg(long, requires = "all", conflicts_with = "names")]
     pub(crate) prefix: Option<String>,
     /// Also fail for each scheduled time in this period, such as 7d, that failed or was missed and
-    /// has not been repaired [default: list those of 7 days, without failing]
+    /// has not been repaired, within the job's last 20 runs [default: list those of 7 days, without
+    /// failing]
     #[arg(long, value_name = "DUR", value_parser = duration)]
     pub(crate) since: Option<Duration>,
 }
@@ -154,7 +155,8 @@ pub(crate) struct Retry {
     pub(crate) name: String,
     #[command(flatten)]
     pub(crate) run: RunSelection,
-    /// Do not store the output [default: as in the job's latest run, if that reported an outcome]
+    /// Do not store the output. This is the default if the latest run had this option, or if a
+    /// recurring job has no stored output
     #[arg(long)]
     pub(crate) no_store_output: bool,
     #[command(flatten)]

@@ -32,6 +32,14 @@ fn check_retry_keeps_its_scheduled_time(url: &str, schedule: &str) {
     let first = call(&["--schedule", schedule]);
     assert!(first.stdout.ends_with(b":00Z\n"), "{first:?}");
     assert_eq!(call(&["--again"]).stdout, first.stdout);
+    let at = std::str::from_utf8(&first.stdout).unwrap().trim();
+    let retry = || once(LOCKKEEPER.as_ref(), url, "retry", &["suite/retry", "--at", at], script);
+    let run =
+        |line: &str| command(LOCKKEEPER, &format!("once {line} --url {url}")).output().unwrap();
+    assert_eq!(retry().stdout, first.stdout);
+    assert!(String::from_utf8_lossy(&run("check --all").stdout).contains(&format!("--at {at}")));
+    assert!(run(&format!("mark-completed suite/retry --at {at} --yes")).status.success());
+    assert_eq!((retry().status.code(), run("check --all").status.code()), (Some(65), Some(0)));
 }
 
 fn share_a_key(url: &str) {

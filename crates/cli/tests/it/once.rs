@@ -91,7 +91,7 @@ fn once_records_a_killed_command_as_interrupted_and_ignores_a_failed_spawn() {
     assert!(keys(&home).is_empty());
     let mut running = home.start_as("once", &[], "echo $$ > begun; sleep 60");
     home.wait_for_number("begun");
-    check(&home.run(&["once", "forget", "x", "--yes"]), 75, &["running since", "unlock x"]);
+    check(&home.run(&["once", "forget", "x", "--yes"]), 75, &["running for", "unlock x"]);
     running.signal(Signal::TERM);
     assert_eq!(running.wait(), Some(143));
     check(&once(&home, &[], "true"), 65, &["exit code 143"]);

@@ -82,6 +82,7 @@ fn unrepaired_nights_stay_visible_for_a_week_and_fail_only_with_since() {
     }
     assert!(run("once ls").stdout.contains("completed, UNREPAIRED"));
     assert!(run("status").stdout.contains("1 problem needs attention"));
+    run("once set-schedule job --schedule @daily --dry-run").assert(0, &["00Z was missed"]);
     run("once check job --since 2d").assert(65, &[]);
     run("once check job --since 1d").assert(0, &[]);
     run("once check --all --prefix other --since 7d").assert(0, &[]);
@@ -113,9 +114,13 @@ fn retry_runs_nothing_unless_a_run_needs_it() {
 fn retry_keeps_the_start_delay_and_stores_no_secret_output() {
     let site = Site::new("0 3 * * *");
     site.call("07 03:00", &["--start-delay=2h", "--no-store-output"], "").assert(0, &[]);
-    paste(&site, "08 09:00", "once retry job -- echo secret").assert(0, &[]);
-    let shown = paste(&site, "08 09:00", "once show job").stdout;
-    assert!(shown.contains("start delay") && !shown.contains("secret"), "{shown}");
+    for (time, next) in [("08 09:00", "09"), ("10 09:00", "11")] {
+        paste(&site, time, "once retry job -- echo secret").assert(0, &[]);
+        let shown = paste(&site, time, "once show job").stdout;
+        assert!(shown.contains("start delay") && !shown.contains("secret"), "{shown}");
+        let mark = format!("once mark-completed job --at 2036-01-{next}T03:00");
+        paste(&site, &format!("{next} 09:00"), &mark).assert(0, &[]);
+    }
 }
 
 #[test]
@@ -132,15 +137,23 @@ fn suggestion_for_a_job_without_a_schedule_expires_with_the_next_attempt() {
 }
 
 #[test]
-fn overdue_interval_can_be_retried_but_not_marked() {
+fn repair_does_not_suppress_the_next_run_of_an_interval() {
     let site = Site::new("");
     paste(&site, "07 03:00", "once job --every=1d -- true").assert(0, &[]);
-    let retry = suggestion(&site, "08 09:00", "retry");
-    let mark = retry.replace("retry", "mark-completed").replace(" -- CMD", "");
-    paste(&site, "08 09:00", &mark).assert(65, &["would be skipped"]);
-    paste(&site, "08 09:00", &retry).assert(0, &[]);
-    paste(&site, "11 09:00", &retry).assert(65, &[]);
+    let report = paste(&site, "08 09:00", "once check job").stdout;
+    assert!(report.contains("--force") && !report.contains("once retry"), "{report}");
+    paste(&site, "08 09:00", "once retry job -- CMD").assert(65, &["would be skipped"]);
+    paste(&site, "09 03:00", "once job --every=1d -- false").assert(1, &[]);
+    paste(&site, "10 09:00", "once retry job -- CMD").assert(0, &[]);
     assert_eq!(site.runs(), "repair");
+}
+
+#[test]
+fn time_that_is_not_late_yet_is_never_suggested() {
+    let site = Site::new("0 3 * * *");
+    site.succeed(&["07 03:00"]);
+    paste(&site, "09 03:30", &suggestion(&site, "09 03:30", "retry")).assert(0, &[]);
+    assert_eq!((site.check("09 03:30"), site.check("09 05:00")), (Value::Null, "overdue".into()));
 }
 
 #[test]

@@ -35,7 +35,7 @@ fn invalid_command_line_reports_the_specific_error() {
         (&["once", "list"], &["`lockkeeper once ls`"]),
         (&["once", "logs", "x"], &["`lockkeeper once show KEY`"]),
         (&["once", "retry", "x"], &["`-- CMD`"]),
-        (&["once", "forget", "x", "token=1"], &["--keys-from"]),
+        (&["once", "mark-completed", "x", "token=1"], &["--keys-from"]),
         (&["lokc", "x"], &["lock"]),
     ] {
         let finished = run(arguments);

@@ -179,7 +179,7 @@ impl From<native::Once> for Once {
         // A catch-up run or an extra run exists only in the history.
         let running = once.history.iter().rfind(|run| run.state() == once::State::Running);
         let begun_ms = (state == OnceState::Running).then_some(once.begun_stamp_ms);
-        let begun_ms = begun_ms.or(running.map(|run| run.begun_stamp_ms));
+        let begun_ms = begun_ms.or_else(|| running.map(|run| run.begun_stamp_ms));
         let running_ms = begun_ms.map(|begun_ms| once.now_stamp_ms.saturating_sub(begun_ms));
         Self {
             name: once.name,

@@ -2,8 +2,6 @@
 
 use std::io;
 
-use lockkeeper::views::OnceState;
-
 use super::key_list::{self, Entry};
 use super::listing::{self, Filter, Listed, restore_period, unknown};
 use super::{check, resolve, set_schedule, show};
@@ -12,7 +10,7 @@ use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::{line, with_name};
 use crate::output::prompt::confirm;
-use crate::output::text::{Printable, duration, local_time};
+use crate::output::text::{Printable, clock, duration, local_time};
 use crate::output::{self, Rows, json, stderr_line};
 
 pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Failure> {
@@ -36,13 +34,13 @@ pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Fai
             resolve::mark_completed(global, &entries(&bulk)?, at, result, &bulk).await?;
         }
         OnceCommand::Forget { interrupted, bulk } => {
-            let entries = entries(&bulk)?;
             let is_conditional = interrupted
                 || bulk.names.is_empty()
                 || listing::cutoff_ms(bulk.age).is_some()
-                || entries.iter().any(|entry| entry.token.is_some());
+                || bulk.if_token.is_some()
+                || key_list::of_arguments(&bulk.names).iter().any(|entry| entry.token.is_some());
             match &bulk.names[..] {
-                _ if is_conditional => resolve::forget(global, &entries, &bulk).await?,
+                _ if is_conditional => resolve::forget(global, &entries(&bulk)?, &bulk).await?,
                 [name] => forget(global, name, &bulk).await?,
                 _ => return Err(Failure::new(Reason::Usage, "several keys require --interrupted")),
             }
@@ -58,6 +56,9 @@ fn entries(bulk: &Bulk) -> Result<Vec<Entry>, Failure> {
         return key_list::read(file);
     }
     let mut entries = key_list::of_arguments(&bulk.names);
+    if entries.is_empty() && bulk.prefix.is_none() {
+        return Err(Failure::new(Reason::StaleToken, "nothing was changed: the key is empty"));
+    }
     // Without its token, the preceding key would be changed unconditionally.
     if entries.iter().skip(1).any(|it| it.key.strip_prefix("token=").is_some_and(is_number)) {
         return Err(Failure::new(Reason::Usage, "a token has been separated from its key")
@@ -140,11 +141,17 @@ async fn forget(global: &Global, name: &str, bulk: &Bulk) -> Result<(), Failure>
     let token = match client.admin().get_once(name).await? {
         Some(key) => {
             let begun = local_time(key.begun_stamp_ms);
-            if key.state == OnceState::Running {
+            if let Some(running) = key.running_for {
                 let what = format!(
-                    "{shown}: cannot forget the key: its command has been running since {begun}"
+                    "{shown}: cannot forget the key: its command has been running for {}",
+                    clock(running)
                 );
-                let token = resolve::token(&key).to_string();
+                let token = key
+                    .history
+                    .iter()
+                    .map(|run| run.token)
+                    .fold(resolve::token(&key), u64::max)
+                    .to_string();
                 let unlock = line(&with_name(&["unlock"], name, &["--if-token", &token]));
                 return Err(Failure::new(Reason::Busy, what)
                     .advise(format!("Wait for the run to finish, or stop it with `{unlock}`.")));

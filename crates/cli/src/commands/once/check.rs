@@ -88,7 +88,11 @@ async fn named(
         let (name, job) = entry.look_up(client).await?;
         jobs.push((name, job.map(|job| JobHealth::of(job, restore, now_ms(), window))));
     }
-    if jobs.is_empty() { Err(Failure::new(Reason::Usage, "the key is empty")) } else { Ok(jobs) }
+    // An empty argument is probably an unset variable, whose job would go unchecked.
+    if jobs.is_empty() || flags.names.iter().any(String::is_empty) {
+        jobs.push((String::new(), None));
+    }
+    Ok(jobs)
 }
 
 fn print(jobs: &[Checked]) -> Result<(), Failure> {

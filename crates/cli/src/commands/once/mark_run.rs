@@ -5,13 +5,13 @@ use lockkeeper_api::jobs::{JobHealth, RunId};
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::repair::{self, Call, Repair};
+use super::repair::{self, Repair};
 use super::resolve::{CLOSE_TIMEOUT, note};
 use crate::args::{Bulk, Confirmation, Global, Output, RunSelection};
 use crate::output;
-use crate::output::exit::{Failure, Reason};
+use crate::output::exit::Failure;
 use crate::output::prompt::confirm;
-use crate::output::text::{Printable, now_ms, rfc3339};
+use crate::output::text::{Printable, rfc3339};
 
 pub(super) async fn run(
     global: &Global,
@@ -23,7 +23,6 @@ pub(super) async fn run(
     let (name, is_json) = (&health.job.name, global.output == Output::Json);
     let (mut selected, mut changed, shown) = (Vec::new(), Vec::new(), Printable(name));
     if let Some(repair) = Repair::select(health, selection)? {
-        check_interval(health, &repair)?;
         selected.push(name);
         let which = match repair.run {
             RunId::At(at_ms) => format!("the run for {}", rfc3339(at_ms)),
@@ -54,17 +53,4 @@ pub(super) async fn run(
         }
         false => Ok(()),
     }
-}
-
-/// A run with an interval is recorded at the present time, and so delays the next run. That is
-/// right only while a run that a restore has lost could still delay it.
-fn check_interval(health: &JobHealth, repair: &Repair) -> Result<(), Failure> {
-    let mut marked = health.job.clone();
-    marked.asked_stamp_ms = now_ms();
-    let was_lost = health.restore.is_some_and(|restore| restore.may_be_repeated_by(&marked));
-    if was_lost || !matches!(repair.call, Call::Interval(_)) {
-        return Ok(());
-    }
-    let what = "nothing was recorded: the job has an interval, so its next run would be skipped";
-    Err(repair::failure(&health.job, Reason::NotMissed, what))
 }

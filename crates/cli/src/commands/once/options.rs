@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use lockkeeper::views::Output;
 use lockkeeper::{Client, OnceRequest, Schedule};
 use lockkeeper_api::jobs::RunId;
 
@@ -26,7 +25,11 @@ pub(crate) fn subcommand_advice(word: &str) -> Option<String> {
         "list" | "jobs" => "ls",
         "status" => "check --all",
         "log" | "logs" | "history" | "info" => "show KEY",
-        "retry" | "rerun" => "retry KEY -- CMD",
+        "retry" | "rerun" => {
+            return Some(
+                "Use `lockkeeper once retry KEY -- CMD`, without the schedule.".to_owned(),
+            );
+        }
         "rm" | "delete" | "remove" => "forget KEY",
         _ => return None,
     };
@@ -141,7 +144,8 @@ impl OnceOptions {
         };
         let nothing = || repair::failure(&health.job, Reason::NotMissed, &what);
         self.repair = Some(Repair::select(&health, selection)?.ok_or_else(nothing)?);
-        self.stores_output &= health.job.output != Some(Output::not_stored());
+        self.stores_output &= repair::stores_output(&health.job);
+        self.timing.tz = health.job.schedule.map(|stored| stored.zone);
         Ok(())
     }
 
@@ -178,6 +182,12 @@ impl OnceOptions {
             request = request.force();
         }
         if self.again { request.repeat_interrupted() } else { request }
+    }
+
+    /// Returns the zone in which scheduled times are shown.
+    pub(super) fn zone(&self) -> &str {
+        let stored = self.timing.tz.as_deref().unwrap_or("local");
+        self.schedule.as_ref().map_or(stored, Schedule::zone)
     }
 
     /// Returns the scheduled time that this call belongs to.

@@ -17,7 +17,7 @@ use super::timing;
 use crate::args::RunSelection;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::{line, with_name};
-use crate::output::text::Printable;
+use crate::output::text::{Printable, now_ms};
 
 /// The number of runs that are listed if the user must choose one.
 const CHOICES_MAX: usize = 10;
@@ -26,13 +26,13 @@ const CHOICES_MAX: usize = 10;
 #[derive(Clone, Debug)]
 pub(super) struct Repair {
     pub(super) run: RunId,
-    pub(super) call: Call,
+    call: Call,
     /// The fencing token of the newest attempt that was known when the run was selected.
     newest_token: u64,
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Call {
+enum Call {
     /// A retry of the latest run, whose last attempt has this fencing token.
     Latest(u64),
     /// The regular run of a scheduled time that is still due.
@@ -71,7 +71,9 @@ impl Repair {
                 return Err(failure(job, Reason::Busy, "that run is still in progress"));
             }
             (_, None, _) => Call::Latest(token),
-            (_, Some(at_ms), Some(every)) if at_ms == next_due_ms(job) => Call::Interval(every),
+            (_, Some(at_ms), Some(every)) if at_ms == next_due_ms(job) => {
+                lost_interval(health, every)?
+            }
             (_, Some(at_ms), _) => {
                 let (schedule, at) = (schedule_of(job)?, timestamp(at_ms).into());
                 let is_due =
@@ -132,6 +134,29 @@ fn show_advice(name: &str) -> String {
     format!("`{}` lists the runs.", line(&with_name(&["once", "show"], name, &[])))
 }
 
+/// A run with an interval is recorded at the present time, and so delays the next run. That is
+/// right only while a run that a restore has lost could still delay it.
+fn lost_interval(health: &JobHealth, every: Duration) -> Result<Call, Failure> {
+    let mut repaired = health.job.clone();
+    repaired.asked_stamp_ms = now_ms();
+    if health.restore.is_some_and(|restore| restore.may_be_repeated_by(&repaired)) {
+        return Ok(Call::Interval(every));
+    }
+    let what = "nothing was changed: the job has an interval, so its next run would be skipped";
+    let advice = "The job's next call runs normally. For an extra run, call it with --force.";
+    Err(Failure::new(Reason::NotMissed, what).about(&health.job.name).advise(advice))
+}
+
+/// Returns whether a retry may store its output. The record does not say whether the job uses
+/// `--no-store-output`, so only a one-time key, whose callers need a replay, stores it in doubt.
+pub(super) fn stores_output(job: &Once) -> bool {
+    // A run that was marked as completed has an empty output.
+    match job.output.as_ref().filter(|_| job.output_len > 0 || job.failed.is_some()) {
+        Some(output) => *output != Output::not_stored(),
+        None => job.schedule.is_none() && job.every.is_none(),
+    }
+}
+
 fn schedule_of(job: &Once) -> Result<Schedule, Failure> {
     let stored = job.schedule.as_ref().ok_or_else(|| match job.every {
         Some(_) => failure(job, Reason::NotMissed, "the job's next run is due at another time"),
@@ -175,6 +200,9 @@ fn only_run(health: &JobHealth) -> Result<Option<RunId>, Failure> {
         problems.flat_map(JobProblem::runs).collect()
     };
     let runs = Some(runs(true)).filter(|it| !it.is_empty()).unwrap_or_else(|| runs(false));
+    if runs.is_empty() && health.job.every.is_some() && health.job.is_overdue {
+        return Ok(Some(RunId::At(next_due_ms(&health.job))));
+    }
     if runs.len() <= 1 {
         return Ok(runs.first().copied());
     }

@@ -112,6 +112,9 @@ pub(super) async fn forget(global: &Global, entries: &[Entry], bulk: &Bulk) -> R
         .count() as u64
     {
         0 => Ok(()),
+        _ if bulk.if_token.is_some() => {
+            Err(Failure::new(Reason::Usage, format!("--if-token cannot forget this {kind}")))
+        }
         skipped => note(global, format!("skipping {}", count(skipped, kind))),
     };
     // Without its record, a recurring job could repeat a run and is never reported as overdue.

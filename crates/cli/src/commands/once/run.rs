@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 use lockkeeper::views::{Once, Output};
-use lockkeeper::{Attempt, Begun, Client, Error, Schedule};
+use lockkeeper::{Attempt, Begun, Client, Error};
 use lockkeeper_api::jobs::{RunId, latest_run, next_due_ms};
 use rustix::process::Signal;
 use serde_json::json;
@@ -108,7 +108,7 @@ pub(crate) async fn resolve(
 /// Reports the start of a run. After an interruption, it names the run's scheduled time.
 fn announce(plan: &OnceOptions, attempt: &Attempt, progress: &mut Progress) {
     progress.acquired(attempt.token());
-    let zone = plan.schedule.as_ref().map_or("local", Schedule::zone);
+    let zone = plan.zone();
     if let Some(at) = plan.at.or_else(|| plan.repair.as_ref().and_then(|_| attempt.scheduled_at()))
     {
         progress.note(&format!("running the command for {}", text::scheduled_time(at, zone)));
@@ -146,7 +146,7 @@ fn possibly_run_before_restore(
         }
         (Some(record), _) => plan.repair_advice(name, RunId::At(next_due_ms(record))),
         (None, _) => format!(
-            "If its work was completed, record that with `{}`. Otherwise, add --again to this call.",
+            "If its work was completed, record that with `{}`. Otherwise, call it with --again.",
             mark_run_command(name, RunId::Token(0))
         ),
     };

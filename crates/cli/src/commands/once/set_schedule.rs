@@ -9,7 +9,7 @@ use lockkeeper_types::schedule::is_equivalent;
 use serde_json::json;
 
 use super::options::check_advice;
-use super::timing;
+use super::{listing, timing};
 use crate::args::{Global, Output, SetSchedule};
 use crate::connect::target::Target;
 use crate::output;
@@ -37,6 +37,7 @@ pub(super) async fn run(global: &Global, flags: &SetSchedule) -> Result<(), Fail
     let first = schedule.time_of(SystemTime::now())?.max(next);
     let times = std::iter::successors(Some(first), |time| schedule.time_after(*time).ok());
     let times: Vec<_> = times.take(PREVIEW).collect();
+    before.iter().for_each(|before| warn_of_unrepaired(before, &schedule));
     if global.output == Output::Json {
         let next: Vec<_> = times.into_iter().map(text::utc_seconds).collect();
         return output::document(&json!({
@@ -48,6 +49,22 @@ pub(super) async fn run(global: &Global, flags: &SetSchedule) -> Result<(), Fail
         output::line(format!("WARNING: {warning}"))?;
     }
     if global.quiet { Ok(()) } else { print(flags, &schedule, before.as_ref(), &times) }
+}
+
+/// Names the times that a change of the schedule removes from `once check` and `once retry`.
+fn warn_of_unrepaired(before: &Once, schedule: &Schedule) {
+    let Some(old) = &before.schedule else { return };
+    let health = listing::health(before.clone(), None);
+    let unrepaired = health.problems.iter().find(|problem| !problem.is_current());
+    let is_changed = |_: &_| !is_equivalent(schedule, &old.expression, &old.zone, text::now_ms());
+    if let Some(problem) = unrepaired.filter(is_changed) {
+        output::stderr_line(&format!(
+            "lockkeeper: {}: earlier times are not reported under the new schedule, and only \
+             --force can run them. {}",
+            Printable(&before.name),
+            health.describe(problem).why.join(" ")
+        ));
+    }
 }
 
 fn explain(error: Error, name: &str, record: Option<&Once>) -> Failure {
