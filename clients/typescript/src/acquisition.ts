@@ -1,0 +1,147 @@
+// The acquisition loop of locks, elections and jobs.
+
+import type { Call } from "./call";
+import { elapsed, now, wallNow } from "./clock";
+import { TimeoutError, UnavailableError } from "./errors";
+import { Hold } from "./hold";
+import type { Body, Route } from "./responses";
+import { CONNECT_TIMEOUT_MS, duration } from "./settings";
+import { isOutage, type Reply, type Request } from "./transport";
+import { backOff, join } from "./waits";
+
+/** Programs often exit right after a failed call, so the call waits this long for its release. */
+const RELEASE_WAIT_MS = 250;
+/** How long a request tolerates an outage, however short the wait limit is. */
+const OUTAGE_MIN_MS = 5_000;
+const REPLACES_MAX = 64;
+const STALE_RETRIES_MAX = 2;
+const LATE_LOSSES_MAX = 2;
+
+export class Acquisition {
+  readonly #waitUntil: number;
+  readonly #calledAt = wallNow();
+  #handle: string | undefined;
+  #replaces: string[] = [];
+
+  constructor(
+    private readonly call: Call,
+    private readonly route: "acquire" | "once/begin",
+    private readonly fields: object,
+  ) {
+    this.#waitUntil = now() + (duration("waitMs", call.options.waitMs, 0) ?? Infinity);
+  }
+
+  /**
+   * Waits for a grant or a completed job, and passes it to `use`. That happens synchronously after
+   * the last check of the clock and the signal, so no other code can run in between.
+   */
+  async run<T>(use: (body: Body, hold: () => Hold) => Promise<T>, resolution?: object): Promise<T> {
+    const { name, signal, settings, renewals } = this.call;
+    try {
+      for (let losses = 0; ; losses++) {
+        const handle = this.#handle ??= await this.#open();
+        const reply = await this.#poll(handle, losses === 0 ? resolution : undefined);
+        signal.throwIfAborted();
+        if (!reply.error && remainingMs(reply) > 0) {
+          // Not awaited: once the work has started, its errors must not undo the job.
+          return use(reply.body, () => {
+            const hold = new Hold(name, handle, reply);
+            renewals.add(hold);
+            return hold;
+          });
+        }
+        if (reply.error && reply.error.code !== "LK-LOST") throw reply.error;
+        if (losses >= LATE_LOSSES_MAX && now() >= this.#waitUntil) {
+          throw new UnavailableError("LK-UNAVAILABLE", `the requests for ${name} expired before `
+            + "the work could start; check the cluster, or increase ttlMs");
+        }
+        void this.#release();
+        await backOff(losses, settings.intervalMs, signal);
+      }
+    } catch (error) {
+      await this.abandon();
+      throw error;
+    }
+  }
+
+  /** Gives up before any work has started. */
+  async abandon(): Promise<void> {
+    await join(this.#release(), RELEASE_WAIT_MS);
+  }
+
+  async #release(): Promise<void> {
+    const handle = this.#handle;
+    if (handle === undefined) return;
+    this.#handle = undefined;
+    this.#replaces = [...this.#replaces, handle].slice(-REPLACES_MAX);
+    await this.call.cleanup.release(handle, this.route === "once/begin" || undefined);
+  }
+
+  async #open(): Promise<string> {
+    const { owner, ttlMs } = this.call.settings;
+    const { body, error } = await this.#send("open", () => ({ ...owner, ttl_ms: ttlMs }));
+    if (error) throw error;
+    return String(body.handle);
+  }
+
+  /** Repeats the request while it is queued, or its grant is stale. */
+  async #poll(handle: string, resolution?: object): Promise<Reply> {
+    const { options, settings } = this.call;
+    let [position, staleRetries] = [0, 0];
+    for (;;) {
+      const reply = await this.#send(this.route, () => this.#body(handle, position, resolution));
+      const previous = position;
+      position = reply.body.position ?? 0;
+      if (!reply.error) {
+        const isFresh = remainingMs(reply) >= settings.ttlMs / 2;
+        if (isFresh || staleRetries++ >= STALE_RETRIES_MAX) return reply;
+      } else if (reply.body.position === undefined) {
+        return reply;
+      } else if (position > 0) {
+        if (position !== previous) options.onWait?.(position);
+        if (now() < this.#waitUntil) continue;
+        const why = reply.body.error?.message;
+        throw new TimeoutError(`timed out after ${options.waitMs} ms: ${why}`);
+      }
+    }
+  }
+
+  #body(handle: string, position: number, resolution?: object) {
+    const { name, options: { purpose, waitMs }, settings: { ttlMs, intervalMs } } = this.call;
+    // The first request returns at once, so that `onWait` is called promptly.
+    const pollMs = position > 0 ? Math.min(intervalMs, Math.ceil(this.#waitUntil - now())) : 1;
+    const wait_ms = waitMs === 0 ? 0 : Math.max(1, pollMs);
+    const body = { ...this.fields, handle, name, purpose, ttl_ms: ttlMs, wait_ms };
+    if (this.route === "acquire") return body;
+    const times = { called_at_ms: this.#calledAt, sent_at_ms: wallNow() };
+    return { ...body, ...times, resolution, replaces: this.#replaces };
+  }
+
+  #send(route: Route, body: Request["body"]): Promise<Reply> {
+    const { transport, signal, settings } = this.call;
+    const start = now();
+    let hasWarned = false;
+    const shouldRepeat = (reply: Reply) => {
+      if (until === Infinity && !hasWarned && isOutage(reply) && now() - start > OUTAGE_MIN_MS) {
+        hasWarned = true;
+        settings.warn(`waiting for the cluster: ${reply.error?.message}`);
+      }
+      return isOutage(reply);
+    };
+    const until = start + this.#outageLimitMs();
+    return transport.send({ route, body, signal, until, shouldRepeat });
+  }
+
+  #outageLimitMs(): number {
+    const { transport, options, settings: { connectTimeoutMs } } = this.call;
+    if (options.waitMs === 0) return connectTimeoutMs ?? OUTAGE_MIN_MS;
+    // A wrong URL must fail even if the call has no wait limit.
+    const limitMs = connectTimeoutMs ?? (transport.hasConnected ? Infinity : CONNECT_TIMEOUT_MS);
+    return Math.min(limitMs, Math.max(this.#waitUntil - now(), OUTAGE_MIN_MS));
+  }
+}
+
+/** The response for a completed job has no lease, and does not become stale. */
+function remainingMs({ body, sent }: Reply): number {
+  return (body.valid_ms ?? Infinity) - elapsed(sent);
+}

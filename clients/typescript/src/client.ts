@@ -1,0 +1,136 @@
+// The public entry points, and the lifetime of calls.
+
+import { type Call, enclosingCalls, rejectDeadlock, type Services } from "./call";
+import { Cleanup } from "./cleanup";
+import { keepAlive } from "./clock";
+import { BusyError, ClosedError, ConfigError, LockkeeperError } from "./errors";
+import { acquire, keepRunning, withLock } from "./locks";
+import { once } from "./once";
+import { Renewals } from "./renewals";
+import { checkOptions, makeSettings } from "./settings";
+import { Transport } from "./transport";
+import type {
+  Attempt, ClientOptions, HeldLock, Lease, LockOptions, OnceOptions, Stored, Work,
+} from "./types";
+import { join, onAbort } from "./waits";
+
+const CLOSE_WAIT_MS = 3_000;
+const COMMON_OPTIONS = ["signal", "onWait", "purpose"];
+const UNTIMED_OPTIONS = [...COMMON_OPTIONS, "mode", "permits"];
+const LOCK_OPTIONS = [...UNTIMED_OPTIONS, "waitMs"];
+const ONCE_OPTIONS = [
+  ...COMMON_OPTIONS, "waitMs", "input", "schedule", "everyMs", "keepMs", "again", "onInterrupted",
+];
+
+type Untimed = Omit<LockOptions, "waitMs">;
+
+/** Creates a client, which connects on first use. The default URL is `LOCKKEEPER_URL`. */
+export function connect(options?: ClientOptions): Client;
+export function connect(url: string | undefined, options?: ClientOptions): Client;
+export function connect(first?: string | ClientOptions, options: ClientOptions = {}): Client {
+  if (typeof first === "object") return connect(undefined, first);
+  return new Client(first ?? process.env.LOCKKEEPER_URL, options);
+}
+
+export class Client implements AsyncDisposable {
+  readonly #services: Services;
+  readonly #closed = new AbortController();
+  readonly #calls = new Map<Call, Promise<unknown>>();
+
+  /** @internal */
+  constructor(url: string | undefined, options: ClientOptions) {
+    const settings = makeSettings(url, options);
+    const transport = new Transport(settings);
+    const renewals = new Renewals(transport, settings.intervalMs);
+    this.#services = { settings, transport, renewals, cleanup: new Cleanup(transport) };
+  }
+
+  /** Runs `work` under a lock. Rejects with `LostError` if the lock was lost before it ended. */
+  lock<T>(name: string, work: Work<Lease, T>): Promise<T>;
+  lock<T>(name: string, options: LockOptions, work: Work<Lease, T>): Promise<T>;
+  async lock<T>(name: string, ...rest: unknown[]): Promise<T> {
+    const [options, work] = split<LockOptions, Work<Lease, T>>(rest, LOCK_OPTIONS);
+    return await this.#run(name, options, (call) => withLock(call, work));
+  }
+
+  /** Waits for a lock, which the caller must release. `options.signal` covers only the wait. */
+  async acquire(name: string, options: LockOptions = {}): Promise<HeldLock> {
+    checkOptions(options, LOCK_OPTIONS);
+    return await this.#run(name, options, (call) => acquire(call, this.#closed.signal));
+  }
+
+  /** Like `acquire`, but resolves to undefined if the lock is busy. */
+  async tryAcquire(name: string, options: Untimed = {}): Promise<HeldLock | undefined> {
+    checkOptions(options, UNTIMED_OPTIONS);
+    return await this.acquire(name, { ...options, waitMs: 0 }).catch((error: unknown) => {
+      if (error instanceof BusyError) return undefined;
+      throw error;
+    });
+  }
+
+  /**
+   * Leader election: runs `work` whenever this client holds the lock, and queues again after a loss
+   * or a revocation. Ends when the work ends under the lock, on cancellation, or on `close`.
+   */
+  keepRunning<T>(name: string, work: Work<Lease, T>): Promise<T>;
+  keepRunning<T>(name: string, options: Untimed, work: Work<Lease, T>): Promise<T>;
+  async keepRunning<T>(name: string, ...rest: unknown[]): Promise<T> {
+    const [options, work] = split<Untimed, Work<Lease, T>>(rest, UNTIMED_OPTIONS);
+    return await this.#run(name, options, (call) => keepRunning(call, work));
+  }
+
+  /** Runs `work` at most once per key. All callers, including the first, get the stored JSON. */
+  once<T>(key: string, work: Work<Attempt, T>): Promise<Stored<T>>;
+  once<T, R = never>(
+    key: string, options: OnceOptions<R>, work: Work<Attempt, T>,
+  ): Promise<Stored<T | R>>;
+  async once<T>(key: string, ...rest: unknown[]): Promise<unknown> {
+    const [options, work] = split<OnceOptions<T>, Work<Attempt, T>>(rest, ONCE_OPTIONS);
+    return await this.#run(key, options, (call) => once(call, options, work));
+  }
+
+  /**
+   * Fails waiting calls, aborts the signals of all leases, and releases the locks from `acquire`.
+   * Waits up to one TTL for callbacks, which keep their locks until they end.
+   */
+  async close(): Promise<void> {
+    const { cleanup, settings, transport } = this.#services;
+    this.#closed.abort(new ClosedError());
+    // A callback that closes its client cannot wait for itself.
+    const enclosing = enclosingCalls(this.#services);
+    const others = [...this.#calls].filter(([call]) => !enclosing.includes(call));
+    await join(Promise.allSettled(others.map(([, task]) => task)), settings.ttlMs);
+    await join(cleanup.drained(), CLOSE_WAIT_MS);
+    transport.connections.closeIdle();
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  async #run<T>(name: string, options: LockOptions, start: (call: Call) => Promise<T>): Promise<T> {
+    if (typeof name !== "string" || !name.isWellFormed()) {
+      throw new LockkeeperError("LK-BAD-REQUEST", "a name must be a string of valid Unicode");
+    }
+    const controller = new AbortController();
+    const call = { ...this.#services, name, options: { ...options }, signal: controller.signal };
+    rejectDeadlock(call);
+    const subscriptions = [options.signal, this.#closed.signal]
+      .map((signal) => onAbort(signal, () => controller.abort(signal?.reason)));
+    try {
+      const task = keepAlive(start(call));
+      this.#calls.set(call, task);
+      return await task;
+    } finally {
+      this.#calls.delete(call);
+      subscriptions.forEach((unsubscribe) => unsubscribe());
+    }
+  }
+}
+
+function split<O extends object, W>(rest: unknown[], known: string[]): [O, W] {
+  const [options = {}, work] = rest.length > 1 ? rest : [{}, rest[0]];
+  if (typeof work !== "function") throw new ConfigError("the last argument must be a function");
+  checkOptions(options as O, known);
+  return [options as O, work as W];
+}

@@ -1,0 +1,7 @@
+export { connect } from "./client";
+export type { Client } from "./client";
+export {
+  BusyError, ClosedError, ConfigError, InterruptedError, LockkeeperError, LostError, NoResultError,
+  RevokedError, TimeoutError, UnavailableError, UnknownOutcomeError,
+} from "./errors";
+export type * from "./types";

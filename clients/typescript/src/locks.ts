@@ -1,0 +1,101 @@
+// Locks, semaphores and leader election.
+
+import { Acquisition } from "./acquisition";
+import { type Call, runCallback, unwrap } from "./call";
+import { LockkeeperError, UnavailableError, UnknownOutcomeError } from "./errors";
+import type { Hold } from "./hold";
+import { CONNECT_TIMEOUT_MS } from "./settings";
+import type { HeldLock, Lease, Work } from "./types";
+import { backOff, join, onAbort } from "./waits";
+
+const REJOIN_DELAY_MAX_MS = 1_000;
+/** The rejections after which a candidate tries again. */
+const TEMPORARY = ["LK-REVOKED", "LK-MODE-CONFLICT", "LK-SILENT", "LK-PLACE-LOST"];
+
+export async function withLock<T>(call: Call, work: Work<Lease, T>): Promise<T> {
+  const { hold, outcome } = await runTerm(call, work);
+  return unwrap(hold, outcome);
+}
+
+export async function keepRunning<T>(call: Call, work: Work<Lease, T>): Promise<T> {
+  const { name, signal, settings } = call;
+  for (let rejoins = 0; ; rejoins++) {
+    const term = await runTerm(call, work).catch((error: unknown) => {
+      if (signal.aborted || !(error instanceof LockkeeperError)) throw error;
+      if (!TEMPORARY.includes(error.code) && !(error instanceof UnavailableError)) throw error;
+      settings.warn(`cannot acquire ${name}; retrying: ${error.message}`);
+    });
+    if (term?.hold.loss || term?.hold.isRevoked) {
+      settings.warn(term.hold.loss?.message ?? `an operator has revoked lock ${name}`);
+    } else if (term) {
+      // A stopped leader ends like a stopped waiter. Node.js wraps the reason in an `AbortError`.
+      const { hold, outcome } = term;
+      if ("value" in outcome || (outcome.error as Error | undefined)?.cause === signal.reason) {
+        signal.throwIfAborted();
+      }
+      return unwrap(hold, outcome);
+    }
+    await backOff(rejoins, REJOIN_DELAY_MAX_MS, signal);
+  }
+}
+
+/** Acquires a lock that stays held until the caller releases it, or `closed` is aborted. */
+export function acquire(call: Call, closed: AbortSignal): Promise<HeldLock> {
+  return withHold(call, async (hold) => {
+    const lease = hold.lease();
+    let released: Promise<boolean> | undefined;
+    const releaseOnce = () => {
+      unsubscribe();
+      return released ??= release(call, hold);
+    };
+    const unsubscribe = onAbort(closed, () => {
+      hold.signal(closed.reason);
+      hold.lose("the client was closed");
+      void releaseOnce();
+    });
+    // The caller may drop a lost lock without releasing it.
+    onAbort(lease.signal, () => hold.loss && unsubscribe());
+    return {
+      ...lease,
+      release: async () => {
+        const isConfirmed = await releaseOnce();
+        hold.isLossReported = true;
+        if (hold.loss) throw hold.loss;
+        if (isConfirmed) return;
+        throw new UnknownOutcomeError(`no server confirmed the release of ${hold.name}; `
+          + "the lock may stay held until it expires");
+      },
+      [Symbol.asyncDispose]: async () => {
+        await releaseOnce();
+        // A second error would hide the first one in a `SuppressedError`.
+        if (hold.loss && !hold.isLossReported) throw hold.loss;
+      },
+    };
+  });
+}
+
+function withHold<T>(call: Call, use: (hold: Hold) => Promise<T>): Promise<T> {
+  const { mode, permits: share } = call.options;
+  const permits = typeof share === "number" ? { take: 1, of: share } : share;
+  return new Acquisition(call, "acquire", { mode, permits }).run((_, hold) => use(hold()));
+}
+
+function runTerm<T>(call: Call, work: Work<Lease, T>) {
+  return withHold(call, async (hold) => {
+    const outcome = await runCallback(call, hold, () => work(hold.lease()));
+    // The work ended under the lock, so an unconfirmed release does not fail the call.
+    await release(call, hold);
+    return { hold, outcome };
+  });
+}
+
+/** Returns whether a server confirmed the release. Sets `hold.loss` if the lock was not held. */
+async function release({ cleanup, settings }: Call, hold: Hold): Promise<boolean> {
+  hold.finish();
+  const task = cleanup.release(hold.handle);
+  if (hold.loss) return false;
+  const reply = await join(task, settings.connectTimeoutMs ?? CONNECT_TIMEOUT_MS);
+  if (!reply || reply.error) return false;
+  if (!reply.body.was_held && !reply.isRepeat) hold.lose("it was no longer held at its release");
+  return true;
+}

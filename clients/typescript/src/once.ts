@@ -1,0 +1,119 @@
+// Run-once jobs.
+
+import { Acquisition } from "./acquisition";
+import { type Call, runCallback, unwrap } from "./call";
+import { ConfigError, NoResultError, UnknownOutcomeError } from "./errors";
+import type { Hold } from "./hold";
+import { encodeInput, encodeResult } from "./json";
+import type { Body } from "./responses";
+import { CONNECT_TIMEOUT_MS, duration } from "./settings";
+import { isOutage } from "./transport";
+import type { Attempt, JobLease, OnceOptions, Resolution, Work } from "./types";
+import { join } from "./waits";
+
+export function once<T>(call: Call, options: OnceOptions<T>, work: Work<Attempt, T>) {
+  const acquisition = new Acquisition(call, "once/begin", jobFields(call.name, options));
+  const { onInterrupted } = options;
+  const proceed = async (state: Body, hold: () => Hold): Promise<unknown> => {
+    state.warnings?.forEach((warning) => call.settings.warn(warning));
+    if (state.run) return runAttempt(call, hold(), state, work);
+    if (state.must_resolve && onInterrupted) {
+      const resolution = await resolve(call, hold(), state, onInterrupted).catch(async (error) => {
+        await acquisition.abandon();
+        throw error;
+      });
+      return acquisition.run(proceed, resolution);
+    }
+    if (state.has_result) return state.result;
+    throw noResult(call.name, "it has expired, was never stored, or is not JSON");
+  };
+  return acquisition.run(proceed);
+}
+
+function jobFields<T>(name: string, options: OnceOptions<T>): object {
+  const { schedule } = options;
+  if (schedule !== undefined && !(schedule?.cron && schedule.timeZone)) {
+    throw new ConfigError('schedule must have the form { cron: "0 3 * * *", timeZone: "UTC" }');
+  }
+  return {
+    input: "input" in options ? encodeInput(name, options.input) : undefined,
+    schedule: schedule?.cron,
+    tz: schedule?.timeZone,
+    start_delay_ms: duration("startDelayMs", schedule?.startDelayMs, 0),
+    every_ms: duration("everyMs", options.everyMs, 1),
+    keep_ms: duration("keepMs", options.keepMs, 1),
+    again: options.again,
+    resolve: options.onInterrupted ? true : undefined,
+  };
+}
+
+function jobLease(hold: Hold, { interrupted = [], scheduled_at: time }: Body): JobLease {
+  return { ...hold.lease(), interrupted, scheduledAt: time ? new Date(time) : undefined };
+}
+
+async function resolve<T>(
+  call: Call, hold: Hold, state: Body, resolver: Work<JobLease, Resolution<T>>,
+): Promise<object> {
+  const { name, token } = hold;
+  const found = unwrap(hold, await runCallback(call, hold, () => resolver(jobLease(hold, state))));
+  if (found?.outcome === "undone") return { token, outcome: "undone" };
+  if (found?.outcome !== "completed") {
+    throw new ConfigError(
+      'onInterrupted must return { outcome: "completed", result } or { outcome: "undone" }');
+  }
+  const { result, problem } = encodeResult(found.result);
+  if (!problem) return { token, outcome: "completed", result };
+  throw new NoResultError(
+    `job ${name} stays interrupted, because its result cannot be stored: ${problem}`, found.result);
+}
+
+async function runAttempt<T>(call: Call, hold: Hold, state: Body, work: Work<Attempt, T>) {
+  const harmless = new Set<unknown>();
+  const noEffect = <E>(error: E) => {
+    harmless.add(error);
+    return error;
+  };
+  const outcome = await runCallback(call, hold, () => work({ ...jobLease(hold, state), noEffect }));
+  if (hold.loss) {
+    void call.cleanup.release(hold.handle);
+  } else if ("value" in outcome) {
+    return complete(call, hold, outcome.value);
+  } else {
+    const error = await record(call, hold, harmless.has(outcome.error) ? "undone" : "failed");
+    if (error) call.settings.warn(error.message);
+  }
+  return unwrap(hold, outcome);
+}
+
+async function complete(call: Call, hold: Hold, value: unknown): Promise<unknown> {
+  const { result, problem } = encodeResult(value);
+  const error = await record(call, hold, "completed", result);
+  if (error) throw error;
+  if (problem) throw noResult(hold.name, problem, value);
+  return result;
+}
+
+/** Records an outcome, which releases the lock. Returns the error to report, if any. */
+async function record(
+  call: Call, hold: Hold, outcome: string, result?: unknown,
+): Promise<Error | undefined> {
+  const { handle, name, token } = hold;
+  const task = call.cleanup.endJob({ handle, name, token, outcome, result });
+  const reply = await join(task, call.settings.connectTimeoutMs ?? CONNECT_TIMEOUT_MS);
+  const cause = reply?.error;
+  if (reply && !cause) return undefined;
+  if (reply && cause && !isOutage(reply)) {
+    // A quota or a proxy can reject the result, but the work is still done.
+    if (result !== undefined && cause.code !== "LK-LOST") {
+      return await record(call, hold, outcome) ?? noResult(name, cause.message, result);
+    }
+    void call.cleanup.release(handle);
+    if (!reply.isRepeat) return cause;
+  }
+  return new UnknownOutcomeError(`no server confirmed that job ${name} is recorded as ${outcome}; `
+    + "repeat the call to find out", cause && { cause });
+}
+
+function noResult(name: string, why: string, value?: unknown): NoResultError {
+  return new NoResultError(`job ${name} completed, but its result is unavailable: ${why}`, value);
+}

@@ -1,0 +1,74 @@
+// Classifies the responses of all routes.
+
+import {
+  BusyError, InterruptedError, LockkeeperError, LostError, RevokedError, UnavailableError,
+} from "./errors";
+
+/** The response fields of all routes. */
+export interface Body {
+  handle?: string;
+  token?: number;
+  valid_ms?: number | null;
+  was_held?: boolean;
+  run?: boolean;
+  must_resolve?: boolean;
+  interrupted?: number[];
+  scheduled_at?: string | null;
+  has_result?: boolean;
+  result?: unknown;
+  outcome?: string;
+  warnings?: string[];
+  position?: number;
+  results?: { status: number; body?: Body }[];
+  error?: { code?: string; message?: string; advice?: string };
+}
+
+/** A field of each route's successful response, which another service would not send. */
+const REQUIRED = {
+  "open": "handle",
+  "acquire": "valid_ms",
+  "renew": "valid_ms",
+  "release": "was_held",
+  "once/begin": "run",
+  "once/end": "outcome",
+  "batch": "results",
+} as const;
+
+export type Route = keyof typeof REQUIRED;
+
+export function parseBody(text: string): Body {
+  try {
+    return Object(JSON.parse(text)) as Body;
+  } catch {
+    // The status decides what a proxy's error page means.
+    return {};
+  }
+}
+
+/** Returns a response's error, if any. After `UnavailableError`, the request is repeated. */
+export function classify(route: Route, status: number, body: Body): LockkeeperError | undefined {
+  if (status === 200 && body[REQUIRED[route]] !== undefined) return undefined;
+  const { code, message = `HTTP status ${status}`, advice } = body.error ?? {};
+  const text = advice ? `${message}; ${advice}` : String(message);
+  if ((status >= 500 && status !== 501) || status === 408 || (status === 429 && !code)) {
+    const isSpecific = code && code !== "LK-UNKNOWN-OUTCOME";
+    return new UnavailableError(isSpecific ? code : "LK-UNAVAILABLE", text);
+  }
+  const isOld = status === 404 || status === 405 || text.includes("unknown field `ttl_ms`");
+  if (route === "open" && isOld) {
+    return new LockkeeperError("LK-UNSUPPORTED", "the server does not support attended handles "
+      + `(${message}); check the URL, and upgrade servers of release 0.3.0 or earlier`);
+  }
+  switch (code) {
+    case "LK-BUSY": return new BusyError(text);
+    case "LK-LOST": return new LostError(text);
+    case "LK-REVOKED": return new RevokedError(text);
+    case "LK-ONCE-INTERRUPTED":
+      return new InterruptedError(`${message}; pass onInterrupted to resolve it, or again: true`,
+        body.interrupted ?? []);
+    case undefined:
+      return new LockkeeperError("LK-PROTOCOL",
+        `the response to ${route} is not from a Lockkeeper server (${text}); check the URL`);
+    default: return new LockkeeperError(code, text);
+  }
+}

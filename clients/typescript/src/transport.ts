@@ -1,0 +1,146 @@
+// Repeats requests, and fails over between servers.
+
+import { type Instant, instant, now } from "./clock";
+import { Connections } from "./connections";
+import { ConfigError, describe, type LockkeeperError, UnavailableError } from "./errors";
+import { type Body, classify, parseBody, type Route } from "./responses";
+import type { Settings } from "./settings";
+import type { Endpoint, Target } from "./target";
+import { backOff } from "./waits";
+
+const BATCH_MAX = 256;
+const ATTEMPT_MAX_MS = 10_000;
+/** How long the last attempt may outlast its request's time limit. */
+const GRACE_MS = 1_000;
+const RELOAD_INTERVAL_MS = 1_000;
+/** The error codes of an unknown host, an untrusted certificate, and a server without TLS. */
+const MISCONFIGURED = /ENOTFOUND|CERT|SIGNATURE|EPROTO|WRONG_VERSION|LK-CONFIG/;
+
+export interface Request {
+  route: Route;
+  /** Called for each attempt. */
+  body: () => { wait_ms?: number; [field: string]: unknown };
+  /** When to stop repeating the request, on the monotonic clock. */
+  until: number;
+  signal?: AbortSignal;
+  /** Sees the reply to each attempt, and returns whether to repeat the request. */
+  shouldRepeat?: (reply: Reply) => boolean;
+}
+
+export interface Reply {
+  body: Body;
+  error?: LockkeeperError;
+  /** When the answered attempt was sent. */
+  sent: Instant;
+  /** Whether an earlier attempt may have taken effect. */
+  isRepeat: boolean;
+}
+
+export interface BatchCall {
+  body: object;
+  /** Sees the reply to each attempt, and returns whether to repeat the call. */
+  shouldRepeat: (reply: Reply) => boolean;
+}
+
+export const isOutage = (reply: Reply) => reply.error instanceof UnavailableError;
+
+export class Transport {
+  readonly connections = new Connections();
+  hasConnected = false;
+  readonly #settings: Settings;
+  readonly #misconfigured = new Set<string>();
+  #target: Target;
+  #loadedAt = now();
+  /** Selects the current server. Concurrent failures increment it only once. */
+  #failovers = 0;
+  #latencyMs = 0;
+
+  constructor(settings: Settings) {
+    this.#settings = settings;
+    this.#target = settings.loadTarget();
+  }
+
+  /** Resolves to the last reply, also if that is an error. Rejects only on cancellation. */
+  async send(request: Request): Promise<Reply> {
+    const { signal, until, shouldRepeat = isOutage } = request;
+    const baseMs = Math.max(this.#settings.intervalMs, 500);
+    let timeoutMs = Math.max(baseMs, 2 * Math.min(this.#latencyMs, baseMs));
+    for (let failures = 0; ; failures++) {
+      signal?.throwIfAborted();
+      const failovers = this.#failovers;
+      const reply = { ...await this.#attempt(request, timeoutMs), isRepeat: failures > 0 };
+      if (!shouldRepeat(reply)) return reply;
+      if (failovers === this.#failovers) this.#failovers++;
+      // A single failure can result from a stale connection or a blocked event loop.
+      if (failures > 0 && now() >= until) return reply;
+      if (now() - reply.sent.monotonic >= 0.9 * timeoutMs) {
+        timeoutMs = Math.min(2 * timeoutMs, ATTEMPT_MAX_MS);
+      }
+      await backOff(failures, this.#settings.intervalMs / 4, signal);
+    }
+  }
+
+  /** Sends calls in as few requests as possible. */
+  async batch(route: Route, calls: BatchCall[], until: number): Promise<void> {
+    const requests = [];
+    for (let start = 0; start < calls.length; start += BATCH_MAX) {
+      let pending = calls.slice(start, start + BATCH_MAX);
+      const body = () => ({ calls: pending.map(({ body }) => ({ route, body })) });
+      const shouldRepeat = (reply: Reply) => {
+        pending = pending.filter((call, index) => {
+          const result = reply.body.results?.[index];
+          const body = result?.body ?? {};
+          const error = reply.error ?? classify(route, result?.status ?? 200, body);
+          return call.shouldRepeat({ ...reply, body, error });
+        });
+        return pending.length > 0;
+      };
+      requests.push(this.send({ route: "batch", body, until, shouldRepeat }));
+    }
+    await Promise.all(requests);
+  }
+
+  async #attempt({ route, signal, until, body: build }: Request, allowanceMs: number) {
+    const target = this.#currentTarget();
+    const endpoint = target.endpoints[this.#failovers % target.endpoints.length]!;
+    const [sent, fields] = [instant(), build()];
+    const waitMs = fields.wait_ms ?? 0;
+    const timeoutMs = waitMs + Math.min(allowanceMs, Math.max(0, until - now()) + GRACE_MS);
+    try {
+      const request = { route, body: JSON.stringify(fields), timeoutMs, signal };
+      const response = await this.connections.post(target, endpoint, request);
+      if (!response) throw new Error(`no response within ${Math.round(timeoutMs)} ms`);
+      const body = parseBody(response.text);
+      const error = classify(route, response.status, body);
+      if (!error) this.hasConnected = true;
+      if (!error && waitMs <= 1) this.#latencyMs = now() - sent.monotonic;
+      return { sent, body, error };
+    } catch (error) {
+      signal?.throwIfAborted();
+      return { sent, body: {}, error: this.#unreachable(endpoint, error) };
+    }
+  }
+
+  /** A configuration that has never worked, and fits none of the servers, is a permanent error. */
+  #unreachable({ label }: Endpoint, error: unknown): LockkeeperError {
+    const message = `no server can be reached: ${label}: ${describe(error)}`;
+    if (MISCONFIGURED.test(String((error as NodeJS.ErrnoException).code)) && !this.hasConnected) {
+      this.#misconfigured.add(label);
+      const fitsNone = this.#target.endpoints.every((it) => this.#misconfigured.has(it.label));
+      if (fitsNone) return new ConfigError(message);
+    }
+    return new UnavailableError("LK-UNREACHABLE", message);
+  }
+
+  /** Rereads credential files, which can be rotated while the client runs. */
+  #currentTarget(): Target {
+    if (now() - this.#loadedAt < RELOAD_INTERVAL_MS) return this.#target;
+    this.#loadedAt = now();
+    try {
+      this.#target = this.#settings.loadTarget();
+    } catch (error) {
+      this.#settings.warn(`keeping the previous configuration: ${describe(error)}`);
+    }
+    return this.#target;
+  }
+}
