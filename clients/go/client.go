@@ -1,0 +1,124 @@
+// Package lockkeeper provides distributed locks, semaphores, leader election and run-once jobs on
+// a Lockkeeper cluster.
+//
+// Create one [Client] per process with [Connect]. [Client.WithLock], [Client.KeepRunning] and
+// [Once] run a function under a lock, renew the lock meanwhile, and cancel the function's context
+// if the lock is lost.
+package lockkeeper
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+const closeTimeout = 5 * time.Second
+
+// Client is a connection to a cluster. It is safe for concurrent use.
+type Client struct {
+	config
+	transport *transport
+	openBody  []byte
+	cleanups  atomic.Int64
+	// open ends when Close is called, and alive when all tasks have then finished.
+	open, alive         context.Context
+	markClosed, markEnd context.CancelFunc
+
+	mu     sync.Mutex
+	leases map[*Lease]struct{}
+	// tasks counts the calls and the background requests that Close waits for.
+	tasks int
+}
+
+// Connect returns a client once a server has accepted it. An empty url selects the environment
+// variable LOCKKEEPER_URL.
+func Connect(url string, options ...ClientOption) (*Client, error) {
+	c, err := ConnectLazy(url, options...)
+	if err != nil {
+		return nil, err
+	}
+	probe := c.openHandle(c.open, c.connectTimeout)
+	if probe.err != nil {
+		c.Close()
+		return nil, probe.err
+	}
+	c.release(probe.Handle, false)
+	return c, nil
+}
+
+// ConnectLazy is like [Connect], but sends no request, so a program can start during an outage.
+func ConnectLazy(url string, options ...ClientOption) (*Client, error) {
+	c := &Client{leases: map[*Lease]struct{}{}}
+	c.config = config{ttl: 10 * time.Second, connectTimeout: 10 * time.Second, logger: slog.Default}
+	for _, option := range options {
+		option(&c.config)
+	}
+	switch url = cmp.Or(url, os.Getenv("LOCKKEEPER_URL")); {
+	case url == "":
+		return nil, errorf(ErrConfig, "LOCKKEEPER_URL is not set; set it to lockkeeper://host:port")
+	case c.ttl < time.Second:
+		return nil, errorf(ErrConfig, "the TTL is %v, but must be at least 1s", c.ttl)
+	case c.connectTimeout <= 0:
+		return nil, errorf(ErrConfig, "the connect timeout must be positive")
+	}
+	load := func() (target, error) { return c.load(url) }
+	first, err := load()
+	if err != nil {
+		return nil, err
+	}
+	c.transport = &transport{load: load, baseTimeout: max(c.interval(), minAttempt)}
+	c.transport.current.Store(newServer(first, 0))
+	c.openBody = describeProcess(c.ttl)
+	c.open, c.markClosed = context.WithCancel(context.Background())
+	c.alive, c.markEnd = context.WithCancel(context.Background())
+	go c.renewLeases()
+	return c, nil
+}
+
+// Close fails waiting and later calls with [ErrClosed], cancels the contexts of all leases, and
+// releases the leases of [Client.Lock] and [Client.TryLock]. A lock whose callback is running stays
+// held until the callback returns.
+//
+// Close waits up to 5 s for callbacks and releases, and then returns [ErrUnknownOutcome].
+func (c *Client) Close() error {
+	c.addTasks(1)
+	c.markClosed()
+	for _, lease := range c.heldLeases() {
+		lease.interrupt(errClosed())
+		lease.releaseIfIdle()
+	}
+	c.addTasks(-1)
+	if _, ok := receive(c.alive.Done(), closeTimeout); !ok {
+		return errorf(ErrUnknownOutcome, "locks may still be held, because a callback has not "+
+			"returned or no server has confirmed a release")
+	}
+	return nil
+}
+
+// String describes the client without its credentials.
+func (c *Client) String() string {
+	return "lockkeeper client of " + c.transport.current.Load().address
+}
+
+func (c *Client) addTasks(count int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.tasks += count; c.tasks == 0 && c.open.Err() != nil {
+		c.markEnd()
+		go c.transport.current.Load().pool.CloseIdleConnections()
+	}
+}
+
+// track registers a task, and returns the function that ends it.
+func (c *Client) track() func() {
+	c.addTasks(1)
+	return func() { c.addTasks(-1) }
+}
+
+func (c *Client) openHandle(ctx context.Context, limit time.Duration) *response {
+	return c.transport.call(ctx, request{route: "open", body: fixed(c.openBody), limit: limit})
+}

@@ -1,0 +1,120 @@
+package lockkeeper
+
+import (
+	"bytes"
+	"cmp"
+	"encoding"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"reflect"
+	"unicode/utf8"
+)
+
+const (
+	maxResultBytes = 32 << 10
+	maxDepth       = 1000
+)
+
+var errInvalidUTF8 = errors.New("a string is not valid UTF-8; use []byte for binary data")
+
+// marshal does not escape HTML, which would enlarge a result after its size was checked.
+func marshal(value any) ([]byte, error) {
+	var buffer bytes.Buffer
+	encoder := json.NewEncoder(&buffer)
+	encoder.SetEscapeHTML(false)
+	err := encoder.Encode(value)
+	return bytes.TrimSpace(buffer.Bytes()), err
+}
+
+// mustMarshal encodes a request, whose application values have passed encodeValue.
+func mustMarshal(request any) []byte {
+	data, err := marshal(request)
+	if err != nil {
+		panic(err)
+	}
+	return data
+}
+
+func encodeValue(value any) (json.RawMessage, error) {
+	data, err := marshal(value)
+	if err != nil {
+		return nil, err
+	} else if !utf8.Valid(data) {
+		return nil, errInvalidUTF8
+	}
+	return data, checkLossless(reflect.ValueOf(value), 0)
+}
+
+func encodeResult(key string, value any) (json.RawMessage, error) {
+	data, err := encodeValue(value)
+	if err == nil && len(data) > maxResultBytes {
+		err = fmt.Errorf("it has %d bytes, and the limit is 32 KiB", len(data))
+	}
+	if err != nil {
+		return nil, errNotStored(key, err)
+	}
+	return data, nil
+}
+
+func errNotStored(key string, why error) error {
+	return errorf(ErrNoResult, "the work of %q is done, but its result is not stored: %w", key, why)
+}
+
+// checkLossless rejects values whose contents encoding/json drops silently. Different inputs would
+// otherwise count as equal, and a replay would return an empty result.
+func checkLossless(v reflect.Value, depth int) (err error) {
+	if depth++; depth > maxDepth {
+		return errors.New("the value is nested too deeply")
+	} else if !v.IsValid() || encodesItself(v) || v.CanAddr() && encodesItself(v.Addr()) {
+		return nil
+	}
+	switch v.Kind() {
+	case reflect.String:
+		if !utf8.ValidString(v.String()) {
+			return errInvalidUTF8
+		}
+	case reflect.Pointer, reflect.Interface:
+		return checkLossless(v.Elem(), depth)
+	case reflect.Slice, reflect.Array:
+		for i := 0; i < v.Len() && err == nil; i++ {
+			err = checkLossless(v.Index(i), depth)
+		}
+	case reflect.Map:
+		for entry := v.MapRange(); err == nil && entry.Next(); {
+			err = cmp.Or(checkLossless(entry.Key(), depth), checkLossless(entry.Value(), depth))
+		}
+	case reflect.Struct:
+		return checkFields(v, depth)
+	}
+	return err
+}
+
+func checkFields(v reflect.Value, depth int) error {
+	hasExported := false
+	for _, field := range reflect.VisibleFields(v.Type()) {
+		// The fields of an embedded struct are visited separately.
+		value, unreachable := v.FieldByIndexErr(field.Index)
+		isEmbedded := field.Anonymous && reflect.Indirect(value).Kind() == reflect.Struct
+		if !field.IsExported() || isEmbedded {
+			continue
+		}
+		hasExported = true
+		isOmitted := field.Tag.Get("json") == "-" ||
+			v.Type().Field(field.Index[0]).Tag.Get("json") == "-"
+		if unreachable == nil && !isOmitted {
+			if err := checkLossless(value, depth); err != nil {
+				return err
+			}
+		}
+	}
+	if !hasExported && !v.IsZero() {
+		return fmt.Errorf("%v has no exported fields", v.Type())
+	}
+	return nil
+}
+
+func encodesItself(v reflect.Value) bool {
+	return v.Type().Implements(reflect.TypeFor[json.Marshaler]()) ||
+		v.Type().Implements(reflect.TypeFor[encoding.TextMarshaler]())
+}

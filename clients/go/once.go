@@ -1,0 +1,150 @@
+package lockkeeper
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"net/http"
+	"time"
+)
+
+// outcome is the request of `once/end`. Without a handle and a name, it is a resolution.
+type outcome struct {
+	Handle  string          `json:"handle,omitempty"`
+	Name    string          `json:"name,omitempty"`
+	Token   uint64          `json:"token"`
+	Outcome string          `json:"outcome"`
+	Result  json.RawMessage `json:"result,omitempty"`
+}
+
+// Once runs work at most once per key, and stores its result as JSON. Concurrent and later callers
+// receive that result. The work's context is that of a [Work].
+//
+// If work returns an error, panics or loses its lock, the key is interrupted, and later calls fail
+// with [ErrInterrupted]. See [OnInterrupted] and [Undone]. If the result is not JSON of at most
+// 32 KiB, the job still completes, and all calls fail with [ErrNoResult].
+//
+// If work has run, Once returns its value, even together with an error.
+func Once[T any](
+	ctx context.Context, c *Client, key string,
+	work func(context.Context, *Lease) (T, error), options ...JobOption,
+) (result T, err error) {
+	defer c.track()()
+	a := c.newAcquisition("once/begin", key)
+	a.body.CalledAtMs = time.Now().UnixMilli()
+	for _, option := range options {
+		option.applyToJob(a)
+	}
+	if _, isSame := a.resolvedType.(*T); a.resolver != nil && !isSame {
+		return result, errorf(ErrUsage, "the resolver and the work have different result types")
+	}
+	lease, r, err := a.run(ctx)
+	if err != nil {
+		return result, err
+	} else if lease == nil {
+		return decodeResult[T](key, r)
+	}
+	err = lease.runJob(ctx, &result, func(ctx context.Context, l *Lease) (err error) {
+		result, err = work(ctx, l)
+		return err
+	})
+	return result, err
+}
+
+func decodeResult[T any](key string, r *response) (zero T, err error) {
+	if !r.HasResult {
+		return zero, errorf(ErrNoResult, "%q has completed, but has no stored JSON result", key)
+	}
+	var result T
+	if err := json.Unmarshal(r.Result, &result); err != nil {
+		return zero, errorf(ErrNoResult, "%q has completed, but with another type: %w", key, err)
+	}
+	return result, nil
+}
+
+// runJob runs work, which sets the value that result points to, and records the outcome.
+func (l *Lease) runJob(ctx context.Context, result any, work Work) (err error) {
+	end := outcome{Handle: *l.handle, Name: l.name, Token: l.token, Outcome: "failed"}
+	// This also runs after a panic or runtime.Goexit.
+	defer func() {
+		switch failure := l.record(end); {
+		case failure == nil:
+		case end.Outcome == "completed":
+			err = failure
+		case errors.Is(failure, ErrLost):
+			err = lostDuring(failure, err)
+		default:
+			l.client.logger().Warn("lockkeeper: cannot record a job's outcome", "error", failure)
+		}
+	}()
+	isUndone, err := takeUndone(l.call(ctx, work))
+	if isUndone {
+		end.Outcome = "undone"
+	} else if err == nil {
+		end.Outcome = "completed"
+		end.Result, err = encodeResult(l.name, result)
+	}
+	return err
+}
+
+// record stores an outcome, which also releases the lock. Renewals continue meanwhile.
+func (l *Lease) record(end outcome) error {
+	c := l.client
+	if err := l.Err(); errors.Is(err, ErrLost) {
+		c.release(end.Handle, false)
+		return err
+	}
+	l.mu.Lock()
+	l.isRecording = true
+	l.mu.Unlock()
+	r := c.inBackground(func() *response {
+		defer l.end(errReleased)
+		return c.deliverOutcome(end)
+	}).wait(c.connectTimeout)
+	if r == nil || r.repeated && r.err != nil {
+		return errorf(ErrUnknownOutcome, "no server has confirmed the outcome of %q", l.name)
+	} else if errors.Is(r.err, ErrLost) {
+		return l.errEndedByCluster()
+	}
+	return r.err
+}
+
+func (c *Client) deliverOutcome(end outcome) *response {
+	r := c.deliver("once/end", end)
+	isRejected := r.status == http.StatusBadRequest || r.status == http.StatusRequestEntityTooLarge
+	if why := r.err; isRejected && end.Result != nil {
+		// The job must complete even if a server or a proxy rejects its result.
+		end.Result = nil
+		if r = c.deliverOutcome(end); r.err == nil {
+			return &response{err: errNotStored(end.Name, why)}
+		}
+	} else if r.err != nil && !r.failed {
+		c.release(end.Handle, false).wait(cleanupWait)
+	}
+	return r
+}
+
+// resolve runs the resolver under the granted lock, and repeats the request with its answer.
+func (a *acquisition) resolve(ctx context.Context, grant *response) *response {
+	lease, err := a.client.newLease(ctx, a.body.Name, a.body.Handle, grant, true)
+	if err != nil {
+		return &response{err: err}
+	}
+	defer lease.end(errReleased)
+	answer := &outcome{Token: grant.Token, Outcome: "undone"}
+	a.resolverErr = lease.call(ctx, func(ctx context.Context, l *Lease) error {
+		result, isDone, err := a.resolver(ctx, l)
+		if err == nil && isDone {
+			answer.Outcome = "completed"
+			answer.Result, err = encodeResult(l.name, result)
+		}
+		return err
+	})
+	if err := lease.Err(); errors.Is(err, ErrLost) {
+		return &response{err: lostDuring(err, a.resolverErr)}
+	} else if a.resolverErr != nil {
+		return &response{err: a.resolverErr}
+	}
+	a.body.Resolution = answer
+	return a.poll(ctx)
+}
