@@ -39,6 +39,10 @@ pub use attempt::{Attempt, Undecided};
 #[cfg(feature = "schedule")]
 pub use lockkeeper_types::schedule::{Dialect, Schedule};
 
+/// The time that the servers have to record a start, however late the lock was granted. With less,
+/// a healthy cluster would be reported as unavailable.
+const START_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+
 /// A request to run a job once, created by [`Client::once`]. Call [`OnceRequest::begin`] to send
 /// it.
 #[derive(Clone)]
@@ -141,7 +145,8 @@ impl OnceRequest {
     }
 
     /// Sets a timeout for acquiring the key's lock and recording the start. See
-    /// [`LockRequest::wait_at_most`](crate::LockRequest::wait_at_most).
+    /// [`LockRequest::wait_at_most`](crate::LockRequest::wait_at_most). If the lock is granted just
+    /// before the timeout, recording the start can take up to 1 s longer.
     pub fn wait_at_most(mut self, limit: Duration) -> Self {
         self.wait_at_most = Some(limit);
         self.lock = self.lock.wait_at_most(limit);
@@ -230,7 +235,9 @@ impl OnceRequest {
                 Some(until) => self.lock.clone().wait_at_most(until - background.now()),
                 None => self.lock.clone(),
             };
-            let (guard, begun) = match lock.acquire_with(&mut job).await? {
+            let acquired = lock.acquire_with(&mut job).await?;
+            let until = until.map(|until| until.max(background.now() + START_TIMEOUT_MIN));
+            let (guard, begun) = match acquired {
                 Acquired::Lock(guard, begun) => (guard, begun),
                 Acquired::Replay(_, Some(record)) => return Ok(Begun::Done((*record).into())),
                 Acquired::Replay(session, None) => {

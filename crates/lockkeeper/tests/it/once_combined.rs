@@ -10,7 +10,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 
 use crate::once::{begin, done};
-use crate::peer::{Peer, soon};
+use crate::peer::{Peer, holder, soon};
 use crate::real_servers::{Node, SHORT_TTL};
 
 /// Starts a server, and returns it with a client once it has feature level 2.
@@ -137,6 +137,21 @@ async fn replay_of_a_retransmitted_request_cancels_the_earlier_copy() {
     assert!(matches!(call.await.unwrap(), Ok(Begun::Done(_))));
     let cancel = native::Cancel { acquire: number, undo: true };
     assert_eq!(link.next().await.body, Some(request::Body::Cancel(cancel)));
+}
+
+#[tokio::test]
+async fn job_whose_lock_is_granted_just_before_its_timeout_starts() {
+    let peer = Peer::listen().await;
+    let (client, _guard, mut link) = holder(&[&peer], Peer::builder(&[&peer])).await;
+    let limit = Duration::from_millis(500);
+    let call = tokio::spawn(client.once("job").wait_at_most(limit).begin_record());
+    let (number, _) = link.acquire().await;
+    link.send_granted(number, 1 << 20).await;
+    let start = link.next().await;
+    sleep(limit).await;
+    let begun = native::Begun { state: native::begun::State::Now.into(), ..Default::default() };
+    link.send(start.id, response::Body::Begun(begun)).await;
+    assert!(matches!(call.await.unwrap(), Ok(Begun::Now(_))));
 }
 
 #[tokio::test]

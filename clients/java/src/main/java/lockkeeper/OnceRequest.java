@@ -143,7 +143,8 @@ public final class OnceRequest {
 
     /**
      * Limits the time for acquiring the key's lock and recording the start. It does not limit the
-     * work. See {@link LockRequest#acquire(Duration)}.
+     * work. Each request after the grant may take 1 s, however late the grant was. See
+     * {@link LockRequest#acquire(Duration)}.
      */
     public OnceRequest timeout(Duration timeout) {
         return new OnceRequest(this, next -> next.timeout = Waits.nanos(timeout));
@@ -305,7 +306,7 @@ public final class OnceRequest {
             Response response = options.lock.await(options.timeout == 0 ? 0 : timeLeft(start),
                 !own.isEmpty(), first);
             if (!(response instanceof Hold hold)) {
-                Response.Once done = first.replay(response, options.input, timeLeft(start));
+                Response.Once done = first.replay(response, options.input, stepTime(start));
                 if (done == null) {
                     continue;
                 }
@@ -314,7 +315,7 @@ public final class OnceRequest {
             hold.isOnce = true;
             boolean keepsLock = false;
             try {
-                first.lostAttempt(hold, timeLeft(start)).ifPresent(own::add);
+                first.lostAttempt(hold, stepTime(start)).ifPresent(own::add);
                 Begun<T> begun = options.planner == null ? under(hold, job, type, own, start)
                     : planned(hold, type, own, start);
                 refuseIfClosing(hold, begun);
@@ -355,14 +356,14 @@ public final class OnceRequest {
             long start) throws InterruptedException {
         Response.Begun begun = hold.begun;
         if (begun == null) {
-            begun = job.begin(hold, again(), timeLeft(start));
+            begun = job.begin(hold, again(), stepTime(start));
         } else if (!hold.session.isGranted(hold)) {
             throw new LockLostException(hold.session.loss(hold));
         }
         if (begun.state() == Response.Begun.INTERRUPTED && !begun.attempts().isEmpty()
                 && own.containsAll(begun.attempts())) {
             // All unresolved attempts came from this call, and did no work.
-            begun = job.begin(hold, OnceJob.Again.SETTLED, timeLeft(start));
+            begun = job.begin(hold, OnceJob.Again.SETTLED, stepTime(start));
         }
         if (begun.state() != Response.Begun.INTERRUPTED) {
             job.warn(hold.name, begun.state() == Response.Begun.DONE);
@@ -390,6 +391,11 @@ public final class OnceRequest {
     private long timeLeft(long start) {
         return options.timeout == 0 || options.timeout >= Waits.FOREVER ? Waits.FOREVER
             : Math.max(0, options.timeout - (System.nanoTime() - start));
+    }
+
+    /** A step after a late grant gets 1 s, so that a healthy cluster does not seem unavailable. */
+    private long stepTime(long start) {
+        return Math.max(timeLeft(start), Duration.ofSeconds(1).toNanos());
     }
 
     private OnceJob job() {

@@ -364,6 +364,16 @@ class OnceTest extends ServerFixture {
         assertThrows(LockLostException.class, () -> runWithLostStart(true));
     }
 
+    @Test
+    void aJobStartsAlthoughItsTimeoutEndsAfterTheGrant() throws Exception {
+        OnceRequest job = client.once(name).timeout(Duration.ofSeconds(2));
+        OnceRequest late = job.plannedBy(record -> {
+            Thread.sleep(2_000);
+            return Optional.of(job);
+        });
+        assertEquals("a", late.run(String.class, lease -> "a"));
+    }
+
     private String runWithLostStart(boolean ownsWitness) throws Exception {
         try (var proxy = new FaultProxy(server)) {
             AtomicBoolean hasHeld = new AtomicBoolean();
