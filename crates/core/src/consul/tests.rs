@@ -58,6 +58,33 @@ fn lock_delay_survives_a_snapshot_and_ends_only_by_command() {
 }
 
 #[test]
+fn keys_that_differ_in_a_leading_slash_share_a_lock_from_level_3() {
+    // The end of session 2 deletes its keys.
+    for (first, second, holder) in [("a", "/a", 1), ("/a", "a", 1), ("a", "/a", 2), ("/a", "a", 2)]
+    {
+        let mut state = started();
+        create(&mut state, holder, 10_000, 1_000_000_000);
+        create(&mut state, 3, 10_000, 0);
+        for op in [op(Lock, first, holder), op(Lock, second, 3), op(Unlock, second, 3)] {
+            assert_eq!(error(&mut state, op), None);
+        }
+        apply(&mut state, &Command::RaiseFeatureLevel { to: FeatureLevel::CONSUL_LEADING_SLASH });
+        let is_held = Some(ConsulError::OtherSession(Some(uuid(holder))));
+        assert_eq!(error(&mut state, op(Lock, second, 3)), is_held);
+        for verb in [Lock, Unlock] {
+            assert_eq!(error(&mut state, op(verb, second, holder)), None);
+        }
+        assert!(state.consul().get(first).is_some() && state.consul().get(second).is_some());
+        run(&mut state, ConsulCommand::DestroySession(uuid(holder)));
+        assert_eq!(error(&mut state, op(Lock, second, 3)), Some(ConsulError::Delayed));
+        let delays = state.consul().delays_after(0).map(|(index, _)| index).collect();
+        run(&mut state, ConsulCommand::EndDelays(delays));
+        assert_eq!(error(&mut state, op(Lock, second, 3)), None);
+        state.check().unwrap();
+    }
+}
+
+#[test]
 fn session_has_twice_its_ttl_and_no_secret() {
     let mut state = started();
     create(&mut state, 1, 10_000, 0);

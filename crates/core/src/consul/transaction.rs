@@ -10,7 +10,7 @@ use super::{
 use crate::access::{OverQuota, Payer};
 use crate::machine::Sessions;
 use crate::model::ApplyContext;
-use crate::{ITEMS_PER_SESSION_MAX, IdRef, Stamp, StateMachine};
+use crate::{FeatureLevel, ITEMS_PER_SESSION_MAX, IdRef, Stamp, StateMachine};
 
 /// A transaction in progress. An operation that fails has changed nothing.
 struct Transaction<'a> {
@@ -19,6 +19,7 @@ struct Transaction<'a> {
     sessions: Option<&'a Sessions>,
     payer: Option<Payer>,
     grants_locks: bool,
+    joins_spellings: bool,
     index: u64,
     at: Stamp,
     tree_keys_left: usize,
@@ -39,6 +40,7 @@ impl StateMachine {
             sessions: Some(&self.sessions),
             payer,
             grants_locks,
+            joins_spellings: self.feature_level >= FeatureLevel::CONSUL_LEADING_SLASH,
             index: self.revision.0,
             at: context.at,
             ..Transaction::new(&mut self.consul)
@@ -69,6 +71,7 @@ impl<'a> Transaction<'a> {
             sessions: None,
             payer: None,
             grants_locks: false,
+            joins_spellings: false,
             index: 0,
             at: Stamp(0),
             tree_keys_left: CONSUL_TREE_KEYS_MAX,
@@ -83,7 +86,10 @@ impl<'a> Transaction<'a> {
             return Err(vec![(CONSUL_OPS_MAX, ConsulError::Invalid)]);
         }
         let is_delayed = |(_, op): &(usize, &ConsulOp<'_>)| {
-            op.verb == ConsulVerb::Lock && (!self.grants_locks || self.store.is_delayed(op.key))
+            op.verb == ConsulVerb::Lock
+                && (!self.grants_locks
+                    || self.store.is_delayed(op.key)
+                    || self.other_spelling(op.key).is_some_and(|key| self.store.is_delayed(&key)))
         };
         let delayed = ops.iter().enumerate().filter(is_delayed);
         let delayed: Vec<_> =
@@ -149,6 +155,13 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
+    /// Returns the other key that shares the lock of `key`. Consul ignores a leading slash, so
+    /// programs that differ in it must exclude each other. Each key keeps its own value.
+    fn other_spelling(&self, key: &str) -> Option<String> {
+        let other = || key.strip_prefix('/').map_or_else(|| format!("/{key}"), str::to_owned);
+        (self.joins_spellings && !key.starts_with("//")).then(other)
+    }
+
     /// Returns the hold that a key has after a lock operation.
     fn acquire(
         &self,
@@ -159,7 +172,8 @@ impl<'a> Transaction<'a> {
         let id = ConsulSession::id_of(uuid);
         let is_live = self.store.session(uuid).is_some()
             && self.sessions.and_then(|all| all.get(&id)).is_some_and(|it| !it.is_revoked);
-        match holder {
+        let rival = || self.store.get(&self.other_spelling(op.key)?)?.holder;
+        match holder.or_else(|| rival().filter(|rival| rival.uuid != uuid)) {
             _ if !is_live => Err(ConsulError::InvalidSession),
             Some(holder) if holder.uuid == uuid => Ok(holder),
             Some(holder) => Err(ConsulError::OtherSession(Some(holder.uuid))),

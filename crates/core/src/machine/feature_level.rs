@@ -69,6 +69,10 @@ impl FeatureLevel {
     /// The level from which the history shows which runs were marked as completed, and a schedule
     /// change keeps the retention of the key's record.
     pub const JOB_REPAIRS: Self = Self(3);
+    /// The level from which every server accepts the attended handles of the HTTP API.
+    pub const ATTENDED_HANDLES: Self = Self(3);
+    /// The level from which the Consul keys `/a` and `a` are one lock.
+    pub const CONSUL_LEADING_SLASH: Self = Self(3);
     /// The highest level that this program supports.
     pub const SUPPORTED: Self = Self(3);
 

@@ -85,13 +85,14 @@ fn encoded_parameter_name_has_the_same_meaning() {
 #[test]
 fn keys_that_differ_only_in_slashes_or_dots_are_different_locks() {
     let (_server, mut client) = start();
-    let keys = ["a/b", "a//b", "/a/b", "a/b/", "a/./b", "c/../a/b", "a%252Fb"];
+    let keys = ["a/b", "a//b", "//a/b", "a/b/", "a/./b", "c/../a/b", "a%252Fb"];
     for key in keys {
         let session = client.create_session("");
         assert!(client.acquire(key, &session), "{key}");
     }
     let session = client.create_session("");
     assert!(!client.acquire("a%2Fb", &session));
+    assert!(!client.acquire("/a/b", &session));
     assert_eq!(client.get("kv/?keys").json().as_array().unwrap().len(), keys.len());
 }
 
