@@ -24,8 +24,12 @@ pub struct Open {
     pub user: String,
     /// The program name.
     pub program: String,
-    /// Custom labels.
+    /// At most 15 custom labels.
     pub labels: BTreeMap<String, String>,
+    /// The TTL that the lock will have, of at least 1,000. Set it if the caller keeps running and
+    /// renews the lock. The handle is then *attended*: only the arrival of a request renews it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl_ms: Option<u64>,
 }
 
 /// A handle, which serves one acquisition.
@@ -37,6 +41,17 @@ pub struct Handle {
     pub handle: String,
 }
 
+/// A request to release a lock or leave its queue. It ends the handle.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Release {
+    /// The handle from `open`.
+    pub handle: String,
+    /// The caller has not started the work, so a job that this handle has begun is undone.
+    pub undo: Option<bool>,
+}
+
 /// A request for a lock. Repeating it is safe, and keeps its queue position.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -46,7 +61,8 @@ pub struct Acquire {
     pub handle: String,
     /// The lock name.
     pub name: String,
-    /// How long the lock stays held without a renewal, from 10,000 to the servers' `ttl_max`.
+    /// How long the lock stays held without a renewal, up to the servers' `ttl_max`. The minimum is
+    /// 10,000, or the `ttl_ms` of `open` if that is less.
     pub ttl_ms: u64,
     /// How long this call waits in the queue. A call waits for at most 25,000, and 0 never queues.
     #[serde(default)]
@@ -57,6 +73,19 @@ pub struct Acquire {
     /// Default: `exclusive`.
     #[serde(default)]
     pub mode: Mode,
+    /// Acquire permits of a semaphore. It cannot be combined with the mode `shared`.
+    pub permits: Option<Permits>,
+}
+
+/// A share of a semaphore.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Permits {
+    /// The number of permits to acquire.
+    pub take: u32,
+    /// The total number of permits.
+    pub of: u32,
 }
 
 /// How a lock is held.
@@ -69,7 +98,8 @@ pub enum Mode {
     Exclusive,
     /// Together with other readers.
     Shared,
-    /// As a semaphore.
+    /// The spelling of [`Acquire::permits`] in release 0.3.0. Code generators cannot express it.
+    #[cfg_attr(test, schemars(skip))]
     Permits {
         /// The number of permits to acquire.
         take: u32,
@@ -119,7 +149,8 @@ pub struct BeginJob {
     pub handle: String,
     /// The job's key, which is also the name of its lock.
     pub name: String,
-    /// How long the lock stays held without a renewal, from 10,000 to the servers' `ttl_max`.
+    /// How long the lock stays held without a renewal, up to the servers' `ttl_max`. The minimum is
+    /// 10,000, or the `ttl_ms` of `open` if that is less.
     pub ttl_ms: u64,
     /// How long this call waits in the queue. A call waits for at most 25,000, and 0 never queues.
     #[serde(default)]
@@ -144,19 +175,50 @@ pub struct BeginJob {
     /// Run the job even if an earlier attempt was interrupted.
     #[serde(default)]
     pub again: bool,
+    /// If an earlier attempt was interrupted, keep the lock and return `must_resolve`.
+    pub resolve: Option<bool>,
+    /// The answer to `must_resolve`.
+    pub resolution: Option<Resolution>,
+    /// At most 64 earlier handles of this call, under which no work started.
+    pub replaces: Option<Vec<String>>,
+    /// When the job was triggered, in milliseconds since 1970. Requires `sent_at_ms`. The default
+    /// is the time at which the handle was opened.
+    pub called_at_ms: Option<u64>,
+    /// When this request was sent, on the same clock.
+    pub sent_at_ms: Option<u64>,
+}
+
+/// What the caller has found out about an interrupted run.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Resolution {
+    /// The fencing token of the response that had `must_resolve`.
+    pub token: u64,
+    /// `completed`, or `undone` to run the job.
+    pub outcome: Outcome,
+    /// With `completed`: any JSON value of at most 32 KiB.
+    #[serde(default, deserialize_with = "present")]
+    #[cfg_attr(test, schemars(with = "Option<Value>"))]
+    pub result: Option<Box<RawValue>>,
 }
 
 /// Whether the caller must run a job.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct JobState {
-    /// True if the caller must run the job, and then call `once/end`. False if it has completed.
+    /// True if the caller must run the job, and then call `once/end`. If this and `must_resolve`
+    /// are false, the job has completed.
     pub run: bool,
+    /// True if the caller holds the lock, and must repeat the call with a `resolution`. Only calls
+    /// with `resolve` receive this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub must_resolve: bool,
     /// The fencing token of the caller's attempt, or of the one that completed the job.
     pub token: u64,
-    /// If `run`: the lock is held until this long after the request was sent.
+    /// Unless completed: the lock is held until this long after the request was sent.
     pub valid_ms: Option<u64>,
-    /// If `run`: the fencing tokens of earlier attempts whose outcome is unknown.
+    /// Unless completed: the fencing tokens of earlier attempts whose outcome is unknown.
     pub interrupted: Vec<u64>,
     /// The scheduled time that the run belongs to.
     pub scheduled_at: Option<String>,
@@ -210,13 +272,54 @@ pub struct Recorded {
     pub outcome: Outcome,
 }
 
+/// Calls that run concurrently. None of them waits for a lock.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Batch {
+    /// At most 256 calls.
+    pub calls: Vec<BatchCall>,
+}
+
+/// One call of a batch.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct BatchCall {
+    /// `open`, `acquire`, `renew`, `release` or `status`.
+    pub route: String,
+    /// The route's request.
+    #[cfg_attr(test, schemars(with = "Value"))]
+    pub body: Box<RawValue>,
+}
+
+/// The response to a batch.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct BatchResults {
+    /// One result for each call, in the same order.
+    pub results: Vec<BatchResult>,
+}
+
+/// The result of one call of a batch.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct BatchResult {
+    /// The route's HTTP status.
+    pub status: u16,
+    /// The route's response.
+    #[cfg_attr(test, schemars(with = "Value"))]
+    pub body: Box<RawValue>,
+}
+
 /// The body of an error response of these routes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Rejection {
     /// The error.
     pub error: ErrorDetails,
-    /// With `LK-BUSY`: the queue position, if the request is queued and can be repeated.
+    /// With `LK-BUSY`: the queue position, if the request is queued and can be repeated. At 0, the
+    /// repetition receives the lock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<u32>,
     /// With `LK-BUSY`: the oldest holder.

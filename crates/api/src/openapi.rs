@@ -5,8 +5,8 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
 
 use crate::detached::{
-    Acquire, BeginJob, EndJob, Granted, Handle, JobState, Open, Recorded, Rejection, Released,
-    Status,
+    Acquire, Batch, BatchResults, BeginJob, EndJob, Granted, Handle, JobState, Open, Recorded,
+    Rejection, Release, Released, Status,
 };
 use crate::{
     Cluster, EndSession, Error, Explanation, History, Lock, Locks, Onces, Preview, Session,
@@ -140,8 +140,9 @@ fn paths(types: &mut SchemaGenerator) -> Value {
         "/open": detached::<Open, Handle>(types, "Create a handle for one acquisition"),
         "/acquire": detached::<Acquire, Granted>(types, "Acquire a lock"),
         "/renew": detached::<Handle, Granted>(types, "Hold a lock for another TTL"),
-        "/release": detached::<Handle, Released>(types, "Release a lock, or leave its queue"),
+        "/release": detached::<Release, Released>(types, "Release a lock, or leave its queue"),
         "/status": detached::<Handle, Status>(types, "Inspect a handle without renewing it"),
+        "/batch": detached::<Batch, BatchResults>(types, "Send many calls in one request"),
         "/once/begin": detached::<BeginJob, JobState>(types, "Start a job, or get its result"),
         "/once/end": detached::<EndJob, Recorded>(types, "Record an outcome, and release"),
     })

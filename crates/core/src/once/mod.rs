@@ -283,14 +283,7 @@ impl StateMachine {
         if kind == Some(&RunKind::Extra) {
             return self.begin_extra(hold, &run, payer);
         }
-        let mut schedule = begin.schedule;
-        if let Some((calendar, _)) = scheduled {
-            schedule = calendar.as_interval(schedule.now);
-            (run.asked, run.every_ms) = (schedule.asked, schedule.every_ms);
-            run.calendar = Some(Arc::clone(calendar));
-        }
-        let every_ms = scheduled.map_or(schedule.every_ms, |(it, _)| it.times.shorter_gap_ms());
-        Schedule { every_ms, ..schedule }.check_clock(context.leader_time)?;
+        run.set_time(begin.schedule, scheduled.map(|(it, _)| it), context.leader_time)?;
         let call = (begin, scheduled.map(|(_, options)| options).unwrap_or_default());
         match kind {
             Some(RunKind::SetSchedule { .. }) => self.set_schedule(hold, run, call.1, payer),
@@ -573,6 +566,20 @@ impl Run {
             begun: at,
             calendar: None,
         }
+    }
+
+    /// Gives the run its scheduled time, and compares the caller's clock with the `leader`'s.
+    fn set_time(
+        &mut self,
+        call: Schedule,
+        calendar: Option<&Arc<Calendar>>,
+        leader: Stamp,
+    ) -> Result<(), Refusal> {
+        let Some(calendar) = calendar else { return call.check_clock(leader) };
+        let interval = calendar.as_interval(call.now);
+        (self.asked, self.every_ms) = (interval.asked, interval.every_ms);
+        self.calendar = Some(Arc::clone(calendar));
+        Schedule { every_ms: calendar.times.shorter_gap_ms(), ..interval }.check_clock(leader)
     }
 
     /// Merges a retry into the `earlier` run. The retry keeps the original request time, so the

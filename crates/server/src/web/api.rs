@@ -89,7 +89,11 @@ fn with_next(page: &impl Serialize, next: Option<&String>) -> Value {
 }
 
 pub(super) fn body<T: DeserializeOwned>(request: &Request) -> Result<T> {
-    let body = request.body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&request.body);
+    parse(&request.body)
+}
+
+pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
+    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     serde_json::from_slice(body)
         .map_err(|it| Error::bad_request(format!("invalid JSON body: {it}")))
 }

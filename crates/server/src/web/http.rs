@@ -26,6 +26,9 @@ use crate::net::limits::FRAME_TIMEOUT;
 const COOKIE: &str = "__Host-lockkeeper";
 const COOKIE_RULES: &str = "Path=/; Secure; HttpOnly; SameSite=Strict";
 
+/// Shows that the client is not a web page, which cannot set a header that starts with `Sec-`.
+const CLIENT_HEADER: &str = "sec-lockkeeper-client";
+
 struct Site {
     web: Arc<Web>,
     enforcement: Enforcement,
@@ -119,7 +122,8 @@ impl Site {
         let is_anonymous = caller.principal().name().is_none();
         let is_open =
             || node.query(|state, _| caller.principal().has(state.access(), Need::AnyRight));
-        if is_anonymous && (!caller.is_checked() || is_open()) && !self.names.accept(head) {
+        let is_known = || head.headers.contains_key(CLIENT_HEADER) || self.names.accept(head);
+        if is_anonymous && (!caller.is_checked() || is_open()) && !is_known() {
             return Err(forbidden("this server is not known under the requested host name")
                 .advise("Use its IP address, or add the name to the setting http_names."));
         }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::harness::{Running, acquire, eventually, fresh_id};
 use crate::web::send;
 
-const HOUR_MS: u64 = 3_600_000;
+pub(crate) const HOUR_MS: u64 = 3_600_000;
 
 /// A client of the API, with the request headers that it sends.
 pub(crate) struct Api<'a>(pub(crate) &'a Running, pub(crate) &'a str);
@@ -54,11 +54,11 @@ impl Api<'_> {
         json!({ "handle": self.ok("open", &json!({}))["handle"], "name": name, "ttl_ms": HOUR_MS })
     }
 
-    fn get(&self, route: &str) -> Value {
+    pub(crate) fn get(&self, route: &str) -> Value {
         serde_json::from_str(&send(self.0, &format!("GET /api/v1/{route}"), self.1, "").1).unwrap()
     }
 
-    fn unlock(&self, name: &str, token: &Value, now: bool) {
+    pub(crate) fn unlock(&self, name: &str, token: &Value, now: bool) {
         self.ok("unlock", &json!({ "name": name, "if_token": token, "now": now }));
     }
 }
@@ -67,21 +67,21 @@ pub(crate) fn handle(request: &Value) -> Value {
     json!({ "handle": request["handle"] })
 }
 
-fn with(request: &Value, fields: Value) -> Value {
+pub(crate) fn with(request: &Value, fields: Value) -> Value {
     let mut request = request.clone();
     let Value::Object(fields) = fields else { panic!("{fields} is not an object") };
     request.as_object_mut().unwrap().extend(fields);
     request
 }
 
-fn end(request: &Value, begun: &Value, outcome: &str) -> Value {
+pub(crate) fn end(request: &Value, begun: &Value, outcome: &str) -> Value {
     let fields = json!({ "name": request["name"], "token": begun["token"], "outcome": outcome });
     with(&handle(request), fields)
 }
 
-const LOST: (u16, &str) = (410, "LK-LOST");
-const BUSY: (u16, &str) = (409, "LK-BUSY");
-const INVALID: (u16, &str) = (400, "LK-BAD-REQUEST");
+pub(crate) const LOST: (u16, &str) = (410, "LK-LOST");
+pub(crate) const BUSY: (u16, &str) = (409, "LK-BUSY");
+pub(crate) const INVALID: (u16, &str) = (400, "LK-BAD-REQUEST");
 
 #[test]
 fn repeated_calls_never_acquire_a_released_lock() {

@@ -2,6 +2,7 @@
 //! sockets.
 
 mod access;
+mod attended;
 mod bad_requests;
 mod base_level;
 mod config;

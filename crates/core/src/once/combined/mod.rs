@@ -6,11 +6,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Begin, Begun, End};
+use super::{Begin, Begun, End, Run, RunKind};
 use crate::access::Payer;
 use crate::locks::Acquire;
 use crate::model::{ApplyContext, Outcome};
-use crate::{Number, Reply, SessionId, StateMachine, Token};
+use crate::{Number, Reply, SessionId, Stamp, StateMachine, Token};
 
 /// The acquire request of an attempt that lost its lock before it reported an outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +32,25 @@ impl StateMachine {
         };
         begin.schedule.every_ms == 0
             && begin.check().is_ok()
+            && record.newest().is_some_and(|run| !run.conflicts_with_input(begin.input))
+    }
+
+    /// Returns whether the run that a call belongs to has completed. Unlike [`Self::is_replay`],
+    /// this covers recurring jobs, whose record the call would also update.
+    #[must_use]
+    pub fn has_completed(
+        &self,
+        name: &str,
+        (begin, kind): (&Begin<'_>, Option<&RunKind>),
+        now: Stamp,
+    ) -> bool {
+        let Some(record) = self.once.get(name).filter(|it| it.open.is_empty()) else {
+            return false;
+        };
+        let (calendar, options) = kind.and_then(RunKind::schedule).unzip();
+        let mut run = Run::new(begin, self, SessionId(0), now);
+        run.set_time(begin.schedule, calendar, now).is_ok()
+            && record.is_due(&run, options.unwrap_or_default().check, &begin.schedule) == Ok(false)
             && record.newest().is_some_and(|run| !run.conflicts_with_input(begin.input))
     }
 

@@ -2,13 +2,13 @@
 
 use hyper::StatusCode;
 use lockkeeper_api::Holder;
-use lockkeeper_api::detached::Rejection;
+use lockkeeper_api::detached::{BatchResult, Rejection};
 use lockkeeper_api::text::Printable;
 use lockkeeper_core::{Refusal, Stamp, StateMachine};
 use lockkeeper_node::Unavailable;
 use lockkeeper_types::responses;
 
-use super::{Request, Response, document};
+use super::{Request, Response, document, json};
 use crate::inspect::Error;
 use crate::refusals::{self, Subject};
 
@@ -38,13 +38,22 @@ impl Failure {
         let by = holder.as_ref().map(|it| format!(" by {}", it.client())).unwrap_or_default();
         let message = format!("not acquired: {} is held{by}", Printable(name));
         let advice = match position {
-            Some(_) => "Repeat the call within 5 s to keep the queue position, or call release.",
+            Some(_) => "Repeat acquire or once/begin to keep the queue position, or call release.",
             None => "To wait for the lock, open a new handle and set wait_ms.",
         };
         let mut busy =
             Self::from(Error::new(StatusCode::CONFLICT, "LK-BUSY", message).advise(advice));
         (busy.0.1.position, busy.0.1.holder) = (position, holder);
         busy
+    }
+
+    /// Tells a caller that has waited to show that it is still alive.
+    pub(super) fn turn_has_come() -> Self {
+        let error =
+            Error::new(StatusCode::CONFLICT, "LK-BUSY", "the lock is ready for this handle");
+        let mut failure = Self::from(error.advise("Repeat the call to receive the lock."));
+        failure.0.1.position = Some(0);
+        failure
     }
 
     pub(super) fn interrupted(name: &str, attempts: Vec<u64>) -> Self {
@@ -86,13 +95,22 @@ impl Failure {
         Error::new(status, code, message).into()
     }
 
+    /// Omits the holder, whose labels would make the response to a batch large.
+    pub(super) fn into_result(self) -> BatchResult {
+        let (status, rejection) = *self.0;
+        BatchResult {
+            status: status.as_u16(),
+            body: json(&Rejection { holder: None, ..rejection }),
+        }
+    }
+
     pub(super) fn into_response(self, request: &Request) -> Response {
         match *self.0 {
             (
                 status,
                 Rejection { error: details, position: None, holder: None, interrupted: None },
             ) => request.failure(Error { status, details }),
-            (status, rejection) => document(status, &rejection),
+            (status, rejection) => document(status, &json(&rejection)),
         }
     }
 }

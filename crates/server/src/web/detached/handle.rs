@@ -4,13 +4,19 @@ use hyper::StatusCode;
 use lockkeeper_api::DETACHED_LABEL;
 use lockkeeper_api::detached::{self as api, HANDLE_PREFIX};
 use lockkeeper_core::{
-    Command, EndReason, Number, OldCluster, OwnerRef, Reply, Request, Secret, SessionId,
-    SessionView, StateMachine,
+    Command, EndReason, FeatureLevel, LABELS_MAX, Limit, Number, OldCluster, OwnerRef, Refusal,
+    Reply, Request, Secret, SessionId, SessionView, StateMachine,
 };
 
-use super::{ACQUIRE, Call, RELEASE, Result, TTL_MS_MIN};
+use super::{ACQUIRE, Call, RELEASE, Result, UNDO, WAITER_TTL_MS};
 use crate::auth::Need;
 use crate::inspect::Error;
+
+/// The label that the session of an attended handle has instead of [`DETACHED_LABEL`].
+const ATTENDED_LABEL: &str = "attended";
+
+/// The shortest TTL of an attended handle.
+const TTL_MS_MIN: u32 = 1_000;
 
 /// The credentials of a session. It has no `Debug`, so that it cannot be logged.
 pub(super) struct Handle {
@@ -51,6 +57,15 @@ pub(super) fn lock_of(session: &SessionView) -> Option<&str> {
     held.or_else(|| session.waits.first().map(|waiter| &*waiter.lock))
 }
 
+/// Returns whether the session of a verified handle was opened with a TTL.
+pub(super) fn is_attended(state: &StateMachine, handle: &Handle) -> bool {
+    !has_label(state, handle, DETACHED_LABEL)
+}
+
+fn has_label(state: &StateMachine, handle: &Handle, label: &str) -> bool {
+    state.owner(handle.session).is_some_and(|it| it.labels.iter().any(|(key, _)| key == label))
+}
+
 fn cluster_of(state: &StateMachine) -> u32 {
     state.cluster().map_or(0, |cluster| cluster.0 as u32)
 }
@@ -60,9 +75,21 @@ impl Call<'_> {
         self.authorize(Need::AnyRight).await?;
         let [id, high, low] = [(); 3].map(|()| self.server.random.next_u64());
         let secret = Secret((u128::from(high) << 64 | u128::from(low)).to_be_bytes());
-        let (session, ttl_ms) = (SessionId(id.max(1)), TTL_MS_MIN.min(self.server.ttl_ms_max));
-        let api::Open { host, pid, user, program, mut labels } = owner;
-        labels.insert(DETACHED_LABEL.to_owned(), "true".to_owned());
+        let api::Open { host, pid, user, program, mut labels, ttl_ms } = owner;
+        let (label, ttl_ms) = match ttl_ms {
+            Some(ttl_ms) => {
+                self.require(FeatureLevel::ATTENDED_HANDLES, "release 0.3.0 or older").await?;
+                (ATTENDED_LABEL, self.check_ttl(ttl_ms, TTL_MS_MIN)?)
+            }
+            None => (DETACHED_LABEL, self.server.ttl_ms_max),
+        };
+        let (session, ttl_ms) = (SessionId(id.max(1)), ttl_ms.min(WAITER_TTL_MS));
+        labels.remove(DETACHED_LABEL);
+        labels.insert(label.to_owned(), "true".to_owned());
+        if labels.len() > LABELS_MAX {
+            let limit = Refusal::LimitReached { limit: Limit::Labels, max: LABELS_MAX as u64 - 1 };
+            return Err(self.refused(&limit, None));
+        }
         let labels = labels.iter().map(|(key, value)| (&**key, &**value)).collect();
         let owner =
             OwnerRef { host: &host, pid, user: &user, program: &program, purpose: "", labels };
@@ -76,6 +103,17 @@ impl Call<'_> {
         }
     }
 
+    /// Checks a TTL against the server's maximum and `min`.
+    pub(super) fn check_ttl(&self, ttl_ms: u64, min: u32) -> Result<u32> {
+        let max = self.server.ttl_ms_max;
+        let (limit, bound) = match u32::try_from(ttl_ms) {
+            Ok(ttl_ms) if ttl_ms < min.min(max) => (Limit::TtlMin, min.min(max)),
+            Ok(ttl_ms) if ttl_ms <= max => return Ok(ttl_ms),
+            _ => (Limit::TtlMax, max),
+        };
+        Err(self.refused(&Refusal::LimitReached { limit, max: bound.into() }, None))
+    }
+
     pub(super) async fn status(&self, request: &api::Handle) -> Result<api::Status> {
         let session = self.current_session(&Handle::parse(&request.handle)?).await?;
         Ok(api::Status {
@@ -85,12 +123,21 @@ impl Call<'_> {
         })
     }
 
-    pub(super) async fn release(&self, request: &api::Handle) -> Result<api::Released> {
+    pub(super) async fn release(&self, request: &api::Release) -> Result<api::Released> {
         let handle = Handle::parse(&request.handle)?;
         if self.session(&handle).await?.is_none() {
             return Ok(api::Released { was_held: false });
         }
-        Ok(api::Released { was_held: self.close(&handle).await? })
+        let was_held = request.undo == Some(true) && self.undo(&handle).await?;
+        Ok(api::Released { was_held: self.close(&handle).await? || was_held })
+    }
+
+    /// Undoes the handle's attempt, if any, and gives up its lock in the same log entry, so that a
+    /// delayed call cannot start another. Returns whether the lock was held.
+    async fn undo(&self, handle: &Handle) -> Result<bool> {
+        self.require(FeatureLevel::ONCE_CAPACITY, "a release before 0.3.0").await?;
+        let undo = handle.request(UNDO, Request::UndoAndCancel { acquire: ACQUIRE });
+        Ok(matches!(self.connection.execute(&undo).await?, Reply::Released { .. }))
     }
 
     /// Releases a verified handle's lock and ends its session, usually in one commit. Returns
@@ -130,10 +177,11 @@ impl Call<'_> {
     fn verify(&self, state: &StateMachine, handle: &Handle) -> Result<Option<SessionView>> {
         let id = handle.session;
         let Some(has_secret) = state.authenticate(id, &handle.secret) else { return Ok(None) };
-        let mut labels = state.owner(id).into_iter().flat_map(|owner| &owner.labels);
+        let is_handle =
+            [DETACHED_LABEL, ATTENDED_LABEL].iter().any(|it| has_label(state, handle, it));
         let is_own =
             !self.caller.is_checked() || state.can_be_client(id, &self.caller.principal().ids());
-        if has_secret && is_own && labels.any(|(key, _)| key == DETACHED_LABEL) {
+        if has_secret && is_own && is_handle {
             return Ok(state.session(id));
         }
         let denial = "the handle is wrong, or was opened with other credentials";

@@ -5,6 +5,7 @@ use lockkeeper_core::{Command, HoldView, Reply, SessionView};
 use lockkeeper_types::once::millis;
 
 use super::handle::Handle;
+use super::queue::Grant;
 use super::{Call, Failure, Result};
 use crate::inspect::Error;
 
@@ -12,13 +13,17 @@ use crate::inspect::Error;
 const RENEWAL_ATTEMPTS: usize = 2;
 
 impl Call<'_> {
-    /// Raises the session's TTL, and confirms a renewal.
-    pub(super) async fn start_lease(&self, handle: &Handle, ttl_ms: u32) -> Result<api::Granted> {
-        let (Handle { session, secret, .. }, view) = (handle, self.local_session(handle)?);
+    /// Gives a granted lock its TTL and a confirmed validity.
+    pub(super) async fn start_lease(&self, handle: &Handle, grant: &Grant) -> Result<api::Granted> {
+        let view = self.local_session(handle)?;
         // A longer TTL would also postpone the end of a revoked hold.
-        hold_of(&view)?;
-        if view.ttl_ms < ttl_ms {
-            let (session, secret) = (*session, *secret);
+        let hold = hold_of(&view)?;
+        if let Some(valid_ms) = grant.valid_ms {
+            return Ok(granted(hold, valid_ms));
+        }
+        grant.require_live_caller()?;
+        if view.ttl_ms < grant.ttl_ms {
+            let (session, secret, ttl_ms) = (handle.session, handle.secret, grant.ttl_ms);
             let raise = Command::ResumeSession { session, secret, ttl_ms, connection: 0 };
             if let Reply::Refused(refusal) = self.connection.execute(&raise).await? {
                 return Err(self.refused(&refusal, None));
@@ -43,15 +48,9 @@ impl Call<'_> {
         for _ in 0..RENEWAL_ATTEMPTS {
             let session = self.local_session(handle)?;
             hold_of(&session)?;
-            let (elapsed_ms, ttl_ms) = (millis(self.arrived.elapsed()), u64::from(session.ttl_ms));
-            if self.node.renew_with_current_ttl(handle.session).await {
+            if let Some(valid_ms) = self.renew_session(handle, session.ttl_ms).await {
                 // The session outlives a hold that an operator has force-released.
-                let session = self.local_session(handle)?;
-                let hold = hold_of(&session)?;
-                // The native clients have the same margin for clock drift.
-                let valid_ms = elapsed_ms + ttl_ms - (ttl_ms / 50 + 10);
-                let (name, token) = (hold.lock.to_string(), hold.token.0);
-                return Ok(api::Granted { name, token, valid_ms });
+                return Ok(granted(hold_of(&self.local_session(handle)?)?, valid_ms));
             }
             self.node.read_index().await?;
         }
@@ -59,6 +58,19 @@ impl Call<'_> {
         let error = Error::unavailable("no quorum has confirmed the renewal");
         Err(error.advise("Repeat the request. The previous deadline still applies.").into())
     }
+
+    /// Renews a session whose TTL is `ttl_ms` in this server's state. If a quorum confirms that,
+    /// returns how long the session lives after the call's arrival, in milliseconds.
+    pub(super) async fn renew_session(&self, handle: &Handle, ttl_ms: u32) -> Option<u64> {
+        let (elapsed_ms, ttl_ms) = (millis(self.arrived.elapsed()), u64::from(ttl_ms));
+        // The native clients have the same margin for clock drift.
+        let valid_ms = elapsed_ms + ttl_ms - (ttl_ms / 50 + 10);
+        self.node.renew_with_current_ttl(handle.session).await.then_some(valid_ms)
+    }
+}
+
+fn granted(hold: &HoldView, valid_ms: u64) -> api::Granted {
+    api::Granted { name: hold.lock.to_string(), token: hold.token.0, valid_ms }
 }
 
 /// Returns the session's hold, unless it is lost or revoked.

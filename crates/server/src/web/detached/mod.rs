@@ -1,4 +1,4 @@
-//! Detached locks: native locks whose session has no connection (`docs/guides/ci.md`).
+//! Native locks whose session has no connection (`docs/reference/http-api.md`).
 //!
 //! A handle contains a session's ID and secret, so every server can act on it. The acquisition,
 //! the start of a job, its end and the release have fixed request numbers. The state machine
@@ -8,6 +8,8 @@
 //!
 //! - Only `open` creates a session, so a delayed call cannot acquire a released lock again.
 //! - A session keeps a short TTL until its lock is granted, so an abandoned waiter blocks briefly.
+//! - Only the arrival of a request shows that the caller of an attended handle is alive. A call
+//!   that has waited in the queue therefore changes nothing afterwards.
 //! - A validity period is reported only after a quorum has confirmed a renewal.
 
 use std::sync::Arc;
@@ -17,6 +19,7 @@ use hyper::StatusCode;
 use lockkeeper_core::{Command, FeatureLevel, Number, Refusal, Reply, StateMachine};
 use lockkeeper_node::{ClientConnection, Clock, NodeHandle, Random, Unavailable};
 use serde::Serialize;
+use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::{Instant, timeout};
 
 use self::failure::{Failure, Result};
@@ -26,20 +29,25 @@ use crate::config::ServerConfig;
 use crate::inspect::Error;
 use crate::net::client_memory::ClientMemory;
 
+mod batch;
 mod failure;
 mod handle;
 mod lease;
 mod once;
+mod outcome;
 mod queue;
+mod resolution;
 mod scheduled;
 
 const ACQUIRE: Number = Number(1);
 const BEGIN: Number = Number(2);
 const END: Number = Number(3);
 const RELEASE: Number = Number(4);
+const RESOLVE: Number = Number(5);
+const UNDO: Number = Number(6);
 
-/// The TTL of a session until its lock is granted, and the shortest TTL afterwards.
-const TTL_MS_MIN: u32 = 10_000;
+/// The TTL of a session until its lock is granted, unless `open` asks for less.
+const WAITER_TTL_MS: u32 = 10_000;
 
 /// The longest wait of one call. Many proxies and HTTP clients time out after 30 s.
 const WAIT_MAX: Duration = Duration::from_secs(25);
@@ -50,8 +58,8 @@ const CALL_MAX: Duration = Duration::from_secs(40);
 /// How long a call waits for the feature level, which a new cluster raises after its election.
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The maximum size of a body that has a job's input or result, in bytes.
-const JOB_BODY_BYTES_MAX: usize = 64 << 10;
+/// The maximum size of a batch, or of a body that has a job's input or result, in bytes.
+const LONG_BODY_BYTES_MAX: usize = 64 << 10;
 
 /// Serves the routes of detached locks.
 pub(crate) struct Detached {
@@ -71,6 +79,7 @@ pub(super) enum Route {
     Status,
     Begin,
     End,
+    Batch,
 }
 
 impl Route {
@@ -83,12 +92,16 @@ impl Route {
             "status" => Self::Status,
             "once/begin" => Self::Begin,
             "once/end" => Self::End,
+            "batch" => Self::Batch,
             _ => return None,
         })
     }
 
     pub(super) const fn body_bytes_max(self) -> usize {
-        if matches!(self, Self::Begin | Self::End) { JOB_BODY_BYTES_MAX } else { BODY_BYTES_MAX }
+        match self {
+            Self::Begin | Self::End | Self::Batch => LONG_BODY_BYTES_MAX,
+            _ => BODY_BYTES_MAX,
+        }
     }
 }
 
@@ -100,6 +113,7 @@ struct Call<'a> {
     connection: ClientConnection,
     arrived: Instant,
     body_bytes: usize,
+    is_batch: bool,
 }
 
 impl Detached {
@@ -126,7 +140,8 @@ impl Detached {
     ) -> Response {
         let (node, connection) = (&self.node, ClientConnection::new(self.node.clone()));
         let (arrived, body_bytes) = (Instant::now(), request.body.len());
-        let call = Call { server: self, node, caller, connection, arrived, body_bytes };
+        let is_batch = matches!(route, Route::Batch);
+        let call = Call { server: self, node, caller, connection, arrived, body_bytes, is_batch };
         let response = timeout(CALL_MAX, call.serve(route, request)).await;
         let response = response.unwrap_or_else(|_| Err(Unavailable::Unknown.into()));
         response.unwrap_or_else(|failure| failure.into_response(request))
@@ -144,22 +159,33 @@ impl Call<'_> {
         if request.body.len() > route.body_bytes_max() {
             return Err(too_large(route.body_bytes_max()).into());
         }
-        self.require_feature_level().await?;
+        // Below this level, a TTL could be lowered, and a renewal cannot be confirmed on demand.
+        let level = FeatureLevel::CONDITIONAL_RESUME.max(FeatureLevel::PROMPT_RENEWALS);
+        self.require(level, "a release before 0.2.0").await?;
+        let body = match route {
+            Route::Begin => json(&self.begin(&api::body(request)?).await?),
+            Route::End => json(&self.end(&api::body(request)?).await?),
+            Route::Batch => json(&self.batch(&api::body(request)?).await?),
+            _ => self.serve_lock(route, &request.body).await?,
+        };
+        Ok(document(StatusCode::OK, &body))
+    }
+
+    /// Serves one of the routes that a batch can contain.
+    async fn serve_lock(&self, route: Route, body: &[u8]) -> Result<Box<RawValue>> {
         Ok(match route {
-            Route::Open if request.body.is_empty() => ok(&self.open(Default::default()).await?),
-            Route::Open => ok(&self.open(api::body(request)?).await?),
-            Route::Acquire => ok(&self.acquire(&api::body(request)?).await?),
-            Route::Renew => ok(&self.renew(&api::body(request)?).await?),
-            Route::Release => ok(&self.release(&api::body(request)?).await?),
-            Route::Status => ok(&self.status(&api::body(request)?).await?),
-            Route::Begin => ok(&self.begin(&api::body(request)?).await?),
-            Route::End => ok(&self.end(&api::body(request)?).await?),
+            Route::Open if body.is_empty() => json(&self.open(Default::default()).await?),
+            Route::Open => json(&self.open(api::parse(body)?).await?),
+            Route::Acquire => json(&self.acquire(&api::parse(body)?).await?),
+            Route::Renew => json(&self.renew(&api::parse(body)?).await?),
+            Route::Release => json(&self.release(&api::parse(body)?).await?),
+            Route::Status => json(&self.status(&api::parse(body)?).await?),
+            Route::Begin | Route::End | Route::Batch => return Err(batch::other_route()),
         })
     }
 
-    /// Below this level, a TTL could be lowered, and a renewal cannot be confirmed on demand.
-    async fn require_feature_level(&self) -> Result<()> {
-        let level = FeatureLevel::CONDITIONAL_RESUME.max(FeatureLevel::PROMPT_RENEWALS);
+    /// Fails below a feature level. `older` names the releases that lack it.
+    async fn require(&self, level: FeatureLevel, older: &str) -> Result<()> {
         if self.state(StateMachine::feature_level) >= level {
             return Ok(());
         }
@@ -169,7 +195,7 @@ impl Call<'_> {
         if matches!(raised.await, Ok(Ok(_))) {
             return Ok(());
         }
-        let message = "detached locks require that no server runs a release before 0.2.0";
+        let message = format!("this request requires that no server runs {older}");
         Err(Error::new(StatusCode::NOT_IMPLEMENTED, "LK-UNSUPPORTED", message).into())
     }
 
@@ -208,12 +234,10 @@ impl Call<'_> {
     }
 }
 
-fn ok(body: &impl Serialize) -> Response {
-    document(StatusCode::OK, body)
+fn json(body: &impl Serialize) -> Box<RawValue> {
+    to_raw_value(body).expect("the API's types have only string keys")
 }
 
-fn document(status: StatusCode, body: &impl Serialize) -> Response {
-    let mut text = serde_json::to_vec(body).expect("the API's types have only string keys");
-    text.push(b'\n');
-    Response::new(status, "application/json", text)
+fn document(status: StatusCode, body: &RawValue) -> Response {
+    Response::new(status, "application/json", [body.get().as_bytes(), b"\n"].concat())
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::OptionFuture;
 use hyper::StatusCode;
 use lockkeeper_api::Holder;
 use lockkeeper_api::detached as api;
@@ -13,8 +14,8 @@ use lockkeeper_core::{
 use lockkeeper_types::views::HolderInfo;
 use tokio::time::{Instant, sleep_until};
 
-use super::handle::{Handle, lock_of};
-use super::{ACQUIRE, Call, Failure, Result, TTL_MS_MIN, WAIT_MAX};
+use super::handle::{Handle, is_attended, lock_of};
+use super::{ACQUIRE, Call, Failure, Result, WAIT_MAX, WAITER_TTL_MS};
 use crate::auth::Need;
 use crate::inspect::Error;
 use crate::lock_view::convert;
@@ -22,7 +23,7 @@ use crate::lock_view::convert;
 /// The memory that is counted for a waiting call, besides its connection and its body.
 const WAIT_BYTES: usize = 16 << 10;
 
-/// How often a waiting call renews its session.
+/// How often a waiting call renews a detached handle.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The lock that a call asks for.
@@ -35,29 +36,45 @@ pub(super) struct Wanted<'a> {
     pub(super) wait_ms: u64,
 }
 
+/// A lock that has been granted to a handle.
+pub(super) struct Grant {
+    pub(super) token: Token,
+    /// The TTL that the call asks for.
+    pub(super) ttl_ms: u32,
+    /// The validity, if a renewal with that TTL was confirmed when the call arrived.
+    pub(super) valid_ms: Option<u64>,
+    may_be_abandoned: bool,
+}
+
+impl Grant {
+    /// Fails if the caller may have died while the call was waiting.
+    pub(super) fn require_live_caller(&self) -> Result<()> {
+        if self.may_be_abandoned { Err(Failure::turn_has_come()) } else { Ok(()) }
+    }
+}
+
 impl Call<'_> {
     pub(super) async fn acquire(&self, request: &api::Acquire) -> Result<api::Granted> {
-        let api::Acquire { ref handle, ref name, ttl_ms, wait_ms, ref purpose, mode } = *request;
-        let mode = match mode {
-            api::Mode::Exclusive => Mode::Exclusive,
-            api::Mode::Shared => Mode::Shared,
-            api::Mode::Permits { take, of } => Mode::Permits { take, of },
+        let api::Acquire { ref handle, ref name, ttl_ms, wait_ms, ref purpose, .. } = *request;
+        let mode = match (request.mode, request.permits) {
+            (api::Mode::Exclusive, None) => Mode::Exclusive,
+            (api::Mode::Shared, None) => Mode::Shared,
+            (api::Mode::Exclusive, Some(api::Permits { take, of }))
+            | (api::Mode::Permits { take, of }, None) => Mode::Permits { take, of },
+            _ => return Err(Error::bad_request("omit the mode if permits is set").into()),
         };
         let (handle, wanted) =
             (Handle::parse(handle)?, Wanted { name, mode, purpose, ttl_ms, wait_ms });
-        let ttl_ms = self.admit(&wanted).await?;
-        self.wait_for_grant(&handle, &wanted).await?;
-        self.start_lease(&handle, ttl_ms).await
+        self.admit(&wanted).await?;
+        let session = self.session(&handle).await?.ok_or_else(Failure::lost)?;
+        let grant = self.wait_for_grant(&handle, session, &wanted).await?;
+        self.start_lease(&handle, &grant).await
     }
 
-    /// Validates and authorizes a request before it can use up its handle. Returns the TTL.
-    pub(super) async fn admit(&self, wanted: &Wanted<'_>) -> Result<u32> {
-        let max = self.server.ttl_ms_max;
-        let ttl_ms = u32::try_from(wanted.ttl_ms).unwrap_or(u32::MAX);
+    /// Validates and authorizes a request before it can use up its handle.
+    pub(super) async fn admit(&self, wanted: &Wanted<'_>) -> Result<()> {
         let beyond = |limit, max: u64| Err(Refusal::LimitReached { limit, max });
         let checked = match wanted.mode {
-            _ if ttl_ms > max => beyond(Limit::TtlMax, max.into()),
-            _ if ttl_ms < TTL_MS_MIN.min(max) => beyond(Limit::TtlMin, TTL_MS_MIN.min(max).into()),
             _ if wanted.purpose.len() > PURPOSE_BYTES_MAX => {
                 beyond(Limit::PurposeBytes, PURPOSE_BYTES_MAX as u64)
             }
@@ -68,45 +85,78 @@ impl Call<'_> {
             _ => check_lock_name(wanted.name),
         };
         checked.map_err(|refusal| self.refused(&refusal, None))?;
-        self.authorize(Need::On(Right::Write, wanted.name)).await.map(|()| ttl_ms)
+        self.authorize(Need::On(Right::Write, wanted.name)).await
     }
 
-    /// Returns the fencing token once the lock is granted. After a rejection, the handle has ended.
+    /// Returns when the lock is granted. After a rejection by the state machine, the handle has
+    /// ended.
     pub(super) async fn wait_for_grant(
         &self,
         handle: &Handle,
+        session: SessionView,
         wanted: &Wanted<'_>,
-    ) -> Result<Token> {
-        let mut session = self.session(handle).await?.ok_or_else(Failure::lost)?;
+    ) -> Result<Grant> {
+        let ttl_ms = self.check_ttl(wanted.ttl_ms, session.ttl_ms.min(WAITER_TTL_MS))?;
+        let is_attended = self.state(|state| is_attended(state, handle));
         self.node.heard(handle.session);
-        let memory = self.server.memory.reserve_wait(WAIT_BYTES + 8 * self.body_bytes);
-        if lock_of(&session).is_none() {
-            if memory.is_none() && wanted.wait_ms > 0 && self.holder(wanted.name).is_some() {
+        // Confirming the renewal now saves a quorum round after the grant.
+        let has_ttl = is_attended && session.ttl_ms >= ttl_ms;
+        let renewal = has_ttl.then(|| self.renew_session(handle, session.ttl_ms));
+        let renewal = async { Ok(OptionFuture::from(renewal).await.flatten()) };
+        let granted = self.wait_in_queue(handle, session, wanted, is_attended);
+        let ((token, has_waited), valid_ms) = tokio::try_join!(biased; granted, renewal)?;
+        Ok(Grant { token, ttl_ms, valid_ms, may_be_abandoned: is_attended && has_waited })
+    }
+
+    /// Returns the fencing token, and whether the call had to wait for it.
+    async fn wait_in_queue(
+        &self,
+        handle: &Handle,
+        mut session: SessionView,
+        wanted: &Wanted<'_>,
+        is_attended: bool,
+    ) -> Result<(Token, bool)> {
+        let wait = Duration::from_millis(wanted.wait_ms).min(match is_attended {
+            _ if self.is_batch => Duration::ZERO,
+            // The caller needs time to notice a silent server, and to reach another.
+            true => Duration::from_millis((session.ttl_ms / 5).into()),
+            false => WAIT_MAX,
+        });
+        let reserve = || self.server.memory.reserve_wait(WAIT_BYTES + 8 * self.body_bytes);
+        let memory = (!wait.is_zero()).then(reserve);
+        let lacks_memory = matches!(memory, Some(None));
+        let (until, is_new) = (self.arrived + wait, lock_of(&session).is_none());
+        if is_new {
+            if lacks_memory && self.holder(wanted.name).is_some() {
                 return Err(out_of_memory());
             }
             self.enqueue(handle, wanted).await?;
             session = self.local_session(handle)?;
         }
         if let Ok(token) = progress(&session, wanted)? {
-            return Ok(token);
+            return Ok((token, false));
         }
         let mut events = self.connection.session_events();
-        let attached = self.connection.attach(handle.session, &handle.secret).await?;
-        attached.map_err(|refusal| self.refused(&refusal, None))?;
-        let until = self.arrived + Duration::from_millis(wanted.wait_ms).min(WAIT_MAX);
+        // Attaching also brings the state up to date, as the commit of a new request has done.
+        if !is_new || Instant::now() < until {
+            let attached = self.connection.attach(handle.session, &handle.secret).await?;
+            attached.map_err(|refusal| self.refused(&refusal, None))?;
+        }
         let mut is_over = false;
         loop {
             // The withdrawal of a rule removes the waiter.
             self.authorize(Need::On(Right::Write, wanted.name)).await?;
             let position = match progress(&self.local_session(handle)?, wanted)? {
-                Ok(token) => return Ok(token),
+                Ok(token) => return Ok((token, true)),
                 Err(position) => position,
             };
-            self.node.heard(handle.session);
+            if !is_attended {
+                self.node.heard(handle.session);
+            }
             if is_over || Instant::now() >= until {
                 return Err(Failure::busy(wanted.name, Some(position), self.holder(wanted.name)));
             }
-            if memory.is_none() {
+            if lacks_memory {
                 return Err(out_of_memory());
             }
             tokio::select! {

@@ -19,25 +19,25 @@ pub(super) struct Prepared {
 }
 
 impl Call<'_> {
-    /// Validates the schedule of a call whose handle was opened at `opened`.
-    pub(super) async fn schedule(&self, job: &BeginJob, opened: Stamp) -> Result<Option<Schedule>> {
+    /// Validates the schedule of a call that was made at `called`.
+    pub(super) async fn schedule(&self, job: &BeginJob, called: Stamp) -> Result<Option<Schedule>> {
         let Some((expression, zone)) = job.schedule.clone().zip(job.tz.clone()) else {
             return Ok(None);
         };
         let parsed = self.node.run_blocking(move || {
             let schedule = Schedule::in_zone(&expression, &zone)?;
-            schedule::Call::new(&schedule, opened.0).map(|_| Some(schedule))
+            schedule::Call::new(&schedule, called.0).map(|_| Some(schedule))
         });
         Ok(parsed.await?.map_err(|error| Error::bad_request(error.to_string()))?)
     }
 
-    /// Compares a call with the key's record. The call must hold the key's lock, because an earlier
-    /// waiter can change the stored schedule and its start delay.
+    /// Compares a call with the key's record. To start a run, the call must hold the key's lock,
+    /// because an earlier waiter can change the stored schedule and its start delay.
     pub(super) async fn prepare(
         &self,
         job: &BeginJob,
         schedule: Option<Schedule>,
-        opened: Stamp,
+        called: Stamp,
     ) -> Result<Prepared> {
         let Some(schedule) = schedule else { return Ok(Prepared::default()) };
         let (record, level) = self.state(|state| (state.once(&job.name), state.feature_level()));
@@ -45,7 +45,7 @@ impl Call<'_> {
             record.and_then(|it| Some((it.calendar?, it.start_delay_ms))).unzip();
         let delay = Duration::from_millis(job.start_delay_ms.or(stored_ms).unwrap_or(0));
         let prepared = self.node.run_blocking(move || {
-            schedule::Call::new(&schedule.with_start_delay(delay), opened.0).map(|call| Prepared {
+            schedule::Call::new(&schedule.with_start_delay(delay), called.0).map(|call| Prepared {
                 kind: Some(run_kind(&call, stored.as_ref(), level)),
                 run_warning: call.run_warning().map(|it| call.describe(it)),
                 replay_warning: call.replay_warning().map(|it| call.describe(it)),
