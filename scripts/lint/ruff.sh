@@ -15,7 +15,7 @@ lint --config compat/monitoring/ruff.toml compat/monitoring bench/viewers.py
 
 settings=(--config clients/python/pyproject.toml)
 lint "${settings[@]}" --target-version py310 clients/conformance bench/clients
-for directory in bench/compare compat/spring packaging/{helm/tests,image,licences,tests}; do
+for directory in bench/compare compat/{http,spring} packaging/{helm/tests,image,licences,tests}; do
   lint "${settings[@]}" --target-version py311 --config "src = ['$PWD/$directory']" "$directory"
 done
 exit "$status"

@@ -1,5 +1,7 @@
 //! Generates `docs/reference/openapi.json`. Run the test with `UPDATE=1` to rewrite the file.
 
+mod portable;
+
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
@@ -53,12 +55,13 @@ fn operation<T: JsonSchema>(
     };
     let mut parts = vec![types.subschema_for::<T>(), types.subschema_for::<Source>()];
     parts.extend(all.contains(&AFTER).then(|| types.subschema_for::<Page>()));
+    let result = json!({ "allOf": parts, "additionalProperties": true });
     let error = "The request failed, with status 400, 401, 403, 404, 405, 409, 413 or 503.";
     json!({
         "summary": summary,
         "parameters": all.iter().map(parameter).collect::<Vec<_>>(),
         "responses": {
-            "200": { "description": "The result.", "content": content(&json!({ "allOf": parts })) },
+            "200": { "description": "The result.", "content": content(&result) },
             "default": {
                 "description": error, "content": content(types.subschema_for::<Error>().as_value()),
             },
@@ -148,12 +151,27 @@ fn paths(types: &mut SchemaGenerator) -> Value {
     })
 }
 
+/// Names the methods of generated clients after their routes, such as `once_begin` and `get_locks`.
+fn name_operations(paths: &mut Value) {
+    for (path, item) in paths.as_object_mut().unwrap() {
+        for (method, operation) in item.as_object_mut().unwrap() {
+            let prefix = if method == "get" { "get_" } else { "" };
+            let route = path[1..].replace(['/', '-'], "_");
+            operation["operationId"] = json!(format!("{prefix}{route}"));
+        }
+    }
+}
+
 #[test]
 fn openapi_description_matches_the_types() {
     let settings = SchemaSettings::draft2020_12();
     let settings = settings.with(|it| it.definitions_path = "/components/schemas".into());
     let mut types = settings.into_generator();
-    let paths = paths(&mut types);
+    let mut paths = paths(&mut types);
+    name_operations(&mut paths);
+    for schema in types.definitions_mut().values_mut() {
+        portable::rewrite(schema.try_into().unwrap());
+    }
     let description = json!({
         "openapi": "3.1.0",
         "info": { "title": "Lockkeeper", "version": "1" },
