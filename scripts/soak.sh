@@ -20,7 +20,7 @@ cd "$(dirname "$0")/.."
 : "${SOAK_CHAOS_SECONDS:=90}"
 : "${SOAK_PAYMENTS:=300}"
 : "${SOAK_CLIENT_CHAOS_SECONDS:=60}"
-: "${SOAK_CLIENT_PAYMENTS:=280}"
+: "${SOAK_CLIENT_PAYMENTS:=420}"
 : "${SOAK_DIFF_ETCD_SEEDS:=20}"
 : "${SOAK_DIFF_CONSUL_SEEDS:=10}"
 : "${SOAK_DIFF_ZOOKEEPER_CASES:=200}"
@@ -62,7 +62,7 @@ build() {
     "${cargo_test[@]}" --test it --test nemesis --no-run || return
   fi
   if is_selected client; then
-    clients/python/build.sh && clients/java/build.sh || return
+    clients/conformance/env.sh true || return
   fi
   if is_selected stress; then
     cargo build --locked --release --package lockkeeper-cli || return

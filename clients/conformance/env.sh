@@ -13,6 +13,10 @@ agent=$root/clients/conformance/Agent.java
 
 "$root/clients/python/build.sh"
 "$root/clients/java/build.sh"
+"$root/clients/go/build.sh"
+"$root/clients/typescript/build.sh"
+export CONFORMANCE_GO=$target/conformance/go-agent
+export CONFORMANCE_TYPESCRIPT=$target/conformance/typescript-agent
 export CONFORMANCE_PYTHON=$target/python/venv/bin/python
 export CONFORMANCE_CLASSPATH="$target/conformance:$target/java/*:$target/java/lib/*"
 when_changed "$target/conformance/.built" "$agent" "$target"/java/*.jar -- \

@@ -8,7 +8,7 @@
 //! NEMESIS_SEED=… cargo test … -- nemesis                 # repeat a fault schedule
 //! NEMESIS_FAULTS=leader-mtu cargo test … -- lasting_faults  # progress during one fault
 //! PAYMENTS=1000 cargo test … -- payments_are_made_once   # full size (make payments)
-//! make conformance                                       # the Rust, Python and Java clients
+//! make conformance                                       # all client libraries
 //! cargo test … -- --judge DIRECTORY/history              # check a saved history
 //! ```
 //!

@@ -65,6 +65,8 @@ pub(crate) enum Link {
     Cut,
     /// Delivers requests but drops responses.
     NoReplies,
+    /// Like [`Self::NoReplies`], but an HTTP client can still open a handle, and then use it.
+    OnlyHandles,
     /// Holds back requests, like a firewall in front of the listening port.
     Filtered,
 }
@@ -248,10 +250,16 @@ impl Conditions {
     fn now(&mut self) -> Flow {
         let flow = *self.flow.borrow_and_update();
         match *self.link.borrow_and_update() {
-            Link::NoReplies if self.is_response => Flow::Swallow,
+            Link::NoReplies | Link::OnlyHandles if self.is_response => Flow::Swallow,
             Link::Filtered if !self.is_response => Flow::Hold,
             _ => flow,
         }
+    }
+
+    fn exempts(&self, chunk: &[u8]) -> bool {
+        *self.link.borrow() == Link::OnlyHandles
+            && self.is_response
+            && String::from_utf8_lossy(chunk).contains(lockkeeper_api::detached::HANDLE_PREFIX)
     }
 
     fn holds_back(&mut self, chunk: &[u8]) -> bool {
@@ -349,6 +357,9 @@ async fn write(
             conditions.changed().await;
         }
         match conditions.now() {
+            Flow::Swallow if !has_gap && conditions.exempts(&chunk) => {
+                writer.write_all(&chunk).await?
+            }
             Flow::Swallow => {
                 has_gap = true;
                 continue;

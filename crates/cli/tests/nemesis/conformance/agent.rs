@@ -31,12 +31,26 @@ pub(super) enum Language {
     Python,
     PythonAsyncio,
     Java,
+    Go,
+    TypeScript,
 }
 
-pub(super) const LANGUAGES: [Language; 4] =
-    [Language::Rust, Language::Python, Language::PythonAsyncio, Language::Java];
+pub(super) const LANGUAGES: [Language; 6] = [
+    Language::Rust,
+    Language::Python,
+    Language::PythonAsyncio,
+    Language::Java,
+    Language::Go,
+    Language::TypeScript,
+];
 
 impl Language {
+    /// Returns whether the client uses the HTTP API. It then has one session for each lock, no
+    /// re-entry and no suspended state.
+    pub(super) const fn uses_http(self) -> bool {
+        matches!(self, Self::Go | Self::TypeScript)
+    }
+
     fn command(self) -> Command {
         let variable = |name| {
             std::env::var(name)
@@ -47,6 +61,8 @@ impl Language {
             Self::Rust => Command::new(std::env::current_exe().expect("no executable path")),
             Self::Python | Self::PythonAsyncio => Command::new(variable("CONFORMANCE_PYTHON")),
             Self::Java => Command::new("java"),
+            Self::Go => Command::new(variable("CONFORMANCE_GO")),
+            Self::TypeScript => Command::new(variable("CONFORMANCE_TYPESCRIPT")),
         };
         match self {
             Self::Rust => command.arg("--agent"),
@@ -55,6 +71,7 @@ impl Language {
             Self::Java => command
                 .args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData", "-cp"])
                 .args([&variable("CONFORMANCE_CLASSPATH"), "conformance.Agent"]),
+            Self::Go | Self::TypeScript => &mut command,
         };
         command
     }

@@ -17,17 +17,19 @@ pub(crate) async fn modes_and_errors() {
         let client = subject.connect(LONG_TTL).await;
         let request = |options| subject.request(&client, options);
 
-        let (outer, token) = subject.acquire(&client, json!({})).await;
+        let (mut hold, token) = subject.acquire(&client, json!({})).await;
         request(json!({ "wait": false })).expect_error("LK-BUSY").await;
         request(json!({ "timeout_ms": 1_500 })).expect_error("LK-TIMEOUT").await;
         request(json!({ "mode": "1/3" })).expect_error("LK-MODE-CONFLICT").await;
         request(json!({ "lock": "a//b" })).expect_error("LK-BAD-REQUEST").await;
-        let mut inner = outer.then("reenter", json!({}));
-        assert_eq!(inner.expect("held").await.token, token);
-        outer.release().expect("ok").await;
+        if !subject.agent.language.uses_http() {
+            let mut inner = hold.then("reenter", json!({}));
+            assert_eq!(inner.expect("held").await.token, token);
+            std::mem::replace(&mut hold, inner).release().expect("ok").await;
+        }
         subject.until_lock_has(1, 0).await;
-        assert!(inner.deadline().await.is_some(), "{inner:?} was released with the outer hold");
-        inner.release().expect("ok").await;
+        assert!(hold.deadline().await.is_some(), "{hold:?} was released with the outer hold");
+        hold.release().expect("ok").await;
 
         for (first, second, third) in [("s", "s", "x"), ("2/3", "1/3", "3/3")] {
             let (first, _) = subject.acquire(&client, json!({ "mode": first })).await;

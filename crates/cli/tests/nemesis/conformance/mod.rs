@@ -1,4 +1,4 @@
-//! The conformance suite, which runs the same tests on the Rust, Python and Java clients.
+//! The conformance suite, which runs the same tests on all client libraries.
 //!
 //! Each client runs in an *agent*: a process that executes commands from its standard input. The
 //! commands are specified in `clients/conformance/README.md`. Run the suite with `make

@@ -7,7 +7,7 @@ use jiff::{SignedDuration, Timestamp};
 use lockkeeper_test_support::cluster::Cluster;
 use serde_json::{Value, json};
 
-use super::agent::Call;
+use super::agent::{Call, Language};
 use super::{LONG_TTL, Subject, finish, start};
 use crate::servers::{LOCKKEEPER, run};
 
@@ -16,6 +16,20 @@ fn vectors() -> Vec<Value> {
     let lines = include_str!("../../../../types/testdata/once-inputs.jsonl").lines();
     let parse = |text: &str| serde_json::from_str::<Value>(text).expect("invalid vector");
     lines.map(|line| parse(parse(line)["json"].as_str().expect("invalid vector"))).collect()
+}
+
+/// Returns whether a client's language has a value. JavaScript has no large integers, and writes a
+/// float without a fraction as an integer.
+fn can_express(subject: &Subject, value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.iter().all(|item| can_express(subject, item)),
+        Value::Object(fields) => fields.values().all(|field| can_express(subject, field)),
+        Value::Number(number) if subject.agent.language == Language::TypeScript => {
+            let size = number.as_f64().expect("a finite number").abs();
+            if number.is_f64() { size.fract() > 0.0 || size >= 1e21 } else { size < 9e15 }
+        }
+        _ => true,
+    }
 }
 
 async fn connect_all(subjects: &[Subject]) -> Vec<Call> {
@@ -47,10 +61,13 @@ pub(crate) async fn inputs_and_results_match_across_languages() {
     let subjects = start("encoding").await;
     let (clients, vectors) = (connect_all(&subjects).await, vectors());
     for (subject, writer) in subjects.iter().zip(&clients) {
-        join_all(vectors.iter().enumerate().map(async |(index, value)| {
+        let own = vectors.iter().filter(|value| can_express(subject, value));
+        join_all(own.enumerate().map(async |(index, value)| {
             let key = format!("{}/{index}", subject.lock);
             store(writer, json!({ "key": key, "input": value }), value).await;
-            for reader in &clients {
+            for (_, reader) in
+                subjects.iter().zip(&clients).filter(|(it, _)| can_express(it, value))
+            {
                 check_record(reader, &key, value).await;
             }
         }))
@@ -81,7 +98,9 @@ async fn replay_release(subjects: &[Subject], release: &str) {
     join_all(subjects.iter().map(async |subject| {
         let mut client = subject.agent.connect_to(&url, LONG_TTL);
         client.expect("ok").await;
-        for (index, value) in vectors().iter().enumerate() {
+        for (index, value) in
+            vectors().iter().enumerate().filter(|(_, it)| can_express(subject, it))
+        {
             check_record(&client, &format!("vector/{index}"), value).await;
         }
         let order =

@@ -52,7 +52,7 @@ pub(crate) async fn requests_with_lost_replies_execute_once() {
         let client = subject.connect(LONG_TTL).await;
         subject.acquire(&client, json!({})).await.0.release().expect("ok").await;
 
-        set(Link::NoReplies);
+        set(Link::OnlyHandles);
         let mut hold = subject.request(&client, json!({ "wait": false }));
         let granted = subject.until_lock_has(1, 0).await.expect("the lock is held").holds[0].token;
         set(Link::Open);
@@ -119,7 +119,11 @@ pub(crate) async fn black_holed_client_loses_its_lock_first() {
         let (last_claim, (guard, granted_at)) = tokio::join!(last_claim, granted);
         assert!(last_claim < granted_at, "{hold:?} claimed the lock after the next grant");
         hold.expect("lost").await;
-        assert!(hold.skipped.contains(&"suspended".to_owned()), "{hold:?} was never suspended");
+        let was_suspended = hold.skipped.contains(&"suspended".to_owned());
+        assert!(
+            was_suspended || subject.agent.language.uses_http(),
+            "{hold:?} was never suspended"
+        );
         work.expect("stopped").await;
         work.expect_error("LK-LOST").await;
 
@@ -163,6 +167,9 @@ pub(crate) async fn client_paused_past_its_lease_knows_that_it_lost() {
         subject.agent.signal(Signal::STOP);
         set_flows(&subject.harness, subject.agent.endpoint, Flow::Hold);
         let guard = subject.rival_acquires().await;
+        // The job of an HTTP client has its own session, which can expire later.
+        let job = subject.rival.lock(format!("{}/job", subject.lock)).wait_at_most(TIMEOUT);
+        drop(job.acquire().await.expect("the job's lock should expire"));
         let mut check = hold.then("check", json!({}));
         once.then("answer", json!({ "value": "late" }));
         subject.agent.signal(Signal::CONT);
@@ -191,7 +198,10 @@ pub(crate) async fn job_that_is_cancelled_during_an_outage_can_be_retried() {
     .await;
     let jobs = join_all(subjects.iter().zip(&clients).map(async |(subject, (_, client))| {
         for id in INITIAL_SERVERS {
-            harness.net.set_flow(id, subject.agent.endpoint, Flow::Hold);
+            match subject.agent.language.uses_http() {
+                true => harness.net.set_link(subject.agent.endpoint, id, Link::OnlyHandles),
+                false => harness.net.set_flow(id, subject.agent.endpoint, Flow::Hold),
+            }
         }
         let job = client.then("once", json!({ "key": subject.lock }));
         subject.until_lock_has(1, 0).await;
@@ -215,6 +225,7 @@ pub(crate) async fn job_that_is_cancelled_during_an_outage_can_be_retried() {
 
     join_all(subjects.iter().map(async |subject| {
         set_flows(harness, subject.agent.endpoint, Flow::Pass);
+        set_links(harness, subject.agent.endpoint, Link::Open);
         subject.until_lock_has(0, 0).await;
         let mut retry = subject.connect(TTL).await.then("once", json!({ "key": subject.lock }));
         retry.expect("work").await;

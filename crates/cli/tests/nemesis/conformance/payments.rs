@@ -41,7 +41,7 @@ enum Fault {
     Revocation,
 }
 
-/// The numbers of faults and languages are coprime, so 28 batches cover every combination.
+/// The numbers of faults and languages are coprime, so 42 batches cover every combination.
 const FAULTS: [Fault; 7] = [
     Fault::LeaderKilled,
     Fault::LostReplies,
@@ -70,7 +70,7 @@ struct Provider {
 
 pub(crate) async fn payments() {
     let mut rng = TestRng::new(runs::seed());
-    let orders = runs::env_number("PAYMENTS").unwrap_or(28 * BATCH);
+    let orders = runs::env_number("PAYMENTS").unwrap_or(42 * BATCH);
     let mut subjects = start("conformance-payments").await;
     let postgres = Postgres::start();
     let database = payment_table::create(&postgres).await;
@@ -180,7 +180,7 @@ impl Provider {
 
     /// Repeats a delivery until the worker returns a receipt, as a message queue would.
     async fn deliver(&self, worker: &Worker, order: u64) -> Value {
-        let input = json!({ "order": order, "amount": order as f64 / 100.0, "payee": "Müller" });
+        let input = json!({ "order": order, "amount": order as f64 + 0.35, "payee": "Müller" });
         let job = json!({ "key": payment_table::key(order), "input": input, "resolve": true });
         loop {
             let mut worker = worker.lock().await;

@@ -33,12 +33,14 @@ struct Workload {
     next_id: AtomicU32,
 }
 
-/// A session, which is known to be live while its keeper lock is held.
+/// A session, which is known to be live while its keeper lock is held. An HTTP client instead has a
+/// session for each request, and may replace it unnoticed while the request is queued.
 struct Session<'a> {
     workload: &'a Workload,
     client: Call,
     id: ClientId,
-    session: u64,
+    /// The ID, unless the client uses HTTP.
+    session: Option<SessionId>,
     is_over: Cell<bool>,
     acquisitions: Cell<u32>,
 }
@@ -103,10 +105,10 @@ impl Workload {
         let mut keeper = client.then("acquire", keeper);
         let held = keeper.next().await?;
         let (is_over, acquisitions) = (Cell::new(false), Cell::new(0));
-        let session =
-            Session { workload: self, client, id, session: held.session, is_over, acquisitions };
+        let session = (!agent.language.uses_http()).then_some(SessionId(held.session));
+        let session = Session { workload: self, client, id, session, is_over, acquisitions };
         if held.event == "held" {
-            let opened = Observation::Opened { client: id, session: Some(SessionId(held.session)) };
+            let opened = Observation::Opened { client: id, session: session.session };
             self.record(requested_at, opened);
             let tasks = join_all([(); CONCURRENCY].map(|()| session.work(rng.fork())));
             // Close some sessions early on purpose.
@@ -158,24 +160,26 @@ impl Session<'_> {
                 wait,
             };
             let (mut attempt, requested_at) = (self.next_attempt(), clock::now());
-            self.workload.record(requested_at, requested(attempt, self.id));
+            let open = |session| {
+                let client = ClientId(self.workload.next_id());
+                self.workload.record(requested_at, Observation::Opened { client, session });
+                client
+            };
+            let mut client = if self.session.is_some() { self.id } else { open(None) };
+            self.workload.record(requested_at, requested(attempt, client));
             let mut call = self.client.then("acquire", command);
             if let Some(held) = self.await_grant(attempt, &mut call, &mut rng).await {
                 // The client opens a new session if the old one is lost during the request.
-                let client =
-                    (held.session != self.session).then(|| ClientId(self.workload.next_id()));
-                if let Some(client) = client {
+                if self.session.is_some_and(|session| session.0 != held.session) {
                     let why = GiveUp::SessionEnded;
                     self.workload.record(held.at, Observation::GaveUp { attempt, why });
-                    let session = Some(SessionId(held.session));
-                    self.workload.record(requested_at, Observation::Opened { client, session });
-                    attempt = self.next_attempt();
+                    (client, attempt) = (open(Some(SessionId(held.session))), self.next_attempt());
                     self.workload.record(requested_at, requested(attempt, client));
                 }
                 self.hold(attempt, &call, &held, &mut rng).await;
-                if let Some(client) = client {
-                    self.workload.record(clock::now(), Observation::Ended { client });
-                }
+            }
+            if client != self.id {
+                self.workload.record(clock::now(), Observation::Ended { client });
             }
             sleep(rng.millis(0, 60)).await;
         }
@@ -206,7 +210,7 @@ impl Session<'_> {
             let Some(event) = event else { break GiveUp::Unknown };
             match (event.event.as_str(), event.code.as_str()) {
                 ("held", _) => return Some(event),
-                ("queued", _) if is_queued => {}
+                ("queued", _) if is_queued || self.session.is_none() => {}
                 ("queued", _) => {
                     self.workload.record(event.at, Observation::Queued { attempt });
                     is_queued = true;
