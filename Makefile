@@ -136,7 +136,7 @@ computations: simulations
 client-suites:
 	@$(STAGES) --jobs 3 $(CLIENT_SUITES) script-tests
 
-clients: ## Tests the Python and Java clients, their guides and their examples
+clients: ## Tests the clients in other languages, their guides and their examples
 	@$(STAGES) build python-build java-build
 	@$(STAGES) --jobs 3 $(filter-out zookeeper-short etcd-examples console kubernetes-schedules,$(CLIENT_SUITES))
 	@clients/conformance/run.sh locks outages once
@@ -144,7 +144,7 @@ clients: ## Tests the Python and Java clients, their guides and their examples
 # --- Long-running tests ---------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl consul
-LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install python-matrix stress endurance engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka overload load dist-test
+LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install python-matrix http-clients http-suites stress endurance engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka overload load dist-test
 .PHONY: all all-status packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%)
 
 ## Runs every suite that has not passed on this commit yet, continuing after failures. Requires root
@@ -207,10 +207,10 @@ crash-loop: packages
 payments:
 	PAYMENTS=1000 $(NEMESIS) payments_are_made_once --exact
 
-## Runs the whole conformance suite on the Rust, Python and Java clients, including random faults and
-## 1,000 payments. Run after changing a client.
+## Runs the whole conformance suite on all clients, including random faults and 1,000 payments.
+## Run after changing a client.
 ## Usage: make conformance [NEMESIS_SEED=…] [NEMESIS_SECONDS=300]
-conformance: tools packages ## Compares the three clients under faults
+conformance: tools packages ## Compares the clients under faults
 	PAYMENTS=1000 clients/conformance/run.sh
 
 # The following targets test LOCKKEEPER_BIN if it is set, and otherwise build one with PROFILE.
@@ -321,6 +321,19 @@ crowds: nextest
 ## after changing its asyncio blocks or its transaction modules.
 python-matrix: tools build
 	clients/python/matrix.sh $(CLIENT_SERVER)
+
+## Runs all tests of the Go and TypeScript clients, of which CI runs the quick ones. Run after
+## changing these clients or the HTTP API.
+http-clients: server-bin
+	clients/go/check.sh $(SERVER_BIN) --full
+	clients/typescript/check.sh $(SERVER_BIN) --full
+
+## Tests generated clients, the documented proxy settings and the CI recipes. Requires root. Run
+## after changing the HTTP API or its guides.
+http-suites: server-bin
+	compat/http/generators.sh $(SERVER_BIN)
+	compat/http/proxies.sh $(SERVER_BIN)
+	compat/http/recipes.sh $(SERVER_BIN)
 
 ## Tests the actix example, which is a separate workspace. Run after changing the client library.
 actix:

@@ -29,7 +29,7 @@ LINTED_SCRIPTS = $(shell find scripts packaging -name '*.sh' -o -name '*preinst'
 	compat/engines/clients.sh compat/etcd/*.sh compat/etcd/*/run.sh compat/kubernetes/*.sh \
 	compat/monitoring/*.sh compat/released/add-*.sh compat/released/build.sh \
 	compat/released/clients.sh compat/zookeeper/build.sh \
-	examples/actix/run.sh examples/spring-batch/*.sh compat/spring/run.sh
+	examples/actix/run.sh examples/spring-batch/*.sh compat/spring/run.sh compat/http/*.sh
 script-lints:
 	@.ci/shellcheck $(TOOLS)
 	@shellcheck --external-sources $(LINTED_SCRIPTS)
@@ -50,7 +50,7 @@ helm-lint:
 	@bash -euc '. packaging/helm/tools.sh; lint_chart'
 
 gofmt:
-	@changes=$$(gofmt -d bench compat examples) && [ -z "$$changes" ] || { echo "$$changes"; exit 1; }
+	@changes=$$(gofmt -d bench clients compat examples) && [ -z "$$changes" ] || { echo "$$changes"; exit 1; }
 
 python-clippy:
 	@cargo clippy --quiet --locked --manifest-path clients/python/Cargo.toml --target-dir $(TARGET_DIR) -- -D warnings

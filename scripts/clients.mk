@@ -5,7 +5,7 @@
 
 # Longest first.
 CLIENT_SUITES := zookeeper-short java-client python-client spring-example python-versions console \
-	etcd-examples java-quick-start released-clients kubernetes-schedules
+	go-client typescript-client etcd-examples java-quick-start released-clients kubernetes-schedules
 CLIENT_BUILDS := python-build java-build etcd-examples-build zookeeper-build
 .PHONY: client-builds $(CLIENT_BUILDS) $(CLIENT_SUITES)
 
@@ -44,6 +44,9 @@ java-client:
 
 python-client:
 	@clients/python/check.sh $(CLIENT_SERVER)
+
+go-client typescript-client: %-client:
+	@clients/$*/check.sh $(CLIENT_SERVER)
 
 spring-example:
 	@compat/spring/run.sh $(CLIENT_SERVER) --short

@@ -77,38 +77,34 @@ fn run_with_server(home: &Home, script: &str) -> String {
 fn ci_guide_recipes_release_their_lock() {
     let yaml = blocks("docs/guides/ci.md", "yaml");
     let commands = |recipe: &String| {
-        let lines = recipe.lines().filter_map(|line| line.split_once("lockkeeper "));
-        lines.map(|(_, rest)| format!("lockkeeper {rest} || exit\n")).collect::<String>()
+        let steps = recipe.lines().filter_map(|line| line.trim().strip_prefix("- "));
+        let steps = steps.filter(|step| !step.starts_with("uses:"));
+        steps
+            .map(|it| format!("({}) || exit\n", it.trim_start_matches("run: ")))
+            .collect::<String>()
     };
     let recipes =
         yaml.iter().map(commands).chain(blocks("docs/guides/ci.md", "sh").into_iter().take(1));
-    for (recipe, status) in recipes.collect::<Vec<_>>().iter().zip([0, 0, 3]) {
+    // `make http-suites` also runs them with failures, cancellations and timeouts.
+    for recipe in recipes {
         let home = Home::new();
-        fs::write(home.path("recipe"), recipe).unwrap();
-        let script = format!(
-            "printf '#!/bin/sh\nlockkeeper try deploy/prod -- true || exit 3' > migrate.sh
-            chmod +x migrate.sh; export LOCKKEEPER_HANDLE_FILE=h
-            sh recipe || test $? = {status}
+        fs::write(home.path("recipe"), &recipe).unwrap();
+        let script = "printf '#!/bin/sh\n! lockkeeper try deploy/prod -- true' > migrate.sh
+            chmod +x migrate.sh; cp migrate.sh deploy.sh
+            LOCKKEEPER_HANDLE_FILE=h CI_JOB_STATUS=success sh recipe
             lockkeeper history deploy/prod | grep released > /dev/null
-            lockkeeper try deploy/prod -- echo free"
-        );
-        assert!(run_with_server(&home, &script).ends_with("free\n"), "{recipe}");
+            lockkeeper try deploy/prod -- echo free";
+        assert!(run_with_server(&home, script).ends_with("free\n"), "{recipe}");
     }
 }
 
 #[test]
-fn ci_guide_http_examples_run() {
-    let (home, page) = (Home::new(), "docs/guides/ci.md");
-    fs::write(home.path("example.sh"), &blocks(page, "sh")[1]).unwrap();
-    fs::write(home.path("example.mjs"), blocks(page, "js").concat()).unwrap();
-    fs::write(home.path("example.go"), blocks(page, "go").concat()).unwrap();
-    let mut build = std::process::Command::new("go");
-    Finished::run(build.args(["build", "example.go"]).current_dir(home.path(""))).assert(0, &[]);
+fn http_guide_example_runs() {
+    let home = Home::new();
+    fs::write(home.path("example.sh"), &blocks("docs/guides/http.md", "sh")[0]).unwrap();
     let script = "sh example.sh; lockkeeper lock deploy/prod -- sh -c '! sh example.sh'
-        ./example; node example.mjs; node example.mjs
-        lockkeeper once charge/order-42 -- false; lockkeeper try deploy/prod -- echo free";
+        lockkeeper try deploy/prod -- echo free";
     let printed = run_with_server(&home, script);
-    let count = |text| printed.matches(text).count();
-    let counts = ["deploying with token 1", "charging", "receipt-42", "free"].map(count);
-    assert_eq!(counts, [2, 1, 3, 1], "{printed}");
+    let counts = ["deploying with token 1", "free"].map(|text| printed.matches(text).count());
+    assert_eq!(counts, [1, 1], "{printed}");
 }
