@@ -7,12 +7,13 @@ import { Hold } from "./hold";
 import type { Body, Route } from "./responses";
 import { CONNECT_TIMEOUT_MS, duration } from "./settings";
 import { isOutage, type Reply, type Request } from "./transport";
-import { backOff, join } from "./waits";
+import { backOff, join, race } from "./waits";
 
 /** Programs often exit right after a failed call, so the call waits this long for its release. */
 const RELEASE_WAIT_MS = 250;
 /** How long a request tolerates an outage, however short the wait limit is. */
 const OUTAGE_MIN_MS = 5_000;
+const OUTAGE_CHECK_MS = 1_000;
 const REPLACES_MAX = 64;
 const STALE_RETRIES_MAX = 2;
 const LATE_LOSSES_MAX = 2;
@@ -66,6 +67,7 @@ export class Acquisition {
 
   /** Gives up before any work has started. */
   async abandon(): Promise<void> {
+    this.call.admission.leave(this);
     await join(this.#release(), RELEASE_WAIT_MS);
   }
 
@@ -77,9 +79,22 @@ export class Acquisition {
     await this.call.cleanup.release(handle, this.route === "once/begin" || undefined);
   }
 
+  /** Waits for admission, and returns since when the call has seen no progress. */
+  async #enter(): Promise<number> {
+    const { admission, signal, transport } = this.call;
+    const [start, admitted] = [now(), admission.enter(this)];
+    for (;;) {
+      const isAdmitted = await race(admitted, OUTAGE_CHECK_MS, signal);
+      const since = Math.max(start, transport.openedAt);
+      // At its outage limit, the call makes its own last attempts, which provide the error.
+      if (isAdmitted || now() >= since + this.#outageLimitMs(since)) return since;
+    }
+  }
+
   async #open(): Promise<string> {
+    const since = await this.#enter();
     const { owner, ttlMs } = this.call.settings;
-    const { body, error } = await this.#send("open", () => ({ ...owner, ttl_ms: ttlMs }));
+    const { body, error } = await this.#send("open", () => ({ ...owner, ttl_ms: ttlMs }), since);
     if (error) throw error;
     return String(body.handle);
   }
@@ -90,6 +105,7 @@ export class Acquisition {
     let [position, staleRetries] = [0, 0];
     for (;;) {
       const reply = await this.#send(this.route, () => this.#body(handle, position, resolution));
+      this.call.admission.leave(this);
       const previous = position;
       position = reply.body.position ?? 0;
       if (!reply.error) {
@@ -117,27 +133,24 @@ export class Acquisition {
     return { ...body, ...times, resolution, replaces: this.#replaces };
   }
 
-  #send(route: Route, body: Request["body"]): Promise<Reply> {
+  #send(route: Route, body: Request["body"], start = now()): Promise<Reply> {
     const { transport, signal, settings } = this.call;
-    const start = now();
-    let hasWarned = false;
+    const until = start + this.#outageLimitMs(start);
     const shouldRepeat = (reply: Reply) => {
-      if (until === Infinity && !hasWarned && isOutage(reply) && now() - start > OUTAGE_MIN_MS) {
-        hasWarned = true;
-        settings.warn(`waiting for the cluster: ${reply.error?.message}`);
+      if (until === Infinity && isOutage(reply) && now() - start > OUTAGE_MIN_MS) {
+        settings.warn(`waiting for the cluster: ${reply.error?.message}`, "outage");
       }
       return isOutage(reply);
     };
-    const until = start + this.#outageLimitMs();
     return transport.send({ route, body, signal, until, shouldRepeat });
   }
 
-  #outageLimitMs(): number {
+  #outageLimitMs(start: number): number {
     const { transport, options, settings: { connectTimeoutMs } } = this.call;
     if (options.waitMs === 0) return connectTimeoutMs ?? OUTAGE_MIN_MS;
     // A wrong URL must fail even if the call has no wait limit.
-    const limitMs = connectTimeoutMs ?? (transport.hasConnected ? Infinity : CONNECT_TIMEOUT_MS);
-    return Math.min(limitMs, Math.max(this.#waitUntil - now(), OUTAGE_MIN_MS));
+    const limitMs = connectTimeoutMs ?? (transport.openedAt ? Infinity : CONNECT_TIMEOUT_MS);
+    return Math.min(limitMs, Math.max(this.#waitUntil - start, OUTAGE_MIN_MS));
   }
 }
 

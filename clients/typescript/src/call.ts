@@ -1,6 +1,7 @@
 // The context of one call, and the execution of its callbacks.
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import type { Admission } from "./admission";
 import type { Cleanup } from "./cleanup";
 import { LockkeeperError, LostError } from "./errors";
 import type { Hold } from "./hold";
@@ -16,6 +17,7 @@ export interface Services {
   transport: Transport;
   renewals: Renewals;
   cleanup: Cleanup;
+  admission: Admission;
 }
 
 export interface Call extends Services {

@@ -1,5 +1,6 @@
 // The public entry points, and the lifetime of calls.
 
+import { Admission } from "./admission";
 import { type Call, enclosingCalls, rejectDeadlock, type Services } from "./call";
 import { Cleanup } from "./cleanup";
 import { keepAlive } from "./clock";
@@ -42,7 +43,8 @@ export class Client implements AsyncDisposable {
     const settings = makeSettings(url, options);
     const transport = new Transport(settings);
     const renewals = new Renewals(transport, settings.intervalMs);
-    this.#services = { settings, transport, renewals, cleanup: new Cleanup(transport) };
+    const cleanup = new Cleanup(transport);
+    this.#services = { settings, transport, renewals, cleanup, admission: new Admission() };
   }
 
   /** Runs `work` under a lock. Rejects with `LostError` if the lock was lost before it ended. */
@@ -81,9 +83,8 @@ export class Client implements AsyncDisposable {
 
   /** Runs `work` at most once per key. All callers, including the first, get the stored JSON. */
   once<T>(key: string, work: Work<Attempt, T>): Promise<Stored<T>>;
-  once<T, R = never>(
-    key: string, options: OnceOptions<R>, work: Work<Attempt, T>,
-  ): Promise<Stored<T | R>>;
+  once<T>(key: string, options: OnceOptions<NoInfer<T>>, work: Work<Attempt, T>):
+    Promise<Stored<T>>;
   async once<T>(key: string, ...rest: unknown[]): Promise<unknown> {
     const [options, work] = split<OnceOptions<T>, Work<Attempt, T>>(rest, ONCE_OPTIONS);
     return await this.#run(key, options, (call) => once(call, options, work));

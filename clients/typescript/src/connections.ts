@@ -25,14 +25,14 @@ export class Connections {
     let isOver = false;
     const exchange = this.#tls(target, endpoint).then((tls) => {
       if (isOver) return undefined;
-      const { host, port, socketPath } = endpoint;
+      const { host, port } = endpoint;
       const headers = {
         "Content-Type": "application/json",
         "Sec-Lockkeeper-Client": "typescript",
         ...(target.token && { Authorization: `Bearer ${target.token.secret}` }),
       };
       const agent = this.#pool(route, tls !== undefined);
-      const options = { host, port, socketPath, agent, headers, path: `/api/v1/${route}` };
+      const options = { host, port, agent, headers, path: `/api/v1/${route}` };
       request = (tls ? https : http).request({ ...tls, ...options, method: "POST" });
       return readResponse(request.on("socket", (socket) => socket.unref()).end(body));
     });
@@ -65,9 +65,8 @@ export class Connections {
   }
 
   async #tls(target: Target, endpoint: Endpoint) {
-    const { host, port, socketPath } = endpoint;
+    const { host, port } = endpoint;
     const { token, files } = target;
-    if (socketPath) return undefined;
     if (!token) return files && { ...tlsOptions(host, files), ...files.pem };
     const key = caKey(target, endpoint);
     const ca = this.#authorities.get(key) ?? fetchCa(host, port, token);

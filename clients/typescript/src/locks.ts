@@ -23,7 +23,7 @@ export async function keepRunning<T>(call: Call, work: Work<Lease, T>): Promise<
     const term = await runTerm(call, work).catch((error: unknown) => {
       if (signal.aborted || !(error instanceof LockkeeperError)) throw error;
       if (!TEMPORARY.includes(error.code) && !(error instanceof UnavailableError)) throw error;
-      settings.warn(`cannot acquire ${name}; retrying: ${error.message}`);
+      settings.warn(`cannot acquire ${name}; retrying: ${error.message}`, error.code);
     });
     if (term?.hold.loss || term?.hold.isRevoked) {
       settings.warn(term.hold.loss?.message ?? `an operator has revoked lock ${name}`);

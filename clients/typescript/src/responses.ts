@@ -60,9 +60,10 @@ export function classify(route: Route, status: number, body: Body): LockkeeperEr
       + `(${message}); check the URL, and upgrade servers of release 0.3.0 or earlier`);
   }
   switch (code) {
-    case "LK-BUSY": return new BusyError(text);
-    case "LK-LOST": return new LostError(text);
-    case "LK-REVOKED": return new RevokedError(text);
+    // The advice for these codes is about handles, which the application never sees.
+    case "LK-BUSY": return new BusyError(message);
+    case "LK-LOST": return new LostError(message);
+    case "LK-REVOKED": return new RevokedError(message);
     case "LK-ONCE-INTERRUPTED":
       return new InterruptedError(`${message}; pass onInterrupted to resolve it, or again: true`,
         body.interrupted ?? []);

@@ -57,10 +57,10 @@ function userName(): string {
 
 /** Suppresses repeated warnings. A failing logger must not stop renewals. */
 function warner(log = (message: string) => console.warn(`lockkeeper: ${message}`)) {
-  let last = { message: "", at: 0 };
-  return (message: string): void => {
-    if (message === last.message && now() - last.at < WARNING_INTERVAL_MS) return;
-    last = { message, at: now() };
+  let last = { topic: "", at: 0 };
+  return (message: string, topic = message): void => {
+    if (topic === last.topic && now() - last.at < WARNING_INTERVAL_MS) return;
+    last = { topic, at: now() };
     Promise.resolve(message).then(log).catch(console.error);
   };
 }

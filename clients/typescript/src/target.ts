@@ -2,7 +2,6 @@
 
 import { existsSync, readFileSync } from "node:fs";
 import { homedir } from "node:os";
-import { isAbsolute } from "node:path";
 import { ConfigError, describe } from "./errors";
 import { type AccessToken, parseToken, type PemFiles, readPemFiles } from "./tls";
 import type { ClientOptions } from "./types";
@@ -11,7 +10,6 @@ export interface Endpoint {
   label: string;
   host: string;
   port: number;
-  socketPath?: string;
 }
 
 export interface Target {
@@ -46,14 +44,9 @@ function followFile(url: string): string {
 }
 
 function parseUrl(url: string): { endpoints: Endpoint[]; token?: string; tls?: string } {
-  if (url.startsWith("unix:")) {
-    const socketPath = parsePath(url.replace(/^unix:(\/\/)?/, ""));
-    if (!isAbsolute(socketPath)) throw invalid("the path of the socket must be absolute");
-    return { endpoints: [{ label: url, host: "localhost", port: 0, socketPath }] };
-  }
   const parts = /^lockkeeper:\/\/(?:([^?]*)@)?([^?]*?)\/?(?:\?(.*))?$/s.exec(url);
   if (!parts) {
-    const scheme = /^([a-z+]{1,20}(?=:\/\/)|(embedded|file)(?=:))/i.exec(url)?.[0];
+    const scheme = /^([a-z+]{1,20}(?=:\/\/)|(embedded|file|unix)(?=:))/i.exec(url)?.[0];
     throw invalid(scheme ? `the scheme "${scheme}" is not supported` : "it has no scheme");
   }
   const [, token, hosts = "", query = ""] = parts;
@@ -91,6 +84,6 @@ function readLine(path: string): string {
 }
 
 function invalid(why: string): ConfigError {
-  return new ConfigError(`invalid URL: ${why}; use lockkeeper://host:port[,host:port...], `
-    + "unix:/path/to/socket or file:/path/to/a/url");
+  return new ConfigError(`invalid URL: ${why}; use lockkeeper://host:port[,host:port...] `
+    + "or file:/path/to/a/url");
 }

@@ -46,7 +46,8 @@ export const isOutage = (reply: Reply) => reply.error instanceof UnavailableErro
 
 export class Transport {
   readonly connections = new Connections();
-  hasConnected = false;
+  /** When an acquisition last opened a handle, or 0 if no server has been available yet. */
+  openedAt = 0;
   readonly #settings: Settings;
   readonly #misconfigured = new Set<string>();
   #target: Target;
@@ -112,7 +113,7 @@ export class Transport {
       if (!response) throw new Error(`no response within ${Math.round(timeoutMs)} ms`);
       const body = parseBody(response.text);
       const error = classify(route, response.status, body);
-      if (!error) this.hasConnected = true;
+      if (!error && route === "open") this.openedAt = now();
       if (!error && waitMs <= 1) this.#latencyMs = now() - sent.monotonic;
       return { sent, body, error };
     } catch (error) {
@@ -124,7 +125,7 @@ export class Transport {
   /** A configuration that has never worked, and fits none of the servers, is a permanent error. */
   #unreachable({ label }: Endpoint, error: unknown): LockkeeperError {
     const message = `no server can be reached: ${label}: ${describe(error)}`;
-    if (MISCONFIGURED.test(String((error as NodeJS.ErrnoException).code)) && !this.hasConnected) {
+    if (MISCONFIGURED.test(String((error as NodeJS.ErrnoException).code)) && !this.openedAt) {
       this.#misconfigured.add(label);
       const fitsNone = this.#target.endpoints.every((it) => this.#misconfigured.has(it.label));
       if (fitsNone) return new ConfigError(message);
