@@ -1,0 +1,81 @@
+import assert from "node:assert/strict";
+import { after, describe, it } from "node:test";
+import { ConfigError, InterruptedError, NoResultError } from "lockkeeper";
+import { startServer } from "lockkeeper/testing";
+import { mustNotRun } from "../support/common.mjs";
+
+const server = await startServer();
+const warnings = [];
+const client = server.connect({ onWarning: (warning) => warnings.push(warning) });
+const failure = new Error("declined");
+const isFailure = (error) => error === failure;
+const fail = () => Promise.reject(failure);
+const cycle = {};
+cycle.self = cycle;
+const UNSTORABLE = [
+  1n, NaN, new Map([[1, 2]]), { nested: new Set() }, [Promise.resolve()], new Date(NaN), "\ud800",
+  new (class {})(), fail, cycle,
+];
+
+describe("jobs", { concurrency: true }, () => {
+  after(server.stop);
+
+  it("return the same value to the first call and to a replay", async () => {
+    const cases = [[undefined, null], [0, 0], [[new Date(0)], ["1970-01-01T00:00:00.000Z"]]];
+    for (const [index, [value, stored]] of cases.entries()) {
+      assert.deepEqual(await client.once(`same/${index}`, () => value), stored);
+      assert.deepEqual(await client.once(`same/${index}`, mustNotRun), stored);
+    }
+  });
+
+  it("complete although their result cannot be stored", async () => {
+    for (const [index, result] of [...UNSTORABLE, "é".repeat(16_384)].entries()) {
+      const key = `unstorable/${index}`;
+      await assert.rejects(client.once(key, () => result), { code: "LK-NO-RESULT", result });
+      await assert.rejects(client.once(key, mustNotRun), NoResultError);
+    }
+  });
+
+  it("reject inputs that JSON cannot represent", async () => {
+    for (const input of [...UNSTORABLE, undefined]) {
+      await assert.rejects(client.once("invalid", { input }, mustNotRun), ConfigError);
+    }
+  });
+
+  it("compare the input as it was at the call", async () => {
+    const input = { a: 1, b: 2 };
+    const first = client.once("input", { input }, () => 7);
+    input.a = 3;
+    await first;
+    assert.equal(await client.once("input", { input: { b: 2, a: 1 } }, mustNotRun), 7);
+    await assert.rejects(client.once("input", { input }, mustNotRun), { code: "LK-OTHER-INPUT" });
+  });
+
+  it("stay interrupted until a resolver succeeds", async () => {
+    const resolve = (onInterrupted, work = mustNotRun) => client.once("a", { onInterrupted }, work);
+    await assert.rejects(client.once("a", fail), isFailure);
+    await assert.rejects(resolve(fail), isFailure);
+    await assert.rejects(resolve(() => {}), ConfigError);
+    await assert.rejects(resolve(() => ({ outcome: "completed", result: 1n })), NoResultError);
+    await assert.rejects(client.once("a", mustNotRun), InterruptedError);
+    await assert.rejects(resolve(() => ({ outcome: "undone" }), fail), isFailure);
+    const count = ({ interrupted }) => ({ outcome: "completed", result: interrupted.length });
+    assert.equal(await resolve(count), 1);
+    assert.equal(await client.once("a", mustNotRun), 1);
+  });
+
+  it("run again after an attempt without an effect, or on request", async () => {
+    await assert.rejects(client.once("b", (run) => { throw run.noEffect(failure); }), isFailure);
+    await assert.rejects(client.once("b", fail), isFailure);
+    assert.equal(await client.once("b", { again: true }, () => 7), 7);
+  });
+
+  it("report the scheduled time, and warn about a call at another time", async () => {
+    const due = new Date((Math.floor(Date.now() / 3_600_000) - 3) * 3_600_000);
+    const schedule = { cron: `0 ${due.getUTCHours()} * * *`, timeZone: "UTC" };
+    for (const work of [(attempt) => attempt.scheduledAt, mustNotRun]) {
+      assert.equal(await client.once("nightly", { schedule }, work), due.toISOString());
+    }
+    assert.notDeepEqual(warnings, []);
+  });
+});

@@ -1,0 +1,95 @@
+// Signals, blocked event loops and clocks.
+
+import assert from "node:assert/strict";
+import { execSync } from "node:child_process";
+import { after, describe, it } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { InterruptedError } from "lockkeeper";
+import { startServer } from "lockkeeper/testing";
+import clock from "../../clients/typescript/dist/clock.js";
+import { assertFree, mustNotRun, startProgram, until } from "../support/common.mjs";
+
+const server = await startServer();
+const client = server.connect({ ttlMs: 3_000 });
+
+async function terminate(t, source) {
+  const program = startProgram(t, server.url, source);
+  await until(() => program.output);
+  program.kill("SIGTERM");
+  return await program.exited;
+}
+
+describe("the process", () => {
+  after(server.stop);
+
+  it("keeps a lock through short synchronous calls", async () => {
+    assert.equal(await client.once("short", async () => {
+      execSync("sleep 2.4");
+      await sleep(500);
+      execSync("sleep 2");
+      return 7;
+    }), 7);
+  });
+
+  it("keeps a lock if synchronous calls leave single turns of the event loop", async () => {
+    await assert.doesNotReject(client.lock("turns", async () => {
+      for (let turn = 0; turn < 8; turn++) await sleep(0, execSync("sleep 0.8"));
+    }));
+  });
+
+  it("reports a long synchronous call as the cause of a loss", async () => {
+    await assert.rejects(client.once("long", () => void execSync("sleep 3.1")),
+      { code: "LK-LOST", message: /event loop was blocked/ });
+    await assert.rejects(client.once("long", mustNotRun), InterruptedError);
+  });
+
+  it("loses a lock after a suspension, and gains no time from a backward step", async (t) => {
+    const lease = await client.acquire("clock");
+    let offset = -60_000;
+    t.mock.method(clock, "wallNow", () => Date.now() + offset);
+    assert.ok(lease.remainingMs() > 0 && lease.remainingMs() < 3_000);
+    offset = 60_000;
+    assert.throws(lease.throwIfLost, /suspended/);
+    offset = 0;
+    assert.equal(lease.remainingMs(), 0);
+  });
+
+  it("renews in real time under fake timers", async (t) => {
+    const realTime = sleep(3_500, 7);
+    t.mock.timers.enable();
+    assert.equal(await client.once("fake", () => {
+      t.mock.timers.tick(3_600_000);
+      return realTime;
+    }), 7);
+  });
+
+  it("leaves a job interrupted after an unhandled SIGTERM", async (t) => {
+    const source = `await connect({ ttlMs: 2000 })
+      .once("default", () => new Promise(() => console.log("working")));`;
+    assert.deepEqual(await terminate(t, source), [null, "SIGTERM"]);
+    await assert.rejects(client.once("default", mustNotRun), InterruptedError);
+  });
+
+  const handlers = { abort: "stop.abort()", close: "client.close().then(() => process.exit())" };
+  for (const [name, handler] of Object.entries(handlers)) {
+    it(`records a job that finishes after SIGTERM and ${name}`, async (t) => {
+      assert.deepEqual(await terminate(t, `
+        const [client, stop] = [connect(), new AbortController()];
+        process.once("SIGTERM", () => ${handler});
+        await client.once("${name}", { signal: stop.signal }, ({ signal }) => new Promise((end) => {
+          signal.onabort = () => setTimeout(end, 300, 7);
+          console.log("working");
+        }));`), [0, null]);
+      await assertFree(client, name);
+      assert.equal(await client.once(name, mustNotRun), 7);
+    });
+  }
+
+  it("stops its test server when it is killed", async (t) => {
+    const program = startProgram(t, "", `import { startServer } from "lockkeeper/testing";
+      console.log((await startServer()).url.replace("lockkeeper", "http"));
+      process.kill(process.pid, "SIGKILL");`);
+    assert.deepEqual(await program.exited, [null, "SIGKILL"]);
+    await until(() => fetch(program.output).then(() => false, () => true));
+  });
+});
