@@ -104,6 +104,9 @@ func (c *Client) String() string {
 	return "lockkeeper client of " + c.transport.current.Load().address
 }
 
+// GoString keeps the verb %#v from reading fields that other goroutines change.
+func (c *Client) GoString() string { return c.String() }
+
 func (c *Client) addTasks(count int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

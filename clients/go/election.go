@@ -18,11 +18,16 @@ func (c *Client) KeepRunning(
 ) error {
 	for {
 		var hasLed bool
-		var stopped error
+		var workErr, stopped error
 		err := c.WithLock(ctx, name, func(ctx context.Context, lease *Lease) error {
-			defer func() { hasLed, stopped = true, lease.Err() }()
-			return work(ctx, lease)
+			workErr = work(ctx, lease)
+			hasLed, stopped = true, lease.Err()
+			return workErr
 		}, options...)
+		if stopped == nil && errors.Is(err, ErrLost) && !errors.Is(workErr, ErrLost) {
+			// The release found the loss before a renewal did.
+			stopped = err
+		}
 		switch {
 		case errors.Is(stopped, ErrClosed):
 			return stopped

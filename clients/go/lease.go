@@ -82,6 +82,9 @@ func (l *Lease) Lost() <-chan struct{} { return l.lost }
 // String describes the lease without its secret.
 func (l *Lease) String() string { return fmt.Sprintf("%s (fencing token %d)", l.name, l.token) }
 
+// GoString keeps the verb %#v from reading fields that other goroutines change.
+func (l *Lease) GoString() string { return l.String() }
+
 // Err reads the clock, and returns nil if the work may continue. Otherwise, it returns [ErrLost],
 // [ErrRevoked] or [ErrClosed].
 func (l *Lease) Err() error {

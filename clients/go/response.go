@@ -120,6 +120,9 @@ func (s *server) unreachable(err error) *response {
 		err = errors.New("no response in time")
 	} else if errors.As(err, new(tls.RecordHeaderError)) {
 		r.misconfigured, err = true, errors.New("the server does not use TLS")
+	} else if strings.Contains(err.Error(), "malformed HTTP") {
+		// Package http has no type for this error.
+		r.misconfigured, err = true, errors.New("the response is not HTTP; check the port and TLS")
 	}
 	r.err = errorf(ErrUnreachable, "cannot reach %s: %v", s.address, err)
 	return r

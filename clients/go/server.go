@@ -30,9 +30,6 @@ func newServer(t target, index int) *server {
 	s := &server{target: t, index: index, address: t.addresses[index]}
 	// The scheme is always http, because dial adds TLS itself.
 	base := url.URL{Scheme: "http", Host: s.address, Path: "/api/v1/"}
-	if t.network == "unix" {
-		base.Host = "localhost"
-	}
 	s.baseURL = base.String()
 	// The number of connections is unlimited, so that waiters cannot delay renewals or releases.
 	s.pool = &http.Transport{
@@ -53,10 +50,10 @@ func (s *server) dial(ctx context.Context, _, _ string) (net.Conn, error) {
 	}
 	plain := &net.Dialer{Timeout: maxAttempt}
 	if config == nil {
-		return plain.DialContext(ctx, s.target.network, s.address)
+		return plain.DialContext(ctx, "tcp", s.address)
 	}
 	secure := tls.Dialer{NetDialer: plain, Config: config}
-	return secure.DialContext(ctx, s.target.network, s.address)
+	return secure.DialContext(ctx, "tcp", s.address)
 }
 
 // post sends one request. It uses no proxy, and follows no redirect.

@@ -106,8 +106,9 @@ func (t *transport) post(
 ) *response {
 	start := time.Now()
 	r := s.post(route, body, wait+timeout)
-	if r.timedOut || !r.failed && wait <= firstWait {
-		t.latency.Store(int64(time.Since(start) - wait))
+	// A long poll that ends early says nothing about the latency.
+	if latency := time.Since(start) - wait; latency > 0 && (r.timedOut || !r.failed) {
+		t.latency.Store(int64(latency))
 	}
 	t.observe(s, r)
 	return r

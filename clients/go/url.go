@@ -6,7 +6,6 @@ import (
 	"io"
 	"net"
 	"os"
-	"path/filepath"
 	"regexp"
 	"strconv"
 	"strings"
@@ -21,7 +20,7 @@ const (
 
 var (
 	addressForm = regexp.MustCompile(`^(?:\[([\w:.%-]+)]|([\pL\w.-]+))(?::(\d+))?$`)
-	schemeForm  = regexp.MustCompile(`^(?:[a-zA-Z+]{1,20}://|embedded:)`)
+	schemeForm  = regexp.MustCompile(`^(?:[a-zA-Z+]{1,20}://|embedded:|unix:)`)
 	homePrefix  = regexp.MustCompile(`^(?:~|\$HOME|\$\{HOME})/`)
 	assignment  = regexp.MustCompile(`^(?:export\s+)?(?:LOCKKEEPER_URL=)?["']*|["']+$`)
 	contentLine = regexp.MustCompile(`(?m)^[ \t]*[^#\s].*`)
@@ -29,7 +28,6 @@ var (
 
 // target is a parsed URL.
 type target struct {
-	network   string
 	addresses []string
 	token     string
 	tlsPath   string
@@ -37,8 +35,8 @@ type target struct {
 
 // invalidURL does not quote the URL, which may contain a secret.
 func invalidURL(why string) error {
-	return errorf(ErrConfig, "invalid URL: %s; use lockkeeper://host:port[,host:port...], "+
-		"unix:/path/to/socket or file:/path/to/a/url", why)
+	return errorf(ErrConfig, "invalid URL: %s; use lockkeeper://host:port[,host:port...] "+
+		"or file:/path/to/a/url", why)
 }
 
 func parseURL(url string) (target, error) {
@@ -49,12 +47,6 @@ func parseURL(url string) (target, error) {
 			return target{}, err
 		}
 		url = assignment.ReplaceAllString(line, "")
-	}
-	if path, ok := strings.CutPrefix(url, "unix:"); ok {
-		if path = expandHome(strings.TrimPrefix(path, "//")); !filepath.IsAbs(path) {
-			return target{}, invalidURL("the path of the socket must be absolute")
-		}
-		return target{network: "unix", addresses: []string{path}}, nil
 	}
 	if rest, ok := strings.CutPrefix(url, "lockkeeper://"); ok {
 		return parseServers(rest)
@@ -69,7 +61,7 @@ func parseURL(url string) (target, error) {
 }
 
 func parseServers(text string) (target, error) {
-	t := target{network: "tcp"}
+	var t target
 	list, query, _ := strings.Cut(text, "?")
 	if at := strings.LastIndex(list, "@"); at > 0 {
 		t.token, list = list[:at], list[at+1:]

@@ -18,8 +18,7 @@ func TestValidURLsListTheirServers(t *testing.T) {
 		"lockkeeper://a": "a:2379",
 		" lockkeeper://a:1,[::1],[fe80::1%eth0]:2/\n":  "a:1 [::1]:2379 [fe80::1%eth0]:2",
 		"lockkeeper://a?discover=false&tls=/me@ca.pem": "a:2379",
-		"unix://" + file: file,
-		"file:" + file:   "a:1",
+		"file:" + file: "a:1",
 	} {
 		if got, err := parseURL(url); err != nil || strings.Join(got.addresses, " ") != want {
 			t.Errorf("%q: got %v, %v", url, got.addresses, err)
@@ -32,7 +31,7 @@ func TestInvalidURLsAreRejectedWithoutTheirSecrets(t *testing.T) {
 		"a:1":                       "no scheme",
 		"etcd://me:SECRET@a":        "does not support etcd://",
 		"embedded:":                 "does not support embedded:",
-		"unix:relative":             "absolute",
+		"unix:/a.sock":              "does not support unix:",
 		"file:/missing/lk1_SECRET":  "cannot open",
 		"lockkeeper://a,":           "host:port",
 		"lockkeeper://@a":           "host:port",
