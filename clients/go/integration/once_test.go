@@ -1,0 +1,129 @@
+package integration
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"runtime"
+	"strings"
+	"testing"
+	"time"
+
+	lk "lockkeeper"
+)
+
+func TestJobRunsOncePerKeyAndInput(t *testing.T) {
+	_, client := start(t, longTTL)
+	equal(t, once(t, client, "a", 1, lk.Input(7), lk.Keep(time.Hour)), 1)
+	equal(t, once(t, client, "a", 2, lk.Input(7.0)), 1)
+	is(t, errOf(lk.Once(ctx, client, "a", returns(3, nil), lk.Input(nil))), lk.ErrOtherInput)
+	is(t, errOf(lk.Once(ctx, client, "a", returns("", nil), lk.Input(7))), lk.ErrNoResult)
+	is(t, errOf(lk.Once(ctx, client, "b", returns(1, nil), lk.Input(errWork))), lk.ErrBadRequest)
+	is(t, errOf(lk.Once(ctx, client, "b", returns(1, nil), lk.Every(60))), lk.ErrBadRequest)
+	equal(t, once(t, client, "b", 1, lk.Every(time.Hour)), 1)
+}
+
+func TestJobCompletesWhetherOrNotItsResultIsStored(t *testing.T) {
+	_, client := start(t, longTTL)
+	largest := strings.Repeat("<", 32<<10-2)
+	for i, value := range []any{nil, largest, largest + "<", math.Inf(1)} {
+		var want error
+		if i >= 2 {
+			want = lk.ErrNoResult
+		}
+		result, err := lk.Once(ctx, client, fmt.Sprint(i), returns(value, nil))
+		is(t, err, want)
+		equal(t, result, value)
+		is(t, errOf(lk.Once(ctx, client, fmt.Sprint(i), returns(value, errWork))), want)
+	}
+}
+
+func TestFailedJobNeedsAResolution(t *testing.T) {
+	_, client := start(t, longTTL)
+	call := func(key string, options ...lk.JobOption) error {
+		return errOf(lk.Once(ctx, client, key, returns(0, errWork), options...))
+	}
+	for _, key := range []string{"done", "undone", "again"} {
+		equal(t, call(key), errWork)
+	}
+	is(t, call("done", resolves("", true, nil)), lk.ErrUsage)
+	equal[error](t, call("done", resolves(0, false, lk.ErrLost)), lk.ErrLost)
+	var failure *lk.Error
+	equal(t, errors.As(call("done"), &failure), true)
+	equal(t, failure.Code, lk.ErrInterrupted)
+	equal(t, len(failure.Interrupted), 1)
+	equal(t, once(t, client, "done", 1, resolves(2, true, nil)), 2)
+	equal(t, once(t, client, "undone", 1, resolves(2, false, nil)), 1)
+	equal(t, once(t, client, "again", 1, lk.RepeatInterrupted()), 1)
+}
+
+func TestUndoneAppliesOnlyToItsOwnJob(t *testing.T) {
+	_, client := start(t, longTTL)
+	equal(t, errOf(lk.Once(ctx, client, "inner", returns(0, lk.Undone(errWork)))), errWork)
+	_, err := lk.Once(ctx, client, "outer", func(ctx context.Context, _ *lk.Lease) (int, error) {
+		return lk.Once(ctx, client, "inner", returns(0, fmt.Errorf("%w", lk.Undone(errWork))))
+	})
+	is(t, err, errWork)
+	equal(t, once(t, client, "inner", 1), 1)
+	is(t, errOf(lk.Once(ctx, client, "outer", returns(1, nil))), lk.ErrInterrupted)
+}
+
+func TestScheduledJobReceivesItsTime(t *testing.T) {
+	_, client := start(t, longTTL)
+	due := time.Now().UTC().Add(-time.Hour).Truncate(time.Minute)
+	schedule := lk.Schedule(fmt.Sprintf("%d %d * * *", due.Minute(), due.Hour()), "UTC")
+	_, err := lk.Once(ctx, client, "a", func(_ context.Context, lease *lk.Lease) (int, error) {
+		equal(t, lease.ScheduledAt().Unix(), due.Unix())
+		return 1, nil
+	}, schedule, lk.StartDelay(2*time.Hour))
+	is(t, err, nil)
+	equal(t, once(t, client, "a", 2, schedule), 1)
+}
+
+func TestSignalledJobIsRecordedUnlessItsLockIsLost(t *testing.T) {
+	server, client := start(t, shortTTL)
+	caller, cancel := context.WithCancel(ctx)
+	run := func(key string, signal func(*lk.Lease)) error {
+		_, err := lk.Once(caller, client, key, func(ctx context.Context, l *lk.Lease) (int, error) {
+			signal(l)
+			receive(t, ctx.Done())
+			return 1, nil
+		})
+		return err
+	}
+	is(t, run("lost", func(*lk.Lease) { server.LoseLock("lost") }), lk.ErrLost)
+	is(t, run("revoked", func(lease *lk.Lease) { revoke(t, server.URL, lease) }), nil)
+	is(t, run("cancelled", func(lease *lk.Lease) {
+		cancel()
+		awaitRenewal(t, lease, time.Now().Add(shortTTL))
+	}), nil)
+	is(t, errOf(lk.Once(ctx, client, "lost", returns(2, nil))), lk.ErrInterrupted)
+	equal(t, once(t, client, "revoked", 2), 1)
+	equal(t, once(t, client, "cancelled", 2), 1)
+}
+
+func TestPanicAndGoexitReleaseTheLockAndInterruptTheJob(t *testing.T) {
+	_, client := start(t, longTTL)
+	exits := map[error]func(){errWork: func() { panic(errWork) }, nil: runtime.Goexit}
+	for want, exit := range exits {
+		key := fmt.Sprint(want != nil)
+		work := func(context.Context, *lk.Lease) error { exit(); return nil }
+		job := func(context.Context, *lk.Lease) (int, error) { exit(); return 0, nil }
+		find := func(context.Context, *lk.Lease) (int, bool, error) { exit(); return 0, true, nil }
+		for _, call := range []func(){
+			func() { client.WithLock(ctx, key, work) },
+			func() { client.KeepRunning(ctx, key, work) },
+			func() { lk.Once(ctx, client, key, job) },
+			func() { lk.Once(ctx, client, key, job, lk.OnInterrupted(find)) },
+		} {
+			equal(t, receive(t, async(func() (err error) {
+				defer func() { err, _ = recover().(error) }()
+				call()
+				return nil
+			})), want)
+			is(t, lock(t, client, key).Release(), nil)
+		}
+		is(t, errOf(lk.Once(ctx, client, key, returns(1, nil))), lk.ErrInterrupted)
+	}
+}

@@ -1,0 +1,14 @@
+#!/bin/bash
+# Packs the module and its licences, without tests. The archive has the directory lockkeeper-go.
+#
+# Usage: package.sh ARCHIVE.tar.gz
+set -eu
+
+[ $# -eq 1 ] || { echo "usage: $0 ARCHIVE.tar.gz" >&2; exit 64; }
+here=$(cd "$(dirname "$0")" && pwd)
+staging=$(mktemp -d)
+trap 'rm -rf "$staging"' EXIT
+
+mkdir "$staging/lockkeeper-go"
+cp -R "$here"/{go.mod,*.go,internal,lockkeepertest,../../LICENSE-*} "$staging/lockkeeper-go"
+tar -czf "$1" -C "$staging" --exclude '*_test.go' lockkeeper-go
