@@ -25,7 +25,10 @@ require (
 	google.golang.org/genproto/googleapis/rpc v0.0.0-20260803160001-6ac0973c030d // indirect
 	google.golang.org/grpc v1.83.2 // indirect
 	google.golang.org/protobuf v1.36.11 // indirect
+	lockkeeper v0.0.0
 	lockkeeper/bench/driver v0.0.0
 )
 
 replace lockkeeper/bench/driver => ../driver
+
+replace lockkeeper => ../../clients/go

@@ -20,6 +20,8 @@ var workloads = []struct {
 	{"mutex-1", ownMutexes(1)},
 	{"mutex-64", ownMutexes(64)},
 	{"mutex-1024", ownMutexes(1024)},
+	{"go-client-1", ownClient(1)},
+	{"go-client-64", ownClient(64)},
 	{"hand-over-64", handOver(64)},
 	{"hand-over-1024", handOver(1024)},
 	{"renew-1", renewals},
