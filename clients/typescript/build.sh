@@ -22,8 +22,9 @@ build() {
   rm -rf next
   mkdir -p next/clients/typescript
   cp "$root"/{package.json,LICENSE-*} "$agent" next
-  cp -r "$here"/{src,tsconfig.json} next/clients/typescript
+  cp -r "$here"/{src,tools,tsconfig.json} next/clients/typescript
   node_modules/.bin/tsc --project next/clients/typescript
+  node next/clients/typescript/tools/embed-worker.mjs
   cat > next/launcher << 'END'
 #!/bin/sh
 exec node "$(dirname "$0")/../typescript/package/agent.mjs"
@@ -36,5 +37,5 @@ END
 
 when_changed .installed "$here"/tools/package{,-lock}.json -- install_tools
 [ -x "$launcher" ] || : > .built
-when_changed .built "$here"/{build.sh,src,tsconfig.json,tools/package-lock.json} \
+when_changed .built "$here"/{build.sh,src,tools,tsconfig.json} \
   "$root/package.json" "$agent" -- build

@@ -3,7 +3,7 @@
 import type { Call } from "./call";
 import { elapsed, now, wallNow } from "./clock";
 import { TimeoutError, UnavailableError } from "./errors";
-import { Hold } from "./hold";
+import type { Hold } from "./hold";
 import type { Body, Route } from "./responses";
 import { CONNECT_TIMEOUT_MS, duration } from "./settings";
 import { isOutage, type Reply, type Request } from "./transport";
@@ -22,6 +22,8 @@ export class Acquisition {
   readonly #waitUntil: number;
   readonly #calledAt = wallNow();
   #handle: string | undefined;
+  /** A resolver's hold stays renewed until a server has acknowledged the resolution. */
+  #hold: Hold | undefined;
   #replaces: string[] = [];
 
   constructor(
@@ -37,19 +39,16 @@ export class Acquisition {
    * the last check of the clock and the signal, so no other code can run in between.
    */
   async run<T>(use: (body: Body, hold: () => Hold) => Promise<T>, resolution?: object): Promise<T> {
-    const { name, signal, settings, renewals } = this.call;
+    const { name, signal, settings, renewer } = this.call;
     try {
       for (let losses = 0; ; losses++) {
         const handle = this.#handle ??= await this.#open();
         const reply = await this.#poll(handle, losses === 0 ? resolution : undefined);
         signal.throwIfAborted();
         if (!reply.error && remainingMs(reply) > 0) {
+          this.#hold?.stopRenewals();
           // Not awaited: once the work has started, its errors must not undo the job.
-          return use(reply.body, () => {
-            const hold = new Hold(name, handle, reply);
-            renewals.add(hold);
-            return hold;
-          });
+          return use(reply.body, () => (this.#hold = renewer.hold(name, handle, reply)));
         }
         if (reply.error && reply.error.code !== "LK-LOST") throw reply.error;
         if (losses >= LATE_LOSSES_MAX && now() >= this.#waitUntil) {
@@ -75,6 +74,7 @@ export class Acquisition {
     const handle = this.#handle;
     if (handle === undefined) return;
     this.#handle = undefined;
+    this.#hold?.stopRenewals();
     this.#replaces = [...this.#replaces, handle].slice(-REPLACES_MAX);
     await this.call.cleanup.release(handle, this.route === "once/begin" || undefined);
   }
@@ -92,6 +92,9 @@ export class Acquisition {
   }
 
   async #open(): Promise<string> {
+    const { renewer, signal } = this.call;
+    signal.throwIfAborted();
+    await race(renewer.prepare(), Infinity, signal);
     const since = await this.#enter();
     const { owner, ttlMs } = this.call.settings;
     const { body, error } = await this.#send("open", () => ({ ...owner, ttl_ms: ttlMs }), since);

@@ -5,7 +5,7 @@ import type { Admission } from "./admission";
 import type { Cleanup } from "./cleanup";
 import { LockkeeperError, LostError } from "./errors";
 import type { Hold } from "./hold";
-import type { Renewals } from "./renewals";
+import type { Renewer } from "./renewer";
 import type { Settings } from "./settings";
 import type { Transport } from "./transport";
 import type { LockOptions } from "./types";
@@ -15,7 +15,7 @@ import { onAbort } from "./waits";
 export interface Services {
   settings: Settings;
   transport: Transport;
-  renewals: Renewals;
+  renewer: Renewer;
   cleanup: Cleanup;
   admission: Admission;
 }

@@ -7,7 +7,7 @@ import { keepAlive } from "./clock";
 import { BusyError, ClosedError, ConfigError, LockkeeperError } from "./errors";
 import { acquire, keepRunning, withLock } from "./locks";
 import { once } from "./once";
-import { Renewals } from "./renewals";
+import { Renewer } from "./renewer";
 import { checkOptions, makeSettings } from "./settings";
 import { Transport } from "./transport";
 import type {
@@ -42,9 +42,9 @@ export class Client implements AsyncDisposable {
   constructor(url: string | undefined, options: ClientOptions) {
     const settings = makeSettings(url, options);
     const transport = new Transport(settings);
-    const renewals = new Renewals(transport, settings.intervalMs);
+    const renewer = new Renewer(transport, settings);
     const cleanup = new Cleanup(transport);
-    this.#services = { settings, transport, renewals, cleanup, admission: new Admission() };
+    this.#services = { settings, transport, renewer, cleanup, admission: new Admission() };
   }
 
   /** Runs `work` under a lock. Rejects with `LostError` if the lock was lost before it ended. */
@@ -95,7 +95,7 @@ export class Client implements AsyncDisposable {
    * Waits up to one TTL for callbacks, which keep their locks until they end.
    */
   async close(): Promise<void> {
-    const { cleanup, settings, transport } = this.#services;
+    const { cleanup, renewer, settings, transport } = this.#services;
     this.#closed.abort(new ClosedError());
     // A callback that closes its client cannot wait for itself.
     const enclosing = enclosingCalls(this.#services);
@@ -103,6 +103,7 @@ export class Client implements AsyncDisposable {
     await join(Promise.allSettled(others.map(([, task]) => task)), settings.ttlMs);
     await join(cleanup.drained(), CLOSE_WAIT_MS);
     transport.connections.closeIdle();
+    await join(renewer.close(), CLOSE_WAIT_MS);
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -118,11 +119,13 @@ export class Client implements AsyncDisposable {
     rejectDeadlock(call);
     const subscriptions = [options.signal, this.#closed.signal]
       .map((signal) => onAbort(signal, () => controller.abort(signal?.reason)));
+    const drop = call.renewer.retain();
     try {
       const task = keepAlive(start(call));
       this.#calls.set(call, task);
       return await task;
     } finally {
+      drop();
       this.#calls.delete(call);
       subscriptions.forEach((unsubscribe) => unsubscribe());
     }

@@ -1,13 +1,14 @@
 // Real clocks and timers. Servers count real time, so a test's fake timers must not affect these.
 
-import { performance } from "node:perf_hooks";
 import timers from "node:timers";
 import { runInNewContext } from "node:vm";
 
 const { setTimeout, clearTimeout, setImmediate } = timers;
 const DELAY_MAX_MS = 2 ** 31 - 1;
+const uptime = process.uptime.bind(process);
 
-export const now = performance.now.bind(performance);
+/** A monotonic clock with one origin for all threads. Fake timers would replace `hrtime`. */
+export const now = () => uptime() * 1_000;
 // The global `Date` may have been replaced before this module was loaded.
 export const wallNow = runInNewContext("Date.now") as () => number;
 

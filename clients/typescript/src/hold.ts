@@ -1,9 +1,14 @@
 // The state of one granted lock.
 
-import { after, elapsed, type Instant, now } from "./clock";
+import { after } from "./clock";
 import { LostError, RevokedError } from "./errors";
+import { LeaseState } from "./lease-state";
 import type { Reply } from "./transport";
 import type { Lease } from "./types";
+
+/** Timers stop during system suspension, so one timer for the deadline could be late. */
+const CHECK_INTERVAL_MS = 1_000;
+const CLOCK_DRIFT_MS = 100;
 
 export class Hold {
   readonly token: number;
@@ -11,21 +16,27 @@ export class Hold {
   isRevoked = false;
   /** Whether `throwIfLost` has thrown. */
   isLossReported = false;
-  /** When the request that last extended the lease was sent. */
-  sent: Instant;
+  readonly state: LeaseState;
   readonly #controller = new AbortController();
-  #validMs: number;
   #isFinished = false;
-  #lastFailure = "no server responded";
-  #tickedAt = now();
-  #longestTickMs = 0;
-  #cancelTick = () => {};
+  #cancelTimer = () => {};
 
-  constructor(readonly name: string, readonly handle: string, grant: Reply) {
+  constructor(
+    readonly name: string, readonly handle: string, grant: Reply,
+    private readonly onStop: () => void,
+  ) {
     this.token = grant.body.token ?? 0;
-    this.sent = grant.sent;
-    this.#validMs = grant.body.valid_ms ?? 0;
-    this.#tick();
+    this.state = new LeaseState(handle);
+    this.state.apply(grant);
+    // Synchronous work receives no events, so reading the signal also checks the lease.
+    const { signal } = this.#controller;
+    for (const key of ["aborted", "reason", "throwIfAborted"]) {
+      const get = (): unknown => {
+        this.remainingMs();
+        return Reflect.get(Object.getPrototypeOf(signal), key, signal);
+      };
+      Object.defineProperty(signal, key, { get, configurable: true });
+    }
   }
 
   /** Returns the application's view, which does not expose the handle. */
@@ -43,30 +54,17 @@ export class Hold {
     };
   }
 
+  /** Also signals a loss or a revocation. */
   remainingMs(): number {
     if (this.#isFinished || this.loss) return 0;
-    const remaining = this.#validMs - elapsed(this.sent);
-    if (remaining > 0) return remaining;
-    this.lose(this.#whyExpired());
-    return 0;
-  }
-
-  /** Applies the reply to a renewal. Returns false if the renewal must be repeated. */
-  renewed({ body, error, sent }: Reply): boolean {
-    if (this.remainingMs() === 0) return true;
-    if (!error) {
-      [this.sent, this.#validMs, this.#longestTickMs] = [sent, body.valid_ms ?? 0, 0];
-      this.#lastFailure = "no server responded";
-    } else if (error.code === "LK-LOST") {
-      this.lose(error.message);
-    } else if (error.code === "LK-REVOKED") {
+    if (!this.isRevoked && this.state.is("revoked")) {
       this.isRevoked = true;
       this.signal(new RevokedError(`an operator has revoked lock ${this.name}`));
-    } else {
-      this.#lastFailure = error.message;
-      return false;
     }
-    return true;
+    const remaining = this.state.remainingMs();
+    if (this.state.is("lost")) this.lose(this.state.failure());
+    else if (remaining <= 0) this.lose(this.#whyExpired());
+    return this.loss ? 0 : remaining;
   }
 
   /** Notifies the work that it should stop. The lock stays held. */
@@ -76,33 +74,35 @@ export class Hold {
 
   lose(why: string): void {
     this.loss ??= new LostError(`lock ${this.name} was lost: ${why}`);
+    this.stopRenewals();
     this.signal(this.loss);
   }
 
-  /** Ends the renewals. Sets `loss` unless the lock was held until now. */
+  /** Marks the end of the work. Sets `loss` unless the lock was held until now. */
   finish(): void {
     this.remainingMs();
     this.#isFinished = true;
-    this.#cancelTick();
   }
 
-  /** Fires at the deadline, and often enough before it to notice a blocked event loop. */
-  #tick(): void {
-    const remaining = this.remainingMs();
-    if (remaining === 0) return;
-    this.#longestTickMs = Math.max(this.#longestTickMs, now() - this.#tickedAt);
-    this.#tickedAt = now();
-    this.#cancelTick = after(Math.min(remaining, this.#validMs / 10, 1_000), () => this.#tick());
+  stopRenewals(): void {
+    if (this.state.is("stopped")) return;
+    this.state.set("stopped");
+    this.#cancelTimer();
+    this.onStop();
+  }
+
+  /** Aborts the signal at the deadline, whether or not the renewal thread is alive. */
+  watchDeadline(): void {
+    const delayMs = Math.min(this.remainingMs(), CHECK_INTERVAL_MS);
+    if (delayMs > 0) this.#cancelTimer = after(delayMs, () => this.watchDeadline());
   }
 
   #whyExpired(): string {
     if (this.isRevoked) return "it was revoked, and its deadline has passed";
-    if (now() - this.sent.monotonic < 0.9 * this.#validMs) {
+    if (this.state.monotonicMs() > CLOCK_DRIFT_MS) {
       return "the system was suspended, or its clock jumped forward";
     }
-    const stallMs = Math.round(Math.max(this.#longestTickMs, now() - this.#tickedAt));
-    if (stallMs < this.#validMs / 3) return `it was not renewed in time: ${this.#lastFailure}`;
-    return `the event loop was blocked, or the process was paused, for about ${stallMs} ms; `
-      + "replace synchronous calls such as execSync, or increase ttlMs";
+    const why = this.state.failure() || "no server responded, or the process was paused";
+    return `it was not renewed in time: ${why}`;
   }
 }

@@ -92,10 +92,13 @@ function runTerm<T>(call: Call, work: Work<Lease, T>) {
 /** Returns whether a server confirmed the release. Sets `hold.loss` if the lock was not held. */
 async function release({ cleanup, settings }: Call, hold: Hold): Promise<boolean> {
   hold.finish();
+  hold.stopRenewals();
   const task = cleanup.release(hold.handle);
   if (hold.loss) return false;
   const reply = await join(task, settings.connectTimeoutMs ?? CONNECT_TIMEOUT_MS);
   if (!reply || reply.error) return false;
-  if (!reply.body.was_held && !reply.isRepeat) hold.lose("it was no longer held at its release");
+  // Another callback can delay the release past the deadline, although the work ended in time.
+  const mustBeHeld = !reply.isRepeat && hold.state.remainingMs() > 0;
+  if (mustBeHeld && !reply.body.was_held) hold.lose("it was no longer held at its release");
   return true;
 }

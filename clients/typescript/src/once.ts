@@ -101,12 +101,15 @@ async function record(
   const task = call.cleanup.endJob({ handle, name, token, outcome, result });
   const reply = await join(task, call.settings.connectTimeoutMs ?? CONNECT_TIMEOUT_MS);
   const cause = reply?.error;
+  const isRejected = reply && cause && !isOutage(reply);
+  // A quota or a proxy can reject the result, but the work is still done.
+  if (isRejected && result !== undefined && cause.code !== "LK-LOST") {
+    return await record(call, hold, outcome) ?? noResult(name, cause.message, result);
+  }
+  // Another callback can block the event loop before the outcome has been sent.
+  void task.then(() => hold.stopRenewals());
   if (reply && !cause) return undefined;
-  if (reply && cause && !isOutage(reply)) {
-    // A quota or a proxy can reject the result, but the work is still done.
-    if (result !== undefined && cause.code !== "LK-LOST") {
-      return await record(call, hold, outcome) ?? noResult(name, cause.message, result);
-    }
+  if (isRejected) {
     void call.cleanup.release(handle);
     if (!reply.isRepeat) return cause;
   }

@@ -1,21 +1,26 @@
 // Renews all of a client's locks together.
 
 import { after, now } from "./clock";
-import type { Hold } from "./hold";
+import type { LeaseState } from "./lease-state";
 import type { BatchCall, Transport } from "./transport";
 
 export class Renewals {
-  /** The holds without a renewal in progress. A stalled request does not delay these. */
-  readonly #idle = new Set<Hold>();
+  /** The leases without a renewal in progress. A stalled request does not delay these. */
+  readonly #idle = new Set<LeaseState>();
   #dueAt = Infinity;
   #cancelTimer = () => {};
 
-  constructor(private readonly transport: Transport, private readonly intervalMs: number) {}
+  /** @param onChange Called after a server has reported a loss or a revocation. */
+  constructor(
+    readonly transport: Transport,
+    private readonly intervalMs: number,
+    private readonly onChange: (handle: string) => void,
+  ) {}
 
-  /** Renews `hold` until it is finished or lost. */
-  add(hold: Hold, sent = hold.sent): void {
-    this.#idle.add(hold);
-    const dueAt = sent.monotonic + this.intervalMs;
+  /** Renews `lease` until it is stopped or lost. Its last request was sent at `sentAt`. */
+  add(lease: LeaseState, sentAt: number): void {
+    this.#idle.add(lease);
+    const dueAt = sentAt + this.intervalMs;
     if (dueAt >= this.#dueAt) return;
     this.#dueAt = dueAt;
     this.#cancelTimer();
@@ -23,15 +28,18 @@ export class Renewals {
   }
 
   #renew(): void {
-    const holds = [...this.#idle].filter((hold) => hold.remainingMs() > 0);
+    const leases = [...this.#idle].filter((lease) => lease.needsRenewal());
     this.#idle.clear();
     this.#dueAt = Infinity;
-    const calls = holds.map((hold): BatchCall => ({
-      body: { handle: hold.handle },
+    const calls = leases.map((lease): BatchCall => ({
+      body: { handle: lease.handle },
       shouldRepeat: (reply) => {
-        const isDone = hold.renewed(reply);
-        if (isDone) this.add(hold, reply.sent);
-        return !isDone;
+        // A late reply must not revive a lease, even if no check has seen its expiry.
+        if (!lease.needsRenewal()) return false;
+        if (!lease.apply(reply)) return true;
+        if (reply.error) this.onChange(lease.handle);
+        this.add(lease, reply.sent.monotonic);
+        return false;
       },
     }));
     void this.transport.batch("renew", calls, Infinity);

@@ -4,7 +4,6 @@ import { hostname, userInfo } from "node:os";
 import { basename } from "node:path";
 import { now } from "./clock";
 import { ConfigError } from "./errors";
-import { loadTarget } from "./target";
 import type { ClientOptions } from "./types";
 
 export const CONNECT_TIMEOUT_MS = 10_000;
@@ -19,6 +18,7 @@ export function makeSettings(url: string | undefined, options: ClientOptions) {
     throw new ConfigError("no URL; set LOCKKEEPER_URL to lockkeeper://host:port[,host:port...]");
   }
   const ttlMs = duration("ttlMs", options.ttlMs, 1_000) ?? 10_000;
+  const { accessToken, accessTokenFile, tls } = options;
   const program = basename(process.argv[1] ?? "node");
   return {
     ttlMs,
@@ -26,7 +26,8 @@ export function makeSettings(url: string | undefined, options: ClientOptions) {
     intervalMs: Math.floor(Math.min(ttlMs / 5, 2_000)),
     connectTimeoutMs: duration("connectTimeoutMs", options.connectTimeoutMs, 1),
     owner: { host: hostname(), pid: process.pid, user: userName(), program },
-    loadTarget: () => loadTarget(url, options),
+    url,
+    credentials: { accessToken, accessTokenFile, tls },
     warn: warner(options.onWarning),
   };
 }

@@ -5,7 +5,7 @@ import { Connections } from "./connections";
 import { ConfigError, describe, type LockkeeperError, UnavailableError } from "./errors";
 import { type Body, classify, parseBody, type Route } from "./responses";
 import type { Settings } from "./settings";
-import type { Endpoint, Target } from "./target";
+import { type Endpoint, loadTarget, type Target } from "./target";
 import { backOff } from "./waits";
 
 const BATCH_MAX = 256;
@@ -15,6 +15,12 @@ const GRACE_MS = 1_000;
 const RELOAD_INTERVAL_MS = 1_000;
 /** The error codes of an unknown host, an untrusted certificate, and a server without TLS. */
 const MISCONFIGURED = /ENOTFOUND|CERT|SIGNATURE|EPROTO|WRONG_VERSION|LK-CONFIG/;
+/** The shared cell that selects the current server. Concurrent failures increment it only once. */
+const FAILOVERS = 0;
+const LATENCY_MS = 1;
+
+type TransportSettings = Pick<Settings, "url" | "credentials" | "intervalMs" | "warn">;
+export type TransportSeed = ReturnType<Transport["seed"]>;
 
 export interface Request {
   route: Route;
@@ -48,30 +54,37 @@ export class Transport {
   readonly connections = new Connections();
   /** When an acquisition last opened a handle, or 0 if no server has been available yet. */
   openedAt = 0;
-  readonly #settings: Settings;
+  readonly #settings: TransportSettings;
   readonly #misconfigured = new Set<string>();
   #target: Target;
   #loadedAt = now();
-  /** Selects the current server. Concurrent failures increment it only once. */
-  #failovers = 0;
-  #latencyMs = 0;
+  readonly #shared: Int32Array;
 
-  constructor(settings: Settings) {
+  constructor(settings: TransportSettings, target?: Target, shared?: Int32Array) {
     this.#settings = settings;
-    this.#target = settings.loadTarget();
+    this.#target = target ?? loadTarget(settings.url, settings.credentials);
+    this.#shared = shared ?? new Int32Array(new SharedArrayBuffer(8));
+  }
+
+  /** The arguments for a transport in another thread, which fails over together with this one. */
+  seed() {
+    const { url, credentials, intervalMs } = this.#settings;
+    const settings = { url, credentials, intervalMs };
+    return { settings, target: this.#currentTarget(), shared: this.#shared };
   }
 
   /** Resolves to the last reply, also if that is an error. Rejects only on cancellation. */
   async send(request: Request): Promise<Reply> {
     const { signal, until, shouldRepeat = isOutage } = request;
     const baseMs = Math.max(this.#settings.intervalMs, 500);
-    let timeoutMs = Math.max(baseMs, 2 * Math.min(this.#latencyMs, baseMs));
+    let timeoutMs = Math.max(baseMs, 2 * Math.min(Atomics.load(this.#shared, LATENCY_MS), baseMs));
     for (let failures = 0; ; failures++) {
       signal?.throwIfAborted();
-      const failovers = this.#failovers;
-      const reply = { ...await this.#attempt(request, timeoutMs), isRepeat: failures > 0 };
+      const failovers = Atomics.load(this.#shared, FAILOVERS);
+      const attempt = await this.#attempt(request, failovers, timeoutMs);
+      const reply = { ...attempt, isRepeat: failures > 0 };
       if (!shouldRepeat(reply)) return reply;
-      if (failovers === this.#failovers) this.#failovers++;
+      Atomics.compareExchange(this.#shared, FAILOVERS, failovers, failovers + 1);
       // A single failure can result from a stale connection or a blocked event loop.
       if (failures > 0 && now() >= until) return reply;
       if (now() - reply.sent.monotonic >= 0.9 * timeoutMs) {
@@ -101,9 +114,11 @@ export class Transport {
     await Promise.all(requests);
   }
 
-  async #attempt({ route, signal, until, body: build }: Request, allowanceMs: number) {
+  async #attempt(
+    { route, signal, until, body: build }: Request, failovers: number, allowanceMs: number,
+  ) {
     const target = this.#currentTarget();
-    const endpoint = target.endpoints[this.#failovers % target.endpoints.length]!;
+    const endpoint = target.endpoints[failovers % target.endpoints.length]!;
     const [sent, fields] = [instant(), build()];
     const waitMs = fields.wait_ms ?? 0;
     const timeoutMs = waitMs + Math.min(allowanceMs, Math.max(0, until - now()) + GRACE_MS);
@@ -114,7 +129,11 @@ export class Transport {
       const body = parseBody(response.text);
       const error = classify(route, response.status, body);
       if (!error && route === "open") this.openedAt = now();
-      if (!error && waitMs <= 1) this.#latencyMs = now() - sent.monotonic;
+      // A latency above the timeout results from a blocked event loop, not from a slow server.
+      const latencyMs = now() - sent.monotonic;
+      if (!error && waitMs <= 1 && latencyMs <= timeoutMs) {
+        Atomics.store(this.#shared, LATENCY_MS, latencyMs);
+      }
       return { sent, body, error };
     } catch (error) {
       signal?.throwIfAborted();
@@ -138,7 +157,7 @@ export class Transport {
     if (now() - this.#loadedAt < RELOAD_INTERVAL_MS) return this.#target;
     this.#loadedAt = now();
     try {
-      this.#target = this.#settings.loadTarget();
+      this.#target = loadTarget(this.#settings.url, this.#settings.credentials);
     } catch (error) {
       this.#settings.warn(`keeping the previous configuration: ${describe(error)}`);
     }

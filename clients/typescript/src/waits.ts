@@ -2,6 +2,7 @@
 
 import { after, keepAlive } from "./clock";
 
+const JOIN_STEP_MS = 250;
 const subscribers = new WeakMap<AbortSignal, Set<() => void>>();
 
 function notify(this: AbortSignal): void {
@@ -13,8 +14,10 @@ function notify(this: AbortSignal): void {
  * share one listener, because Node.js warns about a signal with more than 10.
  */
 export function onAbort(signal: AbortSignal | undefined, action: () => void): () => void {
-  if (signal?.aborted) action();
-  if (!signal || signal.aborted) return () => {};
+  // A lease's signal can change between two reads.
+  const isAborted = signal?.aborted;
+  if (isAborted) action();
+  if (!signal || isAborted) return () => {};
   const actions = subscribers.get(signal) ?? new Set();
   if (actions.size === 0) signal.addEventListener("abort", notify);
   subscribers.set(signal, actions.add(action));
@@ -36,7 +39,16 @@ export function race<T>(promise: Promise<T> | undefined, ms: number, signal?: Ab
 
 /** Waits up to `ms` for a background task, and keeps the process alive meanwhile. */
 export function join<T>(task: Promise<T>, ms: number): Promise<T | undefined> {
-  return keepAlive(race(task, ms));
+  let cancel = () => {};
+  // The task makes no progress while the event loop is blocked, so a block counts as one step.
+  const timeout = new Promise<undefined>((resolve) => {
+    const step = (leftMs: number) => {
+      if (leftMs <= 0) resolve(undefined);
+      else cancel = after(Math.min(leftMs, JOIN_STEP_MS), () => step(leftMs - JOIN_STEP_MS));
+    };
+    step(ms);
+  });
+  return keepAlive(Promise.race([task, timeout]).finally(() => cancel()));
 }
 
 export async function backOff(failures: number, maxMs: number, signal?: AbortSignal) {

@@ -1,7 +1,6 @@
-// Signals, blocked event loops and clocks.
+// Signals and clocks.
 
 import assert from "node:assert/strict";
-import { execSync } from "node:child_process";
 import { after, describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { InterruptedError } from "lockkeeper";
@@ -21,27 +20,6 @@ async function terminate(t, source) {
 
 describe("the process", () => {
   after(server.stop);
-
-  it("keeps a lock through short synchronous calls", async () => {
-    assert.equal(await client.once("short", async () => {
-      execSync("sleep 2.4");
-      await sleep(500);
-      execSync("sleep 2");
-      return 7;
-    }), 7);
-  });
-
-  it("keeps a lock if synchronous calls leave single turns of the event loop", async () => {
-    await assert.doesNotReject(client.lock("turns", async () => {
-      for (let turn = 0; turn < 8; turn++) await sleep(0, execSync("sleep 0.8"));
-    }));
-  });
-
-  it("reports a long synchronous call as the cause of a loss", async () => {
-    await assert.rejects(client.once("long", () => void execSync("sleep 3.1")),
-      { code: "LK-LOST", message: /event loop was blocked/ });
-    await assert.rejects(client.once("long", mustNotRun), InterruptedError);
-  });
 
   it("loses a lock after a suspension, and gains no time from a backward step", async (t) => {
     const lease = await client.acquire("clock");

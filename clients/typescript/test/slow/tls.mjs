@@ -1,4 +1,5 @@
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { once } from "node:events";
 import { copyFileSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import https from "node:https";
@@ -51,6 +52,19 @@ test("the built-in CA is trusted through a token or a file", async (t) => {
   writeFileSync("ca.pem", await cli("cert", "authority", "a.pem"));
   await assertFree(connect(`${server.url}?tls=ca.pem`), "public");
   await assert.rejects(connect(`${other.url}?tls=ca.pem`).acquire("public"), ConfigError);
+});
+
+test("a blocked callback keeps its lock through a token rotation", async (t) => {
+  await cli("cert", "new", "c.pem");
+  const [server] = await startCluster(t, 1, ["--tls", "c.pem"]);
+  writeFileSync("token", await newToken(server, "write", "a"));
+  const client = connect(server.url, { accessTokenFile: "token", ttlMs: 3_000 });
+  await assert.doesNotReject(client.lock("a", () => {
+    const args = ["--url", server.admin, "access", "token", "ci", "--only"];
+    const output = execFileSync(process.env.LOCKKEEPER_BIN, args, { stdio: "pipe" });
+    writeFileSync("token", /lk1_[\w-]+/.exec(output)[0]);
+    execFileSync("sleep", ["4"]);
+  }));
 });
 
 test("an external CA supports client certificates, and host names are verified", async (t) => {

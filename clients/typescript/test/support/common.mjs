@@ -40,8 +40,8 @@ export function start(t, command, args, options) {
   return started;
 }
 
-export function startProgram(t, url, source) {
+export function startProgram(t, url, source, flags = [], variables = {}) {
   const program = `import { connect } from "lockkeeper"; ${source}`;
-  return start(t, process.execPath, ["--input-type=module", "--eval", program],
-    { env: { ...process.env, LOCKKEEPER_URL: url } });
+  return start(t, process.execPath, [...flags, "--input-type=module", "--eval", program],
+    { env: { ...process.env, ...variables, LOCKKEEPER_URL: url } });
 }

@@ -1,0 +1,2 @@
+/** The compiled worker.ts with its imports. tools/embed-worker.mjs generates this module. */
+export const source: string;
