@@ -7,5 +7,6 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 [ $# -gt 0 ] || set -- ''
+export CONFORMANCE_ALL_PAIRS=1
 exec clients/conformance/env.sh \
   cargo test --workspace --locked --quiet --test nemesis -- "${@/#/conformance::}"

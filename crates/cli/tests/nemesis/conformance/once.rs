@@ -7,7 +7,7 @@ use jiff::{SignedDuration, Timestamp};
 use lockkeeper_test_support::cluster::Cluster;
 use serde_json::{Value, json};
 
-use super::agent::{Call, Language};
+use super::agent::{Call, LANGUAGES, Language};
 use super::{LONG_TTL, Subject, finish, start};
 use crate::servers::{LOCKKEEPER, run};
 
@@ -30,6 +30,13 @@ fn can_express(subject: &Subject, value: &Value) -> bool {
         }
         _ => true,
     }
+}
+
+/// Returns the indexes of the clients that read a writer's records. CI uses only the next two.
+fn readers(writer: usize) -> impl Iterator<Item = usize> {
+    let all = LANGUAGES.len();
+    let count = if std::env::var_os("CONFORMANCE_ALL_PAIRS").is_some() { all } else { 2 };
+    (1..=count).map(move |distance| (writer + distance) % all)
 }
 
 async fn connect_all(subjects: &[Subject]) -> Vec<Call> {
@@ -60,15 +67,13 @@ async fn check_record(client: &Call, key: &str, value: &Value) {
 pub(crate) async fn inputs_and_results_match_across_languages() {
     let subjects = start("encoding").await;
     let (clients, vectors) = (connect_all(&subjects).await, vectors());
-    for (subject, writer) in subjects.iter().zip(&clients) {
+    for (writer, subject) in subjects.iter().enumerate() {
         let own = vectors.iter().filter(|value| can_express(subject, value));
         join_all(own.enumerate().map(async |(index, value)| {
             let key = format!("{}/{index}", subject.lock);
-            store(writer, json!({ "key": key, "input": value }), value).await;
-            for (_, reader) in
-                subjects.iter().zip(&clients).filter(|(it, _)| can_express(it, value))
-            {
-                check_record(reader, &key, value).await;
+            store(&clients[writer], json!({ "key": key, "input": value }), value).await;
+            for reader in readers(writer).filter(|it| can_express(&subjects[*it], value)) {
+                check_record(&clients[reader], &key, value).await;
             }
         }))
         .await;
@@ -156,7 +161,7 @@ pub(crate) async fn scheduled_job_runs_once_across_languages() {
         let key = format!("nightly/{index}");
         let job = |schedule: String| json!({ "key": key, "schedule": schedule, "zone": ZONE });
         store(first, job(format!("{minute} {hour} * * *")), &json!(index)).await;
-        for client in &clients {
+        for client in readers(index).map(|reader| &clients[reader]) {
             replay(client, job(format!("{minute} {hour} * * *")), &json!(index)).await;
             replay(client, job(format!("{minute} {hour} * * sun-sat")), &json!(index)).await;
             let other = job(format!("{minute} {} * * *", (hour + 23) % 24));
