@@ -212,6 +212,20 @@ fn callers_clock_selects_the_run_unless_it_is_wrong() {
 }
 
 #[test]
+fn delayed_request_is_reported_as_a_wrong_clock_only_after_many_handles() {
+    let server = Running::start();
+    let api = Api(&server, "");
+    for (replaced, expected) in [(0, LOST), (8, (409, "LK-CLOCKS-DIFFER"))] {
+        let request = api.attended(&json!({ "name": "a", "every_ms": 1_000 }));
+        let now = jiff::Timestamp::now().as_millisecond();
+        let replaces = vec![&request["handle"]; replaced];
+        let fields = json!({ "called_at_ms": now, "sent_at_ms": now, "replaces": replaces });
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        api.fails("once/begin", &with(&request, fields), expected);
+    }
+}
+
+#[test]
 fn calls_of_a_batch_have_their_own_results_and_never_wait() {
     let server = Running::start();
     let api = Api(&server, "");

@@ -16,6 +16,9 @@ use super::{ACQUIRE, BEGIN, Call, Failure, Result};
 use crate::auth::Need;
 use crate::inspect::Error;
 
+/// After this many handles, a call reports a clock difference that a delay could explain.
+const DELAYED_HANDLES_MAX: usize = 8;
+
 /// A call that holds the lock of its job.
 pub(super) struct Start<'a> {
     pub(super) job: &'a BeginJob,
@@ -23,6 +26,20 @@ pub(super) struct Start<'a> {
     pub(super) grant: Grant,
     begin: Begin<'a>,
     kind: Option<RunKind>,
+    /// When the handle was opened, and thus the earliest time at which the request was sent.
+    opened: Stamp,
+}
+
+impl Start<'_> {
+    /// Returns whether a delay of the request can explain most of a difference between the clocks.
+    /// The caller then tries again with a new handle.
+    fn may_be_delayed(&self, refusal: &Refusal) -> bool {
+        let Refusal::ClocksDiffer { own, other, is_leaders: true } = *refusal else { return false };
+        self.job.sent_at_ms.is_some()
+            && self.job.replaces.as_ref().is_none_or(|it| it.len() < DELAYED_HANDLES_MAX)
+            && own < other
+            && self.opened.0 < own.0.midpoint(other.0)
+    }
 }
 
 impl Call<'_> {
@@ -47,13 +64,14 @@ impl Call<'_> {
             return self.close(&handle).await.map(|_| replay);
         }
         self.check_resolver(&handle, job).await?;
+        let opened = session.opened;
         // Every repetition of the call must belong to the same scheduled time or interval.
-        begin.schedule.asked = job.called_at_ms.map_or(session.opened, Stamp);
+        begin.schedule.asked = job.called_at_ms.map_or(opened, Stamp);
         let schedule = self.schedule(job, begin.schedule.asked).await?;
         let grant = self.wait_for_grant(&handle, session, &wanted).await?;
         grant.require_live_caller()?;
         let prepared = self.prepare(job, schedule, begin.schedule.asked).await?;
-        let start = Start { job, handle, grant, begin, kind: prepared.kind };
+        let start = Start { job, handle, grant, begin, kind: prepared.kind, opened };
         let reply = self.record_start(&start, BEGIN, begin.again).await?;
         let state = self.conclude(&start, self.resolve(&start, &knowledge, reply).await?).await?;
         let warning = if state.run { prepared.run_warning } else { prepared.replay_warning };
@@ -148,12 +166,7 @@ impl Call<'_> {
             }
             // An earlier call may have started a run, which must keep its lock.
             Reply::Refused(Refusal::NumberReused) => return Err(Failure::other_use()),
-            // A delay of the request explains most of the difference, so the caller can try again.
-            Reply::Refused(Refusal::ClocksDiffer { own, other, is_leaders: true })
-                if own < other && self.callers_time(job).0 > own.0.midpoint(other.0) =>
-            {
-                Err(Failure::lost())
-            }
+            Reply::Refused(refusal) if start.may_be_delayed(&refusal) => Err(Failure::lost()),
             Reply::Refused(refusal) => Err(self.refused(&refusal, Some(name))),
             _ => self.state(|state| completed(state, name)).ok_or_else(Failure::lost),
         };
