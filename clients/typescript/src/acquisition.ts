@@ -11,6 +11,8 @@ import { backOff, join, race } from "./waits";
 
 /** Programs often exit right after a failed call, so the call waits this long for its release. */
 const RELEASE_WAIT_MS = 250;
+/** How long that release keeps the process alive, which is enough for a failover. */
+const RELEASE_LINGER_MS = 5_000;
 /** How long a request tolerates an outage, however short the wait limit is. */
 const OUTAGE_MIN_MS = 5_000;
 const OUTAGE_CHECK_MS = 1_000;
@@ -67,7 +69,9 @@ export class Acquisition {
   /** Gives up before any work has started. */
   async abandon(): Promise<void> {
     this.call.admission.leave(this);
-    await join(this.#release(), RELEASE_WAIT_MS);
+    const released = this.#release();
+    void join(released, RELEASE_LINGER_MS);
+    await join(released, RELEASE_WAIT_MS);
   }
 
   async #release(): Promise<void> {

@@ -31,18 +31,23 @@ export type Outcome<T> = { value: T } | { error: unknown };
 
 const scopes = new AsyncLocalStorage<{ call: Call; isRunning: boolean }[]>();
 const runningScopes = () => scopes.getStore()?.filter((scope) => scope.isRunning) ?? [];
-const isExclusive = ({ options }: Call) => options.mode !== "shared" && !options.permits;
 
 /** Returns a client's calls whose callbacks have led to the current code. */
 export function enclosingCalls({ transport }: Services): Call[] {
   return runningScopes().map(({ call }) => call).filter((call) => call.transport === transport);
 }
 
+/**
+ * Even a nested shared request can deadlock, behind a queued writer. A scope also reaches timers
+ * and servers that its callback only started, so a call can opt out with `waitMs`.
+ */
 export function rejectDeadlock(call: Call): void {
-  const outer = enclosingCalls(call).find(({ name }) => name === call.name);
-  if (outer && call.options.waitMs !== 0 && (isExclusive(outer) || isExclusive(call))) {
-    throw new LockkeeperError("LK-USAGE", `${call.name} was requested inside a callback that `
-      + "holds it; locks are not reentrant, so pass the lease to the inner code");
+  const { name, options: { permits, waitMs } } = call;
+  const conflicts = (outer: Call) => outer.name === name && !(outer.options.permits && permits);
+  if (waitMs === undefined && enclosingCalls(call).some(conflicts)) {
+    throw new LockkeeperError("LK-USAGE", `${name} was requested inside a callback that holds it; `
+      + "locks are not reentrant, so pass the lease to the inner code; if the callback does not "
+      + "wait for this call, set waitMs to queue it, or make the call outside the callback");
   }
 }
 

@@ -8,6 +8,8 @@ const RETRY_MS = 600_000;
 /** Beyond this number, failed requests are dropped, and their handles expire. */
 const PENDING_MAX = 10_000;
 
+type Predicate = (reply: Reply) => boolean;
+
 export class Cleanup {
   readonly #pending = new Set<Promise<Reply>>();
   readonly #unsent: BatchCall[] = [];
@@ -19,14 +21,15 @@ export class Cleanup {
     if (this.#unsent.length === 0) {
       nextTurn(() => void this.transport.batch("release", this.#unsent.splice(0), Infinity));
     }
-    return this.#start((shouldRepeat) => {
+    return this.#start(isOutage, (shouldRepeat) => {
       this.#unsent.push({ body: { handle, undo }, shouldRepeat });
     });
   }
 
-  endJob(fields: Record<string, unknown>): Promise<Reply> {
+  /** `isTemporary` sees the reply to each attempt, and returns whether a retry can succeed. */
+  endJob(fields: Record<string, unknown>, isTemporary: Predicate): Promise<Reply> {
     const body = () => fields;
-    return this.#start((shouldRepeat) => {
+    return this.#start(isTemporary, (shouldRepeat) => {
       void this.transport.send({ route: "once/end", body, until: Infinity, shouldRepeat });
     });
   }
@@ -35,10 +38,10 @@ export class Cleanup {
     while (this.#pending.size > 0) await Promise.all(this.#pending);
   }
 
-  #start(send: (shouldRepeat: BatchCall["shouldRepeat"]) => void): Promise<Reply> {
+  #start(isTemporary: Predicate, send: (shouldRepeat: Predicate) => void): Promise<Reply> {
     const until = now() + RETRY_MS;
     const task = new Promise<Reply>((resolve) => send((reply) => {
-      if (isOutage(reply) && now() < until && this.#pending.size <= PENDING_MAX) return true;
+      if (isTemporary(reply) && now() < until && this.#pending.size <= PENDING_MAX) return true;
       this.#pending.delete(task);
       resolve(reply);
       return false;

@@ -2,16 +2,19 @@
 
 import http from "node:http";
 import https from "node:https";
+import { after } from "./clock";
 import type { Endpoint, Target } from "./target";
 import { fetchCa, tlsOptions } from "./tls";
-import { race } from "./waits";
+import { onAbort, race } from "./waits";
 
 const RESPONSE_BYTES_MAX = 1 << 20;
+const CONNECT_GRACE_MS = 250;
 
 export interface HttpRequest {
   route: string;
   body: string;
   timeoutMs: number;
+  /** Aborted when the caller stops waiting. A request that has a connection continues. */
   signal?: AbortSignal;
 }
 
@@ -38,12 +41,17 @@ export class Connections {
     });
     // The CA certificate may have been reissued with the same key.
     exchange.catch(() => isOver || this.#authorities.delete(caKey(target, endpoint)));
+    // Until it has connected, even an unreferenced socket keeps the process alive.
+    const unsubscribe = onAbort(signal, () => {
+      after(CONNECT_GRACE_MS, () => request?.socket?.connecting && request.destroy());
+    });
     let response;
     try {
-      response = await race(exchange, timeoutMs, signal);
+      response = await race(exchange, timeoutMs);
       return response;
     } finally {
       isOver = true;
+      unsubscribe();
       if (!response) request?.destroy();
     }
   }

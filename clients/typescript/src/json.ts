@@ -3,11 +3,13 @@
 import { ConfigError, describe } from "./errors";
 
 const RESULT_BYTES_MAX = 32 * 1024;
+/** A request has at most 64 KiB, including the name and up to 64 replaced handles. */
+const INPUT_BYTES_MAX = 56 * 1024;
 
 export function encodeInput(name: string, input: unknown): unknown {
   try {
     if (input === undefined) throw new Error("it is undefined; omit the option, or pass null");
-    return JSON.parse(JSON.stringify(input, check));
+    return encode(input, INPUT_BYTES_MAX, "; pass a hash of it instead");
   } catch (error) {
     throw new ConfigError(`the input of job ${name} is invalid: ${describe(error)}`);
   }
@@ -16,13 +18,17 @@ export function encodeInput(name: string, input: unknown): unknown {
 /** Returns the value that a replay will see, or the reason why it cannot be stored. */
 export function encodeResult(value: unknown): { result?: unknown; problem?: string } {
   try {
-    const text = JSON.stringify(value ?? null, check);
-    const size = Buffer.byteLength(text);
-    if (size <= RESULT_BYTES_MAX) return { result: JSON.parse(text) };
-    return { problem: `it has ${size} bytes, but the limit is ${RESULT_BYTES_MAX}` };
+    return { result: encode(value ?? null, RESULT_BYTES_MAX) };
   } catch (error) {
     return { problem: describe(error) };
   }
+}
+
+function encode(value: unknown, bytesMax: number, advice = ""): unknown {
+  const text = JSON.stringify(value, check);
+  const size = Buffer.byteLength(text);
+  if (size <= bytesMax) return JSON.parse(text);
+  throw new Error(`it has ${size} bytes, but the limit is ${bytesMax}${advice}`);
 }
 
 function check(this: Record<string, unknown>, key: string, value: unknown): unknown {

@@ -10,7 +10,7 @@ import { backOff, join, onAbort } from "./waits";
 
 const REJOIN_DELAY_MAX_MS = 1_000;
 /** The rejections after which a candidate tries again. */
-const TEMPORARY = ["LK-REVOKED", "LK-MODE-CONFLICT", "LK-SILENT", "LK-PLACE-LOST"];
+const TEMPORARY = ["LK-REVOKED", "LK-MODE-CONFLICT", "LK-SILENT", "LK-PLACE-LOST", "LK-FULL"];
 
 export async function withLock<T>(call: Call, work: Work<Lease, T>): Promise<T> {
   const { hold, outcome } = await runTerm(call, work);

@@ -2,7 +2,9 @@
 
 import { Acquisition } from "./acquisition";
 import { type Call, runCallback, unwrap } from "./call";
-import { ConfigError, NoResultError, UnknownOutcomeError } from "./errors";
+import {
+  ConfigError, LockkeeperError, LostError, NoResultError, UnknownOutcomeError,
+} from "./errors";
 import type { Hold } from "./hold";
 import { encodeInput, encodeResult } from "./json";
 import type { Body } from "./responses";
@@ -98,23 +100,32 @@ async function record(
   call: Call, hold: Hold, outcome: string, result?: unknown,
 ): Promise<Error | undefined> {
   const { handle, name, token } = hold;
-  const task = call.cleanup.endJob({ handle, name, token, outcome, result });
+  let cause: LockkeeperError | undefined;
+  let mayBeRecorded = false;
+  const task = call.cleanup.endJob({ handle, name, token, outcome, result }, (reply) => {
+    cause = reply.error;
+    mayBeRecorded ||= isOutage(reply);
+    // An access token can be replaced before the client's file is updated.
+    return isOutage(reply) || (cause?.code === "LK-DENIED" && hold.state.needsRenewal());
+  });
   const reply = await join(task, call.settings.connectTimeoutMs ?? CONNECT_TIMEOUT_MS);
-  const cause = reply?.error;
-  const isRejected = reply && cause && !isOutage(reply);
+  const rejection = reply && !isOutage(reply) ? reply.error : undefined;
   // A quota or a proxy can reject the result, but the work is still done.
-  if (isRejected && result !== undefined && cause.code !== "LK-LOST") {
-    return await record(call, hold, outcome) ?? noResult(name, cause.message, result);
+  if (rejection && result !== undefined && !["LK-LOST", "LK-DENIED"].includes(rejection.code)) {
+    return await record(call, hold, outcome) ?? noResult(name, rejection.message, result);
   }
   // Another callback can block the event loop before the outcome has been sent.
   void task.then(() => hold.stopRenewals());
-  if (reply && !cause) return undefined;
-  if (isRejected) {
-    void call.cleanup.release(handle);
-    if (!reply.isRepeat) return cause;
-  }
-  return new UnknownOutcomeError(`no server confirmed that job ${name} is recorded as ${outcome}; `
-    + "repeat the call to find out", cause && { cause });
+  if (reply && !reply.error) return undefined;
+  if (rejection) void call.cleanup.release(handle);
+  if (rejection && !mayBeRecorded) return notRecorded(name, rejection);
+  return new UnknownOutcomeError(`job ${name} ran, but no server confirmed that it is recorded as `
+    + `${outcome}; repeat the call to find out`, cause && { cause });
+}
+
+function notRecorded(name: string, { code, message: why }: LockkeeperError): LockkeeperError {
+  const message = `job ${name} ran, but its outcome was not recorded: ${why}`;
+  return code === "LK-LOST" ? new LostError(message) : new LockkeeperError(code, message);
 }
 
 function noResult(name: string, why: string, value?: unknown): NoResultError {

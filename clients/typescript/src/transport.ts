@@ -6,7 +6,7 @@ import { ConfigError, describe, type LockkeeperError, UnavailableError } from ".
 import { type Body, classify, parseBody, type Route } from "./responses";
 import type { Settings } from "./settings";
 import { type Endpoint, loadTarget, type Target } from "./target";
-import { backOff } from "./waits";
+import { backOff, race } from "./waits";
 
 const BATCH_MAX = 256;
 const ATTEMPT_MAX_MS = 10_000;
@@ -81,10 +81,15 @@ export class Transport {
     for (let failures = 0; ; failures++) {
       signal?.throwIfAborted();
       const failovers = Atomics.load(this.#shared, FAILOVERS);
-      const attempt = await this.#attempt(request, failovers, timeoutMs);
-      const reply = { ...attempt, isRepeat: failures > 0 };
-      if (!shouldRepeat(reply)) return reply;
-      Atomics.compareExchange(this.#shared, FAILOVERS, failovers, failovers + 1);
+      // The attempt outlives `signal`, or calls with short timeouts would never cause a failover.
+      const attempt = this.#attempt(request, failovers, timeoutMs).then((response) => {
+        const reply = { ...response, isRepeat: failures > 0 };
+        const isFinal = !shouldRepeat(reply);
+        if (!isFinal) Atomics.compareExchange(this.#shared, FAILOVERS, failovers, failovers + 1);
+        return { reply, isFinal };
+      });
+      const { reply, isFinal } = (await race(attempt, Infinity, signal))!;
+      if (isFinal) return reply;
       // A single failure can result from a stale connection or a blocked event loop.
       if (failures > 0 && now() >= until) return reply;
       if (now() - reply.sent.monotonic >= 0.9 * timeoutMs) {
@@ -136,7 +141,6 @@ export class Transport {
       }
       return { sent, body, error };
     } catch (error) {
-      signal?.throwIfAborted();
       return { sent, body: {}, error: this.#unreachable(endpoint, error) };
     }
   }

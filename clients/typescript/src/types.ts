@@ -38,7 +38,7 @@ export interface LockOptions extends CallOptions {
 }
 
 export interface OnceOptions<T> extends CallOptions {
-  /** A JSON value. A later call with a different input fails with `LK-OTHER-INPUT`. */
+  /** JSON of at most 56 KiB. A later call with a different input fails with `LK-OTHER-INPUT`. */
   input?: unknown;
   /** Runs the job once for each time of a crontab schedule. Your own scheduler makes the calls. */
   schedule?: { cron: string; timeZone: string; startDelayMs?: number | undefined } | undefined;

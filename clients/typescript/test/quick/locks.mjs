@@ -53,8 +53,14 @@ describe("locks", { concurrency: true }, () => {
   });
 
   it("reject a nested call that would deadlock", async () => {
-    const nested = () => client.lock("nested", mustNotRun);
-    await assert.rejects(client.lock("nested", nested), { code: "LK-USAGE" });
+    const nest = (outer, inner) => client.lock("n", outer, () => client.lock("n", inner, () => 7));
+    const [shared, pool] = [{ mode: "shared" }, { permits: 2 }];
+    for (const pair of [[{}, {}], [shared, shared], [pool, shared], [shared, pool]]) {
+      await assert.rejects(nest(...pair), { code: "LK-USAGE", message: /set waitMs/ });
+    }
+    assert.equal(await nest(pool, pool), 7);
+    const [queued] = await client.lock("n", () => [client.acquire("n", { waitMs: Infinity })]);
+    await assert.doesNotReject(queued);
   });
 
   it("report a loss, whether or not a renewal has noticed it", async () => {

@@ -42,6 +42,13 @@ describe("jobs", { concurrency: true }, () => {
     }
   });
 
+  it("accept an input of at most 56 KiB", async () => {
+    const input = "é".repeat(28 * 1024 - 1);
+    assert.equal(await client.once("big", { input }, () => 7), 7);
+    await assert.rejects(client.once("big", { input: `${input}x` }, mustNotRun),
+      { code: "LK-CONFIG", message: /input of job big .* limit is 57344; pass a hash/ });
+  });
+
   it("compare the input as it was at the call", async () => {
     const input = { a: 1, b: 2 };
     const first = client.once("input", { input }, () => 7);

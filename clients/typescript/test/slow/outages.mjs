@@ -35,6 +35,20 @@ describe("network faults", { concurrency: true }, () => {
     assert.ok(await first < await second);
   });
 
+  it("calls that are cancelled early still cause a failover", async (t) => {
+    const client = connect(joinUrls(await startProxy(t, server.url, never), server.url));
+    const call = () => client.lock("hasty", { signal: AbortSignal.timeout(500) }, () => 7);
+    assert.equal(await until(() => call().catch(() => false), 10_000), 7);
+  });
+
+  it("a job stays renewed while its outcome is delayed beyond the TTL", async (t) => {
+    let endedAt;
+    const url = await startProxy(t, server.url, ({ route, forward }) =>
+      (route === "once/end" && performance.now() < endedAt + 5_000 ? undefined : forward()));
+    await connect(url, { ttlMs: 3_000 }).once("delayed", () => (endedAt = performance.now()));
+    assert.equal(await rival.once("delayed", mustNotRun), endedAt);
+  });
+
   it("a job completes although every response takes 3 s", async (t) => {
     const url = await startProxy(t, server.url, async (it) => sleep(3_000, await it.forward()));
     assert.equal(await connect(url).once("slow", { waitMs: 1 }, () => sleep(10_000, 7)), 7);

@@ -7,6 +7,7 @@ import { InterruptedError } from "lockkeeper";
 import { startServer } from "lockkeeper/testing";
 import clock from "../../clients/typescript/dist/clock.js";
 import { assertFree, mustNotRun, startProgram, until } from "../support/common.mjs";
+import { joinUrls, never, startProxy } from "../support/proxy.mjs";
 
 const server = await startServer();
 const client = server.connect({ ttlMs: 3_000 });
@@ -62,6 +63,25 @@ describe("the process", () => {
       assert.equal(await client.once(name, mustNotRun), 7);
     });
   }
+
+  it("is not kept alive by a cancelled attempt", async (t) => {
+    const program = startProgram(t, await startProxy(t, server.url, never), `
+      await connect().acquire("exit", { signal: AbortSignal.timeout(1000) }).catch(() => {});
+      setTimeout(process.exit, 700, 1).unref();`);
+    assert.deepEqual(await program.exited, [0, null]);
+  });
+
+  it("undoes a cancelled job through another server before it ends", async (t) => {
+    const url = await startProxy(t, server.url, async ({ route, forward }) => {
+      if (route === "once/begin") await forward().then(() => program.kill("SIGTERM"));
+      return route === "open" ? forward() : never();
+    });
+    const program = startProgram(t, joinUrls(url, server.url), `const stop = new AbortController();
+      process.once("SIGTERM", () => stop.abort());
+      await connect().once("undo", { signal: stop.signal }, () => 1).catch(() => {});`);
+    assert.deepEqual(await program.exited, [0, null]);
+    assert.equal(await client.once("undo", { waitMs: 0 }, () => 2), 2);
+  });
 
   it("stops its test server when it is killed", async (t) => {
     const program = startProgram(t, "", `import { startServer } from "lockkeeper/testing";

@@ -67,6 +67,29 @@ test("a blocked callback keeps its lock through a token rotation", async (t) => 
   }));
 });
 
+test("a denied outcome is retried while its lease lasts", async (t) => {
+  await cli("cert", "new", "d.pem");
+  const [server] = await startCluster(t, 1, ["--tls", "d.pem"]);
+  writeFileSync("late", await newToken(server, "write", "*"));
+  const client = connect(server.url, { accessTokenFile: "late", ttlMs: 4_000 });
+  assert.equal(await client.once("a", async () => {
+    setTimeout(writeFileSync, 500, "late", await newToken(server, "--only"));
+    return 7;
+  }), 7);
+  await assert.rejects(client.once("b", () => newToken(server, "--only").then(() => 7)),
+    { ...DENIED, message: /job b ran, but/ });
+});
+
+test("a candidate retries while its session quota is used up", async (t) => {
+  await cli("cert", "new", "e.pem");
+  const [server] = await startCluster(t, 1, ["--tls", "e.pem"]);
+  const accessToken = await newToken(server, "write", "*");
+  await cli("--url", server.admin, "access", "quota", "ci", "--sessions", "1");
+  const client = connect(server.url, { accessToken, onWarning: () => lease.release() });
+  const lease = await client.acquire("a");
+  assert.equal(await client.keepRunning("b", lease.remainingMs), 0);
+});
+
 test("an external CA supports client certificates, and host names are verified", async (t) => {
   await issue("root");
   await issue("server", "root", "IP:127.0.0.1,DNS:peer");
