@@ -57,6 +57,8 @@ type acquisition struct {
 	resolvedType  any
 	// resolverErr ends the call whatever its code, which may concern another lock.
 	resolverErr error
+	// freeSlot is called after each response.
+	freeSlot func()
 }
 
 func (c *Client) newAcquisition(route, name string) *acquisition {
@@ -73,6 +75,8 @@ func (c *Client) lockAcquisition(name string, options []LockOption) *acquisition
 }
 
 func (a *acquisition) isJob() bool { return a.route == "once/begin" }
+
+func (a *acquisition) isSemaphore() bool { return a.body.Permits != nil }
 
 // run returns the last response and its lease. A job that has already completed has no lease.
 func (a *acquisition) run(caller context.Context) (*Lease, *response, error) {
@@ -112,13 +116,17 @@ func (a *acquisition) validate(ctx context.Context) error {
 	case !utf8.ValidString(name):
 		// The JSON encoder would replace the invalid bytes, and thus merge different names.
 		return errorf(ErrBadRequest, "the name %q is not valid UTF-8", name)
-	case isNested && !a.isTry && outer.isHeld():
+	case isNested && !a.isTry && outer.isHeld() && !(outer.isSemaphore && a.isSemaphore()):
 		return errorf(ErrUsage, "the caller already holds %q, and locks are not reentrant", name)
 	}
-	return cmp.Or(a.invalid, ctx.Err())
+	return cmp.Or(a.invalid, checkInputSize(name, a.body.Input, nil), ctx.Err())
 }
 
 func (a *acquisition) useNewHandle(ctx context.Context) (lease *Lease, r *response, err error) {
+	if a.freeSlot, err = a.client.admit(ctx, a.outageLimit(0)); err != nil {
+		return nil, nil, err
+	}
+	defer a.freeSlot()
 	if r = a.client.openHandle(ctx, a.outageLimit(0)); r.err != nil {
 		return nil, r, r.err
 	}
@@ -138,15 +146,19 @@ func (a *acquisition) useNewHandle(ctx context.Context) (lease *Lease, r *respon
 	if r.err != nil || r.isReplay() {
 		return nil, r, r.err
 	}
-	lease, err = a.client.newLease(ctx, a.body.Name, a.body.Handle, r, !a.isBare)
+	lease, err = a.newLease(ctx, r)
 	return lease, r, err
 }
 
 // poll repeats the request until it is granted or fails.
 func (a *acquisition) poll(ctx context.Context) *response {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	var pacer pacer
 	wait, position, refreshes := firstWait, 0, 0
 	for {
 		r := a.send(ctx, wait)
+		a.freeSlot()
 		wait = firstWait
 		switch {
 		case r.err == nil && !r.isReplay():
@@ -161,10 +173,11 @@ func (a *acquisition) poll(ctx context.Context) *response {
 			if a.onWait != nil && position != *r.Position {
 				a.onWait(*r.Position)
 			}
-			if position, wait = *r.Position, a.nextWait(); a.isPastLimit() {
+			if position = *r.Position; a.isPastLimit() {
 				r.err = errorf(ErrTimeout, "the wait limit has passed: %s", r.Error.Message)
 				return r
 			}
+			wait, a.freeSlot = pacer.pace(ctx, position, a)
 		}
 	}
 }

@@ -43,17 +43,17 @@ func (p *pending) wait(timeout time.Duration) *response {
 	return p.response
 }
 
-// deliver sends a request that ends a handle, regardless of any cancellation.
-func (c *Client) deliver(route string, body any) *response {
+// deliver sends a request that ends a handle. ctx must be independent of the caller's context.
+func (c *Client) deliver(ctx context.Context, route string, body any) *response {
 	req := request{route: route, body: fixed(mustMarshal(body)), limit: cleanupLimit}
 	if c.cleanups.Add(1) > maxCleanups {
 		req.limit = c.connectTimeout
 	}
 	defer c.cleanups.Add(-1)
-	return c.transport.call(context.Background(), req)
+	return c.transport.call(ctx, req)
 }
 
 func (c *Client) release(handle string, undo bool) *pending {
-	body := handleBody{handle, undo}
-	return c.inBackground(func() *response { return c.deliver("release", body) })
+	ctx, body := context.Background(), handleBody{handle, undo}
+	return c.inBackground(func() *response { return c.deliver(ctx, "release", body) })
 }

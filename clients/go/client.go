@@ -24,6 +24,9 @@ type Client struct {
 	transport *transport
 	openBody  []byte
 	cleanups  atomic.Int64
+
+	starting, finishing, longPolls, shortPolls slots
+
 	// open ends when Close is called, and alive when all tasks have then finished.
 	open, alive         context.Context
 	markClosed, markEnd context.CancelFunc
@@ -46,7 +49,8 @@ func Connect(url string, options ...ClientOption) (*Client, error) {
 		c.Close()
 		return nil, probe.err
 	}
-	c.release(probe.Handle, false)
+	// The probe counts toward a session quota until it is released.
+	c.release(probe.Handle, false).wait(c.connectTimeout)
 	return c, nil
 }
 
@@ -72,6 +76,8 @@ func ConnectLazy(url string, options ...ClientOption) (*Client, error) {
 	}
 	c.transport = &transport{load: load, baseTimeout: max(c.interval(), minAttempt)}
 	c.transport.current.Store(newServer(first, 0))
+	c.starting, c.finishing = make(slots, maxStarting), make(slots, maxFinishing)
+	c.longPolls, c.shortPolls = make(slots, maxLongPolls), make(slots, maxShortPolls)
 	c.openBody = describeProcess(c.ttl)
 	c.open, c.markClosed = context.WithCancel(context.Background())
 	c.alive, c.markEnd = context.WithCancel(context.Background())

@@ -14,6 +14,8 @@ import (
 const (
 	maxResultBytes = 32 << 10
 	maxDepth       = 1000
+	// maxInputBytes leaves room for a request's other fields within the servers' limit of 64 KiB.
+	maxInputBytes = 56 << 10
 )
 
 var errInvalidUTF8 = errors.New("a string is not valid UTF-8; use []byte for binary data")
@@ -55,6 +57,15 @@ func encodeResult(key string, value any) (json.RawMessage, error) {
 		return nil, errNotStored(key, err)
 	}
 	return data, nil
+}
+
+// checkInputSize also counts a resolver's result, which is sent in the same request.
+func checkInputSize(key string, input, resolved json.RawMessage) error {
+	if limit := maxInputBytes - len(resolved); len(input) > limit {
+		return errorf(ErrBadRequest, "the input of %q has %d bytes, but only %d fit in the "+
+			"64 KiB request; pass a hash of the input instead", key, len(input), limit)
+	}
+	return nil
 }
 
 func errNotStored(key string, why error) error {

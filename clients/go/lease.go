@@ -17,6 +17,7 @@ type Lease struct {
 	handle      *string
 	name        string
 	token       uint64
+	isSemaphore bool
 	scheduledAt time.Time
 	interrupted []uint64
 	ctx         context.Context
@@ -38,13 +39,12 @@ type Lease struct {
 
 var errReleased = errorf(ErrClosed, "the lock has been released")
 
-func (c *Client) newLease(
-	ctx context.Context, name, handle string, grant *response, inCallback bool,
-) (*Lease, error) {
+func (a *acquisition) newLease(ctx context.Context, grant *response) (*Lease, error) {
+	c, name, handle := a.client, a.body.Name, a.body.Handle
 	l := &Lease{
 		client: c, handle: &handle, name: name, token: grant.Token, deadline: grant.deadline(),
 		scheduledAt: grant.ScheduledAt, interrupted: grant.Interrupted,
-		lost: make(chan struct{}), inCallback: inCallback,
+		lost: make(chan struct{}), inCallback: !a.isBare, isSemaphore: a.isSemaphore(),
 	}
 	l.ctx, l.cancel = context.WithCancelCause(context.WithoutCancel(ctx))
 	l.mu.Lock()

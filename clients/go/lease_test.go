@@ -16,7 +16,7 @@ func TestChecksDetectTheDeadlineWithoutATimer(t *testing.T) {
 	} {
 		client := &Client{open: context.Background(), leases: map[*Lease]struct{}{}}
 		grant := &response{responseBody: responseBody{ValidMs: 3_600_000}, sentAt: time.Now()}
-		lease, err := client.newLease(client.open, "a", "", grant, false)
+		lease, err := client.lockAcquisition("a", nil).newLease(client.open, grant)
 		if err != nil || isLost(lease) {
 			t.Fatalf("%s: a new lease is not held: %v", name, err)
 		}

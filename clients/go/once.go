@@ -1,6 +1,8 @@
 package lockkeeper
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -56,7 +58,10 @@ func decodeResult[T any](key string, r *response) (zero T, err error) {
 		return zero, errorf(ErrNoResult, "%q has completed, but has no stored JSON result", key)
 	}
 	var result T
-	if err := json.Unmarshal(r.Result, &result); err != nil {
+	decoder := json.NewDecoder(bytes.NewReader(r.Result))
+	// In an interface value, the default of float64 would round large integers.
+	decoder.UseNumber()
+	if err := decoder.Decode(&result); err != nil {
 		return zero, errorf(ErrNoResult, "%q has completed, but with another type: %w", key, err)
 	}
 	return result, nil
@@ -97,36 +102,65 @@ func (l *Lease) record(end outcome) error {
 	l.mu.Lock()
 	l.isRecording = true
 	l.mu.Unlock()
-	r := c.inBackground(func() *response {
+	queued, markSent := c.transport.untilOutage(context.Background(), c.connectTimeout)
+	delivery := c.inBackground(func() *response {
 		defer l.end(errReleased)
-		return c.deliverOutcome(end)
-	}).wait(c.connectTimeout)
-	if r == nil || r.repeated && r.err != nil {
-		return errorf(ErrUnknownOutcome, "no server has confirmed the outcome of %q", l.name)
-	} else if errors.Is(r.err, ErrLost) {
+		return l.deliverOutcome(end, markSent)
+	})
+	var r *response
+	if <-queued.Done(); !errors.Is(context.Cause(queued), ErrUnavailable) {
+		r = delivery.wait(c.connectTimeout)
+	}
+	switch {
+	case r == nil || r.repeated && r.err != nil:
+		return errorf(ErrUnknownOutcome,
+			"the work of %q ran, but no server has confirmed its outcome", l.name)
+	case errors.Is(r.err, ErrLost):
 		return l.errEndedByCluster()
+	case errors.Is(r.err, ErrDenied):
+		return errorf(ErrDenied, "the work of %q ran, but its outcome is not recorded: %s",
+			l.name, r.err.(*Error).Message)
 	}
 	return r.err
 }
 
-func (c *Client) deliverOutcome(end outcome) *response {
-	r := c.deliver("once/end", end)
+// sendOutcome retries a denial while the lease lasts, because a new access token may arrive.
+func (l *Lease) sendOutcome(end outcome, markSent func()) *response {
+	c, repeated := l.client, false
+	ctx, cancel := context.WithTimeout(context.Background(), cleanupLimit)
+	defer cancel()
+	for denials := 0; ; denials++ {
+		free := c.finishing.take(ctx)
+		markSent()
+		r := c.deliver(ctx, "once/end", end)
+		free()
+		repeated = repeated || r.repeated
+		if !errors.Is(r.err, ErrDenied) || !l.isHeld() {
+			r.repeated = repeated
+			return r
+		}
+		sleep(ctx, c.transport.backoff(denials))
+	}
+}
+
+func (l *Lease) deliverOutcome(end outcome, markSent func()) *response {
+	r := l.sendOutcome(end, markSent)
 	isRejected := r.status == http.StatusBadRequest || r.status == http.StatusRequestEntityTooLarge
 	if why := r.err; isRejected && end.Result != nil {
 		// The job must complete even if a server or a proxy rejects its result.
 		end.Result = nil
-		if r = c.deliverOutcome(end); r.err == nil {
+		if r = l.deliverOutcome(end, markSent); r.err == nil {
 			return &response{err: errNotStored(end.Name, why)}
 		}
 	} else if r.err != nil && !r.failed {
-		c.release(end.Handle, false).wait(cleanupWait)
+		l.client.release(end.Handle, false).wait(cleanupWait)
 	}
 	return r
 }
 
 // resolve runs the resolver under the granted lock, and repeats the request with its answer.
 func (a *acquisition) resolve(ctx context.Context, grant *response) *response {
-	lease, err := a.client.newLease(ctx, a.body.Name, a.body.Handle, grant, true)
+	lease, err := a.newLease(ctx, grant)
 	if err != nil {
 		return &response{err: err}
 	}
@@ -138,7 +172,7 @@ func (a *acquisition) resolve(ctx context.Context, grant *response) *response {
 			answer.Outcome = "completed"
 			answer.Result, err = encodeResult(l.name, result)
 		}
-		return err
+		return cmp.Or(err, checkInputSize(l.name, a.body.Input, answer.Result))
 	})
 	if err := lease.Err(); errors.Is(err, ErrLost) {
 		return &response{err: lostDuring(err, a.resolverErr)}

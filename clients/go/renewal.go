@@ -36,6 +36,7 @@ func (c *Client) heldLeases() []*Lease {
 }
 
 func (c *Client) renewLeases() {
+	defer c.transport.dropRenewalServer()
 	for failures := 0; c.alive.Err() == nil; {
 		start := time.Now()
 		err := c.renewAll(failures)
@@ -55,7 +56,11 @@ func (c *Client) renewLeases() {
 // renewAll makes one attempt for every lease, in concurrent batches.
 func (c *Client) renewAll(failures int) (err error) {
 	leases, results, batches := c.heldLeases(), make(chan error), 0
-	timeout := c.transport.timeout()
+	if len(leases) == 0 {
+		c.transport.dropRenewalServer()
+		return nil
+	}
+	s, timeout := c.transport.renewalServer(), c.transport.timeout()
 	if failures > 1 {
 		timeout *= 2
 	}
@@ -64,16 +69,23 @@ func (c *Client) renewAll(failures int) (err error) {
 	for ; len(leases) > 0; batches++ {
 		batch := leases[:min(len(leases), maxBatchCalls)]
 		leases = leases[len(batch):]
-		go func() { results <- c.renew(batch, timeout) }()
+		go func() { results <- c.renew(s, batch, timeout) }()
 	}
 	for range batches {
 		err = cmp.Or(<-results, err)
 	}
+	if err != nil {
+		// Even a rejection may be specific to this server, which could be of another cluster.
+		if current := c.transport.current.Load(); current.address == s.address {
+			c.transport.failOver(current)
+		}
+		c.transport.dropRenewalServer()
+	}
 	return err
 }
 
-func (c *Client) renew(leases []*Lease, timeout time.Duration) (err error) {
-	s, batch := c.transport.current.Load(), make([]attempt, len(leases))
+func (c *Client) renew(s *server, leases []*Lease, timeout time.Duration) (err error) {
+	batch := make([]attempt, len(leases))
 	for i, lease := range leases {
 		body := mustMarshal(handleBody{Handle: *lease.handle})
 		batch[i] = attempt{route: "renew", body: body, timeout: timeout}
@@ -90,9 +102,20 @@ func (c *Client) renew(leases []*Lease, timeout time.Duration) (err error) {
 			err = r.err
 		}
 	}
-	if err != nil {
-		// Even a rejection may be specific to this server, which could be of another cluster.
-		c.transport.failOver(s)
-	}
 	return err
+}
+
+// renewalServer has its own connections, which other requests can neither occupy nor close.
+func (t *transport) renewalServer() *server {
+	if s := t.current.Load(); t.renewals == nil {
+		t.renewals = newServer(s.target, s.index)
+	}
+	return t.renewals
+}
+
+func (t *transport) dropRenewalServer() {
+	if t.renewals != nil {
+		t.renewals.pool.CloseIdleConnections()
+		t.renewals = nil
+	}
 }

@@ -31,7 +31,7 @@ func newServer(t target, index int) *server {
 	// The scheme is always http, because dial adds TLS itself.
 	base := url.URL{Scheme: "http", Host: s.address, Path: "/api/v1/"}
 	s.baseURL = base.String()
-	// The number of connections is unlimited, so that waiters cannot delay renewals or releases.
+	// The number of connections is unlimited, so that waiters cannot delay releases.
 	s.pool = &http.Transport{
 		DialContext:            s.dial,
 		MaxIdleConnsPerHost:    1024,

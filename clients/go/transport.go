@@ -19,9 +19,13 @@ type transport struct {
 	load        func() (target, error)
 	baseTimeout time.Duration
 	current     atomic.Pointer[server]
+	// renewals belongs to the goroutine that renews leases.
+	renewals *server
 	// latency is the duration of a recent attempt. It raises the timeout on a slow cluster.
 	latency      atomic.Int64
 	hasConnected atomic.Bool
+	// answeredAt is the time of the last definite response, except to renewals and long polls.
+	answeredAt atomic.Pointer[time.Time]
 }
 
 type request struct {
@@ -47,6 +51,9 @@ func (t *transport) call(ctx context.Context, req request) *response {
 	last := t.retry(limited, req)
 	switch {
 	case last != nil && !last.failed:
+		if now := time.Now(); req.wait <= firstWait {
+			t.answeredAt.Store(&now)
+		}
 	case ctx.Err() != nil:
 		return &response{failed: true, err: ctx.Err()}
 	case last == nil:

@@ -26,9 +26,13 @@ func TestModesAdmitTheirHolders(t *testing.T) {
 	is(t, client.WithLock(ctx, "free", nothing, lk.Wait(time.Nanosecond)), nil)
 
 	lock(t, client, "s", lk.Shared())
-	lock(t, client, "s", lk.Shared())
+	reading := lock(t, client, "s", lk.Shared()).Context()
+	is(t, client.WithLock(reading, "s", nothing, lk.Shared()), lk.ErrUsage)
+	is(t, client.WithLock(reading, "s", nothing, lk.Permits(1, 3)), lk.ErrUsage)
 	is(t, errOf(client.TryLock(ctx, "s")), lk.ErrBusy)
-	lock(t, client, "p", lk.Permits(2, 3))
+	nested := lock(t, client, "p", lk.Permits(2, 3)).Context()
+	is(t, client.WithLock(nested, "p", nothing, lk.Permits(1, 3)), nil)
+	is(t, client.WithLock(nested, "p", nothing), lk.ErrUsage)
 	is(t, errOf(client.TryLock(ctx, "p", lk.Permits(2, 3))), lk.ErrBusy)
 	lock(t, client, "p", lk.Permits(1, 3))
 }

@@ -2,6 +2,7 @@ package integration
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"math"
@@ -22,6 +23,12 @@ func TestJobRunsOncePerKeyAndInput(t *testing.T) {
 	is(t, errOf(lk.Once(ctx, client, "b", returns(1, nil), lk.Input(errWork))), lk.ErrBadRequest)
 	is(t, errOf(lk.Once(ctx, client, "b", returns(1, nil), lk.Every(60))), lk.ErrBadRequest)
 	equal(t, once(t, client, "b", 1, lk.Every(time.Hour)), 1)
+
+	largest := strings.Repeat("<", 56<<10-2)
+	err := errOf(lk.Once(ctx, client, "c", returns(1, nil), lk.Input(largest+"<")))
+	is(t, err, lk.ErrBadRequest)
+	equal(t, strings.Contains(err.Error(), "hash of the input"), true)
+	equal(t, once(t, client, "c", 1, lk.Input(largest)), 1)
 }
 
 func TestJobCompletesWhetherOrNotItsResultIsStored(t *testing.T) {
@@ -36,6 +43,10 @@ func TestJobCompletesWhetherOrNotItsResultIsStored(t *testing.T) {
 		is(t, err, want)
 		equal(t, result, value)
 		is(t, errOf(lk.Once(ctx, client, fmt.Sprint(i), returns(value, errWork))), want)
+	}
+	for _, number := range []json.Number{"1234567890123456789", "123456789012345678901234567890"} {
+		is(t, errOf(lk.Once(ctx, client, string(number), returns(number, nil))), nil)
+		equal(t, must(lk.Once(ctx, client, string(number), returns[any](nil, nil))), any(number))
 	}
 }
 

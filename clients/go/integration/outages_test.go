@@ -148,3 +148,36 @@ func TestOneClientKeepsAThousandLocksThroughALeaderCrash(t *testing.T) {
 	}
 	forEach(func(i int) error { return leases[i].Release() })
 }
+
+func TestDeniedOutcomeIsRetriedWhileTheLeaseLasts(t *testing.T) {
+	server, rival := start(t, longTTL)
+	var denials atomic.Int64
+	client := connect(t, proxy(t, server.URL, func(e *exchange) {
+		if e.status = 401; denials.Add(-1) < 0 {
+			e.forward()
+		}
+	}), lk.TTL(shortTTL))
+	run := func(key string, count int64) error {
+		return errOf(lk.Once(ctx, client, key, func(context.Context, *lk.Lease) (int, error) {
+			denials.Store(count)
+			return 1, nil
+		}))
+	}
+	is(t, run("a", 4), nil)
+	equal(t, once(t, rival, "a", 2), 1)
+	err := run("b", 1<<30)
+	is(t, err, lk.ErrDenied)
+	equal(t, strings.Contains(err.Error(), `the work of "b" ran`), true)
+}
+
+func TestConnectLeavesNoSession(t *testing.T) {
+	server, _ := start(t, longTTL)
+	var isReleased atomic.Bool
+	client := must(lk.Connect(proxy(t, server.URL, func(e *exchange) {
+		time.Sleep(400 * time.Millisecond)
+		e.forward()
+		isReleased.Store(e.route == "release")
+	})))
+	defer client.Close()
+	equal(t, isReleased.Load(), true)
+}
