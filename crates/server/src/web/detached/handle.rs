@@ -146,7 +146,15 @@ impl Call<'_> {
         let release = handle.request(RELEASE, Request::Release { acquire: ACQUIRE });
         let end = Command::EndSession { session: handle.session, reason: EndReason::Closed };
         let execute = |command| self.connection.execute(command);
-        let (released, ended) = tokio::join!(biased; execute(&release), execute(&end));
+        let ended = async {
+            // In a log entry, no other command follows the ends of sessions. Unless a batch's other
+            // commands go first, each release would need its own entry.
+            if self.is_batch {
+                tokio::task::yield_now().await;
+            }
+            execute(&end).await
+        };
+        let (released, ended) = tokio::join!(biased; execute(&release), ended);
         Ok(matches!(ended.and(released)?, Reply::Released { .. }))
     }
 
