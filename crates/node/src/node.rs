@@ -439,6 +439,12 @@ impl NodeHandle {
         membership::request_change(&self.node.admin, request).await.map(|_| ())
     }
 
+    /// Returns the voters in this node's log, including a change that is not committed yet.
+    #[must_use]
+    pub fn voters(&self) -> Vec<NodeId> {
+        self.node.consensus.voters().unwrap_or_default()
+    }
+
     /// Returns the membership applied on this node, with the version that ZooKeeper clients see.
     #[must_use]
     pub fn ensemble(&self) -> Ensemble {

@@ -225,12 +225,13 @@ impl Server {
         self.control.lock().node.clone()
     }
 
-    /// Returns the number of voters according to this node, even if it is down or restarting.
+    /// Returns the number of voters in this node's log, even if it is down or restarting. Raft uses
+    /// a membership before it is committed.
     pub(crate) fn voter_count(&self) -> Option<usize> {
         let Some(node) = self.handle() else {
             return self.last_voter_count.filter(|_| self.is_enabled());
         };
-        Some(node.ensemble().members.iter().filter(|member| member.is_voter()).count())
+        Some(node.voters().len())
     }
 
     /// Returns whether this node considers itself the leader.
