@@ -45,6 +45,13 @@ final class Drain {
         sweep();
     }
 
+    /** Makes the session's thread call {@link #sweep} if the drain has started. */
+    void wake() {
+        if (hasStarted()) {
+            session.wake();
+        }
+    }
+
     /** Interrupts all work outside run-once jobs, and releases the locks that no thread needs. */
     void sweep() {
         Set<Thread> jobs = jobThreads();

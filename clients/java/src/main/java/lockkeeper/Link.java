@@ -3,7 +3,7 @@ package lockkeeper;
 import java.io.IOException;
 import java.util.ArrayList;
 import java.util.List;
-import java.util.concurrent.locks.Condition;
+import java.util.concurrent.locks.LockSupport;
 
 /**
  * The reader and writer threads of one connection. Requests that are submitted during a write are
@@ -13,8 +13,9 @@ final class Link {
     private final Session session;
     private final Driver driver;
     private final Connection connection;
-    private final Condition writable;
     private ProtoWriter pending = new ProtoWriter();
+    /** The writer if it has found no output and must be woken, otherwise null. */
+    private Thread idleWriter;
     private boolean isClosed;
     private volatile Throwable error;
 
@@ -22,7 +23,6 @@ final class Link {
         this.session = session;
         this.driver = driver;
         this.connection = connection;
-        writable = session.lock.newCondition();
     }
 
     void start() {
@@ -60,15 +60,16 @@ final class Link {
 
     /** Wakes the writer if there is output. Requires the session's lock. */
     void flush() {
-        if (!pending.isEmpty()) {
-            writable.signal();
+        if (!pending.isEmpty() && idleWriter != null) {
+            session.dueWriter = idleWriter;
+            idleWriter = null;
         }
     }
 
     /** Requires the session's lock. */
     void close() {
         isClosed = true;
-        writable.signal();
+        LockSupport.unpark(idleWriter);
         Background.executeInternal(connection.closeTask);
     }
 
@@ -120,18 +121,30 @@ final class Link {
         }
     }
 
-    /** Waits for output and exchanges it for an empty buffer. Returns null after a close. */
+    /**
+     * Waits for output and exchanges it for an empty buffer. Returns null after a close.
+     *
+     * <p>Signalling a {@code Condition} would queue the writer for the session's lock. All callers
+     * would then use the {@link Mailbox} until the writer is scheduled, although the lock is free.
+     */
     private ProtoWriter swap(ProtoWriter empty) {
-        session.lock.lock();
-        try {
-            while (pending.isEmpty() && !isClosed) {
-                writable.awaitUninterruptibly();
+        while (true) {
+            session.lock.lock();
+            try {
+                if (isClosed) {
+                    return null;
+                }
+                if (!pending.isEmpty()) {
+                    ProtoWriter batch = pending;
+                    pending = empty;
+                    return batch;
+                }
+                idleWriter = Thread.currentThread();
+            } finally {
+                session.lock.unlock();
             }
-            ProtoWriter batch = pending;
-            pending = empty;
-            return isClosed ? null : batch;
-        } finally {
-            session.lock.unlock();
+            LockSupport.park(this);
+            Thread.interrupted();
         }
     }
 }

@@ -45,6 +45,8 @@ final class Session {
     final Calls calls = new Calls(holds, this::defer);
     final Scopes scopes = new Scopes();
     final SessionStatus status;
+    /** The writer to wake once the lock is released, or null. */
+    Thread dueWriter;
 
     private final CompletableFuture<Boolean> ended = new CompletableFuture<>();
     /** These two are linked early. See {@link Background#bind}. */
@@ -195,7 +197,7 @@ final class Session {
                 } else if (loss == null) {
                     sendRelease(hold, receiver);
                 }
-                wakeDrain();
+                drain.wake();
                 return loss;
             });
         } catch (Error error) {
@@ -257,7 +259,7 @@ final class Session {
         try {
             update(() -> {
                 scopes.remove(scope);
-                wakeDrain();
+                drain.wake();
             });
         } catch (Error error) {
             isSweepDue = true;
@@ -426,12 +428,6 @@ final class Session {
         }
     }
 
-    private void wakeDrain() {
-        if (isClosing()) {
-            wake();
-        }
-    }
-
     /** Performs the cleanup that callers have left to the session's thread. */
     private Void sweep() {
         isSweepDue = false;
@@ -498,8 +494,11 @@ final class Session {
     /** Allocates no memory, not even for an iterator. */
     private void unlockAndDeliver() {
         List<Runnable> due = deliveries;
+        Thread writer = dueWriter;
         deliveries = null;
+        dueWriter = null;
         lock.unlock();
+        LockSupport.unpark(writer);
         for (int index = 0; due != null && index < due.size(); index++) {
             try {
                 Background.retryOnFullHeap(due.get(index));
