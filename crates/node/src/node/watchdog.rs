@@ -6,9 +6,9 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::sleep;
 
-use crate::Unavailable;
 use crate::node::Node;
 use crate::storage::SLOW_SYNC;
+use crate::{Monotonic, Unavailable};
 
 /// The interval between watchdog checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -25,17 +25,36 @@ const DISK_WAIT_MIN: Duration = Duration::from_secs(5);
 /// The interval between repeated warnings.
 pub(super) const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The latest period in which this node's thread did not run.
+#[derive(Clone, Copy, Default)]
+struct Pause {
+    length: Duration,
+    ended: Monotonic,
+}
+
+impl Pause {
+    /// Extends a time limit for the requests that waited through the pause. Until the node has read
+    /// its sockets again, it cannot tell whether the leader or the quorum is missing.
+    fn extend(self, time_limit: Duration, now: Monotonic) -> Duration {
+        if now.since(self.ended) < time_limit { time_limit + self.length } else { time_limit }
+    }
+}
+
 /// Runs the checks until the node stops.
 pub(crate) async fn run(node: Arc<Node>) {
-    let mut next_warning = node.context.now();
+    let (mut next_warning, mut pause) = (node.context.now(), Pause::default());
     loop {
         let before = node.context.now();
         sleep(CHECK_INTERVAL).await;
         check_failures(&node);
-        check_requests(&node);
         let (now, age) = (node.context.now(), node.storage.sync_age());
+        let was_paused = now.since(before) > PAUSE_MIN;
+        if was_paused {
+            pause = Pause { length: now.since(before), ended: now };
+        }
+        check_requests(&node, pause, now);
         // After a pause, do not attribute the log thread's delay to the disk.
-        if age <= SLOW_SYNC || now.since(before) > PAUSE_MIN {
+        if age <= SLOW_SYNC || was_paused {
             continue;
         }
         if now >= next_warning {
@@ -66,14 +85,14 @@ pub(crate) async fn watch_disk_space(node: Arc<Node>) {
 
 /// Fails requests that have waited too long for a leader or for their outcome. If a leader is
 /// reachable, the delay is attributed to a slow disk and a longer timeout applies.
-fn check_requests(node: &Node) {
+fn check_requests(node: &Node, pause: Pause, now: Monotonic) {
     let is_slow = node.tracker.is_served();
     let time_limit = match is_slow {
         true => DISK_WAIT_MIN.max(5 * node.context.config.timers.election_max),
         false => node.context.request_timeout(),
     };
     let queued_bytes = node.proposer.batcher.queued_bytes();
-    let (unproposed, unknown) = node.proposer.batcher.take_late(node.context.now(), time_limit);
+    let (unproposed, unknown) = node.proposer.batcher.take_late(now, pause.extend(time_limit, now));
     let why = match is_slow {
         true => Unavailable::Overloaded { queued_bytes },
         false => node.admin.no_quorum(),

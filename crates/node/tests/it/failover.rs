@@ -125,7 +125,7 @@ fn slowly_applied_entry_causes_no_election_and_fails_no_request() {
     let mut clients: Vec<_> = (1..=3).map(|id| Client::open(cluster.node(id))).collect();
     // The delay exceeds both the request timeout and the leader lease, and is longest on the
     // leader.
-    let time = |id| Timers::LAN.election_max * if id == leadership.0 { 4 } else { 3 } / 2;
+    let time = |id| Timers::LAN.election_max * if id == leadership.0 { 11 } else { 9 } / 4;
     let sleeper = |id| Arc::new(SlowSink { time: time(id), sleeps: AtomicBool::new(false) });
     let sleepers: Vec<_> = (1..=3).map(sleeper).collect();
     for (id, sleeper) in (1..).zip(&sleepers) {
