@@ -123,8 +123,15 @@ pub trait DiskFile: Send + Sync {
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// Flushes written data and any increase in file length to disk.
     fn sync_data(&self) -> io::Result<()>;
+    /// Like [`Self::sync_data`], but then leaves the disk to other files for a moment.
+    fn sync_and_yield(&self) -> io::Result<()> {
+        self.sync_data()
+    }
     /// Truncates or extends the file to `len` bytes.
     fn set_len(&self, len: u64) -> io::Result<()>;
+    /// Frees the space of a removed file in small steps, so that other files' fsyncs do not wait
+    /// for all of it. The contents must no longer be needed, even after a crash.
+    fn free_gradually(&self) {}
 }
 
 /// A boxed future.

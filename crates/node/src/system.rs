@@ -3,10 +3,10 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock, statvfs};
 use rustix::net::sockopt;
@@ -188,9 +188,38 @@ impl DiskFile for SystemFile {
         self.0.sync_data()
     }
 
+    fn sync_and_yield(&self) -> io::Result<()> {
+        paced(|| self.sync_data())
+    }
+
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.0.set_len(len)
     }
+
+    fn free_gradually(&self) {
+        // A hard link, for example in a copy of the directory, keeps the contents.
+        let removed = self.0.metadata().ok().filter(|metadata| metadata.nlink() == 0);
+        let steps = removed.map_or(0, |metadata| metadata.len().div_ceil(FREE_STEP_BYTES));
+        // Closing the file frees the rest, also after an error.
+        let _ =
+            (1..steps).rev().try_for_each(|left| paced(|| self.set_len(left * FREE_STEP_BYTES)));
+    }
+}
+
+/// The amount of a removed file that is freed at once.
+const FREE_STEP_BYTES: u64 = 2 << 20;
+
+/// The limits of a pause between steps. The minimum is for file systems that defer the work to
+/// their next journal commit.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(20);
+
+/// Runs one step of background I/O, and then leaves the disk to the log for as long.
+fn paced(step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    let begun = Instant::now();
+    step()?;
+    std::thread::sleep(begun.elapsed().clamp(PAUSE_MIN, PAUSE_MAX));
+    Ok(())
 }
 
 #[derive(Default)]
@@ -300,6 +329,22 @@ mod tests {
         assert_eq!((file.len().unwrap(), file.read_at(&mut buffer, 3).unwrap()), (3, 0));
         disk.remove(&new).unwrap();
         assert!(disk.free_bytes(&directory).unwrap() > 0);
+    }
+
+    #[test]
+    fn file_is_freed_only_after_its_last_name_is_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let names = [root.path().join("file"), root.path().join("link")];
+        let file = SystemDisk.open(&names[0], true).unwrap();
+        fs::hard_link(&names[0], &names[1]).unwrap();
+        file.set_len(3 * FREE_STEP_BYTES + 1).unwrap();
+        for name in names {
+            file.free_gradually();
+            assert_eq!(file.len().unwrap(), 3 * FREE_STEP_BYTES + 1);
+            SystemDisk.remove(&name).unwrap();
+        }
+        file.free_gradually();
+        assert_eq!(file.len().unwrap(), FREE_STEP_BYTES);
     }
 
     #[tokio::test]

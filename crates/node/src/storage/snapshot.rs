@@ -330,7 +330,7 @@ struct FileWriter<'a, F> {
 }
 
 /// Bytes written between two fsyncs.
-pub(crate) const SYNC_BYTES: u64 = 2 << 20;
+pub(crate) const SYNC_BYTES: u64 = 1 << 20;
 
 impl<F: Fn() -> bool> Write for FileWriter<'_, F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -340,7 +340,7 @@ impl<F: Fn() -> bool> Write for FileWriter<'_, F> {
         self.file.write_all_at(bytes, self.offset)?;
         self.offset += bytes.len() as u64;
         if self.offset - self.synced >= SYNC_BYTES {
-            self.file.sync_data()?;
+            self.file.sync_and_yield()?;
             self.synced = self.offset;
         }
         Ok(bytes.len())

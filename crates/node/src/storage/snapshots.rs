@@ -88,7 +88,10 @@ impl Snapshots {
         if newest.as_ref().is_none_or(|newest| newest.meta.index() <= snapshot.meta.index()) {
             self.newest_len.store(snapshot.len, Ordering::Relaxed);
             self.logged.store(0, Ordering::Relaxed);
-            *newest = Some(snapshot);
+            let index = snapshot.meta.index();
+            if let Some(older) = newest.replace(snapshot).filter(|it| it.meta.index() < index) {
+                older.file.retire();
+            }
         }
     }
 

@@ -124,14 +124,20 @@ impl SegmentAllocator {
             && self.spares.iter().all(|(other, _)| *other != spare);
         // If a reader still uses the segment, only the file's name is removed, and its bytes stay
         // readable.
-        match Arc::into_inner(segment) {
+        let removed = match Arc::into_inner(segment) {
             Some(Segment { file, .. }) if is_wanted => {
                 self.disk.rename(&path, &spare)?;
                 self.spares.push((spare, file));
+                None
             }
-            _ => self.disk.remove(&path)?,
-        }
-        self.disk.sync_dir(&self.directory)
+            unread => {
+                self.disk.remove(&path)?;
+                unread
+            }
+        };
+        self.disk.sync_dir(&self.directory)?;
+        removed.inspect(|segment| segment.file.free_gradually());
+        Ok(())
     }
 
     fn make_spare(&self, number: u64) -> io::Result<(PathBuf, Box<dyn DiskFile>)> {
