@@ -12,11 +12,13 @@ use std::sync::Arc;
 
 use super::shards::shard_index;
 use crate::LockName;
+use crate::model::encoding::encode_to;
 
 const SHARDS: usize = 1_024;
 
-/// A larger block is split, unless it has only one entry. A lookup scans one block.
-const BLOCK_BYTES_MAX: usize = 1_024;
+/// A larger block is split, unless it has only one entry. A lookup scans one block. With its
+/// reference counts, a full block is an allocation of 1 KiB.
+const BLOCK_BYTES_MAX: usize = 1_008;
 
 /// Determines when an entry is due.
 pub(crate) trait Deadline {
@@ -72,23 +74,37 @@ impl<D: Deadline> PackedMap<D> {
     }
 
     /// Inserts or replaces an entry, or removes it if `value` is `None`.
-    pub(crate) fn set(&mut self, key: &str, value: Option<&[u8]>) {
+    #[cfg(test)]
+    fn set(&mut self, key: &str, value: Option<&[u8]>) {
+        self.replace(key, value, |_| ());
+    }
+
+    /// Inserts or replaces an entry, or removes it if `value` is `None`. Passes any previous value
+    /// to `replaced`.
+    pub(crate) fn replace(
+        &mut self,
+        key: &str,
+        value: Option<&[u8]>,
+        replaced: impl FnOnce(&[u8]),
+    ) {
         let blocks = Arc::make_mut(&mut self.shards[shard_index::<LockName, SHARDS>(key)]);
         let key = key.as_bytes();
         let index = block_index(blocks, key);
         let old = blocks.get(index).map_or(&[][..], |block| &block.bytes);
         let mut after = Entries(old);
         after.skip_while_key(|other| other < key);
-        let before = &old[..old.len() - after.0.len()];
-        let existed = after.skip_while_key(|other| other == key);
-        self.len = self.len + usize::from(value.is_some()) - usize::from(existed);
+        let (before, mut rest) = (&old[..old.len() - after.0.len()], after);
+        if let Some((_, previous)) = rest.next().filter(|(other, _)| *other == key) {
+            replaced(previous);
+            (after, self.len) = (rest, self.len - 1);
+        }
 
         let mut bytes =
             Vec::with_capacity(old.len() + key.len() + value.map_or(0, <[u8]>::len) + 8);
         bytes.extend_from_slice(before);
-        for part in value.into_iter().flat_map(|value| [key, value]) {
-            bytes = postcard::to_extend(&part.len(), bytes).expect("a vector can grow");
-            bytes.extend_from_slice(part);
+        if let Some(value) = value {
+            encode_entry((key, value), &mut bytes);
+            self.len += 1;
         }
         bytes.extend_from_slice(after.0);
         let mut new = Vec::new();
@@ -149,13 +165,74 @@ impl<D: Deadline> PackedMap<D> {
     }
 }
 
+/// Fills a map from entries in the order of [`PackedMap::iter`], and writes each block only once.
+/// The map must not be used until [`Appender::flush`] has been called.
+#[derive(Default)]
+pub(crate) struct Appender {
+    shard: usize,
+    /// The last block of `shard`, which is missing from the map.
+    block: Vec<u8>,
+    /// The highest key of `shard`, unless `block` is empty.
+    last_key: Vec<u8>,
+}
+
+impl Appender {
+    /// Adds an entry. Returns `false` instead if the key does not follow all keys of its shard.
+    pub(crate) fn push<D: Deadline>(
+        &mut self,
+        map: &mut PackedMap<D>,
+        key: &str,
+        value: &[u8],
+    ) -> bool {
+        let (shard, key) = (shard_index::<LockName, SHARDS>(key), key.as_bytes());
+        if shard != self.shard || self.block.is_empty() {
+            self.flush(map);
+            self.shard = shard;
+            if let Some(last) = Arc::make_mut(&mut map.shards[shard]).pop() {
+                self.block.extend_from_slice(&last.bytes);
+                last.entries().last().unwrap_or_default().0.clone_into(&mut self.last_key);
+            }
+        }
+        if !self.block.is_empty() && *key <= *self.last_key {
+            return false;
+        }
+        let earlier = self.block.len();
+        encode_entry((key, value), &mut self.block);
+        if self.block.len() > BLOCK_BYTES_MAX {
+            self.store(map, earlier);
+        }
+        key.clone_into(&mut self.last_key);
+        map.len += 1;
+        true
+    }
+
+    pub(crate) fn flush<D: Deadline>(&mut self, map: &mut PackedMap<D>) {
+        self.store(map, self.block.len());
+    }
+
+    fn store<D: Deadline>(&mut self, map: &mut PackedMap<D>, len: usize) {
+        if len > 0 {
+            Arc::make_mut(&mut map.shards[self.shard]).push(Block::new::<D>(&self.block[..len]));
+            self.block.drain(..len);
+        }
+    }
+}
+
+fn encode_entry((key, value): Entry<'_>, out: &mut Vec<u8>) {
+    for part in [key, value] {
+        encode_to(&part.len(), out);
+        out.extend_from_slice(part);
+    }
+}
+
 fn named((key, value): Entry<'_>) -> (&str, &[u8]) {
     (str::from_utf8(key).expect("a key is a string"), value)
 }
 
 /// Returns the index of the block that would contain `key`, or 0 if there are no blocks.
 fn block_index(blocks: &[Block], key: &[u8]) -> usize {
-    let starts_before = |block: &Block| block.entries().next().is_some_and(|first| first.0 <= key);
+    let starts_before =
+        |block: &Block| block.entries().take_part().is_some_and(|first| first <= key);
     blocks.partition_point(starts_before).saturating_sub(1)
 }
 
@@ -177,14 +254,24 @@ fn split<D: Deadline>(bytes: &[u8], blocks: &mut Vec<Block>) {
 #[derive(Clone, Copy)]
 struct Entries<'a>(&'a [u8]);
 
-impl Entries<'_> {
-    /// Skips the leading entries whose keys match. Returns whether there were any.
-    fn skip_while_key(&mut self, matches: impl Fn(&[u8]) -> bool) -> bool {
-        let (len, mut rest) = (self.0.len(), *self);
+impl<'a> Entries<'a> {
+    /// Takes a key or a value. Returns `None` at the end of the block.
+    #[inline]
+    fn take_part(&mut self) -> Option<&'a [u8]> {
+        let part;
+        (part, self.0) = match self.0.split_first()? {
+            (&len @ ..0x80, rest) => rest.split_at_checked(len.into())?,
+            _ => postcard::take_from_bytes(self.0).ok()?,
+        };
+        Some(part)
+    }
+
+    /// Skips the leading entries whose keys match.
+    fn skip_while_key(&mut self, matches: impl Fn(&[u8]) -> bool) {
+        let mut rest = *self;
         while rest.next().is_some_and(|(key, _)| matches(key)) {
             *self = rest;
         }
-        self.0.len() < len
     }
 }
 
@@ -192,10 +279,7 @@ impl<'a> Iterator for Entries<'a> {
     type Item = Entry<'a>;
 
     fn next(&mut self) -> Option<Entry<'a>> {
-        // Decoding fails only at the end of the block.
-        let (entry, rest) = postcard::take_from_bytes(self.0).ok()?;
-        self.0 = rest;
-        Some(entry)
+        Some((self.take_part()?, self.take_part()?))
     }
 }
 
@@ -243,6 +327,33 @@ mod tests {
                     && FirstByte::of(value).is_some_and(|deadline| deadline <= time)
             });
             assert!(map.due_keys(start, time).eq(due.map(|(key, _)| key)));
+        }
+    }
+
+    #[test]
+    fn appender_accepts_exactly_the_keys_that_extend_their_shard() {
+        let (mut rng, shard) = (Rng(9), shard_index::<LockName, SHARDS>);
+        for disorder in [0, 1, 10, 300] {
+            let mut keys = crowded_keys();
+            keys.sort_by_key(|key| (shard(key), key.clone()));
+            for _ in 0..disorder {
+                keys.insert(rng.below(300) as usize, keys[rng.below(300) as usize].clone());
+            }
+            let (mut map, mut model) = (PackedMap::default(), BTreeMap::<String, _>::new());
+            let mut appender = Appender::default();
+            for key in keys {
+                let value = vec![rng.below(250) as u8; [0, 60, 128, 3_000][rng.below(4) as usize]];
+                let is_last = model.range(key.clone()..).all(|(it, _)| shard(it) != shard(&key));
+                assert_eq!(appender.push(&mut map, &key, &value), is_last);
+                if !is_last || rng.below(9) == 0 {
+                    appender.flush(&mut map);
+                    map.set(&key, Some(&value));
+                }
+                model.insert(key, value);
+            }
+            appender.flush(&mut map);
+            assert_same(&map, &model, Bound::Unbounded);
+            assert!(model.iter().all(|(key, value)| map.get(key) == Some(value)));
         }
     }
 

@@ -33,7 +33,7 @@ impl StateMachine {
         if args.purpose.len() > PURPOSE_BYTES_MAX {
             return Err(Refusal::limit(Limit::PurposeBytes));
         }
-        self.client(args.session).admit_item()?;
+        self.sessions.get(&args.session).ok_or(Refusal::UnknownSession)?.admit_item()?;
 
         let Some((name, lock)) = self.locks.get_key_value(args.lock) else {
             let name = LockName::from(args.lock);
@@ -108,7 +108,7 @@ impl StateMachine {
             _ => token,
         };
         let hold = Hold::new(args.session, args.number, token, args.mode, context.at);
-        self.locks.get_or_default(name.clone()).enter(hold.with_purpose(args.purpose.into()));
+        self.locks.update(&name, |lock| lock.enter(hold.with_purpose(args.purpose.into())));
         self.hold_count += 1;
         let handle = Handle { lock: name.clone(), token };
         self.client(args.session).handles.insert(args.number, handle);
@@ -131,19 +131,12 @@ impl StateMachine {
         context: &mut ApplyContext<'_>,
     ) -> Reply {
         let ticket = Ticket::from(self.revision);
-        let lock = self.locks.get_or_default(name.clone());
-        lock.queue(
-            ticket,
-            Waiter {
-                session: args.session,
-                number: args.number,
-                mode: args.mode,
-                since: context.at,
-                purpose: args.purpose.into(),
-            },
-        );
-        let position =
-            u32::try_from(lock.waiter_count()).expect("the queue length limit fits in u32");
+        let Acquire { session, number, mode, purpose, .. } = *args;
+        let waiter = Waiter { session, number, mode, since: context.at, purpose: purpose.into() };
+        let position = self.locks.update(&name, |lock| {
+            lock.queue(ticket, waiter);
+            u32::try_from(lock.waiter_count()).expect("the queue length limit fits in u32")
+        });
         self.waiter_count += 1;
         self.client(args.session)
             .waits
@@ -190,16 +183,19 @@ impl StateMachine {
         client.replies.settle(acquire, Refusal::NotHeld);
         let Handle { lock: name, token } = handle;
 
+        let released =
+            |lock, held_ms| Event::Released { lock, session, number: acquire, token, held_ms };
+        // An uncontended lock ends with its only handle, which takes one lookup.
+        if let Some(lock) = self.locks.remove_if(&name, Lock::has_one_user) {
+            let hold = lock.hold(token).expect("a handle's hold exists");
+            self.account_for_end(&name, hold);
+            context.push(released(name, context.ms_since(hold.since)));
+            return Ok(Reply::Released { token, remaining: 0 });
+        }
         let remaining = self.hold_mut(&name, token).drop_handle(acquire);
         if remaining == 0 {
             let hold = self.take_hold(&name, token);
-            context.events.push(Event::Released {
-                lock: name.clone(),
-                session,
-                number: acquire,
-                token,
-                held_ms: context.ms_since(hold.since),
-            });
+            context.push(released(name.clone(), context.ms_since(hold.since)));
             self.grant_waiters(&name, context);
         }
         let remaining =
@@ -353,6 +349,13 @@ impl StateMachine {
     fn take_hold(&mut self, name: &str, token: Token) -> Hold {
         let lock = self.locks.get_mut(name).expect("a handle's lock exists");
         let hold = lock.leave(token).expect("a handle's hold exists");
+        self.account_for_end(name, &hold);
+        hold
+    }
+
+    /// Updates everything that refers to a hold that has left its lock.
+    fn account_for_end(&mut self, name: &str, hold: &Hold) {
+        let token = hold.token;
         self.hold_count -= 1;
         self.once.end_hold(name, token, Some((hold.session, hold.number())));
         if !hold.purpose().is_empty() {
@@ -363,7 +366,6 @@ impl StateMachine {
         {
             client.revoked_hold_count -= 1;
         }
-        hold
     }
 
     /// Removes a waiter from its queue. The caller must then call [`Self::grant_waiters`].

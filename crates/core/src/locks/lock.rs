@@ -49,6 +49,12 @@ impl Lock {
         self.first.is_none() && self.overflow.is_none()
     }
 
+    /// Returns whether the lock has exactly one handle, and no waiter.
+    pub(crate) fn has_one_user(&self) -> bool {
+        let has_one_handle = |hold: &Hold| hold.handles().nth(1).is_none();
+        self.overflow.is_none() && self.first.as_ref().is_some_and(has_one_handle)
+    }
+
     /// Returns the mode in which the lock is being used, which determines whether other modes
     /// conflict. This is the mode of the oldest hold or, if the lock is not held, of the first
     /// waiter. Returns `None` if the lock is unused.

@@ -25,8 +25,11 @@ pub fn check_lock_name(name: &str) -> Result<(), Refusal> {
     if name.len() > LOCK_NAME_BYTES_MAX {
         return Err(Refusal::limit(Limit::LockNameBytes));
     }
-    let is_segment = |segment: &str| !matches!(segment, "" | "." | "..");
-    if name.chars().any(char::is_control) || !name.split('/').all(is_segment) {
+    // Most names are printable ASCII. A loop without an early exit checks that in a few vector steps.
+    let is_printable = name.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
+    let has_control = !is_printable && name.chars().any(char::is_control);
+    let is_segment = |segment: &[u8]| !matches!(segment, b"" | b"." | b"..");
+    if has_control || !name.as_bytes().split(|byte| *byte == b'/').all(is_segment) {
         return Err(Refusal::InvalidName);
     }
     Ok(())

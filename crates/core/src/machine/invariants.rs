@@ -124,7 +124,7 @@ impl StateMachine {
             "the session was opened after the latest timestamp",
         )?;
         let mut revoked_hold_count = 0;
-        for (&number, handle) in &session.handles {
+        for (&number, handle) in session.handles.iter() {
             let lock = self.locks.get(&*handle.lock);
             let hold = lock.and_then(|lock| lock.hold(handle.token));
             let hold = hold.ok_or_else(|| format!("handle {} has no hold", number.0))?;

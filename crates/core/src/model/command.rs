@@ -578,8 +578,7 @@ impl<'a> Command<'a> {
 
     /// Appends the command's encoding to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let buffer = std::mem::take(out);
-        *out = postcard::to_extend(self, buffer).expect("encoding a command cannot fail");
+        super::encoding::encode_to(self, out);
     }
 
     /// Decodes one command from the start of `bytes`.

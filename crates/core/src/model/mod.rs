@@ -2,6 +2,7 @@
 
 mod apply_context;
 mod command;
+pub(crate) mod encoding;
 mod event;
 mod ids;
 mod limits;
@@ -10,6 +11,7 @@ mod reply;
 
 pub(crate) use apply_context::{ApplyContext, Outcome};
 pub use command::{Command, Decoded, EndReason, Mode, OwnerRef, Request, Revocation};
+pub use encoding::encode_to;
 pub use event::{Event, LossReason};
 pub use ids::{ClusterId, LockName, Number, Revision, Secret, SessionId, Stamp, Token};
 pub use limits::*;

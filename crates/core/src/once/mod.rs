@@ -32,6 +32,7 @@ mod expiry;
 mod history;
 mod operator;
 mod schedule;
+mod stored;
 mod table;
 mod tracking;
 mod view;
@@ -47,7 +48,7 @@ pub(crate) use history::OnceDetails;
 pub use history::{PastRun, RunOutcome};
 pub use operator::Resolution;
 pub use schedule::Schedule;
-pub(crate) use table::{OnceHead, OnceTable, RestoreGap};
+pub(crate) use table::{OnceHead, OnceLoader, OnceTable, RestoreGap};
 pub(crate) use tracking::Tracking;
 pub use view::{OnceCounts, OnceStatus, OnceView};
 

@@ -7,9 +7,10 @@ use std::ops::Bound;
 use serde::{Deserialize, Serialize};
 
 use super::capacity::{Priority, Reservation, forgotten_size_bytes};
-use super::{OnceDetails, OnceRecord, Origin, Tracking};
+use super::stored::{self, Stored, Summary};
+use super::{OnceRecord, Origin};
 use crate::access::{Charges, OverQuota, Payer};
-use crate::collections::{Deadline, PackedMap, Shards};
+use crate::collections::{Appender, PackedMap, Shards};
 use crate::machine::Locks;
 use crate::{
     FeatureLevel, Limit, LockName, Number, ONCE_BYTES_MAX, ONCE_LIMIT_BYTES_MAX,
@@ -19,7 +20,7 @@ use crate::{
 /// The records of all run-once keys.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OnceTable {
-    /// Each value is a [`Summary`], an [`OnceRecord`] and its optional [`Extras`].
+    /// Each value is a [`Stored`] record.
     records: PackedMap<Summary>,
     /// An index of the keys that operators monitor. A key is included if it has an unfinished run
     /// or if its job is periodic. The value is whether it has an unfinished run.
@@ -42,49 +43,6 @@ pub(crate) struct OnceTable {
     pub(crate) head: OnceHead,
     /// The restore gap after an operator has closed it. An old cluster that returns reopens it.
     pub(crate) trusted_gap: Option<RestoreGap>,
-}
-
-/// What a write or the expiry sweep needs to know about a record without decoding it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Summary {
-    bytes: u64,
-    /// See [`OnceRecord::next_change_ms`].
-    next_change_ms: Option<u64>,
-}
-
-impl Deadline for Summary {
-    fn of(value: &[u8]) -> Option<u64> {
-        Stored(value).summary().next_change_ms
-    }
-}
-
-/// The parts of a record that only recurring keys and retried keys have.
-type Extras = (Option<OnceDetails>, Option<Tracking>);
-
-/// An encoded record.
-#[derive(Clone, Copy)]
-pub(super) struct Stored<'a>(&'a [u8]);
-
-impl Stored<'_> {
-    fn summary(self) -> Summary {
-        postcard::from_bytes(self.0).expect("the table encoded the summary")
-    }
-
-    /// Returns whether the retention rules may change the record at `time_ms`.
-    pub(super) fn is_due(self, time_ms: u64) -> bool {
-        self.summary().next_change_ms.is_some_and(|at| at <= time_ms)
-    }
-
-    pub(super) fn decode(self) -> OnceRecord {
-        let (_, mut record, extras): (Summary, OnceRecord, Option<Extras>) =
-            postcard::from_bytes(self.0).expect("the table encoded the record");
-        let (details, tracking) = extras.unwrap_or_default();
-        record.tracking = tracking;
-        if let Some(details) = details {
-            record.set_details(details);
-        }
-        record
-    }
 }
 
 /// The state shared by all run-once keys.
@@ -135,8 +93,8 @@ impl OnceTable {
     }
 
     /// Iterates over the records in the order of a snapshot.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, OnceRecord)> {
-        self.records.iter().map(|(name, bytes)| (name, Stored(bytes).decode()))
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, Stored<'_>)> {
+        self.records.iter().map(|(name, bytes)| (name, Stored(bytes)))
     }
 
     /// Iterates over the records in name order.
@@ -190,18 +148,18 @@ impl OnceTable {
                 None => _ = self.monitored.remove(name),
             }
         }
-        self.bytes -= self.size_of(name);
-        if record.current().is_none() {
+        let encoded = if record.current().is_some() {
+            let (summary, mut encoded) = (self.summary(name, record), Vec::with_capacity(256));
+            self.bytes += summary.bytes;
+            self.charges.resize(name, summary.bytes);
+            stored::encode(&summary, record, &mut encoded);
+            Some(encoded)
+        } else {
             self.charges.remove(name);
-            return self.records.set(name, None);
-        }
-        let summary = self.summary(name, record);
-        self.bytes += summary.bytes;
-        self.charges.resize(name, summary.bytes);
-        let extras = (record.details(), record.tracking());
-        let value = (summary, record, (!matches!(extras, (None, None))).then_some(extras));
-        let encoded = postcard::to_extend(&value, Vec::with_capacity(256));
-        self.records.set(name, Some(&encoded.expect("a vector can grow")));
+            None
+        };
+        let replaced = |old: &[u8]| self.bytes -= Stored(old).summary().bytes;
+        self.records.replace(name, encoded.as_deref(), replaced);
     }
 
     /// Stores a record that the holder of `token` has changed, if there is space for it and for the
@@ -262,8 +220,7 @@ impl OnceTable {
         token: Token,
         request: Option<(SessionId, Number)>,
     ) {
-        // Most holds have no job, so avoid hashing their names.
-        if self.running.len() > 0 && self.running.get(name) == Some(&token) {
+        if self.running.get(name) == Some(&token) {
             let name = LockName::from(name);
             self.running.remove(&name);
             self.recount(&name);
@@ -411,6 +368,35 @@ impl OnceTable {
             return Err("the limit of the run-once store is invalid".to_owned());
         }
         Ok(())
+    }
+}
+
+/// Adds the records of a snapshot to a table, which must not be used until [`OnceLoader::flush`]
+/// has been called.
+#[derive(Default)]
+pub(crate) struct OnceLoader {
+    appender: Appender,
+    encoded: Vec<u8>,
+}
+
+impl OnceLoader {
+    /// Like [`OnceTable::put`], but much faster for completed one-time jobs in snapshot order.
+    pub(crate) fn put(&mut self, table: &mut OnceTable, name: &str, record: &OnceRecord) {
+        if record.has_runs() && !record.is_monitored() {
+            let summary = table.summary(name, record);
+            self.encoded.clear();
+            stored::encode(&summary, record, &mut self.encoded);
+            if self.appender.push(&mut table.records, name, &self.encoded) {
+                table.bytes += summary.bytes;
+                return;
+            }
+        }
+        self.flush(table);
+        table.put(&name.into(), record);
+    }
+
+    pub(crate) fn flush(&mut self, table: &mut OnceTable) {
+        self.appender.flush(&mut table.records);
     }
 }
 

@@ -83,7 +83,7 @@ impl StateMachine {
                 ended: Some(reason),
             });
         }
-        for (&number, handle) in &client.handles {
+        for (&number, handle) in client.handles.iter() {
             // Remove each hold once, at the lowest handle, which identifies the hold.
             let lock = self.locks.get(&*handle.lock);
             let hold = lock.and_then(|lock| lock.hold(handle.token));

@@ -20,10 +20,9 @@
 //! requests have different [`RequestKind`]s or lock names. Otherwise the client receives the reply
 //! to the first request.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
+use super::numbered::Numbered;
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
 use crate::{Limit, Number, OPEN_REQUESTS_MAX, Refusal, Reply, Request};
@@ -34,12 +33,12 @@ pub(crate) struct ReplyCache {
     /// The lowest request number whose reply the client has not acknowledged. Never decreases.
     floor: Number,
     /// Replies by request number, all at or above the low watermark.
-    replies: BTreeMap<Number, CachedReply>,
+    replies: Numbered<CachedReply>,
 }
 
 impl ReplyCache {
     pub(crate) fn new(floor: Number) -> Self {
-        Self { floor, replies: BTreeMap::new() }
+        Self { floor, replies: Numbered::default() }
     }
 
     pub(crate) fn floor(&self) -> Number {
@@ -49,9 +48,7 @@ impl ReplyCache {
     /// Raises the low watermark and discards the replies below it, in amortized constant time.
     pub(crate) fn raise_floor(&mut self, floor: Number) {
         self.floor = self.floor.max(floor);
-        while self.replies.first_key_value().is_some_and(|(&number, _)| number < self.floor) {
-            self.replies.pop_first();
-        }
+        self.replies.remove_below(self.floor);
     }
 
     /// Checks that `number` is within the window of accepted request numbers.

@@ -2,6 +2,7 @@
 
 mod commands;
 mod dedup;
+mod numbered;
 mod requests;
 mod session;
 mod view;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 
+use super::numbered::Numbered;
 use crate::access::Ids;
 use crate::locks::Ticket;
 use crate::sessions::ReplyCache;
@@ -40,7 +41,7 @@ pub(crate) struct Session {
     pub(crate) replies: ReplyCache,
     /// The session's lock handles, indexed by the number of the acquire or re-entry request that
     /// created each one. Handles on the same hold have the same fencing token.
-    pub(crate) handles: BTreeMap<Number, Handle>,
+    pub(crate) handles: Numbered<Handle>,
     /// The session's queued requests, indexed by request number. These numbers appear in neither
     /// `handles` nor `replies`.
     pub(crate) waits: BTreeMap<Number, QueueEntry>,
@@ -71,7 +72,7 @@ impl Session {
             is_revoked: false,
             revoked_hold_count: 0,
             replies: ReplyCache::new(Number(1)),
-            handles: BTreeMap::new(),
+            handles: Numbered::default(),
             waits: BTreeMap::new(),
         })
     }

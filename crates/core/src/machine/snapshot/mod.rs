@@ -56,6 +56,7 @@ use crate::access::{AccessPart, ChargeRecord};
 use crate::consul::ConsulRecord;
 use crate::kv::KeyRecord;
 use crate::locks::{Lock, Ticket, Waiter};
+use crate::model::encoding::encode_to;
 use crate::model::octets;
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
@@ -145,7 +146,12 @@ impl StateMachine {
         if let Some(bytes_max) = self.once.limit {
             writer.write(&Record::OnceLimit(bytes_max))?;
         }
-        for (name, record) in self.once.iter() {
+        for (name, stored) in self.once.iter() {
+            if let Some(encoded) = stored.plain() {
+                writer.write_with(&(ONCE_VARIANT, name), encoded)?;
+                continue;
+            }
+            let record = stored.decode();
             let details = record.details().map(|details| Record::OnceDetails(name, details));
             let tracking = record.tracking().map(|it| Record::OnceTracking(name, it.clone()));
             let records = match record.has_runs() {
@@ -214,7 +220,7 @@ impl StateMachine {
             if !rest.is_empty() {
                 return Err(invalid("a snapshot record has trailing bytes"));
             }
-            if record == Record::End {
+            if matches!(record, Record::End) {
                 return reader.finish().map_err(invalid);
             }
             reader.add(record).map_err(invalid)?;
@@ -450,10 +456,15 @@ impl<W: Write> RecordWriter<'_, W> {
     }
 
     fn write(&mut self, record: &Record<'_>) -> io::Result<()> {
+        self.write_with(record, &[])
+    }
+
+    /// Writes a record whose last fields are already encoded.
+    fn write_with(&mut self, head: &impl Serialize, encoded: &[u8]) -> io::Result<()> {
         let start = self.buffer.len();
         self.buffer.extend_from_slice(&[0; 2]);
-        let buffer = std::mem::take(&mut self.buffer);
-        self.buffer = postcard::to_extend(record, buffer).map_err(io::Error::other)?;
+        encode_to(head, &mut self.buffer);
+        self.buffer.extend_from_slice(encoded);
         let length = self.buffer.len() - start - 2;
         match u16::try_from(length) {
             Ok(length) if length < LONG => {
@@ -511,6 +522,9 @@ fn invalid(what: impl Into<String>) -> io::Error {
 const MAGIC: &[u8; 8] = b"LKSTATE\n";
 
 const VERSION: u8 = 7;
+
+/// The index of [`Record::Once`].
+const ONCE_VARIANT: u32 = 16;
 
 /// A marker in a record's 16-bit length field, which means that a 32-bit length follows.
 const LONG: u16 = u16::MAX;

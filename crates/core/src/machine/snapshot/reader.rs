@@ -4,7 +4,7 @@ use super::{Head, HoldRecord, REVISION_MAX, Record, SessionRecord, WaiterRecord}
 use crate::access::Ids;
 use crate::locks::{Hold, Lock, Ticket, Waiter};
 use crate::machine::upload::{Upload, Uploads};
-use crate::once::{OnceDetails, Tracking};
+use crate::once::{OnceDetails, OnceLoader, Tracking};
 use crate::sessions::{CachedReply, Handle, QueueEntry, ReplyCache, Session};
 use crate::znodes::{Kind, ZnodeRecord};
 use crate::{
@@ -16,6 +16,7 @@ use crate::{
 #[derive(Default)]
 pub(super) struct Reader {
     state: StateMachine,
+    once: OnceLoader,
     has_head: bool,
     version: u8,
     has_znodes: bool,
@@ -38,6 +39,9 @@ impl Reader {
         // A table.
         if self.has_head == matches!(record, Record::Head(_)) {
             return Err("the snapshot must start with exactly one head record".to_owned());
+        }
+        if !matches!(record, Record::Once(..)) {
+            self.once.flush(&mut self.state.once);
         }
         match record {
             Record::Head(head) => self.add_head(&head),
@@ -73,7 +77,7 @@ impl Reader {
             }
             Record::Once(name, record) => {
                 check_lock_name(name).map_err(|_| "a run-once key has an invalid name")?;
-                self.state.once.put(&name.into(), &record);
+                self.once.put(&mut self.state.once, name, &record);
                 Ok(())
             }
             Record::Consul(record) if self.version > 4 => self.state.add_consul_record(record),
@@ -306,6 +310,7 @@ impl Reader {
         if u32::from(self.version.saturating_sub(4)) != self.state.feature_level.get() {
             return Err("the feature level doesn't match the snapshot version".to_owned());
         }
+        self.once.flush(&mut self.state.once);
         self.state.once.find_running(&self.state.locks);
         self.state.session_counts = self.state.count_sessions();
         self.state.check()?;
