@@ -1,12 +1,12 @@
 //! Postcard serialization helpers for the disk and peer formats.
 
-use serde::Serialize;
+pub(crate) use lockkeeper_core::encode_to;
 use serde::de::DeserializeOwned;
+use serde::{Serialize, Serializer};
 
-/// Appends the encoding of `value` to `out`.
-pub(crate) fn encode_to(value: &impl Serialize, out: &mut Vec<u8>) {
-    let buffer = std::mem::take(out);
-    *out = postcard::to_extend(value, buffer).expect("serializing to memory cannot fail");
+/// Serializes a slice at once. By default, serde produces the same encoding byte by byte.
+pub(crate) fn whole<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
 }
 
 /// Serializes `value` into a new buffer.

@@ -137,6 +137,10 @@ impl Queues {
     /// Applies a command. Returns the contenders that left, and then for each lock its new holders
     /// and its new waiters.
     pub(super) fn advance(&mut self, change: &StateChange<'_>) -> Vec<Move> {
+        if !change.changed_keys && !change.events.iter().any(|it| matches!(it, Event::Node { .. }))
+        {
+            return Vec::new();
+        }
         let (mut moves, mut changed) = (Vec::new(), Changed::new());
         self.follow_znodes(change, &mut changed, &mut moves);
         if change.changed_keys {

@@ -18,7 +18,7 @@ pub(crate) enum ToLeader<'a> {
     /// A batch that may be proposed only in `term`. Batches are sent in order.
     Batch {
         term: u64,
-        #[serde(borrow)]
+        #[serde(borrow, serialize_with = "crate::encoding::whole")]
         bytes: &'a [u8],
     },
     /// The sessions that were active since the last report.

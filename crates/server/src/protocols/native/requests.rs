@@ -119,7 +119,7 @@ impl Requests {
         }
         // The state machine authorizes rule changes even if the rules are not enforced otherwise.
         let is_in_log = caller.is_checked() || matches!(body, RequestBody::SetAccess(_));
-        if authorization == AuthorizationPoint::Now || !is_in_log {
+        if caller.has_rules() && (authorization == AuthorizationPoint::Now || !is_in_log) {
             self.authorize(need)?;
         }
         self.dispatch(id, floor, body)
