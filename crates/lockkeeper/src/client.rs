@@ -374,7 +374,8 @@ impl Client {
             let round_end = now + REACH_ROUND + handshake;
             let end = until.map_or(round_end, |until| until.min(round_end));
             // End the attempt slightly early, so that its errors are available at the deadline.
-            let why = match self.reach(end - (end - now) / 20, end).await {
+            // The future is boxed, because every acquire would otherwise copy its space.
+            let why = match Box::pin(self.reach(end - (end - now) / 20, end)).await {
                 Ok(()) => break,
                 Err(why) => why,
             };

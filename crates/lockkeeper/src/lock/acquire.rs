@@ -95,7 +95,7 @@ fn unexpected_response() -> Error {
 pub(crate) async fn request(
     session: Arc<Session>,
     request: Box<Request>,
-    listeners: Listeners,
+    listeners: &Listeners,
     limit: Limit,
     number: &mut u64,
 ) -> Result<Acquired, Error> {
@@ -131,25 +131,25 @@ fn map_not_held(error: Error) -> Error {
 }
 
 /// An acquire request in flight. Dropping it before it completes cancels the request.
-struct Pending {
+struct Pending<'a> {
     session: Arc<Session>,
     number: u64,
     reply: oneshot::Receiver<Result<Outcome, Error>>,
-    listeners: Listeners,
+    listeners: &'a Listeners,
     /// Receives queue position updates if the caller registered `on_wait`.
     positions: Option<watch::Receiver<Option<QueueView>>>,
-    /// The cause of the current outage, or `None` while a server is available.
-    outage: watch::Receiver<Option<Error>>,
-    final_query: FinalQuery,
+    /// Receives the cause of each outage if the caller registered `on_notice`.
+    outage: Option<watch::Receiver<Option<Error>>>,
+    final_query: Option<Box<FinalQuery>>,
     is_settled: bool,
 }
 
-impl Pending {
+impl<'a> Pending<'a> {
     /// Sends a request. Dropping the returned value cancels the request.
     async fn send(
         session: Arc<Session>,
         request: Box<Request>,
-        listeners: Listeners,
+        listeners: &'a Listeners,
     ) -> Result<Self, Error> {
         let (to, positions) = match listeners.on_wait {
             None => (None, None),
@@ -158,12 +158,11 @@ impl Pending {
                 (Some(to), Some(positions))
             }
         };
-        let mut outage = session.outage.subscribe();
-        if outage.borrow().is_some() {
+        let mut outage = listeners.on_notice.as_ref().map(|_| session.outage.subscribe());
+        if let Some(outage) = outage.as_mut().filter(|outage| outage.borrow().is_some()) {
             outage.mark_changed();
         }
         let (number, reply) = session.request(request, to).await?;
-        let final_query = FinalQuery::Skipped;
         Ok(Self {
             session,
             number,
@@ -171,7 +170,7 @@ impl Pending {
             listeners,
             positions,
             outage,
-            final_query,
+            final_query: None,
             is_settled: false,
         })
     }
@@ -179,21 +178,19 @@ impl Pending {
     /// Waits for the grant, and invokes the caller's callbacks in the meantime. Cancel-safe.
     async fn granted(&mut self) -> Result<Acquired, Error> {
         let response = loop {
-            let has_listener = self.listeners.on_notice.is_some();
+            if self.positions.is_none() && self.outage.is_none() {
+                break (&mut self.reply).await;
+            }
             tokio::select! {
                 biased;
                 response = &mut self.reply => break response,
-                view = next_position(&mut self.positions) => match (view, &self.listeners.on_wait) {
+                view = next_value(&mut self.positions) => match (view.flatten(), &self.listeners.on_wait) {
                     (Some(view), Some(on_wait)) => on_wait(&view),
                     // The request left the queue, so its final response is about to arrive.
                     _ => self.positions = None,
                 },
-                Ok(()) = self.outage.changed(), if has_listener => {
-                    let notice = match &*self.outage.borrow_and_update() {
-                        Some(why) => Notice::Unserved(why.clone()),
-                        None => Notice::Served,
-                    };
-                    self.listeners.notice(&notice);
+                Some(outage) = next_value(&mut self.outage) => {
+                    self.listeners.notice(&outage.map_or(Notice::Served, Notice::Unserved));
                 }
             }
         };
@@ -225,22 +222,24 @@ impl Pending {
         let mut final_query =
             if is_enough { FinalQuery::TimedOut(remaining) } else { FinalQuery::Skipped };
         let lock_responses = session.lock_responses();
-        let both = async {
+        // The future is large, and few requests get this far.
+        let both = Box::pin(async {
             tokio::select! {
                 biased;
                 outcome = self.granted() => return outcome,
                 result = query_lock(&session, number) => final_query = result,
             }
             self.granted().await
-        };
+        });
         let outcome = background.timeout_at(until, both).await.ok();
-        self.final_query = match final_query {
+        let final_query = match final_query {
             // The query only waited behind those of the session's other requests.
             FinalQuery::TimedOut(_) if session.lock_responses() > lock_responses => {
                 FinalQuery::Responded
             }
             other => other,
         };
+        self.final_query = Some(Box::new(final_query));
         outcome
     }
 
@@ -273,7 +272,8 @@ impl Pending {
         if let Ok(response) = self.reply.try_recv() {
             return self.take(response);
         }
-        Err(match self.session.waits_for(self.number, waited, &self.final_query) {
+        let final_query = self.final_query.take().unwrap_or_default();
+        Err(match self.session.waits_for(self.number, waited, &final_query) {
             Waits::ForTheLock(view) => {
                 let QueueView { lock, place, holder, .. } = *view;
                 Error::TimedOut { lock, waited, place: Some(place), holder: holder.map(Box::new) }
@@ -283,7 +283,7 @@ impl Pending {
     }
 }
 
-impl Drop for Pending {
+impl Drop for Pending<'_> {
     fn drop(&mut self) {
         if !self.is_settled {
             self.session.abandon(self.number, None);
@@ -291,16 +291,11 @@ impl Drop for Pending {
     }
 }
 
-async fn next_position(
-    positions: &mut Option<watch::Receiver<Option<QueueView>>>,
-) -> Option<QueueView> {
-    match positions {
-        None => std::future::pending().await,
-        Some(positions) => match positions.changed().await {
-            Ok(()) => positions.borrow_and_update().clone(),
-            Err(_) => None,
-        },
-    }
+/// Waits for a change. Returns `None` if the sender is gone.
+async fn next_value<T: Clone>(receiver: &mut Option<watch::Receiver<T>>) -> Option<T> {
+    let Some(receiver) = receiver else { return std::future::pending().await };
+    receiver.changed().await.ok()?;
+    Some(receiver.borrow_and_update().clone())
 }
 
 /// Queries the lock, and records the waiting request's queue position and the current holder.

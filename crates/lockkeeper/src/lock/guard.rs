@@ -264,7 +264,7 @@ impl Guard {
         let background = &self.session.settings.background;
         let limit = Limit { begun: background.now(), until: None };
         let session = Arc::clone(&self.session);
-        acquire::request(session, request, Listeners::default(), limit, &mut 0).await?.into_guard()
+        acquire::request(session, request, &Listeners::default(), limit, &mut 0).await?.into_guard()
     }
 
     /// Releases the lock and waits for the cluster's confirmation. The lock is released even if the

@@ -137,7 +137,7 @@ impl LockRequest {
     }
 
     /// Like [`Self::acquire`], but the first request also carries the start of a job.
-    pub(crate) async fn acquire_with(self, job: &mut JobStart) -> Result<Acquired, Error> {
+    pub(crate) async fn acquire_with(&self, job: &mut JobStart) -> Result<Acquired, Error> {
         let (begun, wait) =
             (self.client.background().now(), self.wait_at_most != Some(Duration::ZERO));
         let until = match (wait, self.client.acquire_connect_timeout()) {
@@ -184,7 +184,7 @@ impl LockRequest {
         check_length("the purpose", self.purpose.len())
     }
 
-    async fn call(self, wait: bool, limit: Limit, job: &mut JobStart) -> Result<Acquired, Error> {
+    async fn call(&self, wait: bool, limit: Limit, job: &mut JobStart) -> Result<Acquired, Error> {
         self.check_lengths()?;
         loop {
             let session = self.client.session_for(limit, &self.listeners).await?;
@@ -200,8 +200,7 @@ impl LockRequest {
                 purpose: self.purpose.clone(),
                 begin,
             }));
-            let listeners = self.listeners.clone();
-            match acquire::request(session, acquire, listeners, limit, number).await {
+            match acquire::request(session, acquire, &self.listeners, limit, number).await {
                 // The queue entry ended with the old session, so retry in a new session.
                 Err(Error::Lost(reason)) if is_session_timeout(reason) => {
                     tracing::info!(lock = self.name, %reason, "queue position lost; retrying");

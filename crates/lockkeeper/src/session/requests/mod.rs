@@ -252,7 +252,7 @@ impl Requests {
 
     /// Returns the most recent temporary error for a pending request.
     pub(crate) fn unavailable(&mut self, number: u64) -> Option<Error> {
-        self.window.get_mut(number)?.unavailable.clone()
+        self.window.get_mut(number)?.unavailable.as_deref().cloned()
     }
 
     /// Submits a request, or adds it to the backlog if the window is full.
@@ -441,7 +441,7 @@ impl Requests {
             _ => None,
         };
         if let Some(why) = not_now {
-            open.unavailable = Some(why.clone());
+            open.unavailable = Some(Box::new(why.clone()));
             self.postponed.push(number);
             return Verdict::Postponed(why);
         }
@@ -648,7 +648,7 @@ impl Requests {
     ) -> Option<Boottime> {
         let mut next: Option<Boottime> = None;
         for open in self.window.iter_mut().filter(|open| open.reply.is_some()) {
-            let Some(why) = open.unavailable.as_ref().or(connection_error).cloned() else {
+            let Some(why) = open.unavailable.as_deref().or(connection_error).cloned() else {
                 continue;
             };
             let is_grant = matches!(

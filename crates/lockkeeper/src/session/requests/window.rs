@@ -116,7 +116,7 @@ pub(super) struct Open {
     /// When the request was submitted. Its timeout starts at this time.
     pub(super) since: Boottime,
     /// The most recent temporary error that a server returned for this request.
-    pub(super) unavailable: Option<Error>,
+    pub(super) unavailable: Option<Box<Error>>,
     /// How many times the request has been sent.
     pub(super) copies: u8,
     /// Whether the caller has abandoned the request. If so, a cancellation is sent after the
