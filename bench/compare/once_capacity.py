@@ -92,7 +92,10 @@ def probed(cluster: Growing, name: str, operation: Callable[[], object]) -> None
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(timed)
         windows = [cluster.bench("paced", duration=f"{PROBE_SECONDS}s", **options)]
-        while not running.done():
+        # The last window covers the cleanup, such as freeing the previous snapshot.
+        is_last = False
+        while not is_last:
+            is_last = running.done()
             windows.append(cluster.bench("paced", duration=f"{PROBE_SECONDS}s", **options))
     p99, longest = (max(window[key] for window in windows) for key in ("p99_ms", "max_ms"))
     report(name, f"{running.result():,.1f} s; lock p99 {p99:,.0f} ms, max {longest:,.0f} ms")
@@ -138,7 +141,7 @@ def snapshot(cluster: Growing) -> None:
     probed(cluster, "Snapshot on all servers", finish)
 
 
-def measure(cluster: Growing, records: int, keep: int) -> None:
+def measure(cluster: Growing, records: int, keep: int, awaits_expiry: bool) -> None:
     count = partial(cluster.metric, 0, "once_keys")
     fill(cluster, records, keep)
     term = cluster.metric(0, "raft_term")
@@ -153,8 +156,9 @@ def measure(cluster: Growing, records: int, keep: int) -> None:
     snapshot(cluster)
     if count() < records:
         raise BenchError("records expired during the measurements; raise --keep")
-    wait_until(lambda: count() < records)
-    probed(cluster, "Expiry of 20%", partial(wait_until, lambda: count() <= 0.8 * records))
+    if awaits_expiry:
+        wait_until(lambda: count() < records)
+        probed(cluster, "Expiry of 20%", partial(wait_until, lambda: count() <= 0.8 * records))
     report("Elections", f"{cluster.metric(0, 'raft_term') - term:.0f}")
 
 
@@ -163,9 +167,11 @@ def main() -> None:
     parser.add_argument("program", help="the lockkeeper binary")
     parser.add_argument("--records", type=int, default=1_000_000)
     parser.add_argument("--keep", type=int, help="the retention in seconds")
+    parser.add_argument("--no-expiry", action="store_true", help="omit the slowest measurement")
     options = parser.parse_args()
+    keep = options.keep or (TIMEOUT if options.no_expiry else 100 + options.records // 9_000)
     with Growing(options.program) as cluster:
-        measure(cluster, options.records, options.keep or 70 + options.records // 9_000)
+        measure(cluster, options.records, keep, not options.no_expiry)
 
 
 if __name__ == "__main__":

@@ -1,17 +1,20 @@
 //! The `uncontended` workload: each worker repeatedly acquires and releases its own lock.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use hdrhistogram::Histogram;
 use lockkeeper::Client;
+use parking_lot::Mutex;
 
 use super::processes::{Processes, cpu_between};
 use super::report::{Report, new_histogram, record};
 use crate::args::Bench;
 
-/// One worker's results within the measurement window.
-pub(crate) struct WorkerStats {
+/// The results within the measurement window. The workers share them, because a histogram for each
+/// worker would not fit in the CPU cache.
+struct WorkerStats {
     /// The latency of each acquire and each release.
     operations: Histogram<u64>,
     /// The number of successful acquire-release cycles.
@@ -25,10 +28,12 @@ pub(crate) async fn run(bench: &Bench, url: &str, processes: &Processes) -> Resu
     let clients = bench.connect(url).await?;
     let begin = Instant::now() + bench.warm_up;
     let end = begin + bench.duration;
+    let all = Arc::<Mutex<WorkerStats>>::default();
     let workers: Vec<_> = (0..bench.workers)
         .map(|worker| {
             let client = clients[worker % clients.len()].clone();
-            tokio::spawn(work(client, format!("bench/own/{worker:014}"), begin, end))
+            let name = format!("bench/own/{worker:014}");
+            tokio::spawn(work(client, name, begin, end, Arc::clone(&all)))
         })
         .collect();
 
@@ -37,10 +42,10 @@ pub(crate) async fn run(bench: &Bench, url: &str, processes: &Processes) -> Resu
     tokio::time::sleep_until(end.into()).await;
     let cpu = cpu_between(&cpu_before, &processes.cpu()?);
 
-    let mut all = WorkerStats::default();
     for worker in workers {
-        all.add(&worker.await?)?;
+        worker.await?;
     }
+    let all = std::mem::take(&mut *all.lock());
     let mut report = bench.report();
     report.fraction("pairs_per_s", all.pairs as f64 / bench.duration.as_secs_f64());
     report.latency("", &all.operations);
@@ -59,10 +64,14 @@ pub(crate) async fn run(bench: &Bench, url: &str, processes: &Processes) -> Resu
 
 /// Repeatedly acquires and releases the lock `name` until the time `end`. Only cycles that finish
 /// after `begin` are recorded.
-async fn work(client: Client, name: String, begin: Instant, end: Instant) -> WorkerStats {
-    let mut seen = WorkerStats::default();
-    while Instant::now() < end {
-        let sent = Instant::now();
+async fn work(
+    client: Client,
+    name: String,
+    begin: Instant,
+    end: Instant,
+    all: Arc<Mutex<WorkerStats>>,
+) {
+    while let Some(sent) = Some(Instant::now()).filter(|now| *now < end) {
         let result = client.lock(&name).acquire().await;
         let granted = Instant::now();
         let result = match result {
@@ -73,34 +82,24 @@ async fn work(client: Client, name: String, begin: Instant, end: Instant) -> Wor
         let is_counted = (begin..=end).contains(&released);
         match result {
             Ok(()) if is_counted => {
+                let seen = &mut *all.lock();
                 record(&mut seen.operations, granted - sent);
                 record(&mut seen.operations, released - granted);
                 seen.pairs += 1;
             }
             Ok(()) => {}
             Err(error) => {
-                seen.errors += 1;
-                seen.last_error = Some(error.to_string());
+                all.lock().errors += 1;
+                all.lock().last_error = Some(error.to_string());
                 // Back off to avoid flooding a failing server. The result is already invalid.
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
     }
-    seen
 }
 
 impl Default for WorkerStats {
     fn default() -> Self {
         Self { operations: new_histogram(), pairs: 0, errors: 0, last_error: None }
-    }
-}
-
-impl WorkerStats {
-    fn add(&mut self, other: &Self) -> Result<()> {
-        self.operations.add(&other.operations)?;
-        self.pairs += other.pairs;
-        self.errors += other.errors;
-        self.last_error = other.last_error.clone().or_else(|| self.last_error.take());
-        Ok(())
     }
 }
