@@ -25,7 +25,7 @@ pub fn check_lock_name(name: &str) -> Result<(), Refusal> {
     if name.len() > LOCK_NAME_BYTES_MAX {
         return Err(Refusal::limit(Limit::LockNameBytes));
     }
-    // Most names are printable ASCII. A loop without an early exit checks that in a few vector steps.
+    // Most names are printable ASCII. Without an early exit, this check is vectorized.
     let is_printable = name.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
     let has_control = !is_printable && name.chars().any(char::is_control);
     let is_segment = |segment: &[u8]| !matches!(segment, b"" | b"." | b"..");

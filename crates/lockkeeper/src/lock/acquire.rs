@@ -184,8 +184,8 @@ impl<'a> Pending<'a> {
             tokio::select! {
                 biased;
                 response = &mut self.reply => break response,
-                view = next_value(&mut self.positions) => match (view.flatten(), &self.listeners.on_wait) {
-                    (Some(view), Some(on_wait)) => on_wait(&view),
+                view = next_value(&mut self.positions) => match (view, &self.listeners.on_wait) {
+                    (Some(Some(view)), Some(on_wait)) => on_wait(&view),
                     // The request left the queue, so its final response is about to arrive.
                     _ => self.positions = None,
                 },
