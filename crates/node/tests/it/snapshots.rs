@@ -125,5 +125,5 @@ fn received_snapshot_is_synced_in_small_steps() {
     Client::open(cluster.node(late));
     assert!(has_snapshot(&cluster, late), "the node caught up from the log");
     cluster.stop(late);
-    assert_eq!(closed_file(&cluster, late, "receiving").unsynced_bytes_max, 2 << 20);
+    assert_eq!(closed_file(&cluster, late, "receiving").unsynced_bytes_max, 1 << 20);
 }
