@@ -110,21 +110,21 @@ impl Snapshots {
     }
 }
 
-/// Estimates the time to load a snapshot of `len` bytes. A slow core loads about 12 MiB of small
-/// records per second.
-const fn load_time(len: u64) -> Duration {
-    Duration::from_secs(len / (12 << 20))
-}
+/// How many bytes of small records a slow core loads from a snapshot per second.
+const LOAD_RATE: u64 = 64 << 20;
+
+/// The [`LOAD_RATE`] of a peer that runs release 0.3.0.
+const OLD_LOAD_RATE: u64 = 12 << 20;
 
 /// Returns how much apply time triggers a snapshot. A restart applies the log again, and small
 /// entries can be slow, so the size of the log does not bound that time.
 fn replay_time_max(snapshot_len: u64) -> Duration {
-    load_time(snapshot_len).max(REPLAY_TIME)
+    Duration::from_secs(snapshot_len / LOAD_RATE).max(REPLAY_TIME)
 }
 
 /// Returns the time limit for a peer to validate and install a snapshot of `len` bytes.
 pub(crate) fn install_timeout(len: u64) -> Duration {
-    Duration::from_secs(120) + 3 * load_time(len)
+    Duration::from_secs(120 + 3 * (len / OLD_LOAD_RATE))
 }
 
 /// Returns how much log triggers a snapshot. With a fixed amount, the snapshot writes for each
@@ -147,6 +147,6 @@ mod tests {
     #[test]
     fn replay_may_take_as_long_as_loading_a_large_snapshot() {
         assert_eq!(replay_time_max(100 << 20), REPLAY_TIME);
-        assert_eq!(replay_time_max(1_200 << 20), Duration::from_secs(100));
+        assert_eq!(replay_time_max(6_400 << 20), Duration::from_secs(100));
     }
 }
