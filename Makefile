@@ -144,7 +144,7 @@ clients: ## Tests the clients in other languages, their guides and their example
 # --- Long-running tests ---------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl consul
-LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install python-matrix http-clients http-suites stress endurance engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka overload load dist-test
+LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install python-matrix http-clients http-suites stress endurance engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka zookeeper-handover overload dist-test
 .PHONY: all all-status packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%)
 
 ## Runs every suite that has not passed on this commit yet, continuing after failures. Requires root
@@ -380,6 +380,10 @@ $(ZOOKEEPER_SUITES:%=zookeeper-%): zookeeper-%:
 zookeeper-kafka:
 	compat/zookeeper/all.sh kafka
 
+## Checks that releasing a ZooKeeper lock notifies exactly one waiter, with 2 and with 20,000 waiters.
+zookeeper-handover: server-bin
+	LOCKKEEPER_BIN=$(SERVER_BIN) compat/zookeeper/probe/handover.sh
+
 ## Checks that mass session termination and a request flood raise the p99 latency of an unrelated
 ## lock by at most 5×. With SERVERS=1, the flood exceeds the server's capacity. Requires root to set
 ## scheduling priorities. Run after changing queues or sessions.
@@ -387,10 +391,12 @@ zookeeper-kafka:
 overload: server-bin
 	LOCKKEEPER_BIN=$(SERVER_BIN) SERVERS=$(or $(SERVERS),3) DATA=$(DATA) RUNS=$(or $(RUNS),2) $(if $(LOAD),LOAD="$(LOAD)") bench/overload.sh
 
-# --- Benchmarks without pass criteria -------------------------------------------------------------
+# --- Benchmarks for the figures in the manual -----------------------------------------------------
 
-.PHONY: bench bench-faults costs instructions once-capacity
-bench bench-faults costs instructions once-capacity: PROFILE := dist
+BENCHMARKS := bench bench-faults once-capacity etcd-load consul-load clients-load zookeeper-load
+.PHONY: $(BENCHMARKS)
+# Measure the build that the packages contain.
+$(BENCHMARKS): PROFILE := dist
 
 ## Compares Lockkeeper with etcd, ZooKeeper, Consul and Redis, and updates the tables and the chart
 ## in docs/reference/performance.md unless --rows is given. Requires an idle machine. The row
@@ -414,40 +420,13 @@ bench-faults: server-bin
 once-capacity: server-bin
 	TMPDIR=$(or $(DATA),$(TARGET_DIR)) python3 -B bench/compare/once_capacity.py $(SERVER_BIN) $(LOAD)
 
-## Shows the CPU shares, wake-ups and TCP segments of each native workload. Requires an idle machine.
-costs: server-bin
-	TMPDIR=$(or $(DATA),$(TARGET_DIR)) python3 -B bench/compare/costs.py $(SERVER_BIN)
-
-## Counts the instructions per acquire-release pair. Run after changing the request path.
-## Usage: make instructions [BASELINE=$(compat/released/build.sh --optimized d30e6e2)]
-instructions: server-bin
-	@$(MAKE) --no-print-directory packages PACKAGES="valgrind:valgrind strace:strace"
-	python3 -B bench/compare/instructions.py $(BASELINE) $(SERVER_BIN)
-
-## Measures how large operations delay an unrelated lock, and the leader's overhead while a follower
-## is down. Compares the oldest release with the current build.
-.PHONY: growth
-growth: server-bin
-	released=$$(compat/released/build.sh --optimized d30e6e2) && \
-		PROGRAMS="$$released $(SERVER_BIN)" bench/growth.sh
-
-ZOOKEEPER_LOAD := zookeeper-load zookeeper-handover zookeeper-full zookeeper-stalls
-.PHONY: $(ZOOKEEPER_LOAD) etcd-load consul-load console-load clients-load
-
-# Measure the build that the packages contain.
-growth $(ZOOKEEPER_LOAD) etcd-load consul-load console-load clients-load: PROFILE := dist
-$(ZOOKEEPER_LOAD): server-bin
-
-## Runs all of the following benchmarks, for docs/reference/performance.md.
-load: $(ZOOKEEPER_LOAD) etcd-load consul-load console-load clients-load
-
-## Benchmarks etcd 3.6 and Lockkeeper with etcd's Go client, each on 3 durable servers.
-## Usage: make etcd-load [LOAD="-run mutex -runs 3"]
+## Compares the Go client on Lockkeeper with concurrency.Mutex on etcd 3.6, each on 3 durable servers.
+## Usage: make etcd-load [LOAD="-run go-client-64 -runs 3"]
 etcd-load: server-bin
 	compat/engines/build.sh $(ENGINES) etcd
 	cd bench/etcd && go run . $(LOAD) $(ENGINES)/bin/etcd $(SERVER_BIN)
 
-## Benchmarks Consul and Lockkeeper with Consul's Go client, each on 3 durable servers.
+## Compares the HTTP lock API with Consul's, with a new session per lock, each on 3 durable servers.
 ## Usage: make consul-load [LOAD="-runs 3 -duration 3s"]
 consul-load: server-bin
 	compat/engines/build.sh $(ENGINES) consul
@@ -458,29 +437,11 @@ consul-load: server-bin
 clients-load: server-bin
 	bench/clients/run.sh $(SERVER_BIN)
 
-## Measures the throughput that the lock history and ten viewers of the console cost.
-## Usage: make console-load [RUNS=5] [HELD=100000] [LOAD="--workers 1024"]
-console-load: server-bin
-	bench/console.sh $(SERVER_BIN)
-
 ## Benchmarks the ZooKeeper lock recipe on Apache ZooKeeper (after a 75 s warm-up) and Lockkeeper,
 ## each on 3 durable servers.
 ## Usage: make zookeeper-load SERVER=both LOAD="--workers 64,1024 --runs 3"
-zookeeper-load:
+zookeeper-load: server-bin
 	LOCKKEEPER_BIN=$(SERVER_BIN) SERVER=$(or $(SERVER),both) compat/zookeeper/probe/load.sh
-
-## Measures ZooKeeper lock handover with 2 waiters and with 20,000 waiters.
-zookeeper-handover:
-	LOCKKEEPER_BIN=$(SERVER_BIN) compat/zookeeper/probe/handover.sh
-
-## Measures memory use and lock latency with 1,000,000 znodes and 200,000 watches.
-zookeeper-full:
-	LOCKKEEPER_BIN=$(SERVER_BIN) compat/zookeeper/probe/full.sh
-
-## Measures how long other clients stall while one client sets, queries and abandons 200,000
-## watches, and while a session with 100,000 ephemeral znodes ends.
-zookeeper-stalls:
-	LOCKKEEPER_BIN=$(SERVER_BIN) compat/zookeeper/probe/stalls.sh
 
 # --- Packaging ------------------------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ const detachedWorkload = "detached-64"
 // sessionPerLock sends the fewest requests that hold a Consul lock in a new session. Destroying the
 // session releases the lock.
 func sessionPerLock(client *api.Client, key string) (step, error) {
-	return func(<-chan struct{}) error {
+	return func() error {
 		entry := &api.SessionEntry{TTL: "60s", Behavior: api.SessionBehaviorDelete}
 		session, _, err := client.Session().CreateNoChecks(entry, nil)
 		if err != nil {
@@ -51,7 +51,7 @@ func detachedLock(server *cluster.Server, key string) step {
 		}
 		return body, err
 	}
-	return func(<-chan struct{}) error {
+	return func() error {
 		opened, err := post("open", nil)
 		if err != nil {
 			return err

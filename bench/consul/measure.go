@@ -24,14 +24,13 @@ type figure struct {
 func measure(c *cluster.Cluster, steps []step) ([]figure, error) {
 	start := time.Now().Add(*warmUp)
 	end := start.Add(*duration)
-	stop := make(chan struct{})
 	latencies := make([][]time.Duration, len(steps))
 	failures := make([]error, len(steps))
 	var group sync.WaitGroup
 	for worker, step := range steps {
 		group.Go(func() {
 			for begun := time.Now(); begun.Before(end) && failures[worker] == nil; {
-				failures[worker] = step(stop)
+				failures[worker] = step()
 				ended := time.Now()
 				if ended.After(start) && ended.Before(end) {
 					latencies[worker] = append(latencies[worker], ended.Sub(begun))
@@ -44,7 +43,6 @@ func measure(c *cluster.Cluster, steps []step) ([]figure, error) {
 	before, beforeErr := sampleCPU(c)
 	time.Sleep(time.Until(end))
 	after, afterErr := sampleCPU(c)
-	close(stop)
 	group.Wait()
 	if err := errors.Join(cmp.Or(failures...), beforeErr, afterErr); err != nil {
 		return nil, err

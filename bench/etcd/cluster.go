@@ -97,10 +97,6 @@ func processorMicros(pid int) float64 {
 	return (statField(pid, 14) + statField(pid, 15)) * 10_000
 }
 
-func residentBytes(pid int) float64 {
-	return statField(pid, 24) * float64(os.Getpagesize())
-}
-
 // sum adds up a figure of all servers.
 func (c *cluster) sum(of func(pid int) float64) (sum float64) {
 	for _, server := range c.servers {

@@ -1,7 +1,7 @@
 // Measures servers of etcd's API with Go's client: each workload on a new cluster of each program, in
 // turn. `make etcd-load` runs it.
 //
-//	load [-run REGEXP] [-runs N] [-duration D] [-keys N] PROGRAM...
+//	load [-run REGEXP] [-runs N] [-duration D] PROGRAM...
 package main
 
 import (
@@ -23,7 +23,6 @@ var (
 	chosen   = flag.String("run", ".", "the workloads to run")
 	runs     = flag.Int("runs", 1, "runs of each workload; the median is printed")
 	duration = flag.Duration("duration", 5*time.Second, "of each timed workload")
-	keyCount = flag.Int("keys", 1_000_000, "keys of the workload 'keys'")
 )
 
 // figure is one result of a workload.

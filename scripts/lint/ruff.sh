@@ -11,7 +11,7 @@ lint() {
 
 # These directories contain their own settings.
 lint clients/python examples/python-payments compat/consul/clients/python
-lint --config compat/monitoring/ruff.toml compat/monitoring bench/viewers.py
+lint --config compat/monitoring/ruff.toml compat/monitoring
 
 settings=(--config clients/python/pyproject.toml)
 lint "${settings[@]}" --target-version py310 clients/conformance bench/clients

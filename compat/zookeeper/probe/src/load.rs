@@ -30,14 +30,6 @@ pub fn run(flags: &Flags) -> Result<bool, String> {
     let most = workers.iter().copied().max().unwrap_or(1) as usize;
     let locks = flags.number("locks", most as u64)? as usize;
     prepare(&servers, locks)?;
-    let measure = match flags.texts("client").first().map(String::as_str) {
-        None | Some("lean") => measure,
-        #[cfg(feature = "library")]
-        Some("library") => crate::load_library::measure,
-        Some(other) => {
-            return Err(format!("--client is lean or library (a feature), not '{other}'"));
-        }
-    };
     if !warm.is_zero() {
         measure(&servers.ports(), connections, most.min(256), locks, warm)?;
     }

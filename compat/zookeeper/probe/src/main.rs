@@ -2,8 +2,7 @@
 //!
 //! `differential` sends the same random steps to two servers and compares all that comes back;
 //! `load` runs the classic lock recipe over a few connections and says how many locks a second
-//! were taken and released; `handover` times one lock that thousands wait for; `full` says what a
-//! full tree and many watches cost; `stalls` says how long others wait for who does something long.
+//! were taken and released; `handover` times one lock that thousands wait for.
 //! Servers are commands by the contract of `../lib.sh`.
 //!
 //! **Invariant.** Nothing here comes from the product: what both sides share is the specification.
@@ -11,15 +10,11 @@
 mod client;
 mod differential;
 mod external;
-mod full;
 mod handover;
 mod jute;
 mod load;
-#[cfg(feature = "library")]
-mod load_library;
 mod once;
 mod servers;
-mod stalls;
 
 use std::collections::HashMap;
 use std::process::ExitCode;
@@ -35,9 +30,7 @@ fn main() -> ExitCode {
         "differential" => differential::run(&flags),
         "load" => load::run(&flags),
         "external" => external::run(&flags),
-        "full" => full::run(&flags),
         "handover" => handover::run(&flags),
-        "stalls" => stalls::run(&flags),
         other => return usage(&format!("no such command: '{other}'")),
     };
     match result {
@@ -58,10 +51,8 @@ fn usage(error: &str) -> ExitCode {
          \x20     REFERENCE_CMD and ZK_SERVER_CMD name the two servers\n\
          probe external --ports N,N [--workers 1] [--connections 1] [--contended 0|1] [--seconds 3] [--hold N]\n\
          probe load [--servers 3] [--connections 16] [--workers 64,1024] [--locks N]\n\
-         \x20     [--client lean|library] [--warm SECONDS] [--seconds 10] [--runs 3]\n\
+         \x20     [--warm SECONDS] [--seconds 10] [--runs 3]\n\
          probe handover [--servers 3] [--connections 16] [--waiters 2,20000] [--rounds 300]\n\
-         probe full [--servers 3] [--connections 16] [--znodes 1000000] [--watches 200000] [--seconds 5]\n\
-         probe stalls [--servers 3] [--watches 200000] [--ephemerals 100000] [--znodes 1000000] [--long 20]\n\
          \x20     ZK_SERVER_CMD names the server"
     );
     ExitCode::from(2)
