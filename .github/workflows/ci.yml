@@ -37,12 +37,35 @@ jobs:
           fetch-depth: 0 # The upgrade tests build earlier releases.
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - if: matrix.target != 'check'
+        uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.target }}
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - uses: actions/setup-go@v6
+        id: go
         with:
           go-version-file: bench/consul/go.mod
-          cache: false
+          cache: false # All jobs would share one key, and the shortest job would fill the cache.
+      - if: matrix.target == 'lint' || env.NEEDS_ROOT == 'true'
+        uses: actions/cache@v5
+        with:
+          path: |
+            ~/.cache/go-build
+            ~/go/pkg/mod
+          key: go-${{ matrix.target }}-${{ steps.go.outputs.go-version }}-${{ hashFiles('**/go.sum', 'compat/engines/build.sh') }}
+      - run: go clean -testcache # The build cache also contains test results.
       - uses: mamba-org/setup-micromamba@v2
       - if: env.NEEDS_ROOT == 'false'
         run: make ${{ matrix.target }}
       - if: env.NEEDS_ROOT == 'true'
-        run: sudo --preserve-env env "PATH=$PATH" make ${{ matrix.target }}
+        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make ${{ matrix.target }}
+      # The cache actions run without root. rust-cache would also save the tools and virtual
+      # environments in target/ as directories without their files.
+      - name: Prepare the caches
+        run: |
+          for path in target ~/.cargo ~/.cache ~/go; do
+            if [ -e "$path" ]; then sudo chown -R "$(id -u)" "$path"; fi
+          done
+          sudo find target -mindepth 1 -maxdepth 1 -type d ! -name debug ! -name release \
+            ! -name hunt ! -name features ! -name msrv -exec rm -rf {} +
