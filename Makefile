@@ -147,13 +147,13 @@ FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc js
 LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install python-matrix http-clients http-suites stress endurance engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka zookeeper-handover overload dist-test
 .PHONY: all all-status packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%)
 
-## Runs every suite that has not passed on this commit yet, continuing after failures. Requires root
-## and takes a night. scripts/qualify.sh lists the steps.
+## Runs every suite that has not passed with its current inputs, continuing after failures. Requires
+## root and takes a night. scripts/qualify.sh lists the steps.
 ## Usage: make all [STEPS="chaos fuzz-wire"]
 all: ## Qualifies a release, which takes a night
 	@scripts/qualify.sh $(STEPS)
 
-## Prints the result of each step of `make all` on this commit.
+## Prints the result of each step of `make all` for its current inputs.
 all-status:
 	@scripts/qualify.sh --status $(STEPS)
 

@@ -1,14 +1,17 @@
 #!/bin/bash
-# Runs every test suite that has not passed on this commit yet: `make all`.
+# Runs every test suite that has not passed with its current inputs: `make all`.
 #
-#   qualify.sh [STEP...]     runs only these steps
-#   qualify.sh --status      runs nothing
+#   qualify.sh [STEP...]       runs only these steps
+#   qualify.sh --status        runs nothing
+#   qualify.sh --inputs STEP   lists the files that STEP depends on
 #
-# Each run of a step appends "COMMIT STEP RESULT SECONDS s" to the results file. The exit status is
-# 0 only if the latest result of every selected step is "passed". See docs/internals/testing.md.
+# Each run of a step appends "KEY STEP RESULT SECONDS s COMMIT" to the results file. KEY is a hash of
+# the step's inputs. The exit status is 0 only if the latest result of every selected step, for its
+# current key, is "passed". See docs/internals/testing.md.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/checks.sh
+. scripts/step-inputs.sh
 
 # Prints each step's name, timeout in minutes and make arguments. The timeouts include a clean build.
 table() {
@@ -43,32 +46,58 @@ END
 
 usage_error() { echo "qualify: $*" >&2; exit 2; }
 
-# Prints the commit, with a suffix if it does not identify the code.
-current_commit() {
-  echo "$(git rev-parse --short=12 HEAD)$([ -z "$(git status --porcelain)" ] || echo -dirty)"
+# Reads the state of the checkout, which can change while a step runs.
+read_checkout() {
+  commit=$(git rev-parse --short=12 HEAD)
+  files=$(git ls-tree -r "$commit")
+  changes=$(git --no-optional-locks status --porcelain --no-renames --untracked-files=all | sed 's/^.../\t/')
+  references=$(page_references)
 }
 
-# result_of STEP: prints the latest result of STEP on this commit.
+# key_of STEP: prints the hash of STEP's inputs, or "uncommitted". This script is an input, so the
+# hash covers the make arguments.
+key_of() {
+  local changed
+  changed=$(select_inputs "$1" "$references" <<< "$changes") || return
+  if [ -n "$changed" ]; then
+    echo uncommitted
+  else
+    select_inputs "$1" "$references" <<< "$files" | sha256sum | cut -c 1-16
+  fi
+}
+
+# result_of STEP KEY: prints the latest result of STEP with these inputs.
 result_of() {
-  awk -v commit="$commit" -v step="$1" '
-    $1 "" == commit && $2 == step { result = $3 " " $4 " s" }
+  awk -v step="$1" -v key="$2" '
+    $1 "" == key && $2 == step { result = $3 " " $4 " s on " $6 }
     END { print result ? result : "not run" }' "$results"
 }
 
-# run_step STEP MINUTES ARGUMENT...
+# run_step STEP MINUTES ARGUMENT...: runs STEP unless it has passed.
 run_step() {
-  local step=$1 log=$work/$commit/$1.log started=$SECONDS result=passed
+  local step=$1 tested=$commit log=$work/$commit/$1.log started=$SECONDS result=passed key
+  key=$(key_of "$step")
+  if [ "$key" = uncommitted ]; then
+    echo "=== $step: skipped; commit your changes to these inputs first:"
+    select_inputs "$step" "$references" <<< "$changes"
+    return
+  fi
+  [[ $(result_of "$step" "$key") != passed* ]] || return 0
   mkdir -p "$work/$commit"
   echo "=== $step: make ${*:3}"
   # The log of an earlier failure has its seeds.
   [ ! -e "$log" ] || mv --backup=numbered "$log" "$log.old"
   run_logged $(($2 * 60)) "$log" env -u MAKEFLAGS make "${@:3}" || { result=FAILED; tail -n 30 "$log"; }
-  [ "$(current_commit)" = "$commit" ] || usage_error "the checkout changed during $step, so its result is discarded"
-  echo "$commit $step $result $((SECONDS - started)) s" | tee -a "$results"
+  read_checkout
+  if [ "$(key_of "$step")" = "$key" ]; then
+    echo "$key $step $result $((SECONDS - started)) s $tested" | tee -a "$results"
+  else
+    echo "=== an input changed during $step, so its result is discarded"
+  fi
 }
 
-is_status=''
-if [ "${1:-}" = --status ]; then is_status=1; shift; fi
+mode=run
+case ${1:-} in --status | --inputs) mode=${1#--}; shift ;; esac
 mapfile -t all_steps < <(table | cut -d ' ' -f 1)
 steps=("$@")
 [ $# -gt 0 ] || steps=("${all_steps[@]}")
@@ -76,29 +105,35 @@ for step in "${steps[@]}"; do
   [[ " ${all_steps[*]} " = *" $step "* ]] || usage_error "unknown step '$step'; the steps are: ${all_steps[*]}"
 done
 
-commit=$(current_commit)
+read_checkout
+if [ "$mode" = inputs ]; then
+  [ $# = 1 ] || usage_error "--inputs requires one step"
+  select_inputs "$1" "$references" <<< "$files" | cut -f 2
+  exit
+fi
+
 work=$(realpath -m "${CARGO_TARGET_DIR:-target}")/qualify
 results=$work/results.txt
 mkdir -p "$work"
 touch "$results"
 
-if [ -z "$is_status" ]; then
-  [[ $commit != *-dirty ]] || usage_error "results are recorded by commit, so commit your changes first"
+if [ "$mode" = run ]; then
   # These variables select another binary, a part of a suite, or seeds that have already run.
-  overrides=$(compgen -e | grep -Ex 'LOCKKEEPER_BIN|PROFILE|PROTOCOL|SERVERS?|LOAD|RUNS|DIFFERENTIAL|(SOAK|STRESS|NEMESIS|BACKENDS|KAZOO|CURATOR)_.*' || true)
+  overrides=$(compgen -e | grep -Ex 'LOCKKEEPER_BIN|PROFILE|PROTOCOL|SERVERS?|LOAD|RUNS|CASES|HANDOVER|DIFFERENTIAL|(SOAK|STRESS|NEMESIS|BACKENDS|KAZOO|CURATOR)_.*' || true)
   [ -z "$overrides" ] || usage_error "unset these variables, which change what is tested: ${overrides//$'\n'/ }"
   trap 'echo "interrupted; run the command again to continue"; exit 130' INT TERM
   for step in "${steps[@]}"; do
     read -ra row < <(table | awk -v step="$step" '$1 == step')
-    [[ $(result_of "$step") = passed* ]] || run_step "${row[@]}"
+    run_step "${row[@]}"
   done
 fi
 
 passed=0
 for step in "${steps[@]}"; do
-  result=$(result_of "$step")
+  key=$(key_of "$step")
+  result=$(result_of "$step" "$key")
   [[ $result != passed* ]] || passed=$((passed + 1))
-  echo "$commit $step $result"
+  echo "$key $step $result"
 done
-echo "$commit: $passed of ${#steps[@]} selected steps passed; there are ${#all_steps[@]} steps; logs: $work/$commit"
+echo "$commit: $passed of ${#steps[@]} selected steps passed; there are ${#all_steps[@]} steps; logs: $work"
 [ "$passed" = ${#steps[@]} ]
