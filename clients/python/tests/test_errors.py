@@ -20,7 +20,7 @@ def test_errors_survive_pickling(cls):
 
 
 def test_codes_are_documented():
-    pages = ("reference/exit-codes.md", "guides/python.md")
+    pages = ("reference/exit-codes.md", "reference/python.md")
     documented = "".join((REPOSITORY / "docs" / page).read_text() for page in pages)
     native = (REPOSITORY / "crates/types/src/error.rs").read_text()
     codes = {cls.code for cls in ERRORS} | set(re.findall(r"LK-[A-Z-]+", native))

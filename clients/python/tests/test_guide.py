@@ -1,64 +1,69 @@
-"""Runs the guide's examples. quick-start.sh runs the first one."""
+"""Runs the guide's examples, and compares what they print with the output that it shows."""
 
-import asyncio
 import re
 import signal
 
-import lockkeeper
 import pytest
-from support import REPOSITORY, is_free
-
-GUIDE = (REPOSITORY / "docs/guides/python.md").read_text("utf-8")
-_, ELECTION, RESOLVER, ASYNCIO, HANDLER = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
+from support import REPOSITORY, Server, is_free
 
 
-def run(example, **variables):
-    variables.update(lockkeeper=lockkeeper, signal=signal)
-    exec(example, variables)
-    return variables
+def blocks(text, language):
+    return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 
 
-def test_leader_election_stops_on_sigterm(client):
-    tokens = []
-
-    def send_next_batch(token):
-        tokens.append(token)
-        signal.raise_signal(signal.SIGTERM)
-
-    try:
-        run(ELECTION, client=client, send_next_batch=send_next_batch)
-    finally:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    assert len(tokens) == 1
+def sections(page):
+    """Returns the text of each section that has an example, by its heading."""
+    parts = re.split(r"\n##+ (.*)\n", (REPOSITORY / "docs" / page).read_text("utf-8"))
+    return {title: text for title, text in zip(parts[1::2], parts[2::2]) if blocks(text, "python")}
 
 
-def test_resolver_finds_the_interrupted_payment(client):
-    payments = {}
-
-    def charge(attempt):
-        payments[(attempt.token,)] = "receipt"
-        raise ConnectionError
-
-    variables = {"client": client, "charge": charge, "fence": int, "find_payment": payments.get}
-    with pytest.raises(ConnectionError):
-        run(RESOLVER, **variables)
-    assert run(RESOLVER, **variables)["receipt"] == "receipt"
-    assert len(payments) == 1
+GUIDE = sections("guides/python.md")
+(CONNECT,) = blocks(GUIDE.pop("Connecting"), "python")
 
 
-def test_asyncio_example(server, monkeypatch):
-    async def echo(value):
-        return str(type(value).__name__)
+def normalize(outputs):
+    """Hides dates, and replaces each fencing token with its rank, which preserves their order."""
+    text = re.sub(r"\d{4}-\d\d-\d\d", "DATE", "\n\n".join(it.strip() for it in outputs))
+    tokens = sorted(set(re.findall(r"\d{16}", text)))
+    return re.sub(r"\d{16}", lambda it: f"TOKEN-{tokens.index(it[0])}", text)
 
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    """A separate server, because the examples have fixed keys."""
+    server = Server(tmp_path_factory.mktemp("guide"))
+    yield server
+    server.stop()
+
+
+@pytest.mark.parametrize("title", GUIDE)
+def test_example_prints_the_shown_output(title, script, server, monkeypatch):
     monkeypatch.setenv("LOCKKEEPER_URL", server.url)
-    assert asyncio.run(run(ASYNCIO, deploy=echo, charge=echo)["main"]()) == "Attempt"
+    monkeypatch.setenv("PYTHONUNBUFFERED", "1")
+    (code,) = blocks(GUIDE[title], "python")
+    if title != "Quick start":
+        code = CONNECT + code
+
+    def run():
+        # Warnings depend on the load and the time of day. The empty namespace tests the imports.
+        example = script(f"logging.disable(logging.WARNING); exec({code!r}, {{}})")
+        if title != "Leader election":
+            return example.finish()
+        elected = example.line()
+        example.process.terminate()
+        return f"{elected}\n{example.finish()}"
+
+    shown = blocks(GUIDE[title], "text")
+    assert shown, "the example has no output block"
+    assert normalize([run() for _ in shown]) == normalize(shown)
 
 
 def test_handler_releases_before_it_raises_the_signal_again(script, other, name):
+    (handler,) = blocks(sections("reference/python-lock-lifetime.md")["Signal handlers"], "python")
     script(f"""
         client = lockkeeper.connect(URL, ttl=300)
         lock = client.lock(NAME).acquire()
-        exec({HANDLER!r})
+        exec({handler!r})
         signal.signal(signal.SIGTERM, terminate)
         signal.raise_signal(signal.SIGTERM)
     """).finish(-signal.SIGTERM)
