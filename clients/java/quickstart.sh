@@ -1,6 +1,6 @@
 #!/bin/bash
-# Follows docs/guides/java.md outside the checkout: installs the jar, compiles every Java snippet
-# and runs the quick start against a real server.
+# Follows docs/guides/java.md outside the checkout: installs the jar, runs every Java snippet
+# against a real server, and compares what they print with the output that the guide shows.
 #
 #   clients/java/quickstart.sh SERVER_BIN
 set -euo pipefail
@@ -43,11 +43,13 @@ eval "$(block sh 1)" '-Dtarget.directory="$work/build"'
 mkdir -p "$work/download" "$work/app/src/main/java"
 cp "$work"/build/lockkeeper-client-*.jar "$work/download"
 ls "$work"/repository/lockkeeper/lockkeeper-{junit,spring-boot-starter}/*/*.jar > /dev/null
-rm -r "$work/build" "$work/repository/lockkeeper"
+rm -r "$work/build" "$work/repository/lockkeeper/lockkeeper-client"
 cd "$work/download"
 eval "$(block sh 2)"
 
 cd "$work/app"
+# The installation has already downloaded this version.
+junit=$(grep -A 1 '>junit-jupiter-api<' "$root/clients/java/junit/pom.xml")
 cat > pom.xml << EOF
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
@@ -58,40 +60,36 @@ cat > pom.xml << EOF
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
   </properties>
-  <dependencies>$(block xml 1)</dependencies>
+  <dependencies>
+    $(block xml 1)
+    $(block xml 1 | sed s/lockkeeper-client/lockkeeper-junit/)
+    <dependency><groupId>org.junit.jupiter</groupId>$junit</dependency>
+  </dependencies>
 </project>
 EOF
-block java 1 > src/main/java/QuickStart.java
+# The first and last snippets are classes. The second creates the client that the others use. They
+# all run in one JVM, which is slow to start on a loaded machine.
 snippets=$(grep -c '^```java$' "$guide")
-{
-  cat << 'EOF'
+block java 1 > src/main/java/QuickStart.java
+block java "$snippets" > src/main/java/PlanTest.java
+cat > src/main/java/Snippets.java << EOF
 import java.time.*;
 import java.util.*;
-import java.util.concurrent.BlockingQueue;
+import java.util.function.*;
 import lockkeeper.*;
 
-abstract class Snippets {
-    record Order(String id) { }
-    record Receipt(String id) { }
-    Lockkeeper client;
-    Order order;
-    List<Order> orders;
-    BlockingQueue<Order> queue;
-    java.util.concurrent.Executor executor;
-    abstract void render();
-    abstract void stopWorkAndWait();
-    abstract void save(Order order, long token);
-    abstract void alertOperator(Exception error);
-    abstract Receipt charge(Order order, long token);
-    abstract void fence(Order order, long token);
-    abstract Optional<Receipt> findPayment(Order order, List<Long> tokens);
-    abstract int assignTrucks(Instant scheduledAt, long token);
+class Snippets {
+    public static void main(String[] args) throws Exception {
+        QuickStart.main(args);
+        QuickStart.main(args);
+        $(block java 2)
+        $(for n in $(seq 3 $((snippets - 1))); do printf '{\n%s\n}\n' "$(block java "$n")"; done)
+        var test = new PlanTest();
+        test.checkFailsAfterALoss();
+        test.server.afterEach(null);
+    }
+}
 EOF
-  for n in $(seq 2 "$snippets"); do
-    echo "void snippet$n() throws InterruptedException { $(block java "$n")"$'\n}'
-  done
-  echo '}'
-} > src/main/java/Snippets.java
 mvn org.apache.maven.plugins:maven-compiler-plugin:3.13.0:compile \
   org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath -Dmdep.outputFile=classpath
 passed "the guide's $snippets Java snippets compile against the installed jar"
@@ -103,12 +101,19 @@ until url=$(grep -m 1 -o 'lockkeeper://.*' server.log); do
   sleep 0.1
 done
 
-quick_start() { LOCKKEEPER_URL=$url java -cp "target/classes:$(cat classpath)" QuickStart; }
-deployed=$'^deploying with token [0-9]+\n'
-receipt='Receipt\[order=order-57, cents=1999\]$'
-charged=$'charging order-57\n'
-first=$(quick_start)
-[[ $first =~ $deployed$charged$receipt ]] || fail "the first run printed: $first"
-second=$(quick_start)
-[[ $second =~ $deployed$receipt ]] || fail "the second run printed: $second"
-passed "the quick start charges once in two runs"
+export LOCKKEEPER_URL=$url
+lockkeeper() { "$server" "$@"; }
+mkfifo output
+java "${QUICK_JVM[@]}" -Dlockkeeper.bin="$server" -cp "target/classes:$(cat classpath)" Snippets \
+  > output &
+while IFS= read -r line; do
+  echo "$line"
+  # This example runs until the guide's command releases its lock.
+  [[ $line != planning* ]] || TOKEN=${line##* } quietly eval "$(block sh 3)" < /dev/null
+done < output > printed
+wait $! || fail "a snippet failed after this output: $(cat printed)"
+
+for n in $(seq "$(grep -c '^```text$' "$guide")"); do block text "$n"; done > shown
+normalize() { sed -E 's/[0-9]{16}/TOKEN/g; s/[0-9]{4}-[0-9]{2}-[0-9]{2}/DATE/g' "$1"; }
+diff -u <(normalize shown) <(normalize printed) || fail "the output (+) differs from the guide (-)"
+passed "the snippets print the output that the guide shows"
