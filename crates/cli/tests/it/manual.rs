@@ -1,9 +1,13 @@
-//! Tests that the shell examples in the README and the tutorial work.
+//! Tests that the shell examples in the manual work, and print the output that it shows.
+//! [`page`] describes how to write an example.
+
+mod output;
+mod page;
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use self::page::Page;
 use crate::home::{Finished, Home, LOCKKEEPER};
 use crate::supervision::require_root;
 
@@ -19,12 +23,12 @@ fn blocks(page: &str, language: &str) -> Vec<String> {
     rests.map(|rest| rest.split_once("```").unwrap().0.to_owned()).collect()
 }
 
-/// Runs a script in new network and PID namespaces. The network namespace lets the examples use
-/// fixed ports. The PID namespace ensures that all processes end when the script does.
+/// Runs a script in new namespaces. The network and UTS namespaces let the examples use fixed ports
+/// and host names. The PID namespace ensures that all processes end when the script does.
 fn run_isolated(home: &Home, script: &str) -> Finished {
     require_root();
-    let isolate = r#"PATH=$1:$PATH exec timeout -s KILL 120 \
-        unshare --net --pid --fork --mount-proc --kill-child bash -euc "ip link set lo up; $2""#;
+    let isolate = r#"PATH=$1:$PATH exec timeout -s KILL 120 unshare --net --pid --uts \
+        --fork --mount-proc --kill-child bash -euc "ip link set lo up; $2""#;
     let mut shell = home.shell();
     shell.args(["-c", isolate, "bash"]).arg(Path::new(LOCKKEEPER).parent().unwrap()).arg(script);
     let finished = Finished::run(&mut shell);
@@ -32,37 +36,73 @@ fn run_isolated(home: &Home, script: &str) -> Finished {
     finished
 }
 
-#[test]
-fn tutorial_runs() {
-    let finished = run_isolated(&Home::new(), &blocks("docs/tutorial.md", "sh").concat());
-    // Fencing tokens differ between runs.
-    let expected = blocks("docs/tutorial.md", "text").concat();
-    let expected = expected.replace("1841381717813250", "");
-    assert!(expected.lines().count() > 10, "{expected}");
-    let mut printed = finished.stdout.lines();
-    for line in expected.lines() {
-        assert!(printed.any(|it| it.starts_with(line)), "{line:?} is missing: {finished:?}");
-    }
+/// Runs the examples of a page, and compares their output with the page.
+fn check_page(path: &str) {
+    let text = fs::read_to_string(root().join(path)).unwrap();
+    let page = Page::parse(&text).unwrap_or_else(|error| panic!("{path}: {error}"));
+    let finished = run_isolated(&Home::new(), &page.script());
+    let differences = page.differences(&finished.stdout, &finished.stderr);
+    assert!(differences.is_empty(), "{path}:\n{}", differences.join("\n"));
 }
 
 #[test]
-fn readme_commands_run() {
-    let blocks = blocks("README.md", "sh");
-    let [_install, first, _test, usage] = &blocks[..] else { panic!("untested: {blocks:?}") };
-    let twice = run_isolated(&Home::new(), &first.repeat(2));
-    let lines: Vec<_> = twice.stdout.lines().collect();
-    assert!(lines[0].starts_with("17 trucks assigned, token "), "{twice:?}");
-    assert_eq!(lines, [lines[0]; 2], "the second call prints the first call's token");
+fn output_matches_readme() {
+    check_page("README.md");
+}
 
-    let home = Home::new();
-    let jobs: Vec<_> = usage.split_whitespace().filter(|word| word.starts_with("./")).collect();
-    for job in &jobs {
-        fs::write(home.path(job), "#!/bin/sh\necho \"$0\" >> ran\n").unwrap();
-        fs::set_permissions(home.path(job), fs::Permissions::from_mode(0o755)).unwrap();
-    }
-    run_isolated(&home, &format!("export LOCKKEEPER_URL=embedded:\n{usage}"));
-    assert!(!jobs.is_empty());
-    assert_eq!(home.read("ran").lines().collect::<Vec<_>>(), jobs);
+#[test]
+fn output_matches_tutorial() {
+    check_page("docs/tutorial.md");
+}
+
+#[test]
+fn output_matches_once() {
+    check_page("docs/concepts/once.md");
+}
+
+#[test]
+fn output_matches_schedules() {
+    check_page("docs/concepts/schedules.md");
+}
+
+#[test]
+fn output_matches_sessions() {
+    check_page("docs/concepts/sessions.md");
+}
+
+#[test]
+fn output_matches_shell() {
+    check_page("docs/guides/shell.md");
+}
+
+#[test]
+fn output_matches_backup() {
+    check_page("docs/operations/backup.md");
+}
+
+#[test]
+fn output_matches_membership() {
+    check_page("docs/operations/membership.md");
+}
+
+#[test]
+fn output_matches_quotas() {
+    check_page("docs/operations/quotas.md");
+}
+
+#[test]
+fn output_matches_security() {
+    check_page("docs/operations/security.md");
+}
+
+#[test]
+fn output_matches_troubleshooting() {
+    check_page("docs/operations/troubleshooting.md");
+}
+
+#[test]
+fn output_matches_upgrades() {
+    check_page("docs/operations/upgrades.md");
 }
 
 /// Runs a script beside a server at the CI guide's address, and returns what it prints.
