@@ -1,15 +1,15 @@
 //! A map from request numbers to values, stored as a sorted ring buffer.
 //!
 //! A session's newest request has the highest number, and its oldest usually ends first. Both cases
-//! take constant time and no allocation. Other changes move up to half of the entries, whose number
-//! the session limits bound.
+//! take amortized constant time. Other changes move up to half of the entries, whose number the
+//! session limits bound.
 
 use std::collections::VecDeque;
 
 use crate::Number;
 
-/// A buffer of up to this many entries is not shrunk.
-const KEPT_CAPACITY: usize = 128;
+/// A buffer of up to this many entries is not shrunk. Every idle session may keep that much.
+const KEPT_CAPACITY: usize = 8;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Numbered<V>(VecDeque<(Number, V)>);
@@ -78,7 +78,7 @@ impl<V> Numbered<V> {
 
     fn shrink(&mut self) {
         if self.0.capacity() > KEPT_CAPACITY.max(4 * self.0.len()) {
-            self.0.shrink_to(2 * self.0.len());
+            self.0.shrink_to(KEPT_CAPACITY.max(2 * self.0.len()));
         }
     }
 }
@@ -105,7 +105,7 @@ mod tests {
                 _ => assert_eq!(map.insert(number, step), model.insert(number, step)),
             }
             assert!(map.iter().eq(&model));
-            assert!(map.0.capacity() <= KEPT_CAPACITY.max(4 * map.len()));
+            assert!(map.0.capacity() <= 4 * map.len().max(2));
         }
     }
 }
