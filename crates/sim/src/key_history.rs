@@ -2,6 +2,7 @@
 //! and the clients' observations. A Consul session counts as a lease with twice its TTL.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use lockkeeper_core::{Event, KeyPlace, SessionId, StateMachine};
 
@@ -21,6 +22,8 @@ pub struct KeyHistory {
     pub observed: Vec<KeyEntry>,
     /// Whether the servers have slow disks or stall periodically.
     pub has_slow_servers: bool,
+    /// The periods in which a packet between two servers awaited retransmission, in order.
+    pub retransmissions: Vec<Range<Nanos>>,
 }
 
 /// One version of a key.

@@ -14,6 +14,9 @@ const LATE_MAX: Nanos = 250 * MILLI;
 /// cluster is also given this much time to settle after faults and elections.
 const DEGRADED_LATE_MAX: Nanos = 5_000 * MILLI;
 
+/// The time to commit an entry after the packet that delayed it has been retransmitted.
+const COMMIT_MAX: Nanos = 20 * MILLI;
+
 /// Checks the time at which each lease ended against the times at which it was renewed.
 #[must_use]
 pub fn check(history: &History) -> Vec<Violation> {
@@ -29,6 +32,13 @@ pub(super) fn guaranteed_until(keys: &KeyHistory, id: i64) -> Nanos {
         KeyObservation::Revoking(lease) if lease == id => until.min(entry.at),
         _ => until,
     })
+}
+
+/// Moves a deadline past a retransmission that is in progress at that time. The network loses
+/// packets even after it has healed, and without a spare voter, one loss stops all commits.
+fn after_retransmission(keys: &KeyHistory, due: Nanos) -> Nanos {
+    let begun = keys.retransmissions.iter().filter(|period| period.start <= due);
+    begun.map(|period| period.end + COMMIT_MAX).fold(due, Nanos::max)
 }
 
 fn check_store(history: &History, keys: &KeyHistory) -> Vec<Violation> {
@@ -65,6 +75,7 @@ fn check_store(history: &History, keys: &KeyHistory) -> Vec<Violation> {
         let settled = elections.fold(healed_at, Nanos::max) + DEGRADED_LATE_MAX;
         let is_steady = unacknowledged == 0 && !history.keys.has_slow_servers;
         let due = renewed.max(settled) + ttl + if is_steady { LATE_MAX } else { DEGRADED_LATE_MAX };
+        let due = after_retransmission(&history.keys, due);
         if lived > due {
             violations.add(|| {
                 format!(
@@ -82,6 +93,15 @@ fn check_store(history: &History, keys: &KeyHistory) -> Vec<Violation> {
 mod tests {
     use super::*;
     use crate::key_history::KeyEntry;
+
+    #[test]
+    fn only_a_retransmission_at_the_deadline_moves_it() {
+        for (lost_ms, due_ms) in [(700, 1_000), (790, 1_010), (900, 1_120), (1_001, 1_000)] {
+            let mut keys = KeyHistory::default();
+            keys.retransmissions.push(lost_ms * MILLI..(lost_ms + 200) * MILLI);
+            assert_eq!(after_retransmission(&keys, 1_000 * MILLI), due_ms * MILLI);
+        }
+    }
 
     #[test]
     fn detects_early_and_late_lease_expiry() {

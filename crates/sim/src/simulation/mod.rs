@@ -651,6 +651,7 @@ impl Simulation {
         self.health.end_window(self.now);
         history.windows = self.health.windows;
         history.keys.has_slow_servers = self.has_slow_disks || self.late.is_some();
+        history.keys.retransmissions = self.net.retransmissions(&servers);
         let mut violations = checker::check_all(&history);
         if self.through_zookeeper {
             // These checkers compare holds with native locks in the log, but these locks are

@@ -12,6 +12,7 @@ mod impairment;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -59,6 +60,8 @@ struct State {
     /// The number of refused connections by pair of machines and by the second in which the attempt
     /// started. Arrival times would mislead, because a healed link delivers its backlog at once.
     refused: BTreeMap<(MachineId, MachineId, Nanos), u64>,
+    /// The sender, the receiver and the delay of each packet that a healthy link has lost.
+    retransmissions: Vec<(MachineId, MachineId, Range<Nanos>)>,
 }
 
 /// The network state of one machine.
@@ -161,6 +164,7 @@ impl Net {
             activity: BTreeSet::new(),
             delivered: 0,
             refused: BTreeMap::new(),
+            retransmissions: Vec::new(),
         };
         Self { state: Arc::new(Mutex::new(state)) }
     }
@@ -319,6 +323,14 @@ impl Net {
         }
     }
 
+    /// Returns when packets between the machines in `among` awaited retransmission, in order.
+    pub(crate) fn retransmissions(&self, among: &BTreeSet<MachineId>) -> Vec<Range<Nanos>> {
+        let state = self.state.lock();
+        let all = state.retransmissions.iter();
+        let within = all.filter(|(from, to, _)| among.contains(from) && among.contains(to));
+        within.map(|(_, _, period)| period.clone()).collect()
+    }
+
     /// Finds a pair of machines in `among` between which more than `times_max` refused connections
     /// were attempted in one second. Returns the pair and their number.
     pub(crate) fn most_refused(
@@ -349,6 +361,9 @@ impl State {
         let usual = if from == to { 0 } else { MILLI / 2 + self.rng.below(2 * MILLI) };
         // Occasionally simulate a lost packet that is retransmitted after 200 ms.
         let lost = if from != to && self.rng.one_in(500) { 200 * MILLI } else { 0 };
+        if lost > 0 {
+            self.retransmissions.push((from, to, self.now..self.now + lost));
+        }
         let extra = self.rng.below(slow.as_nanos() as u64 + 1) + slow.as_nanos() as u64 / 2;
         let mut arrival = self.now + usual + lost + extra + delay;
         if let Some(pipe) = self.pipes.get_mut(&pipe) {
