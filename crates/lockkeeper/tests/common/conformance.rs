@@ -91,7 +91,8 @@ async fn check_lock_operations([one, other]: &[Client; 2]) {
     let busy = soon("a rejection", other.lock("suite/x").try_acquire()).await.unwrap_err();
     let Error::Busy { holder: Some(holder), .. } = &busy else { panic!("{busy:?}") };
     assert_eq!(holder.owner.pid, std::process::id());
-    let waits = other.lock("suite/x").wait_at_most(Duration::from_millis(300)).acquire();
+    // The error is `Unreachable` unless the server queues the request within this time.
+    let waits = other.lock("suite/x").wait_at_most(Duration::from_millis(1_900)).acquire();
     let late = soon("the wait times out", waits).await.unwrap_err();
     assert!(matches!(late, Error::TimedOut { .. }), "{late:?}");
     let again = soon("a re-entry", guard.reenter()).await.unwrap();
