@@ -78,10 +78,16 @@ export class Hold {
     this.signal(this.loss);
   }
 
-  /** Marks the end of the work. Sets `loss` unless the lock was held until now. */
+  /**
+   * Marks the end of the work, and must precede every request that releases the lock. Sets `loss`
+   * unless the lock was held until now. The signal stops tasks that outlive the work.
+   */
   finish(): void {
     this.remainingMs();
+    if (this.#isFinished) return;
     this.#isFinished = true;
+    // Applications commonly ignore errors with this name, and a normal end is not a failure.
+    this.signal(new DOMException(`lock ${this.name} has been released`, "AbortError"));
   }
 
   stopRenewals(): void {

@@ -46,6 +46,8 @@ export function acquire(call: Call, closed: AbortSignal): Promise<HeldLock> {
     let released: Promise<boolean> | undefined;
     const releaseOnce = () => {
       unsubscribe();
+      // An abort listener can call `release` again, so it must run before `released` is read.
+      hold.finish();
       return released ??= release(call, hold);
     };
     const unsubscribe = onAbort(closed, () => {
@@ -89,9 +91,8 @@ function runTerm<T>(call: Call, work: Work<Lease, T>) {
   });
 }
 
-/** Returns whether a server confirmed the release. Sets `hold.loss` if the lock was not held. */
+/** Returns whether a server released the finished hold. Sets `hold.loss` if it was not held. */
 async function release({ cleanup, settings }: Call, hold: Hold): Promise<boolean> {
-  hold.finish();
   hold.stopRenewals();
   const task = cleanup.release(hold.handle);
   if (hold.loss) return false;

@@ -62,7 +62,7 @@ export interface Lease {
   readonly name: string;
   /** The fencing token. */
   readonly token: number;
-  /** Aborted when the work should stop. Its `reason` is the cause. */
+  /** Aborted when the work should stop, and before every release. `reason` is the cause. */
   readonly signal: AbortSignal;
   /** Returns how long the lock stays held without another renewal, or 0 if it is not held. */
   remainingMs(): number;

@@ -4,26 +4,13 @@ import assert from "node:assert/strict";
 import { after, describe, it } from "node:test";
 import { connect } from "lockkeeper";
 import { startServer } from "lockkeeper/testing";
+import { CALLS } from "../support/calls.mjs";
 import { assertFree } from "../support/common.mjs";
 import { never, startProxy } from "../support/proxy.mjs";
 
 const server = await startServer();
 const rival = server.connect();
 const CANCELLED = new Error("cancelled");
-const onInterrupted = () => ({ outcome: "undone" });
-
-const CALLS = {
-  lock: (client, ...args) => client.lock(...args),
-  election: (client, ...args) => client.keepRunning(...args),
-  once: (client, ...args) => client.once(...args),
-  resolver: (client, key, options, work) => client.once(key, { ...options, onInterrupted }, work),
-  async acquire(client, name, options, work) {
-    const lease = await client.acquire(name, options);
-    const result = work();
-    await lease.release();
-    return result;
-  },
-};
 
 const FAULTS = {
   "a lost request": () => undefined,
