@@ -33,7 +33,7 @@ const scopes = new AsyncLocalStorage<{ call: Call; isRunning: boolean }[]>();
 const runningScopes = () => scopes.getStore()?.filter((scope) => scope.isRunning) ?? [];
 
 /** Returns a client's calls whose callbacks have led to the current code. */
-export function enclosingCalls({ transport }: Services): Call[] {
+function enclosingCalls({ transport }: Services): Call[] {
   return runningScopes().map(({ call }) => call).filter((call) => call.transport === transport);
 }
 

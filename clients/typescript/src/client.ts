@@ -1,7 +1,7 @@
 // The public entry points, and the lifetime of calls.
 
 import { Admission } from "./admission";
-import { type Call, enclosingCalls, rejectDeadlock, type Services } from "./call";
+import { type Call, rejectDeadlock, type Services } from "./call";
 import { Cleanup } from "./cleanup";
 import { keepAlive } from "./clock";
 import { BusyError, ClosedError, ConfigError, LockkeeperError } from "./errors";
@@ -36,7 +36,7 @@ export function connect(first?: string | ClientOptions, options: ClientOptions =
 export class Client implements AsyncDisposable {
   readonly #services: Services;
   readonly #closed = new AbortController();
-  readonly #calls = new Map<Call, Promise<unknown>>();
+  readonly #calls = new Set<Promise<unknown>>();
 
   /** @internal */
   constructor(url: string | undefined, options: ClientOptions) {
@@ -92,15 +92,15 @@ export class Client implements AsyncDisposable {
 
   /**
    * Fails waiting calls, aborts the signals of all leases, and releases the locks from `acquire`.
-   * Waits up to one TTL for callbacks, which keep their locks until they end.
+   * Waits up to one TTL for callbacks, which keep their locks until they end. That includes a
+   * callback that calls `close`, so such a callback should not await the result.
    */
   async close(): Promise<void> {
     const { cleanup, renewer, settings, transport } = this.#services;
     this.#closed.abort(new ClosedError());
-    // A callback that closes its client cannot wait for itself.
-    const enclosing = enclosingCalls(this.#services);
-    const others = [...this.#calls].filter(([call]) => !enclosing.includes(call));
-    await join(Promise.allSettled(others.map(([, task]) => task)), settings.ttlMs);
+    // The async context cannot show whether a callback awaits this call: a signal handler that was
+    // registered in a callback has the same context.
+    await join(Promise.allSettled(this.#calls), settings.ttlMs);
     await join(cleanup.drained(), CLOSE_WAIT_MS);
     transport.connections.closeIdle();
     await join(renewer.close(), CLOSE_WAIT_MS);
@@ -120,13 +120,13 @@ export class Client implements AsyncDisposable {
     const subscriptions = [options.signal, this.#closed.signal]
       .map((signal) => onAbort(signal, () => controller.abort(signal?.reason)));
     const drop = call.renewer.retain();
+    const task = keepAlive((async () => await start(call))());
+    this.#calls.add(task);
     try {
-      const task = keepAlive(start(call));
-      this.#calls.set(call, task);
       return await task;
     } finally {
       drop();
-      this.#calls.delete(call);
+      this.#calls.delete(task);
       subscriptions.forEach((unsubscribe) => unsubscribe());
     }
   }

@@ -73,7 +73,7 @@ describe("locks", { concurrency: true }, () => {
   });
 
   it("stay held and renewed under a callback after close", async () => {
-    const closing = server.connect();
+    const closing = server.connect({ ttlMs: 2_000 });
     const bare = await closing.acquire("close/bare");
     const waiter = assert.rejects(closing.acquire("close/bare"), ClosedError);
     await closing.lock("close/work", async (lease) => {

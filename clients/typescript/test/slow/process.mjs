@@ -64,6 +64,20 @@ describe("the process", () => {
     });
   }
 
+  for (const kind of ["lock", "keepRunning", "once"]) {
+    it(`waits in close for the ${kind} callback that registered the SIGTERM handler`, async (t) => {
+      assert.deepEqual(await terminate(t, `const client = connect({ ttlMs: 60_000 });
+        process.exitCode = 1;
+        await client.${kind}("inside/${kind}", ({ signal }) => new Promise((end) => {
+          process.once("SIGTERM", () => client.close().then(() => process.exit()));
+          signal.onabort = () => setTimeout(() => end(process.exitCode = 0), 300);
+          console.log("working");
+        })).catch(() => {});`), [0, null]);
+      await assertFree(client, `inside/${kind}`);
+      if (kind === "once") assert.equal(await client.once("inside/once", mustNotRun), 0);
+    });
+  }
+
   it("is not kept alive by a cancelled attempt", async (t) => {
     const program = startProgram(t, await startProxy(t, server.url, never), `
       await connect().acquire("exit", { signal: AbortSignal.timeout(1000) }).catch(() => {});
