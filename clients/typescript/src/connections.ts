@@ -2,6 +2,7 @@
 
 import http from "node:http";
 import https from "node:https";
+import { Addresses } from "./addresses";
 import { after } from "./clock";
 import type { Endpoint, Target } from "./target";
 import { fetchCa, tlsOptions } from "./tls";
@@ -19,6 +20,7 @@ export interface HttpRequest {
 }
 
 export class Connections {
+  readonly addresses = new Addresses();
   readonly #pools = new Map<string, http.Agent>();
   readonly #authorities = new Map<string, Promise<string>>();
 
@@ -26,6 +28,7 @@ export class Connections {
   async post(target: Target, endpoint: Endpoint, { route, body, timeoutMs, signal }: HttpRequest) {
     let request: http.ClientRequest | undefined;
     let isOver = false;
+    this.addresses.refresh(target);
     const exchange = this.#tls(target, endpoint).then((tls) => {
       if (isOver) return undefined;
       const { host, port } = endpoint;
@@ -35,7 +38,8 @@ export class Connections {
         ...(target.token && { Authorization: `Bearer ${target.token.secret}` }),
       };
       const agent = this.#pool(route, tls !== undefined);
-      const options = { host, port, agent, headers, path: `/api/v1/${route}` };
+      const { lookup } = this.addresses;
+      const options = { host, port, lookup, agent, headers, path: `/api/v1/${route}` };
       request = (tls ? https : http).request({ ...tls, ...options, method: "POST" });
       return readResponse(request.on("socket", (socket) => socket.unref()).end(body));
     });
@@ -73,11 +77,11 @@ export class Connections {
   }
 
   async #tls(target: Target, endpoint: Endpoint) {
-    const { host, port } = endpoint;
+    const { host } = endpoint;
     const { token, files } = target;
     if (!token) return files && { ...tlsOptions(host, files), ...files.pem };
     const key = caKey(target, endpoint);
-    const ca = this.#authorities.get(key) ?? fetchCa(host, port, token);
+    const ca = this.#authorities.get(key) ?? fetchCa(endpoint, token, this.addresses.lookup);
     this.#authorities.set(key, ca);
     return { ...tlsOptions(host, token), ca: await ca };
   }

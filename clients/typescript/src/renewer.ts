@@ -21,7 +21,9 @@ export class Renewer {
   #idleMs = IDLE_MS;
   #cancelDetach = () => {};
 
-  constructor(private readonly transport: Transport, private readonly settings: Settings) {}
+  constructor(private readonly transport: Transport, private readonly settings: Settings) {
+    transport.connections.addresses.onChange = () => this.#shareAddresses();
+  }
 
   /** Prevents the client from detaching until the returned function is called. */
   retain(): () => void {
@@ -68,9 +70,16 @@ export class Renewer {
         if (notice.type === "failed") this.#fallBack(notice.why);
       });
       this.#thread.send({ type: "attach", client: this.#id, seed: this.transport.seed() });
+      this.#shareAddresses();
     } catch (error) {
       this.#fallBack(describe(error));
     }
+  }
+
+  /** The thread first connects during the work, when its own lookups may already be stalled. */
+  #shareAddresses(): void {
+    const { known } = this.transport.connections.addresses;
+    this.#thread?.send({ type: "addresses", client: this.#id, known });
   }
 
   async #detach(): Promise<void> {

@@ -2,7 +2,7 @@
 
 import { createHash, createPrivateKey, X509Certificate } from "node:crypto";
 import { existsSync, readFileSync, statSync } from "node:fs";
-import { isIP } from "node:net";
+import { isIP, type LookupFunction } from "node:net";
 import { join } from "node:path";
 import tls from "node:tls";
 import { ConfigError } from "./errors";
@@ -100,8 +100,11 @@ export function tlsOptions(host: string, trust: AccessToken | PemFiles): tls.Con
  * Returns the certificate in a server's chain that has the token's fingerprint. This connection is
  * unverified and carries no data. Requests use new connections, which trust only the returned CA.
  */
-export async function fetchCa(host: string, port: number, token: AccessToken): Promise<string> {
-  const socket = tls.connect({ ...tlsOptions(host, token), host, port, rejectUnauthorized: false });
+export async function fetchCa(
+  { host, port }: { host: string; port: number }, token: AccessToken, lookup: LookupFunction,
+): Promise<string> {
+  const options = { ...tlsOptions(host, token), host, port, lookup };
+  const socket = tls.connect({ ...options, rejectUnauthorized: false });
   const handshake = new Promise<tls.DetailedPeerCertificate>((resolve, reject) => {
     socket.unref().on("error", reject);
     socket.on("secureConnect", () => resolve(socket.getPeerCertificate(true)));

@@ -1,6 +1,7 @@
 // The entry point of the renewal thread.
 
 import { parentPort } from "node:worker_threads";
+import type { Addresses } from "./addresses";
 import { now } from "./clock";
 import { LeaseState } from "./lease-state";
 import { Renewals } from "./renewals";
@@ -8,6 +9,7 @@ import { Transport, type TransportSeed } from "./transport";
 
 export type Command =
   | { type: "attach"; client: number; seed: TransportSeed }
+  | { type: "addresses"; client: number; known: Addresses["known"] }
   | { type: "renew"; client: number; handle: string; memory: SharedArrayBuffer; sentAt: number }
   | { type: "detach"; client: number };
 
@@ -30,6 +32,8 @@ parentPort!.on("message", (command: Command) => {
   const renewals = clients.get(command.client);
   if (command.type === "attach") {
     attach(command.client, command.seed);
+  } else if (command.type === "addresses") {
+    renewals?.transport.connections.addresses.merge(command.known);
   } else if (command.type === "renew") {
     renewals?.add(new LeaseState(command.handle, command.memory), command.sentAt);
   } else {

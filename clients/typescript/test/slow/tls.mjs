@@ -7,15 +7,11 @@ import { test } from "node:test";
 import { inspect } from "node:util";
 import { ConfigError, connect } from "lockkeeper";
 import { assertFree, temporaryDirectory, until } from "../support/common.mjs";
-import { cli, run, startCluster } from "../support/servers.mjs";
+import { cli, newToken, run, startCluster } from "../support/servers.mjs";
 
 process.chdir(temporaryDirectory());
 const DENIED = { code: "LK-DENIED" };
 const read = (...paths) => paths.map((path) => readFileSync(path, "utf8")).join("");
-
-async function newToken({ admin }, ...args) {
-  return /lk1_[\w-]+/.exec(await cli("--url", admin, "access", "token", "ci", ...args))[0];
-}
 
 /** Creates a directory with a certificate, which is a CA's unless it has an issuer. */
 async function issue(name, issuer, names = `DNS:${name}`) {
@@ -111,4 +107,8 @@ test("an external CA supports client certificates, and host names are verified",
   t.after(() => misnamed.close());
   const client = connect(`lockkeeper://127.0.0.1:${misnamed.address().port}`, { accessToken });
   await assert.rejects(client.acquire("a"), { code: "LK-CONFIG", message: /does not match/ });
+
+  // The certificate has the address that this name resolves to, but not the name.
+  const named = connect(server.url.replace("127.0.0.1", "localhost"), { accessToken });
+  await assert.rejects(named.acquire("a"), { code: "LK-CONFIG", message: /does not match/ });
 });

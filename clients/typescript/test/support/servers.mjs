@@ -11,6 +11,10 @@ export async function run(command, args, options) {
 
 export const cli = (...args) => run(process.env.LOCKKEEPER_BIN, args);
 
+export async function newToken({ admin }, ...args) {
+  return /lk1_[\w-]+/.exec(await cli("--url", admin, "access", "token", "ci", ...args))[0];
+}
+
 async function freeAddresses(count) {
   const listeners = Array.from({ length: count }, () => net.createServer().listen(0, "127.0.0.1"));
   await Promise.all(listeners.map((listener) => once(listener, "listening")));

@@ -1,0 +1,59 @@
+// Resolves the servers' host names without depending on libuv's thread pool.
+//
+// `dns.lookup` runs in that pool, which all threads share and the application can fill. Every new
+// connection still starts a lookup, but uses the previous addresses if the result is late. The
+// resolver that needs no pool is no alternative, because it ignores /etc/hosts and search domains.
+
+import dns, { type LookupAddress } from "node:dns";
+import { isIP, type LookupFunction } from "node:net";
+import { now } from "./clock";
+import type { Target } from "./target";
+import { race } from "./waits";
+
+const LOOKUP_WAIT_MS = 50;
+const REFRESH_INTERVAL_MS = 30_000;
+/** The hints of `net.connect`. */
+const HINTS = process.platform === "win32" ? 0 : dns.ADDRCONFIG;
+
+export class Addresses {
+  /** The result of each host's last successful lookup. */
+  known = new Map<string, LookupAddress[]>();
+  onChange = () => {};
+  readonly #lookups = new Map<string, Promise<LookupAddress[]>>();
+  #refreshedAt = -Infinity;
+
+  /** Resolves all servers in the background, so that their addresses are known at a failover. */
+  refresh({ endpoints }: Target): void {
+    if (now() - this.#refreshedAt < REFRESH_INTERVAL_MS) return;
+    this.#refreshedAt = now();
+    const hosts = endpoints.map(({ host }) => host).filter((host) => !isIP(host));
+    this.known = new Map([...this.known].filter(([host]) => hosts.includes(host)));
+    for (const host of hosts) this.#resolve(host).catch(() => {});
+  }
+
+  /** Adds the results from another thread. */
+  merge(known: Addresses["known"]): void {
+    this.known = new Map([...this.known, ...known]);
+  }
+
+  /** The `lookup` option of a socket. */
+  readonly lookup: LookupFunction = (host, { all }, callback) => {
+    const fresh = this.#resolve(host);
+    race(fresh, LOOKUP_WAIT_MS).then((found) => found ?? this.known.get(host) ?? fresh).then(
+      (found) => callback(null, all ? found : found[0]!.address, found[0]!.family),
+      (error) => callback(error, []));
+  };
+
+  #resolve(host: string): Promise<LookupAddress[]> {
+    const lookup = this.#lookups.get(host) ?? new Promise<LookupAddress[]>((resolve, reject) => {
+      dns.lookup(host, { all: true, hints: HINTS }, (error, found) => {
+        if (error) return reject(error);
+        this.known.set(host, found);
+        this.onChange();
+        resolve(found);
+      });
+    }).finally(() => this.#lookups.delete(host));
+    this.#lookups.set(host, lookup);
+    return lookup;
+  }
+}
