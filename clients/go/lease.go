@@ -76,8 +76,11 @@ func (l *Lease) Interrupted() []uint64 { return slices.Clone(l.interrupted) }
 func (l *Lease) Context() context.Context { return &leaseContext{l.ctx, l} }
 
 // Lost returns a channel that is closed when the lock is lost. A release does not close it, and a
-// revocation closes it only at the deadline.
-func (l *Lease) Lost() <-chan struct{} { return l.lost }
+// revocation closes it only at the deadline. Each call reads the clock.
+func (l *Lease) Lost() <-chan struct{} {
+	l.isHeld()
+	return l.lost
+}
 
 // String describes the lease without its secret.
 func (l *Lease) String() string { return fmt.Sprintf("%s (fencing token %d)", l.name, l.token) }
@@ -175,7 +178,7 @@ func (l *Lease) endLocked(cause error) {
 	}
 }
 
-// leaseContext checks the deadline in Err, because a timer can be late after a pause.
+// leaseContext checks the deadline in Done and Err, because a timer can be late after a pause.
 type leaseContext struct {
 	context.Context
 	lease *Lease
@@ -187,8 +190,19 @@ type leaseKey struct {
 	name   string
 }
 
+func (c *leaseContext) Done() <-chan struct{} {
+	done := c.Context.Done()
+	select {
+	case <-done:
+		// The lease may be cancelling a child of this context, which calls Done under the mutex.
+	default:
+		c.lease.isHeld()
+	}
+	return done
+}
+
 func (c *leaseContext) Err() error {
-	c.lease.isHeld()
+	c.Done()
 	return c.Context.Err()
 }
 
