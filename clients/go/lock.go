@@ -115,10 +115,11 @@ func (l *Lease) runAndRelease(ctx context.Context, work Work) (err error) {
 	return l.call(ctx, work)
 }
 
-// call runs work with a context that ends with ctx or the lease.
+// call runs work with a context that ends with ctx or the lease. Goroutines that outlive the work
+// are told to stop before any request can release the lock.
 func (l *Lease) call(ctx context.Context, work Work) error {
 	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
+	defer func() { l.interrupt(cmp.Or(l.Err(), error(errReleased))) }()
 	l.mu.Lock()
 	l.cancelWork = cancel
 	if l.stopped != nil {

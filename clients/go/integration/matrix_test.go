@@ -4,6 +4,7 @@ package integration
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
@@ -137,5 +138,48 @@ func (s scenario) check(t *testing.T, rival *lk.Client, name string, runs int, s
 		equal(t, once(t, rival, name, 2, lk.OnInterrupted(find)), 2-runs)
 	case "resolved":
 		equal(t, once(t, rival, name, 2, lk.OnInterrupted(find)), 1)
+	}
+}
+
+func TestLeaseIsCancelledBeforeItsReleaseIsSent(t *testing.T) {
+	server, rival := start(t, longTTL)
+	var current atomic.Pointer[lk.Lease]
+	var checks atomic.Int64
+	client := connect(t, proxy(t, server.URL, func(e *exchange) {
+		if lease := current.Load(); lease != nil && e.route != "batch" {
+			checks.Add(1)
+			if !errors.Is(lease.Err(), lk.ErrClosed) || lease.Context().Err() == nil {
+				t.Errorf("%s was sent before %s was cancelled", e.route, lease.Name())
+			}
+		}
+		e.forward()
+	}), lk.TTL(longTTL))
+
+	permit := lk.Permits(1, 2)
+	for _, result := range []error{nil, errWork} {
+		work := func(_ context.Context, l *lk.Lease) error { current.Store(l); return result }
+		job := func(ctx context.Context, l *lk.Lease) (int, error) { return 1, work(ctx, l) }
+		resolver := lk.OnInterrupted(func(ctx context.Context, l *lk.Lease) (int, bool, error) {
+			return 1, true, work(ctx, l)
+		})
+		for kind, call := range map[string]func(name string) error{
+			"lock":      func(name string) error { return client.WithLock(ctx, name, work) },
+			"semaphore": func(name string) error { return client.WithLock(ctx, name, work, permit) },
+			"election":  func(name string) error { return client.KeepRunning(ctx, name, work) },
+			"run":       func(name string) error { return lock(t, client, name).Run(ctx, work) },
+			"job":       func(name string) error { return errOf(lk.Once(ctx, client, name, job)) },
+			"resolver": func(name string) error {
+				is(t, errOf(lk.Once(ctx, rival, name, returns(0, errWork))), errWork)
+				return errOf(lk.Once(ctx, client, name, job, resolver))
+			},
+			"release": func(name string) error {
+				lease := lock(t, client, name)
+				return errors.Join(work(ctx, lease), lease.Release())
+			},
+		} {
+			is(t, call(fmt.Sprintf("%s/%t", kind, result == nil)), result)
+			eventually(t, func() bool { return checks.Swap(0) > 0 })
+			current.Store(nil)
+		}
 	}
 }
