@@ -1,9 +1,10 @@
 // The acquisition loop of locks, elections and jobs.
 
 import type { Call } from "./call";
-import { elapsed, now, wallNow } from "./clock";
+import { now, wallNow } from "./clock";
 import { TimeoutError, UnavailableError } from "./errors";
 import type { Hold } from "./hold";
+import type { LeaseState } from "./lease-state";
 import type { Body, Route } from "./responses";
 import { CONNECT_TIMEOUT_MS, duration } from "./settings";
 import { isOutage, type Reply, type Request } from "./transport";
@@ -19,13 +20,13 @@ const OUTAGE_CHECK_MS = 1_000;
 const REPLACES_MAX = 64;
 const STALE_RETRIES_MAX = 2;
 const LATE_LOSSES_MAX = 2;
+/** After a waiter has sent one long poll, the response to the next one is due in 2 intervals. */
+const POLLED_INTERVALS = 2.25;
 
 export class Acquisition {
   readonly #waitUntil: number;
   readonly #calledAt = wallNow();
-  #handle: string | undefined;
-  /** A resolver's hold stays renewed until a server has acknowledged the resolution. */
-  #hold: Hold | undefined;
+  #state: LeaseState | undefined;
   #replaces: string[] = [];
 
   constructor(
@@ -44,13 +45,16 @@ export class Acquisition {
     const { name, signal, settings, renewer } = this.call;
     try {
       for (let losses = 0; ; losses++) {
-        const handle = this.#handle ??= await this.#open();
-        const reply = await this.#poll(handle, losses === 0 ? resolution : undefined);
+        // A resolver's hold has ended, but its handle is renewed again for the resolution.
+        const previous = this.#state;
+        const state = this.#state = renewer.start(previous?.handle ?? await this.#open());
+        if (previous) renewer.stop(previous);
+        const reply = await this.#poll(state, losses === 0 ? resolution : undefined);
         signal.throwIfAborted();
-        if (!reply.error && remainingMs(reply) > 0) {
-          this.#hold?.stopRenewals();
+        if (!reply.error && remainingMs(reply, state) > 0) {
+          if (!hasLease(reply)) renewer.stop(state);
           // Not awaited: once the work has started, its errors must not undo the job.
-          return use(reply.body, () => (this.#hold = renewer.hold(name, handle, reply)));
+          return use(reply.body, () => renewer.hold(name, reply.body.token ?? 0, state));
         }
         if (reply.error && reply.error.code !== "LK-LOST") throw reply.error;
         if (losses >= LATE_LOSSES_MAX && now() >= this.#waitUntil) {
@@ -75,12 +79,15 @@ export class Acquisition {
   }
 
   async #release(): Promise<void> {
-    const handle = this.#handle;
-    if (handle === undefined) return;
-    this.#handle = undefined;
-    this.#hold?.stopRenewals();
-    this.#replaces = [...this.#replaces, handle].slice(-REPLACES_MAX);
-    await this.call.cleanup.release(handle, this.route === "once/begin" || undefined);
+    const [{ cleanup, renewer }, state] = [this.call, this.#state];
+    if (!state) return;
+    this.#state = undefined;
+    this.#replaces = [...this.#replaces, state.handle].slice(-REPLACES_MAX);
+    // An expiry releases a lock just as well, but would leave a job interrupted.
+    const undo = this.route === "once/begin" || undefined;
+    if (!undo) renewer.stop(state);
+    await cleanup.release(state.handle, undo);
+    renewer.stop(state);
   }
 
   /** Waits for admission, and returns since when the call has seen no progress. */
@@ -107,8 +114,8 @@ export class Acquisition {
   }
 
   /** Repeats the request while it is queued, or its grant is stale. */
-  async #poll(handle: string, resolution?: object): Promise<Reply> {
-    const { options, settings } = this.call;
+  async #poll(state: LeaseState, resolution?: object): Promise<Reply> {
+    const [{ options, settings }, { handle }] = [this.call, state];
     let [position, staleRetries] = [0, 0];
     for (;;) {
       const reply = await this.#send(this.route, () => this.#body(handle, position, resolution));
@@ -116,11 +123,15 @@ export class Acquisition {
       const previous = position;
       position = reply.body.position ?? 0;
       if (!reply.error) {
-        const isFresh = remainingMs(reply) >= settings.ttlMs / 2;
+        if (hasLease(reply)) state.applyGrant(reply);
+        // A timeout or a SIGTERM that occurred during a block must be handled before work starts.
+        if (now() - reply.sent.monotonic > settings.intervalMs) await race(undefined, 0);
+        const isFresh = remainingMs(reply, state) >= settings.ttlMs / 2;
         if (isFresh || staleRetries++ >= STALE_RETRIES_MAX) return reply;
       } else if (reply.body.position === undefined) {
         return reply;
       } else if (position > 0) {
+        state.setPolledUntil(reply.sent.monotonic + POLLED_INTERVALS * settings.intervalMs);
         if (position !== previous) options.onWait?.(position);
         if (now() < this.#waitUntil) continue;
         const why = reply.body.error?.message;
@@ -162,6 +173,12 @@ export class Acquisition {
 }
 
 /** The response for a completed job has no lease, and does not become stale. */
-function remainingMs({ body, sent }: Reply): number {
-  return (body.valid_ms ?? Infinity) - elapsed(sent);
+function hasLease({ body }: Reply): boolean {
+  return (body.valid_ms ?? undefined) !== undefined;
+}
+
+/** Includes what the renewals have found out while the grant was unread. */
+function remainingMs(reply: Reply, state: LeaseState): number {
+  if (!hasLease(reply)) return Infinity;
+  return state.is("lost") || state.is("revoked") ? 0 : state.remainingMs();
 }

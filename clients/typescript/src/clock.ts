@@ -12,6 +12,7 @@ export const now = () => uptime() * 1_000;
 // The global `Date` may have been replaced before this module was loaded.
 export const wallNow = runInNewContext("Date.now") as () => number;
 
+/** The monotonic clock stops during system suspension, and the wall clock can step back. */
 export interface Instant {
   monotonic: number;
   wall: number;
@@ -19,11 +20,6 @@ export interface Instant {
 
 export function instant(): Instant {
   return { monotonic: now(), wall: wallNow() };
-}
-
-/** The monotonic clock stops during system suspension, and the wall clock can step back. */
-export function elapsed(since: Instant): number {
-  return Math.max(now() - since.monotonic, wallNow() - since.wall);
 }
 
 /** Starts a timer that does not keep the process alive. Returns a function that cancels it. */

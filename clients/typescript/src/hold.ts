@@ -2,8 +2,7 @@
 
 import { after } from "./clock";
 import { LostError, RevokedError } from "./errors";
-import { LeaseState } from "./lease-state";
-import type { Reply } from "./transport";
+import type { LeaseState } from "./lease-state";
 import type { Lease } from "./types";
 
 /** Timers stop during system suspension, so one timer for the deadline could be late. */
@@ -11,23 +10,21 @@ const CHECK_INTERVAL_MS = 1_000;
 const CLOCK_DRIFT_MS = 100;
 
 export class Hold {
-  readonly token: number;
+  readonly handle: string;
   loss: LostError | undefined;
   isRevoked = false;
   /** Whether `throwIfLost` has thrown. */
   isLossReported = false;
-  readonly state: LeaseState;
   readonly #controller = new AbortController();
   #isFinished = false;
   #cancelTimer = () => {};
 
   constructor(
-    readonly name: string, readonly handle: string, grant: Reply,
+    readonly name: string, readonly token: number, readonly state: LeaseState,
     private readonly onStop: () => void,
   ) {
-    this.token = grant.body.token ?? 0;
-    this.state = new LeaseState(handle);
-    this.state.apply(grant);
+    this.handle = state.handle;
+    state.set("claimed");
     // Synchronous work receives no events, so reading the signal also checks the lease.
     const { signal } = this.#controller;
     for (const key of ["aborted", "reason", "throwIfAborted"]) {
@@ -91,8 +88,6 @@ export class Hold {
   }
 
   stopRenewals(): void {
-    if (this.state.is("stopped")) return;
-    this.state.set("stopped");
     this.#cancelTimer();
     this.onStop();
   }

@@ -1,4 +1,4 @@
-// Renews all of a client's locks together.
+// Renews all of a client's handles together.
 
 import { after, now } from "./clock";
 import type { LeaseState } from "./lease-state";
@@ -31,12 +31,17 @@ export class Renewals {
     const leases = [...this.#idle].filter((lease) => lease.needsRenewal());
     this.#idle.clear();
     this.#dueAt = Infinity;
-    const calls = leases.map((lease): BatchCall => ({
+    const due = leases.filter((lease) => {
+      const isPolled = lease.isPolled();
+      if (isPolled) this.add(lease, now());
+      return !isPolled;
+    });
+    const calls = due.map((lease): BatchCall => ({
       body: { handle: lease.handle },
       shouldRepeat: (reply) => {
         // A late reply must not revive a lease, even if no check has seen its expiry.
         if (!lease.needsRenewal()) return false;
-        if (!lease.apply(reply)) return true;
+        if (!lease.applyRenewal(reply)) return true;
         if (reply.error) this.onChange(lease.handle);
         this.add(lease, reply.sent.monotonic);
         return false;

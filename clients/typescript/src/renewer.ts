@@ -1,12 +1,13 @@
-// Assigns a client's holds to the renewal thread, or to the event loop if that thread has failed.
+// Assigns a client's handles to the renewal thread, or to the event loop if that thread has failed.
 
-import { after } from "./clock";
+import { after, now } from "./clock";
 import { describe } from "./errors";
 import { Hold } from "./hold";
+import { LeaseState } from "./lease-state";
 import { Renewals } from "./renewals";
 import type { Settings } from "./settings";
 import { Thread } from "./thread";
-import type { Reply, Transport } from "./transport";
+import type { Transport } from "./transport";
 
 /** An idle client detaches from the thread, because it may never be closed. */
 const IDLE_MS = 10_000;
@@ -14,6 +15,8 @@ let lastId = 0;
 
 export class Renewer {
   readonly #id = ++lastId;
+  /** The handles that are being renewed, each with the function that drops its reference. */
+  readonly #states = new Map<LeaseState, () => void>();
   readonly #holds = new Map<string, Hold>();
   #thread: Thread | undefined;
   #fallback: Renewals | undefined;
@@ -35,23 +38,34 @@ export class Renewer {
     };
   }
 
-  /** Must precede a grant, because starting a thread can take longer than a short TTL. */
+  /** Must precede `start`, because starting a thread can take longer than a short TTL. */
   async prepare(): Promise<void> {
     if (!this.#thread && !this.#fallback) this.#attach();
     await this.#thread?.ready;
   }
 
-  /** Returns a hold that is renewed until it is stopped or lost. */
-  hold(name: string, handle: string, grant: Reply): Hold {
-    const drop = this.retain();
-    const hold = new Hold(name, handle, grant, () => {
-      this.#holds.delete(handle);
-      drop();
-    });
-    this.#holds.set(handle, hold);
-    const [{ memory }, sentAt] = [hold.state, grant.sent.monotonic];
-    this.#thread?.send({ type: "renew", client: this.#id, handle, memory, sentAt });
-    this.#fallback?.add(hold.state, sentAt);
+  /** Renews a handle until it is stopped or lost. */
+  start(handle: string): LeaseState {
+    const [state, sentAt] = [new LeaseState(handle), now()];
+    this.#states.set(state, this.retain());
+    this.#thread?.send({ type: "renew", client: this.#id, handle, memory: state.memory, sentAt });
+    this.#fallback?.add(state, sentAt);
+    return state;
+  }
+
+  stop(state: LeaseState): void {
+    const drop = this.#states.get(state);
+    if (!drop) return;
+    state.set("stopped");
+    this.#states.delete(state);
+    this.#holds.delete(state.handle);
+    drop();
+  }
+
+  /** Claims a granted handle. The hold is then responsible for stopping its renewals. */
+  hold(name: string, token: number, state: LeaseState): Hold {
+    const hold = new Hold(name, token, state, () => this.stop(state));
+    this.#holds.set(state.handle, hold);
     hold.watchDeadline();
     return hold;
   }
@@ -95,7 +109,7 @@ export class Renewer {
     void this.#thread?.detach(this.#id);
     this.#thread = undefined;
     this.#fallback = new Renewals(this.transport, this.settings.intervalMs, this.#check);
-    for (const { state } of this.#holds.values()) this.#fallback.add(state, -Infinity);
+    for (const state of this.#states.keys()) this.#fallback.add(state, -Infinity);
   }
 
   readonly #check = (handle: string) => void this.#holds.get(handle)?.remainingMs();

@@ -5,6 +5,7 @@ import { writeFileSync } from "node:fs";
 import { after, describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { startServer } from "lockkeeper/testing";
+import { CALLS } from "../support/calls.mjs";
 import { assertFree, startProgram, temporaryDirectory, until } from "../support/common.mjs";
 import { joinUrls, never, startProxy } from "../support/proxy.mjs";
 
@@ -12,6 +13,7 @@ const server = await startServer();
 const rival = server.connect();
 const PRELUDE = `import assert from "node:assert/strict";
   import { setTimeout as sleep } from "node:timers/promises";
+  import { CALLS } from "./test/support/calls.mjs";
   const block = (ms) => void Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
   const [client, workers] = [connect({ ttlMs: 2000 }), []];
   process.on("worker", (worker) => workers.push(worker));`;
@@ -83,6 +85,80 @@ describe("the renewal thread", { concurrency: 3 }, () => {
     let resolutions = 0;
     const onInterrupted = () => ({ outcome: "completed", result: work() + resolutions++ });
     assert.equal(await hasty.once("next/resolved", { onInterrupted }, assert.fail), 7);`)));
+
+  for (const [kind, call] of Object.entries(CALLS)) {
+    /** Blocks a program for 2 TTLs between the grant and its response. */
+    async function blockAtGrant(t, name, { before = "", after = "", meanwhile }) {
+      if (kind === "resolver") await assert.rejects(rival.once(name, assert.fail));
+      let [handles, isGranted] = [0, false];
+      const url = await startProxy(t, server.url, async ({ route, body, forward }) => {
+        if (route === "open") handles++;
+        const reply = await forward();
+        if (isGranted || !body.name || (kind === "resolver" && !body.resolution)) return reply;
+        isGranted = program.kill("SIGUSR2");
+        await until(() => program.output);
+        await meanwhile?.();
+        return reply;
+      });
+      const program = launch(t, `const stop = new AbortController();
+        process.once("SIGUSR2", async () => {
+          ${before}
+          console.log("blocked");
+          block(4000);
+          ${after}
+        });
+        await CALLS.${kind}(client, "${name}", { signal: stop.signal }, ({ signal }) => {
+          console.log(signal.aborted ? "aborted" : "ran");
+          return 1;
+        }).catch((error) => assert.equal(error, stop.signal.reason));`, url);
+      assert.deepEqual(await program.exited, [0, null], program.output);
+      return { handles, output: program.output };
+    }
+
+    it(`keeps a grant that the event loop has not read: ${kind}`, async (t) => {
+      assert.deepEqual(await blockAtGrant(t, `unread/${kind}`, {}),
+        { handles: 1, output: "blocked\nran\n" });
+    });
+
+    it(`leaves nothing of a call that is cancelled around a block: ${kind}`, async (t) => {
+      // In the first case, the release is pending when the block starts.
+      const before = "stop.abort(); for (let i = 0; i < 100; i++) await null;";
+      const timeout = { before: "setTimeout(() => stop.abort(), 3000);" };
+      const cases = [{ before }, { after: "stop.abort();" }, timeout];
+      await Promise.all(cases.map(async (code, index) => {
+        const name = `cancelled/${kind}/${index}`;
+        assert.equal((await blockAtGrant(t, name, code)).output, "blocked\n");
+        const isJob = kind === "once" || kind === "resolver";
+        assert.equal(await (isJob ? CALLS.once : call)(rival, name, {}, () => 2), 2);
+      }));
+    });
+
+    it(`does not use an unread grant that has been lost: ${kind}`, async (t) => {
+      const name = `stale/${kind}`;
+      const result = await blockAtGrant(t, name, { meanwhile: () => server.loseLock(name) });
+      assert.deepEqual(result, { handles: 2, output: "blocked\nran\n" });
+    });
+  }
+
+  it("does not mistake a renewal before the grant for a loss", async (t) => {
+    let renewal;
+    const url = await startProxy(t, server.url, async ({ route, forward }) => {
+      if (route === "acquire") await until(() => renewal);
+      const reply = await forward();
+      if (route !== "renew" || renewal) return reply;
+      renewal = reply.text;
+      return until(() => program.output).then(() => reply);
+    });
+    const program = launch(t, `await connect().lock("early", async (lease) => {
+      console.log("working");
+      const deadline = performance.now() + lease.remainingMs();
+      while (performance.now() + lease.remainingMs() < deadline + 500) {
+        await sleep(20, undefined, { signal: lease.signal });
+      }
+    });`, url);
+    await assertSucceeds(program, /^working\n$/);
+    assert.match(renewal, /LK-LOST/);
+  });
 
   it("stops renewing at a release that cannot be sent", async (t) => {
     const program = launch(t, `(await client.acquire("released")).release();
