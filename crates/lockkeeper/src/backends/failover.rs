@@ -41,10 +41,13 @@ pub(super) enum Call {
     Read,
     Write,
     Renewal,
+    /// A periodic read that the lease does not depend on. It is never duplicated.
+    #[cfg_attr(not(feature = "consul"), expect(dead_code, reason = "etcd has watches"))]
+    Poll,
 }
 
 /// The destination of one attempt.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Target {
     /// The index of the server in the URL.
     pub(super) server: usize,
@@ -124,6 +127,23 @@ impl Failover {
             self.fail(target);
         } else {
             self.timing.observe_write(sent.elapsed());
+        }
+        result
+    }
+
+    /// Makes a single attempt that waits for a slow server, until another call leaves that server.
+    #[cfg(feature = "consul")]
+    pub(super) async fn unhurried<T>(
+        &self,
+        target: Target,
+        attempt: impl Future<Output = Result<T, BackendError>>,
+    ) -> Result<T, BackendError> {
+        let result = tokio::select! {
+            result = attempt => result,
+            () = self.failure_of(target) => Err(self.timed_out(target)),
+        };
+        if result.as_ref().is_err_and(BackendError::is_transient) {
+            self.fail(target);
         }
         result
     }

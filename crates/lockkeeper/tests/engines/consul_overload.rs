@@ -43,9 +43,8 @@ impl Network for Backlog {
 }
 
 /// Checks that 20 clients keep their locks while responses are delayed and new connections hang.
-/// Returns the number of their connection attempts in that time.
-async fn hold_locks(delay: Duration) -> usize {
-    let consul = Consul::start(json!({})).await;
+/// Returns the number of their connection attempts after each of two TTLs.
+async fn hold_locks(consul: &Consul, delay: Duration) -> [usize; 2] {
     let proxies = join_all([consul.port(); 3].map(FaultyProxy::start)).await;
     let hosts: Vec<_> = proxies.iter().map(|it| format!("127.0.0.1:{}", it.port)).collect();
     let network = Arc::new(Backlog::default());
@@ -53,30 +52,78 @@ async fn hold_locks(delay: Duration) -> usize {
     for number in 0..20 {
         let builder = Client::builder().url(format!("consul://{}", hosts.join(","))).ttl(TTL);
         let client = soon("Consul", builder.network(Arc::clone(&network) as _).connect()).await;
-        let request = client.unwrap().lock(format!("x{number}"));
+        let request = client.unwrap().lock(format!("x{number}-{delay:?}"));
         guards.push(soon("a lock", request.acquire()).await.unwrap());
         // The delay then starts at a different point of each client's renewal interval.
         sleep(TTL / 60).await;
     }
     network.is_full.store(true, Ordering::Relaxed);
     proxies.iter().for_each(|proxy| proxy.delay_replies(delay));
-    for _ in 0..200 {
-        sleep(TTL / 100).await;
-        let remaining = guards.iter().map(|guard| guard.remaining()).min().unwrap();
-        // `lockkeeper lock` stops its command when a quarter of the lease remains.
-        assert!(remaining > TTL / 4, "{remaining:?}");
+    let mut attempts = [0; 2];
+    for count in &mut attempts {
+        for _ in 0..100 {
+            sleep(TTL / 100).await;
+            let remaining = guards.iter().map(|guard| guard.remaining()).min().unwrap();
+            // `lockkeeper lock` stops its command when a quarter of the lease remains.
+            assert!(remaining > TTL / 4, "{delay:?}: {remaining:?}");
+        }
+        *count = network.unserved.lock().len();
     }
-    network.unserved.lock().len()
+    attempts
 }
 
 #[tokio::test]
 async fn holders_open_no_connections_to_a_slow_agent() {
-    assert_eq!(hold_locks(Duration::from_millis(200)).await, 0);
+    let consul = Consul::start(json!({})).await;
+    let runs = [200, 400, 700, 1_000].map(|ms| hold_locks(&consul, Duration::from_millis(ms)));
+    assert_eq!(join_all(runs).await, [[0, 0]; 4]);
 }
 
 #[tokio::test]
-async fn renewal_uses_a_freed_connection_if_a_new_one_hangs() {
-    assert!(hold_locks(Duration::from_secs(1)).await > 0, "no renewal tried to connect");
+async fn holders_keep_their_locks_if_overdue_renewals_cannot_connect() {
+    let consul = Consul::start(json!({})).await;
+    let runs = [1_800, 2_200].map(|ms| hold_locks(&consul, Duration::from_millis(ms)));
+    for [early, total] in join_all(runs).await {
+        assert!(early > 0, "no renewal tried to connect");
+        assert_eq!(total, early, "the clients did not adapt to the delay");
+    }
+}
+
+#[tokio::test]
+async fn late_response_does_not_close_the_connection_to_the_next_agent() {
+    let consul = Consul::start(json!({})).await;
+    let (slow, next) =
+        tokio::join!(FaultyProxy::start(consul.port()), FaultyProxy::start(consul.port()));
+    let url = format!("consul://127.0.0.1:{},127.0.0.1:{}", slow.port, next.port);
+    let client = soon("Consul", Client::builder().url(url).ttl(TTL).connect()).await.unwrap();
+    let guard = soon("a lock", client.lock("x").acquire()).await.unwrap();
+    let before = next.connections();
+    slow.freeze(true);
+    // The request moves to the next agent, and the first one responds immediately afterwards.
+    soon("the confirmation", guard.confirm()).await.unwrap();
+    let opened = next.connections();
+    assert!(opened > before);
+    slow.freeze(false);
+    sleep(TTL / 2).await;
+    assert_eq!(next.connections(), opened);
+}
+
+#[tokio::test]
+async fn deleted_key_is_detected_on_a_slow_or_silent_agent() {
+    let consul = Consul::start(json!({})).await;
+    // The delay of the first agent, and the time allowed for the detection, in milliseconds.
+    for (delay, limit) in [(500, 4_500), (1_500, 15_000), (100_000, 3_000)] {
+        let proxies = join_all([consul.port(); 2].map(FaultyProxy::start)).await;
+        let url = format!("consul://127.0.0.1:{},127.0.0.1:{}", proxies[0].port, proxies[1].port);
+        let client = soon("Consul", Client::builder().url(url).ttl(TTL).connect()).await.unwrap();
+        let key = format!("x{delay}");
+        let guard = soon("a lock", client.lock(&key).acquire()).await.unwrap();
+        proxies[0].delay_replies(Duration::from_millis(delay));
+        sleep(TTL).await;
+        assert!(guard.remaining() > TTL / 4, "{delay}");
+        assert!(consul.cli(&["kv", "delete", &key]).output().unwrap().status.success());
+        timeout(Duration::from_millis(limit), guard.lost()).await.unwrap();
+    }
 }
 
 #[tokio::test]

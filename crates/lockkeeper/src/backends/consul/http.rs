@@ -27,8 +27,6 @@ use crate::backends::stream::Dialer;
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of requests in flight, not counting renewals and blocking queries.
 const CALLS_MAX: usize = 8;
-/// How long a renewal waits for a busy connection before it opens another one.
-const DIAL_DELAY_MAX: Duration = Duration::from_millis(500);
 /// Consul reports most errors with status 500. These fragments mark the temporary ones.
 const TRANSIENT: [&str; 19] = [
     "leader",
@@ -127,7 +125,9 @@ impl Agents {
     ) -> Result<HttpResponse, BackendError> {
         let (lane, _permit) = match call {
             Call::Renewal => (Lane::Renewals, None),
-            Call::Read | Call::Write => (Lane::Requests, self.calls.acquire().await.ok()),
+            Call::Read | Call::Write | Call::Poll => {
+                (Lane::Requests, self.calls.acquire().await.ok())
+            }
         };
         let token = self.token.last();
         match self.dispatch(call, lane, request).await {
@@ -144,11 +144,13 @@ impl Agents {
         lane: Lane,
         request: &HttpRequest,
     ) -> Result<HttpResponse, BackendError> {
-        if call == Call::Write {
-            let target = self.failover.current(lane);
-            return self.failover.once(target, self.send(target, request)).await;
+        let (failover, send) = (&self.failover, |target| self.send(target, request));
+        let target = failover.current(lane);
+        match call {
+            Call::Read | Call::Renewal => failover.hedged(lane, send).await,
+            Call::Write => failover.once(target, send(target)).await,
+            Call::Poll => failover.unhurried(target, send(target)).await,
         }
-        self.failover.hedged(lane, |target| self.send(target, request)).await
     }
 
     /// Sends a blocking query on its own connection. Gives up if another call to the agent fails.
@@ -181,53 +183,39 @@ impl Agents {
     ) -> Result<HttpResponse, BackendError> {
         let (agents, request) = (Arc::clone(self), request.clone());
         let exchange = tokio::spawn(async move {
+            let (failover, pool, sent) = (&agents.failover, &agents.pool, Instant::now());
             let exchange = async {
-                match (agents.pool.take(target), target.lane) {
-                    (None, Lane::Renewals) => {
-                        agents.renew_without_connection(target, &request).await
-                    }
-                    (sender, _) => agents.exchange(target, sender, &request).await,
+                let (response, sender) = match target.lane {
+                    Lane::Renewals => agents.exchange_renewal(target, &request).await?,
+                    Lane::Requests => agents.exchange(target, pool.take(target), &request).await?,
+                };
+                // An agent closes a connection that exceeds its limit.
+                if response.status != StatusCode::TOO_MANY_REQUESTS {
+                    failover.timing.observe(sent.elapsed());
+                    pool.put(target, sender, failover.current(target.lane).server);
                 }
+                Ok::<_, BackendError>(response)
             };
-            let (timing, sent) = (&agents.failover.timing, Instant::now());
-            let response = agents.pool.track(target, timeout(timing.limit(), exchange)).await;
-            let (response, sender) = response.map_err(|_| agents.failover.timed_out(target))??;
-            // An agent closes a connection that exceeds its limit.
-            if response.status != StatusCode::TOO_MANY_REQUESTS {
-                timing.observe(sent.elapsed());
-                agents.pool.put(target, sender);
-            }
+            let response = pool.track(target, timeout(failover.timing.limit(), exchange)).await;
+            let response = response.map_err(|_| failover.timed_out(target))??;
             agents.classify(target, response)
         });
         exchange.await.unwrap_or_else(|why| Err(BackendError::Unreachable(why.to_string())))
     }
 
-    /// Waits briefly if a renewal is using the connection, so that the caller need not open one.
-    pub(super) async fn yield_to_renewal(&self) {
-        let target = self.failover.current(Lane::Requests);
-        if self.pool.in_flight(target.server, Lane::Renewals) > 0 {
-            let _ =
-                timeout(self.failover.timing.hedge_delay(), self.pool.wait_for_idle(target)).await;
-        }
-    }
-
-    /// Sends a renewal on a new connection and on the next idle one. The first response wins.
+    /// Sends a renewal on an existing connection, even if it must wait for another request.
     ///
-    /// The new connection is delayed if another request may soon free one. An overloaded agent is
-    /// slow to accept connections, and each TLS handshake adds to its load.
-    async fn renew_without_connection(
+    /// Each TLS handshake adds to the load of a slow agent, so only the copy of an overdue renewal
+    /// opens a second connection. Without a connection to wait for, the renewal uses both a new one
+    /// and the next idle one, and the first response wins.
+    async fn exchange_renewal(
         &self,
         target: Target,
         request: &HttpRequest,
     ) -> Result<(HttpResponse, Sender), BackendError> {
-        let in_flight = |lane| self.pool.in_flight(target.server, lane);
-        let delay = DIAL_DELAY_MAX.min(self.failover.timing.hedge_delay() / 3);
-        // A second renewal in flight means that the first one is overdue.
-        if in_flight(Lane::Requests) > 0
-            && in_flight(Lane::Renewals) == 1
-            && let Ok(idle) = timeout(delay, self.pool.take_next(target)).await
-        {
-            return self.exchange(target, Some(idle), request).await;
+        let busy = self.failover.target(target.server, Lane::Requests);
+        if let Some(sender) = self.pool.reserve(target, busy).await {
+            return self.exchange(target, Some(sender), request).await;
         }
         let mut on_new = pin!(self.exchange(target, None, request));
         let idle = tokio::select! {

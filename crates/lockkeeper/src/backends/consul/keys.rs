@@ -160,9 +160,9 @@ impl Keys<'_> {
     }
 
     /// Checks that `session` holds all the keys.
-    pub(super) async fn are_held(&self, session: &str) -> Result<bool, BackendError> {
+    pub(super) async fn are_held(&self, call: Call, session: &str) -> Result<bool, BackendError> {
         let ops: Vec<_> = self.names.iter().map(|key| Op::check_session(key, session)).collect();
-        Ok(self.transact(Call::Read, &ops).await?.is_ok())
+        Ok(self.transact(call, &ops).await?.is_ok())
     }
 
     /// Undoes everything that a request did or may still do. Returns false if the request had
@@ -236,7 +236,7 @@ impl Keys<'_> {
         call: Call,
         ops: &[Op<'_>],
     ) -> Result<Result<Vec<Entry>, Conflict>, BackendError> {
-        let path = if call == Call::Read { "/v1/txn?consistent" } else { "/v1/txn" };
+        let path = if call == Call::Write { "/v1/txn" } else { "/v1/txn?consistent" };
         let request = HttpRequest::put(path, serde_json::to_vec(ops).unwrap_or_default());
         let response = self.agents.call(call, &request).await.map_err(advise)?;
         let Done { results, errors } = response.json()?;

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::api::{Created, NewSession, SessionEntry};
@@ -38,6 +38,7 @@ use super::{
     Backend, BackendError, ClientEnv, EntryMetadata, EntrySpec, Identity, LockQueue, Promises,
     QueueEntry, RecordPage, Stored,
 };
+use crate::session::driver::upkeep::heartbeat_period;
 use crate::views::{Mode, Owner};
 
 const PORT: u16 = 8500;
@@ -45,8 +46,8 @@ const PORT: u16 = 8500;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A client with many locks checks one held lock per this interval, on average.
 const POLL_SPACING: Duration = Duration::from_millis(20);
-/// A held lock is checked once per this many round trips, so that a slow agent gets fewer requests.
-const POLL_ROUND_TRIPS: u32 = 10;
+/// The time that a poll is assumed to take, in round trips.
+const POLL_ROUND_TRIPS: u32 = 2;
 /// The maximum number of blocking queries. Waiters for further locks poll.
 const WATCHES_MAX: usize = 32;
 /// How long waiters poll after a blocking query has failed. The agent may have reached its
@@ -70,6 +71,8 @@ struct Inner {
     watches: Semaphore,
     /// When a blocking query last failed.
     watch_failed: Mutex<Option<Instant>>,
+    /// When the next renewal is due. It stays in the past until that renewal has succeeded.
+    renewal_due: watch::Sender<Instant>,
     node: Option<String>,
     key_suffixes: &'static [&'static str],
     ttl: Duration,
@@ -83,9 +86,16 @@ impl Consul {
             Config::resolve(rest, &|name| std::env::var_os(name))?;
         let dialer = Dialer::new(Arc::clone(&env.network), tls);
         let agents = Arc::new(Agents::new(Failover::new(servers, env.ttl), dialer, token));
-        let (queues, watches) = (Mutex::default(), Semaphore::new(WATCHES_MAX));
-        let (watch_failed, ttl) = (Mutex::default(), env.ttl);
-        Ok(Self(Arc::new(Inner { agents, queues, watches, watch_failed, node, key_suffixes, ttl })))
+        Ok(Self(Arc::new(Inner {
+            agents,
+            queues: Mutex::default(),
+            watches: Semaphore::new(WATCHES_MAX),
+            watch_failed: Mutex::default(),
+            renewal_due: watch::Sender::new(Instant::now()),
+            node,
+            key_suffixes,
+            ttl: env.ttl,
+        })))
     }
 
     pub(super) fn servers(&self) -> Vec<String> {
@@ -133,6 +143,30 @@ impl Inner {
     fn keys(&self, lock: &str) -> Keys<'_> {
         let names = self.key_suffixes.iter().map(|suffix| format!("{lock}{suffix}")).collect();
         Keys { agents: &self.agents, names }
+    }
+
+    /// Records that a request which was `sent` at that time has started or extended the lease.
+    fn renewed(&self, sent: Instant) {
+        self.renewal_due.send_replace(sent + heartbeat_period(self.ttl));
+    }
+
+    /// Waits until a poll would end before the next renewal, but for at most about one TTL.
+    ///
+    /// Both share one connection. If they overlapped, a late renewal would open another, and the
+    /// TLS handshakes of many holders would overwhelm an agent that is already slow.
+    async fn yield_to_renewal(&self) {
+        let (mut due, timing) = (self.renewal_due.subscribe(), &self.agents.failover.timing);
+        let until = Instant::now() + self.ttl - heartbeat_period(self.ttl);
+        while Instant::now() < until
+            && Instant::now() + POLL_ROUND_TRIPS * timing.rtt() >= *due.borrow_and_update()
+        {
+            let _ = timeout(timing.limit(), due.changed()).await;
+        }
+    }
+
+    async fn is_held(&self, call: Call, spec: &EntrySpec) -> Result<bool, BackendError> {
+        let id = self.queues.lock().id(spec.session)?;
+        self.keys(&spec.lock).are_held(call, &id).await
     }
 
     /// Tries to acquire the lock if the entry is first in its local queue. The caller must have the
@@ -232,6 +266,7 @@ impl Backend for Consul {
         };
         let request =
             HttpRequest::put("/v1/session/create", serde_json::to_vec(&new).unwrap_or_default());
+        let sent = Instant::now();
         let created: Created = match (self.0.agents.call(Call::Write, &request).await, &new.node) {
             // An agent registers its own node shortly after it starts.
             (Err(BackendError::Unreachable(why)), Some(node))
@@ -243,6 +278,7 @@ impl Backend for Consul {
             (response, _) => response?.json()?,
         };
         self.0.queues.lock().open(session, created.id);
+        self.0.renewed(sent);
         Ok(())
     }
 
@@ -252,10 +288,13 @@ impl Backend for Consul {
 
     async fn renew(&self, session: u64) -> Result<(), BackendError> {
         let path = format!("/v1/session/renew/{}", self.0.queues.lock().id(session)?);
-        let response =
-            self.0.agents.call(Call::Renewal, &HttpRequest::put(path, Vec::new())).await?;
+        let (request, sent) = (HttpRequest::put(path, Vec::new()), Instant::now());
+        let response = self.0.agents.call(Call::Renewal, &request).await?;
         match response.status {
-            StatusCode::OK => Ok(()),
+            StatusCode::OK => {
+                self.0.renewed(sent);
+                Ok(())
+            }
             StatusCode::NOT_FOUND => {
                 if !self.0.queues.lock().is_ending(session) {
                     tracing::warn!(
@@ -388,18 +427,15 @@ impl Backend for Consul {
     }
 
     async fn is_held(&self, spec: &EntrySpec, _token: u64) -> Result<bool, BackendError> {
-        let id = self.0.queues.lock().id(spec.session)?;
-        self.0.keys(&spec.lock).are_held(&id).await
+        self.0.is_held(Call::Read, spec).await
     }
 
     /// Polls, because a blocking query would halve the number of holders that fit on one host.
-    async fn watch_hold(&self, spec: &EntrySpec, token: u64) -> Result<bool, BackendError> {
+    async fn watch_hold(&self, spec: &EntrySpec, _token: u64) -> Result<bool, BackendError> {
         let locks = u32::try_from(self.0.queues.lock().count()).unwrap_or(u32::MAX);
-        let latency = self.0.agents.pool.sustained_latency();
-        let interval = (POLL_SPACING * locks).max(POLL_ROUND_TRIPS * latency);
-        sleep(interval.min(self.0.ttl / 3).max(POLL_INTERVAL)).await;
-        self.0.agents.yield_to_renewal().await;
-        if self.is_held(spec, token).await? {
+        sleep((POLL_SPACING * locks).min(self.0.ttl / 3).max(POLL_INTERVAL)).await;
+        self.0.yield_to_renewal().await;
+        if self.0.is_held(Call::Poll, spec).await? {
             return Ok(true);
         }
         // Distinguish a deleted key from the end of the session.

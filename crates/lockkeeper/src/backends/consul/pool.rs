@@ -12,11 +12,11 @@ use hyper::body::Bytes;
 use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::backends::failover::{Lane, Target};
 
-/// How long idle connections other than the most recent one stay open.
+/// How long idle connections other than the last one stay open.
 const SPARE_IDLE_MAX: Duration = Duration::from_millis(250);
 
 pub(super) type Sender = SendRequest<Full<Bytes>>;
@@ -25,94 +25,87 @@ pub(super) type Sender = SendRequest<Full<Bytes>>;
 #[derive(Default)]
 pub(super) struct Pool {
     state: Mutex<State>,
-    /// Notified when a connection becomes idle.
-    returned: Notify,
+    /// Notified when a request ends.
+    finished: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    /// Each connection with the index of its agent, least recently used first.
+    /// Each connection with the index of its agent, in the order in which they are closed.
     idle: Vec<(usize, Sender)>,
-    /// The agent and lane of each request in flight.
-    in_flight: Vec<(usize, Lane)>,
-    /// The durations of the latest requests.
-    durations: [Duration; 3],
+    /// The target of each request in flight.
+    in_flight: Vec<Target>,
     /// Whether the latest renewal found no connection and has not completed.
     is_renewal_waiting: bool,
     is_trim_scheduled: bool,
 }
 
 impl State {
-    /// Finds an idle connection. While a renewal needs one, the last connection is reserved for it,
+    /// Takes an idle connection. While a renewal needs one, the last connection is reserved for it,
     /// because the agent may refuse new connections.
-    fn find(&mut self, Target { server, lane, .. }: Target) -> Option<usize> {
+    fn take(&mut self, Target { server, lane, .. }: Target) -> Option<Sender> {
         self.idle.retain(|(_, sender)| !sender.is_closed());
         if lane == Lane::Requests && self.is_renewal_waiting && self.idle.len() == 1 {
             return None;
         }
-        self.idle.iter().rposition(|(of, _)| *of == server)
+        let at = self.idle.iter().rposition(|(of, _)| *of == server)?;
+        Some(self.idle.remove(at).1)
     }
 }
 
 impl Pool {
-    /// Runs a request, and records it. The future must not be cancelled.
+    /// Runs a request, which returns its connection before it ends. It must not be cancelled.
     pub(super) async fn track<T>(&self, target: Target, request: impl Future<Output = T>) -> T {
-        let (entry, started) = ((target.server, target.lane), Instant::now());
-        self.state.lock().in_flight.push(entry);
+        self.state.lock().in_flight.push(target);
         let result = request.await;
         let mut state = self.state.lock();
-        if let Some(at) = state.in_flight.iter().position(|other| *other == entry) {
+        if let Some(at) = state.in_flight.iter().position(|other| *other == target) {
             state.in_flight.swap_remove(at);
         }
-        state.durations.rotate_right(1);
-        state.durations[0] = started.elapsed();
+        self.finished.notify_waiters();
         result
     }
 
-    pub(super) fn in_flight(&self, server: usize, lane: Lane) -> usize {
-        self.state.lock().in_flight.iter().filter(|entry| **entry == (server, lane)).count()
-    }
-
-    /// Returns the shortest duration of the latest requests, which one slow response cannot raise.
-    pub(super) fn sustained_latency(&self) -> Duration {
-        self.state.lock().durations.into_iter().min().unwrap_or_default()
-    }
-
-    /// Takes an idle connection. If a renewal finds none, it reserves the next one.
+    /// Takes an idle connection.
     pub(super) fn take(&self, target: Target) -> Option<Sender> {
-        let mut state = self.state.lock();
-        let at = state.find(target);
-        state.is_renewal_waiting |= target.lane == Lane::Renewals && at.is_none();
-        Some(state.idle.remove(at?).1)
+        self.state.lock().take(target)
     }
 
     /// Waits for an idle connection, and takes it.
     pub(super) async fn take_next(&self, target: Target) -> Sender {
         loop {
-            self.wait_for_idle(target).await;
+            let finished = self.finished.notified();
             if let Some(sender) = self.take(target) {
                 return sender;
             }
+            finished.await;
         }
     }
 
-    /// Waits until [`Self::take`] would succeed.
-    pub(super) async fn wait_for_idle(&self, target: Target) {
+    /// Takes an idle connection for a renewal. If there is none, reserves the next one, and waits
+    /// for it while requests to `busy` are in flight.
+    pub(super) async fn reserve(&self, target: Target, busy: Target) -> Option<Sender> {
         loop {
-            let returned = self.returned.notified();
-            if self.state.lock().find(target).is_some() {
-                return;
+            let finished = self.finished.notified();
+            {
+                let mut state = self.state.lock();
+                let sender = state.take(target);
+                state.is_renewal_waiting |= sender.is_none();
+                if sender.is_some() || !state.in_flight.contains(&busy) {
+                    return sender;
+                }
             }
-            returned.await;
+            finished.await;
         }
     }
 
-    /// Returns a connection that has received a response.
-    pub(super) fn put(self: &Arc<Self>, Target { server, lane, .. }: Target, sender: Sender) {
+    /// Returns a connection that has received a response. A late response from another agent must
+    /// not displace the connection to the `current` agent, which the next renewal needs.
+    pub(super) fn put(self: &Arc<Self>, target: Target, sender: Sender, current: usize) {
         let mut state = self.state.lock();
-        state.is_renewal_waiting &= lane != Lane::Renewals;
-        state.idle.push((server, sender));
-        self.returned.notify_waiters();
+        state.is_renewal_waiting &= target.lane != Lane::Renewals;
+        let at = if target.server == current { state.idle.len() } else { 0 };
+        state.idle.insert(at, (target.server, sender));
         if state.idle.len() > 1 && !std::mem::replace(&mut state.is_trim_scheduled, true) {
             let pool = Arc::clone(self);
             tokio::spawn(async move {

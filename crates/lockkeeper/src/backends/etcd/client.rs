@@ -82,14 +82,16 @@ impl Client {
     {
         let (lane, _permit) = match call {
             Call::Renewal => (Lane::Renewals, None),
-            Call::Read | Call::Write => (Lane::Requests, self.calls.acquire().await.ok()),
+            Call::Read | Call::Write | Call::Poll => {
+                (Lane::Requests, self.calls.acquire().await.ok())
+            }
         };
         let mut stale = None;
         loop {
             let token = self.token(lane, stale.as_ref()).await?;
             let request = |connection| request(Connection::with_token(connection, token.clone()));
             let response = match call {
-                Call::Write => self.send_once(lane, request).await?,
+                Call::Write | Call::Poll => self.send_once(lane, request).await?,
                 Call::Read | Call::Renewal => {
                     self.failover.hedged(lane, |target| self.send(target, &request)).await?
                 }

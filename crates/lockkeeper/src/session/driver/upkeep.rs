@@ -35,6 +35,11 @@ pub(super) const REACH_MAX: Duration = Duration::from_secs(15);
 /// takes.
 const OUTAGE_MIN: Duration = Duration::from_secs(1);
 
+/// Returns the time between heartbeats that are confirmed without a delay.
+pub(crate) fn heartbeat_period(ttl: Duration) -> Duration {
+    (ttl / HEARTBEATS_PER_TTL).min(HEARTBEAT_INTERVAL_MAX)
+}
+
 impl Driver {
     /// Performs all work that is due, and sets the next wake-up time.
     pub(super) fn run_timers(&mut self, state: &mut State, now: Moment) {
@@ -129,7 +134,7 @@ impl Driver {
 
     /// Returns how long a server may take to respond.
     pub(super) fn response_timeout(&self) -> Duration {
-        (self.shared.settings.ttl / HEARTBEATS_PER_TTL).min(HEARTBEAT_INTERVAL_MAX)
+        heartbeat_period(self.shared.settings.ttl)
     }
 
     /// Returns the time between heartbeats. If the backend is slow to confirm them, they overlap,
@@ -139,8 +144,7 @@ impl Driver {
         let Some(backend) = &settings.sessions else {
             return self.response_timeout().min(settings.heartbeat_interval);
         };
-        let delay = backend.renewal_delay();
-        (settings.ttl.saturating_sub(2 * delay) / HEARTBEATS_PER_TTL).min(HEARTBEAT_INTERVAL_MAX)
+        heartbeat_period(settings.ttl.saturating_sub(2 * backend.renewal_delay()))
     }
 
     fn maintain_lease(&mut self, state: &mut State, now: Moment) {
