@@ -28,7 +28,8 @@ const FAULTS = {
 async function check(t, kind, fault, isQueued, step) {
   const name = crypto.randomUUID();
   if (kind === "resolver") await assert.rejects(rival.once(name, assert.fail));
-  const blocker = isQueued ? await rival.acquire(name) : undefined;
+  const permits = kind === "semaphore" ? 1 : undefined;
+  const blocker = isQueued ? await rival.acquire(name, { permits }) : undefined;
   const [controller, late] = [new AbortController(), []];
   const cancel = () => controller.abort(CANCELLED);
   let [requests, runs] = [0, 0];
