@@ -17,8 +17,7 @@ const HINTS = process.platform === "win32" ? 0 : dns.ADDRCONFIG;
 
 export class Addresses {
   /** The result of each host's last successful lookup. */
-  known = new Map<string, LookupAddress[]>();
-  onChange = () => {};
+  #known = new Map<string, LookupAddress[]>();
   readonly #lookups = new Map<string, Promise<LookupAddress[]>>();
   #refreshedAt = -Infinity;
 
@@ -27,19 +26,14 @@ export class Addresses {
     if (now() - this.#refreshedAt < REFRESH_INTERVAL_MS) return;
     this.#refreshedAt = now();
     const hosts = endpoints.map(({ host }) => host).filter((host) => !isIP(host));
-    this.known = new Map([...this.known].filter(([host]) => hosts.includes(host)));
+    this.#known = new Map([...this.#known].filter(([host]) => hosts.includes(host)));
     for (const host of hosts) this.#resolve(host).catch(() => {});
-  }
-
-  /** Adds the results from another thread. */
-  merge(known: Addresses["known"]): void {
-    this.known = new Map([...this.known, ...known]);
   }
 
   /** The `lookup` option of a socket. */
   readonly lookup: LookupFunction = (host, { all }, callback) => {
     const fresh = this.#resolve(host);
-    race(fresh, LOOKUP_WAIT_MS).then((found) => found ?? this.known.get(host) ?? fresh).then(
+    race(fresh, LOOKUP_WAIT_MS).then((found) => found ?? this.#known.get(host) ?? fresh).then(
       (found) => callback(null, all ? found : found[0]!.address, found[0]!.family),
       (error) => callback(error, []));
   };
@@ -48,8 +42,7 @@ export class Addresses {
     const lookup = this.#lookups.get(host) ?? new Promise<LookupAddress[]>((resolve, reject) => {
       dns.lookup(host, { all: true, hints: HINTS }, (error, found) => {
         if (error) return reject(error);
-        this.known.set(host, found);
-        this.onChange();
+        this.#known.set(host, found);
         resolve(found);
       });
     }).finally(() => this.#lookups.delete(host));

@@ -19,8 +19,13 @@ export interface HttpRequest {
   signal?: AbortSignal;
 }
 
+export interface HttpResponse {
+  status: number;
+  text: string;
+}
+
 export class Connections {
-  readonly addresses = new Addresses();
+  readonly #addresses = new Addresses();
   readonly #pools = new Map<string, http.Agent>();
   readonly #authorities = new Map<string, Promise<string>>();
 
@@ -28,7 +33,7 @@ export class Connections {
   async post(target: Target, endpoint: Endpoint, { route, body, timeoutMs, signal }: HttpRequest) {
     let request: http.ClientRequest | undefined;
     let isOver = false;
-    this.addresses.refresh(target);
+    this.#addresses.refresh(target);
     const exchange = this.#tls(target, endpoint).then((tls) => {
       if (isOver) return undefined;
       const { host, port } = endpoint;
@@ -38,7 +43,7 @@ export class Connections {
         ...(target.token && { Authorization: `Bearer ${target.token.secret}` }),
       };
       const agent = this.#pool(route, tls !== undefined);
-      const { lookup } = this.addresses;
+      const { lookup } = this.#addresses;
       const options = { host, port, lookup, agent, headers, path: `/api/v1/${route}` };
       request = (tls ? https : http).request({ ...tls, ...options, method: "POST" });
       return readResponse(request.on("socket", (socket) => socket.unref()).end(body));
@@ -81,7 +86,7 @@ export class Connections {
     const { token, files } = target;
     if (!token) return files && { ...tlsOptions(host, files), ...files.pem };
     const key = caKey(target, endpoint);
-    const ca = this.#authorities.get(key) ?? fetchCa(endpoint, token, this.addresses.lookup);
+    const ca = this.#authorities.get(key) ?? fetchCa(endpoint, token, this.#addresses.lookup);
     this.#authorities.set(key, ca);
     return { ...tlsOptions(host, token), ca: await ca };
   }
@@ -91,7 +96,7 @@ function caKey(target: Target, endpoint: Endpoint): string {
   return `${target.token?.fingerprint} ${endpoint.label}`;
 }
 
-function readResponse(request: http.ClientRequest): Promise<{ status: number; text: string }> {
+function readResponse(request: http.ClientRequest): Promise<HttpResponse> {
   return new Promise((resolve, reject) => {
     request.on("error", reject).on("response", (response) => {
       const chunks: Buffer[] = [];

@@ -1,4 +1,5 @@
-// Assigns a client's handles to the renewal thread, or to the event loop if that thread has failed.
+// Assigns a client's handles and requests to the renewal thread, or to the event loop if that
+// thread has failed.
 
 import { after, now } from "./clock";
 import { describe } from "./errors";
@@ -24,9 +25,7 @@ export class Renewer {
   #idleMs = IDLE_MS;
   #cancelDetach = () => {};
 
-  constructor(private readonly transport: Transport, private readonly settings: Settings) {
-    transport.connections.addresses.onChange = () => this.#shareAddresses();
-  }
+  constructor(private readonly transport: Transport, private readonly settings: Settings) {}
 
   /** Prevents the client from detaching until the returned function is called. */
   retain(): () => void {
@@ -84,22 +83,16 @@ export class Renewer {
         if (notice.type === "failed") this.#fallBack(notice.why);
       });
       this.#thread.send({ type: "attach", client: this.#id, seed: this.transport.seed() });
-      this.#shareAddresses();
+      this.transport.relay = { post: this.#thread.post.bind(this.#thread, this.#id) };
     } catch (error) {
       this.#fallBack(describe(error));
     }
   }
 
-  /** The thread first connects during the work, when its own lookups may already be stalled. */
-  #shareAddresses(): void {
-    const { known } = this.transport.connections.addresses;
-    this.#thread?.send({ type: "addresses", client: this.#id, known });
-  }
-
   async #detach(): Promise<void> {
     const thread = this.#thread;
     this.#cancelDetach();
-    this.#thread = this.#fallback = undefined;
+    this.#thread = this.#fallback = this.transport.relay = undefined;
     await thread?.detach(this.#id);
   }
 
@@ -107,7 +100,7 @@ export class Renewer {
     this.settings.warn(`the renewal thread failed (${why}); renewing on the event loop, `
       + "where a long synchronous call can lose a lock");
     void this.#thread?.detach(this.#id);
-    this.#thread = undefined;
+    this.#thread = this.transport.relay = undefined;
     this.#fallback = new Renewals(this.transport, this.settings.intervalMs, this.#check);
     for (const state of this.#states.keys()) this.#fallback.add(state, -Infinity);
   }

@@ -52,6 +52,8 @@ export const isOutage = (reply: Reply) => reply.error instanceof UnavailableErro
 
 export class Transport {
   readonly connections = new Connections();
+  /** Sends the requests instead of `connections`. */
+  relay: Pick<Connections, "post"> | undefined;
   /** When an acquisition last opened a handle, or 0 if no server has been available yet. */
   openedAt = 0;
   readonly #settings: TransportSettings;
@@ -129,7 +131,7 @@ export class Transport {
     const timeoutMs = waitMs + Math.min(allowanceMs, Math.max(0, until - now()) + GRACE_MS);
     try {
       const request = { route, body: JSON.stringify(fields), timeoutMs, signal };
-      const response = await this.connections.post(target, endpoint, request);
+      const response = await (this.relay ?? this.connections).post(target, endpoint, request);
       if (!response) throw new Error(`no response within ${Math.round(timeoutMs)} ms`);
       const body = parseBody(response.text);
       const error = classify(route, response.status, body);

@@ -1,20 +1,27 @@
 // The entry point of the renewal thread.
+//
+// The thread also sends the application's requests. A connection needs several turns of an event
+// loop, and a server closes it if a blocked loop delays the first request.
 
 import { parentPort } from "node:worker_threads";
-import type { Addresses } from "./addresses";
 import { now } from "./clock";
+import type { Connections, HttpResponse } from "./connections";
+import { describe } from "./errors";
 import { LeaseState } from "./lease-state";
 import { Renewals } from "./renewals";
 import { Transport, type TransportSeed } from "./transport";
 
+export type Post = Parameters<Connections["post"]>;
+
 export type Command =
   | { type: "attach"; client: number; seed: TransportSeed }
-  | { type: "addresses"; client: number; known: Addresses["known"] }
+  | { type: "post"; client: number; id: number; post: Post }
   | { type: "renew"; client: number; handle: string; memory: SharedArrayBuffer; sentAt: number }
   | { type: "detach"; client: number };
 
 export type Notice =
   | { type: "ready"; at: number }
+  | { type: "response"; id: number; response?: HttpResponse; error?: object }
   | { type: "changed"; client: number; handle: string }
   | { type: "warning"; client: number; message: string };
 
@@ -32,8 +39,12 @@ parentPort!.on("message", (command: Command) => {
   const renewals = clients.get(command.client);
   if (command.type === "attach") {
     attach(command.client, command.seed);
-  } else if (command.type === "addresses") {
-    renewals?.transport.connections.addresses.merge(command.known);
+  } else if (command.type === "post") {
+    const { id, post } = command;
+    renewals?.transport.connections.post(...post).then(
+      (response) => notify({ type: "response", id, response }),
+      // A cloned error would lose its code.
+      (it) => notify({ type: "response", id, error: { message: describe(it), code: it?.code } }));
   } else if (command.type === "renew") {
     renewals?.add(new LeaseState(command.handle, command.memory), command.sentAt);
   } else {

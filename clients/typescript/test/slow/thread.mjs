@@ -5,26 +5,14 @@ import { writeFileSync } from "node:fs";
 import { after, describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { startServer } from "lockkeeper/testing";
-import { CALLS } from "../support/calls.mjs";
+import { assertSucceeds, PRELUDE } from "../support/blocking.mjs";
 import { assertFree, startProgram, temporaryDirectory, until } from "../support/common.mjs";
 import { joinUrls, never, startProxy } from "../support/proxy.mjs";
 
 const server = await startServer();
 const rival = server.connect();
-const PRELUDE = `import assert from "node:assert/strict";
-  import { setTimeout as sleep } from "node:timers/promises";
-  import { CALLS } from "./test/support/calls.mjs";
-  const block = (ms) => void Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
-  const [client, workers] = [connect({ ttlMs: 2000 }), []];
-  process.on("worker", (worker) => workers.push(worker));`;
-
 const launch = (t, source, url = server.url, ...rest) =>
   startProgram(t, url, PRELUDE + source, ...rest);
-
-async function assertSucceeds(program, output = /^$/) {
-  assert.deepEqual(await program.exited, [0, null], program.output);
-  assert.match(program.output, output);
-}
 
 describe("the renewal thread", { concurrency: 3 }, () => {
   after(server.stop);
@@ -86,80 +74,6 @@ describe("the renewal thread", { concurrency: 3 }, () => {
     const onInterrupted = () => ({ outcome: "completed", result: work() + resolutions++ });
     assert.equal(await hasty.once("next/resolved", { onInterrupted }, assert.fail), 7);`)));
 
-  for (const [kind, call] of Object.entries(CALLS)) {
-    /** Blocks a program for 2 TTLs between the grant and its response. */
-    async function blockAtGrant(t, name, { before = "", after = "", meanwhile }) {
-      if (kind === "resolver") await assert.rejects(rival.once(name, assert.fail));
-      let [handles, isGranted] = [0, false];
-      const url = await startProxy(t, server.url, async ({ route, body, forward }) => {
-        if (route === "open") handles++;
-        const reply = await forward();
-        if (isGranted || !body.name || (kind === "resolver" && !body.resolution)) return reply;
-        isGranted = program.kill("SIGUSR2");
-        await until(() => program.output);
-        await meanwhile?.();
-        return reply;
-      });
-      const program = launch(t, `const stop = new AbortController();
-        process.once("SIGUSR2", async () => {
-          ${before}
-          console.log("blocked");
-          block(4000);
-          ${after}
-        });
-        await CALLS.${kind}(client, "${name}", { signal: stop.signal }, ({ signal }) => {
-          console.log(signal.aborted ? "aborted" : "ran");
-          return 1;
-        }).catch((error) => assert.equal(error, stop.signal.reason));`, url);
-      assert.deepEqual(await program.exited, [0, null], program.output);
-      return { handles, output: program.output };
-    }
-
-    it(`keeps a grant that the event loop has not read: ${kind}`, async (t) => {
-      assert.deepEqual(await blockAtGrant(t, `unread/${kind}`, {}),
-        { handles: 1, output: "blocked\nran\n" });
-    });
-
-    it(`leaves nothing of a call that is cancelled around a block: ${kind}`, async (t) => {
-      // In the first case, the release is pending when the block starts.
-      const before = "stop.abort(); for (let i = 0; i < 100; i++) await null;";
-      const timeout = { before: "setTimeout(() => stop.abort(), 3000);" };
-      const cases = [{ before }, { after: "stop.abort();" }, timeout];
-      await Promise.all(cases.map(async (code, index) => {
-        const name = `cancelled/${kind}/${index}`;
-        assert.equal((await blockAtGrant(t, name, code)).output, "blocked\n");
-        const isJob = kind === "once" || kind === "resolver";
-        assert.equal(await (isJob ? CALLS.once : call)(rival, name, {}, () => 2), 2);
-      }));
-    });
-
-    it(`does not use an unread grant that has been lost: ${kind}`, async (t) => {
-      const name = `stale/${kind}`;
-      const result = await blockAtGrant(t, name, { meanwhile: () => server.loseLock(name) });
-      assert.deepEqual(result, { handles: 2, output: "blocked\nran\n" });
-    });
-  }
-
-  it("does not mistake a renewal before the grant for a loss", async (t) => {
-    let renewal;
-    const url = await startProxy(t, server.url, async ({ route, forward }) => {
-      if (route === "acquire") await until(() => renewal);
-      const reply = await forward();
-      if (route !== "renew" || renewal) return reply;
-      renewal = reply.text;
-      return until(() => program.output).then(() => reply);
-    });
-    const program = launch(t, `await connect().lock("early", async (lease) => {
-      console.log("working");
-      const deadline = performance.now() + lease.remainingMs();
-      while (performance.now() + lease.remainingMs() < deadline + 500) {
-        await sleep(20, undefined, { signal: lease.signal });
-      }
-    });`, url);
-    await assertSucceeds(program, /^working\n$/);
-    assert.match(renewal, /LK-LOST/);
-  });
-
   it("stops renewing at a release that cannot be sent", async (t) => {
     const program = launch(t, `(await client.acquire("released")).release();
       console.log("released");
@@ -189,6 +103,19 @@ describe("the renewal thread", { concurrency: 3 }, () => {
   it("is replaced by the event loop if it dies", (t) => assertSucceeds(launch(t, `
     await client.once("dies", () => workers[0].terminate().then(() => sleep(3000)));`),
   /^lockkeeper: the renewal thread failed.*\n$/));
+
+  it("is replaced by the event loop if it dies during a request", async (t) => {
+    let isKilled = false;
+    const url = await startProxy(t, server.url, async ({ route, forward }) => {
+      const reply = await forward();
+      if (isKilled || route !== "once/begin") return reply;
+      isKilled = program.kill("SIGUSR2");
+      return never();
+    });
+    const program = launch(t, `process.once("SIGUSR2", () => workers[0].terminate());
+      assert.equal(await client.once("dies/request", () => 7), 7);`, url);
+    await assertSucceeds(program, /^lockkeeper: the renewal thread failed.*\n$/);
+  });
 
   it("is replaced by the event loop if it cannot start", (t) => assertSucceeds(launch(t, `
     import threads from "node:worker_threads";
