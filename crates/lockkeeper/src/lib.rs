@@ -166,6 +166,7 @@ mod backends;
 pub mod blocking;
 mod client;
 mod error;
+mod heartbeat;
 mod lock;
 #[cfg(feature = "mutations")]
 pub mod mutation;

@@ -38,7 +38,7 @@ use super::{
     Backend, BackendError, ClientEnv, EntryMetadata, EntrySpec, Identity, LockQueue, Promises,
     QueueEntry, RecordPage, Stored,
 };
-use crate::session::driver::upkeep::heartbeat_period;
+use crate::heartbeat::heartbeat_period;
 use crate::views::{Mode, Owner};
 
 const PORT: u16 = 8500;

@@ -16,7 +16,7 @@ mod nearest;
 mod replies;
 mod standby;
 mod undo;
-pub(crate) mod upkeep;
+mod upkeep;
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};

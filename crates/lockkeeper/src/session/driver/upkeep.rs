@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use super::{Driver, Link, end_session, not_opened};
 use crate::clock::{Boottime, Moment};
 use crate::error::Error;
+use crate::heartbeat::heartbeat_period;
 use crate::session::requests::Timeouts;
 use crate::session::shutdown::Shutdown;
 use crate::session::{Phase, State};
@@ -17,11 +18,6 @@ use crate::transport::cluster_check;
 use crate::transport::servers::reach_to_resume;
 use crate::transport::socket::write_frame;
 
-/// The number of heartbeats per TTL.
-const HEARTBEATS_PER_TTL: u32 = 3;
-/// The maximum heartbeat interval. It ensures that a dead connection is detected quickly even if
-/// the TTL is several hours.
-const HEARTBEAT_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// The minimum time allowed for opening a session, which requires a write on a majority of the
 /// servers. During a lasting outage, a server takes 1 to 1.25 s to report that it has no quorum.
 /// The client must wait for that report, or it would wrongly report the server as unresponsive.
@@ -34,11 +30,6 @@ pub(super) const REACH_MAX: Duration = Duration::from_secs(15);
 /// An outage is reported only after it has lasted this long. This is longer than a leader election
 /// takes.
 const OUTAGE_MIN: Duration = Duration::from_secs(1);
-
-/// Returns the time between heartbeats that are confirmed without a delay.
-pub(crate) fn heartbeat_period(ttl: Duration) -> Duration {
-    (ttl / HEARTBEATS_PER_TTL).min(HEARTBEAT_INTERVAL_MAX)
-}
 
 impl Driver {
     /// Performs all work that is due, and sets the next wake-up time.
