@@ -75,16 +75,19 @@ async fn hold_locks(consul: &Consul, delay: Duration) -> [usize; 2] {
 #[tokio::test]
 async fn holders_open_no_connections_to_a_slow_agent() {
     let consul = Consul::start(json!({})).await;
-    let runs = [200, 400, 700, 1_000].map(|ms| hold_locks(&consul, Duration::from_millis(ms)));
-    assert_eq!(join_all(runs).await, [[0, 0]; 4]);
+    // A renewal may wait for a poll, and is overdue if both together take 1/6 of the TTL.
+    let runs = [200, 400, 700].map(|ms| hold_locks(&consul, Duration::from_millis(ms)));
+    assert_eq!(join_all(runs).await, [[0, 0]; 3]);
 }
 
 #[tokio::test]
 async fn holders_keep_their_locks_if_overdue_renewals_cannot_connect() {
     let consul = Consul::start(json!({})).await;
-    let runs = [1_800, 2_200].map(|ms| hold_locks(&consul, Duration::from_millis(ms)));
-    for [early, total] in join_all(runs).await {
-        assert!(early > 0, "no renewal tried to connect");
+    // A poll and a renewal must both end in the 3.9 s that the lease can spare.
+    let runs = [1_000, 1_400, 1_800].map(|ms| hold_locks(&consul, Duration::from_millis(ms)));
+    let attempts = join_all(runs).await;
+    assert!(attempts[2][0] > 0, "no renewal tried to connect");
+    for [early, total] in attempts {
         assert_eq!(total, early, "the clients did not adapt to the delay");
     }
 }
