@@ -292,3 +292,31 @@ fn server_that_has_not_joined_does_not_call_a_valid_access_token_invalid() {
     assert_eq!(status("lk1_truncated", "/api/v1/locks", &[]), "401");
     assert_eq!(status("lk1_truncated", "/metrics", &[]), "401");
 }
+
+#[test]
+fn access_token_url_names_a_single_server_by_its_most_specific_address() {
+    crate::supervision::require_root();
+    let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let cases = [
+        ("--listen 0.0.0.0:2379 --cluster 1=10.9.0.1:2380", "10.9.0.1"),
+        ("--listen 0.0.0.0:2379 --advertise-peer 10.9.0.1:2380", "10.9.0.1"),
+        ("--listen 0.0.0.0:2379 --cluster 1=10.9.0.1:2380 --advertise 10.9.0.2:2379", "10.9.0.2"),
+        ("--listen 127.0.0.1:2379 --cluster 1=10.9.0.1:2380", "127.0.0.1"),
+        ("--listen 0.0.0.0:2379", &machine),
+    ];
+    for (flags, host) in cases {
+        let home = Home::new();
+        Finished::run(&mut home.command(&["cert", "new", "cluster.pem"])).assert(0, &[]);
+        // The ports are in a new network namespace, and the admin socket is not.
+        let mut server = Command::new("unshare");
+        server.args(["--net", LOCKKEEPER, "server"]).args(flags.split(' '));
+        server
+            .args("--id 1 --data-dir data --tls cluster.pem --listen-peer 0.0.0.0:2380".split(' '));
+        let _server = home.spawn_command(server.current_dir(home.path(".")));
+        let socket = home.path("data/admin.sock");
+        wait_for("the server listens", || socket.exists().then_some(()));
+        let url = format!("unix:{}", socket.display());
+        let token = ["--url", &url, "access", "token", "me", "admin"];
+        assert_prints(&Finished::run(&mut home.command(&token)), &[&format!("@{host}:2379\n")]);
+    }
+}

@@ -487,7 +487,7 @@ fn is_specific(address: &str) -> bool {
     host_and_port(address).is_some_and(|(host, port)| port > 0 && !is_wildcard(host))
 }
 
-fn is_wildcard(host: &str) -> bool {
+pub(crate) fn is_wildcard(host: &str) -> bool {
     let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
     address.is_ok_and(|address| address.is_unspecified())
 }

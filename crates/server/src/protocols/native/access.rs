@@ -186,8 +186,8 @@ impl Requests {
         {
             hosts = [format!("{host}:{port}")].into();
         }
-        let listed = servers.current(&self.node).filter(|it| !it.addresses.is_empty());
-        if let Some(listed) = listed.filter(|_| servers.is_published) {
+        // The addresses that clients would discover take precedence.
+        if let Some(listed) = servers.current(&self.node).filter(|it| !it.addresses.is_empty()) {
             hosts = listed.addresses.iter().cloned().collect();
         }
         wire::Access {

@@ -10,7 +10,7 @@ use lockkeeper_node::{Member, NodeHandle};
 use lockkeeper_wire::native as wire;
 use parking_lot::Mutex;
 
-use crate::config::{ServerConfig, host_and_port, is_loopback};
+use crate::config::{ServerConfig, host_and_port, is_loopback, is_wildcard};
 
 /// Builds the list, and keeps it until the replicated state from which it was built changes.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub(crate) struct ServerList {
     /// This server's client port, or `None` if it lists no servers.
     port: Option<u16>,
     /// Whether this server publishes its client address. The others are assumed to do the same.
-    pub(super) is_published: bool,
+    is_published: bool,
     allows_loopback: bool,
     cached: Mutex<Option<Cached>>,
 }
@@ -76,6 +76,7 @@ impl ServerList {
             Some((_, address)) => host_and_port(address)?,
             None => (host_and_port(&member.peer_address)?.0, port),
         };
-        (self.allows_loopback || !is_loopback(host)).then(|| format!("{host}:{port}"))
+        let is_usable = !is_wildcard(host) && (self.allows_loopback || !is_loopback(host));
+        is_usable.then(|| format!("{host}:{port}"))
     }
 }
