@@ -113,7 +113,14 @@ impl Socket {
                         embedded::check_owner(path).map_err(|why| (Kind::Unreachable, why))?;
                     }
                     let short = embedded::ShortPath::new(path).map_err(unreachable)?;
-                    let stream = UnixStream::connect(&short.path).await.map_err(unreachable)?;
+                    let stream = UnixStream::connect(&short.path).await.map_err(|error| {
+                        if error.kind() != io::ErrorKind::PermissionDenied {
+                            return unreachable(error);
+                        }
+                        // A starting server may not have set the socket's mode yet.
+                        let why = "permission denied; connect as root or as the server's user";
+                        (Kind::Unreachable, why.to_owned())
+                    })?;
                     let (reader, writer) = stream.into_split();
                     Ok(Self { reader: Box::new(reader), writer: Box::new(writer) })
                 }

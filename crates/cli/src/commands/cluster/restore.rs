@@ -97,7 +97,8 @@ fn how_to_start(members: &[Member], id: u64, flags: &Restore) -> String {
         "Start the server with its old configuration and these options: `lockkeeper server --id \
          {id} --data-dir {data_dir}{listen}`. Then start the other servers with empty \
          data directories and either their old `cluster` setting or --join, and add them with \
-         `lockkeeper cluster add`. On other machines, use their own addresses."
+         `lockkeeper cluster add`. If any server, including this one, has moved, use its new \
+         address instead."
     )
 }
 
