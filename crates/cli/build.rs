@@ -1,4 +1,5 @@
-//! Sets `VERSION_WITH_COMMIT` to the package version and the commit that is being built.
+//! Sets `VERSION_WITH_COMMIT` to the package version and the commit that is being built, and
+//! selects the platform with `cfg(linux)`.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,6 +15,12 @@ fn main() {
     let commit = commit.unwrap_or_else(|| "unknown".to_owned());
     let commit: String = commit.trim().chars().take(COMMIT_DIGITS).collect();
     println!("cargo::rustc-env=VERSION_WITH_COMMIT={} ({commit})", env!("CARGO_PKG_VERSION"));
+
+    println!("cargo::rustc-check-cfg=cfg(linux)");
+    let is_linux = env::var("CARGO_CFG_TARGET_OS").is_ok_and(|system| system == "linux");
+    if is_linux && env::var_os("CARGO_CFG_LOCKKEEPER_PORTABLE").is_none() {
+        println!("cargo::rustc-cfg=linux");
+    }
 }
 
 /// Reads the commit that `cargo package` recorded.

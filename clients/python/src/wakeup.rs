@@ -86,13 +86,13 @@ impl Wakeup {
     }
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(lockkeeper_portable)))]
 fn open() -> io::Result<(OwnedFd, Option<OwnedFd>)> {
     use rustix::event::{EventfdFlags, eventfd};
     Ok((eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?, None))
 }
 
-#[cfg(not(target_os = "linux"))]
+#[cfg(any(not(target_os = "linux"), lockkeeper_portable))]
 fn open() -> io::Result<(OwnedFd, Option<OwnedFd>)> {
     let (reader, writer) = std::os::unix::net::UnixStream::pair()?;
     reader.set_nonblocking(true)?;

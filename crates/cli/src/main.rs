@@ -8,19 +8,27 @@
 //! - [`process`] runs a command under a lock, with a supervisor process and a guardian process.
 //! - [`connect`] selects the servers and starts the embedded server.
 //! - [`output`] formats results, progress and errors, and defines the exit codes.
-//! - [`args`] defines the command line, and [`procfs`] reads process attributes.
+//! - [`args`] defines the command line.
+//! - [`platform`] has the calls that differ between systems.
+//! - [`procfs`] reads process attributes on Linux.
 //!
 //! **Invariant.** Except for the commands that run a server or create its data directory, every
 //! command accesses a cluster only as a client.
+
+#![cfg_attr(
+    not(linux),
+    expect(dead_code, unused_imports, reason = "only Linux runs a command under a lock")
+)]
 
 mod args;
 mod commands;
 mod connect;
 mod output;
+mod platform;
 mod process;
+#[cfg(linux)]
 mod procfs;
 
-use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 use std::{env, fs};
@@ -38,17 +46,16 @@ use crate::commands::{
 use crate::connect::target::{self, Target};
 use crate::output::exit::{Failure, Reason};
 use crate::output::{hints, logs, stderr_line};
-use crate::process::guardian::SupervisorFds;
-use crate::process::{relay, supervisor, witness};
-
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+#[cfg(linux)]
+use crate::process::{guardian::SupervisorFds, relay, supervisor, witness};
 
 fn main() -> ExitCode {
-    if env::args_os().next().is_some_and(|name| name == relay::RELAY) {
+    #[cfg(linux)]
+    let role = env::args_os().next().unwrap_or_default();
+    #[cfg(linux)]
+    if role == relay::RELAY {
         return relay::run();
-    }
-    if env::args_os().next().is_some_and(|name| name == witness::PARENT) {
+    } else if role == witness::PARENT {
         return witness::run_parent().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     if let Some(arguments) = as_etcd::arguments() {
@@ -64,14 +71,12 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return report_parse_error(error),
     };
-    let is_guardian = env::args_os().next().is_some_and(|name| name == supervisor::GUARDIAN);
     hints::init_server_args(&cli.global);
-    let fds = match cli.command.holding() {
-        Some(holding) if !is_guardian => return supervisor::run(holding),
-        Some(_) => SupervisorFds::receive().map(Some),
-        None => Ok(None),
-    };
-    exit_code(fds.map_err(Into::into).and_then(|fds| run(cli, fds)))
+    #[cfg(linux)]
+    if let Some(holding) = cli.command.holding().filter(|_| role != supervisor::GUARDIAN) {
+        return supervisor::run(holding);
+    }
+    exit_code(run(cli))
 }
 
 /// Runs a command on a single-threaded runtime. Clients mostly wait, and a node is designed to run
@@ -90,19 +95,23 @@ fn exit_code(outcome: Result<u8, Failure>) -> ExitCode {
     }
 }
 
-fn run(cli: Cli, fds: Option<SupervisorFds>) -> Result<u8, Failure> {
+fn run(cli: Cli) -> Result<u8, Failure> {
     let Cli { global, command } = cli;
+    #[cfg(linux)]
+    let fds = command.holding().map(|_| SupervisorFds::receive()).transpose()?;
     // Servers take their log settings from their own configuration.
     let is_server = matches!(command, Command::Server(_) | Command::Dev(_) | Command::EmbeddedNode);
     // A command that needs a URL reports a missing or invalid one itself.
     let url = || Target::of(&global).map(|target| target.url()).unwrap_or_default();
     let _logs = if is_server { None } else { logs::start_for_client(&global, &url())? };
     block_on(async {
+        #[cfg(linux)]
         let hold = async |request| {
-            let fds =
-                fds.ok_or_else(|| io::Error::other("only the guardian process can hold a lock"))?;
-            lock::run(&global, request, fds).await
+            let missing = || std::io::Error::other("only the guardian process can hold a lock");
+            lock::run(&global, request, fds.ok_or_else(missing)?).await
         };
+        #[cfg(not(linux))]
+        let hold = async |request| lock::reject(request);
         match command {
             Command::Lock(flags) => hold(flags.try_into()?).await,
             Command::Try(flags) => hold(flags.try_into()?).await,

@@ -50,8 +50,7 @@ impl Environment {
         }
         let (sender, receiver) = oneshot::channel();
         thread::Builder::new().name(name.to_owned()).spawn(move || {
-            // On failure, the work runs at normal priority.
-            let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE_MAX);
+            crate::platform::lower_thread_priority();
             let _ = sender.send(work());
         })?;
         let failed = |_| io::Error::other("background thread panicked");
@@ -96,6 +95,3 @@ impl Threads {
         }
     }
 }
-
-/// The nice value with the lowest scheduling priority.
-const NICE_MAX: i32 = 19;

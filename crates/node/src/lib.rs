@@ -40,6 +40,7 @@ mod members;
 #[cfg(feature = "mutations")]
 pub mod mutation;
 mod node;
+mod platform;
 mod raft;
 mod resolver;
 mod restore;

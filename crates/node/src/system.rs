@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock, statvfs};
 use rustix::net::sockopt;
-use rustix::time::{ClockId, Timespec, clock_gettime};
+use rustix::time::{Timespec, clock_gettime};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::resolver::Resolver;
 use crate::{
     BoxFuture, Clock, DirectoryGuard, Disk, DiskFile, Environment, Monotonic, PeerStream, Random,
-    StartError, Threads, Transport, TransportListener,
+    StartError, Threads, Transport, TransportListener, platform,
 };
 
 impl Environment {
@@ -67,7 +67,7 @@ struct SystemClock;
 impl Clock for SystemClock {
     /// Returns a monotonic time that includes time spent in system suspend, as client deadlines do.
     fn monotonic(&self) -> Monotonic {
-        let Timespec { tv_sec, tv_nsec } = clock_gettime(ClockId::Boottime);
+        let Timespec { tv_sec, tv_nsec } = clock_gettime(platform::LEASE_CLOCK);
         // Both are positive on this clock, and 2^64 ns are 584 years.
         Monotonic(tv_sec.unsigned_abs() * 1_000_000_000 + tv_nsec.unsigned_abs())
     }
@@ -277,9 +277,8 @@ const KEEPALIVES_MAX: u32 = 3;
 fn peer_stream(stream: TcpStream) -> io::Result<Box<dyn PeerStream>> {
     stream.set_nodelay(true)?;
     // With few packets in flight, every loss costs a retransmission timeout. Exponential backoff
-    // would turn three losses in a row into an election. Some sandboxes lack this option.
-    #[cfg(target_os = "linux")]
-    let _ = sockopt::set_tcp_thin_linear_timeouts(&stream, true);
+    // would turn three losses in a row into an election.
+    platform::retransmit_without_backoff(&stream);
     sockopt::set_socket_keepalive(&stream, true)?;
     sockopt::set_tcp_keepidle(&stream, KEEPALIVE)?;
     sockopt::set_tcp_keepintvl(&stream, KEEPALIVE_INTERVAL)?;

@@ -5,7 +5,6 @@
 //! the port, so every path starts with a secret. It is not a cookie, because browsers would send
 //! that to every port of the host.
 
-use std::env;
 use std::io::{self, Write};
 use std::net::Ipv4Addr;
 use std::process::Stdio;
@@ -27,6 +26,7 @@ use crate::connect::target::Target;
 use crate::output;
 use crate::output::exit::{Failure, Reason};
 use crate::output::stderr_line;
+use crate::platform;
 use crate::process::signals::Signals;
 
 /// The maximum number of requests that are forwarded at the same time.
@@ -69,11 +69,11 @@ pub(crate) async fn run(global: &Global, flags: Ui) -> Result<u8, Failure> {
 /// Opens a browser if there is a desktop. Other users can read a command line, so the browser gets
 /// a private file that redirects to `url`. Returns that file.
 fn open_browser(url: &str) -> Option<NamedTempFile> {
-    env::var_os("DISPLAY").or_else(|| env::var_os("WAYLAND_DISPLAY"))?;
+    let browser = platform::browser()?;
     let mut file =
         tempfile::Builder::new().prefix("lockkeeper-").suffix(".html").tempfile().ok()?;
     writeln!(file, "<!doctype html><meta http-equiv=\"refresh\" content=\"0;url={url}\">").ok()?;
-    let mut open = tokio::process::Command::new("xdg-open");
+    let mut open = tokio::process::Command::new(browser);
     open.arg(file.path()).env_remove("LOCKKEEPER_URL");
     open.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?;
     Some(file)

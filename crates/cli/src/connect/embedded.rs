@@ -16,14 +16,14 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use anyhow::{Context, bail};
 use lockkeeper::embedded::{ShortPath, directory, socket_path};
-use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::Pid;
+
+use crate::platform;
 
 /// The hidden subcommand that runs the embedded server.
 const SUBCOMMAND: &str = "embedded-node";
@@ -80,7 +80,7 @@ fn start_locked(Startup { directory, .. }: &Startup) -> anyhow::Result<()> {
         return Ok(());
     }
     let log = log_file(directory)?;
-    let mut node = Command::new("/proc/self/exe")
+    let mut node = platform::own_program()?
         .arg(SUBCOMMAND)
         .current_dir(directory)
         .stdin(Stdio::null())
@@ -115,18 +115,7 @@ fn stop_earlier_version(directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     let Some(pid) = pid.parse().ok().and_then(Pid::from_raw) else { return Ok(()) };
-    let node = match pidfd_open(pid, PidfdFlags::empty()) {
-        Err(Errno::SRCH) => return Ok(()),
-        node => node?,
-    };
-    // Only a running server holds this lock. If the lock is free, the process ID is stale.
-    if flock(File::open(&running)?, FlockOperation::NonBlockingLockShared).is_ok() {
-        return Ok(());
-    }
-    pidfd_send_signal(&node, Signal::TERM)?;
-    // Wait for the process rather than the lock, which a newly started server may hold by then.
-    poll(&mut [PollFd::new(&node, PollFlags::IN)], None)?;
-    Ok(())
+    platform::terminate_lock_holder(pid, &File::open(&running)?)
 }
 
 fn version_numbers(version: &str) -> Vec<u64> {

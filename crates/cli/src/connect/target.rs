@@ -9,7 +9,6 @@ use std::env;
 use std::io::{self, IsTerminal};
 use std::os::unix::process::CommandExt;
 use std::pin::pin;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -24,6 +23,7 @@ use crate::output::exit::{Failure, Reason};
 use crate::output::hints::ShellWord;
 use crate::output::stderr_line;
 use crate::output::text::Printable;
+use crate::platform;
 
 /// The URL of the current user's embedded server.
 const EMBEDDED: &str = "embedded:";
@@ -58,7 +58,7 @@ pub(crate) fn hide_token() -> io::Result<()> {
         return Ok(());
     };
     let rest = env::args_os().skip_while(|argument| argument != "--");
-    let mut command = Command::new("/proc/self/exe");
+    let mut command = platform::own_program()?;
     command.arg0(program).args(kept).args(rest).env("LOCKKEEPER_URL", url);
     // `exec` returns only on failure.
     Err(command.exec())

@@ -32,7 +32,7 @@ pub(crate) enum Reason {
     Busy,
     /// The name was requested as a lock but is in use as a semaphore, or vice versa.
     ModeConflict,
-    /// The backend does not support the operation.
+    /// The backend or the operating system does not support the operation.
     Unsupported,
     /// The cluster is in its restore grace period and grants no locks.
     RestoreGrace,

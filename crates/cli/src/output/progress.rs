@@ -8,7 +8,7 @@ use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use lockkeeper::views::{Hold, QueueView};
-use rustix::process::{Pid, getpid};
+use rustix::process::Pid;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
@@ -17,7 +17,7 @@ use crate::args::{Global, ProgressFormat};
 use crate::output::json;
 use crate::output::stderr_line;
 use crate::output::text::{self, Printable, clock, describe_holder};
-use crate::procfs::process_group;
+use crate::platform;
 
 /// The elapsed times at which the status is printed again even if it has not changed. After the
 /// last of these times, it is printed every 5 minutes.
@@ -377,7 +377,7 @@ fn next_plain_line(waited: Duration) -> Duration {
 /// the user's shell input.
 fn is_in_foreground() -> bool {
     let owner = rustix::termios::tcgetpgrp(io::stderr());
-    owner.is_err() || owner.ok().map(Pid::as_raw_pid) == process_group(getpid())
+    owner.is_err() || owner.ok().map(Pid::as_raw_pid) == platform::own_process_group()
 }
 
 /// Returns whether the terminal supports erasing a line.

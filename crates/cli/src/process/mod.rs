@@ -2,14 +2,22 @@
 //!
 //! Two processes share this work: the [`supervisor`], which the user starts, and its child, the
 //! [`guardian`], which holds the lock. They communicate over a [`channel`]. [`inbox`] states the
-//! rule for forwarding signals.
+//! rule for forwarding signals. Only [`signals`] exists on systems other than Linux.
 
+#[cfg(linux)]
 pub(crate) mod channel;
+#[cfg(linux)]
 pub(crate) mod guardian;
+#[cfg(linux)]
 mod inbox;
+#[cfg(linux)]
 pub(crate) mod process_tree;
+#[cfg(linux)]
 pub(crate) mod recorder;
+#[cfg(linux)]
 pub(crate) mod relay;
 pub(crate) mod signals;
+#[cfg(linux)]
 pub(crate) mod supervisor;
+#[cfg(linux)]
 pub(crate) mod witness;

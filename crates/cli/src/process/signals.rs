@@ -9,7 +9,7 @@ use nix::sys::signal::SigSet;
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::signal::unix::{self, SignalKind};
 
-use crate::procfs;
+use crate::platform;
 
 /// The signals that `lockkeeper` forwards to a command.
 pub(crate) const FORWARDED: [Signal; 6] =
@@ -106,5 +106,5 @@ fn stop_self() {
 
 /// Returns whether this process ignores `signal`. For example, SIGHUP is ignored under `nohup`.
 pub(crate) fn is_ignored(signal: i32) -> bool {
-    procfs::ignores("self", signal)
+    platform::ignores(signal)
 }

@@ -124,7 +124,7 @@ impl Clock for SystemClock {
     }
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(lockkeeper_portable)))]
 mod system {
     use std::io;
     use std::os::fd::OwnedFd;
@@ -208,7 +208,7 @@ mod system {
     }
 }
 
-#[cfg(not(target_os = "linux"))]
+#[cfg(any(not(target_os = "linux"), lockkeeper_portable))]
 mod system {
     use std::future::Future;
     use std::io;

@@ -17,6 +17,8 @@ use crate::error::Error;
 /// The maximum length of the path in a Unix socket address on Linux, in bytes.
 const SOCKET_BYTES_MAX: usize = 107;
 
+const IS_LINUX: bool = cfg!(all(target_os = "linux", not(lockkeeper_portable)));
+
 /// Starts the embedded node when its socket has no listener.
 pub trait Starter: Send + Sync + fmt::Debug + 'static {
     /// Starts the node, and returns when it is listening or has failed to start. The client may
@@ -29,7 +31,7 @@ pub trait Starter: Send + Sync + fmt::Debug + 'static {
 ///
 /// The path is `~/.local/state/lockkeeper/embedded-<machine id>`, unless the same directory exists
 /// under `XDG_STATE_HOME`, or `HOME` is not set. It includes the machine ID because a home
-/// directory can be shared between machines.
+/// directory can be shared between machines. On systems other than Linux, that ID is `local`.
 ///
 /// # Errors
 ///
@@ -39,7 +41,7 @@ pub fn directory() -> Result<PathBuf, Error> {
         (Some(default), xdg) => Ok(xdg.filter(|xdg| xdg.exists()).unwrap_or(default)),
         (None, Some(xdg)) => Ok(xdg),
         (None, None) => {
-            let what = "the embedded node needs a directory: set HOME or XDG_STATE_HOME";
+            let what = "the embedded server needs a directory: set HOME or XDG_STATE_HOME";
             Err(Error::Config(what.to_owned()))
         }
     }
@@ -87,7 +89,7 @@ impl ShortPath {
     ///
     /// Fails if the directory of a long path cannot be opened.
     pub fn new(socket: &Path) -> io::Result<Self> {
-        let is_long = cfg!(target_os = "linux") && socket.as_os_str().len() > SOCKET_BYTES_MAX;
+        let is_long = IS_LINUX && socket.as_os_str().len() > SOCKET_BYTES_MAX;
         let Some((parent, name)) = socket.parent().zip(socket.file_name()).filter(|_| is_long)
         else {
             return Ok(Self { path: socket.to_owned(), _directory: None });
@@ -113,6 +115,11 @@ pub(crate) fn check_owner(socket: &Path) -> Result<(), String> {
 }
 
 fn machine_id() -> Result<String, Error> {
+    // A Mac has no machine ID file, and its host name changes with the network. Another directory
+    // would be another server, which would grant held locks and repeat completed jobs.
+    if !IS_LINUX {
+        return Ok("local".to_owned());
+    }
     for path in ["/etc/machine-id", "/var/lib/dbus/machine-id"] {
         let id = fs::read_to_string(path).unwrap_or_default();
         let id = id.trim();
@@ -124,7 +131,7 @@ fn machine_id() -> Result<String, Error> {
     // distinguish machines that share a home directory.
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     if name.is_empty() || name.contains('/') {
-        let what = "the embedded node needs a machine id: /etc/machine-id is missing or empty";
+        let what = "the embedded server needs a machine ID: /etc/machine-id is missing or empty";
         return Err(Error::Config(what.to_owned()));
     }
     Ok(format!("host-{name}"))

@@ -7,12 +7,16 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// connections on the peer port, 64 health checks, and connections being rejected.
 const RESERVED: u64 = 1_024;
 
+/// The soft limit to request if there is no hard limit. macOS may reject a higher one.
+const MACOS_OPEN_MAX: u64 = 10_240;
+
 /// Raises the soft file descriptor limit to the hard limit. Returns the number of connections that
 /// the limit allows, up to `wanted`. Descriptors must remain available, because the node stops if
 /// its log cannot open a file.
 pub(crate) fn connection_limit(wanted: usize) -> usize {
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, ..limit };
+    let soft_max = limit.current.map(|current| current.max(MACOS_OPEN_MAX));
+    let raised = Rlimit { current: limit.maximum.or(soft_max), ..limit };
     // If this fails, fewer connections fit, which the caller logs.
     let _ = setrlimit(Resource::Nofile, raised);
     let available = getrlimit(Resource::Nofile).current.map(client_files);

@@ -8,8 +8,10 @@ mod mark_done;
 mod mark_run;
 pub(crate) mod options;
 mod repair;
+#[cfg(linux)]
 mod replay;
 mod resolve;
+#[cfg(linux)]
 pub(crate) mod run;
 mod set_schedule;
 mod show;

@@ -33,6 +33,7 @@ pub(crate) async fn run(arguments: Vec<OsString>) -> Result<u8, Failure> {
             EtcdCommand::Print(text) => return output::line(text).map(|()| 0),
             EtcdCommand::Serve { config, warnings } => (*config, warnings),
         };
+    server::require_linux()?;
     let _logs = logs::start(&config.log_level, config.log_format == LogFormat::Json)?;
     for warning in warnings {
         tracing::warn!("{warning}");

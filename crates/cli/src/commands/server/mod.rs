@@ -33,6 +33,7 @@ pub(crate) async fn run(global: &Global, flags: args::Server) -> Result<u8, Fail
         output::line("the configuration is valid")?;
         return Ok(0);
     }
+    require_linux()?;
     let _logs = logs::start(&config.log_level, config.log_format == LogFormat::Json)?;
     for variable in misspelt {
         tracing::warn!("{variable}");
@@ -42,6 +43,15 @@ pub(crate) async fn run(global: &Global, flags: args::Server) -> Result<u8, Fail
         Ok(())
     });
     served.await.map(|()| 0)
+}
+
+/// Rejects a production server on other systems, whose disks, clocks and networks are untested.
+fn require_linux() -> Result<(), Failure> {
+    if cfg!(linux) {
+        return Ok(());
+    }
+    Err(Failure::new(Reason::Unsupported, "a production server requires Linux")
+        .advise("For development and tests, run `lockkeeper dev`."))
 }
 
 fn misspelt((variable, value): (OsString, OsString)) -> Option<String> {

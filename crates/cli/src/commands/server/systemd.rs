@@ -1,12 +1,12 @@
 //! Reports the server's state to systemd, for units with `Type=notify`.
 
 use std::ffi::OsStr;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::os::unix::net::UnixDatagram;
 use std::{env, io};
 
 use lockkeeper_node::NodeHandle;
+
+use crate::platform;
 
 const SOCKET: &str = "NOTIFY_SOCKET";
 
@@ -38,10 +38,7 @@ pub(super) async fn report(node: NodeHandle) {
 }
 
 fn send(socket: &OsStr, message: &str) -> io::Result<()> {
-    let address = match socket.as_bytes().strip_prefix(b"@") {
-        Some(name) => SocketAddr::from_abstract_name(name)?,
-        None => SocketAddr::from_pathname(socket)?,
-    };
+    let address = platform::socket_address(socket)?;
     let sender = UnixDatagram::unbound()?;
     // This is the node's thread, which must not wait for systemd.
     sender.set_nonblocking(true)?;
