@@ -89,5 +89,6 @@ cp "$work/backup" "$out/backup"
 tar -C "$work" -czSf "$out/data.tar.gz" data
 "$ROOT/compat/released/add-records.sh" "$lockkeeper" "$out"
 "$ROOT/compat/released/add-level1.sh" "$lockkeeper" "$out"
+"$ROOT/compat/released/add-level2.sh" "$lockkeeper" "$out"
 ls -l "$out"
 echo "now its program: compat/released/README.md"

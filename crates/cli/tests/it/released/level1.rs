@@ -51,12 +51,12 @@ fn describe(server: &Cluster) -> Vec<String> {
     .concat()
 }
 
-fn rows(list: &Value, fields: &str) -> Vec<String> {
+pub(super) fn rows(list: &Value, fields: &str) -> Vec<String> {
     list.as_array().expect("a list").iter().map(|entry| row(entry, fields)).collect()
 }
 
 /// Formats only the space-separated `fields`, because later versions may add others.
-fn row(entry: &Value, fields: &str) -> String {
+pub(super) fn row(entry: &Value, fields: &str) -> String {
     let value = |field| entry.pointer(&format!("/{field}")).unwrap_or(&Value::Null);
     let pairs = fields.split(' ').map(|field| format!("{field}={}", value(field)));
     pairs.collect::<Vec<_>>().join(" ")

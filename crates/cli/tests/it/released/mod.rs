@@ -3,6 +3,7 @@
 
 mod data;
 mod level1;
+mod level2;
 mod records;
 mod replicas;
 mod rolling_upgrade;
@@ -28,7 +29,8 @@ const CLOCK_REVISION_MIN: u64 = 1 << 40;
 #[derive(Clone, Copy)]
 struct Release(&'static str);
 
-const RELEASES: [Release; 3] = [Release("d30e6e2"), Release("51a58a4"), Release("d56ea9f")];
+const RELEASES: [Release; 4] =
+    [Release("d30e6e2"), Release("51a58a4"), Release("d56ea9f"), Release("9ad02a4")];
 
 impl Release {
     /// Returns whether this release supports etcd keys, `once` records, access rules and

@@ -1,0 +1,77 @@
+//! Tests that each release's run-once limit, registered and resolved jobs, detached locks and
+//! handle files can still be used.
+
+use std::process::Command;
+
+use lockkeeper_test_support::cluster::Cluster;
+use serde_json::Value;
+
+use super::level1::{row, rows};
+use super::{RELEASES, Release, cli, stdout};
+use crate::home::Finished;
+
+#[test]
+fn jobs_detached_locks_and_handle_files_from_earlier_releases_are_preserved() {
+    for release in RELEASES.into_iter().filter(|release| release.feature_level() >= 2) {
+        let describe = |mut server: Cluster| {
+            server.start(1, &[]);
+            server.leader();
+            [describe_jobs(&server), use_handle_file(&server, release)].concat()
+        };
+        release.assert_recorded("level2.txt", |program| {
+            let mut lines = describe(release.unpack(program, "level2.tar.gz"));
+            lines.push("--- restored from the backup".to_owned());
+            lines.extend(describe(release.restore(program, "level2.backup")));
+            lines
+        });
+    }
+}
+
+fn run(server: &Cluster, arguments: &str) -> Finished {
+    cli(&server.program, &server.url_of(&[1]), arguments)
+}
+
+fn query(server: &Cluster, arguments: &str) -> Value {
+    let output = run(server, &format!("{arguments} -o json"));
+    serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("no JSON: {}", output.stderr))
+}
+
+fn outcome(label: &str, finished: &Finished) -> String {
+    format!("{label}: exit {} {:?}", finished.code.expect("an exit code"), finished.stdout)
+}
+
+fn describe_jobs(server: &Cluster) -> Vec<String> {
+    let mut lines = vec![row(&query(server, "cluster status"), "once_store/bytes_max")];
+    let schedule = "key state schedule/expression schedule/zone schedule/next";
+    lines.push(row(&query(server, "once show registered"), schedule));
+    // The JSON output has no start delay.
+    let table = stdout(&run(server, "once show registered"));
+    let delay = table.lines().find_map(|line| line.strip_prefix("start delay"));
+    lines.push(format!("start delay: {}", delay.expect("a start delay").trim()));
+    for key in ["completed", "marked"] {
+        let job = query(server, &format!("once show {key}"));
+        lines.push(row(&job, "key state begun done attempts"));
+    }
+    for job in ["completed --input 1999", "completed --input 5", "marked", "forgotten"] {
+        lines.push(outcome(job, &run(server, &format!("once {job} -- echo ran"))));
+    }
+    lines
+}
+
+/// Renews and releases the detached lock. After a restore, the handle has lost its lock.
+fn use_handle_file(server: &Cluster, release: Release) -> Vec<String> {
+    let with_handle = |arguments: &[&str]| {
+        let mut command = Command::new(&server.program);
+        command.args(["--url", &server.url_of(&[1])]).args(arguments);
+        Finished::run(command.arg("--handle-file").arg(release.file("level2.handle")))
+    };
+    let holders = &query(server, "who deploy")["holders"];
+    let mut lines = rows(holders, "token session mode purpose since ttl_ms owner/program");
+    lines.push(outcome("try", &run(server, "try deploy -- true")));
+    lines.push(outcome("renew", &with_handle(&["renew"])));
+    let released = with_handle(&["release", "-o", "json"]);
+    let released: Value = serde_json::from_str(&stdout(&released)).expect("JSON");
+    lines.push(format!("release: {}", row(&released, "was_held")));
+    lines.push(outcome("try", &run(server, "try deploy -- true")));
+    lines
+}
