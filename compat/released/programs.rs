@@ -27,6 +27,11 @@ async fn program_for_d56ea9f_passes() {
     run_as_administrator(env!("CARGO_BIN_EXE_released-d56ea9f")).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn program_for_9ad02a4_passes() {
+    run_as_administrator(env!("CARGO_BIN_EXE_released-9ad02a4")).await;
+}
+
 /// Runs a program that changes access rules or quotas, which requires TLS and an administrator.
 async fn run_as_administrator(program: &str) {
     let directory = tempfile::tempdir().unwrap();
