@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use lockkeeper_core::{
-    Again, Begin, Calendar, Command, End, FeatureLevel, KeyServer, Mode, Number, Output, OwnerRef,
-    Request, Revocation, RunKind, Schedule, ScheduleCheck, ScheduledTimes, Secret, SessionId,
-    Stamp, StateMachine,
+    Again, Begin, Calendar, ClusterId, Command, ConsulCommand, ConsulOp, ConsulSession, ConsulVerb,
+    End, FeatureLevel, KeyServer, Mode, Number, Output, OwnerRef, Reply, Request, Resolution,
+    Revocation, RunKind, Schedule, ScheduleCheck, ScheduledTimes, Secret, SessionId, Stamp,
+    StateMachine, Token,
 };
 
 const DAY_MS: u64 = 86_400_000;
@@ -32,34 +33,39 @@ impl Script {
         script
     }
 
-    fn apply(&mut self, command: Command<'_>) {
-        self.state.apply(self.now, &command, &mut Vec::new());
+    fn apply(&mut self, command: Command<'_>) -> Reply {
+        self.state.apply(self.now, &command, &mut Vec::new())
     }
 
-    fn request(&mut self, request: Request<'_>) -> Number {
+    fn request(&mut self, request: Request<'_>) -> (Number, Reply) {
         self.requests += 1;
         let number = Number(self.requests);
-        self.apply(Command::Request { session: SESSION, number, floor: number, request });
-        number
+        (number, self.apply(Command::Request { session: SESSION, number, floor: number, request }))
     }
 
-    fn run(&mut self, day: u64, kind: RunKind, again: Again, end: End<'_>) {
+    /// Returns the fencing token of the job's lock.
+    fn run(&mut self, day: u64, kind: RunKind, again: Again, end: End<'_>) -> Token {
         self.now = Stamp(day * DAY_MS + 1000);
         let mode = Mode::Exclusive;
-        let acquire = self.request(Request::Acquire { lock: "job", mode, wait: true, purpose: "" });
+        let request = Request::Acquire { lock: "job", mode, wait: true, purpose: "" };
+        let (acquire, Reply::Granted { token }) = self.request(request) else { panic!("busy") };
         let schedule = Schedule { asked: self.now, now: self.now, every_ms: 0 };
         let begin = Begin { input: b"input", schedule, keep_ms: 0, again };
         self.request(Request::BeginRun { acquire, begin, kind });
         self.request(Request::EndOnce { acquire, end });
         self.request(Request::Release { acquire });
+        token
     }
 }
 
 fn daily(day: u64, zone: &str, check: ScheduleCheck) -> RunKind {
+    RunKind::Scheduled(calendar(day, zone), check)
+}
+
+fn calendar(day: u64, zone: &str) -> Arc<Calendar> {
     let [previous, at, next, after_next] = [0, 1, 2, 3].map(|n| Stamp((day + n - 1) * DAY_MS));
     let times = ScheduledTimes { previous, at, next, after_next };
-    let calendar = Calendar { expression: "0 0 * * *".into(), zone: zone.into(), times };
-    RunKind::Scheduled(Arc::new(calendar), check)
+    Arc::new(Calendar { expression: "0 0 * * *".into(), zone: zone.into(), times })
 }
 
 #[test]
@@ -100,4 +106,68 @@ fn server_and_operator_commands() {
     script.apply(Command::GrantPending);
     let revocation = Revocation::Session { session: SESSION, now: false };
     script.apply(Command::Revoke { revocation, reason: "retired" });
+}
+
+const OUTPUT: Output<'_> = Output { result: b"result", errors: b"errors" };
+const FAILED: End<'_> = End::Failed { code: 3, output: OUTPUT };
+
+#[test]
+fn registered_delayed_and_caught_up_runs() {
+    let mut script = Script::new();
+    let (check, start_delay_ms) = (ScheduleCheck::Same, 60_000);
+    let set = |calendar, check| RunKind::SetSchedule { calendar, check, start_delay_ms };
+    script.run(10, set(calendar(10, "UTC"), check), Again::Ask, End::Undone);
+    let delayed = RunKind::Delayed { calendar: calendar(13, "UTC"), check, start_delay_ms };
+    script.run(13, delayed, Again::Ask, End::Done(OUTPUT));
+    for day in [9, 11, 11] {
+        script.run(13, RunKind::CatchUp(calendar(day, "UTC"), check), Again::Ask, FAILED);
+    }
+    for again in [Again::Repeat, Again::Ask] {
+        script.run(13, RunKind::CatchUp(calendar(11, "UTC"), check), again, End::Done(OUTPUT));
+    }
+    let replace = set(calendar(13, "Africa/Accra"), ScheduleCheck::Replace);
+    script.run(13, replace, Again::Ask, End::Undone);
+}
+
+#[test]
+fn replacing_a_monthly_schedule_with_a_daily_one() {
+    let mut script = Script::new();
+    let [previous, at, next, after_next] = [31, 59, 90, 120].map(|day| Stamp(day * DAY_MS));
+    let times = ScheduledTimes { previous, at, next, after_next };
+    let monthly = Arc::new(Calendar { expression: "0 0 1 * *".into(), zone: "UTC".into(), times });
+    let (done, check) = (End::Done(OUTPUT), ScheduleCheck::Replace);
+    script.run(59, RunKind::Scheduled(monthly, check), Again::Ask, done);
+    script.apply(Command::PassTime { passed_ms: 20 * DAY_MS });
+    let replace = RunKind::SetSchedule { calendar: calendar(79, "UTC"), check, start_delay_ms: 0 };
+    script.run(79, replace, Again::Ask, done);
+    script.apply(Command::PassTime { passed_ms: DAY_MS });
+}
+
+#[test]
+fn resolutions_before_and_after_a_restore() {
+    let mut script = Script::new();
+    script.apply(Command::SetOnceLimit { bytes_max: 2 << 30 });
+    let completed = Resolution::Completed(OUTPUT);
+    for resolution in [Resolution::Forgotten, completed] {
+        let token = script.run(10, daily(10, "UTC", ScheduleCheck::Same), Again::Ask, FAILED);
+        for if_token in [Token(0), token, token] {
+            script.apply(Command::ResolveOnce { name: "job", if_token, resolution });
+        }
+    }
+    script.state = script.state.restored(ClusterId(9), None, script.now);
+    script.apply(Command::ResolveOnce { name: "lost", if_token: Token(0), resolution: completed });
+    script.apply(Command::TrustOnce);
+}
+
+#[test]
+fn consul_keys_that_differ_in_a_leading_slash() {
+    let mut script = Script::new();
+    for (number, key) in [(2, "a"), (3, "/a")] {
+        let uuid = number << 64;
+        let session = ConsulSession { uuid, ttl_ms: 10_000, ..ConsulSession::default() };
+        script.apply(Command::Consul(ConsulCommand::CreateSession(Box::new(session))));
+        let lock =
+            ConsulOp { verb: ConsulVerb::Lock, key, session: Some(uuid), ..Default::default() };
+        script.apply(Command::Consul(ConsulCommand::Transaction(vec![lock])));
+    }
 }

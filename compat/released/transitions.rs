@@ -15,11 +15,16 @@ fn feature_level_1_and_snapshot_version_5_match_d56ea9f() {
 }
 
 #[test]
+fn feature_level_2_and_snapshot_version_6_match_9ad02a4() {
+    assert_transitions_match("9ad02a4", 2, 6);
+}
+
+#[test]
 fn new_command_requires_a_new_feature_level() {
-    const COMMANDS_AT_LEVEL_1: u8 = 33;
+    const COMMANDS_AT_LEVEL_2: u8 = 35;
     let exists = |tag: u8| Command::decode(&[&[tag][..], &[0; 256]].concat()).is_some();
-    assert!(exists(COMMANDS_AT_LEVEL_1 - 1));
-    assert!(!exists(COMMANDS_AT_LEVEL_1) || FeatureLevel::SUPPORTED.get() > 1);
+    assert!(exists(COMMANDS_AT_LEVEL_2 - 1));
+    assert!(!exists(COMMANDS_AT_LEVEL_2) || FeatureLevel::SUPPORTED.get() > 2);
 }
 
 fn assert_transitions_match(release: &str, level: u32, snapshot_version: u8) {
