@@ -2,7 +2,6 @@
 //! the released binaries, so `make soak` runs them and `make test` does not.
 
 use std::path::Path;
-use std::process::Command;
 
 use lockkeeper_core::FeatureLevel;
 use lockkeeper_test_support::cluster::Cluster;
@@ -37,13 +36,9 @@ fn from_9ad02a4() {
     upgrade(Release("9ad02a4"));
 }
 
-/// Checks that a released client leaves the upgraded embedded server running, and uses it.
+/// Checks that a released client leaves the upgraded embedded server running, and uses it. Only a
+/// higher version replaces an embedded server, so the workspace version must exceed every release.
 fn use_upgraded_embedded_server(old: &Path) {
-    // Only a higher version number replaces an embedded server.
-    let version = Finished::run(Command::new(old).arg("--version")).stdout;
-    if version.split_whitespace().any(|word| word == env!("CARGO_PKG_VERSION")) {
-        return;
-    }
     let home = Home::new();
     let lock_with_old = || {
         let mut shell = home.shell();
