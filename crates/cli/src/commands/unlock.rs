@@ -80,11 +80,10 @@ fn choose<'a>(flags: &Unlock, lock: Option<&'a LockInfo>) -> Result<&'a Hold, Fa
     })
 }
 
-/// Returns this command's line with `--if-token` added, and `--yes` if it cannot prompt.
+/// Returns this command's line with `--if-token` added.
 fn line_with_token(flags: &Unlock, token: u64) -> String {
     let (token, reason) = (token.to_string(), format!("--reason={}", flags.reason));
     let Confirmation { yes, dry_run, now } = flags.consent;
-    let yes = yes || !io::stdin().is_terminal();
     let has_reason = !flags.reason.is_empty();
     let options = [(yes, "--yes"), (dry_run, "--dry-run"), (now, "--now"), (has_reason, &reason)];
     let mut words = vec!["--if-token", &token];

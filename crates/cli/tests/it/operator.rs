@@ -97,9 +97,8 @@ fn unlock_requires_the_fencing_token_and_confirmation() {
     let mut next = home.start(&["--purpose", "patient"], "true");
     home.wait_for_waiters(1);
 
-    let suggested = format!("unlock x --if-token {token} --yes`");
     home.run(&["unlock", "x"])
-        .assert(64, &["--if-token is required to revoke x", &suggested, "[LK-USAGE]"]);
+        .assert(64, &["--if-token is required to revoke x", &token, "[LK-USAGE]"]);
     home.run(&["unlock", "x", "-y", "--now", "--reason", "stuck job"])
         .assert(64, &[&format!("unlock x --if-token {token} --yes --now '--reason=stuck job'")]);
     home.run(&["unlock", "x", "--if-token", "1"]).assert(75, &["token 1", "[LK-STALE-TOKEN]"]);
