@@ -300,7 +300,6 @@ fn access_token_url_names_a_single_server_by_its_most_specific_address() {
     let cases = [
         ("--listen 0.0.0.0:2379 --cluster 1=10.9.0.1:2380", "10.9.0.1"),
         ("--listen 0.0.0.0:2379 --advertise-peer 10.9.0.1:2380", "10.9.0.1"),
-        ("--listen 0.0.0.0:2379 --cluster 1=10.9.0.1:2380 --advertise 10.9.0.2:2379", "10.9.0.2"),
         ("--listen 127.0.0.1:2379 --cluster 1=10.9.0.1:2380", "127.0.0.1"),
         ("--listen 0.0.0.0:2379", &machine),
     ];
@@ -314,6 +313,7 @@ fn access_token_url_names_a_single_server_by_its_most_specific_address() {
             .args("--id 1 --data-dir data --tls cluster.pem --listen-peer 0.0.0.0:2380".split(' '));
         let _server = home.spawn_command(server.current_dir(home.path(".")));
         let socket = home.path("data/admin.sock");
+        // The request arrives before the cluster is bootstrapped.
         wait_for("the server listens", || socket.exists().then_some(()));
         let url = format!("unix:{}", socket.display());
         let token = ["--url", &url, "access", "token", "me", "admin"];

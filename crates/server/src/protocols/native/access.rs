@@ -8,7 +8,7 @@ use lockkeeper_core::{
     Refusal, Reply, Right, RuleView, SessionId, StateMachine, TOKEN_SCHEME, TokenView,
     check_lock_name, check_znode_path,
 };
-use lockkeeper_node::ClientConnection;
+use lockkeeper_node::{ClientConnection, NodeHandle};
 use lockkeeper_tls::{Pin, Token};
 use lockkeeper_wire::native::{self as wire, access_change::Change, response::Body};
 use tokio::sync::oneshot;
@@ -141,7 +141,8 @@ impl Requests {
     // --------------------------------------------------------------------------------- queries
 
     pub(super) fn get_access(&self, id: u64, get: wire::GetAccess) -> Result<(), ErrorBody> {
-        let (queries, invitation) = (self.queries.clone(), self.invitation());
+        let (queries, node) = (self.queries.clone(), self.node.clone());
+        let invitation = Arc::clone(&self.invitation);
         let is_enforced = self.outbox.caller().is_checked();
         self.spawn_responder(id, async move {
             let query = move |state: &StateMachine, now| -> Result<wire::Access, ErrorBody> {
@@ -158,44 +159,17 @@ impl Requests {
                     session_quotas: state.session_quotas().map(session_quota).collect(),
                     byte_quotas: state.byte_quotas().map(byte_quota).collect(),
                     is_enforced,
-                    ..invitation
+                    ..wire::Access::default()
                 })
             };
             let (access, permit) = queries.query(|_| true, query).await?;
-            for part in parts(access?) {
+            // A new cluster has no members until the query has waited for its bootstrap.
+            for part in parts(invitation.add_to(access?, &node)) {
                 queries.respond(id, None, move || Body::Access(part)).await?;
             }
             drop(permit);
             Ok(())
         })
-    }
-
-    /// Returns the connection details to include in the URL of a new access token.
-    fn invitation(&self) -> wire::Access {
-        let Invitation { host, port, servers, tls } = &*self.invitation;
-        let pin = tls.as_ref().and_then(|tls| tls.now().pin());
-        let members = self.node.status().members;
-        let hosts = members.iter().filter_map(|member| {
-            let (host, _) = member.member.peer_address.rsplit_once(':')?;
-            Some(port.map_or_else(|| host.to_owned(), |port| format!("{host}:{port}")))
-        });
-        // Members on the same machine may share a host.
-        let mut hosts: BTreeSet<_> = hosts.collect();
-        if hosts.len() < 2
-            && let Some((host, port)) = host.as_ref().zip(*port)
-        {
-            hosts = [format!("{host}:{port}")].into();
-        }
-        // The addresses that clients would discover take precedence.
-        if let Some(listed) = servers.current(&self.node).filter(|it| !it.addresses.is_empty()) {
-            hosts = listed.addresses.iter().cloned().collect();
-        }
-        wire::Access {
-            servers: hosts.into_iter().collect(),
-            pin: pin.map(|(Pin(pin), _)| pin.to_vec()).unwrap_or_default(),
-            check_host: pin.is_some_and(|(_, checks_host)| checks_host),
-            ..wire::Access::default()
-        }
     }
 }
 
@@ -209,6 +183,36 @@ pub(crate) struct Invitation {
     pub(crate) servers: ServerList,
     /// The servers' certificates.
     pub(crate) tls: Option<Arc<ClusterTls>>,
+}
+
+impl Invitation {
+    /// Adds the connection details for the URL of a new access token.
+    fn add_to(&self, access: wire::Access, node: &NodeHandle) -> wire::Access {
+        let Self { host, port, servers, tls } = self;
+        let pin = tls.as_ref().and_then(|tls| tls.now().pin());
+        let members = node.status().members;
+        let hosts = members.iter().filter_map(|member| {
+            let (host, _) = member.member.peer_address.rsplit_once(':')?;
+            Some(port.map_or_else(|| host.to_owned(), |port| format!("{host}:{port}")))
+        });
+        // Members on the same machine may share a host.
+        let mut hosts: BTreeSet<_> = hosts.collect();
+        if hosts.len() < 2
+            && let Some((host, port)) = host.as_ref().zip(*port)
+        {
+            hosts = [format!("{host}:{port}")].into();
+        }
+        // The addresses that clients would discover take precedence.
+        if let Some(listed) = servers.current(node).filter(|it| !it.addresses.is_empty()) {
+            hosts = listed.addresses.iter().cloned().collect();
+        }
+        wire::Access {
+            servers: hosts.into_iter().collect(),
+            pin: pin.map(|(Pin(pin), _)| pin.to_vec()).unwrap_or_default(),
+            check_host: pin.is_some_and(|(_, checks_host)| checks_host),
+            ..access
+        }
+    }
 }
 
 /// Splits a response into parts that each fit in a frame. There is usually only one.
