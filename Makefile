@@ -144,7 +144,7 @@ clients: ## Tests the clients in other languages, their guides and their example
 # --- Long-running tests ---------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl consul
-LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install python-matrix http-clients http-suites stress endurance engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka zookeeper-handover overload dist-test
+LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install python-matrix http-clients http-suites stress endurance engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka zookeeper-handover overload portable macos-check dist-test
 .PHONY: all all-status packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%)
 
 ## Runs every suite that has not passed with its current inputs, continuing after failures. Requires
@@ -334,6 +334,16 @@ http-suites: server-bin
 	compat/http/generators.sh $(SERVER_BIN)
 	compat/http/proxies.sh $(SERVER_BIN)
 	compat/http/recipes.sh $(SERVER_BIN)
+
+## Runs the binary and the Python client with their code for macOS, on Linux or on a Mac. Run after
+## changing a platform module.
+portable:
+	compat/portable/run.sh
+
+## Checks that the binary and the Rust and Python clients compile for macOS. Requires micromamba. Run
+## after adding a system call or a dependency.
+macos-check:
+	compat/portable/cross-check.sh
 
 ## Tests the actix example, which is a separate workspace. Run after changing the client library.
 actix:

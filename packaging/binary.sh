@@ -7,7 +7,7 @@ set -euo pipefail
 . "$(dirname "$0")/common.sh"
 output=${1:?usage: binary.sh OUTPUT}
 
-tools=$(python_tools zig cargo-zigbuild==0.24.0 "$zig")
+tools=$(python_tools zig "$zigbuild" "$zig")
 
 target=$(uname -m)-unknown-linux-gnu
 PATH=$tools:$PATH cargo zigbuild --locked --profile dist --package lockkeeper-cli \

@@ -20,8 +20,10 @@ version_of() {
   "$1" --version | cut -d ' ' -f 2
 }
 
-# shellcheck disable=SC2034 # The scripts that link for an old glibc use it.
+# shellcheck disable=SC2034 # The scripts that build for other systems use it.
 zig=ziglang==0.15.2
+# shellcheck disable=SC2034
+zigbuild=cargo-zigbuild==0.24.0
 
 # python_tools NAME REQUIREMENT...: installs programs from PyPI, and prints their directory.
 python_tools() {
@@ -31,13 +33,14 @@ python_tools() {
   echo "$bin"
 }
 
-# conda_prefix NAME VERSION: installs a conda-forge package if necessary, and prints its prefix.
+# conda_prefix NAME VERSION [OTHER...]: installs conda-forge packages if necessary, and prints their
+# prefix.
 conda_prefix() {
   local prefix=$work/tools/$1-$2
   if [ ! -e "$prefix/.complete" ]; then
     command -v micromamba > /dev/null || die "micromamba is required to install $1"
     micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge \
-      "$1=$2" >&2 || die "cannot install $1"
+      "$1=$2" "${@:3}" >&2 || die "cannot install $1"
     touch "$prefix/.complete"
   fi
   echo "$prefix"

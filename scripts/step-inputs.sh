@@ -12,7 +12,8 @@ unused_paths() {
   [ "$1" = http-suites ] || echo compat/http/
   [ "$1" = monitoring ] || echo compat/monitoring/
   [ "$1" = spring ] || echo compat/spring/
-  [ "$1" = dist-test ] || echo packaging/ Dockerfile .dockerignore
+  [[ $1 =~ ^(portable|macos-check)$ ]] || echo compat/portable/
+  [[ $1 =~ ^(dist-test|macos-check)$ ]] || echo packaging/ Dockerfile .dockerignore
   case $1 in
     sim | sim-* | bootstrap | restore | core | proof | fuzz-*)
       echo clients/ compat/ examples/ monitoring/ crates/cli/ crates/{server,wire}/tests/

@@ -69,3 +69,20 @@ jobs:
           done
           sudo find target -mindepth 1 -maxdepth 1 -type d ! -name debug ! -name release \
             ! -name hunt ! -name features ! -name msrv -exec rm -rf {} +
+
+  macos:
+    if: github.event_name != 'schedule'
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: Swatinem/rust-cache@v2
+        with:
+          workspaces: . -> target/portable
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: compat/portable/run.sh
+      - name: Prepare the cache
+        run: rm -rf target/portable/venv target/portable/wheels
