@@ -25,7 +25,6 @@ pub(crate) fn reject(_: request::LockRequest) -> Result<u8, crate::output::exit:
     use crate::output::exit::{Failure, Reason};
     let what = "running a command under a lock requires Linux, because other systems cannot stop \
                 all of its processes when the lock is lost";
-    Err(Failure::new(Reason::Unsupported, what).advise(
-        "Use a Linux container, a client library, or `lockkeeper acquire` and `lockkeeper release`.",
-    ))
+    let advice = "Use a Linux container, a client library, or `lockkeeper acquire`.";
+    Err(Failure::new(Reason::Unsupported, what).advise(advice))
 }
