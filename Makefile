@@ -335,7 +335,7 @@ http-suites: server-bin
 	compat/http/proxies.sh $(SERVER_BIN)
 	compat/http/recipes.sh $(SERVER_BIN)
 
-## Runs the binary and the Python client with their code for macOS, on Linux or on a Mac. Run after
+## Runs the binary and the Python client on Linux, with their code for macOS. Run after
 ## changing a platform module.
 portable:
 	compat/portable/run.sh

@@ -83,6 +83,6 @@ jobs:
         with:
           workspaces: . -> target/portable
           save-if: ${{ github.ref == 'refs/heads/main' }}
-      - run: compat/portable/run.sh
+      - run: compat/portable/test.sh
       - name: Prepare the cache
         run: rm -rf target/portable/venv target/portable/wheels
