@@ -55,6 +55,27 @@ fn requests_that_wait_for_the_bootstrap_get_clock_based_fencing_tokens() {
 }
 
 #[test]
+fn reads_that_wait_for_the_bootstrap_see_the_cluster_id() {
+    for size in [1, 3] {
+        let cluster = Cluster::starting(size);
+        thread::scope(|scope| {
+            for id in 1..=size {
+                let node = &cluster.nodes[&id];
+                scope.spawn(move || {
+                    eventually("a read succeeds", || {
+                        let read = node.run(async |node| {
+                            node.read_index().await.map(|()| node.query(|state, _| state.cluster()))
+                        });
+                        assert!(!matches!(read, Ok(None)), "node {id} of {size} has no cluster ID");
+                        read.is_ok()
+                    });
+                });
+            }
+        });
+    }
+}
+
+#[test]
 fn restoring_a_backup_twice_does_not_reuse_fencing_tokens() {
     let cluster = Cluster::single();
     let mut client = Client::open(cluster.node(1));
