@@ -300,6 +300,7 @@ fn access_token_url_names_a_single_server_by_its_most_specific_address() {
     let cases = [
         ("--listen 0.0.0.0:2379 --cluster 1=10.9.0.1:2380", "10.9.0.1"),
         ("--listen 0.0.0.0:2379 --advertise-peer 10.9.0.1:2380", "10.9.0.1"),
+        ("--listen 0.0.0.0:2379 --cluster 1=10.9.0.1:2380 --advertise 10.9.0.2:2379", "10.9.0.2"),
         ("--listen 127.0.0.1:2379 --cluster 1=10.9.0.1:2380", "127.0.0.1"),
         ("--listen 0.0.0.0:2379", &machine),
     ];

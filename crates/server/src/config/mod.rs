@@ -18,7 +18,7 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lockkeeper_core::{TTL_MS_MAX, TTL_MS_MIN};
+use lockkeeper_core::{KeyServer, TTL_MS_MAX, TTL_MS_MIN};
 use lockkeeper_node::{Member, NodeConfig, NodeId, Start, Timers};
 use lockkeeper_tls::FileError;
 
@@ -349,6 +349,21 @@ impl ServerConfig {
         let listen = self.listen.as_deref().and_then(host_and_port);
         self.advertise.is_some()
             || listen.is_some_and(|(host, _)| !is_wildcard(host) && !is_loopback(host))
+    }
+
+    /// Returns this server's name and client URLs, or `None` if it has none to publish. `port` is
+    /// the port that `listen` was bound to.
+    pub(crate) fn profile(&self, port: Option<u16>) -> Option<KeyServer> {
+        if let Some(as_etcd) = &self.as_etcd {
+            return Some(as_etcd.profile.clone());
+        }
+        if self.etcd.is_none() && !self.has_client_address() {
+            return None;
+        }
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let listen = format!("{}:{}", self.host()?, port?);
+        let url = format!("{scheme}://{}", self.advertise.as_ref().unwrap_or(&listen));
+        Some(KeyServer { name: format!("server-{}", self.node.id), client_urls: vec![url] })
     }
 
     /// Returns the path of the admin socket, or `None` if access control is off.

@@ -73,7 +73,7 @@ fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
         is_on: config.etcd.is_some(),
         certificates_are_users: as_etcd.is_some_and(|it| it.certificates_are_users),
         has_peer_tls: config.tls.is_some() || as_etcd.is_some_and(|it| it.peer_tls.is_some()),
-        profile: profile::of(config, context.addresses),
+        profile: config.profile(context.addresses.tcp("listen").map(|it| it.port())),
         enforcement: config.enforcement(),
         host_names: HostNames::of(config),
         access_log: Arc::clone(access_log),

@@ -1,28 +1,11 @@
 //! Stores this server's name and client URLs in the replicated state, so that the member list
 //! includes them even while the server is down. Native clients discover servers from the same data.
 
-use lockkeeper_core::{Command, FeatureLevel, KeyServer};
+use lockkeeper_core::{Command, FeatureLevel};
 use lockkeeper_node::KeyNews;
 use tokio::time::sleep;
 
 use super::Etcd;
-use crate::ServerConfig;
-use crate::net::listeners::Addresses;
-
-/// Returns this server's name and client URLs, or `None` if it has none to publish.
-pub(super) fn of(config: &ServerConfig, addresses: &Addresses) -> Option<KeyServer> {
-    if let Some(as_etcd) = &config.as_etcd {
-        return Some(as_etcd.profile.clone());
-    }
-    if config.etcd.is_none() && !config.has_client_address() {
-        return None;
-    }
-    let port = addresses.tcp("listen")?.port();
-    let scheme = if config.tls.is_some() { "https" } else { "http" };
-    let listen = format!("{}:{port}", config.host()?);
-    let client_urls = vec![format!("{scheme}://{}", config.advertise.as_ref().unwrap_or(&listen))];
-    Some(KeyServer { name: format!("server-{}", config.node.id), client_urls })
-}
 
 /// Writes this server's profile (its name and client URLs) to the replicated state whenever it is
 /// missing there. A server without a profile deletes the one that it published earlier.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use lockkeeper_core::{ClusterId, KeyServer};
-use lockkeeper_node::{Member, NodeHandle};
+use lockkeeper_node::{Member, NodeHandle, NodeId};
 use lockkeeper_wire::native as wire;
 use parking_lot::Mutex;
 
@@ -17,8 +17,9 @@ use crate::config::{ServerConfig, host_and_port, is_loopback, is_wildcard};
 pub(crate) struct ServerList {
     /// This server's client port, or `None` if it lists no servers.
     port: Option<u16>,
-    /// Whether this server publishes its client address. The others are assumed to do the same.
-    is_published: bool,
+    /// This server's ID and profile, if it publishes its client address. The others are assumed
+    /// to do the same. The replicated profile is missing or outdated for a moment after a start.
+    own: Option<(NodeId, KeyServer)>,
     allows_loopback: bool,
     cached: Mutex<Option<Cached>>,
 }
@@ -36,8 +37,9 @@ impl ServerList {
         let allows_loopback = config.advertise.is_some();
         let listen = config.listen.as_deref().and_then(host_and_port);
         let is_remote = allows_loopback || listen.is_some_and(|(host, _)| !is_loopback(host));
-        let (port, is_published) = (port.filter(|_| is_remote), config.has_client_address());
-        Self { port, is_published, allows_loopback, cached: Mutex::default() }
+        let profile = config.profile(port).filter(|_| config.has_client_address());
+        let own = profile.map(|profile| (config.node.id, profile));
+        Self { port: port.filter(|_| is_remote), own, allows_loopback, cached: Mutex::default() }
     }
 
     /// Returns the current list. It is the same allocation for as long as it does not change.
@@ -70,7 +72,11 @@ impl ServerList {
         profiles: &BTreeMap<u64, KeyServer>,
         port: u16,
     ) -> Option<String> {
-        let profile = profiles.get(&member.id).filter(|_| self.is_published);
+        let profile = match &self.own {
+            Some((id, own)) if *id == member.id => Some(own),
+            Some(_) => profiles.get(&member.id),
+            None => None,
+        };
         let url = profile.and_then(|it| it.client_urls.first()?.split_once("://"));
         let (host, port) = match url {
             Some((_, address)) => host_and_port(address)?,
