@@ -70,7 +70,8 @@ pub(super) struct Campaign {
     lease_ended: Option<Monotonic>,
     split_term: u64,
     has_retried_split: bool,
-    candidate_lags: bool,
+    /// When a candidate last lacked one of this server's entries.
+    candidate_lagged_at: Option<Monotonic>,
     witness_waits_since: Monotonic,
 }
 
@@ -84,7 +85,7 @@ impl Campaign {
             }
             Event::LeaderRefused(term) => self.refused_in = Some(term),
             Event::VoteSplit(term) => self.split_term = self.split_term.max(term),
-            Event::CandidateLags => self.candidate_lags = true,
+            Event::CandidateLags => self.candidate_lagged_at = Some(now),
             Event::CampaignStarted => self.is_queued = false,
             Event::SavingVote => self.is_saving_vote = true,
             Event::VoteSaved(took) => {
@@ -162,7 +163,6 @@ impl Campaign {
         actions: &mut Vec<Action>,
     ) {
         (self.is_single_voter, self.jitter) = (view.is_single_voter, view.jitter);
-        let candidate_lags = std::mem::take(&mut self.candidate_lags);
         if view.leader == Some(settings.id) || !view.voters.contains(&settings.id) {
             self.witness_waits_since = now;
             return;
@@ -177,15 +177,24 @@ impl Campaign {
             self.due = self.round.as_ref().filter(|it| it.turn.contains(&next)).map(|_| next);
         }
         if settings.is_witness() {
-            let led_at = view.led_at.unwrap_or_default();
-            let waited = now.since(led_at.max(self.witness_waits_since));
-            is_due = waited >= WITNESS_TIMEOUTS * settings.timers.election_max
-                || (candidate_lags && now.since(led_at) >= view.failure_timeout / 2);
+            is_due = self.is_witness_needed(settings, now, view);
         }
         if is_due && !self.is_queued && !self.is_held(now, fitness) {
             (self.is_queued, self.witness_waits_since) = (true, now);
             actions.push(Action::Campaign);
         }
+    }
+
+    /// A witness campaigns if its leader has failed and a candidate lags, in whichever order it
+    /// learns of the two, or after a long time without a leader.
+    fn is_witness_needed(&mut self, settings: &Settings, now: Monotonic, view: &View) -> bool {
+        let is_recent = |at| now.since(at) < view.failure_timeout / 2;
+        let led_at = view.led_at.unwrap_or_default();
+        let has_leader_failed =
+            !is_recent(led_at) || (view.leader.is_some() && self.lease_ended >= Some(led_at));
+        let waited = now.since(led_at.max(self.witness_waits_since));
+        (has_leader_failed && self.candidate_lagged_at.take().is_some_and(is_recent))
+            || waited >= WITNESS_TIMEOUTS * settings.timers.election_max
     }
 
     /// Starts a round if the leader has exited or is silent.

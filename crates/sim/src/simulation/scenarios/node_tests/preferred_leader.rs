@@ -6,7 +6,7 @@ use lockkeeper_node::{NodeConfig, NodeId, Start, Timers};
 
 use super::client::Client;
 use super::cluster::Cluster;
-use super::time::{eventually, sleep};
+use super::time::{Instant, eventually, sleep};
 use crate::simulation::server::member;
 
 /// Restarts a node with a different leader priority.
@@ -95,13 +95,13 @@ fn leadership_moves_to_the_server_that_receives_the_requests() {
     assert_eq!(cluster.node(busy).query(|state, _| state.counts().holds), 1, "the lock is held");
 }
 
-#[test]
-fn witness_with_the_only_reachable_copy_of_an_entry_starts_an_election_immediately() {
+/// Starts a cluster that server 1 leads.
+fn with_witness(size: NodeId, witness: NodeId, timers: Timers) -> Cluster {
     let mut cluster = Cluster::empty();
-    cluster.timers = Timers { election_max: Duration::from_secs(7_200), ..Timers::LAN };
-    for (id, start, leader_priority) in
-        [(1, Start::Single, 1), (2, Start::Join, 1), (3, Start::Join, 0)]
-    {
+    cluster.timers = timers;
+    for id in 1..=size {
+        let start = if id == 1 { Start::Single } else { Start::Join };
+        let leader_priority = u32::from(id != witness);
         cluster.start_with(NodeConfig { start, leader_priority, ..cluster.config(id) });
         if id > 1 {
             cluster
@@ -111,6 +111,37 @@ fn witness_with_the_only_reachable_copy_of_an_entry_starts_an_election_immediate
         }
         cluster.leader();
     }
+    cluster
+}
+
+#[test]
+fn failover_after_a_crash_waits_for_no_timeout_if_a_voter_lags_behind_the_witness() {
+    let election_min = Duration::from_secs(4);
+    let timers = Timers { election_min, election_max: 2 * election_min, ..Timers::LAN };
+    for size in [3, 5] {
+        for (witness, lagging) in [(2, 3), (2, size), (3, 2), (size, 2)] {
+            let mut cluster = with_witness(size, witness, timers);
+            let holds = |it: &Cluster, id| it.node(id).query(|state, _| state.counts().holds);
+            cluster.network.partition(1, lagging);
+            Client::open_with_ttl(cluster.node(1), 600_000).acquire_free("known to the witness");
+            eventually("the witness has the lock", || holds(&cluster, witness) == 1);
+            cluster.network.sever(1);
+            cluster.kill(1);
+            cluster.network.heal();
+            let crashed = Instant::now();
+            let leader = cluster.leader();
+            eventually("the lagging voter has the lock", || holds(&cluster, lagging) == 1);
+            let (took, case) = (crashed.elapsed(), (size, witness, lagging));
+            assert_ne!(leader, lagging, "{case:?}");
+            assert!(took < Duration::from_millis(1_500), "{case:?} took {took:?}");
+        }
+    }
+}
+
+#[test]
+fn witness_with_the_only_reachable_copy_of_an_entry_starts_an_election_immediately() {
+    let timers = Timers { election_max: Duration::from_secs(7_200), ..Timers::LAN };
+    let cluster = with_witness(3, 3, timers);
     cluster.network.partition(1, 2);
     Client::open_with_ttl(cluster.node(1), 600_000).acquire_free("known to the witness");
     cluster.network.cut_off(1);
