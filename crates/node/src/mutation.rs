@@ -30,8 +30,8 @@ pub enum Mutation {
     ForgetSighting,
     /// A follower discards the fact that the old cluster was running.
     DropSightingAsFollower,
-    /// A follower misses a restart of the grace period that has already ended.
-    PollForGraceRestart,
+    /// The leader restarts the grace period's timer before its followers can catch up.
+    EndSuspensionAtOnce,
     /// A follower accepts a restart of the grace period from the entries that it had missed.
     CountReplayedRestart,
     /// A server that joins a restored cluster does not record that it has a log.
@@ -63,7 +63,7 @@ impl Mutation {
         Self::SkipOldClusterProbe,
         Self::ForgetSighting,
         Self::DropSightingAsFollower,
-        Self::PollForGraceRestart,
+        Self::EndSuspensionAtOnce,
         Self::CountReplayedRestart,
         Self::JoinWithoutStartMarker,
         Self::ForgetRetirement,

@@ -93,7 +93,7 @@ fn detects_each_missing_restore_protection() {
         OfNode::SkipOldClusterProbe,
         OfNode::ForgetSighting,
         OfNode::DropSightingAsFollower,
-        OfNode::PollForGraceRestart,
+        OfNode::EndSuspensionAtOnce,
         OfNode::CountReplayedRestart,
         OfNode::JoinWithoutStartMarker,
         OfNode::ForgetRetirement,

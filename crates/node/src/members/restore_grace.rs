@@ -18,6 +18,8 @@ use crate::Unavailable;
 use crate::admission::{Admission, Event};
 use crate::commands::RETRY;
 use crate::members::{ClusterAdmin, compatibility, old_clusters};
+#[cfg(feature = "mutations")]
+use crate::mutation::{Mutation, mutated};
 
 /// The bounds on the interval at which progress is written to the Raft log. Within these bounds,
 /// the interval is 10% of the elapsed time.
@@ -97,25 +99,34 @@ async fn suspend(admin: &ClusterAdmin, term: u64) {
     admin.proposer.propose_and_wait(term, &Command::RenewSilence { left_ms }).await;
 }
 
-/// Keeps a suspended grace period suspended for as long as the old cluster is running.
+/// Keeps a suspended grace period suspended while the old cluster is running, and for at least one
+/// probe interval. Followers that have also seen the old cluster need that time to catch up. Once
+/// the timer runs, they cannot tell whether it began after their sighting, and restart it again.
 async fn wait_for_old_cluster(admin: &ClusterAdmin, term: u64) {
-    let mut is_logged = false;
+    let (mut has_waited, mut is_logged) = (false, false);
     while admin.tracker.expiry.term() == Some(term) && is_suspended(admin) {
-        let Some(old) = old_clusters::find_running(admin).await else {
-            return tracing::warn!(
-                "most of the original cluster's addresses do not respond: check that its servers \
-                 have stopped"
-            );
-        };
-        if !std::mem::replace(&mut is_logged, true) {
-            tracing::error!(
-                cluster = %old.cluster,
-                servers = old_clusters::running_servers(admin),
-                "this cluster was restored from a backup, but the original cluster is still \
-                 running: no locks are granted until its servers are stopped"
-            );
+        match old_clusters::find_running(admin).await {
+            #[cfg(feature = "mutations")]
+            None if mutated(Mutation::EndSuspensionAtOnce) => return,
+            None if has_waited => {
+                return tracing::warn!(
+                    "most of the original cluster's addresses do not respond: check that its \
+                     servers have stopped"
+                );
+            }
+            Some(old) if !is_logged => {
+                is_logged = true;
+                tracing::error!(
+                    cluster = %old.cluster,
+                    servers = old_clusters::running_servers(admin),
+                    "this cluster was restored from a backup, but the original cluster is still \
+                     running: no locks are granted until its servers are stopped"
+                );
+            }
+            _ => {}
         }
         sleep(old_clusters::INTERVAL).await;
+        has_waited = true;
     }
 }
 

@@ -12,20 +12,14 @@ use crate::admission::{Admission, Duty, Event, Progress};
 use crate::commands::RETRY;
 use crate::commands::link::Route;
 use crate::members::{ClusterAdmin, leadership_transfer, membership};
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::raft::peer::handshake::{self, Purpose};
 use crate::storage::markers::SIGHTING;
 
 /// How long a follower waits for a leader to act on its own sighting.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Reports every suspension of the grace period. Polling would miss one that an operator ends.
+/// Reports every suspension of the grace period. Under a 0.3.0 leader, it can be very short.
 pub(crate) fn on_entry_applied(admin: &ClusterAdmin, state: &StateMachine) {
-    #[cfg(feature = "mutations")]
-    if mutated(Mutation::PollForGraceRestart) && admin.consensus.leading().is_none() {
-        return;
-    }
     if state.silence().is_some_and(Silence::is_rivalled) {
         admin.gate().handle(Event::GraceSuspended);
     }
@@ -61,12 +55,6 @@ async fn perform(admin: &Arc<ClusterAdmin>, number: u64, duty: Duty) -> io::Resu
         Duty::CatchUp => while_current(admin, number, catch_up(admin)).await,
         Duty::AwaitRestart { .. } => {
             while_current(admin, number, follow_for_an_interval(admin)).await;
-            #[cfg(feature = "mutations")]
-            if mutated(Mutation::PollForGraceRestart)
-                && admin.consensus.replica.lock().state.is_silent()
-            {
-                admin.gate().handle(Event::GraceSuspended);
-            }
             return Ok(Progress::LeaderIsUnaware);
         }
         Duty::RequestLeadership { .. } => {

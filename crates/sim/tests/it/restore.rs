@@ -11,3 +11,8 @@ fn restored_cluster_accounts_for_its_old_cluster() {
     let traces = [0, 1, 14, 0].map(|seed| passes(seed, &options).trace);
     assert_eq!(traces[0], traces[3], "the simulation is not deterministic");
 }
+
+#[test]
+fn follower_that_catches_up_slowly_does_not_restart_the_grace_period_again() {
+    passes(900_588_595_150, &Options { suite: Suite::Restore, ..Options::default() });
+}

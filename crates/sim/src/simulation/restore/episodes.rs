@@ -181,14 +181,33 @@ fn seen_after_a_missed_return(sites: &mut Sites, plan: &Plan) -> Checked {
 /// A leader and its follower have both seen the old cluster. The operator ends the grace period as
 /// soon as possible, and it must not begin again.
 fn grace_ended_early(sites: &mut Sites, plan: &Plan) -> Checked {
+    end_grace_after_sightings(sites, plan, None)?;
+    match plan.split().1 {
+        &[late] if plan.retirement != Retirement::Requested => {
+            end_grace_after_sightings(sites, plan, Some(late))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The server `late` has also seen the old cluster, and starts shortly after the majority.
+fn end_grace_after_sightings(sites: &mut Sites, plan: &Plan, late: Option<MachineId>) -> Checked {
     let (majority, others) = plan.split();
     start_beside_old(sites, plan, &majority[..1])?;
     sites.stop(majority);
     sites.start(&majority[1..]);
     sites.run_for(2_000, 2_000)?;
     sites.stop(majority);
+    if let Some(late) = late {
+        start_beside_old(sites, plan, &[late])?;
+        sites.stop(&[late]);
+    }
     stop_old(sites, plan)?;
     sites.start(majority);
+    if let Some(late) = late {
+        sites.run_for(0, 2_000)?;
+        sites.start(&[late]);
+    }
     end_grace(sites, majority[0])?;
     for _ in 0..30 {
         sites.run_for(100, 100)?;
