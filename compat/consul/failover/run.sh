@@ -7,4 +7,5 @@ set -euo pipefail
 supervise "$([ -n "${CHECKS:-}" ] && echo 1 || echo 23)" 600 "$@"
 prepare_consul failover "${1:-}"
 
+go test -C "$go_module" ./cluster
 run_go_package failover

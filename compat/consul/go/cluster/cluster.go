@@ -6,8 +6,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"math/rand/v2"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -225,18 +223,3 @@ func (s *Server) Kill() {
 func (s *Server) PID() int { return s.process.Process.Pid }
 
 func loopback(port int) string { return fmt.Sprint("127.0.0.1:", port) }
-
-// freePorts avoids the ephemeral range, in which a client could occupy a stopped server's port.
-func freePorts(count int) (ports []int, err error) {
-	for port := 20_000 + rand.IntN(10_000); port < 32_768; port++ {
-		var listener net.Listener
-		if listener, err = net.Listen("tcp", loopback(port)); err != nil {
-			continue
-		}
-		_ = listener.Close()
-		if ports = append(ports, port); len(ports) == count {
-			return ports, nil
-		}
-	}
-	return nil, fmt.Errorf("cannot find %d free ports: %w", count, err)
-}
