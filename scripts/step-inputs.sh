@@ -6,8 +6,14 @@
 
 # unused_paths STEP: prints the prefixes of the paths that STEP neither builds nor reads.
 unused_paths() {
-  echo .github/ docs/images/ scripts/tests/ crates/tidy/src/ compat/console/ \
+  # These rules affect a key only through the files that they select.
+  echo scripts/step-inputs.sh
+  echo .github/ docs/images/ scripts/tests/ crates/tidy/src/ compat/{console,sites}/ \
     bench/{clients,compare,consul,driver,etcd,redis}/
+  [ "$1" = consul-suites ] || echo compat/consul/
+  [ "$1" = etcd-suites ] || echo compat/etcd/{e2e,go,kubernetes-storage}/
+  [[ $1 = zookeeper-* ]] || echo compat/zookeeper/{client-rs,curator,go,kafka,node,words,zkcli}/
+  [[ $1 =~ ^(kubernetes|dist-test)$ ]] || echo compat/kubernetes/
   [ "$1" = cron ] || echo compat/cron/
   [ "$1" = http-suites ] || echo compat/http/
   [ "$1" = monitoring ] || echo compat/monitoring/

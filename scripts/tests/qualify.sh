@@ -62,6 +62,16 @@ expect_reruns 'test-ci cron' docs/prose.md
 expect_reruns 'test-ci dist-test' packaging/stage.sh 'cp docs/*.md .'
 expect_reruns 'test-ci dist-test' docs/prose.md
 
+# A change to one outside suite, or to the rules, keeps the results of the other steps.
+sample=(soak consul-suites etcd-suites zookeeper-suites kubernetes)
+expect success ': 5 of 5 ' "${qualify[@]}" "$script" "${sample[@]}"
+expect_reruns consul-suites compat/consul/go/cluster/ports.go
+expect_reruns etcd-suites compat/etcd/e2e/run.sh
+expect_reruns zookeeper-suites compat/zookeeper/curator/run.sh
+expect_reruns kubernetes compat/kubernetes/run.sh
+expect_reruns '' scripts/step-inputs.sh
+for path in compat/{etcd,zookeeper}/lib.sh; do expect_reruns "${sample[*]}" "$path"; done
+
 # Only changes to a step's inputs block it or discard its result.
 expect success ' chaos passed' "${qualify[@]}" THEN='commit docs/prose.md' "$script" chaos
 expect success ' core passed' "${qualify[@]}" THEN='edit docs/prose.md' "$script" core
