@@ -326,8 +326,8 @@ pub(super) fn of_cluster(node: &NodeHandle, is_current: bool) -> Option<(Cause, 
             Cause::RestoreGrace,
             "No locks are granted after a restore",
             why.to_string(),
-            "Stop all old servers. Then wait, or run `lockkeeper cluster end-silence` once no old \
-             client is running.",
+            "Stop all old servers. Then wait, or run `lockkeeper cluster end-silence \
+             --clients-are-stopped` once no old client is running.",
         ),
         None if stalled_seconds >= WRITES_STALLED_SECONDS => (
             Cause::WritesStalled,

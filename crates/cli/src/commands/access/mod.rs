@@ -129,8 +129,8 @@ async fn create_token(client: &Client, token: Token) -> Result<(), Failure> {
         if tokens.iter().any(|(of, count)| *of == name && *count >= TOKENS_MAX) {
             let what = format!("{name} already has the maximum of {TOKENS_MAX} access tokens");
             return Err(Failure::new(Reason::Usage, what).advise(
-                "Use --end-older to revoke the older token, or --only to revoke both. Sessions \
-                 that use a revoked token are ended.",
+                "Use --end-older to revoke the older token, or --only to revoke both. Clients \
+                 that use a revoked token can no longer renew their locks.",
             ));
         }
     }
