@@ -33,10 +33,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Result<u8, 
     match command {
         ClusterCommand::Status => print_members(global, &client).await?,
         ClusterCommand::Add { members, learner } => add(admin, &members, learner).await?,
-        ClusterCommand::Remove { id } => {
-            admin.remove_member(id).await.map_err(not_changed)?;
-            output::line(format!("server {id} was removed from the cluster and can be stopped"))?;
-        }
+        ClusterCommand::Remove { id } => remove(admin, id).await?,
         ClusterCommand::Transfer { id } => {
             admin.transfer_leadership(id).await?;
             match admin.cluster_status().await?.leader {
@@ -180,34 +177,53 @@ async fn print_progress(admin: Admin<'_>, ids: &[u64]) -> bool {
     is_any
 }
 
-/// Prints what the operator should do next after adding servers.
-async fn advise(admin: Admin<'_>, ids: &[u64]) -> Result<(), Failure> {
+async fn remove(admin: Admin<'_>, id: u64) -> Result<(), Failure> {
+    admin.remove_member(id).await.map_err(not_changed)?;
+    output::line(format!("server {id} was removed from the cluster and can be stopped"))?;
+    let voters = voters_after(admin, |voters| voters.iter().all(|it| it.node != id)).await;
+    voters.map_or(Ok(()), |voters| print_member_list(&voters))
+}
+
+/// Returns the voters once the responding server has applied a change. Returns `None` if that
+/// fails, because the change has been made, and only the hints are missing.
+async fn voters_after(
+    admin: Admin<'_>,
+    is_applied: impl Fn(&[Member]) -> bool,
+) -> Option<Vec<Member>> {
     let known = async {
         loop {
-            let cluster = admin.cluster_status().await?;
-            let votes = |id: &u64| cluster.members.iter().any(|it| it.node == *id && it.is_voter);
-            if ids.iter().all(votes) {
-                return Ok::<_, Failure>(cluster);
+            let mut voters = admin.cluster_status().await.ok()?.members;
+            voters.retain(|member| member.is_voter);
+            if is_applied(&voters) {
+                return Some(voters);
             }
             sleep(Duration::from_millis(50)).await;
         }
     };
-    // The servers have been added, so a failure here only omits the hints.
-    let Ok(Ok(cluster)) = timeout(APPLY_TIMEOUT, known).await else { return Ok(()) };
-    let voters: Vec<_> = cluster.members.iter().filter(|member| member.is_voter).collect();
+    timeout(APPLY_TIMEOUT, known).await.ok()?
+}
+
+fn print_member_list(voters: &[Member]) -> Result<(), Failure> {
+    let list = voters.iter().map(|it| format!("{}={}", it.node, Printable(&it.peer_address)));
+    let list = list.collect::<Vec<_>>().join(",");
+    output::line(format!("Update the configuration of all servers: --cluster {list}"))
+}
+
+/// Prints what the operator should do next after adding servers.
+async fn advise(admin: Admin<'_>, ids: &[u64]) -> Result<(), Failure> {
+    let all_vote = |voters: &[Member]| ids.iter().all(|id| voters.iter().any(|it| it.node == *id));
+    let Some(voters) = voters_after(admin, all_vote).await else { return Ok(()) };
     if voters.len() == 2 {
         output::line(
             "The cluster now has two voters and cannot grant locks if either fails. Add a third.",
         )?;
     }
-    let list = voters.iter().map(|it| format!("{}={}", it.node, Printable(&it.peer_address)));
-    let list = list.collect::<Vec<_>>().join(",");
     output::line("Add the client address of each new server to the URL of all clients.")?;
     output::line(
         "Use the following list instead of --join. Without it, server 1 could bootstrap a second \
          cluster after losing its data.",
     )?;
-    output::line(format!("Update the configuration of all servers: --cluster {list}"))
+    print_member_list(&voters)
 }
 
 /// Runs `status`, which prints a short summary of cluster health.
