@@ -59,7 +59,9 @@ pub(crate) async fn try_request_change(
     let mut was_sent = false;
     let retrying = async {
         let mut route = admin.proposer.route.subscribe();
-        loop {
+        // A leader without a majority keeps rejecting the request.
+        let (pause, mut paused) = (admin.context.config.timers.heartbeat, Duration::ZERO);
+        while paused < COMMIT_TIMEOUT.max(time_limit) {
             // The result holds a lock on the route, which must be released before the next await.
             let known = timeout(time_limit, route.wait_for(|route| *route != Route::Unknown));
             let is_known = known.await.is_ok();
@@ -79,7 +81,8 @@ pub(crate) async fn try_request_change(
                     {
                         *again = true;
                     }
-                    sleep(admin.context.config.timers.heartbeat).await;
+                    sleep(pause).await;
+                    paused += pause;
                 }
                 Some(
                     LeaderResponse::ReadIndex(_)
@@ -93,6 +96,7 @@ pub(crate) async fn try_request_change(
                 }
             }
         }
+        None
     };
     match timeout(limit, retrying).await {
         Ok(Some(outcome)) => Ok(outcome),
