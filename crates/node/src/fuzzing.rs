@@ -151,6 +151,7 @@ fn messages(bytes: &[u8]) {
             | Call::RoundTrips
             | Call::CanTakeOver
             | Call::Health
+            | Call::Moved(_)
             | Call::Padding(_),
         )
         | None => {}

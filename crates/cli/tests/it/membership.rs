@@ -132,6 +132,32 @@ fn server_restarted_at_a_new_address_updates_its_membership() {
 }
 
 #[test]
+fn server_can_change_its_address_while_another_is_down() {
+    let mut group = Cluster::grown_to(LOCKKEEPER, 3);
+    let leader = group.wait_for_leader(1);
+    let (down, moving) = (1 + leader % 3, 1 + (leader + 1) % 3);
+    group.kill(down);
+    group.kill(moving);
+    // The moved server's log is then too short for it to become the leader.
+    group.run(&["lock", "pending", "--wait", "1s", "--", "true"]).assert(69, &[]);
+    let address = format!("{}:2481", group.host(moving));
+    group.start(moving, &["--listen-peer", &address]);
+    wait_for("the new address is in the member list", || {
+        let status = group.status(leader)?;
+        let mut members = status["members"].as_array()?.iter();
+        members.any(|member| member["peer_address"] == *address).then_some(())
+    });
+    group.assert_lock_works();
+
+    let mut voters = [group.member(leader), format!("{moving}={address}")];
+    voters.sort();
+    let list = format!("--cluster {}\n", voters.join(","));
+    let removed = group.run(&["cluster", "remove", &down.to_string()]);
+    removed.assert(0, &[]);
+    assert!(removed.stdout.ends_with(&list), "{removed:?}");
+}
+
+#[test]
 fn single_server_can_add_members_after_changing_its_address() {
     let mut group = Cluster::grown_to(LOCKKEEPER, 1);
     group.kill(1);

@@ -1,6 +1,7 @@
 //! Cluster membership: bootstrap, joining, reconfiguration, peer addresses, and safety after a
 //! restore.
 
+pub(crate) mod announcement;
 pub(crate) mod bootstrap;
 pub(crate) mod compatibility;
 mod conflict;
@@ -98,7 +99,13 @@ impl ClusterAdmin {
             matches!(defect, Defect::Behind | Defect::LosesPackets)
                 .then(|| defect.description().to_owned())
         };
-        self.startup_wait.lock().clone().or_else(|| own_address::waits_for(self)).or_else(stalled)
+        let unanswered = || {
+            let what = "this server is the leader, but a majority of the voters does not respond \
+                        to it: check that it can connect to their peer addresses";
+            self.consensus.is_unanswered().then(|| what.to_owned())
+        };
+        let starting = self.startup_wait.lock().clone();
+        starting.or_else(|| own_address::waits_for(self)).or_else(stalled).or_else(unanswered)
     }
 
     pub(crate) fn no_quorum(&self) -> Unavailable {

@@ -2,7 +2,8 @@
 //!
 //! A member whose address has changed can connect to its peers, but they cannot connect to it. As a
 //! follower it receives no appends, and as a leader it receives no forwarded requests. An
-//! unreachable member therefore reports its new address to the leader.
+//! unreachable member therefore reports its new address to the leader. Until the leader has
+//! registered it, peers rely on the member's [announcement](super::announcement).
 //!
 //! The registered address is not updated as long as it works, because a DNS name or NAT address may
 //! legitimately differ from the listen address.
@@ -18,6 +19,7 @@ use std::time::Duration;
 
 use openraft::ChangeMembers;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::members::ClusterAdmin;
@@ -50,6 +52,14 @@ pub(crate) struct Reachability {
     is_removed: AtomicBool,
     /// The message for the operator while peers cannot reach this server.
     problem: Mutex<Option<String>>,
+    /// Whether a peer uses this server's own address instead of the registered one.
+    is_move_confirmed: watch::Sender<bool>,
+}
+
+impl Reachability {
+    pub(super) fn confirm_move(&self) {
+        self.is_move_confirmed.send_replace(true);
+    }
 }
 
 /// A guard that counts a follower's forwarding connection as open until it is dropped.
@@ -137,10 +147,13 @@ fn configured_address(admin: &ClusterAdmin) -> Option<&String> {
     own.map(|member| &member.peer_address)
 }
 
-/// Returns whether the configured member list has a new address for this server and the registered
-/// address no longer works. Peers may still reach this server, but only by using the address in
-/// their own configured lists.
+/// Returns whether this server has a new address and the registered address no longer works. Peers
+/// may still reach this server, but only by using the announced address or the one in their own
+/// configured lists.
 async fn has_moved(admin: &ClusterAdmin) -> bool {
+    if *admin.reachability.is_move_confirmed.borrow() {
+        return !is_listed(admin);
+    }
     let listed = admin.consensus.address_of(admin.context.config.id);
     let Some((listed, new)) = listed.as_ref().zip(configured_address(admin)) else { return false };
     listed != new && !is_listed(admin) && !reaches_self(admin, listed).await
@@ -149,9 +162,11 @@ async fn has_moved(admin: &ClusterAdmin) -> bool {
 /// Reports this server's address to the leader whenever peers cannot reach it.
 pub(crate) async fn keep_listed(admin: Arc<ClusterAdmin>) {
     let mut readiness = admin.tracker.readiness.subscribe();
+    let mut confirmation = admin.reachability.is_move_confirmed.subscribe();
     let mut unreached_since = None;
     loop {
         readiness.mark_unchanged();
+        confirmation.mark_unchanged();
         if !is_marked_removed(&admin) && is_reached(&admin) && !has_moved(&admin).await {
             unreached_since = None;
             set_problem(&admin, None);
@@ -173,7 +188,12 @@ pub(crate) async fn keep_listed(admin: Arc<ClusterAdmin>) {
         // Followers cannot notify a leader that they cannot reach, so the leader must poll.
         let is_settled = admin.consensus.leading().is_none() || is_listed(&admin);
         let changed = async {
-            if readiness.changed().await.is_err() {
+            let changed = tokio::select! {
+                biased;
+                changed = readiness.changed() => changed,
+                changed = confirmation.changed() => changed,
+            };
+            if changed.is_err() {
                 // The node is stopping.
                 std::future::pending().await
             }
@@ -214,7 +234,7 @@ fn is_reached(admin: &ClusterAdmin) -> bool {
 
 /// Returns whether this server's registered address is up to date. Also returns `true` if this
 /// server has no registered address or cannot determine its own.
-fn is_listed(admin: &ClusterAdmin) -> bool {
+pub(super) fn is_listed(admin: &ClusterAdmin) -> bool {
     let listed = admin.consensus.address_of(admin.context.config.id);
     own_address(admin).map_or(true, |own| listed.is_none_or(|listed| listed == own))
 }

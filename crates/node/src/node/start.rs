@@ -11,7 +11,7 @@ use crate::commands::{Proposer, group_commit, reads};
 use crate::context::Context;
 use crate::members::bootstrap::{self, KnownMembers};
 use crate::members::own_address::warn_if_name_is_loopback;
-use crate::members::{ClusterAdmin, expected, own_address, preferred_leader};
+use crate::members::{ClusterAdmin, announcement, expected, own_address, preferred_leader};
 use crate::node::{
     Node, compaction, leader, leader_tasks, leadership, lock_delays, remaining_work, terms,
     watchdog,
@@ -282,6 +282,7 @@ fn run_tasks(node: &Arc<Node>, listener: Option<Box<dyn TransportListener>>) {
     node.context.spawn(peer::health::run(Arc::clone(&node.consensus)));
     node.context.spawn(timer_advice::run(Arc::clone(&node.consensus)));
     node.context.spawn(own_address::keep_listed(Arc::clone(&node.admin)));
+    node.context.spawn(announcement::run(Arc::clone(&node.admin)));
     node.context.spawn(terms::run(Arc::clone(node)));
     node.context.spawn(group_commit::run(Arc::clone(&node.proposer)));
     node.context.spawn(heartbeats::run(Arc::clone(&node.tracker)));

@@ -15,6 +15,7 @@ use tokio::sync::{Notify, watch};
 use crate::context::Context;
 use crate::raft::elections::SharedPolicy;
 use crate::raft::leader_lease::LeaderLease;
+use crate::raft::peer::addresses::Fallbacks;
 use crate::raft::peer::contacts::Contacts;
 use crate::raft::peer::health::PeerHealth;
 use crate::raft::peer::presence::Presence;
@@ -43,6 +44,7 @@ pub(crate) struct Consensus {
     /// Set together with `raft`.
     pub(super) roles: OnceLock<Roles>,
     pub(crate) contacts: Contacts,
+    pub(crate) fallbacks: Fallbacks,
     pub(crate) presence: Presence,
     pub(crate) peer_health: PeerHealth,
     pub(crate) spares: Spares,
@@ -81,6 +83,7 @@ impl Consensus {
             raft: OnceLock::new(),
             roles: OnceLock::new(),
             contacts: Contacts::new(),
+            fallbacks: Fallbacks::default(),
             presence: Presence::default(),
             peer_health: PeerHealth::default(),
             spares: Spares::default(),
@@ -306,14 +309,5 @@ impl Consensus {
             self.is_led_by(leader)
         };
         is_reachable.then_some(leader)
-    }
-
-    /// Returns a member's address from the configured list, if connecting to `address` has failed.
-    pub(crate) fn other_address(&self, peer: NodeId, address: &str) -> Option<String> {
-        let listed =
-            self.context.config.listed_members().iter().find(|member| member.id == peer)?;
-        let is_other = self.contacts.moved.lock().contains(&peer) && listed.peer_address != address;
-        let is_known = is_other && self.address_of(peer).as_deref() == Some(address);
-        is_known.then(|| listed.peer_address.clone())
     }
 }

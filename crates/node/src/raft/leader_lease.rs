@@ -67,6 +67,15 @@ impl Consensus {
         now.since(since).as_nanos() % (period * HEARTBEAT_PERIODS).as_nanos() < period.as_nanos()
     }
 
+    /// Returns whether this leader receives messages from a majority, but has long had no responses
+    /// to its own. It cannot commit, although it has not noticed a partition.
+    pub(crate) fn is_unanswered(&self) -> bool {
+        let since = *self.leader_lease.no_quorum_since.lock();
+        since.is_some_and(|since| self.context.now().since(since) >= self.context.peer_timeout())
+            && self.active_leader() == Some(self.context.config.id)
+            && !self.has_quorum()
+    }
+
     /// Returns whether a quorum has responded within the lease.
     pub(crate) fn has_quorum(&self) -> bool {
         let newest = {

@@ -1,6 +1,6 @@
-//! Tracks contact with servers that are not members yet or whose address has changed.
+//! Tracks contact with servers that are not members yet.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Once;
 
 use lockkeeper_core::ClusterId;
@@ -13,10 +13,6 @@ use crate::NodeId;
 pub(crate) struct Contacts {
     /// Decides whether this server accepts peers, votes and grants locks.
     pub(crate) gate: Gate,
-    /// Members that were unreachable at their registered address. The next attempt uses the
-    /// configured member list, so that servers find each other even if all addresses change
-    /// together.
-    pub(crate) moved: Mutex<BTreeSet<NodeId>>,
     /// The directory IDs of servers that were contacted before they became members.
     candidates: Mutex<BTreeMap<NodeId, u128>>,
     rival_logged: Once,
@@ -27,7 +23,6 @@ impl Contacts {
     pub(crate) fn new() -> Self {
         Self {
             gate: Gate::default(),
-            moved: Mutex::default(),
             candidates: Mutex::default(),
             rival_logged: Once::new(),
             failed_retirement_logged: Once::new(),
@@ -41,16 +36,6 @@ impl Contacts {
     /// Waits until the peer port accepts handshakes.
     pub(crate) async fn opened(&self) {
         self.gate.wait_until(|it| it.permissions().accepts_peers).await;
-    }
-
-    /// Switches between a peer's registered and configured address after a failed connection.
-    pub(crate) fn use_other_address(&self, peer: NodeId, is_moved: bool) {
-        let mut moved = self.moved.lock();
-        if is_moved {
-            moved.insert(peer);
-        } else {
-            moved.remove(&peer);
-        }
     }
 
     /// Records the directory ID of a server that is not a member yet.

@@ -111,10 +111,21 @@ pub(crate) async fn connect(
     address: &str,
     purpose: Purpose,
 ) -> io::Result<Connection> {
-    let elsewhere = consensus.other_address(peer, address);
+    let tried = consensus.dial_address(peer, address);
+    let connected = connect_at(consensus, peer, &tried, purpose).await;
+    connected.inspect_err(|_| consensus.record_failed_address(peer, address, &tried))
+}
+
+/// Like [`connect`], but never uses [another address](super::addresses).
+pub(super) async fn connect_at(
+    consensus: &Consensus,
+    peer: NodeId,
+    address: &str,
+    purpose: Purpose,
+) -> io::Result<Connection> {
     let handshake = async {
         let hello = Hello { purpose, from: own_identity(consensus), to: peer };
-        match exchange_hellos(consensus, elsewhere.as_deref().unwrap_or(address), &hello).await? {
+        match exchange_hellos(consensus, address, &hello).await? {
             (Reply::Refused(reason), _) => {
                 Err(denied(format!("server {peer} rejected the connection: {reason}")))
             }
@@ -132,13 +143,9 @@ pub(crate) async fn connect(
         }
         Ok(Err(error)) => {
             log_rejection(consensus, peer, &error);
-            consensus.contacts.use_other_address(peer, elsewhere.is_none());
             Err(error)
         }
-        Err(_) => {
-            consensus.contacts.use_other_address(peer, elsewhere.is_none());
-            Err(io::ErrorKind::TimedOut.into())
-        }
+        Err(_) => Err(io::ErrorKind::TimedOut.into()),
     }
 }
 
@@ -217,8 +224,7 @@ pub(crate) async fn probe_cluster(
         }
         exchange_hellos(consensus, address, &hello(Purpose::Probe)).await
     };
-    let limit = consensus.context.config.timers.election_max.clamp(PROBE_TIMEOUT, TIMEOUT);
-    match timeout(limit, probing).await {
+    match timeout(probe_timeout(consensus), probing).await {
         Ok(Ok((Reply::Welcome(identity), _))) if identity.node != peer => {
             ProbeResult::NoResponse(format!("the address belongs to server {}", identity.node))
         }
@@ -240,6 +246,11 @@ pub(crate) async fn probe_cluster(
         Ok(Err(error)) => ProbeResult::NoResponse(error.to_string()),
         Err(_) => ProbeResult::NoResponse("the handshake timed out".to_owned()),
     }
+}
+
+/// Returns the time limit for a probe.
+pub(crate) fn probe_timeout(consensus: &Consensus) -> Duration {
+    consensus.context.config.timers.election_max.clamp(PROBE_TIMEOUT, TIMEOUT)
 }
 
 fn probe_result(cluster: Option<ClusterId>, rejection: &str) -> ProbeResult {
@@ -273,10 +284,10 @@ pub(crate) async fn supported_level(
     peer: NodeId,
     address: &str,
 ) -> io::Result<FeatureLevel> {
-    let elsewhere = consensus.other_address(peer, address);
+    let tried = consensus.dial_address(peer, address);
     let hello = Hello { purpose: Purpose::FeatureLevel, from: own_identity(consensus), to: peer };
     let query = async {
-        match exchange_hellos(consensus, elsewhere.as_deref().unwrap_or(address), &hello).await {
+        match exchange_hellos(consensus, &tried, &hello).await {
             Ok((Reply::Refused(why), _)) => {
                 Err(denied(format!("server {peer} rejected the connection: {why}")))
             }

@@ -3,6 +3,8 @@
 //! All messages are encoded with postcard. Add variants and fields only at the end. A change that
 //! older releases cannot decode needs a new handshake version.
 
+use std::collections::BTreeMap;
+
 use lockkeeper_core::SessionId;
 use serde::{Deserialize, Serialize};
 
@@ -214,6 +216,8 @@ pub(crate) enum Call {
     Padding(Vec<u8>),
     /// Queries the peer's clock and fitness. 0.3.0 and earlier cannot decode this variant.
     Health,
+    /// Announces the caller's peer address. 0.3.0 and earlier cannot decode this variant.
+    Moved(String),
 }
 
 /// The response to a [`Call`] or heartbeat.
@@ -235,6 +239,8 @@ pub(crate) enum CallResponse {
         wall_ms: u64,
         defect: Option<Defect>,
     },
+    /// The response to [`Call::Moved`]: the address that this node uses for each member.
+    Addresses(BTreeMap<NodeId, String>),
 }
 
 /// The snapshot header, sent before the snapshot data.

@@ -15,6 +15,7 @@
 //! Every connection starts with a handshake (`handshake.rs`) in which both sides exchange and check
 //! identities (`admission.rs`). Length-limited, checksummed frames follow (`frame.rs`).
 
+pub(crate) mod addresses;
 mod admission;
 pub(crate) mod appends;
 pub(crate) mod contacts;

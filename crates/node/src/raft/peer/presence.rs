@@ -113,9 +113,14 @@ impl Presence {
             (gap, was_away && is_new)
         };
         if has_reconnected {
-            self.reconnects.send_modify(|reconnects| *reconnects.entry(peer).or_default() += 1);
+            self.signal_reconnect(peer);
         }
         gap
+    }
+
+    /// Restarts the pending connection attempts to a peer, and ends their backoff.
+    pub(super) fn signal_reconnect(&self, peer: NodeId) {
+        self.reconnects.send_modify(|reconnects| *reconnects.entry(peer).or_default() += 1);
     }
 
     /// Records an append or heartbeat. Returns the time of the peer's previous one.

@@ -39,6 +39,19 @@ pub(crate) async fn query_priority(
     }
 }
 
+/// Announces this server's address `own`. Returns the address that the peer uses for each member.
+pub(crate) async fn announce_address(
+    consensus: &Consensus,
+    peer: NodeId,
+    address: &str,
+    own: &str,
+) -> Option<BTreeMap<NodeId, String>> {
+    match call_once(consensus, peer, address, &Call::Moved(own.to_owned())).await.ok()? {
+        Some(CallResponse::Addresses(addresses)) => Some(addresses),
+        _ => None,
+    }
+}
+
 /// Requests a peer's round-trip times to the other members.
 pub(crate) async fn query_round_trips(
     consensus: &Consensus,

@@ -338,6 +338,10 @@ async fn handle_rpc(consensus: &Consensus, caller: Caller, call: Call) -> io::Re
             CallResponse::Transfer(result.map_err(stopped)?.err().map(|why| why.to_string()))
         }
         Call::Health => health::respond(consensus),
+        Call::Moved(address) => {
+            consensus.learn_address(caller.node, &address).await;
+            CallResponse::Addresses(consensus.dial_addresses())
+        }
         Call::HearsLeader => CallResponse::HearsLeader(consensus.has_active_leader()),
         Call::Priority => CallResponse::Priority(consensus.context.config.leader_priority),
         Call::RoundTrips => CallResponse::RoundTrips(measure_round_trips(consensus).await),

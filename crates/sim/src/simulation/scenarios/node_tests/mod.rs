@@ -13,6 +13,7 @@ mod network;
 mod node;
 mod time;
 
+mod addresses;
 mod disks;
 mod failover;
 mod links;

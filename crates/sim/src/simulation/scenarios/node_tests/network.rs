@@ -24,6 +24,8 @@ struct Firewall {
     attempts_by_address: BTreeMap<String, u64>,
     /// Pairs of a connecting node and a destination address.
     refused: BTreeSet<(NodeId, String)>,
+    /// Addresses at which connection attempts hang.
+    silent: BTreeSet<String>,
 }
 
 fn peers(id: NodeId) -> impl Iterator<Item = NodeId> {
@@ -74,6 +76,11 @@ impl Network {
         self.net.reset(machine(from), machine(to));
     }
 
+    /// Makes all further attempts to connect to an address hang.
+    pub(super) fn silence_address(&self, address: String) {
+        self.firewall.lock().silent.insert(address);
+    }
+
     /// Drops the messages on a node's inbound connections. Outbound connections still work.
     pub(super) fn filter_inbound(&self, id: NodeId) {
         for peer in peers(id) {
@@ -120,6 +127,9 @@ impl Transport for FilteredTransport {
         *firewall.attempts_by_address.entry(address.to_owned()).or_default() += 1;
         if firewall.refused.contains(&(self.id, address.to_owned())) {
             return Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) });
+        }
+        if firewall.silent.contains(address) {
+            return Box::pin(std::future::pending());
         }
         self.peers.connect(address)
     }
