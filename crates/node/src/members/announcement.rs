@@ -15,7 +15,7 @@ use crate::raft::peer::{handshake, queries};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Announces the address whenever it is not the registered one and this server is not ready.
+/// Announces a [new address](own_address::new_address) whenever this server is not ready.
 pub(crate) async fn run(admin: Arc<ClusterAdmin>) {
     let mut readiness = admin.tracker.readiness.subscribe();
     admin.consensus.contacts.opened().await;
@@ -23,15 +23,20 @@ pub(crate) async fn run(admin: Arc<ClusterAdmin>) {
         let is_ready = readiness.borrow_and_update().is_ready;
         let is_due =
             !is_ready && !own_address::is_listed(&admin) && own_address::removal(&admin).is_none();
-        if is_due && let Ok(own) = own_address::own_address(&admin) {
-            let (members, _) = admin.consensus.members();
-            let others = members.nodes().filter(|(id, _)| **id != admin.context.config.id);
-            join_all(others.map(|(&id, it)| announce_to(&admin, id, &it.peer_address, &own))).await;
+        if is_due {
+            announce(&admin).await;
             sleep(INTERVAL).await;
         } else if readiness.changed().await.is_err() {
             return;
         }
     }
+}
+
+async fn announce(admin: &ClusterAdmin) {
+    let Some(own) = own_address::new_address(admin).await else { return };
+    let (members, _) = admin.consensus.members();
+    let others = members.nodes().filter(|(id, _)| **id != admin.context.config.id);
+    join_all(others.map(|(&id, it)| announce_to(admin, id, &it.peer_address, &own))).await;
 }
 
 async fn announce_to(admin: &ClusterAdmin, peer: NodeId, address: &str, own: &str) {

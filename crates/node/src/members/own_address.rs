@@ -5,8 +5,9 @@
 //! unreachable member therefore reports its new address to the leader. Until the leader has
 //! registered it, peers rely on the member's [announcement](super::announcement).
 //!
-//! The registered address is not updated as long as it works, because a DNS name or NAT address may
-//! legitimately differ from the listen address.
+//! Failed connections do not show that a server has moved, because a partition also causes them. A
+//! DNS name or proxy address therefore stays registered while it leads to this server. See
+//! [`new_address`].
 //!
 //! A server cannot determine its own address if it listens on a wildcard address, or if it listens
 //! on loopback and its peers do not. Such a server needs `advertise_peer` or a member list entry.
@@ -115,12 +116,7 @@ pub(crate) async fn announce(admin: &Arc<ClusterAdmin>) {
     let (members, seen_at) = admin.consensus.members();
     let id = admin.context.config.id;
     let Some(node) = members.get_node(&id).filter(|_| members.nodes().count() == 1) else { return };
-    let listed = &node.peer_address;
-    let Ok(own) = own_address(admin) else { return };
-    let may_stay = admin.context.config.advertise_peer.is_none() && !is_unusable(listed);
-    if *listed == own || (may_stay && reaches_self(admin, listed).await) {
-        return;
-    }
+    let Some(own) = new_address(admin).await else { return };
     let change = ChangeMembers::SetNodes([(id, node.moved_to(&*own))].into());
     if commit(admin, change, seen_at).await.is_err() {
         tracing::warn!(
@@ -128,6 +124,17 @@ pub(crate) async fn announce(admin: &Arc<ClusterAdmin>) {
             "failed to update this server's peer address in the membership: retrying"
         );
     }
+}
+
+/// Returns the address that should replace this server's registered one, if any. The registered
+/// address stays if it leads to this server, unless `advertise_peer` overrides it or it is valid
+/// only on this machine.
+pub(super) async fn new_address(admin: &ClusterAdmin) -> Option<String> {
+    let listed = admin.consensus.address_of(admin.context.config.id)?;
+    let own = own_address(admin).ok().filter(|own| *own != listed)?;
+    let is_usable = !is_unusable(&listed) || (is_loopback(&listed) && is_loopback(&own));
+    let may_stay = admin.context.config.advertise_peer.is_none() && is_usable;
+    (!(may_stay && reaches_self(admin, &listed).await)).then_some(own)
 }
 
 /// Returns whether `address` reaches this server.
@@ -151,12 +158,10 @@ fn configured_address(admin: &ClusterAdmin) -> Option<&String> {
 /// may still reach this server, but only by using the announced address or the one in their own
 /// configured lists.
 async fn has_moved(admin: &ClusterAdmin) -> bool {
-    if *admin.reachability.is_move_confirmed.borrow() {
-        return !is_listed(admin);
-    }
     let listed = admin.consensus.address_of(admin.context.config.id);
-    let Some((listed, new)) = listed.as_ref().zip(configured_address(admin)) else { return false };
-    listed != new && !is_listed(admin) && !reaches_self(admin, listed).await
+    let is_known_to_peers = *admin.reachability.is_move_confirmed.borrow()
+        || configured_address(admin).is_some_and(|it| Some(it) != listed.as_ref());
+    is_known_to_peers && new_address(admin).await.is_some()
 }
 
 /// Reports this server's address to the leader whenever peers cannot reach it.
@@ -247,13 +252,15 @@ fn set_problem(admin: &ClusterAdmin, problem: Option<String>) {
     *current = problem;
 }
 
-/// Updates this server's address in the membership.
+/// Reports this server's address to the leader, which registers it if it is new. The response also
+/// shows whether this server is still a member.
 ///
 /// # Errors
 ///
 /// Returns a message for the operator if the address cannot be updated.
 async fn report(admin: &Arc<ClusterAdmin>) -> Result<(), String> {
-    let own = own_address(admin)?;
+    own_address(admin)?;
+    let new = new_address(admin).await;
     let (members, seen_at) = admin.consensus.members();
     let id = admin.context.config.id;
     let Some(node) = members.get_node(&id) else {
@@ -261,10 +268,11 @@ async fn report(admin: &Arc<ClusterAdmin>) -> Result<(), String> {
         return removal(admin).map_or(Ok(()), Err);
     };
     let listed = &node.peer_address;
+    let own = new.unwrap_or_else(|| listed.clone());
     if admin.consensus.leading().is_some() {
         let change = ChangeMembers::SetNodes([(id, node.moved_to(&*own))].into());
         // On failure, the next check retries.
-        if commit(admin, change, seen_at).await.is_ok() {
+        if own != *listed && commit(admin, change, seen_at).await.is_ok() {
             tracing::info!(
                 from = listed,
                 to = own,

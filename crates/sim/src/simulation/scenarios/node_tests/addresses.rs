@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lockkeeper_node::{MembershipError, NodeConfig, NodeId};
+use lockkeeper_node::{MembershipError, NodeConfig, NodeId, Start};
 
 use super::client::Client;
 use super::cluster::Cluster;
@@ -102,6 +102,8 @@ fn registered_address_stays_while_it_works() {
     // As behind NAT, peers cannot reach the address on which this server listens.
     let private = member(translated).peer_address.replace(&host(translated), "private");
     cluster.network.silence_address(private.clone());
+    // Many routers also do not forward connections from the inside to the public address.
+    cluster.network.refuse(translated, translated);
     cluster.start_with(NodeConfig { listen_peer: Some(private), ..cluster.config(translated) });
     sleep(Duration::from_secs(10));
     cluster.start(leader);
@@ -109,6 +111,60 @@ fn registered_address_stays_while_it_works() {
     sleep(Duration::from_secs(10));
     let members = cluster.node(cluster.leader()).status().members;
     assert!(members.iter().all(|it| it.member == member(it.member.id)), "{members:?}");
+}
+
+/// The connections to a server's proxy that fail.
+#[derive(Clone, Copy, Debug)]
+enum Blocked {
+    FromOnePeer,
+    FromAllPeers,
+    InBothDirections,
+}
+
+/// Blocks the proxy of a server whose peers could also reach the address on which it listens.
+fn block_proxy(is_leader: bool, blocked: Blocked, duration: Duration) {
+    let mut cluster = Cluster::empty();
+    for id in 1..=3 {
+        cluster.network.proxy(member(id).peer_address, new_address(id));
+        cluster.start_with(NodeConfig {
+            start: Start::Together((1..=3).map(member).collect()),
+            listen_peer: Some(new_address(id)),
+            ..cluster.config(id)
+        });
+    }
+    let (leader, followers) = (cluster.leader(), cluster.followers());
+    let (server, peer) = if is_leader { (leader, followers[0]) } else { (followers[0], leader) };
+    match blocked {
+        Blocked::FromOnePeer => cluster.network.refuse(peer, server),
+        Blocked::FromAllPeers => {
+            [peer, followers[1]].into_iter().for_each(|id| cluster.network.refuse(id, server));
+        }
+        Blocked::InBothDirections => {
+            cluster.network.refuse(peer, server);
+            cluster.network.refuse(server, peer);
+        }
+    }
+    sleep(duration);
+    cluster.network.heal();
+    sleep(Duration::from_secs(8));
+
+    let case = (is_leader, blocked, duration);
+    Client::open(cluster.node(server)).acquire_free("after the fault");
+    let members = cluster.node(cluster.leader()).status().members;
+    assert!(members.iter().all(|it| it.member == member(it.member.id)), "{case:?}: {members:?}");
+    let direct: u64 = (1..=3).map(|id| cluster.network.attempts_at(&new_address(id))).sum();
+    assert_eq!(direct, 0, "{case:?}: connections bypassed a proxy");
+}
+
+#[test]
+fn partition_is_not_an_address_change() {
+    for is_leader in [false, true] {
+        for blocked in [Blocked::FromOnePeer, Blocked::FromAllPeers, Blocked::InBothDirections] {
+            for seconds in [3, 12] {
+                block_proxy(is_leader, blocked, Duration::from_secs(seconds));
+            }
+        }
+    }
 }
 
 #[test]

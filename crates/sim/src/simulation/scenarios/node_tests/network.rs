@@ -18,7 +18,7 @@ pub(super) struct Network {
     firewall: Arc<Mutex<Firewall>>,
 }
 
-/// Counts and refuses connection attempts.
+/// Counts, refuses and forwards connection attempts.
 #[derive(Default)]
 struct Firewall {
     attempts_by_address: BTreeMap<String, u64>,
@@ -26,6 +26,8 @@ struct Firewall {
     refused: BTreeSet<(NodeId, String)>,
     /// Addresses at which connection attempts hang.
     silent: BTreeSet<String>,
+    /// The target of each proxy address.
+    proxies: BTreeMap<String, String>,
 }
 
 fn peers(id: NodeId) -> impl Iterator<Item = NodeId> {
@@ -71,7 +73,8 @@ impl Network {
         peers(id).for_each(|peer| self.refuse(peer, id));
     }
 
-    fn refuse(&self, from: NodeId, to: NodeId) {
+    /// Resets the connections from one node to another, and refuses new ones at its first address.
+    pub(super) fn refuse(&self, from: NodeId, to: NodeId) {
         self.firewall.lock().refused.insert((from, member(to).peer_address));
         self.net.reset(machine(from), machine(to));
     }
@@ -79,6 +82,11 @@ impl Network {
     /// Makes all further attempts to connect to an address hang.
     pub(super) fn silence_address(&self, address: String) {
         self.firewall.lock().silent.insert(address);
+    }
+
+    /// Forwards all further connections to `address` to `target`.
+    pub(super) fn proxy(&self, address: String, target: String) {
+        self.firewall.lock().proxies.insert(address, target);
     }
 
     /// Drops the messages on a node's inbound connections. Outbound connections still work.
@@ -111,7 +119,11 @@ impl Network {
 
     /// Returns the number of attempts to connect to a node.
     pub(super) fn connection_attempts(&self, id: NodeId) -> u64 {
-        self.firewall.lock().attempts_by_address.get(&member(id).peer_address).copied().unwrap_or(0)
+        self.attempts_at(&member(id).peer_address)
+    }
+
+    pub(super) fn attempts_at(&self, address: &str) -> u64 {
+        self.firewall.lock().attempts_by_address.get(address).copied().unwrap_or(0)
     }
 }
 
@@ -131,7 +143,10 @@ impl Transport for FilteredTransport {
         if firewall.silent.contains(address) {
             return Box::pin(std::future::pending());
         }
-        self.peers.connect(address)
+        match firewall.proxies.get(address).cloned() {
+            Some(target) => Box::pin(async move { self.peers.connect(&target).await }),
+            None => self.peers.connect(address),
+        }
     }
 
     fn listen<'a>(
