@@ -109,6 +109,9 @@ impl Servers {
             command.env("LOCKKEEPER_NETWORK", "wan").env("LOCKKEEPER_LEADER_PRIORITY", priority);
         }
         command
+            // A server that cannot reach its own proxy would otherwise register its listen address,
+            // and later faults would not affect it.
+            .env("LOCKKEEPER_ADVERTISE_PEER", peer_proxy(id).to_string())
             // Force frequent snapshots and log purges.
             .env("LOCKKEEPER_SNAPSHOT_LOG_BYTES", "256KiB")
             .env("LOCKKEEPER_FREE_SPACE_BYTES_MIN", "1MiB")
