@@ -14,6 +14,7 @@ unused_paths() {
   [ "$1" = etcd-suites ] || echo compat/etcd/{e2e,go,kubernetes-storage}/
   [[ $1 = zookeeper-* ]] || echo compat/zookeeper/{client-rs,curator,go,kafka,node,words,zkcli}/
   [[ $1 =~ ^(kubernetes|dist-test)$ ]] || echo compat/kubernetes/
+  [ "$1" = endurance ] || echo crates/cli/tests/endurance/
   [ "$1" = cron ] || echo compat/cron/
   [ "$1" = http-suites ] || echo compat/http/
   [ "$1" = monitoring ] || echo compat/monitoring/

@@ -72,7 +72,7 @@ fn run(cluster: &mut Deployment, minutes: usize) -> Result<()> {
         peaks.push(peak);
     }
     traffic.stop()?;
-    usage::check_logs(&peaks, cluster::limit_mib(minutes))?;
+    usage::check_limits(&peaks, cluster::limit_mib(minutes))?;
     println!("{}", usage::check_levels(&peaks)?);
     cluster.wait_for_no_sessions()
 }

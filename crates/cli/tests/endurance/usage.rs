@@ -16,8 +16,12 @@ const RESOURCES: [(&str, u64); 4] = [
     ("threads", 2),
 ];
 
-/// The index of the disk space in [`RESOURCES`].
+/// Indexes in [`RESOURCES`].
 const DISK: usize = 1;
+const THREADS: usize = 3;
+
+/// The most threads that a server may have at any time. It usually has about 10.
+const THREADS_MAX: u64 = 32;
 
 const GROWTH_PERCENT_MAX: u64 = 5;
 
@@ -29,6 +33,8 @@ pub(crate) struct Usage {
     levels: [u64; 4],
     /// The log's peak size varies by a whole segment between snapshots, so it has a fixed limit.
     log_mib: u64,
+    /// The peak number of threads depends on scheduling, so it also has a fixed limit.
+    peak_threads: u64,
 }
 
 impl Usage {
@@ -44,18 +50,23 @@ impl Usage {
         ensure!(log.is_dir(), "{} is missing", log.display());
         let others = fs::read_dir(data_dir)?.flatten().map(|entry| entry.path());
         let disk: u64 = others.filter(|path| *path != log).map(|path| disk_bytes(&path)).sum();
+        let threads = field("Threads:")?;
         Ok(Self {
-            levels: [field("VmRSS:")? >> 10, disk >> 20, descriptors, field("Threads:")?],
+            levels: [field("VmRSS:")? >> 10, disk >> 20, descriptors, threads],
             log_mib: disk_bytes(&log) >> 20,
+            peak_threads: threads,
         })
     }
 
-    /// Returns the peaks of a minute's samples, but the median of the disk space outside the log.
-    /// A new snapshot briefly exists beside the old one, and only some samples catch that moment.
+    /// Returns the peaks of a minute's samples, but the medians of two resources that have brief
+    /// peaks of random height. A new snapshot exists beside the old one for a moment. Replaying the
+    /// log after a restart grows tokio's blocking pool, whose idle threads exit after 10 s.
     pub(crate) fn of_minute(mut samples: Vec<Self>) -> Self {
-        samples.sort_by_key(|sample| sample.levels[DISK]);
         let mut usage = samples.iter().copied().fold(Self::default(), Self::max);
-        usage.levels[DISK] = samples[samples.len() / 2].levels[DISK];
+        for index in [DISK, THREADS] {
+            samples.sort_by_key(|sample| sample.levels[index]);
+            usage.levels[index] = samples[samples.len() / 2].levels[index];
+        }
         usage
     }
 
@@ -64,14 +75,16 @@ impl Usage {
         Self {
             levels: std::array::from_fn(|index| self.levels[index].max(other.levels[index])),
             log_mib: self.log_mib.max(other.log_mib),
+            peak_threads: self.peak_threads.max(other.peak_threads),
         }
     }
 }
 
 impl fmt::Display for Usage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { levels: [memory, disk, descriptors, threads], log_mib } = self;
-        write!(f, "{memory} MiB, {log_mib} + {disk} MiB disk, {descriptors} fds, {threads} threads")
+        let Self { levels: [memory, disk, descriptors, threads], log_mib, peak_threads } = self;
+        write!(f, "{memory} MiB, {log_mib} + {disk} MiB disk, {descriptors} fds, ")?;
+        write!(f, "{threads} threads (peak {peak_threads})")
     }
 }
 
@@ -83,17 +96,23 @@ fn disk_bytes(path: &Path) -> u64 {
     }
 }
 
-/// Checks that no log ever exceeded the size that `snapshot_log_mib` implies.
-pub(crate) fn check_logs(minutes: &[[Usage; 3]], snapshot_log_mib: u64) -> Result<()> {
+/// Checks that no log ever exceeded the size that `snapshot_log_mib` implies, and that no server
+/// exceeded [`THREADS_MAX`].
+pub(crate) fn check_limits(minutes: &[[Usage; 3]], snapshot_log_mib: u64) -> Result<()> {
     // Record headers and the entries that are kept after a snapshot add less than 25%. The oldest
     // segment is partly purged, and one more is preallocated.
     let limit = ((snapshot_log_mib * 5 / 4).div_ceil(SEGMENT_MIB) + 2) * SEGMENT_MIB;
     for (minute, servers) in (1..).zip(minutes) {
-        for (id, Usage { log_mib, .. }) in (1..).zip(servers) {
+        for (id, Usage { log_mib, peak_threads, .. }) in (1..).zip(servers) {
             ensure!(
                 *log_mib <= limit,
                 "minute {minute}: the log of server {id} has {log_mib} MiB, but at most {limit} \
                  MiB are allowed"
+            );
+            ensure!(
+                *peak_threads <= THREADS_MAX,
+                "minute {minute}: server {id} has {peak_threads} threads, but at most \
+                 {THREADS_MAX} are allowed"
             );
         }
     }
@@ -126,7 +145,7 @@ pub(crate) fn check_levels(minutes: &[[Usage; 3]]) -> Result<String> {
 
 /// Returns an hour of samples in which only server 3's memory changes.
 fn hour_with_memory(mib: impl Fn(u64) -> u64) -> Vec<[Usage; 3]> {
-    let usage = |memory| Usage { levels: [memory, 80, 50, 12], log_mib: 96 };
+    let usage = |memory| Usage { levels: [memory, 80, 50, 12], log_mib: 96, peak_threads: 12 };
     (0..60).map(|minute| [usage(100), usage(100), usage(mib(minute))]).collect()
 }
 
@@ -145,21 +164,43 @@ fn steady_leak_is_reported() {
 fn log_may_use_seven_segments_but_not_eight() {
     let mut hour = hour_with_memory(|_| 100);
     hour[58][2].log_mib = 112;
-    check_logs(&hour, 64).unwrap();
+    check_limits(&hour, 64).unwrap();
     hour[4][0].log_mib = 128;
-    let error = check_logs(&hour, 64).unwrap_err();
+    let error = check_limits(&hour, 64).unwrap_err();
     assert!(error.to_string().starts_with("minute 5: the log of server 1 has 128 MiB"), "{error}");
+}
+
+/// Returns an hour in which all servers have the given usage at each second.
+fn hour_of(sample: impl Fn(u64) -> Usage) -> Vec<[Usage; 3]> {
+    let minute = |start| Usage::of_minute((start..start + 60).map(&sample).collect());
+    (0..3_600).step_by(60).map(|start| [minute(start); 3]).collect()
+}
+
+#[test]
+fn leaked_threads_and_large_bursts_are_reported_but_small_bursts_are_not() {
+    let hour_with = |count, seconds: std::ops::Range<u64>| {
+        hour_of(|second| {
+            let threads = if seconds.contains(&second) { count } else { 10 };
+            Usage { levels: [100, 80, 50, threads], log_mib: 96, peak_threads: threads }
+        })
+    };
+    let burst = hour_with(18, 3_000..3_015);
+    check_limits(&burst, 64).unwrap();
+    check_levels(&burst).unwrap();
+    let error = check_levels(&hour_with(13, 3_000..3_600)).unwrap_err();
+    assert!(error.to_string().ends_with("from 10 to 13 threads"), "{error}");
+    let error = check_limits(&hour_with(33, 60..61), 64).unwrap_err();
+    assert!(error.to_string().starts_with("minute 2: server 1 has 33 threads"), "{error}");
 }
 
 #[test]
 fn leaked_snapshot_is_reported_but_its_replacement_is_not() {
-    let hour_with_two_snapshots = |seconds: std::ops::Range<u64>| -> Vec<[Usage; 3]> {
-        let sample = |second| Usage {
+    let hour_with_two_snapshots = |seconds: std::ops::Range<u64>| {
+        hour_of(|second| Usage {
             levels: [100, if seconds.contains(&second) { 96 } else { 80 }, 50, 12],
             log_mib: 96,
-        };
-        let minute = |start| Usage::of_minute((start..start + 60).map(sample).collect());
-        (0..3_600).step_by(60).map(|start| [minute(start); 3]).collect()
+            peak_threads: 12,
+        })
     };
     check_levels(&hour_with_two_snapshots(3_000..3_002)).unwrap();
     let error = check_levels(&hour_with_two_snapshots(3_000..3_600)).unwrap_err();
