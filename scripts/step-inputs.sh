@@ -4,7 +4,7 @@
 # Every file is an input unless a rule here excludes it. Update the rules when a suite starts to use
 # a directory that they exclude.
 
-# unused_paths STEP: prints the prefixes of the paths that STEP neither builds nor reads.
+# unused_paths STEP: prints the prefixes of the paths that STEP neither runs nor reads.
 unused_paths() {
   # These rules affect a key only through the files that they select.
   echo scripts/step-inputs.sh
@@ -15,6 +15,7 @@ unused_paths() {
   [[ $1 = zookeeper-* ]] || echo compat/zookeeper/{client-rs,curator,go,kafka,node,words,zkcli}/
   [[ $1 =~ ^(kubernetes|dist-test)$ ]] || echo compat/kubernetes/
   [ "$1" = endurance ] || echo crates/cli/tests/endurance/
+  [[ $1 =~ ^(bootstrap|soak|proof)$ ]] || echo crates/sim/{src/simulation,tests/it}/bootstrap.rs
   [ "$1" = cron ] || echo compat/cron/
   [ "$1" = http-suites ] || echo compat/http/
   [ "$1" = monitoring ] || echo compat/monitoring/

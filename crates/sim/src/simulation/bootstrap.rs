@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use lockkeeper_core::ClusterId;
 use lockkeeper_node::{
-    Applied, Environment, Member, NodeConfig, NodeHandle, NodeId, Observer, Start, Status, Threads,
+    Applied, Environment, NodeConfig, NodeHandle, NodeId, Observer, Start, Status, Threads,
 };
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -38,6 +38,9 @@ use crate::rng::Rng;
 
 /// The number of cluster members. One additional machine is a spare.
 const SERVERS: usize = 3;
+
+/// How often the operator tries to add a server. An election can make an attempt fail.
+const ADD_ATTEMPTS: usize = 3;
 
 /// The entries that any machine has applied, by cluster and index.
 #[derive(Default)]
@@ -280,16 +283,28 @@ impl Simulation {
         self.run_for(5 * SECOND);
     }
 
-    /// Runs the equivalent of `lockkeeper cluster add` on the leader.
+    /// Makes a server a voter. The final check relies on all servers being voters.
     fn add(&mut self, index: usize) {
+        let id = index as NodeId + 1;
+        for _ in 0..ADD_ATTEMPTS {
+            self.request_addition(id);
+            self.run_for(3 * SECOND);
+            let members = self.units[0].view.lock().as_ref().map(|it| it.status.members.clone());
+            if members.into_iter().flatten().any(|it| it.member.id == id && it.is_voter) {
+                return;
+            }
+        }
+        self.violations.push(format!("server {id} was not added in {ADD_ATTEMPTS} attempts"));
+    }
+
+    /// Runs the equivalent of `lockkeeper cluster add` on the leader, if there is one.
+    fn request_addition(&mut self, id: NodeId) {
         let Some(&at) = self.granting().values().next() else { return };
         let Some(View { node, .. }) = self.units[at].view.lock().clone() else { return };
-        let Member { id, peer_address } = member(index as NodeId + 1);
         self.log_action(&format!("server {id} is added"));
         self.units[at].machine.run(async move {
-            let _ = node.add_member(Member { id, peer_address }).await;
+            let _ = node.add_member(member(id)).await;
         });
-        self.run_for(3 * SECOND);
     }
 
     fn make_mistake(&mut self) {

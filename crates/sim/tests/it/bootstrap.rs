@@ -14,6 +14,12 @@ fn operator_mistakes_never_bootstrap_a_second_cluster() {
     }
 }
 
+/// With this seed, there is no leader when the operator first tries to add server 3.
+#[test]
+fn operator_repeats_an_addition_after_an_election() {
+    passes(1_276_048_585_744, &Options { suite: Suite::Bootstrap, ..Options::default() });
+}
+
 /// `scripts/soak.sh` parses this line.
 #[test]
 fn bootstrap_subcommand_ends_with_a_summary() {
