@@ -5,10 +5,7 @@
 set -euo pipefail
 out=$(mkdir -p "${1:?usage: package.sh OUT_DIR}" && realpath "$1")
 cd "$(dirname "$0")/../.."
-target=$(realpath -m "${CARGO_TARGET_DIR:-target}")/crates
-# Verify as users build: without the flags in .cargo/config.toml.
-export RUSTFLAGS='' CARGO_PROFILE_DEV_DEBUG=0 CARGO_INCREMENTAL=0
+. packaging/crates/clean-build.sh
 packages=(lockkeeper lockkeeper-{core,wire,types,tls,node,api,server,cli})
-rm -f "$target"/package/*.crate
-cargo package --locked --allow-dirty --target-dir "$target" "${packages[@]/#/--package=}"
-cp "$target"/package/*.crate "$out/"
+cargo package --locked --allow-dirty "${packages[@]/#/--package=}"
+cp "$CARGO_TARGET_DIR"/package/*.crate "$out/"

@@ -8,11 +8,9 @@ root=$(cd "$(dirname "$0")/../.." && pwd)
 supervise 3 3600 "$@"
 
 commit=$(git -C "$root" rev-parse HEAD)
-CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$root/target}")/crates
-export CARGO_TARGET_DIR CARGO_PROFILE_DEV_DEBUG=0 CARGO_INCREMENTAL=0
-unset RUSTFLAGS LOCKKEEPER_COMMIT LOCKKEEPER_URL
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
+# shellcheck source=packaging/crates/clean-build.sh
+. "$root/packaging/crates/clean-build.sh"
+unset LOCKKEEPER_COMMIT LOCKKEEPER_URL
 cd "$work"
 
 fail() { echo "FAILED: $*" >&2; exit 1; }
