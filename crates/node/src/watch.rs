@@ -198,7 +198,7 @@ impl Subscribers {
         now: Stamp,
         flushes: &mut PendingFlushes,
     ) {
-        if let Some(session) = session_of(event).or_else(|| denied_waiter(event, state))
+        if let Some(session) = session_of(event).or_else(|| refused_waiter(event, state))
             && let Some(sink) = self.sessions.get(&session)
         {
             sink.event(None, event, state, now);
@@ -340,10 +340,11 @@ fn session_of(event: &Event) -> Option<SessionId> {
     }
 }
 
-/// Returns the session of a waiter that was removed by a change of the access rules.
-fn denied_waiter(event: &Event, state: &StateMachine) -> Option<SessionId> {
+/// Returns the session of a waiter that was removed by a revocation or by a change of the access
+/// rules.
+fn refused_waiter(event: &Event, state: &StateMachine) -> Option<SessionId> {
     let Event::Cancelled { lock, session, ended: None, .. } = event else { return None };
-    state.is_denied_waiter(*session, lock).then_some(*session)
+    state.waiter_refusal(*session, lock).map(|_| *session)
 }
 
 /// The set of sinks to flush after the current log entry.

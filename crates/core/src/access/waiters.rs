@@ -1,42 +1,59 @@
-//! Removes queued lock requests that the access rules no longer allow.
+//! Removes the queued lock requests of clients that may no longer acquire the lock.
 
 use crate::model::ApplyContext;
 use crate::{Event, FeatureLevel, Number, Refusal, Right, SessionId, StateMachine};
 
 impl StateMachine {
-    /// Returns whether a change of the access rules removes `session` from the queue of `lock`.
+    /// Returns why `session` may not stay in the queue of `lock`: an operator has revoked the
+    /// session, or the access rules no longer allow the request.
     #[must_use]
-    pub fn is_denied_waiter(&self, session: SessionId, lock: &str) -> bool {
-        self.feature_level >= FeatureLevel::WITHDRAWN_RIGHTS
-            && self
-                .ids(session)
-                .is_some_and(|ids| !self.access.allows(ids.iter(), Right::Write, lock))
+    pub fn waiter_refusal(&self, session: SessionId, lock: &str) -> Option<Refusal> {
+        let client = self.sessions.get(&session)?;
+        if self.feature_level >= FeatureLevel::REVOKED_WAITERS && client.is_revoked {
+            return Some(Refusal::Revoked);
+        }
+        let is_denied = self.feature_level >= FeatureLevel::WITHDRAWN_RIGHTS
+            && !self.access.allows(client.ids.as_ref()?.iter(), Right::Write, lock);
+        is_denied.then_some(Refusal::NotAllowed { right: Right::Write })
     }
 
-    /// Cancels the queued requests of clients that may no longer acquire the lock. A retry of such
-    /// a request is denied.
-    pub(crate) fn remove_denied_waiters(&mut self, context: &mut ApplyContext<'_>) {
+    /// Applies [`Self::remove_refused_waiters`] to all sessions.
+    pub(crate) fn remove_all_refused_waiters(&mut self, context: &mut ApplyContext<'_>) {
         if self.waiter_count == 0 {
             return;
         }
-        let mut denied: Vec<(SessionId, Number)> = Vec::new();
-        for (id, session) in self.sessions.iter() {
-            let waits = session.waits.iter().filter(|(_, it)| self.is_denied_waiter(*id, &it.lock));
-            denied.extend(waits.map(|(number, _)| (*id, *number)));
-        }
+        let waiting = self.sessions.iter().filter(|(_, session)| !session.waits.is_empty());
+        let mut sessions: Vec<SessionId> = waiting.map(|(id, _)| *id).collect();
         // The order of the sessions differs between replicas.
-        denied.sort_unstable();
+        sessions.sort_unstable();
+        self.remove_refused_waiters(&sessions, context);
+    }
+
+    /// Cancels each queued request of `sessions` that has a [refusal](Self::waiter_refusal). A
+    /// retry of the request receives that refusal. The sessions must exist.
+    pub(crate) fn remove_refused_waiters(
+        &mut self,
+        sessions: &[SessionId],
+        context: &mut ApplyContext<'_>,
+    ) {
+        let mut refused: Vec<(SessionId, Number, Refusal)> = Vec::new();
+        for &id in sessions {
+            let waits = &self.sessions.get(&id).expect("the session exists").waits;
+            refused.extend(waits.iter().filter_map(|(number, queued)| {
+                Some((id, *number, self.waiter_refusal(id, &queued.lock)?))
+            }));
+        }
         let mut locks = Vec::new();
-        for (session, number) in denied {
+        for (session, number, refusal) in refused {
             let client = self.client(session);
             let queued = client.waits.remove(&number).expect("the request is queued");
-            client.replies.settle(number, Refusal::NotAllowed { right: Right::Write });
+            client.replies.settle(number, refusal);
             let waited_ms = context.ms_since(self.leave_queue(&queued).since);
             locks.push(queued.lock.clone());
             let lock = queued.lock;
             context.push(Event::Cancelled { lock, session, number, waited_ms, ended: None });
         }
-        // Grant last, so that no denied waiter takes the position of another.
+        // Grant last, so that no refused waiter takes the position of another.
         for lock in locks {
             self.grant_waiters(&lock, context);
         }
@@ -96,6 +113,25 @@ mod tests {
         assert_eq!((holds, state.counts().waiters), ([true, false, false, true], 0));
         let denied = Reply::Refused(Refusal::NotAllowed { right: Right::Write });
         assert_eq!(acquire(&mut state, SessionId(3), Mode::Shared), denied);
+    }
+
+    #[test]
+    fn revoking_a_session_removes_its_waiters_and_keeps_its_holds() {
+        let mut state = queued(FeatureLevel::REVOKED_WAITERS);
+        for session in [1, 3, 2].map(SessionId) {
+            apply(&mut state, &Command::RevokeSession { session });
+        }
+        let holds = [1, 2, 3, 4].map(|it| state.token(SessionId(it), Number(1)).is_some());
+        assert_eq!((holds, state.counts().waiters), ([true, false, false, true], 0));
+        let retried = acquire(&mut state, SessionId(3), Mode::Shared);
+        assert_eq!(retried, Reply::Refused(Refusal::Revoked));
+    }
+
+    #[test]
+    fn revoking_a_session_keeps_its_waiters_at_level_3() {
+        let mut state = queued(FeatureLevel::SUCCESSION);
+        apply(&mut state, &Command::RevokeSession { session: SessionId(2) });
+        assert_eq!(state.counts().waiters, 3);
     }
 
     #[test]

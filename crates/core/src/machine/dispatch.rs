@@ -117,7 +117,7 @@ impl StateMachine {
             }
             Command::ForgetOnce { name, if_token } => self.forget_once(name, if_token),
             Command::ResolveOnce { name, if_token, resolution } => {
-                self.resolve_once(name, if_token, resolution, context.at)
+                self.resolve_once(name, if_token, resolution, ids, context.at)
             }
             Command::SetOnceLimit { bytes_max } => self.set_once_limit(bytes_max),
             Command::RewindTime => self.rewind_time(context.leader_time),
@@ -136,7 +136,7 @@ impl StateMachine {
             Command::SetAccess { ref by, ref ops, if_version } => {
                 self.authorize(by, command)?;
                 let reply = self.set_access(context.at, by, ops, if_version)?;
-                self.remove_denied_waiters(context);
+                self.remove_all_refused_waiters(context);
                 Ok(reply)
             }
             Command::Keys(_)

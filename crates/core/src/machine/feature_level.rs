@@ -73,8 +73,14 @@ impl FeatureLevel {
     pub const ATTENDED_HANDLES: Self = Self(3);
     /// The level from which the Consul keys `/a` and `a` are one lock.
     pub const CONSUL_LEADING_SLASH: Self = Self(3);
+    /// The level from which revoking a session removes its queued lock requests.
+    pub const REVOKED_WAITERS: Self = Self(4);
+    /// The level from which byte quotas apply to a run that an operator marks as completed.
+    pub const CHARGED_RESOLUTIONS: Self = Self(4);
+    /// The level from which a client that may only read the metrics cannot open a session.
+    pub const METRICS_ONLY: Self = Self(4);
     /// The highest level that this program supports.
-    pub const SUPPORTED: Self = Self(3);
+    pub const SUPPORTED: Self = Self(4);
 
     /// Returns the level as a number.
     #[must_use]
@@ -152,6 +158,7 @@ mod tests {
             (2, false, 6),
             (2, true, 6),
             (3, true, 7),
+            (4, true, 7),
         ] {
             let mut state = raised(FeatureLevel(level));
             state.uploads.were_used = has_had_parts;

@@ -5,7 +5,9 @@ use serde::{Deserialize, Serialize};
 use super::capacity::{Priority, forgotten_size_bytes};
 use super::{DoneRun, End, OnceRecord, Output, Run, UNCOUNTED};
 use crate::model::Outcome;
-use crate::{FeatureLevel, LockName, Refusal, Reply, Stamp, StateMachine, Token, check_lock_name};
+use crate::{
+    FeatureLevel, IdRef, LockName, Refusal, Reply, Stamp, StateMachine, Token, check_lock_name,
+};
 
 /// What an operator has found out about an interrupted run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +26,7 @@ impl StateMachine {
         name: &str,
         token: Token,
         resolution: Resolution<'_>,
+        ids: Option<&[IdRef<'_>]>,
         at: Stamp,
     ) -> Outcome {
         if self.feature_level < FeatureLevel::ONCE_CAPACITY {
@@ -55,9 +58,11 @@ impl StateMachine {
         if self.feature_level >= FeatureLevel::JOB_REPAIRS {
             marked.archive_as_marked();
         }
+        let ids = ids.filter(|_| self.feature_level >= FeatureLevel::CHARGED_RESOLUTIONS);
+        let payer = ids.and_then(|ids| self.payer(ids.iter().copied(), &self.once.charges));
         // A full store has no space for the history entry, but must not prevent the resolution.
-        if self.once.put_resolved(&name, &marked).is_err() {
-            self.once.put_resolved(&name, &record)?;
+        if self.once.put_resolved(&name, &marked, payer.as_ref()).is_err() {
+            self.once.put_resolved(&name, &record, payer.as_ref())?;
         }
         Ok(Reply::Done)
     }

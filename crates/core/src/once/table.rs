@@ -173,11 +173,7 @@ impl OnceTable {
     ) -> Result<(), Refusal> {
         let is_running = record.pending_token() == Some(token);
         let bytes = record.size_bytes(name, self.reservation(is_running));
-        self.admit(self.size_of(name), bytes, priority)?;
-        let headroom = |max| self.headroom(max, priority);
-        let admitted = self.charges.admit_with_headroom(name, bytes, payer, headroom);
-        admitted
-            .map_err(|OverQuota { max }| Refusal::LimitReached { limit: Limit::ByteQuota, max })?;
+        self.admit_record(name, bytes, priority, payer)?;
         if is_running {
             self.running.insert(name.clone(), token);
         }
@@ -186,16 +182,35 @@ impl OnceTable {
         Ok(())
     }
 
-    /// Stores a record that an operator has changed, if the store has space for it.
+    /// Stores a record that an operator has changed, if there is space for it. The record of an
+    /// operator without a quota keeps its charge.
     pub(super) fn put_resolved(
         &mut self,
         name: &LockName,
         record: &OnceRecord,
+        payer: Option<&Payer>,
     ) -> Result<(), Refusal> {
         let bytes = record.size_bytes(name, self.reservation(false));
-        self.admit(self.size_of(name), bytes, Priority::of(record))?;
+        self.admit_record(name, bytes, Priority::of(record), payer)?;
         self.put(name, record);
+        if payer.is_some() {
+            self.charges.set(name, bytes, payer);
+        }
         Ok(())
+    }
+
+    /// Checks that the store and the quotas of `payer` have space for a record of `bytes`.
+    fn admit_record(
+        &self,
+        name: &LockName,
+        bytes: u64,
+        priority: Priority,
+        payer: Option<&Payer>,
+    ) -> Result<(), Refusal> {
+        self.admit(self.size_of(name), bytes, priority)?;
+        let headroom = |max| self.headroom(max, priority);
+        let admitted = self.charges.admit_with_headroom(name, bytes, payer, headroom);
+        admitted.map_err(|OverQuota { max }| Refusal::LimitReached { limit: Limit::ByteQuota, max })
     }
 
     /// Checks that an item of the store may change its size from `before` to `after` bytes.

@@ -151,6 +151,8 @@ impl StateMachine {
         self.resume_session(id, secret, client.ttl_ms, to, context)
     }
 
+    /// Marks a session as revoked, and removes its queued requests. Its holds remain until the
+    /// client releases them or the session ends.
     pub(crate) fn revoke_session(
         &mut self,
         id: SessionId,
@@ -164,6 +166,9 @@ impl StateMachine {
         }
         if !std::mem::replace(&mut client.is_revoked, true) {
             context.events.push(Event::SessionRevoked { session: id });
+            if self.feature_level >= FeatureLevel::REVOKED_WAITERS {
+                self.remove_refused_waiters(&[id], context);
+            }
         }
         Ok(Reply::Done)
     }

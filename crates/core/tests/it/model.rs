@@ -150,9 +150,7 @@ impl Harness {
             Step::Resolve { lock, is_stale, resolution } => {
                 self.resolve(LOCKS[*lock], *is_stale, *resolution);
             }
-            Step::RaiseLevel => {
-                self.apply(&Command::RaiseFeatureLevel { to: FeatureLevel::ONCE_CAPACITY });
-            }
+            Step::RaiseLevel(to) => self.apply(&Command::RaiseFeatureLevel { to: *to }),
             Step::Trust => self.apply(&Command::TrustOnce),
             Step::Freeze => self.frozen.push((self.machine.clone(), snapshot_bytes(&self.machine))),
             Step::Reload => {
@@ -387,7 +385,7 @@ enum Step {
         is_stale: bool,
         resolution: Option<Resolution<'static>>,
     },
-    RaiseLevel,
+    RaiseLevel(FeatureLevel),
     Trust,
     Freeze,
     Reload,
@@ -483,7 +481,7 @@ fn once_step() -> impl Strategy<Value = Step> {
         6 => prop::sample::select(&[50, 100, 800, 900, 1_000, 1_700][..]).prop_map(Step::Later),
         3 => prop::sample::select(days.to_vec()).prop_map(Step::PassTime),
         7 => resolve,
-        3 => Just(Step::RaiseLevel),
+        3 => Just(Step::RaiseLevel(FeatureLevel::ONCE_CAPACITY)),
         1 => Just(Step::Trust),
         1 => Just(Step::Freeze),
         2 => Just(Step::Reload),
@@ -536,6 +534,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => revoke,
         1 => (0..100_u64).prop_map(Step::Raise),
         1 => (0..100_u64).prop_map(Step::NoteSilence),
+        2 => Just(Step::RaiseLevel(FeatureLevel::REVOKED_WAITERS)),
         1 => Just(Step::RenewSilence),
         1 => Just(Step::EndSilence),
         1 => Just(Step::Freeze),

@@ -1,6 +1,6 @@
 //! Converts errors from acquiring a lock to user-facing messages and hints.
 
-use lockkeeper::{Client, Error, RefusedCode};
+use lockkeeper::{Client, Error, LossReason, RefusedCode};
 
 use super::request::LockRequest;
 use super::set::LockSet;
@@ -33,6 +33,9 @@ fn not_acquired(error: Error, request: &LockRequest) -> Failure {
         let lock = text::Printable(&request.name);
         let what = match request.set {
             Some(_) => format!("not acquired: {lock}: one of the locks was lost: {reason}"),
+            None if reason == LossReason::Revoked => {
+                format!("not acquired: an operator ended the session while it waited for {lock}")
+            }
             None => format!("not acquired: the queue position for {lock} was lost: {reason}"),
         };
         return Failure::new(Reason::QueueEntryLost, what);

@@ -104,6 +104,7 @@ impl Model {
                     if !self.sessions[at].is_revoked {
                         self.sessions[at].is_revoked = true;
                         self.events.push(Event::SessionRevoked { session: *session });
+                        self.remove_revoked_waiters(*session);
                     }
                     Reply::Done
                 }
@@ -588,6 +589,23 @@ impl Model {
             );
         }
         Reply::Done
+    }
+
+    fn remove_revoked_waiters(&mut self, session: SessionId) {
+        if self.once.level < FeatureLevel::REVOKED_WAITERS {
+            return;
+        }
+        let mut waits = take_all(&mut self.waiters, |waiter| waiter.session == session);
+        waits.sort_by_key(|waiter| waiter.number);
+        for waiter in &waits {
+            let (lock, number) = (waiter.lock.as_str().into(), Number(waiter.number));
+            let waited_ms = self.now.0 - waiter.since.0;
+            self.events.push(Event::Cancelled { lock, session, number, waited_ms, ended: None });
+            self.keep(session, number.0, RequestKind::Entry, Reply::Refused(Refusal::Revoked));
+        }
+        for waiter in &waits {
+            self.grant_waiters(&waiter.lock);
+        }
     }
 
     fn open(&mut self, id: SessionId, secret: Secret) -> Reply {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use lockkeeper_wire::etcd as wire;
-use lockkeeper_wire::native::{Watch, request, response};
+use lockkeeper_wire::native::{RevokeSession, Watch, request, response};
 use tokio::task::JoinHandle;
 
 use super::calls::{client, count, grant, lock};
@@ -48,6 +48,23 @@ async fn repeated_unlock_does_not_release_a_lock_that_was_acquired_again() {
         unlock(&mut client, &key).await;
         earlier.push(key);
     }
+}
+
+#[tokio::test]
+async fn waiter_with_a_revoked_lease_is_not_granted_the_lock() {
+    let server = start();
+    let (mut client, mut operator) = (client(&server).await, server.connect());
+    let lease = grant(&mut client, 600).await;
+    let held = lock(&mut client, lease).await.unwrap();
+    let leases = [grant(&mut client, 600).await, grant(&mut client, 600).await];
+    let revoked = queue(&mut client, leases[0]).await;
+    let next = queue(&mut client, leases[1]).await;
+    let revoke = RevokeSession { session: leases[0].cast_unsigned(), ..Default::default() };
+    operator.request(1, request::Body::RevokeSession(revoke));
+    assert!(!matches!(operator.response(1), response::Body::Refused(_)));
+    unlock(&mut client, &held.key).await;
+    assert_eq!(soon("the failure", revoked).await.unwrap(), None);
+    assert!(soon("the lock", next).await.unwrap().is_some());
 }
 
 #[tokio::test]

@@ -3,9 +3,10 @@
 use crate::access::quota::tests::{ANYONE, CI, PROXY, WEB, change, grant, run, with_quota};
 use crate::test_support::{A, B, Rng, apply, open};
 use crate::{
-    AccessOp, AclRef, Again, Begin, Begun, ClusterId, Command, End, EndReason, IdRef, KeyError,
-    KeyOp, KeyPut, KeyRange, KeyTxn, Limit, Mode, NodeKind, Number, Output, Refusal, Reply,
-    Request, Schedule, SessionId, Stamp, StateMachine, TreeError, TreeOp, perms,
+    AccessOp, AclRef, Again, Begin, Begun, ClusterId, Command, End, EndReason, FeatureLevel, IdRef,
+    KeyError, KeyOp, KeyPut, KeyRange, KeyTxn, Limit, Mode, NodeKind, Number, Output, Refusal,
+    Reply, Request, Resolution, Right, Schedule, SessionId, Stamp, StateMachine, TreeError, TreeOp,
+    perms,
 };
 
 const DATA: [u8; 4_000] = [0; 4_000];
@@ -182,6 +183,32 @@ fn job_reserves_space_for_its_result_and_its_outcome_is_always_recorded() {
         apply(&mut state, &Command::PassTime { passed_ms: 3_600_000 });
     }
     assert_eq!(usage(&state), [0]);
+}
+
+#[test]
+fn marked_run_counts_towards_the_operators_quota_from_level_4() {
+    for (to, is_limited) in
+        [(FeatureLevel::SUCCESSION, false), (FeatureLevel::CHARGED_RESOLUTIONS, true)]
+    {
+        let mut state = with_quota(10);
+        apply(&mut state, &Command::RaiseFeatureLevel { to });
+        change(&mut state, vec![AccessOp::Allow { id: CI, right: Right::Operate, name: "*" }]);
+        set(&mut state, CI, Some(10_000));
+        run(&mut state, &[WEB], &open(A));
+        let resolution = Resolution::Completed(Output { result: &DATA, errors: b"" });
+        let replies = Vec::from_iter((1..=50).map(|job| {
+            let (name, number) = (&format!("job{job}"), 3 * job);
+            begin(&mut state, number, name);
+            let if_token = state.token(A, Number(number)).unwrap();
+            request(&mut state, number + 2, Request::Release { acquire: Number(number) });
+            run(&mut state, &[CI], &Command::ResolveOnce { name, if_token, resolution })
+        }));
+        let exceeded = Refusal::LimitReached { limit: Limit::ByteQuota, max: 10_000 };
+        let last = if is_limited { Reply::Refused(exceeded) } else { Reply::Done };
+        assert_eq!([&replies[0], &replies[49]], [&Reply::Done, &last]);
+        // Existing keys have 128 KiB of headroom.
+        assert_eq!(matches!(usage(&state)[..], [130_000..=141_072]), is_limited);
+    }
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use lockkeeper_core::{
     KeyAttribute, KeyCondition, KeyCost, KeyField, KeyOp, KeyOrder, KeyPlace, KeyPut, KeyRange,
-    KeyReply, KeySelect, KeyTxn, KeyVersion, Keys, Relation, Right, SessionId,
+    KeyReply, KeySelect, KeyTxn, KeyVersion, Keys, Relation, Right, SessionId, StateMachine,
 };
 use lockkeeper_wire::etcd as wire;
 use tokio::sync::watch;
@@ -221,8 +221,9 @@ impl QueueEntry {
     ///
     /// # Errors
     ///
-    /// Fails if this entry's key was deleted, by lease expiry or by another client. Also fails as
-    /// soon as the client may no longer acquire the lock.
+    /// Fails if this entry's key was deleted, by lease expiry or by another client, or if an
+    /// operator has revoked its lease. Also fails as soon as the client may no longer acquire the
+    /// lock.
     pub(crate) async fn wait_until_first(&self) -> Result<i64, Status> {
         let (wakeups, own) = (&self.call.etcd.wakeups, KeyRange::one(&self.key));
         let mut denied = pin!(self.call.loses(Right::Write, own));
@@ -237,7 +238,10 @@ impl QueueEntry {
         // This server may be lagging, so confirm with a linearizable read.
         let keys = self.call.keys(false, Need::Nothing).await?;
         self.call.still_has(Right::Write, own)?;
-        match self.is_in(&keys) {
+        let is_revoked = |state: &StateMachine, _| {
+            state.lease(SessionId(self.lease.cast_unsigned())).is_some_and(|it| it.is_revoked)
+        };
+        match self.is_in(&keys) && !self.call.etcd.node.query(is_revoked) {
             true => Ok(keys.revision()),
             false => Err(Status::unknown("mutex: session is expired")),
         }

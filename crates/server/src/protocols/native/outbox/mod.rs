@@ -323,12 +323,19 @@ impl Sink for Outbox {
 
     fn event(&self, _: Option<WatchId>, event: &Event, state: &StateMachine, _: Stamp) {
         match event {
-            Event::Cancelled { lock, session, number, ended: None, .. }
-                if state.is_denied_waiter(*session, lock) =>
-            {
-                let denial = self.caller.denial_message(Need::On(Right::Write, lock));
-                self.state.lock().waiter_denied(*number, denial);
+            Event::Cancelled { lock, session, number, ended: None, .. } => {
+                match state.waiter_refusal(*session, lock) {
+                    None => {}
+                    Some(Refusal::Revoked) => self.state.lock().waiter_revoked(*number),
+                    Some(_) => {
+                        let denial = self.caller.denial_message(Need::On(Right::Write, lock));
+                        self.state.lock().waiter_denied(*number, denial);
+                    }
+                }
             }
+            // Sessions do not record their access token. This connection is about to be closed,
+            // and the client cannot resume its session.
+            Event::Granted { .. } if self.caller.check(state, Need::Nothing).is_err() => {}
             _ => self.state.lock().session_event(event),
         }
     }

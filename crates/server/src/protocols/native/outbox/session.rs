@@ -1,6 +1,6 @@
 //! Tracks the session of a connection, and sends the list of its locks after it is resumed.
 
-use lockkeeper_core::{Event, LossReason, Number, SessionId, SessionView, StateMachine};
+use lockkeeper_core::{EndReason, Event, LossReason, Number, SessionId, SessionView, StateMachine};
 use lockkeeper_node::Sink;
 use lockkeeper_wire::native::{self as wire, response::Body};
 
@@ -132,7 +132,16 @@ impl State {
     /// The rejection gives the reason, and the event ends the wait.
     pub(super) fn waiter_denied(&mut self, acquire: Number, denial: String) {
         self.send_event(acquire.0, *error::not_allowed(denial));
-        let reason = convert::loss_reason(LossReason::Forced).to_owned();
+        self.end_wait(acquire, LossReason::Forced);
+    }
+
+    /// Tells the client that the revocation of its session removed its request from a lock's queue.
+    pub(super) fn waiter_revoked(&mut self, acquire: Number) {
+        self.end_wait(acquire, LossReason::SessionEnded(EndReason::Revoked));
+    }
+
+    fn end_wait(&mut self, acquire: Number, reason: LossReason) {
+        let reason = convert::loss_reason(reason).to_owned();
         self.send_event(0, Body::LostEvent(wire::LostEvent { acquire: acquire.0, reason }));
     }
 
