@@ -31,8 +31,9 @@ mod test_support;
 mod znodes;
 
 pub use access::{
-    Access, AccessChange, AccessOp, AccessRecord, ByteQuotaView, EVERY_NAME, QuotaView, Right,
-    RuleView, SUPER_SCHEME, TOKEN_SCHEME, TokenSum, TokenView, check_rule_name, client_identity,
+    Access, AccessChange, AccessOp, AccessRecord, ByteQuotaView, EVERY_NAME, METRICS_NAME,
+    QuotaView, Right, RuleView, SUPER_SCHEME, TOKEN_SCHEME, TokenSum, TokenView, check_rule_name,
+    client_identity,
 };
 pub use consul::{
     CONSUL_BYTES_MAX, CONSUL_KEY_BYTES_MAX, CONSUL_OPS_MAX, CONSUL_TREE_KEYS_MAX,

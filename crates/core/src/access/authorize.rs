@@ -58,13 +58,13 @@ impl StateMachine {
             }
             _ => {}
         }
-        let ids = ids.iter().copied();
+        let require = |right, name| self.access.require(ids.iter().copied(), right, name);
         match requirement(command) {
             Requirement::Nothing => Ok(()),
-            Requirement::AnyRight if self.access.knows(ids.clone()) => Ok(()),
+            Requirement::AnyRight if self.knows(ids) => Ok(()),
             Requirement::AnyRight => Err(Refusal::NotAllowed { right: Right::Read }),
-            Requirement::On(right, name) => self.access.require(ids, right, name),
-            Requirement::Everywhere(right) => self.access.require(ids, right, EVERY_NAME),
+            Requirement::On(right, name) => require(right, name),
+            Requirement::Everywhere(right) => require(right, EVERY_NAME),
         }
     }
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{IdRef, SessionId, StateMachine};
+use crate::{FeatureLevel, IdRef, SessionId, StateMachine};
 
 mod authorize;
 mod change;
@@ -53,6 +53,9 @@ pub enum Right {
 
 /// The wildcard rule name, which covers all locks, all znodes and cluster-wide operations.
 pub const EVERY_NAME: &str = "*";
+
+/// The name on which `read` allows `/metrics`, and nothing else.
+pub const METRICS_NAME: &str = "@metrics";
 
 /// The SHA-256 hash of an access token's secret. The secret itself is never stored.
 pub type TokenSum = [u8; 32];
@@ -138,6 +141,14 @@ impl StateMachine {
         self.ids(session).is_some_and(|ids| ids.iter().any(|own| own == id))
     }
 
+    /// Like [`Access::knows`], under the rules of the current feature level.
+    pub(crate) fn knows(&self, ids: &[IdRef<'_>]) -> bool {
+        match self.feature_level >= FeatureLevel::METRICS_ONLY {
+            true => self.access.knows(ids.iter().copied()),
+            false => self.access.has_rule(ids.iter().copied(), |_, _| true),
+        }
+    }
+
     fn ids(&self, session: SessionId) -> Option<&Ids> {
         self.sessions.get(&session)?.ids.as_ref()
     }
@@ -180,11 +191,22 @@ impl Access {
         ids.into_iter().chain([ANYONE]).filter_map(of_id).fold(None, best)
     }
 
-    /// Returns whether a client with identities `ids` has any right on any name.
+    /// Returns whether a client with identities `ids` has any right besides reading the metrics.
     #[must_use]
     pub fn knows<'a>(&self, ids: impl IntoIterator<Item = IdRef<'a>>) -> bool {
-        let is_known = |id: IdRef<'a>| id.scheme == SUPER_SCHEME || self.names(id).is_some();
-        ids.into_iter().chain([ANYONE]).any(is_known)
+        self.has_rule(ids, |name, right| (name, right) != (METRICS_NAME, Right::Read))
+    }
+
+    /// Returns whether a client with identities `ids` is a superuser, or has a rule that `counts`.
+    fn has_rule<'a>(
+        &self,
+        ids: impl IntoIterator<Item = IdRef<'a>>,
+        counts: impl Fn(&str, Right) -> bool,
+    ) -> bool {
+        ids.into_iter().chain([ANYONE]).any(|id| {
+            let mut rules = self.names(id).into_iter().flatten();
+            id.scheme == SUPER_SCHEME || rules.any(|(name, right)| counts(name, *right))
+        })
     }
 
     /// Returns whether a client with identities `ids` has a right on a descendant of the znode at

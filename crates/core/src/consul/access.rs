@@ -32,7 +32,7 @@ impl StateMachine {
         let is_owner = match &session.ids {
             Some(owner) => owner.is_same_client(ids),
             // The session was created before access rules were enforced.
-            None => self.access.knows(ids.iter().copied()),
+            None => self.knows(ids),
         };
         is_owner || self.access.allows(ids.iter().copied(), Right::Operate, EVERY_NAME)
     }
@@ -46,9 +46,7 @@ impl StateMachine {
         let require =
             |is_allowed: bool, right| is_allowed.then_some(()).ok_or(Refusal::NotAllowed { right });
         match command {
-            ConsulCommand::CreateSession(_) => {
-                require(self.access.knows(ids.iter().copied()), Right::Read)
-            }
+            ConsulCommand::CreateSession(_) => require(self.knows(ids), Right::Read),
             ConsulCommand::DestroySession(uuid) => {
                 require(self.may_use_consul_session(ids, *uuid), Right::Operate)
             }

@@ -98,7 +98,7 @@ impl StateMachine {
         self.lease_seconds(lease).is_none()
             // At lower levels the owner could not release its locks, so they must expire.
             || self.feature_level >= FeatureLevel::WITHDRAWN_RIGHTS && self.owns_lease(ids, lease)
-            || self.access.knows(ids.iter().copied())
+            || self.knows(ids)
                 && self.allows_lease_keys(ids, Right::Write, lease)
     }
 

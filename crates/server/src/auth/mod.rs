@@ -32,9 +32,6 @@ pub(crate) use native::{AuthorizationPoint, need, operator_action};
 /// The identity scheme for client IP addresses. Access rules cannot refer to it.
 pub(crate) const ADDRESS_SCHEME: &str = "ip";
 
-/// The name on which `read` allows `/metrics`, without access to any lock or stored output.
-pub(crate) const METRICS: &str = "@metrics";
-
 /// How a server enforces the access rules.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Enforcement {

@@ -7,13 +7,13 @@ use axum::extract::{Extension, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use lockkeeper_core::Right;
+use lockkeeper_core::{METRICS_NAME, Right};
 use lockkeeper_node::NodeHandle;
 use lockkeeper_tls::Token;
 use tokio::time::timeout;
 
 use crate::auth::identity::Identity;
-use crate::auth::{ADDRESS_SCHEME, AccessLog, Caller, Enforcement, METRICS, Need, UNVERIFIED};
+use crate::auth::{ADDRESS_SCHEME, AccessLog, Caller, Enforcement, Need, UNVERIFIED};
 
 /// Timeout for reading the latest access rules. It is short because metrics must remain available
 /// without a quorum.
@@ -82,7 +82,8 @@ pub(super) async fn check(
             }
             Some(_) => {}
         }
-        let may_scrape = || caller.principal().has(state.access(), Need::On(Right::Read, METRICS));
+        let may_scrape =
+            || caller.principal().has(state.access(), Need::On(Right::Read, METRICS_NAME));
         if is_metrics && may_scrape() {
             return Ok(());
         }

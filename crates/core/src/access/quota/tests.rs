@@ -58,6 +58,25 @@ fn usage(state: &StateMachine) -> Vec<(u32, u32)> {
 }
 
 #[test]
+fn metrics_rule_allows_no_session_from_level_4() {
+    for (id, command) in [(PROXY, open(A)), (PROXY, grant(A)), (ANYONE, open(A))] {
+        for (to, expected) in
+            [(FeatureLevel::SUCCESSION, true), (FeatureLevel::METRICS_ONLY, false)]
+        {
+            let mut state = with_quota(10);
+            apply(&mut state, &Command::RaiseFeatureLevel { to });
+            let allow = |name| vec![AccessOp::Allow { id, right: Right::Read, name }];
+            let opens =
+                |state: &mut _| !matches!(run(state, &[PROXY], &command), Reply::Refused(_));
+            change(&mut state, allow(crate::METRICS_NAME));
+            assert_eq!(opens(&mut state.clone()), expected, "{command:?} at level {to}");
+            change(&mut state, allow("a"));
+            assert!(opens(&mut state));
+        }
+    }
+}
+
+#[test]
 fn native_sessions_and_leases_share_the_quota_of_their_identity() {
     let mut state = with_quota(2);
     assert_eq!(run(&mut state, &[CI, CI], &open(A)), Reply::Done);

@@ -1,11 +1,11 @@
 //! The permission checks that have their own conditions or messages.
 
-use lockkeeper_core::{Access, ConsulOp, ConsulVerb, Right, StateMachine};
+use lockkeeper_core::{Access, ConsulOp, ConsulVerb, StateMachine};
 
 use super::call::Call;
 use super::error::{Error, Result};
 use crate::auth::denial::{compose, shorten};
-use crate::auth::{METRICS, Need, Principal};
+use crate::auth::{Need, Principal};
 
 impl Call<'_> {
     /// Checks the permission for an operation.
@@ -30,21 +30,6 @@ impl Call<'_> {
                 "the client may not {action}; to {verb} only the keys below it, use the prefix \
                  {below:?}"
             ))
-        };
-        self.admit_unless(denial).await
-    }
-
-    /// Checks that the client may create a session. A metrics scraper may not, because a session
-    /// without a TTL would outlive its access token. The state machine accepts any client with a
-    /// rule, because the replicas of all releases must decide alike.
-    pub(super) async fn admit_session(&self) -> Result<()> {
-        self.admit(Need::AnyRight).await?;
-        let denial = |access: &Access, client: &Principal| {
-            let is_scraper = client.has(access, Need::On(Right::Read, METRICS))
-                && !client.has(access, Need::Everywhere(Right::Read))
-                && client.rules(access).all(|it| (it.right, it.name) == (Right::Read, METRICS));
-            let action = "create a session";
-            is_scraper.then(|| compose(client.name().as_deref(), action, Right::Write, "KEY"))
         };
         self.admit_unless(denial).await
     }

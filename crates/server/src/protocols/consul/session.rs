@@ -123,7 +123,7 @@ fn ttl_ms(call: &Call<'_>, text: &str) -> Result<u32> {
 }
 
 pub(super) async fn create(call: &Call<'_>, body: Body) -> Result<Response> {
-    call.admit_session().await?;
+    call.admit(Need::AnyRight).await?;
     let (body, _charge) = call.body(body, BODY_BYTES_MAX).await?;
     let Requested { name, node, ttl, behavior, lock_delay_ns, checks } = Requested::parse(&body)
         .map_err(|why| Error::bad_request(format!("Request decode failed: {why}")))?;
