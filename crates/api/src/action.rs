@@ -54,7 +54,9 @@ pub struct Preview {
     pub effect: String,
     /// Up to 100 holds that end.
     pub holds: Vec<Holder>,
-    /// The first waiter of each of those locks that has one.
+    /// Up to 100 queued requests that end.
+    pub waits: Vec<Waiter>,
+    /// The first waiter of each lock in `holds` that has one.
     pub next_waiters: Vec<Waiter>,
     /// Up to 100 other holds, which end too if the client does not release the revoked lock.
     pub at_risk: Vec<Holder>,

@@ -141,6 +141,7 @@ impl Scope {
             effect,
             next_waiters: Vec::from_iter(next_waiter(locks, Kind::Native, &hold)),
             holds: vec![holder],
+            waits: Vec::new(),
             is_partial: !request.now
                 && (is_cut || others.len() > LISTED_MAX || !self.may_see_all()),
             at_risk: others
@@ -170,11 +171,12 @@ fn next_waiter(locks: Locks<'_>, kind: Kind, hold: &wire::Hold) -> Option<lockke
 fn preview_end(locks: Locks<'_>, id: SessionId, now: bool) -> Option<Preview> {
     let mut session = locks.session(id)?;
     let is_cut = session.holds.len() + session.waits.len() < session.item_count as usize;
-    let is_partial = is_cut || session.holds.len() > LISTED_MAX;
+    let is_partial = is_cut || session.holds.len().max(session.waits.len()) > LISTED_MAX;
     session.holds.truncate(LISTED_MAX);
+    session.waits.truncate(LISTED_MAX);
     let next = |hold| KINDS.into_iter().find_map(|kind| next_waiter(locks, kind, hold));
     let next_waiters = session.holds.iter().filter_map(next).collect();
-    let Session { owner, proven, ttl_ms, holds, session, .. } =
+    let Session { owner, proven, ttl_ms, holds, waits, session, .. } =
         (&SessionDetails::from(session)).into();
     let ttl = seconds(Duration::from_millis(ttl_ms));
     let delay_ms = locks.state.consul().session_by_id(id).map_or(0, |it| it.lock_delay_ms());
@@ -201,6 +203,7 @@ fn preview_end(locks: Locks<'_>, id: SessionId, now: bool) -> Option<Preview> {
         client,
         effect,
         holds,
+        waits,
         next_waiters,
         at_risk: Vec::new(),
         is_partial,
