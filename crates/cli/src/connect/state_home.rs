@@ -10,15 +10,14 @@ use std::path::Path;
 
 use lockkeeper::embedded::locations;
 
-use crate::output::exit::Failure;
-use crate::output::stderr_line;
+use crate::output::exit::{Failure, Reason};
 use crate::output::text::Printable;
 
 /// A link in the default directory to a separate directory under `XDG_STATE_HOME`. It lets a
-/// process without that variable warn too.
+/// process without that variable detect the conflict too.
 const OTHER: &str = "other-server";
 
-/// Links the two locations. If both already hold a server, prints a warning instead.
+/// Links the two locations. Fails if both already hold a server.
 pub(crate) fn unify() -> Result<(), Failure> {
     let (Some(default), xdg) = locations()? else { return Ok(()) };
     if let Some(target) = fs::read_link(&default).ok().filter(|_| !default.exists()) {
@@ -39,12 +38,15 @@ pub(crate) fn unify() -> Result<(), Failure> {
     if one != other {
         let _ = symlink(&other, one.join(OTHER));
         let shown = |path: &Path| path.to_string_lossy().into_owned();
-        stderr_line(&format!(
-            "lockkeeper: warning: there are two embedded servers, whose locks do not exclude each \
-             other: {} (without XDG_STATE_HOME) and {} (with it). When neither is in use, replace \
-             the one whose run-once records you do not need with a symbolic link to the other.",
+        let what = format!(
+            "there are two embedded servers, whose locks do not exclude each other: {} (without \
+             XDG_STATE_HOME) and {} (with it)",
             Printable(&shown(&one)),
             Printable(&shown(&other))
+        );
+        return Err(Failure::new(Reason::Config, what).advise(
+            "When neither is in use, replace the one whose run-once records you do not need with a \
+             symbolic link to the other.",
         ));
     }
     Ok(())

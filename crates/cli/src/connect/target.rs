@@ -1,16 +1,14 @@
 //! Selects the servers that a command connects to.
 //!
 //! The order of precedence is `--url`, `--local`, `LOCKKEEPER_URL`, and the [configuration
-//! files](super::config). If none is set, an interactive command uses the embedded server, and a
-//! command without a terminal fails. Otherwise, a job on two unconfigured machines would run twice,
-//! each time under a different machine's lock.
+//! files](super::config). If none is set, the command fails. With the embedded server as a default,
+//! a job on two unconfigured machines would run twice, each time under its own machine's lock.
 
 use std::env;
-use std::io::{self, IsTerminal};
+use std::io;
 use std::os::unix::process::CommandExt;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lockkeeper::{Client, ClientBuilder, printable_url};
@@ -67,8 +65,6 @@ pub(crate) fn hide_token() -> io::Result<()> {
 /// The servers that a command connects to.
 pub(crate) struct Target {
     url: String,
-    /// Whether the default URL is in use because no option, variable or file specified one.
-    is_implicit: bool,
 }
 
 impl Target {
@@ -76,7 +72,7 @@ impl Target {
     ///
     /// # Errors
     ///
-    /// Fails with [`Reason::NoUrl`] if no URL is set and the process has no terminal.
+    /// Fails with [`Reason::NoUrl`] if no URL is set.
     pub(crate) fn of(global: &Global) -> Result<Self, Failure> {
         let variable = env::var("LOCKKEEPER_URL").ok().filter(|url| !url.is_empty());
         let explicit = |url: String| match url.split_once(",lockkeeper://") {
@@ -90,7 +86,7 @@ impl Target {
                 Err(Failure::new(Reason::Config, what)
                     .advise(format!("Use {}", ShellWord(&corrected))))
             }
-            None => Ok(Self { url, is_implicit: false }),
+            None => Ok(Self { url }),
         };
         let configured = match (&global.url, global.local, variable) {
             (None, false, None) => config::url()?,
@@ -100,14 +96,7 @@ impl Target {
             (Some(url), _, _) => explicit(url.clone()),
             (None, true, _) => explicit(EMBEDDED.to_owned()),
             (None, false, Some(url)) => explicit(url),
-            (None, false, None) if io::stdin().is_terminal() || io::stderr().is_terminal() => {
-                Ok(Self { url: EMBEDDED.to_owned(), is_implicit: true })
-            }
-            (None, false, None) => Err(Failure::new(
-                Reason::NoUrl,
-                "no servers are configured: a command that runs without a terminal needs an \
-                 explicit URL or --local",
-            )
+            (None, false, None) => Err(Failure::new(Reason::NoUrl, "no servers are configured")
             .advise(format!(
                 "Write url = \"lockkeeper://host:2379\" to {}, or set LOCKKEEPER_URL or --url. Use \
                  --local if the lock does not need to exclude other machines or other users.",
@@ -148,7 +137,6 @@ impl Target {
         global: &Global,
         configure: impl FnOnce(ClientBuilder) -> ClientBuilder,
     ) -> Result<Client, Failure> {
-        self.warn_if_implicit();
         let mut connecting = pin!(configure(self.client()?).connect());
         match timeout(SLOW_CONNECT_NOTICE, &mut connecting).await {
             Ok(connected) => Ok(connected?),
@@ -160,19 +148,6 @@ impl Target {
                 }
                 Ok(connecting.await?)
             }
-        }
-    }
-
-    /// If the embedded server was selected by default, warns that its locks apply only to this
-    /// machine. `--quiet` does not suppress this, because a crontab line may have been pasted.
-    pub(crate) fn warn_if_implicit(&self) {
-        static HAS_WARNED: AtomicBool = AtomicBool::new(false);
-        if self.is_implicit && !HAS_WARNED.swap(true, Ordering::Relaxed) {
-            stderr_line(&format!(
-                "lockkeeper: no servers are configured (in LOCKKEEPER_URL or {}): locks apply \
-                 only to this user on this machine",
-                config::SYSTEM_FILE
-            ));
         }
     }
 }

@@ -68,7 +68,7 @@ fn embedded_server_works_in_a_long_home_directory() {
 }
 
 #[test]
-fn two_existing_embedded_servers_are_kept_and_reported() {
+fn two_existing_embedded_servers_are_refused() {
     let home = Home::new();
     use_as_released_client(&home);
     let mut first = home.command(&["once", "x", "--local", "--", "true"]);
@@ -76,18 +76,32 @@ fn two_existing_embedded_servers_are_kept_and_reported() {
     Finished::run(&mut first).assert(0, &[]);
     let other = home.node_directory().unwrap().canonicalize().unwrap().display().to_string();
     for has_variable in [true, false] {
-        let (has_run, warning) = once(&home, has_variable);
-        assert!(!has_run && warning.contains(&other), "{warning}");
-        assert!(warning.contains("/.local/state/lockkeeper/"), "{warning}");
+        let mut command = home.command(&["lock", "x", "--local", "--", "true"]);
+        if !has_variable {
+            command.env_remove("XDG_STATE_HOME");
+        }
+        let parts = [&other, "/.local/state/lockkeeper/", "symbolic link", "[LK-CONFIG]"];
+        Finished::run(&mut command).assert(78, &parts);
     }
 }
 
 #[test]
-fn terminal_fallback_warns_even_when_quiet() {
+fn terminal_without_a_url_does_not_select_the_embedded_server() {
     let home = Home::new();
-    let mut terminal = Terminal::open(&home, 200);
-    terminal.enter("$LOCKKEEPER -q once x -- true");
-    terminal.wait_for("no servers are configured");
+    let mut terminal = Terminal::open(&home, 300);
+    for (index, command) in [
+        "lock x -- touch ran",
+        "once x -- touch ran",
+        "acquire x --ttl 1m --handle-file h",
+        "once check --all",
+    ]
+    .iter()
+    .enumerate()
+    {
+        terminal.enter(&format!("$LOCKKEEPER {command}; echo \"result {index}: $?\""));
+        terminal.wait_for(&format!("result {index}: 78"));
+    }
+    assert!(!home.path("ran").exists() && home.node_directory().is_none());
 }
 
 /// Runs a script in its own network, mount and process namespaces, with a private `/etc`.

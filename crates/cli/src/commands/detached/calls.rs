@@ -38,7 +38,6 @@ pub(super) struct Rejected {
 impl Servers {
     pub(super) fn of(global: &Global) -> Result<Self, Failure> {
         let target = Target::of(global)?;
-        target.warn_if_implicit();
         let client = target.client()?.connect_timeout(CONNECT_TIMEOUT).connect_lazy()?;
         let backend = client.promises().engine;
         if backend == "lockkeeper" {
