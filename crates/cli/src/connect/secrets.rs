@@ -1,4 +1,4 @@
-//! Finds the credentials that a URL contains or refers to, so that stored output can mask them.
+//! Finds the credentials that a URL refers to, so that stored output can mask them.
 
 use std::fs::File;
 use std::io::Read;
@@ -9,9 +9,10 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 /// Masking a shorter password would mostly hit unrelated text, and so reveal the password.
 const PASSWORD_BYTES_MIN: usize = 6;
 
-/// Returns the credentials in a URL, in the file of a `file:` URL, or in its `password_file`.
+/// Returns the credentials in the file of a `file:` URL, or in a URL's `password_file`. The URL
+/// that a command receives contains none itself.
 pub(crate) fn of_url(url: &str) -> Vec<String> {
-    let mut secrets = vec![credentials(url).to_owned()];
+    let mut secrets = Vec::new();
     if let Some(path) = url.strip_prefix("file:") {
         let text = read(path);
         secrets.extend(text.lines().map(|line| credentials(line).to_owned()));

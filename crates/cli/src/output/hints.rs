@@ -25,7 +25,9 @@ pub(crate) fn init_server_args(global: &Global) {
     let is_read_elsewhere = !global.local && !io::stderr().is_terminal();
     let url = global.url.clone().or_else(|| variable().filter(|_| is_read_elsewhere));
     // Never print an access token. Users who are allowed to use it have it in their environment.
-    let url = url.filter(|url| !has_token(url)).map(|url| vec!["--url".to_owned(), url]);
+    // A URL file in `/proc` belongs to an enclosing `lockkeeper`, and disappears with it.
+    let url = url.filter(|url| !has_token(url) && !url.starts_with("file:/proc/"));
+    let url = url.map(|url| vec!["--url".to_owned(), url]);
     let local = global.local.then(|| vec!["--local".to_owned()]);
     SERVERS.get_or_init(|| url.or(local).unwrap_or_default());
 }

@@ -7,6 +7,8 @@
 #[cfg(linux)]
 pub(crate) mod channel;
 #[cfg(linux)]
+pub(crate) mod command_url;
+#[cfg(linux)]
 pub(crate) mod guardian;
 #[cfg(linux)]
 mod inbox;

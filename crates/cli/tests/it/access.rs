@@ -242,6 +242,69 @@ fn metrics_token_cannot_read_stored_output() {
     assert!(scrape(&monitor).contains("lockkeeper_once_keys 1"));
     assert!(scrape(&secure.url_of(&["ci", "write", "job"])).contains("may not"));
     secure.group.run_at(&monitor, &["once", "show", "job"]).assert(77, &[]);
+    secure.group.run_at(&monitor, &["once", "check", "--all"]).assert(77, &[]);
+}
+
+#[test]
+fn waiter_does_not_start_after_its_session_or_access_was_ended() {
+    let secure = Secure::bootstrap();
+    let json = |arguments: &[&str]| -> Value {
+        serde_json::from_str(&secure.as_admin(&[arguments, &["-o", "json"]].concat()).stdout)
+            .unwrap()
+    };
+    wait_for("the newest feature level", || {
+        let level = json(&["cluster", "status"])["feature_level"].as_u64();
+        (level >= Some(4)).then_some(())
+    });
+    let endings = [
+        ("session end SESSION --yes", 69),
+        ("session end SESSION --yes --now", 69),
+        ("session end --identity NAME --yes", 69),
+        ("access withdraw NAME NAME", 77),
+        ("access token NAME --only", 77),
+    ];
+    for command in ["lock", "once"] {
+        for (index, (ending, code)) in endings.into_iter().enumerate() {
+            let name = format!("{command}{index}");
+            let url = secure.url_of(&[&name, "write", &name]);
+            let holder = secure.home.spawn(&["lock", &name, "--until-signal", "--url", &secure.me]);
+            wait_for("the holder", || json(&["who", &name])["holders"].get(0).map(drop));
+            let mut waiter =
+                secure.home.spawn(&[command, &name, "--url", &url, "--", "touch", "ran"]);
+            let session = wait_for("the waiter", || {
+                json(&["who", &name])["waiters"][0]["session"].as_str().map(str::to_owned)
+            });
+            let ending = ending.replace("SESSION", &session).replace("NAME", &name);
+            secure.as_admin(&Vec::from_iter(ending.split(' '))).assert(0, &[]);
+            holder.signal(rustix::process::Signal::TERM);
+            waiter.assert(code, &[]);
+            assert!(!secure.home.path("ran").exists(), "{ending}");
+        }
+    }
+}
+
+#[test]
+fn command_receives_its_access_token_in_a_private_file() {
+    let secure = Secure::bootstrap();
+    let url = secure.url_of(&["ci", "write", "a"]);
+    fs::write(secure.home.path("client.toml"), format!("url = {url:?}")).unwrap();
+    let script = format!(
+        "set -e; env > env; file=${{LOCKKEEPER_URL#file:}}; echo $file > path; cat $file > url; \
+         stat -L -c %a $file > mode; {LOCKKEEPER} lock a/nested -- {LOCKKEEPER} try a/inner -- true"
+    );
+    for source in ["option", "variable", "file"] {
+        let mut command = secure.home.command(&["lock", "a"]);
+        match source {
+            "option" => command.args(["--url", &url]),
+            "variable" => command.env("LOCKKEEPER_URL", &url),
+            _ => command.env("LOCKKEEPER_CLIENT_CONFIG", "client.toml"),
+        };
+        Finished::run(command.args(["--", "sh", "-c", &script])).assert(0, &[]);
+        let read = |name| secure.home.read(name);
+        assert!(!read("env").contains("lk1_"), "{source}");
+        assert_eq!([read("url").trim(), read("mode").trim()], [&url, "400"]);
+        wait_for("the file is gone", || fs::metadata(read("path").trim()).is_err().then_some(()));
+    }
 }
 
 #[test]

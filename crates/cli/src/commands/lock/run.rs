@@ -23,6 +23,7 @@ use crate::output::exit::Failure;
 use crate::output::progress::Progress;
 use crate::output::text;
 use crate::process::channel::{Receiver, Report};
+use crate::process::command_url::CommandUrl;
 use crate::process::guardian::{self, Ended, Job, SupervisorFds};
 use crate::process::process_tree::LOCK_VARIABLES;
 use crate::process::signals::Signals;
@@ -54,7 +55,7 @@ pub(crate) async fn run(
     let mut progress = Progress::new(options.progress, global, &request.name);
     let (start, mut client, reporter) = (Instant::now(), None, rx.reporter());
     let builder = target.client()?.owner(owner.clone());
-    target.warn_if_implicit();
+    let url = CommandUrl::new(target.url())?;
     if let Some(warning) = request.once.as_ref().and_then(OnceOptions::zone_warning) {
         progress.warn(&warning);
     }
@@ -81,7 +82,7 @@ pub(crate) async fn run(
         reporter.send(&Report::Holds { url, session: session.id.0, secret });
         grace(options, session.ttl)
     };
-    let acquired = Acquired { waited: start.elapsed(), at: text::now_rfc3339(), url: target.url() };
+    let acquired = Acquired { waited: start.elapsed(), at: text::now_rfc3339(), url };
     let guards = match outcome {
         WaitOutcome::Held(guards) => guards,
         WaitOutcome::Once(begun) => {
@@ -168,7 +169,7 @@ fn job<'a>(
 struct Acquired {
     waited: Duration,
     at: String,
-    url: String,
+    url: CommandUrl,
 }
 
 /// Returns the `LOCKKEEPER_*` environment variables for the command.
@@ -182,6 +183,6 @@ fn variables(guard: &Lease, owner: &Owner, acquired: &Acquired) -> Vec<(&'static
         ("LOCKKEEPER_ACQUIRED_AT", acquired.at.clone()),
         ("LOCKKEEPER_WAITED_MS", acquired.waited.as_millis().to_string()),
         ("LOCKKEEPER_TTL_MS", session.ttl.as_millis().to_string()),
-        ("LOCKKEEPER_URL", acquired.url.clone()),
+        ("LOCKKEEPER_URL", acquired.url.variable()),
     ]
 }
