@@ -37,7 +37,7 @@ pub(crate) struct HoldOptions {
     pub(crate) max_hold: Option<Duration>,
 
     /// When to release the lock: `command` waits for the child process to exit (like `flock -o`),
-    /// and `all` also waits for its descendants, including daemons
+    /// and stops its descendants if it failed. `all` waits for them instead, including daemons
     #[arg(long, value_name = "command|all", default_value = "command")]
     #[arg(hide_possible_values = true)]
     pub(crate) wait_for: WaitFor,

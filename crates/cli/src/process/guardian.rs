@@ -14,6 +14,7 @@
 //!   SIGKILL.
 //! - **The command is never orphaned.** If the supervisor dies, the guardian stops the command
 //!   immediately. If the guardian dies, the supervisor kills the command.
+//! - **A failed command leaves no work behind.** Its remaining processes exit before the release.
 //! - **The lock is released promptly.** The guardian releases the lock when the last process that
 //!   it waits for has exited, so the next holder does not wait for the lease to expire.
 //!
@@ -63,6 +64,10 @@ const KILL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The number of grace periods for which descendants can handle a signal after the command's exit.
 const SHUTDOWN_GRACE_PERIODS: u32 = 12;
+
+/// How long the descendants of a failed command can exit by themselves. A `tee` that copies the
+/// command's output must be able to write the error message.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How long a suspended supervisor can delay the command's start or the lock's release.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -239,7 +244,7 @@ struct Guardian<'a> {
     /// The reason why the hold is ending while the command is still running.
     cause: Option<Cause>,
     stop: Option<Stop>,
-    /// When the wait for the descendants of a cancelled command ends.
+    /// When the wait for the descendants of a cancelled or failed command ends.
     shutdown_ends: Option<Boottime>,
     /// Whether a termination signal has cancelled the job, regardless of how the command exits.
     is_cancelled: bool,
@@ -508,7 +513,17 @@ impl Guardian<'_> {
 
     /// Returns whether the job was cancelled, so that none of its processes may outlive the lock.
     fn must_all_end(&self) -> bool {
-        self.is_cancelled || self.processes.was_interrupted()
+        // A command that handles Ctrl-C and then fails has not survived it.
+        self.is_cancelled
+            || self.processes.was_interrupted()
+            || (self.was_cancelled && self.stops_descendants())
+    }
+
+    /// Returns whether the command has failed or was killed, so that its descendants are unfinished
+    /// work instead of daemons. With `--wait-for all`, they finish under the lock.
+    fn stops_descendants(&self) -> bool {
+        let has_failed = self.processes.leader_status().is_some_and(|it| exit_code_of(it) != 0);
+        has_failed && !self.job.waits_for_all
     }
 
     fn is_over(&mut self) -> bool {
@@ -536,6 +551,14 @@ impl Guardian<'_> {
                      (Ctrl-C or SIGTERM stops them)",
                 );
             } else {
+                self.begin_stop();
+            }
+            return false;
+        }
+        if self.stops_descendants() {
+            if now() >= *self.shutdown_ends.get_or_insert_with(|| now() + DRAIN_TIMEOUT) {
+                self.progress
+                    .note("the command failed; stopping the processes that it left running");
                 self.begin_stop();
             }
             return false;

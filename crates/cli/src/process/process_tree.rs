@@ -15,7 +15,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::io::Errno;
@@ -259,6 +259,19 @@ fn descendants(of: Pid) -> Vec<(Pid, Pid)> {
         next += 1;
     }
     all
+}
+
+/// Checks that [`children`] works. Otherwise, a command could not be stopped.
+///
+/// # Errors
+///
+/// Fails if `/proc` is missing, belongs to another PID namespace, or does not list children.
+pub(crate) fn check_proc() -> io::Result<()> {
+    let own = getpid().to_string();
+    if fs::read_link("/proc/self")? != Path::new(&own) {
+        return Err(io::Error::other("it belongs to another PID namespace"));
+    }
+    fs::read(format!("/proc/{own}/task/{own}/children")).map(drop)
 }
 
 /// Returns a process's children. The embedded server is excluded, because it also serves clients

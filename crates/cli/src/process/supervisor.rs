@@ -44,23 +44,35 @@ pub(crate) const GUARDIAN: &str = "lockkeeper-guardian";
 
 /// Starts the guardian and supervises it. Returns the exit code that the guardian chooses.
 pub(crate) fn run(holding: &HoldOptions) -> ExitCode {
+    supervise(holding).unwrap_or_else(|failure| {
+        failure.print();
+        ExitCode::from(failure.exit_code())
+    })
+}
+
+fn supervise(holding: &HoldOptions) -> Result<ExitCode, Failure> {
+    if !holding.command.is_empty() {
+        process_tree::check_proc().map_err(|error| {
+            let what = format!(
+                "the command was not started, because it could not be stopped if the lock is lost: \
+                 /proc does not list child processes ({error})"
+            );
+            Failure::new(Reason::Config, what).advise(
+                "Mount /proc in this PID namespace, as `unshare --mount-proc` does. The kernel \
+                 needs CONFIG_PROC_CHILDREN.",
+            )
+        })?;
+    }
     let ended = Supervisor::start(holding).and_then(|mut supervisor| {
         let status = supervisor.watch()?;
         // The cleanup after a killed guardian reaps all children, so end the witness first.
         supervisor.signals.set_witness(None);
         supervisor.exit_code_for(status)
     });
-    match ended {
-        Ok(code) => code,
-        Err(error) => {
-            let failure = Failure::new(
-                Reason::Internal,
-                format!("cannot start or supervise the guardian process: {error}"),
-            );
-            failure.print();
-            ExitCode::from(failure.exit_code())
-        }
-    }
+    ended.map_err(|error| {
+        let what = format!("cannot start or supervise the guardian process: {error}");
+        Failure::new(Reason::Internal, what)
+    })
 }
 
 struct Supervisor {
