@@ -32,7 +32,7 @@ all_stages="$simulations chaos payments client-chaos client-payments stress back
 read -ra stages <<< "${SOAK_STAGES:-$all_stages}"
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 cargo_test=(cargo test --workspace --locked)
-releases=(d30e6e2 51a58a4 d56ea9f 9ad02a4)
+releases=(d30e6e2 51a58a4 d56ea9f 9ad02a4 24d416c)
 
 usage_error() { echo "soak: $*" >&2; exit 2; }
 

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Adds the checked-out commit as a release: compat/released/add.sh
+# Adds a release, by default the checked-out commit: compat/released/add.sh [COMMIT]
 #
 # Makes its folder with its options and settings, and the data directory and backup of a
 # server that was killed while it had native locks with queues, a semaphore, readers, and znodes of every
@@ -8,7 +8,7 @@
 need etcdctl etcd-client; need curl curl
 VENV=$(venv kazoo-client kazoo==2.11.0) || exit 2
 set -e
-commit=$(git -C "$ROOT" rev-parse --short=7 HEAD)
+commit=$(git -C "$ROOT" rev-parse --short=7 "${1:-HEAD}")
 out=$ROOT/compat/released/$commit
 work=$(mktemp -d) pids=()
 end() { for pid in "${pids[@]}"; do kill -9 "$pid" 2>/dev/null || true; done; rm -rf "$work"; }
@@ -16,7 +16,7 @@ trap end EXIT
 
 lockkeeper=$("$ROOT/compat/released/build.sh" "$commit")
 mkdir -p "$out"
-cp "$ROOT/docs/lockkeeper.example.toml" "$out"
+git -C "$ROOT" show "$commit:docs/lockkeeper.example.toml" > "$out/lockkeeper.example.toml"
 
 python3 - "$lockkeeper" > "$out/flags.txt" <<'P'
 import re, subprocess, sys
@@ -27,8 +27,8 @@ def walk(command):
     help = subprocess.run(line, capture_output=True, text=True, env=environment, check=True).stdout
     options = "\n".join(line for line in help.splitlines() if re.match(r"\s+(-\w, )?--", line))
     print("lockkeeper", *command, *sorted(set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", options))))
-    commands = re.search(r"^Commands:\n((?:  .*\n)+)", help, re.M)
-    for name in re.findall(r"^  (\w[\w-]*)", commands[1] if commands else "", re.M):
+    # The top-level help lists its commands under several headings.
+    for name in re.findall(r"^  ([a-z][a-z-]*)  +\S", help, re.M):
         if name != "help":
             walk([*command, name])
 
@@ -90,5 +90,6 @@ tar -C "$work" -czSf "$out/data.tar.gz" data
 "$ROOT/compat/released/add-records.sh" "$lockkeeper" "$out"
 "$ROOT/compat/released/add-level1.sh" "$lockkeeper" "$out"
 "$ROOT/compat/released/add-level2.sh" "$lockkeeper" "$out"
+"$ROOT/compat/released/add-level3.sh" "$lockkeeper" "$out"
 ls -l "$out"
 echo "now its program: compat/released/README.md"

@@ -1,6 +1,6 @@
 #!/bin/bash
-# Type-checks and runs each release's Python and Java programs, each against a new server. Uses the
-# clients that clients/python/build.sh and clients/java/build.sh build.
+# Type-checks and runs each release's Python, Java, Go and TypeScript programs, each against a new
+# server. Uses the clients of this checkout.
 #
 #   clients.sh SERVER_BIN
 #
@@ -8,18 +8,19 @@
 set -euo pipefail
 if [ $# != 1 ] || [ ! -x "$1" ]; then echo "usage: $0 SERVER_BIN" >&2; exit 64; fi
 here=$(cd "$(dirname "$0")" && pwd)
-programs=("$here"/*/program/main.py "$here"/*/program/Main.java)
+programs=("$here"/*/program/{main.py,Main.java,main.go,main.mts})
 # shellcheck source=scripts/checks.sh
 . "$here/../../scripts/checks.sh"
 # shellcheck source=scripts/builds.sh
 . "$here/../../scripts/builds.sh"
 supervise "${#programs[@]}" 600 "$@"
 
-lockkeeper=$(realpath "$1") target=${CARGO_TARGET_DIR:-$here/../../target}
+lockkeeper=$(realpath "$1") target=$(realpath -m "${CARGO_TARGET_DIR:-$here/../../target}")
 python=${CLIENT_VENV:-$target/python/venv}/bin/python
 classpath=${CLIENT_CLASSPATH:-$target/java/*:$target/java/lib/*}
 [ -n "${CLIENT_VENV:-}" ] || "$here/../../clients/python/build.sh"
 [ -n "${CLIENT_CLASSPATH:-}" ] || "$here/../../clients/java/build.sh"
+"$here/../../clients/typescript/build.sh"
 unset "${!LOCKKEEPER_@}" PYTHONOPTIMIZE
 work=$(mktemp -d)
 trap 'jobs -p | xargs -r kill; wait; rm -rf "$work"' EXIT
@@ -40,13 +41,31 @@ run_with_server() {
   wait
 }
 
+mkdir "$work/node_modules"
+ln -s "$target/typescript/package" "$work/node_modules/lockkeeper"
+ln -s "$target/typescript/node_modules/@types" "$work/node_modules"
+
 for program in "${programs[@]}"; do
-  if [[ $program = *.py ]]; then
-    "$python" -m mypy --strict --no-error-summary --cache-dir "$target/released/mypy" "$program"
-    run_with_server "$python" "$program"
-  else
-    quick_javac -Xlint:all,-path,-deprecation -Werror -d "$work" -cp "$classpath" "$program"
-    run_with_server java "${QUICK_JVM[@]}" -cp "$work:$classpath" Main
-  fi
+  case $program in
+    *.py)
+      "$python" -m mypy --strict --no-error-summary --cache-dir "$target/released/mypy" "$program"
+      run_with_server "$python" "$program"
+      ;;
+    *.java)
+      quick_javac -Xlint:all,-path,-deprecation -Werror -d "$work" -cp "$classpath" "$program"
+      run_with_server java "${QUICK_JVM[@]}" -cp "$work:$classpath" Main
+      ;;
+    *.go)
+      # With -race, the build shares the compiled packages of the client's own tests.
+      go build -C "$(dirname "$program")" -race -buildvcs=false -o "$work/go-program"
+      GORACE=atexit_sleep_ms=0 run_with_server "$work/go-program"
+      ;;
+    *.mts)
+      cp "$program" "$work"
+      (cd "$work" && "$target/typescript/node_modules/.bin/tsc" --strict --skipLibCheck \
+        --module node16 --target es2022 --lib es2023,esnext.disposable --types node main.mts)
+      run_with_server node "$work/main.mjs"
+      ;;
+  esac
   echo "PASSED 1 FAILED 0: ${program#"$here"/}"
 done

@@ -71,7 +71,8 @@ fn calendar(day: u64, zone: &str) -> Arc<Calendar> {
 #[test]
 fn scheduled_and_extra_runs() {
     let output = Output { result: b"result", errors: b"errors" };
-    for end in [End::Done(output), End::Failed { code: 3, output }, End::Undone] {
+    let failed = End::Failed { code: 3, output };
+    for end in [End::Done(output), End::Marked(output), failed, End::Undone] {
         for again in [Again::Ask, Again::Repeat, Again::Settled] {
             // The recorder keeps the first commands of each thread.
             std::thread::spawn(move || run_for_days(again, end)).join().unwrap();
@@ -127,6 +128,34 @@ fn registered_delayed_and_caught_up_runs() {
     }
     let replace = set(calendar(13, "Africa/Accra"), ScheduleCheck::Replace);
     script.run(13, replace, Again::Ask, End::Undone);
+}
+
+#[test]
+fn catch_up_runs_that_fill_the_history() {
+    let (mut script, check) = (Script::new(), ScheduleCheck::Same);
+    for day in [10, 40] {
+        script.run(day, daily(day, "UTC", check), Again::Ask, End::Done(OUTPUT));
+    }
+    for day in 11..40 {
+        let (kind, end) = match day {
+            20 => (RunKind::Extra, FAILED),
+            21 => (RunKind::CatchUp(calendar(day, "UTC"), check), End::Marked(OUTPUT)),
+            _ => (RunKind::CatchUp(calendar(day, "UTC"), check), End::Done(OUTPUT)),
+        };
+        // The recorder keeps the first commands of each thread.
+        std::thread::scope(|scope| drop(scope.spawn(|| script.run(40, kind, Again::Ask, end))));
+    }
+}
+
+#[test]
+fn runs_after_the_time_was_set_back() {
+    let (mut script, check) = (Script::new(), ScheduleCheck::Same);
+    script.run(20, daily(20, "UTC", check), Again::Ask, End::Done(OUTPUT));
+    script.now = Stamp(10 * DAY_MS);
+    script.apply(Command::RewindTime);
+    for day in [10, 21] {
+        script.run(day, daily(day, "UTC", check), Again::Ask, End::Done(OUTPUT));
+    }
 }
 
 #[test]

@@ -10,11 +10,7 @@ use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn program_for_d30e6e2_passes() {
-    let directory = tempfile::tempdir().unwrap();
-    let server = start(ServerConfig::loopback(1, directory.path().join("data"))).await;
-    let url = format!("lockkeeper://{}", server.tcp_address().unwrap());
-    run(env!("CARGO_BIN_EXE_released-d30e6e2"), &url).await;
-    server.stop().await;
+    run_anonymously(env!("CARGO_BIN_EXE_released-d30e6e2")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -30,6 +26,18 @@ async fn program_for_d56ea9f_passes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn program_for_9ad02a4_passes() {
     run_as_administrator(env!("CARGO_BIN_EXE_released-9ad02a4")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn program_for_24d416c_passes() {
+    run_anonymously(env!("CARGO_BIN_EXE_released-24d416c")).await;
+}
+
+async fn run_anonymously(program: &str) {
+    let directory = tempfile::tempdir().unwrap();
+    let server = start(ServerConfig::loopback(1, directory.path().join("data"))).await;
+    run(program, &format!("lockkeeper://{}", server.tcp_address().unwrap())).await;
+    server.stop().await;
 }
 
 /// Runs a program that changes access rules or quotas, which requires TLS and an administrator.

@@ -3,7 +3,7 @@
 
 use std::process;
 
-use lockkeeper_core::{Command, FeatureLevel, Stamp, StateMachine};
+use lockkeeper_core::{Command, FeatureLevel, Refusal, Reply, Stamp, StateMachine};
 
 /// A snapshot, a timestamp and an encoded command, followed by the release's reply and snapshot.
 /// The results of znode, etcd and Consul transactions have no encoding, so they are `None`.
@@ -20,11 +20,30 @@ fn feature_level_2_and_snapshot_version_6_match_9ad02a4() {
 }
 
 #[test]
+fn feature_level_3_and_snapshot_version_7_match_24d416c() {
+    assert_transitions_match("24d416c", 3, 7);
+}
+
+/// A release cannot decode a command that was added later, so its level must reject that command.
+/// All fields of the commands are zero, so a command must check the level before its fields.
+#[test]
 fn new_command_requires_a_new_feature_level() {
-    const COMMANDS_AT_LEVEL_2: u8 = 35;
-    let exists = |tag: u8| Command::decode(&[&[tag][..], &[0; 256]].concat()).is_some();
-    assert!(exists(COMMANDS_AT_LEVEL_2 - 1));
-    assert!(!exists(COMMANDS_AT_LEVEL_2) || FeatureLevel::SUPPORTED.get() > 2);
+    for (level, command_count) in [(2, 35), (3, 36)] {
+        let encoded = |tag: u8| [&[tag][..], &[0; 256]].concat();
+        assert!(Command::decode(&encoded(command_count - 1)).is_some());
+        let to = FeatureLevel::try_from(level).expect("a supported level");
+        let mut state = StateMachine::default();
+        state.apply(Stamp(1), &Command::RaiseFeatureLevel { to }, &mut Vec::new());
+        // Higher tags need a second byte.
+        for bytes in (command_count..128).map(encoded) {
+            let Some(command) = Command::decode(&bytes).map(|it| it.command) else { continue };
+            assert_eq!(
+                state.apply(Stamp(1), &command, &mut Vec::new()),
+                Reply::Refused(Refusal::FeatureLevelTooLow),
+                "the released level {level} must reject {command:?}; add a feature level"
+            );
+        }
+    }
 }
 
 fn assert_transitions_match(release: &str, level: u32, snapshot_version: u8) {

@@ -23,7 +23,7 @@ stand_in "$work/bin/go" <<< 'echo "unexpected call: go $*"; exit 1'
 for program in etcd-3.6.17 etcdutl consul-1.14.11; do
   stand_in "$CARGO_TARGET_DIR/engines/bin/$program" < /dev/null
 done
-for release in d30e6e2 51a58a4 d56ea9f 9ad02a4; do
+for release in d30e6e2 51a58a4 d56ea9f 9ad02a4 24d416c; do
   stand_in "$RELEASED_BINARIES/$release/lockkeeper" < /dev/null
 done
 

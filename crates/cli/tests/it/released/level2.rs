@@ -1,13 +1,14 @@
 //! Tests that each release's run-once limit, registered and resolved jobs, detached locks and
 //! handle files can still be used.
 
+use std::path::Path;
 use std::process::Command;
 
 use lockkeeper_test_support::cluster::Cluster;
 use serde_json::Value;
 
 use super::level1::{row, rows};
-use super::{RELEASES, Release, cli, stdout};
+use super::{RELEASES, cli, stdout};
 use crate::home::Finished;
 
 #[test]
@@ -16,7 +17,8 @@ fn jobs_detached_locks_and_handle_files_from_earlier_releases_are_preserved() {
         let describe = |mut server: Cluster| {
             server.start(1, &[]);
             server.leader();
-            [describe_jobs(&server), use_handle_file(&server, release)].concat()
+            [describe_jobs(&server), use_handle_file(&server, &release.file("level2.handle"))]
+                .concat()
         };
         release.assert_recorded("level2.txt", |program| {
             let mut lines = describe(release.unpack(program, "level2.tar.gz"));
@@ -27,16 +29,16 @@ fn jobs_detached_locks_and_handle_files_from_earlier_releases_are_preserved() {
     }
 }
 
-fn run(server: &Cluster, arguments: &str) -> Finished {
+pub(super) fn run(server: &Cluster, arguments: &str) -> Finished {
     cli(&server.program, &server.url_of(&[1]), arguments)
 }
 
-fn query(server: &Cluster, arguments: &str) -> Value {
+pub(super) fn query(server: &Cluster, arguments: &str) -> Value {
     let output = run(server, &format!("{arguments} -o json"));
     serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("no JSON: {}", output.stderr))
 }
 
-fn outcome(label: &str, finished: &Finished) -> String {
+pub(super) fn outcome(label: &str, finished: &Finished) -> String {
     format!("{label}: exit {} {:?}", finished.code.expect("an exit code"), finished.stdout)
 }
 
@@ -58,20 +60,26 @@ fn describe_jobs(server: &Cluster) -> Vec<String> {
     lines
 }
 
-/// Renews and releases the detached lock. After a restore, the handle has lost its lock.
-fn use_handle_file(server: &Cluster, release: Release) -> Vec<String> {
+/// Renews and releases the lock `deploy`. After a restore, the handle has lost its lock.
+pub(super) fn use_handle_file(server: &Cluster, file: &Path) -> Vec<String> {
+    // `release` may change the file.
+    let handle = tempfile::NamedTempFile::new().expect("a temporary file");
+    std::fs::copy(file, &handle).expect("the handle file exists");
     let with_handle = |arguments: &[&str]| {
         let mut command = Command::new(&server.program);
         command.args(["--url", &server.url_of(&[1])]).args(arguments);
-        Finished::run(command.arg("--handle-file").arg(release.file("level2.handle")))
+        Finished::run(command.arg("--handle-file").arg(handle.path()))
     };
     let holders = &query(server, "who deploy")["holders"];
     let mut lines = rows(holders, "token session mode purpose since ttl_ms owner/program");
     lines.push(outcome("try", &run(server, "try deploy -- true")));
     lines.push(outcome("renew", &with_handle(&["renew"])));
     let released = with_handle(&["release", "-o", "json"]);
-    let released: Value = serde_json::from_str(&stdout(&released)).expect("JSON");
-    lines.push(format!("release: {}", row(&released, "was_held")));
+    let report: Value = serde_json::from_str(&released.stdout).expect("JSON");
+    // Releases up to 0.4.0 exit with 0 even if the lock was lost.
+    let is_loss = released.code == Some(76) && report["was_held"] == false;
+    assert!(released.code == Some(0) || is_loss, "{released:?}");
+    lines.push(format!("release: {}", row(&report, "was_held")));
     lines.push(outcome("try", &run(server, "try deploy -- true")));
     lines
 }

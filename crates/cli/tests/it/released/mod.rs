@@ -4,6 +4,7 @@
 mod data;
 mod level1;
 mod level2;
+mod level3;
 mod records;
 mod replicas;
 mod rolling_upgrade;
@@ -29,8 +30,13 @@ const CLOCK_REVISION_MIN: u64 = 1 << 40;
 #[derive(Clone, Copy)]
 struct Release(&'static str);
 
-const RELEASES: [Release; 4] =
-    [Release("d30e6e2"), Release("51a58a4"), Release("d56ea9f"), Release("9ad02a4")];
+const RELEASES: [Release; 5] = [
+    Release("d30e6e2"),
+    Release("51a58a4"),
+    Release("d56ea9f"),
+    Release("9ad02a4"),
+    Release("24d416c"),
+];
 
 impl Release {
     /// Returns whether this release supports etcd keys, `once` records, access rules and
@@ -45,6 +51,7 @@ impl Release {
             "d30e6e2" | "51a58a4" => 0,
             "d56ea9f" => 1,
             "9ad02a4" => 2,
+            "24d416c" => 3,
             other => panic!("add the feature level of {other}"),
         }
     }

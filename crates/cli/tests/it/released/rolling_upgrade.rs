@@ -3,14 +3,16 @@
 
 use std::path::Path;
 
+use lockkeeper::Client;
 use lockkeeper_core::FeatureLevel;
 use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_test_support::consul;
+use serde_json::{Value, json};
 
 use super::workloads::{ROLE, Workloads, distant_schedule};
 use super::znodes::ZnodeLock;
 use super::{
-    CLOCK_REVISION_MIN, Release, cli, enable_records, etcdctl, prepare, replicas, stdout,
+    CLOCK_REVISION_MIN, Release, cli, enable_records, etcdctl, prepare, replicas, runtime, stdout,
     zookeeper_address,
 };
 use crate::cluster::{holder_token, start_program};
@@ -34,6 +36,11 @@ fn from_d56ea9f() {
 #[test]
 fn from_9ad02a4() {
     upgrade(Release("9ad02a4"));
+}
+
+#[test]
+fn from_24d416c() {
+    upgrade(Release("24d416c"));
 }
 
 /// Checks that a released client leaves the upgraded embedded server running, and uses it. Only a
@@ -66,12 +73,7 @@ fn upgrade(release: Release) {
         (lock, holder, wait_for("the lock is held", || holder_token(&url, lock)))
     });
     let znode_lock = ZnodeLock::acquire((1..=3).map(|id| zookeeper_address(&servers, id)));
-    let mut steps = vec![(new, 1), (new, 2), (old, 1), (old, 2), (new, 3), (new, 2), (new, 1)];
-    if release.feature_level() == u64::from(FeatureLevel::SUPPORTED.get()) {
-        // Without a new feature level, a complete upgrade can also be rolled back.
-        steps.extend([(old, 3), (new, 3)]);
-    }
-    for (step, (program, id)) in steps.into_iter().enumerate() {
+    for (step, (program, id)) in restarts(release, old, new).into_iter().enumerate() {
         eprintln!("step {step}: restarting server {id} with {}", program.display());
         let workloads = Workloads::start(&servers, release, step);
         workloads.wait_for_progress();
@@ -111,6 +113,10 @@ fn upgrade(release: Release) {
             cli(new, &url, &format!("once failed/{step} -- false")).assert(1, &[]);
             assert_once_limit_needs_level_2(&servers, release, id);
         }
+        if release.feature_level() >= 3 {
+            assert_attended_locks_are_kept(&servers, id, step);
+            assert_clients_share_a_marked_run(&url, [old, new], step);
+        }
         replicas::assert_identical(&servers);
     }
     assert_new_features_enabled(&servers);
@@ -122,6 +128,16 @@ fn upgrade(release: Release) {
     }
     znode_lock.release();
     replicas::assert_identical(&servers);
+}
+
+/// Returns the program and the server ID of each restart.
+fn restarts<'a>(release: Release, old: &'a Path, new: &'a Path) -> Vec<(&'a Path, u64)> {
+    let mut steps = vec![(new, 1), (new, 2), (old, 1), (old, 2), (new, 3), (new, 2), (new, 1)];
+    if release.feature_level() == u64::from(FeatureLevel::SUPPORTED.get()) {
+        // Without a new feature level, a complete upgrade can also be rolled back.
+        steps.extend([(old, 3), (new, 3)]);
+    }
+    steps
 }
 
 fn assert_once_limit_needs_level_2(servers: &Cluster, release: Release, id: u64) {
@@ -177,6 +193,39 @@ fn assert_clients_share_a_schedule(url: &str, mut programs: [&Path; 2], step: us
         let command = format!("once shared/{step} {} -- echo {output}", distant_schedule());
         assert_eq!(stdout(&cli(program, url, &command)), "first");
     }
+}
+
+/// Acquires a lock with an attended handle, as the Go and TypeScript clients do, and checks that
+/// the locks from the earlier steps are still held.
+fn assert_attended_locks_are_kept(servers: &Cluster, id: u64, step: usize) {
+    const TTL_MS: u64 = 3_600_000;
+    runtime().block_on(async {
+        let client = Client::connect(servers.url_of(&[id])).await.expect("a connection");
+        let post = async |route: &str, body: Value| {
+            let (path, body) = (format!("/api/v1/{route}"), body.to_string());
+            client.admin().http_post(&path, body.as_bytes()).await.expect("a response")
+        };
+        for lock in 0..=step {
+            let opened = post("open", json!({ "ttl_ms": TTL_MS })).await;
+            let opened: Value = serde_json::from_slice(&opened.body).expect("JSON");
+            let name = format!("attended/{lock}");
+            let request = json!({ "handle": opened["handle"], "name": name, "ttl_ms": TTL_MS });
+            let expected = if lock == step { 200 } else { 409 };
+            assert_eq!(post("acquire", request).await.status, expected, "{name}");
+        }
+        client.close().await;
+    });
+}
+
+/// A client of each version must replay a run that the other version marked as completed.
+fn assert_clients_share_a_marked_run(url: &str, mut programs: [&Path; 2], step: usize) {
+    programs.rotate_left(step % 2);
+    let [first, second] = programs;
+    let job = format!("once marked/{step} {} -- false", distant_schedule());
+    cli(first, url, &job).assert(1, &[]);
+    let mark = format!("once mark-completed marked/{step} --result repaired --yes");
+    cli(first, url, &mark).assert(0, &[]);
+    assert_eq!(stdout(&cli(second, url, &job)), "repaired");
 }
 
 /// Every server must accept a password that server `id` hashed.

@@ -1,0 +1,7 @@
+module lockkeeper/released
+
+go 1.22
+
+require lockkeeper v0.0.0
+
+replace lockkeeper => ../../../../clients/go

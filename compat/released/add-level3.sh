@@ -1,0 +1,68 @@
+#!/bin/bash
+# Creates the fixtures of a restore with --retire:
+#
+#   level3.tar.gz, level3.backup   the restored cluster, with imported keys, a marked run, a closed
+#                                  restore gap and an attended lock
+#   level3.handle                  the HTTP API's handle of that lock
+#   level3-old.tar.gz              the old cluster, before it learns of its retirement
+#   level3-retired.tar.gz          the old cluster afterwards
+#
+#   add-level3.sh BINARY RELEASE_DIRECTORY
+set -euo pipefail
+lockkeeper=$1 release=$2 work=$(mktemp -d)
+trap 'jobs -p | xargs -r kill; wait; rm -rf "$work"' EXIT
+
+read -r client peer old_client old_peer < <(python3 "$(dirname "$0")/../../bench/ports.py" 4)
+old=("$lockkeeper" server --id 1 --data-dir "$work/old"
+  --listen "127.0.0.1:$old_client" --listen-peer "127.0.0.1:$old_peer")
+
+# retry COMMAND...: repeats a command that fails until the server is ready for it.
+retry() {
+  for _ in {1..60}; do
+    if "$@"; then return; fi
+    sleep 1
+  done
+  return 1
+}
+has_level_3() { "$lockkeeper" cluster status | grep -E 'feature level ([3-9]|[1-9][0-9])'; }
+post() { curl --silent --show-error --fail "http://127.0.0.1:$client/api/v1/$1" --data "$2"; }
+archive() { tar -C "$work" --exclude admin.sock -czSf "$release/$2" "$1"; }
+
+"${old[@]}" &
+export LOCKKEEPER_URL=lockkeeper://127.0.0.1:$old_client
+retry has_level_3
+"$lockkeeper" once before --keep 3000d -- echo receipt
+id=$("$lockkeeper" cluster status | grep -m 1 -oE '[0-9a-f]{32}')
+"$lockkeeper" cluster snapshot "$work/old.backup"
+kill $!
+wait $!
+archive old level3-old.tar.gz
+
+"$lockkeeper" cluster restore "$work/old.backup" --data-dir "$work/data" --retire "$id" \
+  --clients-are-stopped
+"$lockkeeper" server --id 1 --data-dir "$work/data" \
+  --listen "127.0.0.1:$client" --listen-peer "127.0.0.1:$peer" &
+export LOCKKEEPER_URL=lockkeeper://127.0.0.1:$client
+retry has_level_3
+"$lockkeeper" once mark-completed imported --result '"by hand"' --yes
+"$lockkeeper" once trust --yes
+"$lockkeeper" once marked --schedule @yearly --tz UTC --keep 3000d -- false || [ $? = 1 ]
+"$lockkeeper" once mark-completed marked --yes
+
+handle=$(post open '{"host":"app1","ttl_ms":3600000}' | grep -oE 'lkh1_[^"]+')
+post acquire '{"handle":"'"$handle"'","name":"deploy","ttl_ms":3600000,"purpose":"release 8.2"}'
+echo "$handle" > "$release/level3.handle"
+
+"$lockkeeper" cluster snapshot "$work/backup"
+install -m 644 "$work/backup" "$release/level3.backup"
+# The old server's return would restart the grace period, so the restored cluster is saved first.
+kill $!
+wait $!
+archive data level3.tar.gz
+
+"$lockkeeper" server --id 1 --data-dir "$work/data" \
+  --listen "127.0.0.1:$client" --listen-peer "127.0.0.1:$peer" &
+status=0
+timeout 60 "${old[@]}" || status=$?
+[ "$status" = 78 ]
+archive old level3-retired.tar.gz
