@@ -11,6 +11,7 @@ import (
 	"context"
 	"log/slog"
 	"os"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -27,7 +28,7 @@ type Client struct {
 
 	starting, finishing, longPolls, shortPolls slots
 
-	// open ends when Close is called, and alive when all tasks have then finished.
+	// open ends when Close is called, and alive when all tasks and leases have then ended.
 	open, alive         context.Context
 	markClosed, markEnd context.CancelFunc
 
@@ -85,24 +86,32 @@ func ConnectLazy(url string, options ...ClientOption) (*Client, error) {
 	return c, nil
 }
 
-// Close fails waiting and later calls with [ErrClosed], cancels the contexts of all leases, and
-// releases the leases of [Client.Lock] and [Client.TryLock]. A lock whose callback is running stays
-// held until the callback returns.
+// Close fails waiting and later calls with [ErrClosed], and cancels the contexts of all leases. It
+// releases no lock: each stays held until its callback returns or [Lease.Release] is called.
 //
-// Close waits up to 5 s for callbacks and releases, and then returns [ErrUnknownOutcome].
+// Close waits up to 5 s for that, and then returns [ErrUnknownOutcome]. Unreleased leases of
+// [Client.Lock] and [Client.TryLock] are then lost, and their locks expire after the TTL.
 func (c *Client) Close() error {
 	c.addTasks(1)
 	c.markClosed()
 	for _, lease := range c.heldLeases() {
 		lease.interrupt(errClosed())
-		lease.releaseIfIdle()
 	}
 	c.addTasks(-1)
-	if _, ok := receive(c.alive.Done(), closeTimeout); !ok {
+	if _, ok := receive(c.alive.Done(), closeTimeout); ok {
+		return nil
+	}
+	unreleased := slices.DeleteFunc(c.heldLeases(), func(l *Lease) bool { return !l.abandon() })
+	if len(unreleased) == 0 {
 		return errorf(ErrUnknownOutcome, "locks may still be held, because a callback has not "+
 			"returned or no server has confirmed a release")
 	}
-	return nil
+	err := errorf(ErrUnknownOutcome, "the client was closed with %d unreleased lock(s), such as %q, "+
+		"which stay held until they expire; call Release on every lease before Close",
+		len(unreleased), unreleased[0].name)
+	// A deferred call discards the error.
+	c.logger().Error("lockkeeper: locks were not released", "error", err)
+	return err
 }
 
 // String describes the client without its credentials.
@@ -116,7 +125,13 @@ func (c *Client) GoString() string { return c.String() }
 func (c *Client) addTasks(count int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.tasks += count; c.tasks == 0 && c.open.Err() != nil {
+	c.tasks += count
+	c.endIfDrained()
+}
+
+// endIfDrained requires c.mu.
+func (c *Client) endIfDrained() {
+	if c.tasks == 0 && len(c.leases) == 0 && c.open.Err() != nil {
 		c.markEnd()
 		go c.transport.current.Load().pool.CloseIdleConnections()
 	}

@@ -162,6 +162,18 @@ func (l *Lease) end(cause error) {
 	l.endLocked(cause)
 }
 
+// abandon reports the lock as lost and lets it expire, unless a callback is running or the lease
+// has ended. It returns whether it did so.
+func (l *Lease) abandon() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.inCallback || l.ended != nil {
+		return false
+	}
+	l.endLocked(errorf(ErrLost, "lost the lock %q: the client was closed before Release", l.name))
+	return true
+}
+
 func (l *Lease) endLocked(cause error) {
 	if l.ended != nil {
 		return

@@ -22,6 +22,7 @@ func (c *Client) unregister(l *Lease) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.leases, l)
+	c.endIfDrained()
 }
 
 func (c *Client) heldLeases() []*Lease {

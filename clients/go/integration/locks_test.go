@@ -3,6 +3,7 @@ package integration
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"strings"
 	"testing"
 	"time"
@@ -118,7 +119,7 @@ func TestElectionRejoinsAfterLossAndRevocation(t *testing.T) {
 	equal(t, terms, 4)
 }
 
-func TestCloseKeepsTheLockOfARunningCallback(t *testing.T) {
+func TestCloseWaitsForCallbacksAndLeases(t *testing.T) {
 	server, client := start(t, shortTTL)
 	rival, bare := server.NewClient(), lock(t, client, "bare")
 	var closed <-chan error
@@ -134,9 +135,23 @@ func TestCloseKeepsTheLockOfARunningCallback(t *testing.T) {
 		is(t, errOf(rival.TryLock(ctx, "a")), lk.ErrBusy)
 		return nil
 	}), nil)
-	is(t, receive(t, closed), nil)
 	is(t, bare.Err(), lk.ErrClosed)
-	is(t, errOf(rival.TryLock(ctx, "a")), nil)
-	is(t, errOf(rival.TryLock(ctx, "bare")), nil)
+	is(t, errOf(rival.TryLock(ctx, "bare")), lk.ErrBusy)
+	is(t, bare.Release(), nil)
+	is(t, receive(t, closed), nil)
+	is(t, rival.WithLock(ctx, "a", nothing, lk.Wait(0)), nil)
+	is(t, rival.WithLock(ctx, "bare", nothing, lk.Wait(0)), nil)
 	is(t, errOf(client.Lock(ctx, "b")), lk.ErrClosed)
+}
+
+func TestCloseReportsAnUnreleasedLeaseAndLetsItExpire(t *testing.T) {
+	server, rival := start(t, shortTTL)
+	var log strings.Builder
+	client := server.NewClient(lk.TTL(shortTTL), lk.Logger(slog.New(slog.NewTextHandler(&log, nil))))
+	lease := lock(t, client, "a")
+	is(t, client.Close(), lk.ErrUnknownOutcome)
+	equal(t, strings.Contains(log.String(), "call Release on every lease before Close"), true)
+	receive(t, lease.Lost())
+	is(t, rival.WithLock(ctx, "a", nothing, lk.Wait(timeout)), nil)
+	is(t, lease.Release(), lk.ErrLost)
 }

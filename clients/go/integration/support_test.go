@@ -44,6 +44,8 @@ func lock(t *testing.T, client *lk.Client, name string, options ...lk.LockOption
 	t.Helper()
 	lease, err := client.Lock(ctx, name, append(options, lk.Wait(timeout))...)
 	is(t, err, nil)
+	// The client's Close waits for this release, which cannot finish during an outage.
+	t.Cleanup(func() { go lease.Release() })
 	return lease
 }
 
