@@ -5,6 +5,7 @@ import { type Call, rejectDeadlock, type Services } from "./call";
 import { Cleanup } from "./cleanup";
 import { keepAlive } from "./clock";
 import { BusyError, ClosedError, ConfigError, LockkeeperError } from "./errors";
+import type { Hold } from "./hold";
 import { acquire, keepRunning, withLock } from "./locks";
 import { once } from "./once";
 import { Renewer } from "./renewer";
@@ -37,6 +38,7 @@ export class Client implements AsyncDisposable {
   readonly #services: Services;
   readonly #closed = new AbortController();
   readonly #calls = new Set<Promise<unknown>>();
+  readonly #unreleased = new Set<Hold>();
 
   /** @internal */
   constructor(url: string | undefined, options: ClientOptions) {
@@ -58,7 +60,7 @@ export class Client implements AsyncDisposable {
   /** Waits for a lock, which the caller must release. `options.signal` covers only the wait. */
   async acquire(name: string, options: LockOptions = {}): Promise<HeldLock> {
     checkOptions(options, LOCK_OPTIONS);
-    return await this.#run(name, options, (call) => acquire(call, this.#closed.signal));
+    return await this.#run(name, options, (call) => acquire(call, this.#unreleased));
   }
 
   /** Like `acquire`, but resolves to undefined if the lock is busy. */
@@ -91,16 +93,20 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Fails waiting calls, aborts the signals of all leases, and releases the locks from `acquire`.
-   * Waits up to one TTL for callbacks, which keep their locks until they end. That includes a
-   * callback that calls `close`, so such a callback should not await the result.
+   * Fails waiting calls, aborts the signals of all leases, and waits up to one TTL for their
+   * release. A lock from `acquire` that is still unreleased is then lost, and expires. A callback
+   * keeps its lock until it ends, so a callback that calls `close` should not await the result.
    */
   async close(): Promise<void> {
     const { cleanup, renewer, settings, transport } = this.#services;
     this.#closed.abort(new ClosedError());
+    const holds = [...this.#unreleased];
+    holds.forEach((hold) => hold.signal(this.#closed.signal.reason));
     // The async context cannot show whether a callback awaits this call: a signal handler that was
     // registered in a callback has the same context.
-    await join(Promise.allSettled(this.#calls), settings.ttlMs);
+    const stopped = holds.map((hold) => hold.stopped);
+    await join(Promise.allSettled([...this.#calls, ...stopped]), settings.ttlMs);
+    this.#abandonUnreleased();
     await join(cleanup.drained(), CLOSE_WAIT_MS);
     transport.connections.closeIdle();
     await join(renewer.close(), CLOSE_WAIT_MS);
@@ -108,6 +114,16 @@ export class Client implements AsyncDisposable {
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
+  }
+
+  /** Work may still be running under these locks, so they must expire instead of passing on. */
+  #abandonUnreleased(): void {
+    const holds = [...this.#unreleased].filter((hold) => hold.remainingMs() > 0);
+    holds.forEach((hold) => hold.lose("the client was closed before its release"));
+    if (!holds[0]) return;
+    this.#services.settings.warn(`the client was closed with ${holds.length} unreleased lock(s), `
+      + `such as ${holds[0].name}, which stay held until they expire; release every lock from `
+      + "acquire before close(), with `await using` or release()");
   }
 
   async #run<T>(name: string, options: LockOptions, start: (call: Call) => Promise<T>): Promise<T> {

@@ -18,6 +18,9 @@ export class Hold {
   readonly #controller = new AbortController();
   #isFinished = false;
   #cancelTimer = () => {};
+  #markStopped = () => {};
+  /** Resolves when the lock is no longer renewed, after a loss or at the start of its release. */
+  readonly stopped = new Promise<void>((resolve) => (this.#markStopped = resolve));
 
   constructor(
     readonly name: string, readonly token: number, readonly state: LeaseState,
@@ -90,6 +93,7 @@ export class Hold {
   stopRenewals(): void {
     this.#cancelTimer();
     this.onStop();
+    this.#markStopped();
   }
 
   /** Aborts the signal at the deadline, whether or not the renewal thread is alive. */

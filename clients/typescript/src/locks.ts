@@ -6,7 +6,7 @@ import { LockkeeperError, UnavailableError, UnknownOutcomeError } from "./errors
 import type { Hold } from "./hold";
 import { CONNECT_TIMEOUT_MS } from "./settings";
 import type { HeldLock, Lease, Work } from "./types";
-import { backOff, join, onAbort } from "./waits";
+import { backOff, join } from "./waits";
 
 const REJOIN_DELAY_MAX_MS = 1_000;
 /** The rejections after which a candidate tries again. */
@@ -39,26 +39,19 @@ export async function keepRunning<T>(call: Call, work: Work<Lease, T>): Promise<
   }
 }
 
-/** Acquires a lock that stays held until the caller releases it, or `closed` is aborted. */
-export function acquire(call: Call, closed: AbortSignal): Promise<HeldLock> {
+/** Acquires a lock that the caller must release. It is in `unreleased` while it is renewed. */
+export function acquire(call: Call, unreleased: Set<Hold>): Promise<HeldLock> {
   return withHold(call, async (hold) => {
-    const lease = hold.lease();
+    unreleased.add(hold);
+    void hold.stopped.then(() => unreleased.delete(hold));
     let released: Promise<boolean> | undefined;
     const releaseOnce = () => {
-      unsubscribe();
       // An abort listener can call `release` again, so it must run before `released` is read.
       hold.finish();
       return released ??= release(call, hold);
     };
-    const unsubscribe = onAbort(closed, () => {
-      hold.signal(closed.reason);
-      hold.lose("the client was closed");
-      void releaseOnce();
-    });
-    // The caller may drop a lost lock without releasing it.
-    onAbort(lease.signal, () => hold.loss && unsubscribe());
     return {
-      ...lease,
+      ...hold.lease(),
       release: async () => {
         const isConfirmed = await releaseOnce();
         hold.isLossReported = true;

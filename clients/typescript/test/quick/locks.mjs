@@ -37,12 +37,15 @@ describe("locks", { concurrency: true }, () => {
   });
 
   it("can be shared, or limited by permits", async () => {
-    await client.acquire("read", { mode: "shared" });
-    assert.ok(await rival.tryAcquire("read", { mode: "shared" }));
+    const leases = [
+      await client.acquire("read", { mode: "shared" }),
+      await rival.tryAcquire("read", { mode: "shared" }),
+      await client.acquire("pool", { permits: { take: 2, of: 3 } }),
+      await rival.tryAcquire("pool", { permits: 3 }),
+    ];
     assert.equal(await rival.tryAcquire("read"), undefined);
-    await client.acquire("pool", { permits: { take: 2, of: 3 } });
-    assert.ok(await rival.tryAcquire("pool", { permits: 3 }));
     assert.equal(await rival.tryAcquire("pool", { permits: 3 }), undefined);
+    await Promise.all(leases.map((lease) => lease.release()));
   });
 
   it("are released when the work throws any value", async () => {
@@ -60,7 +63,7 @@ describe("locks", { concurrency: true }, () => {
     }
     assert.equal(await nest(pool, pool), 7);
     const [queued] = await client.lock("n", () => [client.acquire("n", { waitMs: Infinity })]);
-    await assert.doesNotReject(queued);
+    await (await queued).release();
   });
 
   it("report a loss, whether or not a renewal has noticed it", async () => {
@@ -72,13 +75,27 @@ describe("locks", { concurrency: true }, () => {
     await assert.rejects(lease.release(), LostError);
   });
 
-  it("stay held and renewed under a callback after close", async () => {
-    const closing = server.connect({ ttlMs: 2_000 });
+  it("stay held during close until they are released", async () => {
+    const closing = server.connect({ ttlMs: 60_000, onWarning: assert.fail });
+    const lease = await closing.acquire("close/released");
+    const closed = closing.close().then(() => "closed");
+    assert.ok(lease.signal.reason instanceof ClosedError);
+    assert.equal(await rival.tryAcquire("close/released"), undefined);
+    assert.equal(await Promise.race([closed, "waiting"]), "waiting");
+    await Promise.all([lease.release(), closed]);
+    await assertFree(rival, "close/released");
+  });
+
+  it("stay renewed under a callback after close, and otherwise expire", async () => {
+    const warnings = [];
+    const closing = server.connect({ ttlMs: 2_000, onWarning: (it) => warnings.push(it) });
     const bare = await closing.acquire("close/bare");
     const waiter = assert.rejects(closing.acquire("close/bare"), ClosedError);
     await closing.lock("close/work", async (lease) => {
       await closing.close();
       assert.ok([lease, bare].every(({ signal }) => signal.reason instanceof ClosedError));
+      assert.throws(bare.throwIfLost, /closed before its release/);
+      assert.match(warnings.join(), /close\/bare.*release every lock/);
       const deadline = performance.now() + lease.remainingMs();
       await until(() => performance.now() + lease.remainingMs() > deadline + 500);
       assert.equal(await rival.tryAcquire("close/work"), undefined);
@@ -102,6 +119,7 @@ describe("locks", { concurrency: true }, () => {
   it("do not print their handles", async () => {
     const lease = await client.acquire("print");
     assert.doesNotMatch(inspect([client, lease], { depth: null, showHidden: true }), /lkh1_/);
+    await lease.release();
   });
 
   it("keep the process alive only while a call waits or work runs", async (t) => {

@@ -21,8 +21,8 @@ describe("the renewal thread", { concurrency: 3 }, () => {
     await Promise.all([client, connect()].map((it) => it.lock("idle", () => {})));
     while (workers[0].threadId !== -1) await sleep(50);
     await client.once("idle", () => block(2500));
-    await client.acquire("idle");
-    await client.close();
+    const lease = await client.acquire("idle");
+    await Promise.all([client.close(), lease.release()]);
     assert.deepEqual(workers.map((it) => it.threadId), [-1, -1]);`)));
 
   it("outlives close only until a callback ends", { timeout: 9_000 }, (t) => {
