@@ -140,7 +140,7 @@ public final class DistributedLock implements Lock {
         try {
             entries.get().put(request.name(), new Entry(lock, mode));
         } catch (InterruptedException | RuntimeException | Error error) {
-            lock.close();
+            lock.closeAndFindLoss();
             throw error;
         }
     }
@@ -167,11 +167,16 @@ public final class DistributedLock implements Lock {
         Entry entry = own();
         if (--entry.count == 0) {
             entries.get().remove(request.name());
+            boolean wasForced;
             try {
                 entry.scope.close();
                 entry.scope.throwIfLost(result, failure);
             } finally {
-                entry.lock.close();
+                wasForced = entry.lock.closeAndFindLoss();
+            }
+            if (wasForced) {
+                throw new WorkInterruptedException(
+                    entry.lock.hold, LossReason.FORCED, result, failure);
             }
         }
     }

@@ -14,6 +14,8 @@ public final class HeldLock extends Lease implements AutoCloseable {
 
     /** The response to the first release, which later calls share. */
     private final AtomicReference<CompletableFuture<Response>> release = new AtomicReference<>();
+    /** Unlike a loss that fails a pending release, this one may have affected the work. */
+    private volatile LossReason lossBeforeRelease;
 
     HeldLock(Hold hold) {
         super(hold);
@@ -76,15 +78,34 @@ public final class HeldLock extends Lease implements AutoCloseable {
     }
 
     /**
-     * Releases the lock if it is still held, and waits up to 2 s for the confirmation. This method
-     * never throws. To detect a lost lock, use {@link #run}, {@link #check} or {@link #release}.
+     * Releases the lock, and waits up to 2 s for the confirmation. The release then continues in
+     * the background. After an earlier release or close, this method never throws.
+     *
+     * @throws LockLostException if the lock was lost, unless this thread or the acquiring thread
+     *     has already seen the loss, or a {@link #lost} future has reported it
      */
     @Override
     public void close() {
+        boolean isFirst = release.get() == null;
+        boolean isKnown = hold.isLossKnown || hold.lossSeenBy == Thread.currentThread();
+        LossReason loss = closeAndFindLoss() ? LossReason.FORCED : lossBeforeRelease;
+        if (isFirst && !isKnown && loss != null) {
+            throw new LockLostException(LockLostException.isOverLimit(hold), loss,
+                "lock " + name() + " was lost before close(), so check the effects of its work");
+        }
+    }
+
+    /**
+     * Like {@link #close}, for a caller that has checked the lock at the end of its work. Returns
+     * whether the servers had already released the lock, which that check could not know.
+     */
+    boolean closeAndFindLoss() {
         try {
-            Waits.getUninterruptibly(startRelease(), CLOSE_TIMEOUT);
+            Response response = Waits.getUninterruptibly(startRelease(), CLOSE_TIMEOUT);
+            return Failure.isRefusal(response, Response.Refused.NOT_HELD);
         } catch (Error error) {
             hold.session.releaseLater(hold);
+            return false;
         }
     }
 
@@ -96,6 +117,7 @@ public final class HeldLock extends Lease implements AutoCloseable {
         }
         LossReason loss = hold.session.release(hold, receiver);
         if (loss != null) {
+            lossBeforeRelease = loss;
             response.complete(Failure.lost(hold, loss));
         }
         return response;

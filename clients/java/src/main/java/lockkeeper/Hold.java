@@ -50,6 +50,8 @@ final class Hold implements Response {
     volatile boolean isHandedOver;
     /** Whether the owner has been notified of the loss. */
     volatile boolean isLossKnown;
+    /** The latest thread that has seen the loss. */
+    volatile Thread lossSeenBy;
     /** Whether any thread may know of a loss, through a check or a listener. */
     volatile boolean isLossObservable;
     /** Whether this is the lock of a run-once job. */
@@ -98,6 +100,7 @@ final class Hold implements Response {
     LossReason report(LossReason reason) {
         if (reason != null) {
             isLossObservable = true;
+            lossSeenBy = Thread.currentThread();
         }
         if (reason != null && owner == Thread.currentThread()) {
             isLossKnown = true;

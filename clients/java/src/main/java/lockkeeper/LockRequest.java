@@ -156,20 +156,26 @@ public final class LockRequest {
     public <E extends Exception> void keepRunning(LockedRunnable<E> work)
             throws E, InterruptedException {
         while (true) {
-            try (HeldLock lock = acquireWithRetries()) {
-                try {
-                    InterruptScope.<Void, E>call(lock.hold, true, lease -> {
-                        work.run(lease);
-                        return null;
-                    });
-                    return;
-                } catch (LockLostException lost) {
-                    if (lock.isHeld() && !lock.isRevoked()) {
-                        // The work lost another lock.
-                        throw lost;
-                    }
-                    Background.log(System.Logger.Level.INFO, lost.getMessage());
+            HeldLock lock = acquireWithRetries();
+            boolean hasReturned = false;
+            boolean wasForced;
+            try {
+                InterruptScope.<Void, E>call(lock.hold, true, lease -> {
+                    work.run(lease);
+                    return null;
+                });
+                hasReturned = true;
+            } catch (LockLostException lost) {
+                if (lock.isHeld() && !lock.isRevoked()) {
+                    // The work lost another lock.
+                    throw lost;
                 }
+                Background.log(System.Logger.Level.INFO, lost.getMessage());
+            } finally {
+                wasForced = lock.closeAndFindLoss();
+            }
+            if (hasReturned && !wasForced) {
+                return;
             }
         }
     }
