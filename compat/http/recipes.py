@@ -32,7 +32,11 @@ if [ "$1" = "$PAUSE" ] && [ "$1" != acquire ]; then touch paused; exec sleep 600
 if [ "$1" = "$FAIL" ] && [ "$1" = renew ]; then
   "$real" unlock "$NAME" --yes --if-token "$(cat fencing-token)"
 fi
-exec "$real" "$@"
+if [ "$1" = "$FAIL" ] && [ "$1" = release ] && [ ! -e lost ]; then
+  "$real" unlock "$NAME" --yes --now --if-token "$(cat fencing-token)" > lost
+fi
+[ "$1" = release ] || exec "$real" "$@"
+"$real" "$@" || {{ status=$?; touch release-failed; exit $status; }}
 """
 
 
@@ -63,7 +67,9 @@ def recipe_is_safe(name: str, runner: Runner, recipe: str, event: str, step: str
     try:
         succeeded = runner(job, recipe.replace("deploy/prod", name))
         assert job.was_interrupted == (event not in ("success", "failure"))
-        assert step == "release" or succeeded == (event == "success")
+        assert (step == "release" and job.was_interrupted) or succeeded == (event == "success")
+        was_lost = (event, step) == ("failure", "release")
+        assert (job.directory / "release-failed").exists() == was_lost
         if step == "acquire":
             assert count(name, "holders") == 1, "released the lock of another run"
             if event != "SIGTERM-shell":
@@ -85,7 +91,7 @@ def main() -> None:
         "sh": (partial(shell, "sh"), block("ci.md", "sh"), signals),
         "bash": (partial(shell, "bash"), block("ci.md", "sh"), signals),
     }
-    ordinary = [("success", "all"), *product(["failure"], STEPS[:-1])]
+    ordinary = [("success", "all"), *product(["failure"], STEPS)]
     cases: dict[str, Case] = {}
     for title, (runner, recipe, events) in runners.items():
         for event, step in [*ordinary, *product(events, STEPS)]:

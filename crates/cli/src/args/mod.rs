@@ -182,7 +182,7 @@ pub(crate) enum Command {
     Acquire(Acquire),
     /// Hold a lock from `acquire` for another TTL. Exits with code 76 if it was lost
     Renew(HandleSource),
-    /// Release a lock from `acquire`
+    /// Release a lock from `acquire`. Exits with code 76 if it was lost
     Release(HandleSource),
     /// List the locks that are in use
     Ls(Ls),

@@ -29,7 +29,9 @@ fn lock_is_held_between_separate_processes_on_the_embedded_server() {
     assert_eq!(fs::metadata(home.path("h")).unwrap().permissions().mode() & 0o777, 0o600);
     home.lock(&["-n"], &["true"]).assert(75, &["[LK-BUSY]"]);
     acquire(&home, &["other", "-n", "-E", "3"]).assert(3, &["[LK-BUSY]"]);
+    with_handle(&home, "release", "other").assert(0, &["was not held"]);
     acquire(&home, &["other", "--wait", "300ms"]).assert(75, &["position 1", "[LK-TIMEOUT]"]);
+    with_handle(&home, "release", "other").assert(0, &["was not held"]);
     assert_eq!(home.who()["waiter_count"], 0);
 
     // As an editor on Windows would save it.
@@ -76,7 +78,30 @@ fn handle_file_is_written_before_the_grant_and_never_replaced_while_in_use() {
     killed.signal(Signal::KILL);
     killed.wait();
     with_handle(&home, "release", "killed").assert(0, &[]);
+    with_handle(&home, "release", "killed").assert(0, &["was not held"]);
     home.lock(&["-n"], &["true"]).assert(0, &[]);
+}
+
+#[test]
+fn release_reports_a_lost_lock_until_the_file_is_used_again() {
+    let home = Home::new();
+    let token = acquire(&home, &["h"]).stdout;
+    // Releases 0.3.0 and 0.4.0 read and write this format.
+    let handle = home.read("h");
+    assert_eq!(handle.lines().count(), 1);
+    home.run(&["unlock", "x", "--yes", "--now", "--if-token", token.trim()]).assert(0, &[]);
+    acquire(&home, &["next"]).assert(0, &[]);
+
+    with_handle(&home, "release", "h").assert(76, &["[LK-LOST]", "--ttl"]);
+    let repeated = home.run(&["release", "--handle-file", "h", "-o", "json"]);
+    repeated.assert(76, &[]);
+    assert_eq!(repeated.stdout.trim(), r#"{"was_held":false}"#);
+    let mut from_variable = home.command(&["release", "--local"]);
+    Finished::run(from_variable.env("LOCKKEEPER_HANDLE", handle)).assert(76, &["[LK-LOST]"]);
+
+    acquire(&home, &["h", "-n"]).assert(75, &[]);
+    with_handle(&home, "release", "h").assert(0, &["was not held"]);
+    with_handle(&home, "release", "next").assert(0, &[]);
 }
 
 #[test]
@@ -173,6 +198,6 @@ fn handle_from_before_a_restore_has_lost_its_lock() {
     group.start(1, &[]);
 
     group.run(&["renew", "--handle-file", handle]).assert(76, &[]);
-    group.run(&["release", "--handle-file", handle]).assert(0, &["was not held"]);
+    group.run(&["release", "--handle-file", handle]).assert(76, &["[LK-LOST]"]);
     group.run(&acquire).assert(0, &[]);
 }

@@ -1,4 +1,7 @@
 //! Stores and reads the secret handle of a detached lock.
+//!
+//! The servers forget an ended handle, so only its file shows whether a lock was lost. A file with
+//! just a handle means that the lock was granted and has not been released.
 
 use std::fs::{File, Permissions, TryLockError};
 use std::io::{self, Read};
@@ -14,6 +17,16 @@ const VARIABLE: &str = "LOCKKEEPER_HANDLE";
 
 /// A longer file is not a handle file.
 const BYTES_MAX: u64 = 256;
+
+/// The line that follows the handle until the lock is granted.
+const WAITING: &str = "waiting";
+
+/// The contents of a handle file.
+pub(super) struct Stored {
+    pub(super) handle: Handle,
+    /// Whether `acquire` has reported a grant, so that work may depend on the lock.
+    pub(super) is_granted: bool,
+}
 
 /// A handle file that no other `acquire` is using.
 pub(super) struct HandleFile {
@@ -40,24 +53,51 @@ impl HandleFile {
 
     /// Returns the stored handle. Fails if the file has other contents, which must not be replaced.
     pub(super) fn handle(&self) -> Result<Option<Handle>, Failure> {
-        read_from(&self.file, &self.path)
+        Ok(read_from(&self.file, &self.path)?.map(|stored| stored.handle))
     }
 
-    pub(super) fn write(&self, Handle { handle }: &Handle) -> Result<(), Failure> {
-        let line = format!("{handle}\n");
+    pub(super) fn write_waiting(&self, Handle { handle }: &Handle) -> Result<(), Failure> {
+        let text = format!("{handle}\n{WAITING}\n");
         let write = || {
             self.file.set_permissions(Permissions::from_mode(0o600))?;
-            self.file.write_all_at(line.as_bytes(), 0)?;
-            self.file.set_len(line.len() as u64)?;
-            self.file.sync_all()
+            self.file.write_all_at(text.as_bytes(), 0)
         };
-        write().map_err(|error| failure(&self.path, &error))
+        write().map_err(|error| failure(&self.path, &error))?;
+        self.truncate(text.len())
+    }
+
+    /// Removes the line after `handle`, which must be the handle of the last write.
+    pub(super) fn mark_granted(&self, Handle { handle }: &Handle) -> Result<(), Failure> {
+        self.truncate(handle.len() + 1)
+    }
+
+    pub(super) fn clear(&self) -> Result<(), Failure> {
+        self.truncate(0)
+    }
+
+    fn truncate(&self, bytes: usize) -> Result<(), Failure> {
+        let truncated = self.file.set_len(bytes as u64).and_then(|()| self.file.sync_all());
+        truncated.map_err(|error| failure(&self.path, &error))
     }
 }
 
+/// Empties the file of a released handle, unless a later `acquire` has stored another one.
+pub(super) fn forget(source: &HandleSource, released: &Handle) -> Result<(), Failure> {
+    let Some(path) = path_of(source).filter(|path| path.is_file()) else { return Ok(()) };
+    let file = HandleFile::open(path)?;
+    match file.handle()? {
+        Some(stored) if stored.handle == released.handle => file.clear(),
+        _ => Ok(()),
+    }
+}
+
+fn path_of(source: &HandleSource) -> Option<&Path> {
+    source.handle_file.as_ref().filter(|it| !it.is_empty()).map(Path::new)
+}
+
 /// Returns the handle for `renew` or `release`, or `None` if its file is empty.
-pub(super) fn read(source: &HandleSource) -> Result<Option<Handle>, Failure> {
-    let Some(path) = source.handle_file.as_ref().filter(|it| !it.is_empty()).map(Path::new) else {
+pub(super) fn read(source: &HandleSource) -> Result<Option<Stored>, Failure> {
+    let Some(path) = path_of(source) else {
         let text = std::env::var_os(VARIABLE).unwrap_or_default();
         let missing = format!("no handle: use --handle-file, or set {VARIABLE}");
         let handle = parse(text.as_encoded_bytes(), VARIABLE)?;
@@ -66,20 +106,22 @@ pub(super) fn read(source: &HandleSource) -> Result<Option<Handle>, Failure> {
     read_from(&File::open(path).map_err(|error| failure(path, &error))?, path)
 }
 
-fn read_from(file: &File, path: &Path) -> Result<Option<Handle>, Failure> {
+fn read_from(file: &File, path: &Path) -> Result<Option<Stored>, Failure> {
     let mut bytes = Vec::new();
     file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(|error| failure(path, &error))?;
     parse(&bytes, &path.to_string_lossy())
 }
 
 /// Returns `None` for blank text. The error does not quote the text, which may be a secret.
-fn parse(bytes: &[u8], source: &str) -> Result<Option<Handle>, Failure> {
+fn parse(bytes: &[u8], source: &str) -> Result<Option<Stored>, Failure> {
     let text = String::from_utf8_lossy(bytes);
-    let handle = text.trim_start_matches('\u{feff}').trim();
+    let text = text.trim_start_matches('\u{feff}').trim();
+    let (handle, is_granted) =
+        text.strip_suffix(WAITING).map_or((text, true), |it| (it.trim(), false));
     match handle.strip_prefix(HANDLE_PREFIX) {
-        _ if handle.is_empty() => Ok(None),
+        _ if text.is_empty() => Ok(None),
         Some(rest) if rest.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
-            Ok(Some(Handle { handle: handle.to_owned() }))
+            Ok(Some(Stored { handle: Handle { handle: handle.to_owned() }, is_granted }))
         }
         _ => Err(Failure::new(Reason::Usage, format!("{source} does not contain a handle"))),
     }

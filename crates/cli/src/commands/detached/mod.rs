@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use self::calls::{Rejected, Servers};
-use self::handle_file::HandleFile;
+use self::handle_file::{HandleFile, Stored};
 use crate::args::{Acquire, Global, HandleSource, Output, ProgressFormat};
 use crate::commands::lock::truncate;
 use crate::output::exit::{Failure, Reason};
@@ -54,6 +54,8 @@ pub(crate) async fn acquire(global: &Global, flags: &Acquire) -> Result<u8, Fail
         let until = Some(Instant::now() + WITHDRAW_MAX);
         if servers.call::<Released>("release", handle, until).await.is_err() {
             progress.warn("the request could not be withdrawn, so run `lockkeeper release`");
+        } else if let Err(failure) = waiter.file.clear() {
+            progress.warn(failure.message());
         }
     }
     Err(match failure.is_conflict() {
@@ -64,8 +66,8 @@ pub(crate) async fn acquire(global: &Global, flags: &Acquire) -> Result<u8, Fail
 }
 
 pub(crate) async fn renew(global: &Global, source: &HandleSource) -> Result<u8, Failure> {
-    let empty = || Failure::new(Reason::Lost, "`acquire` has stored no handle, so no lock is held");
-    let (handle, sent) = (handle_file::read(source)?.ok_or_else(empty)?, Instant::now());
+    let empty = || Failure::new(Reason::Lost, "the handle file is empty, so no lock is held");
+    let (handle, sent) = (handle_file::read(source)?.ok_or_else(empty)?.handle, Instant::now());
     let granted = Servers::of(global)?.call("renew", &handle, Some(sent + OUTAGE_MAX)).await?;
     let granted = from_now(granted, sent);
     if granted.valid_ms == 0 {
@@ -76,18 +78,54 @@ pub(crate) async fn renew(global: &Global, source: &HandleSource) -> Result<u8, 
 }
 
 pub(crate) async fn release(global: &Global, source: &HandleSource) -> Result<u8, Failure> {
-    let until = Some(Instant::now() + OUTAGE_MAX);
-    let released = match handle_file::read(source)? {
-        Some(handle) => Servers::of(global)?.call("release", &handle, until).await?,
-        None => Released { was_held: false },
+    let stored = handle_file::read(source)?;
+    let ending = match &stored {
+        Some(stored) => end_handle(global, stored).await?,
+        None => Ending::NotHeld,
     };
+    let mut progress = Progress::new(ProgressFormat::Plain, global, "release");
+    // A lost handle stays in its file, so that a retry reports the loss again.
+    if let Some(Stored { handle, is_granted: true }) = &stored
+        && ending != Ending::Lost
+        && let Err(failure) = handle_file::forget(source, handle)
+    {
+        progress.note(&format!("a repeated `release` will report a loss: {}", failure.message()));
+    }
     if global.output == Output::Json {
-        output::line(json!(released))?;
-    } else if !released.was_held {
-        let mut progress = Progress::new(ProgressFormat::Plain, global, "release");
-        progress.note("the lock was not held: it was never granted, was lost, or was released");
+        output::line(json!(Released { was_held: ending == Ending::Released }))?;
+    } else if ending == Ending::NotHeld {
+        progress.note("the lock was not held: it was never granted, or was already released");
+    }
+    if ending == Ending::Lost {
+        let what = "the lock was lost, or was released through another copy of its handle";
+        let advice = "Another client may have held it during the work. Use a longer --ttl, or \
+                      run `renew` more often. To ignore a loss, accept exit code 76.";
+        return Err(Failure::new(Reason::Lost, what).advise(advice));
     }
     Ok(0)
+}
+
+/// The state in which `release` has found a lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    Released,
+    /// No work has depended on the handle.
+    NotHeld,
+    Lost,
+}
+
+async fn end_handle(global: &Global, stored: &Stored) -> Result<Ending, Failure> {
+    let (servers, until) = (Servers::of(global)?, Some(Instant::now() + OUTAGE_MAX));
+    // A release that is repeated after a lost response cannot tell whether the lock was held.
+    let before: Status = servers.call("status", &stored.handle, until).await?;
+    let released: Released = servers.call("release", &stored.handle, until).await?;
+    Ok(if before.token.is_some() || released.was_held {
+        Ending::Released
+    } else if before.name.is_some() || !stored.is_granted {
+        Ending::NotHeld
+    } else {
+        Ending::Lost
+    })
 }
 
 /// Makes `valid_ms` relative to the current time.
@@ -126,7 +164,9 @@ impl Waiter<'_> {
         loop {
             let sent = Instant::now();
             match self.request(&handle).await.map(|granted| from_now(granted, sent)) {
-                Ok(granted) if granted.valid_ms > 0 => return Ok(granted),
+                Ok(granted) if granted.valid_ms > 0 => {
+                    return self.file.mark_granted(&handle).map(|()| granted);
+                }
                 // The response was delayed, so the lock may have expired.
                 Ok(_) => {}
                 Err(Rejected { position: Some(place), failure }) => {
@@ -157,7 +197,7 @@ impl Waiter<'_> {
     }
 
     /// Fails if the file has a handle that is still in use, because its lock could then not be
-    /// released.
+    /// released. Otherwise, empties the file, so that `release` reports no earlier run's loss.
     async fn check_earlier_handle(&self) -> Result<(), Failure> {
         let Some(earlier) = self.file.handle()? else { return Ok(()) };
         let status: Status = self.servers.call("status", &earlier, self.deadline()).await?;
@@ -166,7 +206,7 @@ impl Waiter<'_> {
                 // A delayed request could still use the handle.
                 self.servers.call::<Released>("release", &earlier, self.deadline()).await?;
             }
-            return Ok(());
+            return self.file.clear();
         };
         let (path, lock) = (self.flags.handle_file.to_string_lossy(), text::Printable(&lock));
         let what = format!("{path} has a handle that is still in use for {lock}");
@@ -183,7 +223,7 @@ impl Waiter<'_> {
         let owner = Open { host, user, program, ..Open::default() };
         let handle: Handle = self.servers.call("open", &owner, self.deadline()).await?;
         self.handle = Some(handle.clone());
-        self.file.write(&handle).map(|()| handle)
+        self.file.write_waiting(&handle).map(|()| handle)
     }
 
     async fn request(&self, Handle { handle }: &Handle) -> Result<Granted, Rejected> {
