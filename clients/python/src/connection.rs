@@ -85,7 +85,7 @@ pub(crate) fn flush_call(connection: Option<Arc<Connection>>) -> Call {
 async fn end(client: lockkeeper::Client, kept: Arc<KeptHolds>) {
     let kept = mem::take(&mut *lock(&kept));
     if kept.values().all(|it| it.release_at_exit) {
-        return client.close().await;
+        return client.close_with_unused_guards().await;
     }
     let release = async {
         kept.values().filter(|it| it.release_at_exit).for_each(|it| it.hold.abandon());

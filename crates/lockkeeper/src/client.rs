@@ -25,6 +25,7 @@ use crate::network::{Network, SystemNetwork};
 use crate::once::OnceRequest;
 use crate::session::background::Background;
 use crate::session::driver::Driver;
+use crate::session::shutdown::PlainGuards;
 use crate::session::{Session, SessionInfo};
 use crate::settings::{
     CONNECT_TIMEOUT_DEFAULT, CONNECT_TIMEOUT_MAX, HEARTBEAT_INTERVAL_MIN, Settings, TTL_DEFAULT,
@@ -241,19 +242,32 @@ impl Client {
         self.inner.current.lock().usable().map(|session| session.info())
     }
 
-    /// Ends the session, which releases all its locks and cancels all its queued requests.
+    /// Tells all work to stop, and ends the session when all guards have been dropped. Drop or
+    /// release your own guards first.
     ///
-    /// All guards are lost immediately, and later lock requests fail with [`Error::Closed`]. The
-    /// lock of a plain guard is released at once. A lock that is used through
-    /// [`Guard::run`](crate::Guard::run) or one of its variants stays held and renewed until the
-    /// work has stopped. After [`Attempt::run`](crate::Attempt::run), it stays held until the
-    /// outcome is recorded or the attempt is dropped.
+    /// All guards are lost immediately, and queued and later lock requests fail with
+    /// [`Error::Closed`]. Each lock stays held on the servers until its guard is dropped.
     ///
-    /// The call waits up to one TTL for such work, and up to `connect_timeout` for confirmation.
-    /// Without confirmation, the session expires after its TTL.
+    /// The call waits up to one TTL for the guards. If a plain guard remains, the call logs an
+    /// error, on stderr if there is no `tracing` subscriber, and lets the lease expire. However, the
+    /// lease is renewed as long as work runs in [`Guard::run`](crate::Guard::run) or one of its
+    /// variants, or an attempt has no outcome after [`Attempt::run`](crate::Attempt::run).
+    ///
+    /// The call also waits up to `connect_timeout` for confirmation. Without confirmation, the
+    /// session expires after its TTL.
     pub async fn close(&self) {
         if let Some(session) = self.start_closing() {
-            session.close().await;
+            session.close(PlainGuards::InUse).await;
+        }
+    }
+
+    /// Like [`Client::close`], but releases the locks of plain guards at once. The caller must know
+    /// that no work runs under them, as in an interpreter that has exited or in a load generator.
+    /// This is not part of the stable API.
+    #[doc(hidden)]
+    pub async fn close_with_unused_guards(&self) {
+        if let Some(session) = self.start_closing() {
+            session.close(PlainGuards::Unused).await;
         }
     }
 
@@ -267,8 +281,7 @@ impl Client {
         session.close_when_idle(limit).await
     }
 
-    /// Shuts the client down without releasing a lock whose guard still exists. Use this if other
-    /// threads may be working under plain guards.
+    /// Like [`Client::close`], but the guards stay valid during the wait, so their work can finish.
     ///
     /// New and queued lock requests fail with [`Error::Closed`] immediately. If all guards are
     /// dropped within `limit`, the session ends and the call returns true. Otherwise, the remaining

@@ -299,7 +299,7 @@ async fn lock_sets(service: &dyn Service) {
     all.swap_remove(40).release().await.unwrap();
     let one = soon("one lock", any).await.unwrap().unwrap();
     assert_eq!(one.name(), names[40]);
-    drop((all, one));
+    drop((all, one, kept));
     drop(soon("no request remains", holder.lock_all(&names).acquire()).await.unwrap());
     tokio::join!(holder.close(), waiter.close());
 }

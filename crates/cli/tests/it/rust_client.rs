@@ -100,12 +100,13 @@ impl Fixture {
         assert!(self.run(poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx).is_pending()))));
     }
 
-    /// Starts closing the client, and waits until that has released a plain guard.
+    /// Starts closing the client, and waits until that has reported a loss.
     fn start_closing(&self) -> tokio::task::JoinHandle<()> {
         let (plain, client) = (self.acquire("plain"), self.client.clone());
         let closing = self.runtime.spawn(async move { client.close().await });
+        self.run(plain.lost());
+        drop(plain);
         self.wait_for_counts("plain", (0, 0));
-        assert!(!plain.state().is_held());
         closing
     }
 }
@@ -195,6 +196,8 @@ fn blocking_work_keeps_its_lock_after_close_returns() {
         finished.recv()
     }));
     let (lease, _rival) = (started.recv().unwrap(), test.rival(&["lock"]));
+    // A plain guard of the same session must not stop the renewals.
+    let _plain = test.acquire("plain");
     test.run(test.client.close());
     assert_eq!((test.counts("x"), lease.state().is_held()), ((1, 1), false));
     test.run(lease.watch_deadline().changed()).unwrap();

@@ -256,7 +256,8 @@ impl Session {
             emit(now, &Observation::Lost { attempt: *attempt, since: now.min(deadline(guard)) });
         }
         self.end();
-        self.client.close().await;
+        // The servers must release the remaining locks together with the session.
+        self.client.close_with_unused_guards().await;
     }
 
     fn id(&self) -> ClientId {

@@ -360,7 +360,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Prevents `close` from releasing a lock. Fails if the session no longer holds the lock.
+    /// Makes a closing session keep renewing a lock. Fails if the session no longer holds it.
     pub(crate) fn retain(&self, acquire: u64, worker: Worker) -> Result<(), LossReason> {
         let (mut state, lease, _) = self.lock_state_with_lease();
         state.requests.check_owned(acquire, lease)?;

@@ -1,11 +1,14 @@
 //! Closing a session without handing over a lock that is still in use.
 //!
-//! Ending a session on the servers releases all its locks. A session with running work therefore
-//! first reports its locks as lost, and stays open until their guards are dropped.
+//! Ending a session on the servers releases all its locks. A session with guards therefore first
+//! reports its locks as lost, and stays open until the guards are dropped or the lease expires.
 
 use std::future::poll_fn;
+use std::io::{self, Write};
 use std::task::Poll;
 use std::time::{Duration, Instant};
+
+use tracing::level_filters::LevelFilter;
 
 use super::requests::Delivery;
 use super::{Phase, Shared, State};
@@ -24,11 +27,20 @@ pub(crate) enum Shutdown {
     WhenIdle,
     /// The session rejects acquire requests, and closes when it has no locks.
     WhenReleased,
-    /// In addition, the lease is no longer renewed.
+    /// In addition, the lease is renewed only while a lock has a worker.
+    ExpiringAfterWork,
+    /// The lease is no longer renewed.
     Expiring,
 }
 
-/// What runs the work under a lock. It affects only how long `close` waits.
+/// Whether the application may be working under the guards that have no worker.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PlainGuards {
+    InUse,
+    Unused,
+}
+
+/// What runs the work under a lock. It affects how long `close` waits and renews the lease.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Worker {
     /// An async task, identified by the address of its waker's data.
@@ -49,27 +61,49 @@ impl Shared {
         self.shut_down(|state, now, _| state.close(now));
     }
 
-    /// Reports all locks as lost, releases those without work, and waits for the session to end.
-    pub(crate) async fn close(&self) {
+    /// Reports all locks as lost, and waits for their guards to be dropped and the session to end.
+    pub(crate) async fn close(&self, plain: PlainGuards) {
         let caller = Worker::current_task().await;
         let limit = self.shut_down(|state, now, deliveries| {
             let requests = &state.requests;
-            let is_in_use = requests.workers().next().is_some() || requests.has_pending_outcomes();
+            let is_in_use = (plain == PlainGuards::InUse && requests.has_holds())
+                || requests.workers().next().is_some()
+                || requests.has_pending_outcomes();
             if !is_in_use || !matches!(state.phase, Phase::Open) {
                 state.close(now);
                 return Duration::ZERO;
             }
             state.stop_acquiring(now, deliveries);
-            state.requests.release_unused(now);
+            if plain == PlainGuards::Unused {
+                state.requests.release_unused(now);
+            }
             state.stop_work(now);
             let is_own = state.requests.workers().any(|worker| worker == caller);
             if is_own { OWN_WORK_WAIT } else { self.settings.ttl }
         });
         self.closed_within(limit).await;
-        if matches!(self.state.lock().phase, Phase::Open) {
-            tracing::warn!(session = %self.id, "the session stays open until its work has stopped");
-        } else {
-            self.closed().await;
+        let remaining = self.shut_down(|state, _, _| {
+            state.shutdown = state.shutdown.max(Shutdown::ExpiringAfterWork);
+            matches!(state.phase, Phase::Open).then(|| state.requests.plain_guards())
+        });
+        match remaining {
+            None => self.closed().await,
+            Some(0) => {
+                tracing::warn!(session = %self.id, "the session stays open until its work stops");
+            }
+            Some(guards) => self.report_unreleased(guards),
+        }
+    }
+
+    /// `close` returns no error, so a program without a subscriber gets the report on stderr.
+    fn report_unreleased(&self, guards: usize) {
+        let message = format!(
+            "the client was closed with {guards} unreleased lock(s), which stay held until their \
+             guards are dropped or the lease expires; drop or release every guard before `close`"
+        );
+        tracing::error!(session = %self.id, "{message}");
+        if LevelFilter::current() == LevelFilter::OFF {
+            let _ = writeln!(io::stderr(), "lockkeeper: {message}");
         }
     }
 
@@ -78,7 +112,7 @@ impl Shared {
         self.shut_down(|state, _, _| state.shutdown = state.shutdown.max(Shutdown::WhenIdle));
         // The session also ends if it is lost, while its work may still be running.
         let is_idle = self.closed_within(limit).await && !self.state.lock().requests.has_holds();
-        self.close().await;
+        self.close(PlainGuards::InUse).await;
         is_idle
     }
 
@@ -175,11 +209,24 @@ impl State {
         let is_drained = match self.shutdown {
             Shutdown::NotRequested => false,
             Shutdown::WhenIdle => self.requests.is_idle(),
-            Shutdown::WhenReleased if self.requests.has_pending_outcomes() => false,
-            Shutdown::WhenReleased | Shutdown::Expiring => !self.requests.has_holds(),
+            Shutdown::WhenReleased | Shutdown::ExpiringAfterWork => {
+                !self.requests.has_holds() && !self.requests.has_pending_outcomes()
+            }
+            Shutdown::Expiring => !self.requests.has_holds(),
         };
         if is_drained {
             self.close(now);
+        }
+    }
+
+    /// Whether a shutdown has stopped the renewals of the lease.
+    pub(crate) fn is_expiring(&self) -> bool {
+        match self.shutdown {
+            Shutdown::NotRequested | Shutdown::WhenIdle | Shutdown::WhenReleased => false,
+            Shutdown::ExpiringAfterWork => {
+                self.requests.plain_guards() > 0 && self.requests.workers().next().is_none()
+            }
+            Shutdown::Expiring => true,
         }
     }
 

@@ -37,16 +37,21 @@ async fn check_unstorable_results([one, other]: &[Client; 2]) {
     }
 }
 
-/// Checks that closing releases a plain guard at once, and a lock with work after the work.
+/// Checks that closing releases a lock only when its guard or its work is dropped.
 async fn check_close([one, other]: &[Client; 2]) {
-    let _plain = soon("a lock", one.lock("suite/plain").acquire()).await.unwrap();
+    let plain = soon("a lock", one.lock("suite/plain").acquire()).await.unwrap();
     let guard = soon("a lock", one.lock("suite/work").acquire()).await.unwrap();
     let mut work = Box::pin(guard.run(|_| std::future::pending::<()>()));
     timeout(Duration::ZERO, &mut work).await.unwrap_err();
     soon("completion", one.close()).await;
+    let assert_busy = async |name| {
+        let busy = soon("a rejection", other.lock(name).try_acquire()).await;
+        assert!(matches!(busy, Err(Error::Busy { .. })), "{busy:?}");
+    };
+    assert_busy("suite/plain").await;
+    drop(plain);
     drop(soon("a free lock", other.lock("suite/plain").acquire()).await.unwrap());
-    let busy = soon("a rejection", other.lock("suite/work").try_acquire()).await;
-    assert!(matches!(busy, Err(Error::Busy { .. })), "{busy:?}");
+    assert_busy("suite/work").await;
     drop(work);
     drop(soon("a free lock", other.lock("suite/work").acquire()).await.unwrap());
     soon("completion", other.close()).await;

@@ -62,6 +62,7 @@ async fn client_shares_a_queue_with_etcdctl_lock() {
     assert!([tokens[0], theirs, third.token()].is_sorted_by(|one, next| one < next));
     // A nested name is an independent lock.
     drop(soon("the next request", client.lock("deploy/prod/db").try_acquire()).await.unwrap());
+    drop(third);
     client.close().await;
 }
 

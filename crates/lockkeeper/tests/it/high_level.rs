@@ -110,8 +110,11 @@ async fn close_when_idle_respects_its_timeout() {
     let node = Node::start().await;
     let client = node.client().await;
     let guard = granted(acquire(&client, "a")).await;
-    assert!(!soon("completion", client.close_when_idle(Duration::ZERO)).await);
-    assert!(!guard.state().is_held());
+    let work = async move {
+        guard.lost().await;
+    };
+    let closing = async { tokio::join!(client.close_when_idle(Duration::ZERO), work) };
+    assert_eq!(soon("completion", closing).await, (false, ()));
 }
 
 #[tokio::test]

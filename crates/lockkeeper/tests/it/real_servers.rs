@@ -443,14 +443,18 @@ async fn ending_a_session_with_its_secret_releases_its_locks() {
 }
 
 #[tokio::test]
-async fn closing_the_client_releases_its_locks_and_cancels_its_queued_requests() {
+async fn closing_the_client_waits_for_its_guards_and_cancels_its_queued_requests() {
     let node = Node::start().await;
     let (holder, client) = (node.client().await, node.client().await);
     let guard = granted(acquire(&holder, "a")).await;
     let waiting = enqueue(&holder, "a").await;
-    soon("closed", holder.close()).await;
+    let closing = tokio::spawn(async move { holder.close().await });
     assert!(matches!(soon("completion", waiting).await.unwrap(), Err(Error::Closed)));
     assert_eq!(guard.state(), State::Lost(LossReason::Released));
+    assert!(matches!(client.lock("a").try_acquire().await, Err(Error::Busy { .. })));
+    assert!(!closing.is_finished());
+    drop(guard);
+    soon("closed", closing).await.unwrap();
     client.lock("a").try_acquire().await.unwrap().release().await.unwrap();
     assert_eq!(client.admin().get_lock("a", 0).await.unwrap(), None);
 }

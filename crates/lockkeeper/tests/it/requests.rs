@@ -173,9 +173,11 @@ async fn closing_the_client_invalidates_guards_immediately_and_waits_for_the_ser
         let client = client.clone();
         async move { client.close().await }
     });
+    assert_eq!(soon("the loss", guard.lost()).await, LossReason::Released);
+    drop(guard);
+    assert!(matches!(link.next().await.body, Some(request::Body::Release(_))));
     let request = link.next().await;
     assert!(matches!(request.body, Some(request::Body::EndSession(_))));
-    assert_eq!(guard.state(), State::Lost(LossReason::Released));
     assert!(!closing.is_finished());
     link.send_done(request.id).await;
     soon("closed", closing).await.unwrap();

@@ -33,6 +33,7 @@ async fn client_and_guards_keep_working_after_their_original_runtime_is_dropped(
             let lease = other.lease();
             client.admin().revoke("b", other.token(), true).await.unwrap();
             assert_eq!(lease.lost().await, LossReason::Forced);
+            drop(other);
             client.close().await;
         });
     });

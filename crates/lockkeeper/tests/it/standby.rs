@@ -97,7 +97,7 @@ async fn unanswered_close_is_repeated_on_another_server() {
         assert!(matches!(request.body, Some(request::Body::EndSession(_))), "{request:?}");
         link.send_done(request.id).await;
     };
-    tokio::join!(client.close(), server);
+    tokio::join!(client.close_with_unused_guards(), server);
 }
 
 #[tokio::test]

@@ -73,6 +73,7 @@ async fn client_shares_a_queue_with_kazoo() {
     assert!(theirs.wait().unwrap().success());
     // A nested name is an independent lock.
     drop(soon("the next request", client.lock("deploy/prod/db").try_acquire()).await.unwrap());
+    drop(third);
     client.close().await;
 }
 

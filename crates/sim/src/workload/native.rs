@@ -197,7 +197,7 @@ impl Session {
         let wait = LARGE_SESSION_END_INTERVAL - self.clock.now() % LARGE_SESSION_END_INTERVAL;
         sleep(Duration::from_nanos(wait)).await;
         self.end();
-        self.client.close().await;
+        self.client.close_with_unused_guards().await;
     }
 
     async fn acquire(&self, target: &Acquire, rng: &mut Rng) -> Option<Guard> {

@@ -90,6 +90,7 @@ pub(crate) async fn run(bench: &Bench, url: &str, _: &Processes) -> Result<Repor
     report.figure("held", held.len());
     report.figure("kept", kept);
     anyhow::ensure!(kept == held.len(), "{} held locks were lost", held.len() - kept);
+    drop(held);
     for client in clients {
         client.close().await;
     }

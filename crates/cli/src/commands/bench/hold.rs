@@ -35,7 +35,7 @@ pub(crate) async fn run(bench: &Bench, url: &str, processes: &Processes) -> Resu
     }
     report.figure("errors", 0);
     for client in &clients {
-        client.clone().close().await;
+        client.close_with_unused_guards().await;
     }
     drop(guards);
     Ok(report)

@@ -31,6 +31,7 @@ pub(crate) async fn run(bench: &Bench, url: &str, processes: &Processes) -> Resu
     let lost = guards.iter().filter(|guard| matches!(guard.state(), State::Lost(_))).count();
     report.figure("lost", lost);
     report.figure("errors", lost);
+    drop(guards);
     for client in clients {
         client.close().await;
     }

@@ -86,12 +86,12 @@ async fn hold_one_each(clients: &[Client]) -> Result<Vec<Guard>> {
     Ok(guards)
 }
 
-/// Closes all sessions concurrently.
+/// Ends all sessions concurrently, together with the locks that they hold.
 pub(super) async fn close_all(clients: &[Client]) {
     let mut closing = JoinSet::new();
     for client in clients {
         let client = client.clone();
-        closing.spawn(async move { client.close().await });
+        closing.spawn(async move { client.close_with_unused_guards().await });
     }
     closing.join_all().await;
 }

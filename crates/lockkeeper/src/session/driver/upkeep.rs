@@ -12,7 +12,6 @@ use crate::clock::{Boottime, Moment};
 use crate::error::Error;
 use crate::heartbeat::heartbeat_period;
 use crate::session::requests::Timeouts;
-use crate::session::shutdown::Shutdown;
 use crate::session::{Phase, State};
 use crate::transport::cluster_check;
 use crate::transport::servers::reach_to_resume;
@@ -154,7 +153,7 @@ impl Driver {
 
     pub(super) fn send_heartbeat(&mut self, state: &mut State, now: Moment) {
         self.last_heartbeat = now.boottime;
-        if state.shutdown == Shutdown::Expiring {
+        if state.is_expiring() {
             return;
         }
         let heartbeat = state.unnumbered(request::Body::Heartbeat(native::Heartbeat {}));

@@ -14,7 +14,7 @@ use crate::session::lease::State;
 use crate::session::shutdown::Worker;
 
 impl Requests {
-    /// Records whether work uses a lock. If so, only its guard releases it.
+    /// Records what runs work under a lock, or `None` if its guard is a plain one.
     pub(crate) fn set_worker(&mut self, acquire: u64, worker: Option<Worker>) {
         if let Some(hold) = self.holds.get_mut(&acquire) {
             // A worker takes over the duty to undo an attempt that it does not run.
@@ -24,6 +24,10 @@ impl Requests {
 
     pub(crate) fn workers(&self) -> impl Iterator<Item = Worker> {
         self.holds.values().filter_map(|hold| hold.worker)
+    }
+
+    pub(crate) fn plain_guards(&self) -> usize {
+        self.holds.values().filter(|hold| hold.worker.is_none()).count()
     }
 
     /// Cancels all pending and queued acquire requests. Their callers receive [`Error::Closed`].
