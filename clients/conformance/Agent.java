@@ -34,8 +34,6 @@ final class Agent implements Runnable {
         new PrintStream(new FileOutputStream(FileDescriptor.out), true, StandardCharsets.UTF_8);
     private static final Map<Long, Lockkeeper> CLIENTS = new ConcurrentHashMap<>();
     private static final Map<Long, HeldLock> LOCKS = new ConcurrentHashMap<>();
-    /** The client of each lock. */
-    private static final Map<Long, Long> OWNERS = new ConcurrentHashMap<>();
     private static final Map<Long, Agent> CALLS = new ConcurrentHashMap<>();
 
     private final JsonNode command;
@@ -85,19 +83,11 @@ final class Agent implements Runnable {
                 emit("ok", Map.of());
             }
             case "close" -> {
-                // Other commands' threads acquired these locks, so close() would wait for them.
-                OWNERS.forEach((lock, client) -> {
-                    HeldLock held = LOCKS.get(lock);
-                    if (client == target && held != null) {
-                        held.releaseAsync();
-                    }
-                });
-                OWNERS.values().removeIf(client -> client == target);
                 CLIENTS.remove(target).close();
                 emit("ok", Map.of());
             }
-            case "acquire" -> hold(acquire(CLIENTS.get(target)), target);
-            case "reenter" -> hold(LOCKS.get(target).reenter(), OWNERS.get(target));
+            case "acquire" -> hold(acquire(CLIENTS.get(target)));
+            case "reenter" -> hold(LOCKS.get(target).reenter());
             case "check" -> {
                 long now = System.nanoTime();
                 long remaining = LOCKS.get(target).remaining().toNanos();
@@ -131,8 +121,7 @@ final class Agent implements Runnable {
     }
 
     /** Reports a grant, and then the hold's notifications. */
-    private void hold(HeldLock lock, long client) {
-        OWNERS.put(id, client);
+    private void hold(HeldLock lock) {
         LOCKS.put(id, lock);
         var session = new BigInteger(Long.toUnsignedString(lock.sessionId()));
         emit("held", Map.of("token", lock.token(), "session", session));

@@ -1,7 +1,6 @@
 """The conformance agent for the asyncio Python API. Each command runs in its own task."""
 
 import asyncio
-import contextlib
 import json
 import sys
 
@@ -32,7 +31,7 @@ async def execute(command: Command) -> None:
             clients[id] = await aio.connect(command["url"], ttl=command["ttl_ms"] / 1000)
             emit(command, "ok")
         case "close":
-            await close(clients.pop(target))
+            await clients.pop(target).close()
             emit(command, "ok")
         case "acquire":
             locks[id] = await lock_request(clients[target], command).acquire()
@@ -61,15 +60,6 @@ async def execute(command: Command) -> None:
                 call[0].cancel()
         case other:
             raise ValueError(f"unknown command {other}")
-
-
-async def close(client: aio.Client) -> None:
-    """Releases the client's idle holds, which other tasks acquired, and closes the client."""
-    for lock in locks.copy().values():
-        if lock.session_id == client.session_id:
-            with contextlib.suppress(lockkeeper.LockkeeperError):
-                await lock.release()
-    await client.close()
 
 
 async def work_forever(command: Command, lease: aio.Lease) -> None:

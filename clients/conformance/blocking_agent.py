@@ -1,6 +1,5 @@
 """The conformance agent for the blocking Python API. Each command runs on its own thread."""
 
-import contextlib
 import json
 import sys
 import threading
@@ -33,7 +32,7 @@ def execute(command: Command) -> None:
             clients[id] = lockkeeper.connect(command["url"], ttl=command["ttl_ms"] / 1000)
             emit(command, "ok")
         case "close":
-            close(clients.pop(target))
+            clients.pop(target).close()
             emit(command, "ok")
         case "acquire":
             locks[id] = lock_request(clients[target], command, cancel=cancel).acquire()
@@ -64,15 +63,6 @@ def execute(command: Command) -> None:
                 call[1].put(command)
         case other:
             raise ValueError(f"unknown command {other}")
-
-
-def close(client: lockkeeper.Client) -> None:
-    """Releases the client's idle holds, which other threads acquired, and closes the client."""
-    for lock in locks.copy().values():
-        if lock.session_id == client.session_id:
-            with contextlib.suppress(lockkeeper.LockkeeperError):
-                lock.release()
-    client.close()
 
 
 def lead(command: Command, leader: lockkeeper.Leader) -> None:

@@ -106,6 +106,7 @@ const CONFORMANCE: &[(&str, Run)] = conformance![
     locks::cancellation_racing_a_grant_leaks_no_lock,
     locks::revocation,
     locks::leader_election,
+    locks::closing_releases_no_lock_in_use,
     outages::holds_and_queue_positions_survive_killed_leaders,
     outages::requests_with_lost_replies_execute_once,
     outages::black_holed_client_loses_its_lock_first,

@@ -6,6 +6,7 @@ use lockkeeper_sim::Nanos;
 use serde_json::json;
 use tokio::time::sleep;
 
+use super::agent::Language;
 use super::{LONG_TTL, Subject, finish, for_each_client, set_flows, start};
 use crate::clock;
 use crate::proxy::Flow;
@@ -42,10 +43,41 @@ pub(crate) async fn modes_and_errors() {
             assert!(third.expect("held").await.token > token);
             third.release().expect("ok").await;
         }
+    })
+    .await;
+}
 
-        let _held = subject.acquire(&client, json!({})).await;
-        client.then("close", json!({})).expect("ok").await;
+/// The holds have no callback, so a client cannot know whether work is running under them.
+pub(crate) async fn closing_releases_no_lock_in_use() {
+    const TTL: Duration = Duration::from_secs(4);
+    for_each_client("close", async |subject| {
+        // Closing cancels the waiters, and waits for the release.
+        let client = subject.connect(LONG_TTL).await;
+        let (hold, _) = subject.acquire(&client, json!({})).await;
+        let mut waiter = subject.request(&client, json!({}));
+        waiter.expect("queued").await;
+        let mut closing = client.then("close", json!({}));
+        waiter.expect_error("LK-CLOSED").await;
+        subject.until_lock_has(1, 0).await;
+        let released_at = clock::now();
+        hold.release().expect("ok").await;
+        assert!(closing.expect("ok").await.at > released_at, "{closing:?} did not wait");
         subject.until_lock_has(0, 0).await;
+
+        // Without a release, closing still ends. The holder loses the lock, which then expires.
+        let client = subject.connect(TTL).await;
+        let (hold, _) = subject.acquire(&client, json!({})).await;
+        let (closed_at, mut closing) = (clock::now(), client.then("close", json!({})));
+        let _guard = subject.rival_acquires().await;
+        assert!(clock::now() > closed_at + TTL.as_nanos() as Nanos, "{hold:?} was handed over");
+        assert_eq!(hold.deadline().await, None, "{hold:?}");
+        closing.expect_one_of(&["ok", "error"]).await;
+        let language = subject.agent.language;
+        if language == Language::Rust || language.uses_http() {
+            let log = subject.harness.directory.join(format!("agent-{language:?}.log"));
+            let log = std::fs::read_to_string(log).expect("cannot read the log");
+            assert!(log.contains("closed with 1 unreleased lock"), "{language:?}: {log}");
+        }
     })
     .await;
 }

@@ -115,6 +115,7 @@ impl Workload {
             let length = if rng.percent(30) { rng.millis(500, 8_000) } else { Duration::MAX };
             let (_, deadline) = tokio::join!(tasks, session.watch(&keeper, held.at, length));
             self.record(deadline.min(clock::now()), Observation::Ended { client: id });
+            keeper.release();
         }
         session.client.then("close", json!({})).next().await;
         Some(session.acquisitions.get())
