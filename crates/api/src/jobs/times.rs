@@ -97,7 +97,7 @@ fn without_run(
     let previous_ms = times.len().checked_sub(2).map_or(key.asked_stamp_ms, |at| times[at]);
     let state = |at: u64| {
         let tolerance_ms = LATE_MS_MAX.min(at.saturating_sub(previous_ms) / 10);
-        let is_in_time = now_ms <= at + tolerance_ms + ms(stored.start_delay);
+        let is_in_time = now_ms <= (at + tolerance_ms).saturating_add(ms(stored.start_delay));
         let is_due = at >= next_ms && times.last() == Some(&at) && (is_in_time || !key.is_overdue);
         match restored_ms.is_some_and(|restored_ms| at <= restored_ms + EARLY_MS_MAX) {
             _ if key.state != OnceState::Registered && at == key.asked_stamp_ms => {

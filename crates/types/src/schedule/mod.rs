@@ -1,4 +1,7 @@
 //! Calendar schedules in crontab syntax, and the scheduled times that they describe.
+//!
+//! Servers search for times on behalf of their clients, so every search is bounded for any input.
+//! It expands at most a week at a time, and stops when it has found the times that it needs.
 
 mod call;
 mod cron_tz;
@@ -34,13 +37,15 @@ const UNNAMED_ZONE: &str = "local";
 
 /// How far from a given day scheduled times are searched. A leap day falls on a given weekday only
 /// every 28 to 40 years, and three later times are needed.
-const SEARCH_DAYS_MAX: i32 = 1 << 16;
+const SEARCH_MS_MAX: u64 = DAY_MS << 16;
 
 /// Two schedules are equivalent if they agree for this many weeks, or on [`COMPARED_MAX`] times.
 const COMPARED_WEEKS: u64 = 58;
 const COMPARED_MAX: usize = 20_000;
 
-const DAY_MS: u64 = 86_400_000;
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+const WEEK_MS: u64 = 7 * DAY_MS;
 
 /// A calendar schedule with a time zone, for `OnceRequest::schedule`.
 ///
@@ -207,8 +212,8 @@ impl Schedule {
     fn has_times_of(&self, other: &Self, from_ms: u64) -> bool {
         let next_ms = |it: &Self| times_around(it, from_ms).ok().map(|times| times.next_stamp_ms);
         let mut compared = 0;
-        for start in (0..COMPARED_WEEKS).map(|week| from_ms.saturating_add(week * 7 * DAY_MS)) {
-            let end = start.saturating_add(7 * DAY_MS);
+        for start in (0..COMPARED_WEEKS).map(|week| from_ms.saturating_add(week * WEEK_MS)) {
+            let end = start.saturating_add(WEEK_MS);
             let times = self.between(start, end);
             if times != other.between(start, end) {
                 return false;
@@ -221,7 +226,22 @@ impl Schedule {
         next_ms(self) == next_ms(other)
     }
 
-    /// Returns the scheduled times from `start_ms` up to and including `end_ms`, in order.
+    /// Returns the scheduled times from `start_ms` on, oldest first.
+    fn times_from(&self, start_ms: u64) -> impl Iterator<Item = u64> {
+        windows(u64::MAX - start_ms)
+            .flat_map(move |(near, far)| self.between(start_ms + near, start_ms + far))
+    }
+
+    /// Returns the scheduled times from `start_ms` up to and including `end_ms`, newest first.
+    fn times_until(&self, start_ms: u64, end_ms: u64) -> impl Iterator<Item = u64> {
+        let windows = end_ms.checked_sub(start_ms).into_iter().flat_map(windows);
+        windows.flat_map(move |(near, far)| {
+            self.between(end_ms - far, end_ms - near).into_iter().rev()
+        })
+    }
+
+    /// Returns the scheduled times from `start_ms` up to and including `end_ms`, in order. The
+    /// cost grows with the period, so the period must not depend on a request.
     fn between(&self, start_ms: u64, end_ms: u64) -> Vec<u64> {
         // A change of the offset can move a time to a neighbouring day.
         let date_of = |ms: u64, days: i32| {
@@ -273,40 +293,41 @@ impl Schedule {
     }
 }
 
+/// Divides the distances from 0 to `distance_ms`, or to [`SEARCH_MS_MAX`] if that is less, into
+/// inclusive ranges of at most a week. The first ones are short, for frequent schedules.
+fn windows(distance_ms: u64) -> impl Iterator<Item = (u64, u64)> {
+    let last_ms = distance_ms.min(SEARCH_MS_MAX);
+    let next = |&(_, far): &(u64, u64)| Some((far + 1, far + WEEK_MS.min(8 * far)));
+    std::iter::successors(Some((0, HOUR_MS)), next)
+        .take_while(move |(near, _)| *near <= last_ms)
+        .map(move |(near, far)| (near, far.min(last_ms)))
+}
+
 /// Returns the scheduled time of a call that started at `started_ms`, and its neighbours.
 pub fn times_around(schedule: &Schedule, started_ms: u64) -> Result<native::Schedule, Error> {
-    for days in (0..=SEARCH_DAYS_MAX.ilog2()).map(|power| DAY_MS << power) {
-        let times =
-            schedule.between(started_ms.saturating_sub(days), started_ms.saturating_add(days));
-        let later = times.partition_point(|time| *time <= started_ms);
-        let Some(times) = later.checked_sub(2).and_then(|first| times.get(first..later + 3)) else {
-            continue;
-        };
-        let times = &times[usize::from(started_ms >= earliest_ms(times[1], times[2]))..];
-        return Ok(native::Schedule {
-            expression: schedule.expression.clone(),
-            zone: schedule.zone_name.clone(),
-            previous_stamp_ms: times[0],
-            at_stamp_ms: times[1],
-            next_stamp_ms: times[2],
-            after_next_stamp_ms: times[3],
-            start_delay_ms: millis(schedule.start_delay),
-        });
+    let mut times = last_times(schedule, (0, started_ms), 2);
+    times.extend(schedule.times_from(started_ms.saturating_add(1)).take(3));
+    if times.len() < 5 {
+        let what = format!("the schedule {schedule} has no times around {}", utc(started_ms));
+        return Err(Error::Config(what));
     }
-    Err(Error::Config(format!("the schedule {schedule} has no times around the current date")))
+    let times = &times[usize::from(started_ms >= earliest_ms(times[1], times[2]))..];
+    Ok(native::Schedule {
+        expression: schedule.expression.clone(),
+        zone: schedule.zone_name.clone(),
+        previous_stamp_ms: times[0],
+        at_stamp_ms: times[1],
+        next_stamp_ms: times[2],
+        after_next_stamp_ms: times[3],
+        start_delay_ms: millis(schedule.start_delay),
+    })
 }
 
 /// Returns the last `count` scheduled times from `start_ms` to `end_ms`, oldest first.
 pub fn last_times(schedule: &Schedule, (start_ms, end_ms): (u64, u64), count: usize) -> Vec<u64> {
-    let mut times = Vec::new();
-    for span_ms in (0..=SEARCH_DAYS_MAX.ilog2()).map(|power| DAY_MS << power) {
-        times = schedule.between(start_ms.max(end_ms.saturating_sub(span_ms)).min(end_ms), end_ms);
-        if times.len() >= count || start_ms.saturating_add(span_ms) >= end_ms {
-            break;
-        }
-    }
-    times.retain(|time| *time >= start_ms);
-    times.split_off(times.len().saturating_sub(count))
+    let mut times: Vec<_> = schedule.times_until(start_ms, end_ms).take(count).collect();
+    times.reverse();
+    times
 }
 
 /// Returns whether a stored schedule has the same times as `schedule` from `from_ms` on. A zone

@@ -164,7 +164,50 @@ fn call_belongs_to_the_latest_scheduled_time() {
         let times = times_around(&schedule, ms(started)).unwrap();
         assert_eq!(times.at_stamp_ms, ms(expected), "{expression} at {started}");
     }
-    assert!(times_around(&Schedule::in_zone("@daily", "UTC").unwrap(), u64::MAX).is_err());
+}
+
+#[test]
+fn search_windows_are_short_and_cover_the_distance_without_gaps() {
+    for distance_ms in [0, 1, HOUR_MS, HOUR_MS + 1, 10 * WEEK_MS, u64::MAX] {
+        let mut next_ms = 0;
+        for (near, far) in windows(distance_ms) {
+            assert!(near == next_ms && far - near <= WEEK_MS, "{distance_ms}: {near} to {far}");
+            next_ms = far + 1;
+        }
+        assert_eq!(next_ms - 1, distance_ms.min(SEARCH_MS_MAX));
+    }
+}
+
+#[test]
+fn search_finds_the_same_times_as_a_single_period() {
+    for (zone, change) in [
+        ("Europe/Berlin", "2027-10-31T01:00Z"),
+        ("Australia/Lord_Howe", "2027-10-02T15:30Z"),
+        // These changes repeat the end of a day, and skip a whole day.
+        ("America/St_Johns", "2010-11-07T02:31Z"),
+        ("Pacific/Apia", "2011-12-30T10:00Z"),
+    ] {
+        for expression in ["*/30 * * * *", "30 2,23 * * *", "0 0 * * 5"] {
+            let schedule = Schedule::in_zone(expression, zone).unwrap();
+            for offset_ms in [0, 1, HOUR_MS, 9 * HOUR_MS, WEEK_MS] {
+                let (start, end) = (ms(change) - offset_ms, ms(change) + offset_ms);
+                let all = schedule.between(start, end);
+                assert_eq!(last_times(&schedule, (start, end), usize::MAX), all, "{schedule}");
+                assert!(schedule.times_from(start).take(all.len()).eq(all), "{schedule}");
+            }
+        }
+    }
+}
+
+#[test]
+fn search_fails_at_both_ends_of_the_calendar() {
+    for expression in ["* * * * *", "* * * 1 *", "@daily", "0 0 29 2 */7"] {
+        let schedule = Schedule::in_zone(expression, "UTC").unwrap();
+        for started_ms in [0, 59_999, ms("9999-12-30T22:00Z"), i64::MAX.unsigned_abs(), u64::MAX] {
+            let error = times_around(&schedule, started_ms).unwrap_err().to_string();
+            assert!(error.contains("has no times around"), "{expression}: {error}");
+        }
+    }
 }
 
 #[test]

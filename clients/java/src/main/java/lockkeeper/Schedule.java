@@ -38,7 +38,8 @@ public final class Schedule {
     // different times, a job can run twice. Both are tested with testdata/schedules.txt.
     private static final int EXPRESSION_BYTES_MAX = 400;
     private static final long EARLY_MS_MAX = 30_000;
-    private static final long DAY_MS = 86_400_000;
+    private static final long HOUR_MS = 3_600_000;
+    private static final long DAY_MS = 24 * HOUR_MS;
     private static final long WEEK_MS = 7 * DAY_MS;
     /** A leap day falls on a given weekday only every 28 to 40 years. */
     private static final long SEARCH_MS_MAX = DAY_MS << 16;
@@ -229,19 +230,36 @@ public final class Schedule {
         if (wallMs < 0 || wallMs > WALL_MS_MAX) {
             return Optional.empty();
         }
-        for (long radiusMs = DAY_MS; radiusMs <= SEARCH_MS_MAX; radiusMs *= 2) {
-            long[] times = between(Math.max(0, wallMs - radiusMs), wallMs + radiusMs);
-            int found = Arrays.binarySearch(times, wallMs);
-            int at = found >= 0 ? found : -found - 2;
-            if (at >= 1 && at + 3 < times.length) {
-                if (wallMs >= earliestMs(times[at], times[at + 1])) {
-                    at++;
-                }
-                return Optional.of(
-                        new Times(times[at - 1], times[at], times[at + 1], times[at + 2]));
-            }
+        long[] times = LongStream.concat(
+                Arrays.stream(nearest(wallMs, -1, 2)), Arrays.stream(nearest(wallMs + 1, 1, 3)))
+                .sorted().toArray();
+        if (times.length < 5) {
+            return Optional.empty();
         }
-        return Optional.empty();
+        int at = wallMs >= earliestMs(times[1], times[2]) ? 2 : 1;
+        return Optional.of(new Times(times[at - 1], times[at], times[at + 1], times[at + 2]));
+    }
+
+    /**
+     * Returns up to {@code count} times from {@code fromMs} on, in the direction 1 or -1. It
+     * expands at most a week at a time, so that its cost is bounded for frequent schedules too.
+     */
+    private long[] nearest(long fromMs, int direction, int count) {
+        long lastMs = direction < 0 ? Math.min(fromMs, SEARCH_MS_MAX) : SEARCH_MS_MAX;
+        long[] found = new long[count];
+        int size = 0;
+        long nearMs = 0;
+        while (nearMs <= lastMs && size < count) {
+            long farMs = Math.min(lastMs, nearMs + Math.min(WEEK_MS, HOUR_MS + 8 * nearMs));
+            long[] times = direction < 0
+                    ? between(fromMs - farMs, fromMs - nearMs)
+                    : between(fromMs + nearMs, fromMs + farMs);
+            for (int i = 0; i < times.length && size < count; i++) {
+                found[size++] = times[direction < 0 ? times.length - 1 - i : i];
+            }
+            nearMs = farMs + 1;
+        }
+        return Arrays.copyOf(found, size);
     }
 
     /** Returns the scheduled times from {@code startMs} up to and including {@code endMs}. */

@@ -3,11 +3,13 @@ package lockkeeper;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTimeout;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.time.Duration;
 import java.time.Instant;
 import java.time.ZoneId;
 import java.time.ZoneOffset;
@@ -41,6 +43,17 @@ class ScheduleTest {
             String actual = times.previousMs() + " " + times.atMs() + " " + times.nextMs() + " "
                     + times.afterNextMs();
             assertEquals(parts[3], actual, line);
+        }
+    }
+
+    @Test
+    void searchFailsQuicklyAtBothEndsOfTheCalendar() {
+        for (String expression : List.of("* * * * *", "* * * 1 *", "@daily", "0 0 29 2 */7")) {
+            Schedule schedule = Schedule.parse(expression, ZoneOffset.UTC);
+            for (long wallMs : new long[] {Long.MIN_VALUE, 0, 59_999, Long.MAX_VALUE}) {
+                assertTimeout(Duration.ofSeconds(5), () -> assertThrows(
+                        IllegalArgumentException.class, () -> schedule.timesAt(wallMs)));
+            }
         }
     }
 
