@@ -18,6 +18,7 @@ mod discovery;
 mod embedded;
 mod etcd_import;
 mod explain;
+mod extremes;
 mod fence;
 mod flock;
 mod home;
