@@ -178,7 +178,11 @@ fn report_parse_error(mut error: clap::Error) -> ExitCode {
     let wrong = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
     let guess = arguments().skip_while(|word| word != "once").nth(1);
     let guess = guess.and_then(|word| once::options::subcommand_advice(&word));
+    let reserved = once::options::reserved_key_advice().filter(|_| error.use_stderr());
     let _ = error.print();
+    if let Some(advice) = reserved {
+        stderr_line(&advice);
+    }
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => return ExitCode::SUCCESS,
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {}

@@ -68,34 +68,14 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-/// The subcommands of `once` that earlier releases read as keys, each with a name that no argument
-/// can have.
-const FORMER_KEYS: [(&str, &str); 4] =
-    [("check", "\0a"), ("mark-completed", "\0b"), ("set-schedule", "\0c"), ("retry", "\0d")];
-
 impl Cli {
     /// Returns the definition of the command line, with its help text.
     pub(crate) fn with_help() -> clap::Command {
         help::arrange(Self::command())
     }
 
-    /// Parses a command line. `once check -- CMD` still runs the job whose key is `check`.
+    /// Parses a command line.
     pub(crate) fn parse_words(words: &[OsString]) -> Result<Self, clap::Error> {
-        let (own, command) = words.split_at(words.iter().take_while(|it| *it != "--").count());
-        let has_program = command.get(1).is_some_and(|it| !it.as_encoded_bytes().starts_with(b"-"));
-        let is_former_key = |pair: &[OsString]| {
-            pair[0] == "once" && FORMER_KEYS.iter().any(|(key, _)| pair[1] == *key)
-        };
-        if has_program && own.windows(2).any(is_former_key) {
-            let hide = |once: clap::Command, (key, hidden): (&str, &'static str)| {
-                once.mut_subcommand(key, |subcommand| subcommand.name(hidden))
-            };
-            let former = Self::command()
-                .mut_subcommand("once", |once| FORMER_KEYS.into_iter().fold(once, hide));
-            if let Ok(matches) = former.try_get_matches_from(words) {
-                return Self::from_arg_matches(&matches);
-            }
-        }
         Self::from_arg_matches(&Self::with_help().try_get_matches_from(words)?)
     }
 }
@@ -288,24 +268,6 @@ mod tests {
     #[test]
     fn clap_definitions_are_valid() {
         Cli::with_help().debug_assert();
-    }
-
-    #[test]
-    fn new_subcommands_of_once_remain_keys_if_a_command_follows() {
-        let parse = |line: &str| {
-            let words: Vec<_> = line.split(' ').map(OsString::from).collect();
-            let Command::Once(once) = Cli::parse_words(&words).unwrap().command else { panic!() };
-            once.name
-        };
-        assert_eq!(parse("lk once check -- ./check.sh").as_deref(), Some("check"));
-        assert_eq!(parse("lk -q once check --every 1d -- true").as_deref(), Some("check"));
-        for options in ["", "--again ", "--schedule @daily --at 2027-01-01 ", "-w 1s "] {
-            assert_eq!(parse(&format!("lk once retry {options}-- x")).as_deref(), Some("retry"));
-        }
-        assert_eq!(parse("lk once retry retry -- x"), None);
-        for line in ["lk once check a", "lk once check -- -a", "lk once mark-completed -y -- a"] {
-            assert_eq!(parse(line), None, "{line}");
-        }
     }
 
     #[test]

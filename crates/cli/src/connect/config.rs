@@ -102,10 +102,7 @@ fn url_in(path: &Path) -> Result<Option<String>, Failure> {
 fn parse(bytes: &[u8]) -> Result<Option<String>, String> {
     let text = str::from_utf8(bytes).map_err(|_| "save the file as UTF-8".to_owned())?;
     let text = text.trim_start_matches('\u{feff}');
-    // The output of `access token` can be saved as it is.
-    let printed = text.trim().trim_start_matches("export ").strip_prefix("LOCKKEEPER_URL=");
-    let is_bare = |url: &&str| !url.is_empty() && !url.contains(['"', '\'', ' ', '\n']);
-    if let Some(url) = printed.filter(is_bare) {
+    if let Some(url) = printed_url(text) {
         return Ok(Some(url.to_owned()));
     }
     let line_of = |offset: usize| text.bytes().take(offset).filter(|it| *it == b'\n').count() + 1;
@@ -132,6 +129,17 @@ fn parse(bytes: &[u8]) -> Result<Option<String>, String> {
     Ok(url)
 }
 
+/// Returns the URL if the text is the output of `access token`, apart from comments.
+fn printed_url(text: &str) -> Option<&str> {
+    let lines = text.lines().map(str::split_whitespace);
+    let words = lines.flat_map(|words| words.take_while(|word| !word.starts_with('#')));
+    let (["export", assignment] | [assignment]) = words.collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let url = assignment.strip_prefix("LOCKKEEPER_URL=")?;
+    (!url.is_empty() && !url.contains(['"', '\''])).then_some(url)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -142,6 +150,7 @@ mod tests {
             "url = \"lockkeeper://a\"",
             "LOCKKEEPER_URL=lockkeeper://a\n",
             "export LOCKKEEPER_URL=lockkeeper://a\r\n",
+            "# cron\n#LOCKKEEPER_URL=lockkeeper://b\n\nLOCKKEEPER_URL=lockkeeper://a # new\n #\n",
             "\u{feff}# the cluster\r\n\r\n\turl='lockkeeper://a ' # production\r\n",
         ] {
             assert_eq!(parse(text.as_bytes()), Ok(Some("lockkeeper://a".to_owned())));
@@ -157,6 +166,7 @@ mod tests {
             ("url = \u{201c}lk1_secret\u{201d}".as_bytes(), "U+201C"),
             (b"URL = \"lk1_secret\"", "unknown setting"),
             (b"url = \"\"", "non-empty"),
+            (b"LOCKKEEPER_URL=lk1_secret\nLOCKKEEPER_URL=other", "line 1"),
             (b"\xff\xfeu\0r\0l\0", "UTF-8"),
         ] {
             let error = parse(text).unwrap_err();

@@ -114,3 +114,27 @@ fn help_and_shell_completions_list_the_same_options() {
         }
     }
 }
+
+#[test]
+fn key_after_two_dashes_is_never_executed() {
+    let home = Home::new();
+    let run = |line: &str| {
+        Finished::run(home.command(&["--local", "once"]).args(line.split_whitespace()))
+    };
+    // This key is also a program that would succeed.
+    run("true -- false").assert(1, &[]);
+    let checked = run("check -- true");
+    checked.assert(65, &["the check failed for 1 job: true"]);
+    assert!(!checked.stderr.contains("subcommand"), "{checked:?}");
+    run("mark-completed --yes -- true").assert(0, &[]);
+    run("check -- true").assert(0, &[]);
+
+    for (key, code) in [("check", 65), ("mark-completed", 75), ("retry", 64), ("set-schedule", 64)]
+    {
+        let advice = format!("`lockkeeper once --ttl 20s {key} -- CMD`");
+        run(&format!("{key} -- touch ran")).assert(code, &[&advice]);
+        run(&format!("{key} --every 1d -- touch ran")).assert(64, &[&advice]);
+        run(&format!("--ttl 20s {key} -- touch {key}")).assert(0, &[]);
+        assert!(home.path(key).exists() && !home.path("ran").exists(), "{key}");
+    }
+}

@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::key_list::{self, KEYS_MAX};
 use super::listing::{self, Filter, restore_period};
+use super::options::reserved_key_advice;
 use crate::args::{Check, Global, Output};
 use crate::commands::inspect::explain;
 use crate::connect::target::Target;
@@ -51,7 +52,8 @@ pub(super) async fn run(global: &Global, flags: &Check) -> Result<(), Failure> {
         let more = (failed.len() > SHOWN_MAX).then(|| "…".to_owned());
         let names = names.chain(more).collect::<Vec<_>>().join(", ");
         let what = format!("the check failed for {}: {names}", count(failed.len() as u64, "job"));
-        return Err(Failure::new(Reason::CheckFailed, what));
+        let advice = reserved_key_advice().filter(|_| failed.iter().any(|job| job.1.is_none()));
+        return Err(Failure::new(Reason::CheckFailed, what).advise(advice.unwrap_or_default()));
     }
     // Jobs that the backup lacks are not listed, and their calls are rejected.
     restore.filter(|_| flags.all).map_or(Ok(()), |restore| {

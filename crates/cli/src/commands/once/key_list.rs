@@ -106,10 +106,13 @@ fn decode(bytes: Vec<u8>) -> Option<String> {
 /// Returns the entries, or the number of the first invalid line.
 fn parse(text: &str) -> Result<Vec<Entry>, usize> {
     let lines = text.split(if text.contains('\n') { '\n' } else { '\r' });
-    let is_padding = |c: char| c.is_whitespace() || SEPARATORS.contains(&c);
     let lines = lines.map(|line| trim(line).trim_end_matches(is_padding)).zip(1..);
     let lines = lines.filter(|(line, _)| !line.is_empty()).take(KEYS_MAX + 1);
     lines.map(|(line, number)| parse_line(line).ok_or(number)).collect()
+}
+
+fn is_padding(c: char) -> bool {
+    c.is_whitespace() || SEPARATORS.contains(&c)
 }
 
 fn trim(text: &str) -> &str {
@@ -120,20 +123,29 @@ fn parse_line(line: &str) -> Option<Entry> {
     // A spreadsheet that did not split the columns quotes the whole line.
     let whole = unquote(line).filter(|whole| whole.contains('\t'));
     let line = whole.as_deref().unwrap_or(line);
-    let with_token = || {
-        // Copying from a terminal turns the tab into spaces.
-        let (key, cell) = line.rsplit_once(['\t', ',', ';', ' '])?;
-        let cell = unquote(cell).unwrap_or_else(|| cell.to_owned());
-        Some((key.trim_end(), Some(cell.strip_prefix("token=")?.parse().ok()?)))
+    let (cell, separator, token) = match split_token(line) {
+        Some((cell, separator, token)) => (cell, separator, Some(token)),
+        None => (line, None, None),
     };
-    let (cell, token) = with_token().unwrap_or((line, None));
+    // A spreadsheet quotes only the separator that it uses, so a key may contain the others.
+    let has_columns = separator.map_or(cell.contains(SEPARATORS), |it| cell.contains(it));
     let key = match cell.starts_with('"') {
         true => unquote(cell)?,
-        false if token.is_none() && cell.contains(SEPARATORS) => return None,
+        false if has_columns || cell.ends_with(SEPARATORS) => return None,
         false => cell.to_owned(),
     };
     let is_valid = !key.is_empty() && !key.contains(char::is_control);
     is_valid.then_some(Entry { key, token, untrimmed: None })
+}
+
+/// Splits a line that ends with `token=N` into the text before that cell, the separator and the
+/// token. There is no separator if copying from a terminal has turned the tab into spaces.
+fn split_token(line: &str) -> Option<(&str, Option<char>, u64)> {
+    let (_, cell) = line.rsplit_once(is_padding)?;
+    let token = unquote(cell).as_deref().unwrap_or(cell).strip_prefix("token=")?.parse().ok()?;
+    let rest = line.strip_suffix(cell)?.trim_end_matches(|c: char| c.is_whitespace() && c != '\t');
+    let separator = rest.chars().next_back().filter(|c| SEPARATORS.contains(c));
+    Some((rest.strip_suffix(SEPARATORS).unwrap_or(rest).trim_end(), separator, token))
 }
 
 fn unquote(cell: &str) -> Option<String> {
@@ -172,6 +184,25 @@ mod tests {
     }
 
     #[test]
+    fn spaces_around_the_separator_do_not_change_a_key() {
+        let spaces = ["", " ", "  ", "\u{a0}"];
+        for (before, after) in spaces.iter().flat_map(|before| spaces.map(|it| (before, it))) {
+            for (cell, key) in [("a/1", "a/1"), ("a 1", "a 1"), ("\"a,\"", "a,")] {
+                for separator in SEPARATORS {
+                    let line = format!("{cell}{before}{separator}{after}token=0");
+                    assert_eq!(parse(&line), Ok(vec![entry(key, Some(0))]), "{line:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn key_may_contain_a_separator_that_its_line_does_not_use() {
+        let expected = ["a,1", "b;2", "c,3"].map(|key| entry(key, Some(7)));
+        assert_eq!(parse("a,1;token=7\nb;2, token=7\nc,3\ttoken=7").unwrap(), expected);
+    }
+
+    #[test]
     fn every_printed_key_is_read_back_from_a_file_and_from_arguments() {
         let parts = ["", "a", " ", ",", ";", "\"", "\u{feff}", "token=1"];
         for number in 1..parts.len().pow(4) {
@@ -188,7 +219,9 @@ mod tests {
     fn other_columns_are_rejected_with_their_line_number() {
         let tokens = ["a\ttoken=1.8E+15", "a,token=7,paid", "a\tpaid\ttoken=7"];
         let lines = ["a,9", "a;9", "a\t9", r#""a","9""#, r#""a",9"#, "\"a", "\"\"", "a\rb"];
-        for line in lines.iter().chain(&tokens) {
+        let columns =
+            ["a,paid,token=7", "a; paid; token=7", "a,,token=7", ",a,token=7", "a,\ttoken=7"];
+        for line in lines.iter().chain(&tokens).chain(&columns) {
             assert_eq!(parse(&format!("x\n\n{line}\n")), Err(3), "{line}");
         }
     }

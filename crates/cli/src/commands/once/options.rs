@@ -1,5 +1,6 @@
 //! The options of `once`, and the requests and suggested command lines that they produce.
 
+use std::env;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -16,8 +17,8 @@ use crate::output::hints::{line, with_name};
 use crate::output::text::Printable;
 
 /// The words that `once` reads as a subcommand if they are its first argument.
-const SUBCOMMANDS: [&str; 8] =
-    ["ls", "show", "check", "set-schedule", "mark-completed", "forget", "trust", "help"];
+const SUBCOMMANDS: [&str; 9] =
+    ["ls", "show", "check", "retry", "set-schedule", "mark-completed", "forget", "trust", "help"];
 
 /// Returns the advice for a word that users expect to be a subcommand of `once`.
 pub(crate) fn subcommand_advice(word: &str) -> Option<String> {
@@ -34,6 +35,21 @@ pub(crate) fn subcommand_advice(word: &str) -> Option<String> {
         _ => return None,
     };
     Some(format!("Did you mean `lockkeeper once {command}`?"))
+}
+
+/// Returns the advice for a command line such as `once check -- CMD`, which may be meant to run a
+/// job that has the name of a subcommand.
+pub(crate) fn reserved_key_advice() -> Option<String> {
+    let words: Vec<_> = env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+    let dashes = words.iter().position(|word| word == "--")?;
+    let once = words[..dashes].iter().position(|word| word == "once")?;
+    let [key, next, ..] = &words[once + 1..] else { return None };
+    (SUBCOMMANDS.contains(&key.as_str()) && next.starts_with('-')).then(|| {
+        format!(
+            "`{key}` is a subcommand. To run a job with that name, put an option first: \
+             `lockkeeper once --ttl 20s {key} -- CMD`."
+        )
+    })
 }
 
 /// Returns the command line that records a run as completed.

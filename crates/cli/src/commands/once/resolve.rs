@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use super::key_list::{Entry, KEYS_MAX};
 use super::listing::{self, Filter, restore_period};
 use super::mark_run;
+use super::options::reserved_key_advice;
 use super::repair::Repair;
 use crate::args::{Bulk, Confirmation, Global, Output, RunSelection};
 use crate::connect::target::Target;
@@ -250,9 +251,12 @@ async fn apply(
     match (failure, rejected.len() as u64) {
         (Some(failure), _) => Err(failure),
         (None, 0) => Ok(()),
-        (None, rejected) => {
-            let what = format!("cannot change {}", count(rejected, "key"));
-            Err(Failure::new(Reason::StaleToken, what).advise("Check them with `once show`."))
+        (None, rejected_count) => {
+            let what = format!("cannot change {}", count(rejected_count, "key"));
+            let is_missing = rejected.iter().any(|(_, why)| *why == NO_RECORD);
+            let advice = reserved_key_advice().filter(|_| is_missing);
+            Err(Failure::new(Reason::StaleToken, what)
+                .advise(advice.as_deref().unwrap_or("Check them with `once show`.")))
         }
     }
 }
