@@ -54,7 +54,7 @@ impl Members {
         let flags = format!(
             "--name n{id} --listen-client-urls http://{clients} --listen-peer-urls {peer} \
              --initial-advertise-peer-urls {peer} --peer-cert-file peer --peer-key-file peer \
-             --peer-trusted-ca-file peer {more}"
+             --peer-trusted-ca-file peer --data-dir n{id}.etcd {more}"
         );
         let mut command = self.home.command(&flags.split_whitespace().collect::<Vec<_>>());
         command.arg0("/usr/bin/etcd");
@@ -207,7 +207,8 @@ fn backup_restored_separately_on_each_member_is_rejected_at_startup() {
     old.wait();
     for id in [1, 2] {
         let directory = format!("--data-dir=n{id}.etcd");
-        let restore = ["cluster", "restore", "backup", &directory, "--clients-are-stopped"];
+        let restore =
+            ["cluster", "restore", "--drill", "backup", &directory, "--clients-are-stopped"];
         Finished::run(&mut members.home.command(&restore)).assert(0, &[]);
         members.start(id, &members.list(&[1, 2])).assert(78, &["Start ONE of them"]);
     }
@@ -244,7 +245,7 @@ fn wildcard_address_accepts_every_ip_version_that_the_machine_has() {
     let [clients, peers, metrics] = ports.map(|port| format!("http://0.0.0.0:{port}"));
     let flags = format!(
         "--as etcd --listen-client-urls {clients} --advertise-client-urls {clients} \
-         --listen-peer-urls {peers} --listen-metrics-urls {metrics}"
+         --listen-peer-urls {peers} --listen-metrics-urls {metrics} --data-dir data"
     );
     let server = home.spawn(&flags.split_whitespace().collect::<Vec<_>>());
     wait_for_log(&server, READY);
@@ -280,7 +281,7 @@ fn server_added_to_an_etcd_cluster_reports_that_its_peers_are_etcd() {
     Finished::run(&mut etcd.etcdctl(&add)).assert(0, &[]);
     let flags = format!(
         "--as etcd --listen-client-urls {clients} --listen-peer-urls {peer} \
-         --initial-advertise-peer-urls {peer} {EXISTING}"
+         --initial-advertise-peer-urls {peer} --data-dir data {EXISTING}"
     );
     let server = home.spawn(&flags.split_whitespace().collect::<Vec<_>>());
     wait_for_log(&server, "etcd and Lockkeeper cannot form one cluster");

@@ -97,7 +97,7 @@ fn restore_does_not_advise_listening_on_a_host_name() {
     let [backup, data] = ["backup", "data"].map(|it| home.path(it).display().to_string());
     group.run(&["cluster", "snapshot", &backup]).assert(0, &[]);
     group.kill(1);
-    let restored = home.run(&["cluster", "restore", &backup, "--data-dir", &data]);
+    let restored = home.run(&["cluster", "restore", "--drill", &backup, "--data-dir", &data]);
     assert!(restored.stdout.contains(&format!("--advertise-peer {name}`")), "{restored:?}");
 }
 

@@ -6,6 +6,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::ffi::OsStrExt;
 
+use lockkeeper_test_support::ports::free_addresses;
 use rustix::process::Signal;
 
 use crate::home::{Finished, Home, wait_for};
@@ -15,7 +16,7 @@ fn check_flag_validates_the_configuration_without_starting_a_server() {
     let home = Home::new();
     let check = |text: &str| {
         fs::write(home.path("lockkeeper.toml"), text).unwrap();
-        let line = ["server", "--config", "lockkeeper.toml", "--check"];
+        let line = ["server", "--config", "lockkeeper.toml", "--data-dir=data", "--check"];
         Finished::run(&mut home.command(&line))
     };
     let right = check("listen = \"127.0.0.1:4001\"\n");
@@ -28,12 +29,45 @@ fn check_flag_validates_the_configuration_without_starting_a_server() {
 }
 
 #[test]
+fn server_without_a_data_directory_opens_only_existing_data() {
+    let [clients, peers] = free_addresses();
+    let native = format!("server --listen {clients} --listen-peer {peers}");
+    let etcd = format!(
+        "--as etcd --listen-client-urls http://{clients} --listen-peer-urls http://{peers} \
+         --initial-advertise-peer-urls http://{peers}"
+    );
+    for (line, default) in [(native, "lockkeeper-1.data"), (etcd, "default.etcd")] {
+        let home = Home::new();
+        let start = |more: &[&str]| {
+            home.spawn_command(home.command(&Vec::from_iter(line.split(' '))).args(more))
+        };
+        let check = || Finished::run(&mut home.command(&["server", "--check"]));
+        let refusal = ["--data-dir DIR", default, "[LK-CONFIG]"];
+        start(&[]).assert(78, &refusal);
+        check().assert(78, &["--data-dir DIR"]);
+        fs::create_dir(home.path(default)).expect("the server has created nothing");
+        start(&[]).assert(78, &refusal);
+
+        let url = format!("--url=lockkeeper://{clients}");
+        for (more, word) in [(&["--data-dir", default][..], "first"), (&[], "second")] {
+            let mut server = start(more);
+            wait_for("the server listens", || TcpStream::connect(&clients).ok());
+            let job = ["once", "job", &url, "--wait=60s", "--", "echo", word];
+            assert_eq!(Finished::run(&mut home.command(&job)).stdout, "first\n");
+            server.signal(Signal::TERM);
+            server.assert(0, &[]);
+        }
+        check().assert(if default == "default.etcd" { 78 } else { 0 }, &[]);
+    }
+}
+
+#[test]
 fn invalid_log_level_is_rejected_from_file_flag_and_environment() {
     let home = Home::new();
     fs::write(home.path("loud.toml"), "log_level = \"loud\"\n").unwrap();
     fs::write(home.path("quiet.toml"), "log_level = \"warning\"\n").unwrap();
     let server = |flags: &[&str], variable: &str, value: &str| {
-        let mut command = home.command(&[&["server"], flags].concat());
+        let mut command = home.command(&[&["server", "--data-dir=data"], flags].concat());
         Finished::run(command.env(variable, value).env("OWNER", OsStr::from_bytes(b"M\xfcller")))
     };
     for check in [&[][..], &["--check"]] {
@@ -57,7 +91,7 @@ fn invalid_log_level_is_rejected_from_file_flag_and_environment() {
 fn unknown_environment_variable_is_reported() {
     let home = Home::new();
     let check = |variable: &str, value: &str| {
-        Finished::run(home.command(&["server", "--check"]).env(variable, value))
+        Finished::run(home.command(&["server", "--data-dir=data", "--check"]).env(variable, value))
     };
     let text = ["LOCKKEEPER_DATA_DRI is not a known setting", "did you mean LOCKKEEPER_DATA_DIR?"];
     check("LOCKKEEPER_DATA_DRI", "/x").assert(78, &text);

@@ -181,7 +181,8 @@ impl ServerConfig {
         let id = own_id::of(&settings)?;
         let members = settings.cluster.unwrap_or_default();
         let joins = settings.join.unwrap_or(false);
-        let data_dir = settings.data_dir.unwrap_or_else(|| format!("lockkeeper-{id}.data").into());
+        let data_dir = data_dir_or(settings.data_dir, format!("lockkeeper-{id}.data"))
+            .map_err(|default| ConfigError::MissingDataDir { default })?;
         let defaults = NodeConfig::new(id, data_dir);
         let start = match (members.is_empty(), joins) {
             (true, false) => Start::Single,
@@ -282,7 +283,7 @@ impl ServerConfig {
             check_members(self.node.id, members)?;
             // A node with existing data uses the list only to find its peers, so a stale list is
             // allowed.
-            if !self.node.data_dir.join("identity").exists() {
+            if !has_data(&self.node.data_dir) {
                 check_reachability(members)?;
             }
         }
@@ -419,6 +420,24 @@ impl ServerConfig {
         }
         self.check_listener("listen_peer", address)
     }
+}
+
+/// Returns the configured data directory, or else the default if it has data. The default depends
+/// on the working directory, so creating it could turn a restart into a second cluster.
+///
+/// # Errors
+///
+/// Returns the default's name if neither applies.
+pub(crate) fn data_dir_or(configured: Option<PathBuf>, default: String) -> Result<PathBuf, String> {
+    match configured {
+        Some(directory) => Ok(directory),
+        None if has_data(default.as_ref()) => Ok(default.into()),
+        None => Err(default),
+    }
+}
+
+fn has_data(data_dir: &Path) -> bool {
+    data_dir.join("identity").exists()
 }
 
 /// Parses the `--log` flag. The flag is passed to the server as raw text because other subcommands
@@ -638,6 +657,16 @@ pub enum ConfigError {
              LOCKKEEPER_ID; `lockkeeper cluster status` lists the IDs in use"
     )]
     MissingId,
+    /// The server has no data directory, and the default directory has no data.
+    #[error(
+        "no data directory is set, and the working directory has no data in {default}: set one \
+         with --data-dir DIR, `data_dir = \"DIR\"` or LOCKKEEPER_DATA_DIR. If this server has run \
+         before, use its existing directory. For a temporary server, run `lockkeeper dev`"
+    )]
+    MissingDataDir {
+        /// The default directory.
+        default: String,
+    },
     /// The server has no ID, and cannot tell which entry of the member list is its own.
     #[error(
         "cannot find this server in `cluster`: {}. Correct the list, or set the ID with --id N, \

@@ -24,7 +24,7 @@ layer! {
     pub struct Settings {
         /// This node's ID, at least 1. Default: its entry in `cluster`, or 1 if it is standalone.
         id: NodeId = number;
-        /// The data directory. Default: `lockkeeper-ID.data` in the working directory.
+        /// The data directory. Required, unless `./lockkeeper-ID.data` has data.
         data_dir: PathBuf = path;
         /// The `host:port` to listen on for clients. Default: 127.0.0.1:2379.
         listen: String = address;

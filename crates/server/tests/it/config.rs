@@ -6,14 +6,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use lockkeeper_node::{Member, Start, Timers};
-use lockkeeper_server::{LogFormat, Network, ServerConfig, Settings};
+use lockkeeper_server::{ConfigError, LogFormat, Network, ServerConfig, Settings};
 
 #[test]
 fn example_configuration_matches_the_defaults() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/lockkeeper.example.toml");
     let example = ServerConfig::load(Some(&path), no_variables(), Settings::default()).unwrap();
     let flags = Settings { data_dir: Some("/var/lib/lockkeeper".into()), ..Settings::default() };
-    let default = ServerConfig::load(None, no_variables(), flags).unwrap();
+    let default = load(None, no_variables(), flags).unwrap();
     assert_eq!(format!("{example:?}"), format!("{default:?}"));
 }
 
@@ -47,19 +47,19 @@ fn flags_override_environment_variables_which_override_the_file() {
     let variables = [variable("LOCKKEEPER_LISTEN", "127.0.0.1:2"), variable("PATH", "/bin")];
     let flags = Settings { listen: Some("127.0.0.1:3".to_owned()), ..Settings::default() };
 
-    let config = ServerConfig::load(Some(file.path()), variables.clone(), flags).unwrap();
+    let config = load(Some(file.path()), variables.clone(), flags).unwrap();
     assert_eq!(config.listen.as_deref(), Some("127.0.0.1:3"));
     assert_eq!(config.node.timers, Timers::WAN);
     assert_eq!(config.log_format, LogFormat::Json);
 
-    let config = ServerConfig::load(Some(file.path()), variables, Settings::default()).unwrap();
+    let config = load(Some(file.path()), variables, Settings::default()).unwrap();
     assert_eq!(config.listen.as_deref(), Some("127.0.0.1:2"));
 }
 
 #[test]
 fn client_environment_variables_are_ignored_by_the_server() {
     let variables = [variable("LOCKKEEPER_URL", "lockkeeper://a"), variable("LOCKKEEPER_TTL", "x")];
-    ServerConfig::load(None, variables, Settings::default()).unwrap();
+    load(None, variables, Settings::default()).unwrap();
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn cluster_setting_parses_into_a_member_list() {
         variable("LOCKKEEPER_ID", "2"),
         variable("LOCKKEEPER_CLUSTER", "1=127.0.0.1:11,2=127.0.0.1:12"),
     ];
-    let config = ServerConfig::load(None, variables, Settings::default()).unwrap();
+    let config = load(None, variables, Settings::default()).unwrap();
     let member = |id, address: &str| Member { id, peer_address: address.to_owned() };
     let members = vec![member(1, "127.0.0.1:11"), member(2, "127.0.0.1:12")];
     assert_eq!(config.node.start, Start::Together(members));
@@ -76,20 +76,20 @@ fn cluster_setting_parses_into_a_member_list() {
 
 #[test]
 fn timer_defaults_come_from_the_network_profile() {
-    let load = |variables: &[(&str, &str)]| {
+    let timers = |variables: &[(&str, &str)]| {
         let variables = variables.iter().map(|(name, value)| variable(name, value));
-        ServerConfig::load(None, variables, Settings::default()).unwrap().node.timers
+        load(None, variables, Settings::default()).unwrap().node.timers
     };
     let ms = Duration::from_millis;
-    assert_eq!(load(&[]), Timers::LAN);
+    assert_eq!(timers(&[]), Timers::LAN);
     let elections = ("LOCKKEEPER_ELECTION_TIMEOUT", "300ms, 600ms");
     let relaxed = Timers { election_min: ms(300), election_max: ms(600), ..Timers::LAN };
-    assert_eq!(load(&[elections]), relaxed);
+    assert_eq!(timers(&[elections]), relaxed);
     let both = [elections, ("LOCKKEEPER_HEARTBEAT_INTERVAL", "60ms")];
-    assert_eq!(load(&both), Timers { heartbeat: ms(60), ..relaxed });
+    assert_eq!(timers(&both), Timers { heartbeat: ms(60), ..relaxed });
     let text = "network = \"wan\"\nheartbeat_interval = \"250ms\"";
     let settings = Settings::from_toml(text, "lockkeeper.toml").unwrap();
-    let config = ServerConfig::load(None, no_variables(), settings).unwrap();
+    let config = load(None, no_variables(), settings).unwrap();
     assert_eq!(config.node.timers, Timers { heartbeat: ms(250), ..Timers::WAN });
 }
 
@@ -206,17 +206,17 @@ fn non_loopback_listener_is_allowed_with_the_insecure_setting() {
         insecure: Some(true),
         ..Settings::default()
     };
-    ServerConfig::load(None, no_variables(), insecure).unwrap();
+    load(None, no_variables(), insecure).unwrap();
     for loopback in ["localhost:1", "[::1]:1", "127.8.8.8:1"] {
         let settings = Settings { listen: Some(loopback.to_owned()), ..Settings::default() };
-        ServerConfig::load(None, no_variables(), settings).unwrap();
+        load(None, no_variables(), settings).unwrap();
     }
 }
 
 #[test]
 fn error_names_the_missing_configuration_file() {
     let path = Path::new("/no/such/lockkeeper.toml");
-    let error = ServerConfig::load(Some(path), no_variables(), Settings::default()).unwrap_err();
+    let error = load(Some(path), no_variables(), Settings::default()).unwrap_err();
     assert!(error.to_string().contains("/no/such/lockkeeper.toml"), "{error}");
 }
 
@@ -233,12 +233,22 @@ fn configuration_layers_are_merged_per_setting() {
     assert_eq!(both.ttl_max, Some(Duration::from_secs(60)));
 }
 
+/// Loads a configuration, with a data directory unless `flags` has one.
+fn load(
+    file: Option<&Path>,
+    variables: impl IntoIterator<Item = (String, String)>,
+    flags: Settings,
+) -> Result<ServerConfig, ConfigError> {
+    let data_dir = Settings { data_dir: Some("data".into()), ..Settings::default() };
+    ServerConfig::load(file, variables, flags.or(data_dir))
+}
+
 fn error_for(text: &str) -> String {
     let settings = match Settings::from_toml(text, "lockkeeper.toml") {
         Ok(settings) => settings,
         Err(error) => return error.to_string(),
     };
-    match ServerConfig::load(None, no_variables(), settings) {
+    match load(None, no_variables(), settings) {
         Ok(config) => panic!("{text:?} was accepted: {config:?}"),
         Err(error) => error.to_string(),
     }

@@ -12,6 +12,7 @@ use lockkeeper_core::{KEYS_BYTES_MAX, KeyServer};
 use super::services::maintenance::ETCD_VERSION;
 use super::settings::REQUEST_BYTES_MAX;
 use super::url::Url;
+use crate::config::data_dir_or;
 use crate::config::parse::{duration, number};
 use crate::{ClientAuth, EtcdKeys, LogFormat, ServerConfig, Settings, TlsSettings};
 
@@ -108,6 +109,17 @@ impl EtcdCommand {
     }
 }
 
+fn data_dir(flags: &Flags, name: &str) -> Result<PathBuf, String> {
+    let configured = flags.text("data-dir").map(PathBuf::from);
+    data_dir_or(configured, format!("{name}.etcd")).map_err(|default| {
+        format!(
+            "no data directory is set, and the working directory has no Lockkeeper data in \
+             {default}: set one with --data-dir DIR, ETCD_DATA_DIR or `data-dir` in the \
+             configuration file. If this server has run before, use its existing directory"
+        )
+    })
+}
+
 fn help() -> String {
     let names = flags::USED.split_whitespace().filter(|name| *name != "h?");
     let names: String = names.map(|name| format!("  --{}\n", name.trim_end_matches('?'))).collect();
@@ -129,8 +141,7 @@ fn configure(
         );
     }
     let name = flags.text("name").unwrap_or("default");
-    let data_dir =
-        flags.text("data-dir").map_or_else(|| format!("{name}.etcd").into(), PathBuf::from);
+    let data_dir = data_dir(flags, name)?;
     let listen_peer = peer_url(flags, "listen-peer-urls")?;
     let advertise_peer = peer_url(flags, "initial-advertise-peer-urls")?;
     let mut client_urls = urls(flags, "listen-client-urls", "http://localhost:2379")?;

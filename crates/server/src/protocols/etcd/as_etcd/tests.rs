@@ -4,7 +4,9 @@ use super::*;
 
 fn read(line: &str, variables: &[(&str, &str)]) -> Result<(ServerConfig, Vec<String>), String> {
     let arguments: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
-    let variables: Vec<_> = variables.iter().map(|&(name, it)| (name.into(), it.into())).collect();
+    let data_dir = (!line.contains("--data-dir")).then_some(&("ETCD_DATA_DIR", "data"));
+    let variables = variables.iter().chain(data_dir);
+    let variables: Vec<_> = variables.map(|&(name, it)| (name.into(), it.into())).collect();
     match EtcdCommand::read(&arguments, &variables)? {
         EtcdCommand::Serve { config, warnings } => Ok((*config, warnings)),
         EtcdCommand::Print(text) => Err(text),
@@ -16,7 +18,6 @@ fn defaults_match_etcd() {
     let (config, warnings) =
         read("", &[("ETCD_VERSION", "3.6.1"), ("ETCD_DISCOVERY", "")]).unwrap();
     assert_eq!((config.node.id, config.node.start), (1, Start::Single));
-    assert_eq!(config.node.data_dir, PathBuf::from("default.etcd"));
     assert_eq!(config.listen.as_deref(), Some("127.0.0.1:2379"));
     assert_eq!(config.node.timers.election_min, Duration::from_secs(1));
     assert!(warnings.is_empty(), "{warnings:?}");
@@ -131,7 +132,7 @@ fn config_file_replaces_flags_and_variables_in_every_encoding() {
         assert_eq!(warnings.len(), parts.len(), "{warnings:?}");
         assert!(warnings.iter().zip(parts).all(|(it, part)| it.contains(part)), "{warnings:?}");
     }
-    assert_eq!(read_file(b"# empty\n", "").unwrap().0.node.data_dir, PathBuf::from("default.etcd"));
+    assert!(read_file(b"# empty\n", "").unwrap_err().contains("data in default.etcd"));
 }
 
 #[test]
@@ -143,7 +144,7 @@ fn invalid_config_files_produce_descriptive_errors() {
         ("name: {a: b}", "name cannot have nested values"),
         ("name: &a [*a]", "refers to itself"),
         (&format!("name: {}{}", "[".repeat(99), "]".repeat(99)), "nested too deeply"),
-        ("max-txn-ops: many", "max-txn-ops=many is invalid"),
+        ("data-dir: a\nmax-txn-ops: many", "max-txn-ops=many is invalid"),
         ("force-new-cluster: yes", "cluster restore"),
         ("discovery-config: {endpoints: [a]}", "use --initial-cluster"),
         ("client-transport-security: {allowed-cn: [a]}", "would weaken access control"),
