@@ -108,7 +108,7 @@ def test_backup_can_be_taken_and_restored(lockkeeper_server, tmp_path):
     backup, data = tmp_path / "backup", tmp_path / "data"
     output("cluster", "snapshot", backup)
     lockkeeper_server.close()
-    output("cluster", "restore", "--clients-are-stopped", "--data-dir", data, backup)
+    output("cluster", "restore", "--drill", "--clients-are-stopped", "--data-dir", data, backup)
     assert list((data / "snapshots").iterdir())
 
 
@@ -145,7 +145,7 @@ def test_console_is_served_until_sigterm(lockkeeper_server):
         "once retry plan -- touch ran",
         "server --data-dir data --listen 127.0.0.1:0 --listen-peer 127.0.0.1:0",
         "--as etcd --listen-client-urls http://127.0.0.1:0 --listen-peer-urls http://127.0.0.1:0"
-        " --advertise-client-urls http://127.0.0.1:0",
+        " --advertise-client-urls http://127.0.0.1:0 --data-dir data",
     ],
 )
 def test_linux_command_is_rejected_without_an_effect(

@@ -160,7 +160,7 @@ def restore(services: Services) -> None:
         process.wait()
     night.open_gate()
     command = [services.server, "cluster", "restore", backup, "--data-dir=restored-0"]
-    assert services.spawn("restore", [*command, "--clients-are-stopped"]).wait() == 0
+    assert services.spawn("restore", [*command, "--drill", "--clients-are-stopped"]).wait() == 0
     services.start_cluster(1, "restored")
     night.start(["west"], "sync")
     services.await_log("west", "Not resuming")

@@ -1,5 +1,6 @@
 # Restores the file "backup" of the Secret lockkeeper-backup to a new volume for pod lockkeeper-0.
-# Replace LOCKKEEPER_IMAGE, and use the chart's volume size and storage class.
+# Replace LOCKKEEPER_IMAGE, and use the chart's volume size and storage class. CLUSTER_ID stands for
+# the ID of the old cluster.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -30,7 +31,12 @@ spec:
     - name: restore
       image: LOCKKEEPER_IMAGE
       # Add --longest-lease to shorten the restore grace period, which is 1 day by default.
-      args: [cluster, restore, /backup/backup, --data-dir=/var/lib/lockkeeper/data]
+      args:
+        - cluster
+        - restore
+        - /backup/backup
+        - --data-dir=/var/lib/lockkeeper/data
+        - --retire=CLUSTER_ID
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true

@@ -205,7 +205,7 @@ class Procedures:
         (self.plane.directory / "home/restore.yaml").write_text(
             (REPOSITORY / "packaging/helm/examples/restore.yaml").read_text()
         )
-        self.shell(restore)
+        self.shell(f"cluster={cluster}\n{restore}")
         self.wait_for_phase(PODS[0], "Running")
         command = f"kubectl exec {PODS[0]} -- lockkeeper"
         assert "LK-SILENT" in self.plane.shell(f"{command} try a -- sh -c :", fails=True)

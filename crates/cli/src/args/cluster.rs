@@ -80,7 +80,8 @@ pub(crate) struct Restore {
     pub(crate) file: Option<PathBuf>,
 
     /// Restore from the data directory of a stopped server after quorum loss. Repeat this option to
-    /// use the most recent of several directories. The directories are not deleted
+    /// use the most recent of several directories. The directories are not deleted, and their
+    /// cluster is retired
     #[arg(long, value_name = "DIR", conflicts_with = "file")]
     pub(crate) from_data: Vec<PathBuf>,
 
@@ -110,10 +111,14 @@ pub(crate) struct Restore {
     pub(crate) gone: Vec<u64>,
 
     /// Permanently stop the servers of the old cluster, which has this ID, whenever they come into
-    /// contact with the new cluster. Omit this option in a drill. Repeat it to also retire clusters
-    /// from which the old cluster was restored
+    /// contact with the new cluster. A backup file needs this option or --drill. Repeat it to also
+    /// retire clusters from which the old cluster was restored
     #[arg(long, value_name = "CLUSTER_ID", value_parser = cluster_id)]
     pub(crate) retire: Vec<ClusterId>,
+
+    /// Only test the backup. The old cluster is not retired, and can grant the same locks
+    #[arg(long, conflicts_with_all = ["retire", "from_data"])]
+    pub(crate) drill: bool,
 }
 
 fn cluster_id(text: &str) -> Result<ClusterId, &'static str> {

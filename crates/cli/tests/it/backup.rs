@@ -42,6 +42,6 @@ fn backup_file_appears_only_when_complete() {
     let piped = piped.output().unwrap();
     assert!(piped.status.success());
     fs::write(home.path("b.backup"), piped.stdout).unwrap();
-    let restore = ["cluster", "restore", "b.backup", "--data-dir", "restored"];
+    let restore = ["cluster", "restore", "--drill", "b.backup", "--data-dir", "restored"];
     Finished::run(&mut home.command(&restore)).assert(0, &[]);
 }

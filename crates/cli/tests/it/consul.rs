@@ -84,7 +84,7 @@ fn restored_server_wakes_queries_and_waits_for_twice_the_longest_ttl_and_lock_de
     old.kill(1);
 
     let data_dir = new.data_dir(1).display().to_string();
-    let restore = ["cluster", "restore", &backup, "--data-dir", &data_dir];
+    let restore = ["cluster", "restore", "--drill", &backup, "--data-dir", &data_dir];
     Finished::run(&mut home.command(&restore)).assert(0, &[]);
     let mut client = connect(&mut new);
     wait_for("the grace period", || new.log(1).contains("left_s=2460").then_some(()));

@@ -194,7 +194,9 @@ fn handle_from_before_a_restore_has_lost_its_lock() {
     group.kill(1);
     fs::remove_dir_all(group.data_dir(1)).unwrap();
     let directory = format!("--data-dir={}", group.data_dir(1).display());
-    group.run(&["cluster", "restore", backup, &directory, "--clients-are-stopped"]).assert(0, &[]);
+    group
+        .run(&["cluster", "restore", "--drill", backup, &directory, "--clients-are-stopped"])
+        .assert(0, &[]);
     group.start(1, &[]);
 
     group.run(&["renew", "--handle-file", handle]).assert(76, &[]);

@@ -21,7 +21,8 @@ fn restored_cluster_grants_no_locks_while_the_old_cluster_is_running() {
     // Restore on machine 4, with the ID of the lost server.
     let new_dir = group.data_dir(4);
     let new_dir = new_dir.to_str().expect("UTF-8");
-    let restore = ["cluster", "restore", backup, "--data-dir", new_dir, "--clients-are-stopped"];
+    let restore =
+        ["cluster", "restore", "--drill", backup, "--data-dir", new_dir, "--clients-are-stopped"];
     group.run_at("lockkeeper://127.0.0.1:1", &restore).assert(0, &[]);
     group.start(4, &["--id", "1"]);
     let url = group.url_of(&[4]);
@@ -61,7 +62,9 @@ fn restore_in_place(group: &mut Cluster) {
     (1..=3).for_each(|id| group.kill(id));
     std::fs::remove_dir_all(group.data_dir(1)).expect("remove the old data");
     let directory = format!("--data-dir={}", group.data_dir(1).display());
-    group.run(&["cluster", "restore", &backup, &directory, "--clients-are-stopped"]).assert(0, &[]);
+    group
+        .run(&["cluster", "restore", "--drill", &backup, &directory, "--clients-are-stopped"])
+        .assert(0, &[]);
     group.start_member(1, &[]);
     group.wait_for_leader(1);
 }
@@ -167,7 +170,8 @@ fn resume_the_old_cluster(servers: &[u64]) -> Cluster {
     group.run(&["cluster", "snapshot", &backup]).assert(0, &[]);
     (1..=3).for_each(|id| group.signal(id, Signal::STOP));
     let directory = format!("--data-dir={}", group.data_dir(4).display());
-    let restore = ["cluster", "restore", &backup, &directory, "--id=4", "--clients-are-stopped"];
+    let restore =
+        ["cluster", "restore", "--drill", &backup, &directory, "--id=4", "--clients-are-stopped"];
     group.run(&restore).assert(0, &[]);
     group.start(4, &[]);
     group.wait_for_leader(4);
@@ -278,7 +282,15 @@ fn separately_restored_servers_do_not_both_serve() {
         let (directory, id) =
             (format!("--data-dir={}", group.data_dir(id).display()), format!("--id={id}"));
         group
-            .run(&["cluster", "restore", &backup, &directory, &id, "--clients-are-stopped"])
+            .run(&[
+                "cluster",
+                "restore",
+                "--drill",
+                &backup,
+                &directory,
+                &id,
+                "--clients-are-stopped",
+            ])
             .assert(0, &[]);
     }
     let list = format!("--cluster={},{}", group.member(2), group.member(3));

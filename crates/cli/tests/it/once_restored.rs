@@ -18,7 +18,8 @@ fn once_jobs_are_blocked_after_a_restore_until_an_operator_resolves_them() {
     assert!(trust.stdout.contains("nothing to confirm"), "{trust:?}");
     old.run(&home, &["cluster", "snapshot", "b"]).assert(0, &[]);
     old.stop();
-    let restore = ["cluster", "restore", "b", "--data-dir", "new", "--clients-are-stopped"];
+    let restore =
+        ["cluster", "restore", "--drill", "b", "--data-dir", "new", "--clients-are-stopped"];
     let restored = Finished::run(&mut home.command(&restore));
     restored.assert(0, &[]);
     assert!(restored.stdout.contains("once trust") && restored.stdout.contains("revoked"));
@@ -77,7 +78,7 @@ fn suggested_command_records_a_scheduled_run_that_the_backup_lacks() {
     old.run(&home, &["once", "set-schedule", "known", &schedule]).assert(0, &[]);
     old.run(&home, &["cluster", "snapshot", "b"]).assert(0, &[]);
     old.stop();
-    let restore = ["cluster", "restore", "b", "--data-dir=new", "--clients-are-stopped"];
+    let restore = ["cluster", "restore", "--drill", "b", "--data-dir=new", "--clients-are-stopped"];
     Finished::run(&mut home.command(&restore)).assert(0, &[]);
     let server = Server::start(&home, "new");
     for key in ["known", "new"] {
@@ -99,7 +100,8 @@ fn completed_keys_can_be_imported_during_the_grace_period() {
     old.run(&home, &["once", "failed", "--", "false"]).assert(1, &[]);
     old.run(&home, &["cluster", "snapshot", "b"]).assert(0, &[]);
     old.stop();
-    Finished::run(&mut home.command(&["cluster", "restore", "b", "--data-dir=new"])).assert(0, &[]);
+    Finished::run(&mut home.command(&["cluster", "restore", "--drill", "b", "--data-dir=new"]))
+        .assert(0, &[]);
     let server = Server::start(&home, "new");
     let run = |line: &str| server.run(&home, &Vec::from_iter(line.split(' ')));
 
@@ -133,7 +135,8 @@ fn restore_without_the_latest_run(home: &Home) -> (Cluster, Timestamp) {
     let lost = Timestamp::now();
     old.stop();
     let mut group = Cluster::new(LOCKKEEPER);
-    let mut restore = home.command(&["cluster", "restore", "b", "--clients-are-stopped"]);
+    let mut restore =
+        home.command(&["cluster", "restore", "--drill", "b", "--clients-are-stopped"]);
     Finished::run(restore.arg("--data-dir").arg(group.data_dir(1))).assert(0, &[]);
     group.start(1, &[]);
     group.wait_for_leader(1);

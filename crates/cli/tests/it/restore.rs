@@ -77,8 +77,14 @@ fn back_up(home: &Home) -> u64 {
     );
     let finished = old.run(home, &[&line[..], &[&script]].concat());
     finished.assert(0, &[]);
-    let restore =
-        Finished::run(&mut home.command(&["cluster", "restore", "b", "--data-dir", "new"]));
+    let restore = Finished::run(&mut home.command(&[
+        "cluster",
+        "restore",
+        "--drill",
+        "b",
+        "--data-dir",
+        "new",
+    ]));
     restore.assert(
         75,
         &["(or a cluster restored from it) is still running: server 1 at ", "[LK-MEMBERSHIP]"],
@@ -92,7 +98,7 @@ fn restore_grace_period_is_reported_by_readyz_and_all_commands() {
     let home = Home::new();
     let token = back_up(&home);
     let restore = |options: &[&str]| {
-        let line = ["cluster", "restore", "b", "--data-dir", "new"];
+        let line = ["cluster", "restore", "--drill", "b", "--data-dir", "new"];
         Finished::run(&mut home.command(&[&line, options].concat()))
     };
     restore(&["--longest-lease", "59s"]).assert(78, &["1m", "59s", "[LK-CONFIG]"]);
@@ -132,6 +138,43 @@ fn restore_grace_period_is_reported_by_readyz_and_all_commands() {
 
 /// The printed start command must be safe to paste into a shell.
 #[test]
+fn restore_of_a_backup_needs_retire_or_drill() {
+    let home = Home::new();
+    let old = Server::start(&home, "old");
+    old.run(&home, &["cluster", "snapshot", "b"]).assert(0, &[]);
+    let status = old.run(&home, &["cluster", "status"]).stdout;
+    let id = &status.split_once("cluster ").expect("a cluster ID").1[..32];
+    old.stop();
+    let restore = |options: &str| {
+        let line = format!("cluster restore --data-dir new {options}");
+        Finished::run(&mut home.command(&Vec::from_iter(line.split(' '))))
+    };
+    let (retire, other) = (format!("--retire {id}"), format!("--retire {}", "f".repeat(32)));
+    for (options, code, parts) in [
+        ("b".to_owned(), 64, &[&retire, "--drill", "[LK-USAGE]"][..]),
+        (format!("b {other}"), 64, &[&retire]),
+        (format!("b {retire} {other}"), 78, &["cannot retire"]),
+        (format!("b {retire} --drill"), 64, &["cannot be used with"]),
+        ("--from-data old --drill".to_owned(), 64, &["cannot be used with"]),
+    ] {
+        restore(&options).assert(code, parts);
+        assert!(!home.path("new").exists(), "{options}");
+    }
+    for (options, retirements) in [
+        ("b --drill".to_owned(), 0),
+        (format!("b {retire}"), 1),
+        ("--from-data old".to_owned(), 1),
+        (format!("--from-data old {retire}"), 1),
+    ] {
+        let restored = restore(&options);
+        restored.assert(0, &[]);
+        let count = restored.stdout.matches(&format!("retires cluster {id}")).count();
+        assert_eq!(count, retirements, "{restored:?}");
+        std::fs::remove_dir_all(home.path("new")).unwrap();
+    }
+}
+
+#[test]
 fn restore_from_data_directory_prints_a_quoted_start_command() {
     let home = Home::new();
     Server::start(&home, "old").stop();
@@ -150,7 +193,7 @@ fn restored_server_rejects_zookeeper_sessions_until_old_sessions_have_timed_out(
     let old = Server::start(&home, "old");
     old.run(&home, &["cluster", "snapshot", "b"]).assert(0, &[]);
     old.stop();
-    Finished::run(&mut home.command(&["cluster", "restore", "b", "--data-dir", "new"]))
+    Finished::run(&mut home.command(&["cluster", "restore", "--drill", "b", "--data-dir", "new"]))
         .assert(0, &[]);
     let begun = Instant::now();
     let server = Server::start(&home, "new");

@@ -23,7 +23,7 @@ fn authenticated_successor_retires_the_old_server_until_an_operator_undoes_it() 
     let restore = ["cluster", "restore", &backup, &new_dir, "--clients-are-stopped", "--retire"];
     let retire = |id| group.run_at(&old, &[&restore[..], &[id]].concat());
     retire("1").assert(64, &["32 hexadecimal digits"]);
-    retire("ffffffffffffffffffffffffffffffff").assert(78, &["cannot retire", id]);
+    retire("ffffffffffffffffffffffffffffffff").assert(64, &["--retire does not name", id]);
     retire(id).assert(0, &[]);
     let unretire = ["cluster", "unretire", &old_dir];
     group.run_at(&old, &unretire).assert(64, &["is not retired"]);

@@ -76,7 +76,7 @@ fn cert_commands_create_rotate_and_retire_the_cluster_ca() {
 fn tls_files_are_validated_before_startup() {
     let home = Home::new();
     let check = |tls: &str, more: &[&str]| {
-        let flags = ["server", "--check", "--tls", tls];
+        let flags = ["server", "--data-dir=data", "--check", "--tls", tls];
         Finished::run(&mut home.command(&[&flags, more].concat()))
     };
     cluster_file(&home, "cluster.pem");

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use lockkeeper_node::{Backup, Environment, Member, NodeConfig, OldClients};
+use lockkeeper_node::{Backup, ClusterId, Environment, Member, NodeConfig, OldClients};
 
 use crate::args::Restore;
 use crate::output;
@@ -16,6 +16,7 @@ use crate::output::text::{Printable, duration, local_time, now_ms};
 pub(crate) async fn run(flags: &Restore) -> Result<u8, Failure> {
     let environment = Environment::system();
     let backup = read(flags, &environment).await?;
+    let retired = clusters_to_retire(backup.cluster(), flags)?;
     let members = backup.members();
     let id = flags.id.or_else(|| backup.servers_read().first().copied()).unwrap_or(1);
     check_gone(&members, &left(&backup, id), flags)?;
@@ -26,24 +27,17 @@ pub(crate) async fn run(flags: &Restore) -> Result<u8, Failure> {
         false => OldClients::LeaseAtMost(flags.longest_lease),
     };
     let config = NodeConfig::new(id, flags.data_dir.clone());
-    let spared = backup.cluster().filter(|old| !flags.retire.contains(old));
-    let restored = backup.retiring(flags.retire.clone()).restore(&config, &environment, clients)?;
+    let restored = backup.retiring(retired.clone()).restore(&config, &environment, clients)?;
     output::line(format!(
         "{} now contains the data for the first server of the new cluster {}",
         flags.data_dir.display(),
         restored.cluster
     ))?;
     output::line(how_to_start(&members, id, flags))?;
-    for old in &flags.retire {
+    for old in retired {
         output::line(format!(
             "The new cluster retires cluster {old}: its servers stop permanently on contact, \
              unless they run release 0.3.0 or earlier."
-        ))?;
-    }
-    if let Some(old) = spared {
-        output::line(format!(
-            "The old cluster is not retired, so its servers can grant locks if they return. Unless \
-             this is a drill, restore into an empty directory again with --retire {old}."
         ))?;
     }
     if restored.is_clock_behind {
@@ -78,6 +72,24 @@ async fn read(flags: &Restore, environment: &Environment) -> Result<Backup, Fail
     };
     let failed = |error| Failure::new(Reason::Io, format!("{}: {error}", file.display()));
     Ok(Backup::read(&std::fs::read(file).map_err(failed)?)?)
+}
+
+/// Returns the clusters that the new cluster retires. Except in a drill, they include the `old`
+/// cluster, whose servers could otherwise return and grant the same locks.
+fn clusters_to_retire(old: Option<ClusterId>, flags: &Restore) -> Result<Vec<ClusterId>, Failure> {
+    let mut retired = flags.retire.clone();
+    match old.filter(|old| !flags.drill && !retired.contains(old)) {
+        None => {}
+        Some(old) if !flags.from_data.is_empty() => retired.push(old),
+        Some(old) => {
+            let what = format!("the backup is from cluster {old}, which --retire does not name");
+            return Err(Failure::new(Reason::Usage, what).advise(format!(
+                "Nothing was restored. To replace that cluster permanently, use --retire {old}. To \
+                 test the backup, use --drill."
+            )));
+        }
+    }
+    Ok(retired)
 }
 
 /// Returns the instructions for starting the new cluster. The restored server reuses the peer
@@ -211,6 +223,7 @@ mod tests {
                 longest_lease: None,
                 gone: gone.to_vec(),
                 retire: Vec::new(),
+                drill: false,
             };
             check_gone(&members, left, &flags).is_ok()
         };
