@@ -19,7 +19,9 @@ COPY --from=build /stage /
 FROM ${BASE_IMAGE}
 LABEL org.opencontainers.image.title="Lockkeeper" \
       org.opencontainers.image.description="Distributed lock service"
-RUN groupadd --gid 65532 lockkeeper \
+# Schedules need the base image's tzdata package.
+RUN test -e /usr/share/zoneinfo/Europe/Berlin \
+    && groupadd --gid 65532 lockkeeper \
     && useradd --no-log-init --key UID_MAX=65532 --uid 65532 --gid 65532 \
         --home-dir /nonexistent --shell /usr/sbin/nologin lockkeeper \
     && install -d -o 65532 -g 65532 -m 750 /var/lib/lockkeeper

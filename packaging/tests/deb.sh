@@ -68,7 +68,7 @@ lintian --fail-on error,warning --tag-display-limit 0 --allow-root "$deb"
 passed "lintian reports no errors or warnings"
 
 mkdir "$root"
-tar -xf "$(debian_root systemd --include=systemd,dbus,adduser)" -C "$root"
+tar -xf "$(debian_root systemd --include=systemd,dbus,adduser,tzdata)" -C "$root"
 cp "$deb" "$root/root/old.deb"
 "$repository/packaging/deb/package.sh" "$stage" "$scratch" 2
 mv "$scratch"/lockkeeper_*.deb "$root/root/new.deb"

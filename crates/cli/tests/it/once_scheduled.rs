@@ -395,3 +395,19 @@ fn offset_of(time: &str) -> i64 {
     let time: Timestamp = format!("2036-01-{time}+01:00").parse().unwrap();
     time.as_second() - Timestamp::now().as_second()
 }
+
+#[test]
+fn host_with_other_zone_rules_is_told_to_check_tzdata() {
+    let home = Home::new();
+    fs::create_dir_all(home.path("zones/Europe")).unwrap();
+    fs::copy("/usr/share/zoneinfo/Asia/Kolkata", home.path("zones/Europe/Berlin")).unwrap();
+    let call = |schedule| {
+        let job = ["once", "job", "--local", "--tz", "Europe/Berlin", "--schedule", schedule];
+        home.command(&[&job[..], &["--", "true"]].concat())
+    };
+    Finished::run(&mut call("0 3 * * *")).assert(0, &[]);
+    Finished::run(call("0 3 * * *").env("TZDIR", home.path("zones")))
+        .assert(65, &["tzdata", "LK-OTHER-SCHEDULE"]);
+    let other = Finished::run(&mut call("0 4 * * *"));
+    assert!(other.code == Some(65) && !other.stderr.contains("tzdata"), "{other:?}");
+}

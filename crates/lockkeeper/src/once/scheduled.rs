@@ -280,6 +280,10 @@ impl Begin {
                 stored.zone.escape_debug(),
                 utc(stored.next_stamp_ms)
             );
+            if (&*stored.expression, &*stored.zone) == (own.expression(), own.zone()) {
+                rejection.message += "; the hosts' time zone rules may differ, so install the \
+                                      same version of tzdata on all of them";
+            }
         }
         Err(Error::Refused(rejection))
     }

@@ -142,7 +142,11 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
             }
             why = hold.name + " has the schedule \"" + stored.expression() + "\" (" + stored.zone()
                 + "), but this call has \"" + schedule.expression() + "\" (" + schedule.zoneName()
-                + "); use the same schedule everywhere, or changeSchedule()";
+                + "); ";
+            why += stored.expression().equals(schedule.expression())
+                    && stored.zone().equals(schedule.zoneName())
+                ? "the hosts' time zone rules may differ, so give every JDK the same tzdata version"
+                : "use the same schedule everywhere, or changeSchedule()";
         }
         throw new RefusedException(refused.withMessage(why));
     }
