@@ -63,6 +63,13 @@ impl Config {
         let environment = Environment(variables.collect());
         let (address, is_https) = environment.address(rest)?;
         let uses_tls = address.tls().is_some() || is_https || environment.flag(SSL)? == Some(true);
+        if !uses_tls && environment.mentions_https() && environment.flag(SSL)?.is_none() {
+            return Err(format!(
+                "the https:// in {ADDRESS} applies to an agent that is not in the URL, so requests \
+                 and their ACL token would be sent without TLS. Set {SSL}=true to use TLS for all \
+                 agents, or {SSL}=false to allow plaintext"
+            ));
+        }
         let (variables, path) = (environment.clone(), address.tls().map(ToOwned::to_owned));
         let tls =
             uses_tls.then(|| Reloading::new(move || variables.tls(path.as_deref()))).transpose()?;
@@ -75,12 +82,6 @@ impl Config {
             Some(path) => Ok(Some(read_secret(path)?.trim().to_owned())),
             None => variables.token(),
         })?;
-        if tls.is_none() && token.last().is_some() && environment.mentions_https() {
-            tracing::warn!(
-                "sending the ACL token without TLS: the https:// in {ADDRESS} applies to an agent \
-                 that is not in the URL. Set {SSL}=true to use TLS for all agents"
-            );
-        }
         let key_suffixes: &[&str] = match address.option("keys") {
             None | Some("both") => &["", "/.lock"],
             Some("api") => &[""],
@@ -272,12 +273,25 @@ mod tests {
             ("b,a:8500", "https://a", "", true),
             ("a", "https://A:8500", "", true),
             ("a", " https://a\r\n", "", true),
-            ("b", "https://a", "", false),
+            ("b", "https://a", "false", false),
+            ("b", "https://a", "true", true),
+            ("b?tls=DIR", "https://a", "", true),
             ("b", "unix:///agent", "", false),
             ("b?tls=DIR", "http://b", "false", true),
         ] {
             let config = resolve(rest, &[(ADDRESS, address), (SSL, ssl), (CA_FILE, "DIR/ca.crt")]);
             assert_eq!(config.unwrap().tls.is_some(), expected, "{rest} {address} {ssl}");
+        }
+    }
+
+    #[test]
+    fn plaintext_url_is_rejected_if_the_address_variable_requests_https() {
+        for rest in ["b", "a:8500", "b,c?token_file=DIR/token"] {
+            for token in ["", "secret"] {
+                let result = resolve(rest, &[(ADDRESS, " HTTPS://a:8501"), (TOKEN, token)]);
+                let Err(error) = result else { panic!("{rest} was accepted") };
+                assert!(error.contains("CONSUL_HTTP_SSL=false"), "{error}");
+            }
         }
     }
 
