@@ -6,6 +6,7 @@ acl       sets the ACL of PATH to the USER:PASSWORD:PERMISSIONS arguments, creat
 contend   like make, for a sequential znode that only its creator may read
 copy      copies the data of PATH to as many siblings as the argument specifies
 delete    deletes the children of PATH
+get       prints the data of PATH
 remove    deletes the znode at PATH
 touch     rewrites the data of every child, which triggers their watches
 make      creates an ephemeral znode and keeps it until stdin closes
@@ -62,6 +63,8 @@ elif command == "delete":
             client.delete(f"{path}/{child}")
         except NoNodeError:
             pass
+elif command == "get":
+    print(client.get(path)[0].decode(), flush=True)
 elif command == "remove":
     client.delete(path)
 elif command == "touch":

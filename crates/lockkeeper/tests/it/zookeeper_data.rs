@@ -1,6 +1,7 @@
 //! How the ZooKeeper backend treats ACLs and the znodes of other programs.
 
 use std::io::{BufRead, BufReader};
+use std::process::Stdio;
 use std::time::Duration;
 
 use lockkeeper::{Begun, Client, Error, RefusedCode};
@@ -81,11 +82,69 @@ async fn accounts_share_locks_and_records_with_minimal_permissions() {
         matches!(&denied, Error::Refused(no) if no.code == RefusedCode::NotAllowed),
         "{denied:?}"
     );
-    let Begun::Now(attempt) = ann.once("org/team/job").begin::<u8>().await.unwrap() else {
-        panic!()
-    };
-    attempt.done(&7).await.unwrap();
+    // Without the admin permission, an account cannot see the identities to share a record with.
+    run(&login("ann&acl=inherit").await, "org/team/job").await.unwrap();
     assert!(matches!(bob.once("org/team/job").begin::<u8>().await, Ok(Begun::Done(7))));
+}
+
+/// Runs a job that has not run yet.
+async fn run(client: &Client, key: &str) -> Result<(), Error> {
+    let Begun::Now(attempt) = client.once(key).begin::<u8>().await? else { panic!("{key} ran") };
+    attempt.done(&7).await
+}
+
+/// Whether a client without credentials succeeds with a command of `kazoo_client.py`.
+fn anyone_may(server: &ZooKeeper, command: &str, path: &str) -> bool {
+    let output = kazoo(server, command, path).stderr(Stdio::piped()).output().unwrap();
+    let is_denied = String::from_utf8_lossy(&output.stderr).contains("NoAuthError");
+    assert!(output.status.success() || is_denied, "{output:?}");
+    !is_denied
+}
+
+#[tokio::test]
+async fn records_of_an_account_are_private_and_its_locks_are_shared() {
+    let server = ZooKeeper::start("", "-Dzookeeper.extendedTypesEnabled=true");
+    let password = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&password, "secret").unwrap();
+    let login = async |path: &str, user: &str| {
+        let file = password.path().display();
+        connect(&format!("{}{path}?password_file={file}&user={user}", server.url())).await
+    };
+    let replays = async |client: &Client, key: &str| {
+        matches!(client.once(key).begin::<u8>().await, Ok(Begun::Done(7)))
+    };
+    let assert_denied = |result: Result<(), Error>| {
+        let error = result.unwrap_err();
+        assert!(matches!(&error, Error::Refused(no) if no.code == RefusedCode::NotAllowed));
+        assert!(error.to_string().contains("acl=inherit"), "{error}");
+    };
+    set_acl(&server, "/old", &["anyone::cdrwa"]);
+    set_acl(&server, "/anonymous", &["anyone::cdrwa"]);
+    set_acl(&server, "/team", &["anyone::cdr", "ann:secret:cdra", "bob:secret:cdra"]);
+
+    // `acl=inherit` creates the znodes that release 0.4.0 created by default.
+    run(&login("/old", "ann&acl=inherit").await, "before").await.unwrap();
+    run(&login("/old", "bob&acl=inherit").await, "other").await.unwrap();
+    assert_denied(run(&login("/old", "bob").await, "job").await);
+    run(&connect(&format!("{}/anonymous", server.url())).await, "before").await.unwrap();
+
+    for path in ["", "/old", "/anonymous", "/team"] {
+        let (ann, record) = (login(path, "ann").await, format!("{path}/lockkeeper-once/job"));
+        run(&ann, "job").await.unwrap();
+        assert!(!anyone_may(&server, "get", &record), "{path}");
+        assert!(!anyone_may(&server, "remove", &record), "{path}");
+        assert!(replays(&login(path, "ann").await, "job").await, "{path}");
+        assert!(matches!(path, "" | "/team") || replays(&ann, "before").await, "{path}");
+    }
+    assert!(!anyone_may(&server, "remove", "/old/lockkeeper-once/before"));
+    assert!(replays(&login("/team", "bob").await, "job").await);
+    assert_denied(run(&login("", "bob").await, "job").await);
+
+    let (ann, anonymous) = (login("", "ann").await, connect(&server.url()).await);
+    let guard = ann.lock("shared").acquire().await.unwrap();
+    assert!(matches!(anonymous.lock("shared").try_acquire().await, Err(Error::Busy { .. })));
+    guard.release().await.unwrap();
+    anonymous.lock("shared").try_acquire().await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]

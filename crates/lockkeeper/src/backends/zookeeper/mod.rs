@@ -15,6 +15,7 @@ mod contenders;
 mod ensemble;
 mod entries;
 mod link;
+mod record_acl;
 mod records;
 mod session;
 mod znodes;
@@ -49,6 +50,8 @@ pub(super) struct ZooKeeper {
     /// The parent path of all locks, or an empty string for the root.
     chroot: String,
     sharing: Sharing,
+    /// Whether run-once records are closed to anonymous clients.
+    has_private_records: bool,
     sessions: Mutex<BTreeMap<u64, Arc<Session>>>,
     /// The session for queries outside a client session, and the time at which it was last used.
     query_session: Mutex<Option<(Arc<Session>, Boottime)>>,
@@ -72,10 +75,14 @@ impl ZooKeeper {
             Some("private") => Sharing::Private,
             Some(_) => return Err("the URL option acl must be inherit, open or private".to_owned()),
         };
+        let ensemble = Arc::new(Ensemble::new(&address, env)?);
+        let has_private_records =
+            ensemble.has_user() && matches!(address.option("acl"), None | Some("private"));
         Ok(Self {
-            ensemble: Arc::new(Ensemble::new(&address, env)?),
+            ensemble,
             chroot: address.path,
             sharing,
+            has_private_records,
             sessions: Mutex::default(),
             query_session: Mutex::default(),
             supports_ttl: AtomicBool::new(false),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use lockkeeper_wire::jute::{
-    Acls, Create, CreateOp, Delete, ErrorCode, Multi, Op, OpResult, ReadOp, Reply, Request,
+    Acl, Acls, Create, CreateOp, Delete, ErrorCode, Multi, Op, OpResult, ReadOp, Reply, Request,
 };
 use tokio::time::Instant;
 
@@ -36,6 +36,17 @@ fn stored(data: Option<&[u8]>) -> Stored {
     Stored { value: data.map(<[u8]>::to_vec), version: 1, ..Stored::default() }
 }
 
+/// Builds the operation that creates a TTL znode, or a persistent znode if `keep_ms` is `None`.
+fn keep<'a>(path: &'a str, data: &'a [u8], acl: Vec<Acl<'a>>, keep_ms: Option<u64>) -> Op<'a> {
+    let (op, flags) = match keep_ms {
+        Some(_) => (CreateOp::Ttl, WITH_TTL),
+        None => (CreateOp::Create, PERSISTENT),
+    };
+    let ttl_ms = keep_ms.map_or(-1, |keep_ms| i64::try_from(keep_ms).unwrap_or(i64::MAX));
+    let (path, data, acl) = (Some(path), Some(data), Acls::of(acl));
+    Op::Create(Create { op, path, data, acl, flags, ttl_ms })
+}
+
 impl ZooKeeper {
     pub(super) async fn read_record(
         &self,
@@ -58,6 +69,19 @@ impl ZooKeeper {
     ) -> Result<bool, BackendError> {
         let session = self.session(spec.session)?;
         self.prepare_records(&session).await?;
+        match self.has_private_records {
+            true => self.write_private(&session, spec, stored).await,
+            false => self.write_with_acl(&session, spec, stored, self.acl()).await,
+        }
+    }
+
+    pub(super) async fn write_with_acl(
+        &self,
+        session: &Session,
+        spec: &EntrySpec,
+        stored: Stored,
+        acl: Vec<Acl<'_>>,
+    ) -> Result<bool, BackendError> {
         let (entry, path) = (self.paths(spec)?, self.record(&spec.lock));
         let mut parts = entries::checks(&entry);
         // A znode's create mode cannot change, so delete and recreate it.
@@ -65,16 +89,23 @@ impl ZooKeeper {
             parts.push(Op::Delete(Delete { path: Some(&path), version: -1 }));
         }
         if let Some(value) = &stored.value {
-            parts.push(self.keep(&path, value, stored.keep_ms));
+            parts.push(keep(&path, value, acl, stored.keep_ms));
         }
-        match change(&session, parts).await? {
+        match change(session, parts).await? {
             Ok(_) => Ok(true),
-            Err(ErrorCode::NO_NODE | ErrorCode::NODE_EXISTS) => {
+            Err(error) => self.not_written(&path, error),
+        }
+    }
+
+    /// Converts the failure of a write. The result is `false` if the caller must start over.
+    pub(super) fn not_written(&self, path: &str, error: ErrorCode) -> Result<bool, BackendError> {
+        match error {
+            ErrorCode::NO_NODE | ErrorCode::NODE_EXISTS | ErrorCode::BAD_VERSION => {
                 // An operator may have deleted the directory.
                 self.supports_ttl.store(false, Ordering::Relaxed);
                 Ok(false)
             }
-            Err(error) => Err(self.rejection(&path, error)),
+            error => Err(self.rejection(path, error)),
         }
     }
 
@@ -142,7 +173,7 @@ impl ZooKeeper {
             return Ok(Arc::clone(&listing.names));
         }
         session.catch_up().await?;
-        let directory = format!("{}/{RECORDS}", self.chroot);
+        let directory = self.records_directory();
         let response = session.call_slow(&Request::GetChildren(read(&directory))).await?;
         let decode = |name: &str| name.replace("%2F", "/").replace("%25", "%");
         let mut names: Vec<_> =
@@ -154,22 +185,15 @@ impl ZooKeeper {
         Ok(names)
     }
 
+    pub(super) fn records_directory(&self) -> String {
+        format!("{}/{RECORDS}", self.chroot)
+    }
+
     /// Returns the path of a lock's run-once record. All records are in one flat directory, because
     /// a TTL znode with children does not expire.
     fn record(&self, lock: &str) -> String {
         let name = lock.replace('%', "%25").replace('/', "%2F");
         format!("{}/{RECORDS}/{name}", self.chroot)
-    }
-
-    /// Builds the operation that creates a TTL znode, or a persistent znode if `keep_ms` is `None`.
-    fn keep<'a>(&self, path: &'a str, data: &'a [u8], keep_ms: Option<u64>) -> Op<'a> {
-        let (op, flags) = match keep_ms {
-            Some(_) => (CreateOp::Ttl, WITH_TTL),
-            None => (CreateOp::Create, PERSISTENT),
-        };
-        let ttl_ms = keep_ms.map_or(-1, |keep_ms| i64::try_from(keep_ms).unwrap_or(i64::MAX));
-        let (path, data, acl) = (Some(path), Some(data), Acls::of(self.acl()));
-        Op::Create(Create { op, path, data, acl, flags, ttl_ms })
     }
 
     /// Verifies that TTL znodes are supported, and creates the records directory if it is missing.
@@ -178,10 +202,10 @@ impl ZooKeeper {
         if self.supports_ttl.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let directory = format!("{}/{RECORDS}", self.chroot);
+        let directory = self.records_directory();
         let path = format!("{directory}/%");
         let delete = || Op::Delete(Delete { path: Some(&path), version: -1 });
-        let probe = || change(session, vec![self.keep(&path, &[], Some(1_000)), delete()]);
+        let probe = || change(session, vec![keep(&path, &[], self.acl(), Some(1_000)), delete()]);
         let mut result = probe().await?;
         if result == Err(ErrorCode::NO_NODE) {
             self.make_directory(session, &directory, PERSISTENT).await?;

@@ -15,9 +15,9 @@ pub(super) const EPHEMERAL_SEQUENTIAL: i32 = 3;
 pub(super) const CONTAINER: i32 = 4;
 pub(super) const WITH_TTL: i32 = 5;
 
-const ANYONE: Id<'static> = Id { scheme: Some("world"), id: Some("anyone") };
+pub(super) const ANYONE: Id<'static> = Id { scheme: Some("world"), id: Some("anyone") };
 /// The identities of the connection that creates the znode.
-const CREATOR: Id<'static> = Id { scheme: Some("auth"), id: Some("") };
+pub(super) const CREATOR: Id<'static> = Id { scheme: Some("auth"), id: Some("") };
 /// The permissions on a lock's directory that a client needs to acquire and release the lock.
 const CONTEND: i32 = perms::CREATE | perms::DELETE;
 
@@ -49,13 +49,18 @@ pub(super) async fn change(
     Ok(Ok(paths.map(str::to_owned).collect()))
 }
 
+/// Whether ZooKeeper has hidden a password hash, because the client lacks the admin permission.
+pub(super) fn is_hidden(acl: &Acl<'_>) -> bool {
+    acl.id.scheme == Some("digest") && acl.id.id.is_none_or(|id| id.ends_with(":x"))
+}
+
 pub(super) fn unexpected_response() -> BackendError {
     BackendError::Refused("unexpected response from ZooKeeper".to_owned())
 }
 
 impl ZooKeeper {
-    /// Returns the ACL for queue entries and records. If a user is configured, only that user can
-    /// modify them. They are always world-readable, so that other waiters can watch them.
+    /// Returns the ACL for queue entries and shared records. If a user is configured, only that user
+    /// can modify them. They are always world-readable, so that other waiters can watch them.
     pub(super) fn acl(&self) -> Vec<Acl<'static>> {
         match self.ensemble.has_user() && self.sharing != Sharing::Open {
             false => vec![Acl { perms: perms::ALL, id: ANYONE }],
@@ -67,10 +72,6 @@ impl ZooKeeper {
 
     /// Returns the ACL for a new directory, given the ACL of its parent.
     fn directory_acl<'a>(&self, parent: &'a Acls<'a>) -> Vec<Acl<'a>> {
-        // ZooKeeper hides password hashes from a client without the admin permission.
-        let is_hidden = |acl: &Acl<'_>| {
-            acl.id.scheme == Some("digest") && acl.id.id.is_none_or(|id| id.ends_with(":x"))
-        };
         let is_shared =
             |acl: &Acl<'_>| self.sharing == Sharing::Inherit && acl.perms & CONTEND == CONTEND;
         let inherited = parent.iter().filter(|acl| is_shared(acl) && !is_hidden(acl));
@@ -106,7 +107,10 @@ impl ZooKeeper {
             Ok(Reply::AclStat(acl, _)) => acl,
             _ => Acls::of([]),
         };
-        let acl = self.directory_acl(&parent);
+        let mut acl = self.directory_acl(&parent);
+        if self.has_private_records && directory == self.records_directory() {
+            acl.retain(|acl| acl.id != ANYONE);
+        }
         for path in missing.into_iter().rev() {
             let op = if flags == CONTAINER { CreateOp::Container } else { CreateOp::Create };
             let (data, acl) = (Some(&[][..]), Acls::of(acl.clone()));
@@ -145,6 +149,9 @@ impl ZooKeeper {
                     "the znode {chroot} does not exist in ZooKeeper: create it, or correct the \
                      URL's path"
                 ));
+            }
+            ErrorCode::NO_AUTH if path.starts_with(&self.records_directory()) => {
+                return self.records_denied(path);
             }
             ErrorCode::NO_AUTH => {
                 return BackendError::Denied(format!(
