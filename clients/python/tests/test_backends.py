@@ -94,7 +94,7 @@ def etcd(tmp_path_factory):
     }
     command = ["etcd", *(f"--{name}={value}" for name, value in options.items())]
     with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
-        yield url.replace("http", "etcd")
+        yield url.replace("http", "etcd") + "?allow_lease_bugs=true"
         process.kill()
 
 
@@ -127,8 +127,6 @@ def test_lock_and_once_on_a_backend(urls, backend, name):
 @pytest.mark.parametrize("backend", ["etcd", "zookeeper", "consul"])
 def test_fork_and_exit_on_a_backend(urls, backend, script, name):
     source = """
-        import logging
-        logging.disable(logging.WARNING)  # The client warns about old etcd versions.
         client = lockkeeper.connect(URL, ttl=30, connect_timeout=30)
         lock = client.lock(NAME).acquire()
         if os.fork() == 0:

@@ -67,15 +67,26 @@ impl Etcd {
         self.port
     }
 
-    /// Returns the server's `etcd://` URL.
+    /// Returns the client address as `host:port`.
+    pub fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.port)
+    }
+
+    /// Returns the server's `etcd://` URL. Further options follow after `&`.
     pub fn url(&self) -> String {
-        format!("etcd://127.0.0.1:{}", self.port)
+        Self::url_at(&self.address())
+    }
+
+    /// Returns the URL for a server or its proxy at `address`. It accepts Debian's etcd, whose
+    /// lease bugs need a leader change.
+    pub fn url_at(address: &str) -> String {
+        format!("etcd://{address}?allow_lease_bugs=true")
     }
 
     /// Builds an `etcdctl` command for this server, with stdout piped.
     pub fn etcdctl(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(program("etcdctl"));
-        command.env("ETCDCTL_API", "3").arg("--endpoints").arg(format!("127.0.0.1:{}", self.port));
+        command.env("ETCDCTL_API", "3").arg("--endpoints").arg(self.address());
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped());
         command
     }

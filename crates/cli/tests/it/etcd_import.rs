@@ -22,12 +22,7 @@ struct Migration {
 impl Migration {
     fn new(home: Home, etcd: Etcd) -> Self {
         let [port] = free_ports();
-        Self {
-            old: etcd.url().replace("etcd://", ""),
-            new: format!("127.0.0.1:{port}"),
-            home,
-            etcd,
-        }
+        Self { old: etcd.address(), new: format!("127.0.0.1:{port}"), home, etcd }
     }
 
     fn etcdctl(&self, endpoint: &str, line: &str) -> Command {
@@ -95,7 +90,8 @@ fn keys_are_copied_watchers_resynchronise_and_fencing_tokens_grow() {
     it.run(&it.old, "put key7 again");
     it.run(&it.old, "del key8");
     let token = |endpoint: &str| {
-        let line = format!("--url etcd://{endpoint} lock job -- printenv LOCKKEEPER_TOKEN");
+        let line =
+            format!("--url {} lock job -- printenv LOCKKEEPER_TOKEN", Etcd::url_at(endpoint));
         it.lockkeeper(&line).stdout.trim().parse::<u64>().unwrap()
     };
     let old_token = token(&it.old);
@@ -115,7 +111,7 @@ fn keys_are_copied_watchers_resynchronise_and_fencing_tokens_grow() {
 fn leases_need_confirmation_and_once_records_keep_their_remaining_retention() {
     let it = Migration::new(Home::new(), Etcd::start());
     let once = |endpoint: &str| {
-        let ran = it.lockkeeper(&format!("--url etcd://{endpoint} once job -- mkdir ran"));
+        let ran = it.lockkeeper(&format!("--url {} once job -- mkdir ran", Etcd::url_at(endpoint)));
         ran.assert(0, &[]);
     };
     once(&it.old);

@@ -91,14 +91,14 @@ impl Store {
             return url_for(&harness.net, payer).await;
         }
         let url = self.direct_url();
-        let (scheme, host) = url.split_once("://").expect("invalid URL");
+        let host = url.split(['/', '?']).nth(2).expect("invalid URL");
         let target: SocketAddr = host.parse().expect("invalid address");
         let at = client_proxy(payer, INITIAL_SERVERS[0]);
         self.net()
             .client(at, payer, INITIAL_SERVERS[0], target)
             .await
             .expect("failed to bind the proxy");
-        format!("{scheme}://{at}")
+        url.replace(host, &at.to_string())
     }
 
     /// Disconnects a payer for the given duration.

@@ -24,7 +24,7 @@ mod failover;
 mod once;
 mod queue;
 pub(crate) mod service;
-#[cfg(any(feature = "zookeeper", feature = "consul"))]
+#[cfg(any(feature = "etcd", feature = "zookeeper", feature = "consul"))]
 mod stream;
 #[cfg(test)]
 mod tests;

@@ -34,7 +34,7 @@ pub(crate) fn from_url(url: &str, env: &ClientEnv) -> Result<Option<Service>, Er
     match scheme {
         #[cfg(feature = "etcd")]
         "etcd" => {
-            let backend = super::etcd::Etcd::from_url(rest, env.ttl).map_err(wrong)?;
+            let backend = super::etcd::Etcd::from_url(rest, env).map_err(wrong)?;
             let servers = backend.servers();
             Ok(Some(service(backend, &servers, env)))
         }

@@ -178,7 +178,7 @@ async fn etcd_authentication_errors_are_reported() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("any"), "any").unwrap();
     let url =
-        format!("{}?user=root&password_file={}", etcd.url(), folder.path().join("any").display());
+        format!("{}&user=root&password_file={}", etcd.url(), folder.path().join("any").display());
     let early = Client::builder().url(url).connect_timeout(Duration::from_secs(2));
     let error = soon("an error", early.connect()).await.unwrap_err().to_string();
     assert!(error.contains("authentication is not enabled"), "{error}");
@@ -189,7 +189,7 @@ async fn etcd_authentication_errors_are_reported() {
         assert!(etcd.etcdctl(&words).status().unwrap().success(), "{line}");
     }
     let path = folder.path().join("password");
-    let url = format!("{}?user=root&password_file={}", etcd.url(), path.display());
+    let url = format!("{}&user=root&password_file={}", etcd.url(), path.display());
     let anonymous = Client::builder().url(etcd.url()).connect_timeout(Duration::from_secs(2));
     let error = soon("an error", anonymous.connect()).await.unwrap_err().to_string();
     assert!(error.contains("user name is empty"), "{error}");
@@ -219,7 +219,7 @@ async fn holder_keeps_its_key_after_losing_read_permission() {
     let password = tempfile::NamedTempFile::new().unwrap();
     fs::write(&password, "secret").unwrap();
     let login = async |user: &str| {
-        let url = format!("{}?user={user}&password_file={}", etcd.url(), password.path().display());
+        let url = format!("{}&user={user}&password_file={}", etcd.url(), password.path().display());
         soon("a login", builder(&etcd).url(url).ttl(10 * TTL).connect()).await.unwrap()
     };
     let (job, root) = (login("job").await, login("root").await);

@@ -67,7 +67,7 @@ async fn large_values_under_the_prefix_are_not_transferred() {
     let etcd = Etcd::start();
     (0..20).for_each(|n| assert!(put_megabyte(&etcd, &format!("app/{n:x}/config"))));
     let proxy = FaultyProxy::start(etcd.port()).await;
-    let client = connect(&format!("etcd://127.0.0.1:{}", proxy.port)).await;
+    let client = connect(&Etcd::url_at(&format!("127.0.0.1:{}", proxy.port))).await;
     let first = soon("a lock", client.lock("app").shared().acquire()).await.unwrap();
     let second = soon("a lock", client.lock("app").shared().acquire()).await.unwrap();
     let writer = tokio::spawn(client.lock("app").acquire());
@@ -131,4 +131,20 @@ async fn full_etcd_database_fails_a_request_with_its_reason() {
     let error = soon("an error", connect(&etcd.url()).await.lock("x").acquire()).await.unwrap_err();
     let (code, why) = code(error);
     assert!(code == RefusedCode::LimitReached && why.contains("space exceeded"), "{why}");
+}
+
+#[tokio::test]
+async fn etcd_with_lease_bugs_needs_the_url_option() {
+    let etcd = Etcd::start();
+    let status = etcdctl(&etcd, "endpoint status");
+    let version = status.split(", ").nth(2).unwrap();
+    for options in ["", "?allow_lease_bugs=false"] {
+        let url = format!("etcd://{}{options}", etcd.address());
+        let error = soon("an error", Client::connect(&url)).await;
+        let error = error.expect_err("the test needs an etcd with lease bugs, such as Debian's");
+        let text = error.to_string();
+        assert!(text.contains(version) && text.contains("allow_lease_bugs=true"), "{error:?}");
+    }
+    assert_eq!(etcdctl(&etcd, "lease list").trim(), "found 0 leases");
+    drop(soon("a lock", connect(&etcd.url()).await.lock("x").acquire()).await.unwrap());
 }

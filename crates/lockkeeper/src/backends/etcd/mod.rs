@@ -12,6 +12,7 @@ mod requests;
 mod retention;
 mod rpc;
 mod status;
+mod version;
 mod watch;
 
 use std::sync::Arc;
@@ -21,18 +22,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join;
 use lockkeeper_wire::etcd::compare::CompareResult;
-use lockkeeper_wire::etcd::{StatusRequest, StatusResponse};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use self::client::Client;
 use self::requests::{created, put, revision_of, term};
+use self::version::VersionCheck;
 use super::address::Address;
 use super::failover::Call;
 use super::queue::Blockers;
 use super::value::Value;
-use super::{Backend, BackendError, EntrySpec, LockQueue, Promises, RecordPage, Stored};
+use super::{Backend, BackendError, ClientEnv, EntrySpec, LockQueue, Promises, RecordPage, Stored};
 use crate::transport::url::DEFAULT_PORT;
 use crate::views::Mode;
 
@@ -49,8 +50,9 @@ pub(super) struct Etcd {
     /// A key that the etcd user has permission to read. It is a placeholder until the first lock
     /// request.
     readable: Mutex<Bytes>,
-    /// Whether the etcd version has been checked, which happens when the first session opens.
-    is_version_checked: AtomicBool,
+    version: VersionCheck,
+    /// Whether the client has tried to open a session.
+    has_opened: AtomicBool,
     writer: records::Writer,
     sweeps: Mutex<Sweeps>,
 }
@@ -65,8 +67,9 @@ struct Sweeps {
 
 impl Etcd {
     /// Parses the URL after `etcd://`: `host:port,…[?tls=PATH][&user=NAME&password_file=PATH]`.
-    pub(super) fn from_url(rest: &str, ttl: Duration) -> Result<Self, String> {
-        let address = Address::parse(rest, DEFAULT_PORT, &["tls", "user", "password_file"])?;
+    pub(super) fn from_url(rest: &str, env: &ClientEnv) -> Result<Self, String> {
+        let options = ["tls", "user", "password_file", version::OPTION];
+        let address = Address::parse(rest, DEFAULT_PORT, &options)?;
         if !address.path.is_empty() {
             let path = &address.path;
             return Err(format!(
@@ -74,9 +77,10 @@ impl Etcd {
             ));
         }
         Ok(Self {
-            client: Arc::new(Client::new(&address, ttl)?),
+            client: Arc::new(Client::new(&address, env.ttl)?),
             readable: Mutex::new(Bytes::from_static(b"lockkeeper")),
-            is_version_checked: AtomicBool::new(false),
+            version: VersionCheck::new(&address, env)?,
+            has_opened: AtomicBool::new(false),
             writer: records::Writer::default(),
             sweeps: Mutex::default(),
         })
@@ -85,24 +89,6 @@ impl Etcd {
     /// Returns each server as `host:port`.
     pub(super) fn servers(&self) -> Vec<String> {
         self.client.failover.servers.clone()
-    }
-
-    /// Logs a warning, once, if the etcd version can grant a lock to two holders.
-    async fn check_version(&self) {
-        if self.is_version_checked.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        let status =
-            self.client.unary(Call::Read, "/etcdserverpb.Maintenance/Status", StatusRequest {});
-        // Some etcd versions report their status only to administrators.
-        let Ok(StatusResponse { version, .. }) = status.await else { return };
-        if has_lease_bugs(&version) {
-            tracing::warn!(
-                %version,
-                "this etcd version may expire a renewed lease after a leader change, so two \
-                 clients may hold a lock: upgrade it to 3.5.23, 3.6.5 or later"
-            );
-        }
     }
 
     /// Counts the start of a run, and sweeps in the background if a sweep is due. Sweeps examine
@@ -130,18 +116,6 @@ impl Etcd {
     async fn held_at(&self, spec: &EntrySpec, token: u64) -> Result<Option<i64>, BackendError> {
         let (kv, revision) = self.client.get(key(spec).into()).await?;
         Ok(kv.filter(|kv| kv.create_revision.cast_unsigned() <= token).map(|_| revision))
-    }
-}
-
-/// Whether this etcd version has known lease bugs. After a leader change, an affected version may
-/// expire a lease that was renewed, or renew a lease that has expired.
-fn has_lease_bugs(version: &str) -> bool {
-    let mut parts = version.split('.').map(|part| part.parse::<u32>().unwrap_or(u32::MAX));
-    let mut part = || parts.next().unwrap_or(0);
-    match (part(), part(), part()) {
-        (3, 5, patch) => patch < 23,
-        (3, 6, patch) => patch < 5,
-        (major, minor, _) => (major, minor) < (3, 5),
     }
 }
 
@@ -177,15 +151,17 @@ impl Backend for Etcd {
     async fn check(&self) -> Result<(), BackendError> {
         let key = self.readable.lock().clone();
         // After an outage, heartbeats wait for this check, so it must not wait for other calls.
-        let has_opened = self.is_version_checked.load(Ordering::Relaxed);
+        let has_opened = self.has_opened.load(Ordering::Relaxed);
         let call = if has_opened { Call::Renewal } else { Call::Read };
-        self.client.call(call, |connection| term(connection, key.clone())).await.map(drop)
+        let term = self.client.call(call, |connection| term(connection, key.clone()));
+        let (term, version) = join(term, self.version.run(&self.client)).await;
+        term.and(version)
     }
 
     async fn open(&self, session: u64, ttl: Duration) -> Result<(), BackendError> {
         let seconds = i64::try_from(ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);
-        let granted =
-            join(self.client.grant(lease(session), seconds), self.check_version()).await.0?;
+        self.has_opened.store(true, Ordering::Relaxed);
+        let granted = self.client.grant(lease(session), seconds).await?;
         if granted > seconds {
             tracing::info!(asked = seconds, granted, "etcd granted a longer TTL than requested");
         }
@@ -324,22 +300,17 @@ impl Backend for Etcd {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clock::SystemClock;
+    use crate::network::SystemNetwork;
 
-    const TTL: Duration = Duration::from_secs(10);
-
-    #[test]
-    fn etcd_versions_with_lease_bugs_are_detected() {
-        for version in ["3.4.23", "3.5.0", "3.5.22", "3.6.4", "2.3.8"] {
-            assert!(has_lease_bugs(version), "{version}");
-        }
-        for version in ["3.5.23", "3.6.5", "3.6.17", "3.7.0", "4.0.0"] {
-            assert!(!has_lease_bugs(version), "{version}");
-        }
+    fn from_url(rest: &str) -> Result<Etcd, String> {
+        let (network, clock) = (Arc::new(SystemNetwork), Arc::new(SystemClock));
+        Etcd::from_url(rest, &ClientEnv { network, clock, ttl: Duration::from_secs(10) })
     }
 
     #[test]
     fn etcd_url_parser_extracts_servers_and_rejects_invalid_input() {
-        let etcd = Etcd::from_url("a,b:1,[::1]:7,[::2]/", TTL).map(|etcd| etcd.servers());
+        let etcd = from_url("a,b:1,[::1]:7,[::2]/").map(|etcd| etcd.servers());
         assert_eq!(etcd.unwrap(), ["a:2379", "b:1", "[::1]:7", "[::2]:2379"]);
         for (url, what) in [
             ("", "a host is missing"),
@@ -350,9 +321,10 @@ mod tests {
             ("a?user=ci&password_file=/no/such", "/no/such"),
             ("a?tls=/no/such", "ca.crt"),
             ("http://a:2379", "must not have its own scheme"),
+            ("a?allow_lease_bugs=yes", "must be true or false"),
             ("a/locks", "cannot have a path"),
         ] {
-            let Err(why) = Etcd::from_url(url, TTL) else { panic!("{url} was accepted") };
+            let Err(why) = from_url(url) else { panic!("{url} was accepted") };
             assert!(why.contains(what) && !why.contains("secret"), "{url}: {why}");
         }
     }

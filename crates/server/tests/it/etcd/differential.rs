@@ -264,7 +264,7 @@ impl Pair {
 /// Starts both servers, each with a client and a watch on all keys.
 async fn start_both(seed: u64) -> (Pair, Etcd, Running) {
     let (theirs, ours) = (Etcd::start(), start());
-    let theirs_at = theirs.url().replace("etcd://", "");
+    let theirs_at = theirs.address();
     let mut clients =
         [Client::connect(&theirs_at).await, Client::connect(&ours.address.to_string()).await];
     let mut watches = Vec::new();
