@@ -2,6 +2,8 @@
 //! services other than Lockkeeper.
 
 use std::fs;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -107,4 +109,11 @@ impl Pki {
         fs::write(directory.join("tls.key"), key).unwrap();
         fs::write(directory.join("ca.crt"), self.pem()).unwrap();
     }
+}
+
+/// Creates a file that only its owner can read, as a server requires for its CA key.
+pub fn write_private(path: &Path, text: &str) {
+    let mut options = fs::File::options();
+    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(path).unwrap();
+    file.write_all(text.as_bytes()).unwrap();
 }

@@ -175,7 +175,7 @@ fn is_key_of(key: &PrivateKeyDer<'static>, certificate: &CertificateDer<'_>) -> 
 }
 
 /// A file's device, inode, modification time (seconds and nanoseconds) and size.
-type FileState = (u64, u64, i64, i64, u64);
+type FileState = (u64, u64, i64, i64, u64, u32);
 
 /// A snapshot of file metadata, used to detect changes without reading the files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -192,7 +192,14 @@ impl Stamp {
         };
         let file_state = |path: &PathBuf| -> io::Result<_> {
             let found = fs::metadata(path)?;
-            Ok((found.dev(), found.ino(), found.mtime(), found.mtime_nsec(), found.len()))
+            Ok((
+                found.dev(),
+                found.ino(),
+                found.mtime(),
+                found.mtime_nsec(),
+                found.len(),
+                found.mode(),
+            ))
         };
         Self(files.iter().map(|path| file_state(path).ok()).collect())
     }

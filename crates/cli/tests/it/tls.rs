@@ -73,6 +73,42 @@ fn cert_commands_create_rotate_and_retire_the_cluster_ca() {
 }
 
 #[test]
+fn server_refuses_a_ca_key_that_other_users_can_access() {
+    let home = Home::new();
+    let file = cluster_file(&home, "cluster.pem");
+    let set_mode = |mode| fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
+    // The Debian package and the Helm chart give the server's group a file that root owns.
+    let is_root = rustix::process::geteuid().is_root();
+    let modes = [(0o400, true), (0o640, is_root), (0o440, is_root), (0o604, false), (0o602, false)];
+    for (mode, is_accepted) in modes {
+        set_mode(mode);
+        let checked = home.run(&["server", "--check", "--data-dir", "data", "--tls", &file]);
+        assert_eq!(checked.code, Some(if is_accepted { 0 } else { 78 }), "{mode:o}: {checked:?}");
+    }
+    set_mode(0o644);
+    let start = "server --data-dir data --listen 127.0.0.1:0 --listen-peer 127.0.0.1:0 --tls";
+    let start: Vec<_> = start.split(' ').chain([&*file]).collect();
+    home.spawn(&start).assert(78, &["other users can access", "(mode 0644)", "chmod"]);
+}
+
+#[test]
+fn secrets_on_stdout_make_a_file_private() {
+    let (home, mut group) = (Home::new(), Cluster::new(LOCKKEEPER));
+    group.start(1, &["--tls", &cluster_file(&home, "cluster.pem")]);
+    for (line, mode) in
+        [("access token ci read a", 0o600), ("cluster snapshot -", 0o600), ("access ls", 0o664)]
+    {
+        let file = fs::File::create(home.path("out")).unwrap();
+        file.set_permissions(fs::Permissions::from_mode(0o664)).unwrap();
+        let mut command = home.command(&line.split(' ').collect::<Vec<_>>());
+        command.env("LOCKKEEPER_URL", group.administrator(1)).stdout(file);
+        assert!(command.status().unwrap().success(), "{line}");
+        let file = fs::metadata(home.path("out")).unwrap();
+        assert_eq!((file.permissions().mode() & 0o777, file.len() > 0), (mode, true), "{line}");
+    }
+}
+
+#[test]
 fn tls_files_are_validated_before_startup() {
     let home = Home::new();
     let check = |tls: &str, more: &[&str]| {

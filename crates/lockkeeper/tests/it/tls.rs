@@ -8,7 +8,7 @@ use lockkeeper::{AccessChange, AccessRule, Client, Error, Right};
 use lockkeeper_node::Environment;
 use lockkeeper_server::{Server, ServerConfig};
 use lockkeeper_test_support::faulty_proxy::FaultyProxy;
-use lockkeeper_test_support::pki::{CertSpec, Pki};
+use lockkeeper_test_support::pki::{CertSpec, Pki, write_private};
 use lockkeeper_tls::{Authority, Pin, Token};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -59,7 +59,7 @@ impl Secure {
     async fn of_cluster() -> Self {
         Self::start(|directory| {
             let path = directory.path().join("cluster.pem");
-            fs::write(&path, Authority::generate().unwrap().reveal().unwrap()).unwrap();
+            write_private(&path, &Authority::generate().unwrap().reveal().unwrap());
             path
         })
         .await

@@ -104,7 +104,6 @@ impl ClusterTls {
     /// Returns a [`FileError`] that names the file and the problem.
     pub(crate) fn load(settings: ClusterTlsSettings) -> Result<Self, FileError> {
         let used = Stamp::of(&settings.path);
-        warn_if_readable_by_others(&settings.path);
         let current = Mutex::new(Arc::new(Setup::read(&settings)?));
         let watched = Mutex::new(Watched { used, refused: None, warned: None });
         Ok(Self { settings, current, watched })
@@ -190,6 +189,7 @@ impl Setup {
             );
         }
         let Some(newest) = shown.last() else { return Err(wrong(NO_CLUSTER_FILE.to_owned())) };
+        require_private(&settings.path).map_err(wrong)?;
         let pin = newest.pin.map(|pin| (pin, false));
         // Other servers may not have the newer CA yet.
         let name = shown.first().and_then(|first| first.pin).map_or_else(server_name, sni_of);
@@ -389,20 +389,22 @@ impl Setup {
     }
 }
 
-/// Logs a warning if the cluster CA file is readable by users other than the one that runs the
-/// server. Group access is expected if another user owns the file, as with a Kubernetes secret.
-fn warn_if_readable_by_others(path: &Path) {
-    let is_open = fs::metadata(path).is_ok_and(|file| {
-        let is_own = file.uid() == rustix::process::geteuid().as_raw();
-        file.is_file() && file.mode() & if is_own { 0o077 } else { 0o007 } != 0
-    });
-    if is_open {
-        let path = path.display();
-        tracing::warn!(
-            "{path} contains the cluster's CA key, and other users can read it: run \
-                        chmod 600 {path}"
-        );
+/// Fails if other users can read or replace the cluster's CA key.
+fn require_private(path: &Path) -> Result<(), String> {
+    let file = fs::metadata(path).map_err(|error| error.to_string())?;
+    // The group is how the server reads a file of root or another user, as in a Kubernetes Secret.
+    let is_own = file.uid() != 0 && file.uid() == rustix::process::geteuid().as_raw();
+    let (forbidden, remedy) = if is_own { (0o066, "600") } else { (0o006, "o-rw") };
+    if file.mode() & forbidden == 0 {
+        return Ok(());
     }
+    Err(format!(
+        "other users can access the cluster's CA key (mode {:04o}). Run `chmod {remedy} {}`, and \
+         make sure that the server's user can still read the file. For a mounted secret, set the \
+         mode to 0440",
+        file.mode() & 0o777,
+        path.display()
+    ))
 }
 
 const NO_CLUSTER_FILE: &str = "this file was not created by `lockkeeper cert new`. To use an \
