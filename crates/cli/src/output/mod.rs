@@ -14,9 +14,10 @@ use std::io::{self, IsTerminal, Write};
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, ContentArrangement, Table};
 pub(crate) use lockkeeper_api as json;
+use rustix::fs::{FileType, Mode, fchmod, fstat};
 use serde::Serialize;
 
-use crate::output::exit::Failure;
+use crate::output::exit::{Failure, Reason};
 use crate::output::text::{PrintableLines, is_printable};
 
 /// Prints a line to stdout and flushes it. Characters that could control a terminal are escaped.
@@ -24,6 +25,21 @@ pub(crate) fn line(what: impl Display) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     writeln!(out, "{}", PrintableLines(&what.to_string()))?;
     Ok(out.flush()?)
+}
+
+/// Makes stdout accessible only to its owner, if it is a regular file. A command that prints a
+/// secret calls this first, so that a failure leaves no unused secret behind.
+pub(crate) fn make_private() -> Result<(), Failure> {
+    let mode = fstat(io::stdout()).map_err(io::Error::from)?.st_mode;
+    let is_shared = Mode::from_raw_mode(mode).intersects(Mode::RWXG | Mode::RWXO);
+    if !is_shared || FileType::from_raw_mode(mode) != FileType::RegularFile {
+        return Ok(());
+    }
+    fchmod(io::stdout(), Mode::RUSR | Mode::WUSR).map_err(|error| {
+        let what = format!("cannot make the output file private, so nothing was written: {error}");
+        Failure::new(Reason::Io, what)
+            .advise("Run `chmod 600` on the file as its owner and try again, or use a pipe.")
+    })
 }
 
 /// Prints a line to stderr in one write, so that it stays intact if several processes share a log.

@@ -134,6 +134,7 @@ async fn create_token(client: &Client, token: Token) -> Result<(), Failure> {
             ));
         }
     }
+    output::make_private()?;
     let url = client.admin().new_token(&name, only, &rules).await?;
     // On a terminal, add `export` so that the line can be pasted into a shell and reach its child
     // processes.

@@ -57,6 +57,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Result<u8, 
                     Failure::new(Reason::Usage, what).advise("Specify a file, or use a pipe.")
                 );
             }
+            output::make_private()?;
             let backup = admin.backup().await?;
             let mut out = io::stdout().lock();
             out.write_all(&backup)?;
