@@ -240,8 +240,10 @@ pub struct Once {
     pub exit_code: Option<i32>,
     /// How much longer the record of the completed run will be retained.
     pub kept_ms: Option<u64>,
-    /// The stored output, if any.
+    /// The stored output. Null if there is none, or if it is withheld.
     pub output: Option<RecordedOutput>,
+    /// Whether the output is withheld, because the client lacks `write` on the key. False in lists.
+    pub is_output_withheld: bool,
     /// Null if the key has no schedule.
     pub schedule: Option<Schedule>,
     /// The last 20 runs, oldest first. Empty in `once ls`.
@@ -369,6 +371,7 @@ impl From<&views::Once> for Once {
             kept_ms: once.kept.map(ms),
             output: output
                 .map(|it| RecordedOutput { stdout: text(&it.result), stderr: text(&it.errors) }),
+            is_output_withheld: once.is_output_withheld,
             schedule: once.schedule.as_ref().map(|schedule| Schedule {
                 expression: schedule.expression.clone(),
                 zone: schedule.zone.clone(),

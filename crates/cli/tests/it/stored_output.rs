@@ -1,4 +1,8 @@
-//! Stored `once` output reveals no access token, and cannot control the reader's terminal.
+//! Stored `once` output reveals no access token, is shown only to clients that may run the job, and
+//! cannot control the reader's terminal.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
 
 use lockkeeper_test_support::cluster::Cluster;
 
@@ -41,5 +45,46 @@ fn stored_output_is_escaped_only_on_a_terminal() {
         let mut terminal = Terminal::open(&home, 80);
         terminal.enter(&format!("$LOCKKEEPER {command}"));
         terminal.wait_for(r"\u{1b}]0;title\u{7}");
+    }
+}
+
+#[test]
+fn stored_output_is_withheld_without_write_permission() {
+    let (home, mut group) = (Home::new(), Cluster::new(LOCKKEEPER));
+    home.run(&["cert", "new", "cluster.pem"]).assert(0, &[]);
+    group.start(1, &["--tls", &home.path("cluster.pem").display().to_string()]);
+    let url_of = |token: [&str; 3]| {
+        let line = [&["access", "token"][..], &token].concat();
+        let created = group.run_at(&group.administrator(1), &line);
+        created.stdout.trim().strip_prefix("LOCKKEEPER_URL=").expect("a URL").to_owned()
+    };
+    let (writer, reader) = (url_of(["ci", "write", "a"]), url_of(["monitor", "read", "*"]));
+    let get = |url: &str, target: &str| {
+        let token = url.split(['/', '@']).nth(2).unwrap();
+        let (address, mut response) = (group.client_address(1), String::new());
+        let mut stream = TcpStream::connect(&address).unwrap();
+        let headers = format!("Host: {address}\r\nAuthorization: Bearer {token}");
+        write!(stream, "GET {target} HTTP/1.0\r\n{headers}\r\n\r\n").unwrap();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.0 200"), "{target}: {response}");
+        response
+    };
+    for (key, code) in [("a/done", 0), ("a/failed", 3)] {
+        let script = format!("echo hunter2; echo hunter2 >&2; exit {code}");
+        group.run_at(&writer, &["once", key, "--", "sh", "-c", &script]).assert(code, &[]);
+        for (url, may_see) in [(&writer, true), (&reader, false)] {
+            let views = [
+                group.run_at(url, &["once", "show", key]).stdout,
+                group.run_at(url, &["once", "show", key, "-o", "json"]).stdout,
+                get(url, &format!("/lock?name={key}")),
+            ];
+            for view in views {
+                let is_withheld = view.contains("withheld, ") || view.contains("withheld\": true");
+                assert_eq!((view.contains("hunter2"), is_withheld), (may_see, !may_see), "{view}");
+            }
+        }
+        for route in ["jobs".to_owned(), format!("explain?name={key}"), "history".to_owned()] {
+            assert!(!get(&reader, &format!("/api/v1/{route}")).contains("hunter2"), "{route}");
+        }
     }
 }

@@ -268,11 +268,16 @@ impl Caller {
 
     /// Whether `name` may appear in the lists and watch events that are sent to this client.
     pub(crate) fn may_see(&self, state: &StateMachine, name: &str) -> bool {
+        self.may(state, Right::Read, name)
+    }
+
+    /// Whether the client has `right` on `name`. A missing permission is not logged as a denial.
+    pub(crate) fn may(&self, state: &StateMachine, right: Right, name: &str) -> bool {
         if !self.is_checked() {
             return true;
         }
         let (principal, access) = (self.principal(), state.access());
-        principal.has_valid_token(access) && principal.has(access, Need::On(Right::Read, name))
+        principal.has_valid_token(access) && principal.has(access, Need::On(right, name))
     }
 
     /// Whether the client may read all names.

@@ -84,7 +84,8 @@ pub(super) fn summary(JobHealth { job, restore, .. }: &JobHealth) -> String {
 
 impl Scope {
     fn look_up(&self, locks: Locks<'_>, name: &str) -> Option<JobHealth> {
-        let job = jobs::one(locks.state, name, locks.now).filter(|_| self.may_see(name))?;
+        let job = jobs::with_output(locks.state, name, locks.now, &self.caller);
+        let job = job.filter(|_| self.may_see(name))?;
         Some(health_of(locks, job, &self.inspector.long_holds_expected))
     }
 
@@ -120,7 +121,9 @@ impl Scope {
             });
             let page = found.by_ref().take(filter.count_max);
             let onces = page.filter_map(|job| this.detailed(locks, &job.name));
-            let onces = onces.map(|job| api::Once { output: None, ..job }).collect();
+            let onces =
+                onces.map(|job| api::Once { output: None, is_output_withheld: false, ..job });
+            let onces = onces.collect();
             let doubt = state.once_doubt().map(|(since, until)| (since.0, until.0).into());
             api::Onces { onces, more: found.next().is_some(), doubt }
         };

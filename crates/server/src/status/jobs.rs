@@ -1,15 +1,34 @@
 //! Looks up and lists the records of run-once jobs.
+//!
+//! A record has its output only if it comes from [`with_output`], which checks the permission.
 
-use lockkeeper_core::{Calendar, OnceStatus, OnceView, PastRun, RunOutcome, Stamp, StateMachine};
+use lockkeeper_core::{
+    Calendar, OnceStatus, OnceView, PastRun, Right, RunOutcome, Stamp, StateMachine,
+};
 use lockkeeper_wire::native::{self as wire, once};
 
 use crate::auth::Caller;
 use crate::lock_view::convert::{ListSpace, count};
 use crate::net::limits::{PAGE_DEFAULT, PAGE_MAX};
 
-/// Looks up the run-once record of a key.
+/// Looks up the run-once record of a key, without its output.
 pub(crate) fn one(state: &StateMachine, name: &str, now: Stamp) -> Option<wire::Once> {
     Some(with_history(state, once(state.once(name)?, now)))
+}
+
+/// Like [`one`], but with the output if the caller may run the job, and so could replay it. Output
+/// can contain secrets, and monitoring needs `read` on every name.
+pub(crate) fn with_output(
+    state: &StateMachine,
+    name: &str,
+    now: Stamp,
+    caller: &Caller,
+) -> Option<wire::Once> {
+    let mut view = state.once(name)?;
+    let output_withheld = view.output_len > 0 && !caller.may(state, Right::Write, name);
+    let output = view.output.take().filter(|_| !output_withheld);
+    let output = output.map(|(result, errors)| wire::Output { result, errors });
+    Some(wire::Once { output, output_withheld, ..with_history(state, once(view, now)) })
 }
 
 /// Adds what a list omits by default, except for the output.
@@ -84,7 +103,8 @@ pub(crate) fn once(view: OnceView, now: Stamp) -> wire::Once {
         pid: view.pid,
         every_ms: view.every_ms,
         input: view.input,
-        output: view.output.map(|(result, errors)| wire::Output { result, errors }),
+        output: None,
+        output_withheld: false,
         output_bytes: count(view.output_len),
         failed: view.failed,
         kept_ms: view.kept_ms.unwrap_or(0),

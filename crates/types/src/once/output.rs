@@ -30,10 +30,14 @@ impl Once {
     ///
     /// # Errors
     ///
-    /// [`Error::NoResult`] if the result was not stored, has expired or cannot be deserialized as
-    /// `T`.
+    /// [`Error::NoResult`] if the result was not stored, has expired, is withheld or cannot be
+    /// deserialized as `T`.
     pub fn result<T: DeserializeOwned>(&self) -> Result<T, Error> {
         let no_result = |why: String| Error::NoResult { name: self.name.clone(), why };
+        if self.is_output_withheld {
+            let why = "the result is withheld, because it requires the write permission on the key";
+            return Err(no_result(why.to_owned()));
+        }
         let output = self.output.as_ref();
         let Output { result, .. } =
             output.ok_or_else(|| no_result("the result has expired".to_owned()))?;

@@ -29,8 +29,10 @@ pub struct Once {
     /// The interval between runs, or `None` for a one-time key or a key with a schedule.
     pub every: Option<Duration>,
     /// The result of the run, or the output of a failed attempt. It is `None` if the record is
-    /// returned as part of a list, or if the output has expired.
+    /// returned as part of a list, or if the output has expired or is withheld.
     pub output: Option<Output>,
+    /// Whether the output is withheld, because the client lacks the `write` permission on the key.
+    pub is_output_withheld: bool,
     /// The size of the output in bytes.
     pub output_len: u32,
     /// The exit code, if the latest attempt failed.
@@ -192,6 +194,7 @@ impl From<native::Once> for Once {
             pid: once.pid,
             every: has_interval.then(|| Duration::from_millis(once.every_ms)),
             output: once.output.map(Into::into),
+            is_output_withheld: once.output_withheld,
             output_len: once.output_bytes,
             failed: once.failed,
             kept: is_done.then(|| Duration::from_millis(once.kept_ms)),

@@ -919,6 +919,9 @@ pub struct Once {
     /// The server's `long_holds_expected` setting covers the key.
     #[prost(bool, tag = "21")]
     pub long_runs_expected: bool,
+    /// `output` is absent because the client lacks the write permission on the key.
+    #[prost(bool, tag = "22")]
+    pub output_withheld: bool,
 }
 /// Nested message and enum types in `Once`.
 pub mod once {

@@ -100,6 +100,11 @@ pub(super) async fn run(global: &Global, name: &str) -> Result<(), Failure> {
     if key.history.len() > 1 || key.history.iter().any(|run| run.is_catch_up) {
         print_history(&client, key).await?;
     }
+    if key.is_output_withheld {
+        return output::line(
+            "output: withheld, because it requires the write permission on the key",
+        );
+    }
     let Some(output) = key.output.clone().filter(|_| key.output_len > 0) else { return Ok(()) };
     output::line("output:")?;
     Ok(output::stored(io::stdout().lock(), &[output.result, output.errors].concat())?)

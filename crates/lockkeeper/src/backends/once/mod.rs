@@ -381,6 +381,7 @@ impl Record {
             origin: None,
             history_start_stamp_ms: 0,
             long_runs_expected: false,
+            output_withheld: false,
         })
     }
 }

@@ -250,8 +250,8 @@ impl Queries {
     }
 
     pub(super) async fn get_once(self, id: u64, get: wire::GetOnce) -> Result<(), ErrorBody> {
-        let name = get.name.clone();
-        let query = move |state: &StateMachine, now| jobs::one(state, &name, now);
+        let (name, caller) = (get.name.clone(), Arc::clone(self.outbox.caller()));
+        let query = move |state: &StateMachine, now| jobs::with_output(state, &name, now, &caller);
         let (found, permit) = self.query(|_| false, query).await?;
         let mut found = found.ok_or_else(|| once::unknown(&get.name))?;
         jobs::expect_long_runs(&mut found, self.long_holds_expected());

@@ -103,7 +103,8 @@ impl Requests {
         let record = self.node.query(|state, newest| {
             let is_allowed = caller.check(state, Need::On(Right::Write, name)).is_ok();
             let is_confirmed = is_allowed && is_replay(state, acquire);
-            is_confirmed.then(|| jobs::one(state, name, self.queries.now(newest))).flatten()
+            is_confirmed
+                .then(|| jobs::with_output(state, name, self.queries.now(newest), caller))?
         });
         let Some(record) = record else { return self.propose_acquire(*id, *floor, acquire) };
         let body = Some(Body::Once(record)).filter(|body| body.encoded_len() <= RECORD_BYTES_MAX);

@@ -115,3 +115,61 @@ async fn access_token_is_checked_per_call_and_revoking_access_cancels_the_watch(
     let end = responses.next().await;
     assert!(end.canceled && end.events.is_empty(), "{end:?}");
 }
+
+#[test]
+fn reading_a_run_once_record_requires_write_permission() {
+    const RECORD: &str = "lockkeeper-once/job";
+
+    let mut secured = SecuredServer::start();
+    let writer = secured.add_client("writer", Right::Write, "lockkeeper-once");
+    secured.allow_only(Some((Right::Read, "*")));
+    let (id, name) = (super::NAME.to_owned(), "own".to_owned());
+    let rule = lockkeeper_wire::native::Rule { id, right: Right::Write.into(), name };
+    secured.change(vec![super::Change::Allow(rule)]);
+    runtime().block_on(async {
+        let (mut reader, mut owner) = (client(&secured).await, client(&secured).await);
+        owner.set_token(&writer);
+        let prefix = ("lockkeeper-once/", "lockkeeper-once0");
+        assert_eq!(reads_allowed(&mut reader, ("a", "\0")).await, [true; 4]);
+        put(&mut owner, RECORD, 0).await;
+        for is_deleted in [false, true] {
+            if is_deleted {
+                let delete = wire::DeleteRangeRequest { key: RECORD.into(), ..Default::default() };
+                let deleted = owner.call("/etcdserverpb.KV/DeleteRange", delete).await;
+                let _: wire::DeleteRangeResponse = deleted.unwrap();
+            }
+            for range in [(RECORD, ""), prefix, ("a", "\0"), ("lock", "lockkeeper-once/k")] {
+                assert_eq!(reads_allowed(&mut reader, range).await, [false; 4], "{range:?}");
+            }
+            for range in [("a", ""), ("a", prefix.0), (prefix.1, "\0"), ("z", "a")] {
+                assert_eq!(reads_allowed(&mut reader, range).await[..3], [true; 3], "{range:?}");
+            }
+            assert_eq!(reads_allowed(&mut owner, prefix).await[..2], [true; 2]);
+        }
+    });
+}
+
+/// Whether a range can be read directly, by a comparison, beside a write, and by a watch.
+async fn reads_allowed(client: &mut Client, range: (&'static str, &'static str)) -> [bool; 4] {
+    const TXN: &str = "/etcdserverpb.KV/Txn";
+
+    let (key, range_end) = (Bytes::from(range.0), Bytes::from(range.1));
+    let range =
+        wire::RangeRequest { key: key.clone(), range_end: range_end.clone(), ..Default::default() };
+    let compare =
+        wire::Compare { key: key.clone(), range_end: range_end.clone(), ..Default::default() };
+    let compare = wire::TxnRequest { compare: vec![compare], ..Default::default() };
+    let put = wire::PutRequest { key: "own".into(), ..Default::default() };
+    let ops =
+        [request_op::Request::RequestPut(put), request_op::Request::RequestRange(range.clone())];
+    let success = ops.map(|op| wire::RequestOp { request: Some(op) }).to_vec();
+    let write = wire::TxnRequest { success, ..Default::default() };
+    let create = watch(wire::WatchCreateRequest { key, range_end, ..Default::default() });
+    let watched = client.first_response::<wire::WatchResponse>(WATCH, create).await;
+    [
+        client.first_response::<()>("/etcdserverpb.KV/Range", range).await.is_ok(),
+        client.first_response::<()>(TXN, compare).await.is_ok(),
+        client.first_response::<()>(TXN, write).await.is_ok(),
+        watched.is_ok_and(|response| response.is_some_and(|it| !it.canceled)),
+    ]
+}

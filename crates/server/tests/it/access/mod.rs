@@ -7,6 +7,7 @@ use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
+use lockkeeper_test_support::pki::write_private;
 use lockkeeper_test_support::wait::eventually;
 use lockkeeper_tls::{Authority, Pin, Token};
 use lockkeeper_wire::native::{
@@ -54,7 +55,7 @@ impl SecuredServer {
     /// Starts a server. If `insecure` is set, it only reports denials.
     fn start_as(directory: tempfile::TempDir, insecure: bool) -> Self {
         let file = directory.path().join("cluster.pem");
-        fs::write(&file, Authority::generate().unwrap().reveal().unwrap()).unwrap();
+        write_private(&file, &Authority::generate().unwrap().reveal().unwrap());
         let server = Running::start_in(directory, |config| {
             config.tls = Some(file);
             config.insecure = insecure;

@@ -8,7 +8,7 @@ use lockkeeper_wire::native as wire;
 
 use super::{NAME, Scopes, SecuredServer, compare, table};
 use crate::zookeeper::acls::{acl_of, create_with_acl, entry};
-use crate::zookeeper::client::{OPEN, Zk, new_node, results, set_data};
+use crate::zookeeper::client::{OPEN, Zk, get_data, new_node, results, set_data};
 
 const SCOPES: Scopes = Scopes { itself: "/a/b", parent: "/a", child: "/a/b/c", sibling: "/a/b2" };
 
@@ -160,4 +160,18 @@ fn auth_acl_expands_to_the_access_token_unless_a_user_has_authenticated() {
     assert_eq!(zk.auth("digest", "user:pass"), ErrorCode::OK);
     assert_eq!(create_with_acl(&mut zk, "/a/private", &creator), ErrorCode::OK);
     assert_eq!(logged_in(&secured).fails(&set_data("/a/private", None, -1)), ErrorCode::NO_AUTH);
+}
+
+#[test]
+fn reading_a_run_once_record_requires_write_permission() {
+    let mut secured = SecuredServer::start();
+    secured.allow_only(Some((wire::Right::Write, "/a")));
+    let (mut zk, record) = (logged_in(&secured), "/a/lockkeeper-once/job");
+    for path in ["/a", "/a/lockkeeper-once", record] {
+        zk.create(path, 0);
+    }
+    zk.get(record);
+    secured.allow_only(Some((wire::Right::Read, "*")));
+    assert_eq!(zk.children("/a/lockkeeper-once"), ["job"]);
+    assert_eq!(zk.fails(&get_data(record, false)), ErrorCode::NO_AUTH);
 }

@@ -9,7 +9,7 @@ use lockkeeper_core::{
 };
 use tonic::Status;
 
-use super::denial;
+use super::{denial, records};
 use crate::auth::{self, Caller, Principal};
 use crate::protocols::etcd::errors;
 use crate::protocols::etcd::transport::call::Call;
@@ -92,7 +92,9 @@ impl Need<'_> {
             Self::AnyRight | Self::User => caller.check(state, auth::Need::AnyRight),
             Self::Everything => caller.check(state, auth::Need::Everywhere(Right::Read)),
             Self::Admin => caller.check(state, auth::Need::Everywhere(Right::Admin)),
-            Self::Txn(txn) => caller.check_with(state, |client| denial::of_txn(state, client, txn)),
+            Self::Txn(txn) => caller.check_with(state, |client| {
+                denial::of_txn(state, client, txn).or_else(|| records::of_txn(state, client, txn))
+            }),
             Self::Read(range) => check_range(caller, state, Right::Read, range),
             Self::ReadLease(lease) => caller
                 .check(state, auth::Need::AnyRight)
@@ -127,7 +129,10 @@ fn check_range(
     right: Right,
     range: KeyRange<'_>,
 ) -> Result<(), String> {
-    caller.check_with(state, |client| denial::of_range(state, client, right, range))
+    caller.check_with(state, |client| {
+        denial::of_range(state, client, right, range)
+            .or_else(|| records::of_range(state, client, range))
+    })
 }
 
 impl Call {
@@ -141,6 +146,15 @@ impl Call {
     fn user_denied(&self, error: UserError) -> Denied {
         let user = self.user.as_ref().map(|(user, _)| &**user);
         Denied { status: self.refused(error), reason: denial::of_user(user) }
+    }
+
+    /// Checks that a transaction reads no run-once record that the client may not write. The state
+    /// machine checks the other permissions of a transaction that writes.
+    pub(crate) fn check_records(&self, txn: &KeyTxn<'_>) -> Result<(), Status> {
+        let checked = self.etcd.node.query(|state, _| {
+            self.caller.check_with(state, |client| records::of_txn(state, client, txn))
+        });
+        checked.map_err(|reason| self.deny(reason))
     }
 
     /// Checks that the access rules still give the client of a running call `right` on `range`.

@@ -104,6 +104,7 @@ pub(crate) async fn txn(
         };
         call.read_sized((keys, request), fits, query).await?.map_err(errors::of_keys)?
     } else {
+        call.check_records(&txn)?;
         convert::txn_reply(&call.change(txn).await?)
     };
     let revision = response.header.map_or(0, |header| header.revision);

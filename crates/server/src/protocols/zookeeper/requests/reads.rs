@@ -197,6 +197,11 @@ impl Reader<'_> {
     fn get_data(&self, read: Read<'_>) -> Result<Reply<'_>, Failed> {
         let path = read.path.ok_or(NULL_PATH)?;
         let node = self.readable(path)?;
+        // The run-once record of a `zookeeper://` client contains a job's output.
+        let is_record = path.rsplit('/').nth(1) == Some("lockkeeper-once");
+        if is_record && !self.shared.allows(self.machine.access(), self.ids, Right::Write, path) {
+            return Err(ErrorCode::NO_AUTH);
+        }
         if read.watch {
             self.watch(path, Table::Data, mode::STANDARD);
         }
