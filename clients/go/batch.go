@@ -100,6 +100,7 @@ func (t *transport) postBatch(s *server, batch []attempt) []*response {
 		}
 		result := whole.Results[i]
 		responses[i] = s.classify(a.route, result.Status, result.Body, whole.sentAt)
+		t.cluster.check(s, a.route, a.body, responses[i])
 		t.observe(s, responses[i])
 	}
 	return responses

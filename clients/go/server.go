@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"slices"
 	"time"
 )
 
@@ -26,8 +27,12 @@ type server struct {
 }
 
 func newServer(t target, index int) *server {
-	index %= len(t.addresses)
-	s := &server{target: t, index: index, address: t.addresses[index]}
+	addresses := t.addresses
+	if t.detour != "" {
+		addresses = append(slices.Clip(addresses), t.detour)
+	}
+	index %= len(addresses)
+	s := &server{target: t, index: index, address: addresses[index]}
 	// The scheme is always http, because dial adds TLS itself.
 	base := url.URL{Scheme: "http", Host: s.address, Path: "/api/v1/"}
 	s.baseURL = base.String()

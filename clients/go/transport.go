@@ -19,6 +19,7 @@ type transport struct {
 	load        func() (target, error)
 	baseTimeout time.Duration
 	current     atomic.Pointer[server]
+	cluster     clusterCheck
 	// renewals belongs to the goroutine that renews leases.
 	renewals *server
 	// latency is the duration of a recent attempt. It raises the timeout on a slow cluster.
@@ -117,6 +118,7 @@ func (t *transport) post(
 	if latency := time.Since(start) - wait; latency > 0 && (r.timedOut || !r.failed) {
 		t.latency.Store(int64(latency))
 	}
+	t.cluster.check(s, route, body, r)
 	t.observe(s, r)
 	return r
 }
@@ -145,7 +147,7 @@ func (t *transport) failOver(from *server) {
 		// A file may be incomplete while it is being replaced.
 		fresh = from.target
 	}
-	t.current.CompareAndSwap(from, newServer(fresh, from.index+1))
+	t.current.CompareAndSwap(from, newServer(t.cluster.withDetour(fresh), from.index+1))
 }
 
 func (t *transport) timeout() time.Duration {

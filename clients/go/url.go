@@ -31,6 +31,8 @@ type target struct {
 	addresses []string
 	token     string
 	tlsPath   string
+	// detour is a further address to fail over to, if any.
+	detour string
 }
 
 // invalidURL does not quote the URL, which may contain a secret.

@@ -21,6 +21,7 @@ const TTL_MS_MIN: u32 = 1_000;
 /// The credentials of a session. It has no `Debug`, so that it cannot be logged.
 pub(super) struct Handle {
     /// The low bits of the cluster's ID. Another cluster would take the handle for an ended one.
+    /// The Go and TypeScript clients read this part of the text.
     cluster: u32,
     pub(super) session: SessionId,
     pub(super) secret: Secret,

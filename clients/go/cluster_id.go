@@ -1,0 +1,74 @@
+package lockkeeper
+
+import (
+	"context"
+	"encoding/binary"
+	"io"
+	"net"
+)
+
+const (
+	nativeHandshake = "\x89LOCKKPR\x00\x00\x00\x01"
+	// statusRequest is a frame with a ClusterStatus request. Its ID is 10, a line feed, so that an
+	// HTTP proxy rejects the request at once.
+	statusRequest = "\x00\x00\x00\x05\x08\x0a\x92\x02\x00"
+
+	responseClusterField = 24
+	clusterIDField       = 1
+)
+
+// queryClusterID returns a server's cluster ID, or "" if it reports none. It uses the native
+// protocol, because the HTTP route waits for the leader and for every silent member.
+func queryClusterID(ctx context.Context, address string) string {
+	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+	if err != nil {
+		return ""
+	}
+	defer conn.Close()
+	defer context.AfterFunc(ctx, func() { conn.Close() })()
+	if _, err := io.WriteString(conn, nativeHandshake+statusRequest); err != nil {
+		return ""
+	}
+	head := make([]byte, len(nativeHandshake)+4)
+	_, err = io.ReadFull(conn, head)
+	if err != nil || string(head[:len(head)-4]) != nativeHandshake {
+		return ""
+	}
+	size := min(binary.BigEndian.Uint32(head[len(head)-4:]), maxResponseBytes)
+	message, _ := io.ReadAll(io.LimitReader(conn, int64(size)))
+	return string(bytesField(bytesField(message, responseClusterField), clusterIDField))
+}
+
+// bytesField returns a length-delimited field of a protobuf message, or nil.
+func bytesField(message []byte, field uint64) []byte {
+	const fixed64, delimited, fixed32 = 1, 2, 5
+	varint := func() uint64 {
+		value, size := binary.Uvarint(message)
+		if size <= 0 {
+			size = len(message)
+		}
+		message = message[size:]
+		return value
+	}
+	for len(message) > 0 {
+		var size uint64
+		tag := varint()
+		switch tag & 7 {
+		case fixed64:
+			size = 8
+		case fixed32:
+			size = 4
+		case delimited:
+			size = varint()
+		default:
+			varint()
+		}
+		if size > uint64(len(message)) {
+			break
+		} else if tag == field<<3|delimited {
+			return message[:size]
+		}
+		message = message[size:]
+	}
+	return nil
+}
