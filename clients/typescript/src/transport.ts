@@ -5,6 +5,7 @@ import { Connections } from "./connections";
 import { ConfigError, describe, type LockkeeperError, UnavailableError } from "./errors";
 import { type Body, classify, parseBody, type Route } from "./responses";
 import type { Settings } from "./settings";
+import { ClusterCheck } from "./survey";
 import { type Endpoint, loadTarget, type Target } from "./target";
 import { backOff, race } from "./waits";
 
@@ -57,6 +58,7 @@ export class Transport {
   /** When an acquisition last opened a handle, or 0 if no server has been available yet. */
   openedAt = 0;
   readonly #settings: TransportSettings;
+  readonly #cluster = new ClusterCheck();
   readonly #misconfigured = new Set<string>();
   #target: Target;
   #loadedAt = now();
@@ -125,7 +127,8 @@ export class Transport {
     { route, signal, until, body: build }: Request, failovers: number, allowanceMs: number,
   ) {
     const target = this.#currentTarget();
-    const endpoint = target.endpoints[failovers % target.endpoints.length]!;
+    const endpoints = this.#cluster.endpoints(target);
+    const endpoint = endpoints[failovers % endpoints.length]!;
     const [sent, fields] = [instant(), build()];
     const waitMs = fields.wait_ms ?? 0;
     const timeoutMs = waitMs + Math.min(allowanceMs, Math.max(0, until - now()) + GRACE_MS);
@@ -135,12 +138,14 @@ export class Transport {
       if (!response) throw new Error(`no response within ${Math.round(timeoutMs)} ms`);
       const body = parseBody(response.text);
       const error = classify(route, response.status, body);
-      if (!error && route === "open") this.openedAt = now();
       // A latency above the timeout results from a blocked event loop, not from a slow server.
       const latencyMs = now() - sent.monotonic;
       if (!error && waitMs <= 1 && latencyMs <= timeoutMs) {
         Atomics.store(this.#shared, LATENCY_MS, latencyMs);
       }
+      const objection = await this.#cluster.check(target, endpoint, fields, body);
+      if (objection) return { sent, body: {}, error: objection };
+      if (!error && route === "open") this.openedAt = now();
       return { sent, body, error };
     } catch (error) {
       return { sent, body: {}, error: this.#unreachable(endpoint, error) };
