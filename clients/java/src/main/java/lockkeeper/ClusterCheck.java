@@ -2,160 +2,185 @@ package lockkeeper;
 
 import java.io.IOException;
 import java.io.InterruptedIOException;
+import java.net.Inet6Address;
 import java.net.UnknownHostException;
 import java.util.ArrayList;
-import java.util.Collections;
-import java.util.Comparator;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.TreeMap;
+import java.util.concurrent.ArrayBlockingQueue;
+import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
-import java.util.function.Function;
+import java.util.function.Predicate;
 import java.util.stream.Stream;
 
 /**
- * Verifies that the servers in a URL belong to one cluster. A server that was started without its
- * peers forms a cluster of its own, and both clusters would grant the same lock.
+ * Keeps a client on one cluster, because two clusters would each grant the same lock. An address in
+ * the URL can lead to another cluster: its server was started without its peers, or the address was
+ * reused. A connection that reports a cluster other than the client's therefore starts a survey.
+ * With TLS, the certificates separate clusters, and only a single-node cluster starts one.
  */
 final class ClusterCheck {
     private static final long PROBE_TIMEOUT = TimeUnit.SECONDS.toNanos(2);
     private static final long DNS_TIMEOUT = TimeUnit.SECONDS.toNanos(3);
 
     /** A server and its cluster ID, which is null if the server did not report one. */
-    private record Member(Server server, String cluster) { }
+    private record Vote(Server server, String cluster) { }
 
     private ClusterCheck() { }
 
-    /**
-     * If the first server is a single voter, queries the others. If the clusters differ, restricts
-     * the client to the cluster that has more than half of the servers, or fails.
-     *
-     * @return whether {@code first} belongs to the cluster that the client uses
-     */
+    /** Like {@link #verify}, but returns whether the client may use its first connection. */
     static boolean check(Servers servers, Connection first) throws InterruptedException {
-        Response.Cluster own = first.cluster();
-        servers.useCluster(own);
-        if (servers.count() > 1 && first.isUnjoined()) {
-            return false;
-        }
-        if (servers.count() < 2 || own == null || own.voters() != 1) {
-            return true;
-        }
-        List<Member> members =
-            survey(servers.target(), Discovered.NONE, new Member(first.server(), own.id()));
-        Map<String, List<Server>> clusters = new TreeMap<>();
-        members.stream().filter(member -> member.cluster != null).forEach(member ->
-            clusters.computeIfAbsent(member.cluster, id -> new ArrayList<>()).add(member.server));
-        if (clusters.size() == 1) {
-            return true;
-        }
-        String largest = Collections.max(clusters.keySet(),
-            Comparator.comparingInt(id -> clusters.get(id).size()));
-        List<Endpoint> kept = clusters.get(largest).stream().map(Server::endpoint).toList();
-        // A host name with addresses in several clusters cannot be kept.
-        boolean isAmbiguous = members.stream().anyMatch(member -> member.cluster != null
-            && !member.cluster.equals(largest) && kept.contains(member.server.endpoint()));
-        if (isAmbiguous || 2 * kept.size() <= members.size()) {
-            throw new ConfigException("the servers in this URL belong to different clusters, "
-                + "which could each grant the same lock: " + clusters + ". Keep one cluster, and "
-                + "add the other servers to it with `lockkeeper cluster add`");
-        }
-        Background.log(System.Logger.Level.WARNING,
-            "the servers in the URL belong to different clusters; using only " + kept);
-        servers.restrictTo(kept);
-        servers.useCluster(largest.equals(own.id()) ? own : null);
-        return largest.equals(own.id());
+        return objection(servers, servers.target(), first) == null;
     }
 
     /**
-     * Verifies the server of a later connection. A server of an unfamiliar cluster is accepted if
-     * that cluster has more than half of the servers. It is also accepted if no other cluster
-     * responds, unless a single voter would replace a cluster of several.
+     * Fails unless the connection's server belongs to the client's cluster.
+     *
+     * @throws ConfigException if a new client finds several clusters and no majority
      */
-    static void recheck(Servers servers, Target target, Connection connection) throws IOException {
-        if (servers.count() > 1 && connection.isUnjoined()) {
-            throw new IOException("the server has not joined a cluster yet");
-        }
-        if (connection.isStatusDenied()) {
-            // This server grants the client no lock, so its cluster does not matter.
-            return;
-        }
-        Response.Cluster known = servers.cluster();
-        Response.Cluster own = connection.cluster();
-        String id = own == null ? null : own.id();
-        boolean isSingle = own != null && own.voters() == 1;
-        if (servers.count() > 1 && (known == null ? isSingle : !known.id().equals(id))) {
-            // If the URL now reaches another cluster of several voters, the client follows the URL.
-            Discovered discovered = isSingle ? servers.discovered() : Discovered.NONE;
-            List<Member> members;
-            try {
-                members = survey(target, discovered, new Member(connection.server(), id));
-            } catch (InterruptedException interrupt) {
-                throw new InterruptedIOException("the cluster check was interrupted");
-            }
-            List<String> ids = members.stream().map(Member::cluster).filter(Objects::nonNull)
-                .toList();
-            int votes = Collections.frequency(ids, id);
-            boolean isSuspect = votes < ids.size()
-                || known != null && known.voters() > 1 && (own == null || isSingle);
-            if (isSuspect && 2 * votes <= members.size()) {
-                throw new IOException(own == null ? "the server has not joined the cluster"
-                    : "the server belongs to a different cluster (" + id + "), which could grant "
-                        + "the same locks; check `lockkeeper cluster status`");
-            }
-        }
-        if (own != null) {
-            servers.useCluster(own);
-        }
-    }
-
-    /**
-     * Queries all servers except {@code first}. A discovered server counts only if it responds for
-     * the cluster that listed it, because that cluster may have been replaced on purpose.
-     */
-    private static List<Member> survey(Target target, Discovered discovered, Member first)
-            throws InterruptedException {
-        List<Endpoint> endpoints = Stream.concat(target.endpoints().stream(),
-            discovered.endpoints().stream()).distinct().toList();
-        List<Server> resolved = inParallel(endpoints, ClusterCheck::resolve,
-            endpoint -> List.of(new Server(endpoint, null)), DNS_TIMEOUT)
-            .stream().flatMap(List::stream).toList();
-        List<Server> inUrl = resolved.stream()
-            .filter(server -> target.endpoints().contains(server.endpoint())).toList();
-        List<Server> others = resolved.stream().filter(server -> !server.equals(first.server)
-            && (inUrl.contains(server) || inUrl.stream().noneMatch(server::hasAddressOf))).toList();
-        List<Member> members = inParallel(others, server -> probe(target, server),
-            server -> new Member(server, null), 2 * PROBE_TIMEOUT);
-        members.removeIf(member ->
-            !inUrl.contains(member.server) && !discovered.cluster().equals(member.cluster));
-        members.add(first);
-        return members;
-    }
-
-    private static <A, B> List<B> inParallel(List<A> inputs, Function<A, B> task,
-            Function<A, B> fallback, long timeout) throws InterruptedException {
-        long start = System.nanoTime();
-        List<CompletableFuture<B>> futures = inputs.stream().map(input -> CompletableFuture
-            .supplyAsync(() -> task.apply(input), Background::executeInternal)).toList();
-        List<B> results = new ArrayList<>();
-        for (int index = 0; index < inputs.size(); index++) {
-            B result = Waits.get(futures.get(index), timeout - (System.nanoTime() - start));
-            results.add(result != null ? result : fallback.apply(inputs.get(index)));
-        }
-        return results;
-    }
-
-    private static List<Server> resolve(Endpoint endpoint) {
+    static void verify(Servers servers, Target target, Connection connection) throws IOException {
         try {
-            return Server.resolve(endpoint);
+            String why = objection(servers, target, connection);
+            if (why != null) {
+                throw new IOException(why);
+            }
+        } catch (InterruptedException interrupt) {
+            throw new InterruptedIOException("the cluster check was interrupted");
+        }
+    }
+
+    /** Returns the reason to reject a connection, or null. */
+    private static String objection(Servers servers, Target target, Connection connection)
+            throws InterruptedException {
+        Response.Cluster status = connection.cluster();
+        String reported = status == null ? null : status.id();
+        if (servers.count() > 1 && status == null && !connection.isStatusDenied()) {
+            return "the server has not joined a cluster yet";
+        }
+        boolean hasTls = target.token() != null || target.tls() != null;
+        if (servers.count() < 2 || hasTls && (status == null || status.voters() != 1)) {
+            servers.useCluster(reported);
+            return null;
+        }
+        if (reported != null && reported.equals(servers.cluster())) {
+            return null;
+        }
+        String chosen;
+        servers.surveying.lockInterruptibly();
+        try {
+            chosen = survey(servers, target, new Vote(connection.server(), reported));
+            servers.useCluster(chosen);
+        } finally {
+            servers.surveying.unlock();
+        }
+        if (Objects.equals(chosen, reported)) {
+            return null;
+        }
+        String why = reported == null ? "the server did not report its cluster"
+            : "the server belongs to a different cluster (" + reported + "), which could grant the "
+                + "same locks; check `lockkeeper cluster status`";
+        Background.log(System.Logger.Level.WARNING, "skipping " + connection.server() + ": " + why);
+        return why;
+    }
+
+    /**
+     * Queries the other servers concurrently, and returns the cluster to use, or null if no server
+     * reports one.
+     *
+     * <p>A new client chooses the cluster that has more than half of the URL's addresses, or else
+     * the only one that responds. A client that has a cluster keeps it if any server, even a
+     * discovered one, still reports it. Otherwise it chooses like a new client, so that it follows
+     * a restore, except that one address among several silent ones is not enough.
+     */
+    private static String survey(Servers servers, Target target, Vote first)
+            throws InterruptedException {
+        String known = servers.cluster();
+        if (known != null && known.equals(first.cluster)) {
+            return known;
+        }
+        List<Server> all = resolve(Stream.concat(target.endpoints().stream(),
+            servers.discovered().endpoints().stream()).toList(), first.server);
+        Predicate<Server> isInUrl = server -> target.endpoints().contains(server.endpoint());
+        long count = all.stream().filter(isInUrl).count();
+        BlockingQueue<Vote> votes = new ArrayBlockingQueue<>(all.size());
+        votes.add(first);
+        all.stream().skip(1).forEach(server ->
+            Background.executeInternal(() -> votes.add(new Vote(server, probe(target, server)))));
+        long end = System.nanoTime() + PROBE_TIMEOUT;
+        Map<String, List<Server>> clusters = new TreeMap<>();
+        String majority = null;
+        for (int left = all.size(); left > 0 && (known != null || majority == null); left--) {
+            Vote vote = votes.poll(end - System.nanoTime(), TimeUnit.NANOSECONDS);
+            if (vote == null || vote.cluster == null) {
+                continue;
+            }
+            if (vote.cluster.equals(known)) {
+                return known;
+            }
+            if (isInUrl.test(vote.server)) {
+                clusters.computeIfAbsent(vote.cluster, id -> new ArrayList<>()).add(vote.server);
+                majority = 2L * clusters.get(vote.cluster).size() > count ? vote.cluster : majority;
+            }
+        }
+        return majority != null ? majority : withoutMajority(clusters, known);
+    }
+
+    private static String withoutMajority(Map<String, List<Server>> clusters, String known) {
+        if (clusters.isEmpty()) {
+            return null;
+        }
+        String any = clusters.keySet().iterator().next();
+        if (clusters.size() == 1 && (known == null || clusters.get(any).size() > 1)) {
+            return any;
+        }
+        if (known != null) {
+            return known;
+        }
+        throw new ConfigException("the servers in this URL belong to different clusters, which "
+            + "could each grant the same lock: " + clusters + ". List only one cluster in the URL, "
+            + "or add the other servers to it with `lockkeeper cluster add`");
+    }
+
+    /**
+     * Resolves endpoints concurrently to distinct servers, beginning with {@code first}. A name
+     * that fails to resolve counts as one server.
+     */
+    private static List<Server> resolve(List<Endpoint> endpoints, Server first)
+            throws InterruptedException {
+        long end = System.nanoTime() + DNS_TIMEOUT;
+        List<CompletableFuture<List<Server>>> lookups = endpoints.stream().map(endpoint ->
+            CompletableFuture.supplyAsync(() -> addresses(endpoint, first),
+                Background::executeInternal)).toList();
+        List<Server> all = new ArrayList<>(List.of(first));
+        for (int index = 0; index < endpoints.size(); index++) {
+            List<Server> found = Waits.get(lookups.get(index), end - System.nanoTime());
+            Server unresolved = new Server(endpoints.get(index), null);
+            for (Server server : Objects.requireNonNullElse(found, List.of(unresolved))) {
+                if (all.stream().noneMatch(server::hasAddressOf)) {
+                    all.add(server);
+                }
+            }
+        }
+        return all;
+    }
+
+    /** Prefers the address family of {@code first}, so that no server is counted twice. */
+    private static List<Server> addresses(Endpoint endpoint, Server first) {
+        try {
+            List<Server> all = Server.resolve(endpoint);
+            boolean isIpv6 = first.address() instanceof Inet6Address;
+            List<Server> sameFamily = all.stream()
+                .filter(server -> server.address() instanceof Inet6Address == isIpv6).toList();
+            return sameFamily.isEmpty() ? all : sameFamily;
         } catch (UnknownHostException unresolved) {
             return null;
         }
     }
 
-    private static Member probe(Target target, Server server) {
+    private static String probe(Target target, Server server) {
         if (server.address() == null) {
             return null;
         }
@@ -163,8 +188,7 @@ final class ClusterCheck {
             Connection connection = new Connection(server);
             connection.open(target, PROBE_TIMEOUT);
             connection.close();
-            Response.Cluster cluster = connection.cluster();
-            return cluster == null ? null : new Member(server, cluster.id());
+            return connection.cluster() == null ? null : connection.cluster().id();
         } catch (IOException | ConfigException unreachable) {
             return null;
         }

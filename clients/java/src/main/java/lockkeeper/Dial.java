@@ -240,7 +240,7 @@ final class Dial {
         if (discovered.contains(server)) {
             discovered.verify(connection);
         } else if (purpose != Purpose.FIRST) {
-            ClusterCheck.recheck(servers, target, connection);
+            ClusterCheck.verify(servers, target, connection);
             if (purpose == Purpose.OPEN && discovered.canReplace(connection)) {
                 update(() -> {
                     running.remove(server);

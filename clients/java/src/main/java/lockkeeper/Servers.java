@@ -13,14 +13,15 @@ import java.util.function.Supplier;
 final class Servers {
     private static final long FAILURE_AGE_MAX = TimeUnit.SECONDS.toNanos(30);
 
+    /** Held during a survey, so that concurrent connections share its result. */
+    final ReentrantLock surveying = new ReentrantLock();
     private final ReentrantLock lock = new ReentrantLock();
     private final Supplier<Target> source;
     /** The time of the latest failure of each server, and of each unresolved endpoint. */
     private final Map<Server, Long> failures = new HashMap<>();
     private final AtomicInteger count = new AtomicInteger();
     private volatile Target target;
-    private volatile List<Endpoint> restriction;
-    private volatile Response.Cluster cluster;
+    private volatile String cluster;
     private volatile Discovered discovered = Discovered.NONE;
 
     Servers(Supplier<Target> source) {
@@ -41,7 +42,7 @@ final class Servers {
     }
 
     Target target() {
-        return restricted(target);
+        return target;
     }
 
     /** Replaces the discovered servers with a list from a connection to {@code origin}. */
@@ -49,6 +50,7 @@ final class Servers {
         lock.lock();
         try {
             if (origin.discovers() && isCurrent(origin)) {
+                cluster = list.cluster();
                 discovered = Discovered.of(list, target().endpoints());
             }
         } finally {
@@ -60,23 +62,18 @@ final class Servers {
         return discovered;
     }
 
-    void restrictTo(List<Endpoint> endpoints) {
-        restriction = endpoints;
-        count.set(endpoints.size());
-    }
-
-    /** Returns the cluster that the client uses, or null if it is unknown. */
-    Response.Cluster cluster() {
+    /** Returns the ID of the cluster that the client uses, or null if it is unknown. */
+    String cluster() {
         return cluster;
     }
 
-    /** Records the cluster that the client uses, and discards the list of any other cluster. */
-    void useCluster(Response.Cluster status) {
+    /** Records the client's cluster, and discards the list of any other. Ignores null. */
+    void useCluster(String id) {
         lock.lock();
         try {
-            cluster = status;
-            if (status != null && !status.id().equals(discovered.cluster())) {
-                discovered = Discovered.NONE;
+            if (id != null) {
+                cluster = id;
+                discovered = id.equals(discovered.cluster()) ? discovered : Discovered.NONE;
             }
         } finally {
             lock.unlock();
@@ -157,11 +154,6 @@ final class Servers {
     /** Whether {@code other} has the servers and the discovery setting of the current URL. */
     private boolean isCurrent(Target other) {
         return other.discovers() == target.discovers()
-            && restricted(other).endpoints().equals(target().endpoints());
-    }
-
-    private Target restricted(Target all) {
-        return restriction == null ? all
-            : new Target(restriction, all.token(), all.tls(), all.discovers());
+            && other.endpoints().equals(target().endpoints());
     }
 }

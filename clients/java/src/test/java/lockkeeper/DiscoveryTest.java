@@ -98,15 +98,15 @@ class DiscoveryTest extends ServerFixture {
         open(unrelated);
         Connection stray = open(server);
         Servers servers = new Servers(() -> Target.parse(server.url()));
-        servers.useCluster(known);
+        servers.useCluster(known.id());
         servers.learn(servers.target(),
             new Response.ServerList(known.id(), List.of(own.address(), unrelated.address())));
         assertTrue(assertThrows(IOException.class,
-            () -> ClusterCheck.recheck(servers, servers.target(), stray))
+            () -> ClusterCheck.verify(servers, servers.target(), stray))
             .getMessage().contains("different cluster"));
         own.kill();
-        ClusterCheck.recheck(servers, servers.target(), stray);
-        assertEquals(stray.cluster(), servers.cluster());
+        ClusterCheck.verify(servers, servers.target(), stray);
+        assertEquals(stray.cluster().id(), servers.cluster());
         assertEquals(Discovered.NONE, servers.discovered());
     }
 
@@ -120,7 +120,7 @@ class DiscoveryTest extends ServerFixture {
             connection.open(servers.target(), TestServer.PATIENT.toNanos());
             assertFalse(ClusterCheck.check(servers, connection));
             assertTrue(assertThrows(IOException.class,
-                () -> ClusterCheck.recheck(servers, servers.target(), connection))
+                () -> ClusterCheck.verify(servers, servers.target(), connection))
                 .getMessage().contains("has not joined"));
         } finally {
             connection.close();

@@ -302,23 +302,6 @@ class FaultTest extends ServerFixture {
     }
 
     @Test
-    void serversOfDifferentClustersAreNeverMixed() throws Exception {
-        try (var stray = new TestServer(); var alias = new FaultProxy(server)) {
-            // A new server reports its cluster only after its first election.
-            try (var waiting = stray.connect()) {
-                waiting.lock(name).acquire();
-            }
-            String url = stray.url() + "," + server.address();
-            assertTrue(assertThrows(ConfigException.class, () -> Lockkeeper.connect(url))
-                .getMessage().contains("different clusters"));
-            try (var majority = Lockkeeper.connect(url + "," + alias.address())) {
-                majority.lock(name).acquire();
-                assertTrue(other.lock(name).tryAcquire().isEmpty());
-            }
-        }
-    }
-
-    @Test
     void aFailoverSkipsAServerOfAnotherCluster() throws Exception {
         try (var stray = new TestServer(); var alias = new FaultProxy(server)) {
             stray.kill();
