@@ -32,9 +32,8 @@ use crate::settings::{
     TTL_MAX, TTL_MIN,
 };
 use crate::stats::Stats;
-use crate::transport::cluster_check;
 use crate::transport::control::{ControlConnection, ControlPool};
-use crate::transport::socket::{Handshake, check_length};
+use crate::transport::socket::check_length;
 use crate::transport::url::{Target, Url};
 use crate::views::{Owner, SessionId};
 
@@ -61,9 +60,8 @@ pub struct Client {
 
 struct Inner {
     settings: Arc<Settings>,
-    /// The settings that apply after the first connection. They list only servers that belong to
-    /// one cluster.
-    checked: OnceCell<Arc<Settings>>,
+    /// Set once the first connection has passed the cluster check.
+    checked: OnceCell<()>,
     control_pool: ControlPool,
     current: Mutex<Current>,
 }
@@ -329,7 +327,7 @@ impl Client {
     }
 
     pub(crate) fn settings(&self) -> &Arc<Settings> {
-        self.inner.checked.get().unwrap_or(&self.inner.settings)
+        &self.inner.settings
     }
 
     /// Makes the first connection and verifies that the servers belong to one cluster. The call
@@ -339,15 +337,10 @@ impl Client {
         let reach = async move {
             let Inner { settings, checked, control_pool, .. } = &*inner;
             let reach = checked.get_or_try_init(|| async {
-                let first =
-                    ControlConnection::open(settings, Handshake::WithClusterQuery, until).await?;
-                let (settings, first) = cluster_check::check(Arc::clone(settings), first).await?;
-                if let Some(first) = first {
-                    control_pool.keep(first);
-                }
-                Ok(settings)
+                control_pool.keep(ControlConnection::open(settings, until).await?);
+                Ok(())
             });
-            reach.await.map(|_| ())
+            reach.await.copied()
         };
         let background = self.background();
         let reach = background.spawn(reach);
@@ -417,7 +410,7 @@ impl Client {
         }
         let (session, shared) = Session::new(self.settings())?;
         let background = &self.inner.settings.background;
-        let first = self.inner.control_pool.hand_over(self.settings());
+        let first = self.inner.control_pool.hand_over();
         let driver = background.enter(|| Driver::new(Arc::clone(&shared), first))?;
         background.spawn_session(&shared, driver.run());
         let session = Arc::new(session);

@@ -64,27 +64,6 @@ impl Settings {
         self.target.endpoints.iter().map(ToString::to_string).collect()
     }
 
-    /// Returns a copy of the settings that is restricted to `endpoints`.
-    pub(crate) fn with_endpoints(&self, endpoints: Vec<Endpoint>) -> Self {
-        Self {
-            url: self.url.clone(),
-            target: self.target.with_endpoints(endpoints),
-            promises: self.promises,
-            sessions: self.sessions.clone(),
-            ttl: self.ttl,
-            heartbeat_interval: self.heartbeat_interval,
-            owner: self.owner.clone(),
-            connect_timeout: self.connect_timeout,
-            acquire_connect_timeout: self.acquire_connect_timeout,
-            clock: Arc::clone(&self.clock),
-            network: Arc::clone(&self.network),
-            starter: self.starter.clone(),
-            background: self.background.clone(),
-            servers: Arc::default(),
-            counters: Arc::clone(&self.counters),
-        }
-    }
-
     /// Whether a new connection could reach another server. Any TCP address may belong to a load
     /// balancer. An external backend switches servers by itself.
     pub(crate) fn can_switch(&self) -> bool {

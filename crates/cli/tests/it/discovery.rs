@@ -107,14 +107,11 @@ fn acquire_after_address_reuse(voters: u64) -> Result<(), Error> {
 }
 
 #[test]
-fn new_session_follows_the_url_to_another_cluster() {
-    acquire_after_address_reuse(2).unwrap();
-}
-
-#[test]
-fn new_session_rejects_a_single_server_that_the_discovered_servers_outvote() {
-    let result = acquire_after_address_reuse(1);
-    assert!(matches!(result, Err(Error::Busy { .. })), "{result:?}");
+fn new_session_stays_in_the_cluster_that_the_discovered_servers_report() {
+    for voters in [1, 2] {
+        let result = acquire_after_address_reuse(voters);
+        assert!(matches!(result, Err(Error::Busy { .. })), "{voters} voters: {result:?}");
+    }
 }
 
 #[test]

@@ -50,6 +50,7 @@ mod slow_link;
 mod stored_output;
 mod suggested_commands;
 mod supervision;
+mod survey;
 mod terminal;
 mod tls;
 mod unattended;

@@ -11,7 +11,6 @@ use super::{Admin, unexpected};
 use crate::error::Error;
 use crate::transport::control::{ControlConnection, Kind};
 use crate::transport::servers::{Server, connect_and_handshake, look_up};
-use crate::transport::socket::Handshake;
 
 /// How long [`Admin::http_get_from_all`] waits for one server.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -79,7 +78,7 @@ impl Admin<'_> {
     }
 
     /// Sends a `GET` request to each server in the URL, and returns the responses that arrive
-    /// within 3 s each.
+    /// within 3 s each. Skips servers of another cluster.
     pub async fn http_get_from_all(&self, target: &str) -> Vec<HttpResponse> {
         let mut responses = Vec::new();
         for endpoint in self.settings.target.now().into_owned().endpoints {
@@ -94,8 +93,11 @@ impl Admin<'_> {
 
     async fn http_get_from(&self, server: Server, target: &str) -> Option<HttpResponse> {
         let (until, far) = (Instant::now() + SERVER_TIMEOUT, Notify::new());
-        let reached = connect_and_handshake(self.settings, server, Handshake::Plain, until, &far);
-        let mut connection = ControlConnection::from(reached.await.ok()?);
+        let reached = connect_and_handshake(self.settings, server, until, &far).await.ok()?;
+        if self.settings.servers.is_foreign(&reached) {
+            return None;
+        }
+        let mut connection = ControlConnection::from(reached);
         let response = connection.call_once(http("GET", target, &[]), Kind::Repeatable, until);
         convert(response.await.ok()?).ok()
     }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::error::Error;
 use crate::settings::Settings;
 use crate::transport::servers::{Reached, Server, reach};
-use crate::transport::socket::{CLUSTER_QUERY_ID, Handshake, Input, Socket, try_write_frame};
+use crate::transport::socket::{CLUSTER_QUERY_ID, try_write_frame};
 
 /// The response timeout for an administrative command. It is long because a command that adds a
 /// member waits for that member to catch up.
@@ -60,36 +60,30 @@ impl Kind {
 
 /// A connection without a session. It handles one request at a time.
 pub(crate) struct ControlConnection {
-    socket: Socket,
-    input: Input,
-    server: Server,
-    handshake_time: Duration,
+    reached: Reached,
     last_id: u64,
     /// When the last response arrived, or `None` while a request is in flight.
     last_response: Option<Instant>,
-    /// Whether the server has passed the [cluster check](super::cluster_check).
-    pub(super) is_checked: bool,
 }
 
 impl From<Reached> for ControlConnection {
-    fn from(Reached { socket, input, server, has_cluster_query, handshake_time }: Reached) -> Self {
-        let last_response = (!has_cluster_query).then(Instant::now);
-        let (last_id, is_checked) = (CLUSTER_QUERY_ID, false);
-        Self { socket, input, server, handshake_time, last_id, last_response, is_checked }
+    fn from(reached: Reached) -> Self {
+        Self { reached, last_id: CLUSTER_QUERY_ID, last_response: Some(Instant::now()) }
     }
 }
 
 impl ControlPool {
-    /// Returns an idle connection to the pool.
+    /// Returns an idle connection to the pool. A server that had no cluster must be checked again.
     pub(crate) fn keep(&self, connection: ControlConnection) {
-        *self.idle.lock() = Some(connection);
+        *self.idle.lock() = Some(connection).filter(|it| !it.reached.is_unjoined());
     }
 
-    /// Removes the idle connection from the pool, and returns it if a session can reuse it. Most
-    /// clients make no administrative requests, so they need only one connection.
-    pub(crate) fn hand_over(&self, settings: &Settings) -> Option<Reached> {
-        let idle = self.idle.lock().take();
-        idle.filter(|idle| idle.is_checked || settings.servers.count() < 2)?.hand_over()
+    /// Removes the idle connection from the pool, and returns it if it was used recently, so that a
+    /// session can reuse it. Most clients make no administrative requests, so they need only one
+    /// connection.
+    pub(crate) fn hand_over(&self) -> Option<Reached> {
+        let idle = self.idle.lock().take()?;
+        (idle.last_response?.elapsed() < FRESH_MAX).then_some(idle.reached)
     }
 
     /// Sends a request, retrying on other endpoints with backoff for up to `connect_timeout`, plus
@@ -121,7 +115,7 @@ impl ControlPool {
         loop {
             let mut connection = match next.take() {
                 Some(connection) => connection,
-                None => ControlConnection::open(settings, Handshake::Plain, until)
+                None => ControlConnection::open(settings, until)
                     .await
                     .map_err(|error| earlier_error.take().unwrap_or(error))?,
             };
@@ -140,7 +134,7 @@ impl ControlPool {
                         return Err(diagnose_timeout(settings).await.unwrap_or(error));
                     }
                     earlier_error = (again + Duration::from_secs(1) > base).then_some(error);
-                    settings.servers.failed(&connection.server);
+                    settings.servers.failed(connection.server());
                     sleep_until(again).await;
                 }
             }
@@ -152,7 +146,7 @@ impl ControlPool {
 /// there is no quorum.
 async fn diagnose_timeout(settings: &Settings) -> Option<Error> {
     let until = Instant::now() + Kind::DIAGNOSTIC_TIMEOUT;
-    let mut connection = ControlConnection::open(settings, Handshake::Plain, until).await.ok()?;
+    let mut connection = ControlConnection::open(settings, until).await.ok()?;
     let query = request::Body::ClusterStatus(native::ClusterStatus::default());
     let response = connection.call_once(query, Kind::Repeatable, until).await;
     let Ok(response::Body::Cluster(cluster)) = response else { return None };
@@ -184,14 +178,10 @@ pub(crate) enum Failed {
 
 impl ControlConnection {
     /// Connects to the first reachable server, retrying until `until`.
-    pub(crate) async fn open(
-        settings: &Settings,
-        handshake: Handshake,
-        until: Instant,
-    ) -> Result<Self, Error> {
+    pub(crate) async fn open(settings: &Settings, until: Instant) -> Result<Self, Error> {
         let mut round = 0;
         loop {
-            let why = match reach(settings, handshake, until).await {
+            let why = match reach(settings, until).await {
                 Ok(reached) => return Ok(reached.into()),
                 Err(why) => why,
             };
@@ -207,39 +197,9 @@ impl ControlConnection {
         }
     }
 
-    /// Returns the underlying connection if it is idle and recently used, so that a session can
-    /// reuse it.
-    pub(crate) fn hand_over(self) -> Option<Reached> {
-        let Self { socket, input, server, handshake_time, last_response, .. } = self;
-        let is_fresh = last_response?.elapsed() < FRESH_MAX;
-        is_fresh.then_some(Reached {
-            socket,
-            input,
-            server,
-            handshake_time,
-            has_cluster_query: false,
-        })
-    }
-
     /// Returns the server at the other end of this connection.
     pub(crate) const fn server(&self) -> &Server {
-        &self.server
-    }
-
-    /// Returns the cluster status, using a newly opened connection. Sends a status query unless one
-    /// was already sent with the handshake.
-    pub(crate) async fn cluster(&mut self) -> Option<native::Cluster> {
-        self.cluster_within(Kind::DIAGNOSTIC_TIMEOUT).await
-    }
-
-    pub(super) async fn cluster_within(&mut self, limit: Duration) -> Option<native::Cluster> {
-        if self.last_response.is_some() {
-            self.send(request::Body::ClusterStatus(native::ClusterStatus::default())).await.ok()?;
-        }
-        match timeout_at(Instant::now() + limit, self.receive()).await {
-            Ok(Ok(response::Body::Cluster(cluster))) => Some(cluster),
-            _ => None,
-        }
+        &self.reached.server
     }
 
     pub(crate) async fn call_once(
@@ -304,7 +264,7 @@ impl ControlConnection {
     /// Receives the next response to the most recent request.
     pub(crate) async fn receive(&mut self) -> Result<response::Body, Error> {
         loop {
-            match self.input.next_response().map_err(|why| self.protocol(why))? {
+            match self.reached.input.next_response().map_err(|why| self.protocol(why))? {
                 None => self.read().await?,
                 Some(response) => match response.body {
                     Some(response::Body::Goodbye(goodbye)) => {
@@ -321,7 +281,7 @@ impl ControlConnection {
     }
 
     async fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        let writer = &mut self.socket.writer;
+        let writer = &mut self.reached.socket.writer;
         let written = async {
             writer.write_all(bytes).await?;
             writer.flush().await
@@ -330,7 +290,7 @@ impl ControlConnection {
     }
 
     async fn read(&mut self) -> Result<(), Error> {
-        match self.socket.reader.read_buf(self.input.read_buffer()).await {
+        match self.reached.socket.reader.read_buf(self.reached.input.read_buffer()).await {
             Ok(0) => Err(self.broken("the server closed the connection")),
             Ok(_) => Ok(()),
             Err(error) => Err(self.broken(&error.to_string())),
@@ -338,11 +298,11 @@ impl ControlConnection {
     }
 
     fn protocol(&self, message: String) -> Error {
-        Error::Protocol { endpoint: self.server.to_string(), message }
+        Error::Protocol { endpoint: self.reached.server.to_string(), message }
     }
 
     fn broken(&self, why: &str) -> Error {
-        let endpoint = self.server.to_string();
+        let endpoint = self.reached.server.to_string();
         Error::Unreachable { last: format!("{endpoint}: {why}"), endpoints: vec![endpoint] }
     }
 }

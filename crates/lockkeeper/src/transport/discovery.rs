@@ -10,11 +10,9 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::settings::Settings;
-use crate::transport::control::ControlConnection;
 use crate::transport::servers::{
     ConnectErrors, Reached, Server, connect_and_handshake, reach_among,
 };
-use crate::transport::socket::Handshake;
 use crate::transport::url::{ENDPOINTS_MAX, Endpoint, parse_tcp};
 
 /// The most recent server list that a client has received.
@@ -30,20 +28,20 @@ pub(crate) struct Discovered {
 /// the URL has changed since the client connected to that server.
 pub(crate) fn learn(settings: &Settings, source: &Server, list: native::ServerList) {
     let Some(url) = settings.servers.discovery_url.lock().clone() else { return };
-    if !url.contains(&source.endpoint) && cluster_of(settings, source).is_none() {
+    if !url.contains(&source.endpoint) && !is_listed(settings, source) {
         return;
     }
     let listed = list.addresses.iter().filter_map(|address| parse_tcp(address).ok());
     let endpoints = listed.filter(|it| !url.contains(it)).take(ENDPOINTS_MAX).collect();
+    settings.servers.use_cluster(&list.cluster_id);
     let discovered = Discovered { cluster: list.cluster_id, endpoints, url };
     *settings.servers.discovered.lock() = Some(Arc::new(discovered));
 }
 
-/// Returns the ID of the cluster that listed `server`, if it is a discovered server.
-pub(crate) fn cluster_of(settings: &Settings, server: &Server) -> Option<String> {
+/// Whether `server` is a discovered server.
+pub(crate) fn is_listed(settings: &Settings, server: &Server) -> bool {
     let discovered = settings.servers.discovered.lock();
-    let discovered = discovered.as_ref().filter(|it| it.endpoints.contains(&server.endpoint));
-    discovered.map(|it| it.cluster.clone())
+    discovered.as_ref().is_some_and(|it| it.endpoints.contains(&server.endpoint))
 }
 
 /// Returns the servers that the URL names now, and the discovered ones. A `file:` URL may have been
@@ -60,7 +58,7 @@ pub(crate) fn endpoints(settings: &Settings) -> (Vec<Endpoint>, Option<Arc<Disco
 /// Connects to a discovered server, in place of one in the URL that cannot be used.
 pub(super) async fn substitute(settings: &Settings, until: Instant) -> Option<Reached> {
     let discovered = settings.servers.discovered.lock().clone()?;
-    reach_among(settings, &[], Some(&discovered), Handshake::Plain, until).await.ok()
+    reach_among(settings, &[], Some(&discovered), until).await.ok()
 }
 
 /// Connects to a discovered server, and checks that it belongs to `cluster`.
@@ -71,15 +69,11 @@ pub(super) async fn connect(
     until: Instant,
     far: &Notify,
 ) -> Result<Reached, ConnectErrors> {
-    let reject = |message| ConnectErrors::reject(&settings.servers, &server, message);
-    let handshake = Handshake::WithClusterQuery;
-    let reached = connect_and_handshake(settings, server.clone(), handshake, until, far).await?;
-    let mut connection = ControlConnection::from(reached);
-    let limit = settings.dial_limit().min(until.saturating_duration_since(Instant::now()));
-    match connection.cluster_within(limit).await {
-        Some(status) if status.cluster_id == cluster => connection.hand_over(),
-        Some(_) => return Err(reject("the server does not belong to this client's cluster")),
-        None => None,
-    }
-    .ok_or_else(|| reject("the server did not report its cluster"))
+    let reached = connect_and_handshake(settings, server, until, far).await?;
+    let why = match reached.cluster() {
+        Some(reported) if reported == cluster => return Ok(reached),
+        Some(_) => "the server does not belong to this client's cluster",
+        None => "the server did not report its cluster",
+    };
+    Err(ConnectErrors::reject(&settings.servers, &reached.server, why))
 }

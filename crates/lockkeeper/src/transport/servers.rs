@@ -28,15 +28,16 @@ use std::task::Poll;
 use std::time::Duration;
 
 use lockkeeper_types::error::rejection;
+use lockkeeper_wire::native;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::error::{Error, RefusedCode};
 use crate::settings::Settings;
-use crate::transport::cluster_check::Membership;
+use crate::transport::cluster_check;
 use crate::transport::discovery::{self, Discovered};
-use crate::transport::socket::{Handshake, Input, Socket};
+use crate::transport::socket::{Input, Socket};
 use crate::transport::tls;
 use crate::transport::url::Endpoint;
 
@@ -95,8 +96,10 @@ pub(crate) struct Servers {
     last: Mutex<Option<Server>>,
     /// The number of servers, based on the host names that have been resolved so far.
     count: AtomicUsize,
-    /// The cluster that the client last used.
-    pub(super) cluster: Mutex<Option<Membership>>,
+    /// The ID of the client's cluster, once the [cluster check](cluster_check) has chosen one.
+    cluster: Mutex<Option<String>>,
+    /// Held during a survey, so that concurrent connections share its result.
+    pub(super) surveying: tokio::sync::Mutex<()>,
     pub(super) discovered: Mutex<Option<Arc<Discovered>>>,
     /// The URL's servers at the latest connection attempt, or `None` if discovery is disabled.
     pub(super) discovery_url: Mutex<Option<Vec<Endpoint>>>,
@@ -107,6 +110,26 @@ impl Servers {
     pub(crate) fn count(&self) -> usize {
         let discovered = self.discovered.lock().as_ref().map_or(0, |it| it.endpoints.len());
         self.count.load(Ordering::Relaxed).max(1) + discovered
+    }
+
+    pub(super) fn cluster(&self) -> Option<String> {
+        self.cluster.lock().clone()
+    }
+
+    /// Whether the server has reported the client's cluster.
+    pub(crate) fn is_own(&self, reached: &Reached) -> bool {
+        reached.cluster().is_some() && reached.cluster() == self.cluster.lock().as_deref()
+    }
+
+    /// Whether the server has reported a cluster other than the one that the client has chosen.
+    pub(crate) fn is_foreign(&self, reached: &Reached) -> bool {
+        reached.cluster().zip(self.cluster()).is_some_and(|(reported, own)| reported != own)
+    }
+
+    /// Sets the client's cluster, and discards the discovered servers of any other.
+    pub(super) fn use_cluster(&self, cluster: &str) {
+        self.discovered.lock().take_if(|it| it.cluster != cluster);
+        *self.cluster.lock() = Some(cluster.to_owned());
     }
 
     /// Records a server failure, so that other servers are tried first.
@@ -151,10 +174,23 @@ pub(crate) struct Reached {
     pub(crate) socket: Socket,
     pub(crate) input: Input,
     pub(crate) server: Server,
-    /// Whether a cluster status query was sent with the handshake.
-    pub(crate) has_cluster_query: bool,
+    /// The server's cluster status. It is missing if the client has only one server, or has no
+    /// access rule.
+    pub(crate) status: Option<Box<native::Cluster>>,
     /// The time taken to connect and complete the handshake.
     pub(crate) handshake_time: Duration,
+}
+
+impl Reached {
+    /// Returns the cluster ID that the server has reported.
+    pub(crate) fn cluster(&self) -> Option<&str> {
+        self.status.as_ref().map(|status| status.cluster_id.as_str()).filter(|id| !id.is_empty())
+    }
+
+    /// Whether the server has reported that it belongs to no cluster yet.
+    pub(super) fn is_unjoined(&self) -> bool {
+        self.status.is_some() && self.cluster().is_none()
+    }
 }
 
 pub(crate) type Racer<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -162,26 +198,21 @@ pub(crate) type Racer<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 type Attempt<'a> = Racer<'a, Result<Reached, ConnectErrors>>;
 
 /// Connects to the first server in the URL that completes the handshake, or else to a discovered
-/// server. The URL takes precedence because its host names may now lead to another cluster. All
-/// attempts end by `until`.
-pub(crate) async fn reach(
-    settings: &Settings,
-    handshake: Handshake,
-    until: Instant,
-) -> Result<Reached, ConnectErrors> {
+/// server. All attempts end by `until`, except that a survey of the servers may finish later.
+pub(crate) async fn reach(settings: &Settings, until: Instant) -> Result<Reached, ConnectErrors> {
     let (url, discovered) = discovery::endpoints(settings);
-    let mut errors = match reach_among(settings, &url, None, handshake, until).await {
+    let mut errors = match reach_among(settings, &url, None, until).await {
         Ok(reached) => return Ok(reached),
         Err(errors) => errors,
     };
-    reach_among(settings, &[], discovered.as_deref(), handshake, until).await.map_err(|more| {
+    reach_among(settings, &[], discovered.as_deref(), until).await.map_err(|more| {
         errors.0.extend(more.0);
         errors
     })
 }
 
-/// Connects to any server, in order to resume a session. Only the session's own cluster can resume
-/// it, so discovered servers need not wait for those in the URL to fail.
+/// Connects to any server, in order to resume a session. Discovered servers do not wait for those
+/// in the URL to fail.
 ///
 /// While the first round of attempts is running, further rounds start at intervals of [`stagger`].
 /// They end with the first round, so a refused connection is not repeated.
@@ -190,7 +221,7 @@ pub(crate) async fn reach_to_resume(
     until: Instant,
 ) -> Result<Reached, ConnectErrors> {
     let (url, discovered) = discovery::endpoints(settings);
-    let round = || reach_among(settings, &url, discovered.as_deref(), Handshake::Plain, until);
+    let round = || reach_among(settings, &url, discovered.as_deref(), until);
     let repeat = |number| -> Racer<'_, _> {
         Box::pin(async move {
             sleep(stagger(settings) * number).await;
@@ -219,7 +250,6 @@ pub(super) async fn reach_among(
     settings: &Settings,
     url: &[Endpoint],
     discovered: Option<&Discovered>,
-    handshake: Handshake,
     until: Instant,
 ) -> Result<Reached, ConnectErrors> {
     let others = discovered.map_or(&[][..], |it| &it.endpoints);
@@ -229,7 +259,7 @@ pub(super) async fn reach_among(
     let far = Notify::new();
     let attempt = |endpoint| -> Attempt<'_> {
         let cluster = discovered.filter(|_| others.contains(&endpoint)).map(|it| &*it.cluster);
-        let attempt = reach_endpoint(settings, endpoint, cluster, handshake, until, &far);
+        let attempt = reach_endpoint(settings, endpoint, cluster, until, &far);
         match cluster {
             Some(_) => Box::pin(async { attempt.await.map_err(ConnectErrors::temporary) }),
             None => Box::pin(attempt),
@@ -244,7 +274,6 @@ async fn reach_endpoint(
     settings: &Settings,
     endpoint: Endpoint,
     cluster: Option<&str>,
-    handshake: Handshake,
     until: Instant,
     far: &Notify,
 ) -> Result<Reached, ConnectErrors> {
@@ -269,7 +298,7 @@ async fn reach_endpoint(
         let server = Server { endpoint: endpoint.clone(), address };
         match cluster {
             Some(cluster) => Box::pin(discovery::connect(settings, server, cluster, until, far)),
-            None => Box::pin(connect_and_handshake(settings, server, handshake, until, far)),
+            None => Box::pin(cluster_check::connect(settings, server, until, far)),
         }
     };
     let attempts = addresses.into_iter().map(attempt).collect();
@@ -312,20 +341,18 @@ pub(crate) async fn look_up(
     }
 }
 
-/// Connects to one address and performs the handshake. Notifies `far` if the address appears to be
-/// in another data centre.
+/// Connects to one address and performs the handshake, without checking the server's cluster.
+/// Notifies `far` if the address appears to be in another data centre.
 pub(crate) async fn connect_and_handshake(
     settings: &Settings,
     server: Server,
-    handshake: Handshake,
     until: Instant,
     far: &Notify,
 ) -> Result<Reached, ConnectErrors> {
     let limit = settings.dial_limit();
     let until = until.min(Instant::now() + limit);
     let trial = Trial::begin(settings, server.clone());
-    let has_cluster_query =
-        handshake == Handshake::WithClusterQuery && settings.servers.count() > 1;
+    let has_cluster_query = settings.servers.count() > 1;
     let established = async {
         let mut socket = Socket::dial(settings, &server, until, far).await?;
         let mut input = Input::new();
@@ -341,7 +368,7 @@ pub(crate) async fn connect_and_handshake(
         match timeout_at(until, socket.perform_handshake(&mut input, token, has_cluster_query))
             .await
         {
-            Ok(Ok(())) => Ok((socket, input)),
+            Ok(Ok(status)) => Ok((socket, input, status)),
             Ok(Err(why)) => Err(why),
             Err(_) => Err((
                 Kind::Unreachable,
@@ -351,8 +378,8 @@ pub(crate) async fn connect_and_handshake(
     };
     let established = established.await;
     let handshake_time = trial.begun.elapsed();
-    let (socket, input) = trial.end(established)?;
-    Ok(Reached { socket, input, server, has_cluster_query, handshake_time })
+    let (socket, input, status) = trial.end(established)?;
+    Ok(Reached { socket, input, server, status, handshake_time })
 }
 
 /// Runs connection attempts concurrently with staggered starts, and returns the first success. The
@@ -387,6 +414,7 @@ async fn race(
                 servers.serves(&reached.server);
                 return Ok(reached);
             }
+            Err(why) if why.is_conflict() => return Err(why),
             Err(why) => reasons.0.extend(why.0),
         }
     }
@@ -405,7 +433,7 @@ pub(crate) async fn first_success(
 }
 
 /// Waits for the first attempt to finish, removes it and returns its result.
-async fn first_of<T>(running: &mut Vec<Racer<'_, T>>) -> T {
+pub(super) async fn first_of<T>(running: &mut Vec<Racer<'_, T>>) -> T {
     poll_fn(|cx| {
         for index in 0..running.len() {
             if let Poll::Ready(outcome) = running[index].as_mut().poll(cx) {
@@ -472,6 +500,8 @@ pub(crate) enum Kind {
     Denied,
     /// The host name does not exist.
     Unresolved,
+    /// The URL's servers belong to different clusters, and none has a majority.
+    Conflict,
 }
 
 impl ConnectErrors {
@@ -480,6 +510,15 @@ impl ConnectErrors {
         servers.failed(server);
         let (server, message) = (server.clone(), message.to_owned());
         Self(vec![Reason { server, kind: Kind::Unreachable, message }])
+    }
+
+    /// Returns the error of a survey that began at `server` and found no majority.
+    pub(super) fn conflict(server: &Server, message: String) -> Self {
+        Self(vec![Reason { server: server.clone(), kind: Kind::Conflict, message }])
+    }
+
+    fn is_conflict(&self) -> bool {
+        self.0.first().is_some_and(|reason| reason.kind == Kind::Conflict)
     }
 
     /// Marks the errors as temporary. A discovered server's errors say nothing about the URL.
@@ -506,6 +545,9 @@ impl ConnectErrors {
     /// or access token.
     pub(crate) fn permanent_error(&self) -> Option<Error> {
         let first = self.0.first()?;
+        if self.is_conflict() {
+            return Some(Error::Config(first.message.clone()));
+        }
         if self.0.iter().all(|reason| reason.kind == Kind::WrongProtocol) {
             let (endpoint, message) = (first.server.to_string(), first.message.clone());
             return Some(Error::Protocol { endpoint, message });
@@ -537,6 +579,7 @@ impl fmt::Display for Reason {
             // The errors of an external backend name their servers.
             _ if message.starts_with(&format!("{server}: ")) => f.write_str(message),
             Kind::Unreachable | Kind::Unverified | Kind::Denied => write!(f, "{server}: {message}"),
+            Kind::Conflict => f.write_str(message),
             Kind::WrongProtocol => {
                 write!(f, "{server} does not speak the Lockkeeper protocol: {message}")
             }

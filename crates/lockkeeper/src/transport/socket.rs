@@ -4,7 +4,7 @@ use std::io;
 
 use bytes::BytesMut;
 use lockkeeper_wire::native::{
-    self, Frames, Request, Response, TLS_REQUIRED_HINT, request, response,
+    self, Frames, Request, Response, TLS_REQUIRED_HINT, refused, request, response,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -32,16 +32,6 @@ const LOGIN: u64 = 1;
 
 /// The ID of the cluster status query that can accompany the handshake.
 pub(crate) const CLUSTER_QUERY_ID: u64 = 2;
-
-/// The messages that a client sends before it receives the server's handshake.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Handshake {
-    /// The client sends only the protocol preamble and the access token.
-    Plain,
-    /// The client also sends a cluster status query if there are several servers. This saves a
-    /// round trip.
-    WithClusterQuery,
-}
 
 /// A connection that carries the native protocol.
 pub(crate) type Socket = Connection;
@@ -138,7 +128,8 @@ impl Socket {
         }
     }
 
-    /// Performs the protocol handshake, and authenticates if there is an access token.
+    /// Performs the protocol handshake, and authenticates if there is an access token. Returns the
+    /// cluster status if it was requested, unless the client has no access rule.
     ///
     /// # Errors
     ///
@@ -148,7 +139,7 @@ impl Socket {
         input: &mut Input,
         token: Option<String>,
         with_cluster_query: bool,
-    ) -> Result<(), (Kind, String)> {
+    ) -> Result<Option<Box<native::Cluster>>, (Kind, String)> {
         let broken = |error: io::Error| (Kind::Unreachable, error.to_string());
         let mut handshake = BytesMut::new();
         native::greet(&mut handshake);
@@ -172,38 +163,48 @@ impl Socket {
             }
         }
         if has_token {
-            return self.log_in(input).await;
-        }
-        // A server that requires TLS sends its rejection together with its handshake.
-        match input.peek_response().map_err(|why| (Kind::WrongProtocol, why))? {
-            Some(response::Body::Goodbye(why)) if why.message.contains(TLS_REQUIRED_HINT) => {
-                Err((Kind::Denied, why.message.clone()))
+            if let response::Body::Refused(rejection) = self.response_to(LOGIN, input).await? {
+                return Err((Kind::Denied, rejection.message));
             }
-            _ => Ok(()),
+        } else if let Some(response::Body::Goodbye(why)) =
+            input.peek_response().map_err(|why| (Kind::WrongProtocol, why))?
+            // A server that requires TLS sends its rejection together with its handshake.
+            && why.message.contains(TLS_REQUIRED_HINT)
+        {
+            return Err((Kind::Denied, why.message.clone()));
+        }
+        if !with_cluster_query {
+            return Ok(None);
+        }
+        match self.response_to(CLUSTER_QUERY_ID, input).await? {
+            response::Body::Cluster(status) => Ok(Some(Box::new(status))),
+            response::Body::Refused(why) if why.code() == refused::Code::NotAllowed => Ok(None),
+            _ => Err((Kind::Unreachable, "the server did not report its cluster".to_owned())),
         }
     }
 
-    /// Waits for the response to the authentication request.
-    async fn log_in(&mut self, input: &mut Input) -> Result<(), (Kind, String)> {
+    /// Waits for the response to a request that was sent with the handshake.
+    async fn response_to(
+        &mut self,
+        id: u64,
+        input: &mut Input,
+    ) -> Result<response::Body, (Kind, String)> {
         loop {
-            match input.next_response().map_err(|why| (Kind::WrongProtocol, why))?.map(|it| it.body)
-            {
-                Some(Some(response::Body::Done(_))) => return Ok(()),
-                Some(Some(response::Body::Refused(rejection))) => {
-                    return Err((Kind::Denied, rejection.message));
-                }
-                Some(Some(response::Body::Unavailable(why))) => {
+            let response = input.next_response().map_err(|why| (Kind::WrongProtocol, why))?;
+            match response.map(|it| (it.id, it.body)) {
+                Some((_, Some(response::Body::Unavailable(why)))) => {
                     return Err((Kind::Unreachable, why.message));
                 }
-                Some(Some(response::Body::Goodbye(why))) => {
+                Some((_, Some(response::Body::Goodbye(why)))) => {
                     return Err((Kind::Unreachable, why.message));
                 }
+                Some((to, Some(body))) if to == id => return Ok(body),
                 // The server sends no other messages before a session is opened.
                 Some(_) => {}
                 None => {
                     let read = self.reader.read_buf(input.read_buffer()).await;
                     if read.map_err(|error| (Kind::Unreachable, error.to_string()))? == 0 {
-                        let why = "the server closed the connection during authentication";
+                        let why = "the server closed the connection during the handshake";
                         return Err((Kind::Unreachable, why.to_owned()));
                     }
                 }

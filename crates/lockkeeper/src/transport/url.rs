@@ -39,9 +39,6 @@ pub(crate) struct Target {
     pub(crate) discovers: bool,
     /// For a `file:` URL, the file that contains the actual URL.
     file: Option<PathBuf>,
-    /// Whether `endpoints` has been restricted to a subset of the URL's endpoints. If so, the
-    /// restriction still applies after the file is reloaded.
-    has_fewer_endpoints: bool,
 }
 
 /// An unparsed URL. `Debug` and `Display` redact its access token.
@@ -180,7 +177,7 @@ impl Target {
     fn of(endpoints: Vec<Endpoint>) -> Self {
         let (credentials, file) = (None, None);
         let (is_embedded, discovers) = (false, false);
-        Self { endpoints, is_embedded, credentials, discovers, file, has_fewer_endpoints: false }
+        Self { endpoints, is_embedded, credentials, discovers, file }
     }
 
     /// Reads and parses the URL in a file.
@@ -217,22 +214,12 @@ impl Target {
     pub(crate) fn now(&self) -> Cow<'_, Self> {
         let Some(file) = &self.file else { return Cow::Borrowed(self) };
         match Self::read(file) {
-            Ok(target) if self.has_fewer_endpoints => Cow::Owned(Self {
-                endpoints: self.endpoints.clone(),
-                has_fewer_endpoints: true,
-                ..target
-            }),
             Ok(target) => Cow::Owned(target),
             Err(reason) => {
                 tracing::warn!(reason, "cannot reload the URL file; using the original URL");
                 Cow::Borrowed(self)
             }
         }
-    }
-
-    /// Returns a copy of the target that is restricted to `endpoints`.
-    pub(crate) fn with_endpoints(&self, endpoints: Vec<Endpoint>) -> Self {
-        Self { endpoints, has_fewer_endpoints: true, ..self.clone() }
     }
 }
 

@@ -89,7 +89,7 @@ async fn late_resume_continues_while_the_next_one_starts() {
     let peer = Peer::listen().await;
     let (_client, guard, _link) = stalled_holder(&peer).await;
     let (mut late, mut next) = (peer.accept().await, peer.accept().await);
-    next.session_request().await;
+    next.next().await;
     late.confirm_session(session_state()).await;
     late.acquire().await;
     assert_eq!(soon("EOF", next.try_next()).await, None);

@@ -56,9 +56,18 @@ impl Peer {
 
     /// Connects a client to the first of `peers`, then closes that connection.
     pub(crate) async fn client(peers: &[&Self], builder: ClientBuilder) -> Client {
-        let (client, link) = tokio::join!(builder.connect(), peers[0].accept());
+        let (client, link) = tokio::join!(builder.connect(), Self::accept_first(peers));
         drop(link);
         client.unwrap()
+    }
+
+    /// Accepts a client's first connection on the first of `peers`, and its survey on the others.
+    pub(crate) async fn accept_first(peers: &[&Self]) -> Link {
+        let link = peers[0].accept().await;
+        for peer in &peers[1..] {
+            peer.accept().await;
+        }
+        link
     }
 
     /// Closes all connections in the listen backlog.
@@ -68,8 +77,13 @@ impl Peer {
 
     /// Accepts the next connection and completes the protocol handshake.
     pub(crate) async fn accept(&self) -> Link {
+        self.accept_with_status(cluster_status(true)).await
+    }
+
+    /// Like [`Self::accept`], with the response to the handshake's status query, if it has one.
+    pub(crate) async fn accept_with_status(&self, status: response::Body) -> Link {
         let mut link = self.accept_without_handshake().await;
-        link.send_handshake().await;
+        link.send_handshake_with(status).await;
         link
     }
 
@@ -100,8 +114,17 @@ impl Peer {
 
 impl Link {
     pub(crate) async fn send_handshake(&mut self) {
+        self.send_handshake_with(cluster_status(true)).await;
+    }
+
+    /// Completes the handshake, and responds to a status query that arrived with it.
+    async fn send_handshake_with(&mut self, status: response::Body) {
         let mut handshake = BytesMut::new();
         native::greet(&mut handshake);
+        if let Some(query) = self.frames.next_message().unwrap() {
+            assert!(matches!(query.body, Some(request::Body::ClusterStatus(_))), "{query:?}");
+            handshake.extend(frame(query.id, status));
+        }
         self.stream.write_all(&handshake).await.unwrap();
     }
 
@@ -162,19 +185,9 @@ impl Link {
         soon("a heartbeat", read).await
     }
 
-    /// Returns the request that opens or resumes the session, without responding to it.
-    pub(crate) async fn session_request(&mut self) -> Request {
-        let request = self.next().await;
-        if !matches!(request.body, Some(request::Body::ClusterStatus(_))) {
-            return request;
-        }
-        self.send(request.id, cluster_status(true)).await;
-        self.next().await
-    }
-
     /// Responds to the request that opens or resumes the session, and returns that request.
     pub(crate) async fn confirm_session(&mut self, mut state: native::SessionState) -> Request {
-        let handshake = self.session_request().await;
+        let handshake = self.next().await;
         state.session = match &handshake.body {
             Some(request::Body::OpenSession(open)) => open.session,
             Some(request::Body::ResumeSession(resume)) => resume.session,
@@ -287,9 +300,10 @@ pub(crate) async fn granted(acquire: JoinHandle<Result<Guard, Error>>) -> Guard 
 /// Returns a client that is connected to `peers[0]` and holds one lock. The lock was acquired by
 /// the request with sequence number 1, and has the fencing token 10.
 pub(crate) async fn holder(peers: &[&Peer], builder: ClientBuilder) -> (Client, Guard, Link) {
-    let client = Peer::client(peers, builder).await;
+    let client = builder.connect_lazy().unwrap();
     let pending = acquire(&client, "a");
-    let mut link = peers[0].accept_session().await;
+    let mut link = Peer::accept_first(peers).await;
+    link.confirm_session(native::SessionState::default()).await;
     let (number, _) = link.acquire().await;
     assert_eq!(number, 1);
     link.send_granted(number, 10).await;

@@ -25,7 +25,7 @@ async fn client_tries_the_next_server_in_parallel_and_deprioritizes_an_unrespons
     let (mut first, _) =
         soon("a connection to the first server", unresponsive.accept()).await.unwrap();
     // The second server completes the handshake.
-    let _link = peer.accept().await;
+    let mut link = peer.accept().await;
     let client = soon("a client", connecting).await.unwrap().unwrap();
     // The first connection attempt is abandoned only after that.
     let mut received = Vec::new();
@@ -33,14 +33,20 @@ async fn client_tries_the_next_server_in_parallel_and_deprioritizes_an_unrespons
     assert!(!received.is_empty(), "the client must have sent its handshake");
 
     let pending = acquire(&client, "a");
-    let mut link = tokio::select! {
-        biased;
-        _ = unresponsive.accept() => panic!("the unresponsive server was tried first again"),
-        link = peer.accept_session() => link,
-    };
+    // The survey has made the second connection to the unresponsive server.
+    soon("the survey", unresponsive.accept()).await.unwrap();
+    link.confirm_session(native::SessionState::default()).await;
     let (number, _) = link.acquire().await;
     link.send_granted(number, 10).await;
     drop(granted(pending).await);
+
+    let admin = client.admin();
+    tokio::select! {
+        biased;
+        _ = unresponsive.accept() => panic!("the unresponsive server was tried first again"),
+        _ = peer.accept() => {}
+        result = admin.cluster() => panic!("unexpected {result:?}"),
+    }
 }
 
 /// The system network, except that a host name resolves to the given addresses.
@@ -165,10 +171,8 @@ async fn first_connection_pipelines_a_status_query_and_is_reused_for_the_session
     let connecting = Peer::builder(&[&first, &other]).connect();
     let locking = tokio::spawn(async { connecting.await?.lock("a").acquire().await });
     let mut link = first.accept_without_handshake().await;
-    let query = link.next().await;
-    assert!(matches!(query.body, Some(request::Body::ClusterStatus(_))), "{query:?}");
     link.send_handshake().await;
-    link.send(query.id, cluster_status(true)).await;
+    other.accept().await;
     link.confirm_session(native::SessionState::default()).await;
     let (acquire, _) = link.acquire().await;
     link.send(acquire, response::Body::Granted(native::Granted { token: 7, begun: None })).await;
@@ -180,13 +184,8 @@ async fn session_moves_back_to_the_nearest_server_once_that_server_is_ready() {
     let (near, far) = (Peer::listen().await, Peer::listen().await);
     let connecting = Peer::builder(&[&near, &far]).connect();
     let _locking = tokio::spawn(async { connecting.await?.lock("a").acquire().await });
-    let send_status = async |is_ready| {
-        let mut link = near.accept().await;
-        let id = link.next().await.id;
-        link.send(id, cluster_status(is_ready)).await;
-        link
-    };
-    let mut first = send_status(true).await;
+    let send_status = async |is_ready| near.accept_with_status(cluster_status(is_ready)).await;
+    let mut first = Peer::accept_first(&[&near, &far]).await;
     first.confirm_session(native::SessionState::default()).await;
     let (acquire, _) = first.acquire().await;
     far.close_waiting().await;
@@ -221,32 +220,24 @@ async fn no_session_is_opened_on_a_server_without_a_cluster_id() {
     let client = tokio::spawn(async { builder.connect().await?.lock("a").acquire().await });
     // The client's first connection and the later ones are checked separately.
     for _ in 0..3 {
-        let mut link = empty.accept().await;
-        while let Some(request) = soon("a request or EOF", link.try_next()).await {
-            assert!(matches!(request.body, Some(request::Body::ClusterStatus(_))), "{request:?}");
-            link.send(request.id, response::Body::Cluster(native::Cluster::default())).await;
-        }
+        let unjoined = response::Body::Cluster(native::Cluster::default());
+        let mut link = empty.accept_with_status(unjoined).await;
+        assert_eq!(soon("EOF", link.try_next()).await, None);
     }
     client.abort();
 }
 
 #[tokio::test]
-async fn session_repeats_a_cluster_check_that_has_timed_out() {
+async fn server_that_does_not_report_its_cluster_receives_no_request() {
     let slow = Peer::listen().await;
     let down = lockkeeper_test_support::ports::Subnet::reserve().host(1);
     let builder = Peer::builder(&[]).url(format!("lockkeeper://{},{down}:2479", slow.address));
-    let client = tokio::spawn(async {
-        let client = builder.connect().await?;
-        client.admin().waits_for().await?;
-        client.lock("a").acquire().await
-    });
-    let mut link = slow.accept().await;
-    // Ignore the check, but respond to the query that then reuses the connection.
-    link.next().await;
+    let client = builder.ttl(Duration::from_secs(2)).connect_lazy().unwrap();
+    let pending = acquire(&client, "a");
+    let mut link = slow.accept_without_handshake().await;
     let query = link.next().await;
-    link.send(query.id, response::Body::Cluster(native::Cluster::default())).await;
+    assert!(matches!(query.body, Some(request::Body::ClusterStatus(_))), "{query:?}");
+    link.send_handshake().await;
     assert_eq!(soon("EOF", link.try_next()).await, None);
-    let request = slow.accept().await.next().await;
-    assert!(matches!(request.body, Some(request::Body::ClusterStatus(_))), "{request:?}");
-    client.abort();
+    pending.abort();
 }

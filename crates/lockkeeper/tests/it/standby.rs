@@ -10,12 +10,8 @@ use crate::peer::{Link, Peer, acquire, granted, soon};
 /// Returns a client that holds a lock, its connection, and its own and another server.
 async fn holder() -> (Client, Guard, Link, [Peer; 2]) {
     let (own, other) = (Peer::listen().await, Peer::listen().await);
-    let client = Peer::builder(&[&own, &other]).connect_lazy().unwrap();
-    let pending = acquire(&client, "a");
-    let mut link = own.accept_session().await;
-    let (number, _) = link.acquire().await;
-    link.send_granted(number, 10).await;
-    let guard = granted(pending).await;
+    let peers = [&own, &other];
+    let (client, guard, link) = crate::peer::holder(&peers, Peer::builder(&peers)).await;
     other.close_waiting().await;
     (client, guard, link, [own, other])
 }
@@ -106,10 +102,10 @@ async fn earlier_connection_failures_do_not_prolong_the_wait_for_a_silent_server
     let builder = Peer::builder(&[&one, &other]).connect_timeout(Duration::from_secs(600));
     let client = builder.connect_lazy().unwrap();
     let pending = acquire(&client, "a");
-    let mut silent = None;
-    for peer in [&one, &other].into_iter().cycle().take(17) {
+    let mut silent = Some(Peer::accept_first(&[&one, &other]).await);
+    for peer in [&other, &one].into_iter().cycle().take(16) {
         drop(silent.take());
-        let request = silent.insert(peer.accept().await).session_request().await;
+        let request = silent.insert(peer.accept().await).next().await;
         assert!(matches!(request.body, Some(request::Body::OpenSession(_))), "{request:?}");
     }
     // If each failure added 2 s, the client would wait for 34 s.

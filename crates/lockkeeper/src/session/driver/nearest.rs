@@ -9,11 +9,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::settings::Settings;
-use crate::transport::cluster_check::Membership;
-use crate::transport::control::ControlConnection;
 use crate::transport::discovery;
 use crate::transport::servers::{Reached, Server, connect_and_handshake};
-use crate::transport::socket::Handshake;
 
 /// The interval between probes of the nearest server.
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -64,23 +61,10 @@ async fn await_ready(settings: Arc<Settings>, server: Server, far: Duration) -> 
 async fn probe(settings: &Settings, server: &Server) -> Option<Reached> {
     let (until, far) = (Instant::now() + INTERVAL, Notify::new());
     let (url, _) = discovery::endpoints(settings);
-    // A server that is not in the URL must still be listed, and belong to the listing cluster.
-    let listed_by = match url.contains(&server.endpoint) {
-        true => None,
-        false => Some(discovery::cluster_of(settings, server)?),
-    };
-    let reached =
-        connect_and_handshake(settings, server.clone(), Handshake::WithClusterQuery, until, &far)
-            .await
-            .ok()?;
-    let mut connection = ControlConnection::from(reached);
-    let status = connection.cluster().await.filter(|cluster| cluster.is_ready)?;
-    if listed_by.is_some_and(|cluster| cluster != status.cluster_id) {
+    if !url.contains(&server.endpoint) && !discovery::is_listed(settings, server) {
         return None;
     }
+    let reached = connect_and_handshake(settings, server.clone(), until, &far).await.ok()?;
     // The server may have come back without its data.
-    if Membership::of(&status)?.is_unfamiliar_single_node(settings) {
-        return None;
-    }
-    connection.hand_over()
+    (reached.status.as_ref()?.is_ready && settings.servers.is_own(&reached)).then_some(reached)
 }

@@ -75,12 +75,11 @@ impl Driver {
             let settings = Arc::clone(&self.shared.settings);
             let first = self.first.take();
             let is_opening = matches!(state.phase, Phase::Opening);
-            let limit = self.handshake_limit(state, self.failures);
             let dial = async move {
                 let until = Instant::now() + REACH_MAX;
                 match first {
                     Some(reached) => Ok(reached),
-                    None if is_opening => cluster_check::reach(&settings, until, limit).await,
+                    None if is_opening => cluster_check::reach(&settings, until).await,
                     None => reach_to_resume(&settings, until).await,
                 }
             };
