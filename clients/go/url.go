@@ -45,7 +45,10 @@ func parseURL(url string) (target, error) {
 	url = strings.TrimSpace(url)
 	if path, ok := strings.CutPrefix(url, "file:"); ok {
 		line, err := readLine(expandHome(strings.TrimPrefix(path, "//")))
-		if err != nil {
+		if err != nil && strings.HasPrefix(path, "/proc/") {
+			return target{}, errorf(ErrConfig, "only the running command of `lockkeeper lock` or "+
+				"`once` can read %s; set LOCKKEEPER_URL to the file's contents", path)
+		} else if err != nil {
 			return target{}, err
 		}
 		url = assignment.ReplaceAllString(line, "")

@@ -33,6 +33,7 @@ func TestInvalidURLsAreRejectedWithoutTheirSecrets(t *testing.T) {
 		"embedded:":                 "does not support embedded:",
 		"unix:/a.sock":              "does not support unix:",
 		"file:/missing/lk1_SECRET":  "cannot open",
+		"file:/proc/0/fd/9":         "the file's contents",
 		"lockkeeper://a,":           "host:port",
 		"lockkeeper://@a":           "host:port",
 		"lockkeeper://a:65536":      "65535",

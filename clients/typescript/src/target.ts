@@ -6,6 +6,10 @@ import { ConfigError, describe } from "./errors";
 import { type AccessToken, parseToken, type PemFiles, readPemFiles } from "./tls";
 import type { ClientOptions } from "./types";
 
+/** `lockkeeper lock` passes its command a URL file under `/proc`. */
+const PRIVATE_FILE_ADVICE = ". Only the running command of `lockkeeper lock` or `once` can read "
+  + "this file; set LOCKKEEPER_URL to the file's contents";
+
 export interface Endpoint {
   label: string;
   host: string;
@@ -33,7 +37,8 @@ export function loadTarget(text: string, options: ClientOptions): Target {
     };
   } catch (error) {
     if (error instanceof ConfigError) throw error;
-    throw new ConfigError(`cannot load the URL or its credentials: ${describe(error)}`);
+    const advice = text.startsWith("file:/proc/") ? PRIVATE_FILE_ADVICE : "";
+    throw new ConfigError(`cannot load the URL or its credentials: ${describe(error)}${advice}`);
   }
 }
 

@@ -31,6 +31,7 @@ test("invalid URLs are rejected without quoting secrets", () => {
   for (const url of [...others, ...servers.map((rest) => `lockkeeper://${rest}`)]) {
     assert.throws(() => connect(url), (it) => it instanceof ConfigError && !/SECRET/.test(it), url);
   }
+  assert.throws(() => connect("file:/proc/0/fd/9"), /the file's contents/);
 });
 
 test("invalid arguments are rejected", async (t) => {

@@ -1,7 +1,7 @@
 //! Forwards a command's output as it arrives, and records the last part of that output.
 //!
-//! Clients with only read permission can see the recorded output, so the credentials that the
-//! command receives in `LOCKKEEPER_URL` are masked in it.
+//! Other identities that may run the job can see the recorded output, so the credentials that the
+//! command can read through `LOCKKEEPER_URL` are masked in it.
 //!
 //! The order of writes to two pipes is unknown. If stdout and stderr lead to the same file or pipe,
 //! as with `2>&1`, the command therefore gets one pipe for both.

@@ -304,6 +304,8 @@ fn command_receives_its_access_token_in_a_private_file() {
         assert!(!read("env").contains("lk1_"), "{source}");
         assert_eq!([read("url").trim(), read("mode").trim()], [&url, "400"]);
         wait_for("the file is gone", || fs::metadata(read("path").trim()).is_err().then_some(()));
+        let late = format!("file:{}", read("path").trim());
+        secure.group.run_at(&late, &["ls"]).assert(78, &["to the file's contents"]);
     }
 }
 

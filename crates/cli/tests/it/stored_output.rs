@@ -19,7 +19,7 @@ fn access_token_reaches_nested_commands_but_not_the_stored_output() {
     let created = group.run_at(&group.administrator(1), &["access", "token", "ci", "write", "a"]);
     let url = created.stdout.trim().strip_prefix("LOCKKEEPER_URL=").expect("a URL");
 
-    let script = format!("echo $LOCKKEEPER_URL; {LOCKKEEPER} lock a/nested -- true");
+    let script = format!("cat ${{LOCKKEEPER_URL#file:}}; {LOCKKEEPER} lock a/nested -- true");
     let line = ["once", "a/job", "--url", url, "--", "sh", "-c", &script];
     let ran = Finished::run(&mut home.command(&line));
     assert_eq!((ran.code, ran.stdout.trim()), (Some(0), url), "{ran:?}");

@@ -26,6 +26,10 @@ pub(crate) const FORMS: &str =
          embedded:"
     };
 
+/// `lockkeeper lock` passes its command a URL file under `/proc`.
+const PRIVATE_FILE_ADVICE: &str = ". Only the running command of `lock` or `once` can read this \
+    file. For another user, container or daemon, set LOCKKEEPER_URL to the file's contents";
+
 /// A parsed URL. It has at least one endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
@@ -182,8 +186,9 @@ impl Target {
 
     /// Reads and parses the URL in a file.
     fn read(path: &Path) -> Result<Self, String> {
+        let advice = if path.starts_with("/proc") { PRIVATE_FILE_ADVICE } else { "" };
         let text = std::fs::read_to_string(path)
-            .map_err(|error| format!("{}: {error}", path.display()))?;
+            .map_err(|error| format!("{}: {error}{advice}", path.display()))?;
         let url = url_in(&text).unwrap_or_default();
         if url.starts_with("file:") {
             return Err(

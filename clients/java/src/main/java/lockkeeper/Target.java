@@ -88,6 +88,10 @@ record Target(List<Endpoint> endpoints, AccessToken token, Path tls, boolean dis
     }
 
     private static Target read(Path file) {
+        if (file.startsWith("/proc") && !Files.isReadable(file)) {
+            throw new ConfigException("only the running command of `lockkeeper lock` or `once` can "
+                + "read " + file + "; set LOCKKEEPER_URL to the file's contents");
+        }
         String url = ASSIGNMENT.matcher(TextFile.onlyLine(file, "the URL")).replaceAll("").strip();
         if (url.startsWith("file:")) {
             throw invalid(file + " contains another file: URL");

@@ -62,6 +62,7 @@ class TargetTest {
     void invalidUrlsNameTheCauseAndHideSecrets() {
         Map<String, String> causes = Map.ofEntries(Map.entry("", "empty"),
             Map.entry("a:1", "no scheme"), Map.entry("etcd://u:hunter2@a", "\"etcd\""),
+            Map.entry("file:/proc/0/fd/9", "the file's contents"),
             Map.entry("embedded:", "\"embedded\""), Map.entry("unix:x", "absolute"),
             Map.entry("lockkeeper://a,", "host is missing"), Map.entry("lockkeeper://a:0", "port"),
             Map.entry("lockkeeper://::1", "IPv6"), Map.entry("lockkeeper://a?p=hunter2", "tls="),
