@@ -82,7 +82,9 @@ impl Release {
     fn restore(self, program: &Path, backup: &str) -> Cluster {
         let server = prepare(program);
         let mut restore = Command::new(program);
-        restore.args(["cluster", "restore", "--clients-are-stopped", "--data-dir"]);
+        restore.args(["cluster", "restore", "--clients-are-stopped"]);
+        // The released binaries have no such option.
+        restore.args((program == Path::new(LOCKKEEPER)).then_some("--drill")).arg("--data-dir");
         Finished::run(restore.arg(server.data_dir(1)).arg(self.file(backup))).assert(0, &[]);
         server
     }
