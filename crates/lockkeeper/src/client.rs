@@ -247,8 +247,8 @@ impl Client {
     /// [`Error::Closed`]. Each lock stays held on the servers until its guard is dropped.
     ///
     /// The call waits up to one TTL for the guards. If a plain guard remains, the call logs an
-    /// error, on stderr if there is no `tracing` subscriber, and lets the lease expire. However, the
-    /// lease is renewed as long as work runs in [`Guard::run`](crate::Guard::run) or one of its
+    /// error, on stderr if there is no `tracing` subscriber, and lets the lease expire. However,
+    /// the lease is renewed as long as work runs in [`Guard::run`](crate::Guard::run) or one of its
     /// variants, or an attempt has no outcome after [`Attempt::run`](crate::Attempt::run).
     ///
     /// The call also waits up to `connect_timeout` for confirmation. Without confirmation, the

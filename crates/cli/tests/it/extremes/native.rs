@@ -39,7 +39,7 @@ pub(super) fn fields() -> Vec<Field> {
             kind => fields.extend(numeric(&kind, ENVELOPE, "", field.name())),
         }
     }
-    // `acquire` rejects every schedule, and `begin_once` with a schedule is the same as `begin_run`.
+    // `acquire` rejects every schedule, and `begin_once` with a schedule equals `begin_run`.
     let skipped = [("acquire", "/begin/schedule"), ("begin_once", "/schedule")];
     fields.retain(|field| !skipped.contains(&(&field.request, &field.parent)));
     fields

@@ -59,8 +59,8 @@ pub(super) fn unexpected_response() -> BackendError {
 }
 
 impl ZooKeeper {
-    /// Returns the ACL for queue entries and shared records. If a user is configured, only that user
-    /// can modify them. They are always world-readable, so that other waiters can watch them.
+    /// Returns the ACL for queue entries and shared records. If a user is configured, only that
+    /// user can modify them. They are always world-readable, so that other waiters can watch them.
     pub(super) fn acl(&self) -> Vec<Acl<'static>> {
         match self.ensemble.has_user() && self.sharing != Sharing::Open {
             false => vec![Acl { perms: perms::ALL, id: ANYONE }],

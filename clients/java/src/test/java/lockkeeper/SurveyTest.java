@@ -23,7 +23,8 @@ class SurveyTest extends ServerFixture {
             waiting.lock(name + "/" + peer.port()).acquire();
             other.lock(name).acquire();
             Map<Character, String> addresses = Map.of('a', server.address(), 'b', b.address(),
-                'c', c.address(), 'F', stranger.address(), 's', "127.0.0.1:" + silent.getLocalPort(),
+                'c', c.address(), 'F', stranger.address(),
+                's', "127.0.0.1:" + silent.getLocalPort(),
                 'd', "127.0.0.1:" + TestServer.freePort());
             for (String servers : List.of("abc", "Fab", "abF", "sab", "as", "da", "Fsabc")) {
                 try (var connected = builder(servers, addresses).connect();
