@@ -44,6 +44,10 @@ final class OpenLocks {
         handles.clear();
         boolean isNested = outer != null && !outer.isHandedOver && !outer.name.equals(name)
             && (isRetry || !outer.isLossKnown);
-        return isNested ? outer.session.loss(outer) : null;
+        LossReason loss = isNested ? outer.session.loss(outer) : null;
+        if (loss != null) {
+            outer.isLossKnown = true;
+        }
+        return loss;
     }
 }
