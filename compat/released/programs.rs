@@ -1,5 +1,6 @@
 //! Programs that were written for a released version of the library, against today's server.
 
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use lockkeeper_node::Environment;
@@ -45,6 +46,7 @@ async fn run_as_administrator(program: &str) {
     let directory = tempfile::tempdir().unwrap();
     let (data, ca) = (directory.path().join("data"), directory.path().join("cluster.pem"));
     std::fs::write(&ca, Authority::generate().unwrap().reveal().unwrap()).unwrap();
+    std::fs::set_permissions(&ca, PermissionsExt::from_mode(0o600)).unwrap();
     let url = format!("unix:{}", data.join("admin.sock").display());
     let mut config = ServerConfig::loopback(1, data);
     config.tls = Some(ca);

@@ -47,6 +47,9 @@ test("each night of a job is completed, failed or missed", async (t) => {
   await follow(page, "link", "billing");
   await sees(page, "#runs", "failed (exit code 3)");
   assert.equal(await page.locator("#durations rect:not(.ground)").count(), 3);
-  assert.equal(await page.locator("#output div").last().textContent(), "17");
-  await checkPage(page, "nights-of-one-job");
+  await sees(page, "main", "The output is withheld");
+
+  const operator = await signedIn(t, server, "lock?name=billing");
+  assert.equal(await operator.locator("#output div").last().textContent(), "17");
+  await checkPage(operator, "nights-of-one-job");
 });

@@ -261,7 +261,8 @@ fn waiter_does_not_start_after_its_session_or_access_was_ended() {
         ("session end SESSION --yes --now", 69),
         ("session end --identity NAME --yes", 69),
         ("access withdraw NAME NAME", 77),
-        ("access token NAME --only", 77),
+        // This client keeps trying, because its credentials may be replaced.
+        ("access token NAME --only", 143),
     ];
     for command in ["lock", "once"] {
         for (index, (ending, code)) in endings.into_iter().enumerate() {
@@ -269,14 +270,20 @@ fn waiter_does_not_start_after_its_session_or_access_was_ended() {
             let url = secure.url_of(&[&name, "write", &name]);
             let holder = secure.home.spawn(&["lock", &name, "--until-signal", "--url", &secure.me]);
             wait_for("the holder", || json(&["who", &name])["holders"].get(0).map(drop));
-            let mut waiter =
-                secure.home.spawn(&[command, &name, "--url", &url, "--", "touch", "ran"]);
+            let mut waiter = secure
+                .home
+                .spawn(&[command, &name, "--ttl", "4s", "--url", &url, "--", "touch", "ran"]);
             let session = wait_for("the waiter", || {
                 json(&["who", &name])["waiters"][0]["session"].as_str().map(str::to_owned)
             });
             let ending = ending.replace("SESSION", &session).replace("NAME", &name);
             secure.as_admin(&Vec::from_iter(ending.split(' '))).assert(0, &[]);
             holder.signal(rustix::process::Signal::TERM);
+            if code == 143 {
+                let is_free = || json(&["who", &name])["holders"].get(0).is_none().then_some(());
+                wait_for("the lock is free", is_free);
+                waiter.signal(rustix::process::Signal::TERM);
+            }
             waiter.assert(code, &[]);
             assert!(!secure.home.path("ran").exists(), "{ending}");
         }

@@ -226,7 +226,7 @@ fn config_file_can_serve_http_and_https_on_one_address() {
     let members = Members::new();
     let (clients, peer) = (members.address(1, 12379), members.peer(1));
     let config = format!(
-        "listen-client-urls: http://{clients},https://{clients},http://{clients}\n\
+        "data-dir: data\nlisten-client-urls: http://{clients},https://{clients},http://{clients}\n\
          listen-peer-urls: {peer}\ninitial-advertise-peer-urls: {peer}\n\
          client-transport-security:\n  cert-file: peer\n  key-file: peer\n\
          peer-transport-security:\n  auto-tls: true\n"

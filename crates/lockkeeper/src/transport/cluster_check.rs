@@ -127,7 +127,7 @@ async fn survey(
             Some((cluster, server)) if url.contains(&server.endpoint) => {
                 let servers = clusters.entry(cluster.clone()).or_default();
                 servers.push(server);
-                majority = majority.or((2 * servers.len() > count).then_some(cluster));
+                majority = majority.or_else(|| (2 * servers.len() > count).then_some(cluster));
             }
             _ => {}
         }
