@@ -6,6 +6,6 @@ set -euo pipefail
 out=$(mkdir -p "${1:?usage: package.sh OUT_DIR}" && realpath "$1")
 cd "$(dirname "$0")/../.."
 . packaging/crates/clean-build.sh
-packages=(lockkeeper lockkeeper-{core,wire,types,tls,node,api,server,cli})
+packages=(lockkeeper lockkeeper-{jobs,core,wire,types,tls,node,api,server,cli})
 cargo package --locked --allow-dirty "${packages[@]/#/--package=}"
 cp "$CARGO_TARGET_DIR"/package/*.crate "$out/"

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+pub use lockkeeper_jobs::{Stamp, Token};
 use serde::{Deserialize, Serialize};
 
 /// A reference-counted lock name.
@@ -56,34 +57,14 @@ impl Revision {
     }
 }
 
-/// A fencing token, which is the revision at which a lock was granted. Tokens are only meaningful
-/// for ordering the grants of the same lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Token(pub u64);
-
 /// A cluster ID. The first leader generates it, and a restore replaces it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterId(pub u128);
-
-/// A timestamp from the leader's wall clock, in milliseconds since the Unix epoch, clamped so that
-/// it decreases only by [`Command::RewindTime`](crate::Command::RewindTime). Mutual exclusion and
-/// session expiry do not depend on it.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct Stamp(pub u64);
 
 impl fmt::Display for SessionId {
     /// Formats the ID as 16 hexadecimal digits.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
-    }
-}
-
-impl fmt::Display for Token {
-    /// Formats the fencing token in decimal, so that shells and external resources can compare it.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

@@ -2,6 +2,12 @@
 //!
 //! A request that exceeds a limit is rejected. The error contains the [`Limit`] and its value.
 
+pub use lockkeeper_jobs::limits::{
+    ATTEMPTS_MAX as ONCE_ATTEMPTS_MAX, INPUT_BYTES_MAX as ONCE_INPUT_BYTES_MAX,
+    INTERVAL_MS_MAX as ONCE_INTERVAL_MS_MAX, INTERVAL_MS_MIN as ONCE_INTERVAL_MS_MIN,
+    KEEP_MS_MAX as ONCE_KEEP_MS_MAX, KEPT_MS as ONCE_KEPT_MS,
+    OUTPUT_KEPT_MS as ONCE_OUTPUT_KEPT_MS, RESULT_BYTES_MAX as ONCE_RESULT_BYTES_MAX,
+};
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of a lock name in bytes. This is long enough for a path made of UUIDs, and short
@@ -75,15 +81,6 @@ pub const ZNODE_ACL_BYTES_MAX: usize = 1 << 20;
 /// Maximum znode TTL in milliseconds (about 35 years). ZooKeeper stores the TTL in 40 bits.
 pub const ZNODE_TTL_MS_MAX: u64 = 0xff_ffff_ffff;
 
-/// Maximum length in bytes of the input digest of a run-once job. Fits a SHA-512 hash.
-pub const ONCE_INPUT_BYTES_MAX: usize = 64;
-
-/// Maximum size in bytes of the result of a run-once job, which must fit in one log entry.
-pub const ONCE_RESULT_BYTES_MAX: usize = 32 << 10;
-
-/// Maximum number of attempts with an unknown outcome that a single run of a run-once job can have.
-pub const ONCE_ATTEMPTS_MAX: usize = 100;
-
 /// The default limit in bytes of the run-once store, which every replica keeps in memory.
 pub const ONCE_BYTES_MAX: usize = 1 << 30;
 
@@ -92,22 +89,6 @@ pub const ONCE_LIMIT_BYTES_MIN: u64 = 1 << 20;
 
 /// The highest limit of the run-once store that an operator can set.
 pub const ONCE_LIMIT_BYTES_MAX: u64 = 1 << 40;
-
-/// Minimum interval of a periodic run-once job in milliseconds. Clocks may differ by 10% of the
-/// interval, and that tolerance must be longer than the time that a command takes to reach the log.
-pub const ONCE_INTERVAL_MS_MIN: u64 = 1_000;
-
-/// Maximum interval of a periodic run-once job in milliseconds (400 days).
-pub const ONCE_INTERVAL_MS_MAX: u64 = 400 * 86_400_000;
-
-/// Maximum retention of a run-once record in milliseconds (10 years).
-pub const ONCE_KEEP_MS_MAX: u64 = 3_650 * 86_400_000;
-
-/// Default retention of a run-once job's output in milliseconds (one day).
-pub const ONCE_OUTPUT_KEPT_MS: u64 = 86_400_000;
-
-/// Default retention of a completed run-once record in milliseconds (15 days).
-pub const ONCE_KEPT_MS: u64 = 15 * 86_400_000;
 
 /// Maximum number of access rules. Every replica keeps them in memory and copies them on each
 /// change.

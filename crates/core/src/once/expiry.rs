@@ -3,8 +3,8 @@
 
 use std::ops::Bound;
 
-use super::{OnceRecord, OnceTable, Run, UNCOUNTED};
-use crate::{FeatureLevel, LockName, ONCE_KEPT_MS, ONCE_OUTPUT_KEPT_MS, StateMachine};
+use super::OnceTable;
+use crate::{FeatureLevel, LockName, StateMachine};
 
 /// The maximum number of records that one command examines below [`FeatureLevel::ONCE_CAPACITY`].
 const SWEPT_MAX: usize = 10_000;
@@ -63,61 +63,4 @@ fn scanned_batch(once: &OnceTable) -> Batch {
         swept = (count == SWEPT_MAX).then(|| name.into());
     }
     (due, swept)
-}
-
-impl OnceRecord {
-    /// Returns the earliest time on the retention clock at which [`Self::kept`] changes the record.
-    pub(super) fn next_change_ms(&self) -> Option<u64> {
-        let done = self.done.as_ref()?;
-        if done.at_ms == UNCOUNTED {
-            return Some(0);
-        }
-        let age_ms = match done.output {
-            Some(_) => done.run.output_kept_ms(),
-            None => done.run.kept_ms(),
-        };
-        self.open.is_empty().then_some(done.at_ms.saturating_add(age_ms))
-    }
-
-    /// Applies the retention rules as of `time_ms` on the retention clock.
-    fn kept(mut self, time_ms: u64) -> Self {
-        let Some(done) = &mut self.done else { return self };
-        let age_ms = time_ms.saturating_sub(done.at_ms);
-        if done.at_ms == UNCOUNTED {
-            done.at_ms = time_ms;
-        } else if self.open.is_empty() && age_ms >= done.run.kept_ms() {
-            return Self::default();
-        } else if self.open.is_empty() && age_ms >= done.run.output_kept_ms() {
-            done.output = None;
-        }
-        self
-    }
-}
-
-impl Run {
-    /// Returns how long the record of this run is retained after the run completes, in
-    /// milliseconds.
-    pub(super) fn kept_ms(&self) -> u64 {
-        self.kept_or(ONCE_KEPT_MS)
-    }
-
-    /// Returns the retention of this run once it has the schedule of `call`. The record expires no
-    /// earlier than before, and outlives two further times of the new schedule.
-    pub(super) fn kept_ms_under(&self, call: &Self) -> u64 {
-        let further_ms = call.calendar.as_ref().map_or(0, |calendar| calendar.times.kept_ms());
-        self.kept_ms().max(call.asked.0.saturating_add(further_ms).saturating_sub(self.asked.0))
-    }
-
-    /// Returns how long the run's output is retained, in milliseconds.
-    pub(super) fn output_kept_ms(&self) -> u64 {
-        self.kept_or(ONCE_OUTPUT_KEPT_MS)
-    }
-
-    fn kept_or(&self, default_ms: u64) -> u64 {
-        let keep_ms = if self.keep_ms == 0 { default_ms } else { self.keep_ms };
-        match &self.calendar {
-            Some(calendar) => keep_ms.max(calendar.times.kept_ms()),
-            None => keep_ms.max(self.every_ms.saturating_mul(2)),
-        }
-    }
 }

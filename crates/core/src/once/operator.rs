@@ -1,9 +1,10 @@
 //! The commands with which an operator resolves, forgets and trusts run-once keys.
 
+use lockkeeper_jobs::Run;
 use serde::{Deserialize, Serialize};
 
 use super::capacity::{Priority, forgotten_size_bytes};
-use super::{DoneRun, End, OnceRecord, Output, Run, UNCOUNTED};
+use super::{End, OnceRecord, Output};
 use crate::model::Outcome;
 use crate::{
     FeatureLevel, IdRef, LockName, Refusal, Reply, Stamp, StateMachine, Token, check_lock_name,
@@ -50,10 +51,8 @@ impl StateMachine {
             self.delete_once(&name.into());
             return Ok(Reply::Done);
         };
-        End::Done(output).check()?;
-        let output = Some(output.into());
-        record.open.clear();
-        record.done = Some(DoneRun { run, token, at, at_ms: UNCOUNTED, output });
+        End::Done(output).check(self.job_rules())?;
+        record.complete(run, token, at, output);
         let (name, mut marked) = (name.into(), record.clone());
         if self.feature_level >= FeatureLevel::JOB_REPAIRS {
             marked.archive_as_marked();

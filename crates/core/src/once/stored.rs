@@ -25,7 +25,7 @@ impl Deadline for Summary {
 type Extras = (Option<OnceDetails>, Option<Tracking>);
 
 pub(super) fn encode(summary: &Summary, record: &OnceRecord, out: &mut Vec<u8>) {
-    let extras = (record.details(), record.tracking());
+    let extras = (record.details(), record.tracking.as_ref());
     encode_to(&(summary, (!matches!(extras, (None, None))).then_some(extras), record), out);
 }
 

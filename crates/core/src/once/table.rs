@@ -6,9 +6,9 @@ use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 
-use super::capacity::{Priority, Reservation, forgotten_size_bytes};
+use super::capacity::{Priority, Reservation, forgotten_size_bytes, record_size_bytes};
 use super::stored::{self, Stored, Summary};
-use super::{OnceRecord, Origin};
+use super::{OnceRecord, Origin, RestoreGap};
 use crate::access::{Charges, OverQuota, Payer};
 use crate::collections::{Appender, PackedMap, Shards};
 use crate::machine::Locks;
@@ -56,15 +56,6 @@ pub(crate) struct OnceHead {
     /// The period between a backup and its restore. A restore sets this field, because the backup
     /// has no record of any job that ran in that period.
     pub(super) doubt: Option<RestoreGap>,
-}
-
-/// The period between a backup and its restore, during which jobs may have run without a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RestoreGap {
-    /// The last timestamp in the backup.
-    pub(super) since: Stamp,
-    /// The time of the restore, or the last time at which the old cluster may have been running.
-    pub(super) until: Stamp,
 }
 
 impl OnceTable {
@@ -129,7 +120,7 @@ impl OnceTable {
     }
 
     fn summary(&self, name: &str, record: &OnceRecord) -> Summary {
-        let bytes = record.size_bytes(name, self.reservation(self.is_running(name)));
+        let bytes = record_size_bytes(name, record, self.reservation(self.is_running(name)));
         Summary { bytes, next_change_ms: record.next_change_ms() }
     }
 
@@ -172,7 +163,7 @@ impl OnceTable {
         payer: Option<&Payer>,
     ) -> Result<(), Refusal> {
         let is_running = record.pending_token() == Some(token);
-        let bytes = record.size_bytes(name, self.reservation(is_running));
+        let bytes = record_size_bytes(name, record, self.reservation(is_running));
         self.admit_record(name, bytes, priority, payer)?;
         if is_running {
             self.running.insert(name.clone(), token);
@@ -190,7 +181,7 @@ impl OnceTable {
         record: &OnceRecord,
         payer: Option<&Payer>,
     ) -> Result<(), Refusal> {
-        let bytes = record.size_bytes(name, self.reservation(false));
+        let bytes = record_size_bytes(name, record, self.reservation(false));
         self.admit_record(name, bytes, Priority::of(record), payer)?;
         self.put(name, record);
         if payer.is_some() {
@@ -344,10 +335,6 @@ impl OnceTable {
             let is_valid = record.current().is_some()
                 && (self.has_headroom || record.tracking.is_none())
                 && record.is_in_order()
-                && record.open.iter().all(|open| {
-                    let attempts = &open.attempts;
-                    !attempts.is_empty() && attempts.is_sorted_by(|one, next| one < next)
-                })
                 && self.monitored.get(name).copied() == is_open
                 && self.running.get(name).copied() == token
                 && summary == self.summary(name, &record);

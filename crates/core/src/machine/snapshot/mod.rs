@@ -153,7 +153,7 @@ impl StateMachine {
             }
             let record = stored.decode();
             let details = record.details().map(|details| Record::OnceDetails(name, details));
-            let tracking = record.tracking().map(|it| Record::OnceTracking(name, it.clone()));
+            let tracking = record.tracking.clone().map(|it| Record::OnceTracking(name, it));
             let records = match record.has_runs() {
                 true => [Some(Record::Once(name, record)), details, tracking],
                 false => [tracking, details, None],

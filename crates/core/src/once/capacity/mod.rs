@@ -3,7 +3,9 @@
 //! From [`FeatureLevel::ONCE_CAPACITY`], a full store or quota rejects only new keys. Existing keys
 //! may use a bounded headroom above the limit, half of which is reserved for recurring jobs.
 
-use super::{Calendar, OnceRecord, PastRun, Run, StoredOutput};
+use lockkeeper_jobs::{Run, StoredOutput};
+
+use super::{Calendar, OnceRecord};
 use crate::model::Outcome;
 use crate::{
     FeatureLevel, Limit, ONCE_LIMIT_BYTES_MAX, ONCE_LIMIT_BYTES_MIN, ONCE_RESULT_BYTES_MAX,
@@ -12,6 +14,12 @@ use crate::{
 
 /// The fixed overhead of a run in bytes. It includes the index entry and the quota charge.
 pub(super) const RECORD_BYTES: usize = 256;
+
+/// The fixed overhead of a stored schedule, in bytes.
+const CALENDAR_BYTES: usize = 96;
+
+/// The fixed size of a history entry, in bytes.
+const HISTORY_ENTRY_BYTES: usize = 80;
 
 /// The headroom of a small limit, which allows several concurrent runs.
 const HEADROOM_BYTES_MIN: u64 = 256 << 10;
@@ -55,30 +63,29 @@ impl Priority {
     }
 }
 
-impl OnceRecord {
-    /// Returns an upper estimate of the record's size in bytes, including reserved space.
-    pub(super) fn size_bytes(&self, name: &str, reservation: Reservation) -> u64 {
-        let of_run = |run: &Run| {
-            let calendar = run.calendar.as_deref().map_or(0, Calendar::size_bytes);
-            run.input.len() + run.host.len() + calendar + RECORD_BYTES
-        };
-        let result = self.done.iter().filter_map(|done| done.output.as_ref());
-        let open = self.open.iter().map(|open| {
-            let output = open.failure.as_ref().map_or(0, |failure| failure.output.len());
-            output + open.attempts.len() * size_of::<Token>()
-        });
-        let open = match reservation {
-            Reservation::EachOpenRun => self.open.len() * ONCE_RESULT_BYTES_MAX,
-            Reservation::Running => open.sum::<usize>() + ONCE_RESULT_BYTES_MAX,
-            Reservation::None => open.sum(),
-        };
-        let history = self.history.iter().map(PastRun::size_bytes);
-        let parts = self.runs().map(of_run).chain(result.map(StoredOutput::len)).chain(history);
-        let registration = self.tracking.as_ref().and_then(|tracking| {
-            Some(of_run(tracking.registered_run()?) + tracking.registered_calendar()?.size_bytes())
-        });
-        (name.len() + parts.sum::<usize>() + open + registration.unwrap_or(0)) as u64
-    }
+/// Returns an upper estimate of a record's size in bytes, including reserved space.
+pub(super) fn record_size_bytes(name: &str, record: &OnceRecord, reservation: Reservation) -> u64 {
+    let of_calendar = |it: &Calendar| it.expression.len() + it.zone.len() + CALENDAR_BYTES;
+    let of_run = |run: &Run| {
+        let calendar = run.calendar.as_deref().map_or(0, of_calendar);
+        run.input.len() + run.host.len() + calendar + RECORD_BYTES
+    };
+    let result = record.done.iter().filter_map(|done| done.output.as_ref());
+    let open = record.open.iter().map(|open| {
+        let output = open.failure.as_ref().map_or(0, |failure| failure.output.size_bytes());
+        output + open.attempts.len() * size_of::<Token>()
+    });
+    let open = match reservation {
+        Reservation::EachOpenRun => record.open.len() * ONCE_RESULT_BYTES_MAX,
+        Reservation::Running => open.sum::<usize>() + ONCE_RESULT_BYTES_MAX,
+        Reservation::None => open.sum(),
+    };
+    let history = record.history.iter().map(|run| run.host.len() + HISTORY_ENTRY_BYTES);
+    let parts =
+        record.runs().map(of_run).chain(result.map(StoredOutput::size_bytes)).chain(history);
+    let registration = record.tracking.as_ref().and_then(|it| it.registration.as_ref());
+    let registration = registration.map_or(0, |(run, it)| of_run(run) + of_calendar(it));
+    (name.len() + parts.sum::<usize>() + open + registration) as u64
 }
 
 /// Returns the estimated number of bytes needed to store `name` in the set of forgotten keys.

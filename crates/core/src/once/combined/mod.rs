@@ -4,9 +4,10 @@
 //! does not know whether it has started an attempt. While its session lives, it retries or undoes
 //! the request. After the session has ended, it recognizes the attempt by its [`Origin`].
 
+use lockkeeper_jobs::{Call, Rules};
 use serde::{Deserialize, Serialize};
 
-use super::{Begin, Begun, End, Run, RunKind};
+use super::{Begin, Begun, End, RunKind};
 use crate::access::Payer;
 use crate::locks::Acquire;
 use crate::model::{ApplyContext, Outcome};
@@ -27,12 +28,7 @@ impl StateMachine {
     /// Returns whether `begin` would only replay the result of a completed one-time key.
     #[must_use]
     pub fn is_replay(&self, name: &str, begin: &Begin<'_>) -> bool {
-        let Some(record) = self.once.get(name).filter(|it| !it.is_monitored()) else {
-            return false;
-        };
-        begin.schedule.every_ms == 0
-            && begin.check().is_ok()
-            && record.newest().is_some_and(|run| !run.conflicts_with_input(begin.input))
+        self.once.get(name).is_some_and(|record| record.is_replay(begin))
     }
 
     /// Returns whether the run that a call belongs to has completed. Unlike [`Self::is_replay`],
@@ -44,14 +40,8 @@ impl StateMachine {
         (begin, kind): (&Begin<'_>, Option<&RunKind>),
         now: Stamp,
     ) -> bool {
-        let Some(record) = self.once.get(name).filter(|it| it.open.is_empty()) else {
-            return false;
-        };
-        let (calendar, options) = kind.and_then(RunKind::schedule).unzip();
-        let mut run = Run::new(begin, self, SessionId(0), now);
-        run.set_time(begin.schedule, calendar, now).is_ok()
-            && record.is_due(&run, options.unwrap_or_default().check, &begin.schedule) == Ok(false)
-            && record.newest().is_some_and(|run| !run.conflicts_with_input(begin.input))
+        let call = Call::new(*begin, kind, Rules::LATEST).ok();
+        self.once.get(name).zip(call).is_some_and(|(record, call)| record.has_completed(&call, now))
     }
 
     /// Returns the origin of the key's latest attempt that ended without an outcome, while that

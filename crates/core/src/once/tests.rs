@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use std::sync::Arc;
+
 use super::*;
 use crate::test_support::{acquire, apply, open, request_command};
-use crate::{
-    ClusterId, Command, End, EndReason, Mode, Number, OnceStatus, Output, Request, RunKind,
-    Schedule, ScheduledTimes, SessionId,
-};
+use crate::{ClusterId, Command, EndReason, Request, Stamp};
 
 const DAY: u64 = 86_400_000;
 const HOUR: u64 = DAY / 24;
@@ -145,7 +144,7 @@ fn marked_runs_stay_marked_and_are_never_repeated() {
     assert_eq!(job.on(10).run(10, FAILED), Ok(true));
     let (if_token, resolution) = (
         job.state.once("job").unwrap().attempts[0],
-        crate::Resolution::Completed(Output::default()),
+        Resolution::Completed(Output::default()),
     );
     let resolve = Command::ResolveOnce { name: "job", if_token, resolution };
     assert_eq!(job.state.apply(job.now, &resolve, &mut Vec::new()), Reply::Done);

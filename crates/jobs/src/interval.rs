@@ -9,8 +9,20 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{RestoreGap, Run};
-use crate::{Limit, ONCE_INTERVAL_MS_MAX, ONCE_INTERVAL_MS_MIN, Refusal, Stamp};
+use crate::limits::{INTERVAL_MS_MAX, INTERVAL_MS_MIN};
+use crate::{Error, Limit, RestoreGap, Run, Stamp};
+
+/// Returns how far a request time or a clock may deviate, for a job with this interval.
+#[must_use]
+pub const fn tolerance_ms(every_ms: u64) -> u64 {
+    every_ms / 10
+}
+
+/// Returns the shortest time between the requests of two runs.
+#[must_use]
+pub const fn spacing_ms(every_ms: u64) -> u64 {
+    every_ms - tolerance_ms(every_ms)
+}
 
 /// The request time and interval of a run-once job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,27 +36,28 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    pub(super) fn check(&self) -> Result<(), Refusal> {
+    pub(crate) fn check(&self) -> Result<(), Error> {
         match self.every_ms {
-            1..ONCE_INTERVAL_MS_MIN => Err(Refusal::limit(Limit::OnceIntervalMin)),
-            0..=ONCE_INTERVAL_MS_MAX => Ok(()),
-            _ => Err(Refusal::limit(Limit::OnceIntervalMax)),
+            1..INTERVAL_MS_MIN => Err(Error::Limit(Limit::IntervalMin)),
+            0..=INTERVAL_MS_MAX => Ok(()),
+            _ => Err(Error::Limit(Limit::IntervalMax)),
         }
     }
 
     /// Checks that the client's clock and the leader's clock differ by at most 10% of the job's
     /// interval.
-    pub(super) fn check_clock(&self, leader: Stamp) -> Result<(), Refusal> {
-        let is_near = self.now.0.abs_diff(leader.0) <= self.every_ms.min(ONCE_INTERVAL_MS_MAX) / 10;
+    pub(crate) fn check_clock(&self, leader: Stamp) -> Result<(), Error> {
+        let is_near =
+            self.now.0.abs_diff(leader.0) <= tolerance_ms(self.every_ms.min(INTERVAL_MS_MAX));
         if self.every_ms == 0 || is_near {
             return Ok(());
         }
-        Err(Refusal::ClocksDiffer { own: self.now, other: leader, is_leaders: true })
+        Err(Error::ClocksDiffer { own: self.now, other: leader, is_leaders: true })
     }
 
     /// Returns the request time, capped at the current time in case the client's clock was set
     /// back.
-    pub(super) fn request_time(&self) -> Stamp {
+    pub(crate) fn request_time(&self) -> Stamp {
         self.asked.min(self.now)
     }
 
@@ -52,22 +65,22 @@ impl Schedule {
     ///
     /// # Errors
     ///
-    /// Returns [`Refusal::ClocksDiffer`] if the newest run's request time is too far in the future.
-    pub(super) fn is_due(&self, newest: Option<&Run>) -> Result<bool, Refusal> {
+    /// Returns [`Error::ClocksDiffer`] if the newest run's request time is too far in the future.
+    pub(crate) fn is_due(&self, newest: Option<&Run>) -> Result<bool, Error> {
         let Some(newest) = newest else { return Ok(true) };
         if self.every_ms == 0 {
             return Ok(false);
         }
-        if newest.asked.0 > self.now.0.saturating_add(self.every_ms / 10) {
+        if newest.asked.0 > self.now.0.saturating_add(tolerance_ms(self.every_ms)) {
             let (own, other) = (self.now, newest.asked);
-            return Err(Refusal::ClocksDiffer { own, other, is_leaders: false });
+            return Err(Error::ClocksDiffer { own, other, is_leaders: false });
         }
         Ok(self.request_time().0 >= self.due_after(newest.asked))
     }
 
     /// Returns whether the job may already have run between the backup and the restore, although
     /// its record indicates that a run is due.
-    pub(super) fn may_have_run_during(&self, doubt: &RestoreGap, newest: Option<&Run>) -> bool {
+    pub(crate) fn may_have_run_during(&self, doubt: &RestoreGap, newest: Option<&Run>) -> bool {
         let could_be_due = newest.is_none_or(|run| self.due_after(run.asked) <= doubt.until.0);
         let is_due_in_any_case =
             self.every_ms > 0 && self.request_time().0 >= self.due_after(doubt.until);
@@ -75,6 +88,6 @@ impl Schedule {
     }
 
     fn due_after(&self, requested_at: Stamp) -> u64 {
-        requested_at.0.saturating_add(self.every_ms - self.every_ms / 10)
+        requested_at.0.saturating_add(spacing_ms(self.every_ms))
     }
 }

@@ -1,7 +1,7 @@
 //! Calendar schedules, under which each scheduled time runs once.
 //!
-//! The client evaluates the schedule and sends the scheduled times around its call. The state
-//! machine compares only those timestamps, so replicas need no time-zone data. The expression and
+//! The client evaluates the schedule and sends the scheduled times around its call. The store
+//! compares only those timestamps, so replicas need no time-zone data. The expression and
 //! the zone are stored as labels.
 //!
 //! A scheduled time owns the period from shortly before it until shortly before the next scheduled
@@ -12,12 +12,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::tracking::CallOptions;
-use super::{RestoreGap, Run, Schedule};
-use crate::{Refusal, Stamp};
+use crate::tracking::CallOptions;
+use crate::{Error, RestoreGap, Rules, Run, Schedule, Stamp, tolerance_ms};
 
 /// How early a call may start and still belong to a scheduled time.
-pub(super) const EARLY_MS_MAX: u64 = 30_000;
+pub const EARLY_MS_MAX: u64 = 30_000;
 
 /// How late a run may be requested before its job is overdue.
 const LATE_MS_MAX: u64 = 3_600_000;
@@ -31,9 +30,6 @@ const SPAN_MS_MAX: u64 = 200 * 366 * 86_400_000;
 
 /// The maximum length of a schedule's expression and zone together, in bytes.
 const LABEL_BYTES_MAX: usize = 512;
-
-/// The fixed overhead of a stored schedule, in bytes.
-const CALENDAR_BYTES: usize = 96;
 
 /// Four consecutive times of a schedule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,7 +67,7 @@ pub enum ScheduleCheck {
     Replace,
 }
 
-/// The kind of run that [`Request::BeginRun`](crate::Request::BeginRun) starts.
+/// The kind of run that a [`Call`](crate::Call) starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RunKind {
     /// The run for one scheduled time.
@@ -79,7 +75,7 @@ pub enum RunKind {
     /// A run that is always due. It appears in the key's history, and does not change its state.
     Extra,
     /// Like [`Self::Scheduled`], for a job whose scheduler starts it late on purpose. This and the
-    /// following kinds require [`FeatureLevel::SCHEDULE_TRACKING`](crate::FeatureLevel).
+    /// following kinds require [`Rules::Tracking`].
     Delayed {
         /// The call's schedule.
         calendar: Arc<Calendar>,
@@ -102,8 +98,23 @@ pub enum RunKind {
 }
 
 impl RunKind {
+    /// Returns the kind of an ordinary scheduled call. Earlier rules ignore the start delay.
+    #[must_use]
+    pub fn scheduled(
+        calendar: Arc<Calendar>,
+        check: ScheduleCheck,
+        start_delay_ms: u64,
+        rules: Rules,
+    ) -> Self {
+        if start_delay_ms > 0 && rules >= Rules::Tracking {
+            Self::Delayed { calendar, check, start_delay_ms }
+        } else {
+            Self::Scheduled(calendar, check)
+        }
+    }
+
     /// Returns the schedule of the call and its options, unless the run is an extra run.
-    pub(super) fn schedule(&self) -> Option<(&Arc<Calendar>, CallOptions)> {
+    pub(crate) fn schedule(&self) -> Option<(&Arc<Calendar>, CallOptions)> {
         let (calendar, check, start_delay_ms) = match self {
             Self::Extra => return None,
             Self::Scheduled(calendar, check) => (calendar, *check, Some(0)),
@@ -120,12 +131,12 @@ impl RunKind {
 impl ScheduledTimes {
     /// Returns the earliest request time that belongs to this scheduled time.
     fn start(&self) -> Stamp {
-        earliest(self.previous, self.at)
+        Stamp(earliest_ms(self.previous.0, self.at.0))
     }
 
     /// Returns the earliest request time that belongs to the next scheduled time.
-    pub(super) fn end(&self) -> Stamp {
-        earliest(self.at, self.next)
+    pub(crate) fn end(&self) -> Stamp {
+        Stamp(earliest_ms(self.at.0, self.next.0))
     }
 
     fn gap_ms(&self) -> u64 {
@@ -134,7 +145,7 @@ impl ScheduledTimes {
 
     /// Returns the shorter of the gaps around `at`, which limits the caller's clock error. A fast
     /// clock would otherwise supersede many earlier times with the last time before a long gap.
-    pub(super) fn shorter_gap_ms(&self) -> u64 {
+    pub(crate) fn shorter_gap_ms(&self) -> u64 {
         self.gap_ms().min(self.at.0.saturating_sub(self.previous.0))
     }
 
@@ -146,29 +157,39 @@ impl ScheduledTimes {
     }
 
     /// Returns the time after which the next run is overdue.
-    pub(super) fn overdue_after(&self, start_delay_ms: u64) -> Stamp {
+    pub(crate) fn overdue_after(&self, start_delay_ms: u64) -> Stamp {
         let delay_ms = start_delay_ms.min(self.after_next.0.saturating_sub(self.next.0));
-        Stamp(self.next.0.saturating_add(delay_ms + LATE_MS_MAX.min(self.gap_ms() / 10)))
+        Stamp(self.next.0.saturating_add(delay_ms + late_ms_max(self.gap_ms())))
     }
 
     /// Returns the minimum retention of a run's record, which outlives two further scheduled times.
-    pub(super) fn kept_ms(&self) -> u64 {
+    pub(crate) fn kept_ms(&self) -> u64 {
         let span_ms = self.after_next.0.saturating_sub(self.at.0);
         span_ms.saturating_add(span_ms / 10)
     }
 
     /// Returns whether this scheduled time may have run between a backup and its restore.
-    pub(super) fn may_have_run_during(&self, gap: &RestoreGap) -> bool {
+    pub(crate) fn may_have_run_during(&self, gap: &RestoreGap) -> bool {
         self.start() <= gap.until
     }
 }
 
-fn earliest(previous: Stamp, at: Stamp) -> Stamp {
-    Stamp(at.0 - EARLY_MS_MAX.min(at.0.saturating_sub(previous.0) / 10))
+/// Returns the earliest start time of a call that belongs to the scheduled time `at_ms`.
+#[must_use]
+pub fn earliest_ms(previous_ms: u64, at_ms: u64) -> u64 {
+    at_ms - EARLY_MS_MAX.min(tolerance_ms(at_ms.saturating_sub(previous_ms)))
+}
+
+/// Returns how late a run may start before its time is missed, `gap_ms` after the previous time.
+#[must_use]
+pub fn late_ms_max(gap_ms: u64) -> u64 {
+    LATE_MS_MAX.min(tolerance_ms(gap_ms))
 }
 
 impl Calendar {
-    pub(super) fn is_valid(&self) -> bool {
+    /// Returns whether the times increase, and the schedule is within its limits.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
         let ScheduledTimes { previous, at, next, after_next } = self.times;
         [previous, at, next, after_next].is_sorted_by(|one, later| one < later)
             && after_next.0 - previous.0 <= SPAN_MS_MAX
@@ -176,20 +197,16 @@ impl Calendar {
             && self.expression.len() + self.zone.len() <= LABEL_BYTES_MAX
     }
 
-    pub(super) fn size_bytes(&self) -> usize {
-        self.expression.len() + self.zone.len() + CALENDAR_BYTES
-    }
-
     /// Returns whether a run's request time is a time of this schedule or of one that it replaced.
     /// A run that was given its schedule later keeps the millisecond of its call, whereas crontab
     /// times are whole minutes.
-    pub(super) fn is_scheduled_time(&self, requested_at: Stamp) -> bool {
+    pub(crate) fn is_scheduled_time(&self, requested_at: Stamp) -> bool {
         requested_at == self.times.at || requested_at.0.is_multiple_of(60_000)
     }
 
     /// Returns the request time and interval under which the run is stored. Clients that only know
     /// intervals use them to decide when their next run is due.
-    pub(super) fn as_interval(&self, now: Stamp) -> Schedule {
+    pub(crate) fn as_interval(&self, now: Stamp) -> Schedule {
         Schedule { asked: self.times.at, now, every_ms: self.times.gap_ms() }
     }
 
@@ -199,28 +216,30 @@ impl Calendar {
     /// # Errors
     ///
     /// Fails if the schedules or the clocks differ, or if a later scheduled time has run.
-    pub(super) fn is_due(
+    pub(crate) fn is_due(
         &self,
         check: ScheduleCheck,
         newest: Option<&Run>,
         call: &Schedule,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, Error> {
         let now = call.now;
-        let clocks_differ = |other| Refusal::ClocksDiffer { own: now, other, is_leaders: false };
+        let clocks_differ = |other| Error::ClocksDiffer { own: now, other, is_leaders: false };
         if now < self.times.start() {
             return Err(clocks_differ(self.times.at));
         }
         let Some(newest) = newest else { return Ok(true) };
         if newest.calendar.as_ref().is_some_and(|stored| !self.agrees_with(stored, check)) {
-            return Err(Refusal::OtherSchedule);
+            return Err(Error::OtherSchedule);
         }
         if newest.asked < self.times.end() {
             return Ok(!self.is_covered_by(newest, check, call.request_time()));
         }
-        if newest.asked.0 > now.0.saturating_add(EARLY_MS_MAX.max(self.times.gap_ms() / 10)) {
+        if newest.asked.0
+            > now.0.saturating_add(EARLY_MS_MAX.max(tolerance_ms(self.times.gap_ms())))
+        {
             return Err(clocks_differ(newest.asked));
         }
-        Err(Refusal::Superseded)
+        Err(Error::Superseded)
     }
 
     /// Returns whether `run`, which precedes the next scheduled time, counts as this time's run.
@@ -228,8 +247,8 @@ impl Calendar {
         let ScheduledTimes { previous, at, .. } = self.times;
         let Some(stored) = run.calendar.as_ref().map(|calendar| calendar.times) else {
             // Sites that share an interval may start up to 10% of it apart.
-            let tolerance_ms = run.every_ms.min(at.0 - previous.0) / 10;
-            return run.asked >= self.times.start().min(Stamp(at.0 - tolerance_ms));
+            let early_ms = tolerance_ms(run.every_ms.min(at.0 - previous.0));
+            return run.asked >= self.times.start().min(Stamp(at.0 - early_ms));
         };
         // After a change by hand, a time that has passed replaces the nearest time of the old
         // schedule. It must not add a run, or drop one that is still to come.
@@ -239,11 +258,11 @@ impl Calendar {
         is_manual_change || run.asked.max(stored.at) >= self.times.start()
     }
 
-    pub(super) fn has_labels_of(&self, other: &Self) -> bool {
+    pub(crate) fn has_labels_of(&self, other: &Self) -> bool {
         (&self.expression, &self.zone) == (&other.expression, &other.zone)
     }
 
-    pub(super) fn agrees_with(&self, stored: &Self, check: ScheduleCheck) -> bool {
+    pub(crate) fn agrees_with(&self, stored: &Self, check: ScheduleCheck) -> bool {
         match check {
             ScheduleCheck::Same => self.has_labels_of(stored) && self.times.follows(&stored.times),
             ScheduleCheck::Equivalent => self.times.follows(&stored.times),

@@ -7,17 +7,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::capacity::Priority;
-use super::{Begun, Calendar, End, OnceRecord, Run, tokens_of};
-use crate::access::Payer;
-use crate::model::Outcome;
-use crate::{FeatureLevel, LockName, Reply, Stamp, StateMachine, Token};
+use crate::record::tokens_of;
+use crate::{Begun, Calendar, Decision, End, Record, Rules, Run, Stamp, Token};
 
 /// The number of attempts that are listed for a key.
 const HISTORY_MAX: usize = 20;
-
-/// The fixed size of a history entry, in bytes.
-const ENTRY_BYTES: usize = 80;
 
 /// One attempt in the history of a run-once key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,32 +48,28 @@ pub enum RunOutcome {
 
 /// The parts of a record that snapshots store separately, because version 3 has no fields for them.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct OnceDetails {
+pub struct Details {
     /// The schedule of each run, starting with the completed run.
     calendars: Vec<Option<Arc<Calendar>>>,
     history: Vec<PastRun>,
 }
 
 impl PastRun {
-    pub(super) fn new(run: &Run, token: Token, outcome: RunOutcome) -> Self {
+    pub(crate) fn new(run: &Run, token: Token, outcome: RunOutcome) -> Self {
         let is_scheduled = run.calendar.as_ref().is_some_and(|it| it.is_scheduled_time(run.asked));
         let scheduled = is_scheduled.then_some(run.asked);
         let (begun, host) = (run.begun, run.host.clone());
         Self { token, scheduled, begun, host, outcome, is_extra: false }
     }
-
-    pub(super) fn size_bytes(&self) -> usize {
-        self.host.len() + ENTRY_BYTES
-    }
 }
 
-impl OnceRecord {
+impl Record {
     /// Adds an attempt to the history, or updates it. The oldest attempts beyond the limit are
     /// dropped, and the scheduled times up to theirs become unknown.
     ///
-    /// From [`FeatureLevel::JOB_REPAIRS`], an attempt is as old as its scheduled time. Otherwise, a
+    /// From [`Rules::Repairs`], an attempt is as old as its scheduled time. Otherwise, a
     /// series of catch-up runs would displace a later regular run, and so hide the remaining times.
-    pub(super) fn add_to_history(&mut self, run: PastRun, level: FeatureLevel) {
+    pub(crate) fn add_to_history(&mut self, run: PastRun, rules: Rules) {
         let history = &mut self.history;
         let is_same = |past: &mut PastRun| (past.token, past.is_extra) == (run.token, run.is_extra);
         let mut dropped: Vec<_> = history.extract_if(.., is_same).collect();
@@ -88,7 +78,7 @@ impl OnceRecord {
         history.insert(history.partition_point(|past| past.token <= run.token), run);
         if history.len() > HISTORY_MAX {
             // The last attempt may still be running.
-            let candidates = (0..HISTORY_MAX).filter(|_| level >= FeatureLevel::JOB_REPAIRS);
+            let candidates = (0..HISTORY_MAX).filter(|_| rules >= Rules::Repairs);
             let time = |index: &usize| history[*index].scheduled.unwrap_or(history[*index].begun);
             let is_candidate = |index: &usize| *index == 0 || history[*index].is_extra;
             dropped.push(
@@ -100,7 +90,7 @@ impl OnceRecord {
         }
     }
 
-    pub(super) fn latest_attempt(&self) -> Option<PastRun> {
+    pub(crate) fn latest_attempt(&self) -> Option<PastRun> {
         let Some(open) = self.open.last() else {
             let done = self.done.as_ref()?;
             let marked = RunOutcome::Marked(done.at);
@@ -114,25 +104,37 @@ impl OnceRecord {
     }
 
     /// Copies the latest attempt to the history.
-    pub(super) fn archive_latest(&mut self, level: FeatureLevel) {
+    pub(crate) fn archive_latest(&mut self, rules: Rules) {
         if let Some(latest) = self.latest_attempt() {
-            self.add_to_history(latest, level);
+            self.add_to_history(latest, rules);
         }
     }
 
     /// Notes that the completed run was only marked as such. A one-time key has no usual duration,
     /// so its record stays small.
-    pub(super) fn archive_as_marked(&mut self) {
+    pub fn archive_as_marked(&mut self) {
         if let Some(done) = self.done.as_ref().filter(|done| done.run.every_ms > 0) {
             self.add_to_history(
                 PastRun::new(&done.run, done.token, RunOutcome::Marked(done.at)),
-                FeatureLevel::JOB_REPAIRS,
+                Rules::Repairs,
             );
         }
     }
 
+    /// Records the start of an extra run. A key without a record has no history, so nothing is
+    /// stored for it.
+    pub(crate) fn begin_extra(&mut self, run: &Run, token: Token, rules: Rules) -> Decision {
+        let begun = Begun::Now { interrupted: tokens_of(&self.open) };
+        if self.current().is_none() {
+            return Decision::unchanged(begun);
+        }
+        let run = PastRun { is_extra: true, ..PastRun::new(run, token, RunOutcome::Unknown) };
+        self.add_to_history(run, rules);
+        Decision::changed(begun)
+    }
+
     /// Records the outcome of an extra run. Returns `false` if `token` has no unfinished extra run.
-    pub(super) fn end_extra(&mut self, token: Token, end: &End<'_>, at: Stamp) -> bool {
+    pub(crate) fn end_extra(&mut self, token: Token, end: &End<'_>, at: Stamp) -> bool {
         let is_own = |run: &PastRun| {
             run.is_extra && run.token == token && run.outcome == RunOutcome::Unknown
         };
@@ -154,17 +156,19 @@ impl OnceRecord {
     }
 
     /// Returns the details to write to a snapshot, or `None` if there are none.
-    pub(crate) fn details(&self) -> Option<OnceDetails> {
+    #[must_use]
+    pub fn details(&self) -> Option<Details> {
         let has_details = !self.history.is_empty() || self.runs().any(|run| run.calendar.is_some());
-        has_details.then(|| OnceDetails {
+        has_details.then(|| Details {
             calendars: self.runs().map(|run| run.calendar.clone()).collect(),
             history: self.history.clone(),
         })
     }
 
     /// Adds details from a snapshot. Returns `None` if they do not fit the record.
-    pub(crate) fn with_details(mut self, details: OnceDetails) -> Option<Self> {
-        let OnceDetails { calendars, history } = &details;
+    #[must_use]
+    pub fn with_details(mut self, details: Details) -> Option<Self> {
+        let Details { calendars, history } = &details;
         let is_valid = calendars.len() == self.runs().count()
             && calendars.iter().flatten().all(|calendar| calendar.is_valid())
             && history.len() <= HISTORY_MAX
@@ -173,30 +177,11 @@ impl OnceRecord {
         is_valid.then_some(self)
     }
 
-    pub(super) fn set_details(&mut self, OnceDetails { calendars, history }: OnceDetails) {
+    /// Adds details that [`Self::details`] has returned for this record.
+    pub fn set_details(&mut self, Details { calendars, history }: Details) {
         let done = self.done.iter_mut().map(|done| &mut done.run);
         let runs = done.chain(self.open.iter_mut().map(|open| &mut open.run));
         runs.zip(calendars).for_each(|(run, calendar)| run.calendar = calendar);
         self.history = history;
-    }
-}
-
-impl StateMachine {
-    /// Records the start of an extra run. A key without a record has no history, so nothing is
-    /// stored for it.
-    pub(super) fn begin_extra(
-        &mut self,
-        (name, token): (LockName, Token),
-        run: &Run,
-        payer: Option<&Payer>,
-    ) -> Outcome {
-        let mut interrupted = Vec::new();
-        if let Some(mut record) = self.once.get(&name) {
-            interrupted = tokens_of(&record.open);
-            let run = PastRun { is_extra: true, ..PastRun::new(run, token, RunOutcome::Unknown) };
-            record.add_to_history(run, self.feature_level);
-            self.once.put_begun((&name, token), &record, Priority::of(&record), payer)?;
-        }
-        Ok(Reply::Begun(Begun::Now { interrupted }))
     }
 }

@@ -1,0 +1,26 @@
+//! The limits and defaults of run-once jobs.
+
+/// Maximum length in bytes of the input digest of a run-once job. Fits a SHA-512 hash.
+pub const INPUT_BYTES_MAX: usize = 64;
+
+/// Maximum size in bytes of the result of a run-once job, which must fit in one log entry.
+pub const RESULT_BYTES_MAX: usize = 32 << 10;
+
+/// Maximum number of attempts with an unknown outcome that a single run of a run-once job can have.
+pub const ATTEMPTS_MAX: usize = 100;
+
+/// Minimum interval of a periodic run-once job in milliseconds. Clocks may differ by 10% of the
+/// interval, and that tolerance must be longer than the time that a command takes to reach the log.
+pub const INTERVAL_MS_MIN: u64 = 1_000;
+
+/// Maximum interval of a periodic run-once job in milliseconds (400 days).
+pub const INTERVAL_MS_MAX: u64 = 400 * 86_400_000;
+
+/// Maximum retention of a run-once record in milliseconds (10 years).
+pub const KEEP_MS_MAX: u64 = 3_650 * 86_400_000;
+
+/// Default retention of a run-once job's output in milliseconds (one day).
+pub const OUTPUT_KEPT_MS: u64 = 86_400_000;
+
+/// Default retention of a completed run-once record in milliseconds (15 days).
+pub const KEPT_MS: u64 = 15 * 86_400_000;

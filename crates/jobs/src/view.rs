@@ -1,0 +1,166 @@
+//! What queries report about a record.
+
+use std::sync::Arc;
+
+use crate::{
+    Calendar, PastRun, Record, Rules, Run, RunOutcome, Stamp, StoredOutput, Token, tolerance_ms,
+};
+
+/// The status of the latest run of a run-once key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Status {
+    /// A client is running the job.
+    Running,
+    /// The job has completed.
+    Done,
+    /// The job was started, and its outcome is unknown.
+    Interrupted,
+    /// The job has a schedule, but has not run yet.
+    Registered,
+}
+
+/// The record of a run-once key, as returned by a query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct View {
+    /// The key, which is also the name of its lock.
+    pub name: Arc<str>,
+    /// The status of the latest run.
+    pub status: Status,
+    /// The time when the latest run was requested, on the requesting client's clock.
+    pub asked: Stamp,
+    /// The start time of the latest attempt.
+    pub begun: Stamp,
+    /// The completion time, if the run has completed.
+    pub done: Option<Stamp>,
+    /// The fencing tokens of the run's attempts. A completed run lists only the last attempt.
+    pub attempts: Vec<Token>,
+    /// The host of the latest attempt, or empty if unknown.
+    pub host: String,
+    /// The process ID of the latest attempt, or 0 if unknown.
+    pub pid: u32,
+    /// The interval in milliseconds, or 0 for a one-time job.
+    pub every_ms: u64,
+    /// The digest of the job's input, or empty if it has no input.
+    pub input: Vec<u8>,
+    /// The result and the error output of the attempt that completed or failed. It is `None` if no
+    /// output is stored.
+    pub output: Option<(Vec<u8>, Vec<u8>)>,
+    /// The total size of the stored output in bytes.
+    pub output_len: usize,
+    /// The exit code, if the latest attempt failed.
+    pub failed: Option<i32>,
+    /// If the run has completed, the minimum time for which its record will still be retained, in
+    /// milliseconds.
+    pub kept_ms: Option<u64>,
+    /// The schedule of the latest run, if it has one.
+    pub calendar: Option<Calendar>,
+    /// How long after a scheduled time its call may start, in milliseconds.
+    pub start_delay_ms: u64,
+}
+
+impl View {
+    /// Returns whether the next run is overdue at time `now`, which means that it is late by more
+    /// than 10% of the interval. With a schedule, the tolerance is at most one hour plus the
+    /// start delay.
+    #[must_use]
+    pub fn is_overdue(&self, now: Stamp) -> bool {
+        let calendar = self.calendar.as_ref().map(|calendar| (calendar, self.start_delay_ms));
+        is_overdue(calendar, self.every_ms, self.asked, now)
+    }
+}
+
+fn is_overdue(
+    calendar: Option<(&Calendar, u64)>,
+    every_ms: u64,
+    requested_at: Stamp,
+    now: Stamp,
+) -> bool {
+    if let Some((calendar, start_delay_ms)) = calendar {
+        return now > calendar.times.overdue_after(start_delay_ms);
+    }
+    let latest = requested_at.0.saturating_add(every_ms).saturating_add(tolerance_ms(every_ms));
+    every_ms > 0 && now.0 > latest
+}
+
+impl Record {
+    /// Like [`View::is_overdue`].
+    #[must_use]
+    pub fn is_overdue(&self, now: Stamp) -> bool {
+        let calendar = self.calendar().map(|it| (&**it, self.start_delay_ms()));
+        let is_late = |run: &Run| is_overdue(calendar, run.every_ms, run.asked, now);
+        self.current().is_some_and(is_late)
+    }
+
+    /// Returns the last 20 attempts, oldest first, and the time from which they include the runs of
+    /// every scheduled time. `is_held` tells whether a fencing token still holds the lock.
+    #[must_use]
+    pub fn into_history(
+        mut self,
+        rules: Rules,
+        is_held: impl Fn(Token) -> bool,
+    ) -> (Vec<PastRun>, Option<Stamp>) {
+        self.archive_latest(rules);
+        let tracking = self.tracking.as_ref().filter(|_| self.calendar().is_some());
+        let start = tracking.map(|tracking| tracking.known_since);
+        for run in &mut self.history {
+            if run.outcome == RunOutcome::Unknown && is_held(run.token) {
+                run.outcome = RunOutcome::Running;
+            }
+        }
+        (self.history, start)
+    }
+
+    /// Describes the record, unless it is empty. `is_running` tells whether the
+    /// [pending attempt](Self::pending_token) holds its lock, and `time_ms` is the retention clock.
+    #[must_use]
+    pub fn view(
+        &self,
+        name: &str,
+        is_running: bool,
+        time_ms: u64,
+        has_output: bool,
+    ) -> Option<View> {
+        let run = self.current()?;
+        let open = self.open.last();
+        let done = self.done.as_ref().filter(|_| open.is_none());
+        let status = match open {
+            None if done.is_none() => Status::Registered,
+            None => Status::Done,
+            Some(_) if is_running => Status::Running,
+            Some(_) => Status::Interrupted,
+        };
+        let failure = open.and_then(|open| open.failure.as_ref());
+        let output = match (failure, done) {
+            (Some(failure), _) => Some(&failure.output),
+            (None, Some(done)) => done.output.as_ref(),
+            (None, None) => None,
+        };
+        let age_ms = |at_ms| time_ms.saturating_sub(at_ms);
+        Some(View {
+            name: name.into(),
+            status,
+            asked: run.asked,
+            begun: run.begun,
+            done: done.map(|done| done.at),
+            attempts: match (open, done) {
+                (Some(open), _) => open.attempts.clone(),
+                (None, done) => done.iter().map(|done| done.token).collect(),
+            },
+            host: run.host.to_string(),
+            pid: run.pid,
+            every_ms: run.every_ms,
+            input: run.input.to_vec(),
+            output_len: output.map_or(0, StoredOutput::size_bytes),
+            output: output
+                .filter(|_| has_output)
+                .map(|output| (output.result.to_vec(), output.errors.to_vec())),
+            failed: failure.map(|failure| failure.code),
+            kept_ms: self
+                .kept_ms()
+                .zip(done)
+                .map(|(kept_ms, done)| kept_ms.saturating_sub(age_ms(done.at_ms))),
+            calendar: self.calendar().map(|calendar| Calendar::clone(calendar)),
+            start_delay_ms: self.start_delay_ms(),
+        })
+    }
+}
