@@ -1,11 +1,9 @@
 //! What a restored cluster cannot know about run-once jobs.
 
+use lockkeeper_types::once::{self, EARLY_MS_MAX};
 use lockkeeper_types::views::{self, OnceState};
 
 use crate::ms;
-
-/// How long before its scheduled time a run can start, at most.
-const EARLY_MS_MAX: u64 = 30_000;
 
 /// The period from the last change in a backup until its restore, in Unix milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,5 +58,5 @@ impl RestorePeriod {
 
 /// Returns the shortest time between two runs of a key that has an interval.
 fn spacing_ms(key: &views::Once) -> Option<u64> {
-    key.every.map(|every| ms(every) - ms(every) / 10)
+    key.every.map(|every| once::spacing_ms(ms(every)))
 }

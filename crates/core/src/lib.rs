@@ -53,7 +53,8 @@ pub use model::*;
 pub use mutation::Mutation;
 pub use once::{
     Again, Begin, Begun, Calendar, End, OnceCounts, OnceSpace, OnceStatus, OnceView, Origin,
-    Output, PastRun, Resolution, RunKind, RunOutcome, Schedule, ScheduleCheck, ScheduledTimes,
+    Output, PastRun, Resolution, Rules, RunKind, RunOutcome, Schedule, ScheduleCheck,
+    ScheduledTimes,
 };
 pub use sessions::{Lease, Owner, SessionView, ZOOKEEPER_PROGRAM};
 pub use znodes::{

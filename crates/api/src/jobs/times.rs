@@ -2,16 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use lockkeeper_types::once::EARLY_MS_MAX;
+use lockkeeper_types::once::{EARLY_MS_MAX, late_ms_max};
 use lockkeeper_types::schedule::{Schedule, last_times};
 use lockkeeper_types::views::{self, OnceSchedule, OnceState, PastRun};
 use serde::Serialize;
 
 use crate::text::run_word;
 use crate::{RestorePeriod, Time, ms};
-
-/// How late a run may start before its time counts as missed, at most.
-const LATE_MS_MAX: u64 = 3_600_000;
 
 /// One scheduled time of a job, or one run of a job with an interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -96,7 +93,7 @@ fn without_run(
     let times = last_times(&schedule, (oldest_ms.min(known_ms).min(next_ms), now_ms), count + 1);
     let previous_ms = times.len().checked_sub(2).map_or(key.asked_stamp_ms, |at| times[at]);
     let state = |at: u64| {
-        let tolerance_ms = LATE_MS_MAX.min(at.saturating_sub(previous_ms) / 10);
+        let tolerance_ms = late_ms_max(at.saturating_sub(previous_ms));
         let is_in_time = now_ms <= (at + tolerance_ms).saturating_add(ms(stored.start_delay));
         let is_due = at >= next_ms && times.last() == Some(&at) && (is_in_time || !key.is_overdue);
         match restored_ms.is_some_and(|restored_ms| at <= restored_ms + EARLY_MS_MAX) {

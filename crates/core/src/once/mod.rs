@@ -19,9 +19,9 @@ mod view;
 
 pub use capacity::OnceSpace;
 pub use combined::Origin;
-use lockkeeper_jobs::{self as jobs, Call, Decision, Holder, Rules, Store};
+use lockkeeper_jobs::{self as jobs, Call, Decision, Holder, Store};
 pub use lockkeeper_jobs::{
-    Again, Begin, Begun, Calendar, End, Output, PastRun, RunKind, RunOutcome, Schedule,
+    Again, Begin, Begun, Calendar, End, Output, PastRun, Rules, RunKind, RunOutcome, Schedule,
     ScheduleCheck, ScheduledTimes, Status as OnceStatus, View as OnceView,
 };
 pub(crate) use lockkeeper_jobs::{

@@ -142,10 +142,8 @@ fn marked_runs_stay_marked_and_are_never_repeated() {
     let marked = Some(End::Marked(Output::default()));
     let mut job = Job::new(FeatureLevel::JOB_REPAIRS);
     assert_eq!(job.on(10).run(10, FAILED), Ok(true));
-    let (if_token, resolution) = (
-        job.state.once("job").unwrap().attempts[0],
-        Resolution::Completed(Output::default()),
-    );
+    let (if_token, resolution) =
+        (job.state.once("job").unwrap().attempts[0], Resolution::Completed(Output::default()));
     let resolve = Command::ResolveOnce { name: "job", if_token, resolution };
     assert_eq!(job.state.apply(job.now, &resolve, &mut Vec::new()), Reply::Done);
     assert_eq!(job.on(12).catch_up(11, Again::Ask, marked), Ok(true));

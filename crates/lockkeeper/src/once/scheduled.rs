@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use lockkeeper_types::once::tolerance_ms;
 use lockkeeper_types::responses;
 use lockkeeper_types::schedule::{Call, is_equivalent, require_certain_zone, times_around, utc};
 use lockkeeper_wire::native::begin_once::{Again, ScheduleCheck};
@@ -200,8 +201,8 @@ fn times_to_store(
         // A run with an interval also counts for a time that follows it closely.
         let around = times_around(schedule, run.asked_stamp_ms)?;
         let every_ms = run.every.filter(|_| stored.is_none()).map_or(0, millis);
-        let tolerance_ms = every_ms.min(around.next_stamp_ms - around.at_stamp_ms) / 10;
-        let covers_next = run.asked_stamp_ms + tolerance_ms >= around.next_stamp_ms;
+        let early_ms = tolerance_ms(every_ms.min(around.next_stamp_ms - around.at_stamp_ms));
+        let covers_next = run.asked_stamp_ms + early_ms >= around.next_stamp_ms;
         handled_ms =
             handled_ms.max(if covers_next { around.next_stamp_ms } else { run.asked_stamp_ms });
     }

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use lockkeeper::views::{Once, Output};
 use lockkeeper::{Attempt, Begun, Client, Error};
 use lockkeeper_api::jobs::{RunId, latest_run, next_due_ms};
+use lockkeeper_types::once::{millis, spacing_ms};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::time::timeout;
@@ -174,8 +175,7 @@ fn interrupted(
         let Some(every) = record.every else {
             return Some(record.schedule.as_ref()?.next_stamp_ms);
         };
-        let ms = u64::try_from(every.as_millis()).unwrap_or(u64::MAX);
-        Some(record.asked_stamp_ms.saturating_add(ms - ms / 10))
+        Some(record.asked_stamp_ms.saturating_add(spacing_ms(millis(every))))
     });
     let next =
         due.map_or_else(String::new, |at| format!(" The next run is due at {}.", local_time(at)));

@@ -83,13 +83,13 @@ async fn record<E: Backend>(
                 let begun = shared.change(spec, token, |record| record.begin(begin, &worker)).await;
                 begun.map(|begun| begun.map(|begun| begun.map(Body::Begun)))
             }
-            RequestBody::EndOnce(native::EndOnce { end: Some(end), .. }) => {
+            RequestBody::EndOnce(end) => {
                 let ended =
                     shared.change(spec, token, |it| it.end(end, &worker, is_repeated)).await;
                 let done = |()| Body::Done(native::Done {});
                 ended.map(|ended| ended.map(|ended| ended.map(done)))
             }
-            _ => return Some(rejection(Code::BadRequest, "the request has no outcome to record")),
+            _ => return Some(rejection(Code::BadRequest, "this is not a run-once request")),
         };
         match response {
             Ok(Some(Ok(response))) => return Some(response),

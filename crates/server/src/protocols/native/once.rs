@@ -1,13 +1,10 @@
 //! Handles requests for run-once jobs.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use lockkeeper_core::{
-    self as core, Again, Begin, Begun, Calendar, Command, End, FeatureLevel, Number, Resolution,
-    RunKind, Schedule, ScheduleCheck, ScheduledTimes, Stamp, Token,
-};
-use lockkeeper_wire::native::{self as wire, begin_once, begun, resolve_once};
+use lockkeeper_core::{self as core, Command, FeatureLevel, Number, Resolution, RunKind, Token};
+use lockkeeper_types::once::conversions::{self, calendar, check, parameters};
+use lockkeeper_wire::native::{self as wire, resolve_once};
 use tokio::time::timeout;
 
 use super::error::{self, ErrorBody, Subject};
@@ -29,22 +26,14 @@ impl Requests {
         floor: u64,
         begin: wire::BeginOnce,
     ) -> Result<(), ErrorBody> {
-        let delay_ms = begin.schedule.as_ref().map(|it| it.start_delay_ms).filter(|ms| *ms > 0);
-        let is_tracked =
-            || self.node.query(|state, _| state.feature_level() >= FeatureLevel::SCHEDULE_TRACKING);
-        let kind = match (calendar(&begin), delay_ms) {
-            _ if begin.extra => RunKind::Extra,
-            (Some((calendar, check)), Some(start_delay_ms)) if is_tracked() => {
-                RunKind::Delayed { calendar, check, start_delay_ms }
-            }
-            (Some((calendar, check)), _) => RunKind::Scheduled(calendar, check),
-            (None, _) => {
-                return self.when_supported(id, ONCE, move |this| {
-                    let (acquire, begin) = (Number(begin.acquire), parameters(&begin));
-                    let request = core::Request::BeginOnce { acquire, begin };
-                    this.numbered_request_in_lock(id, floor, acquire, request)
-                });
-            }
+        let Some(kind) =
+            conversions::run_kind(&begin, self.node.query(|state, _| state.job_rules()))
+        else {
+            return self.when_supported(id, ONCE, move |this| {
+                let (acquire, begin) = (Number(begin.acquire), parameters(&begin));
+                let request = core::Request::BeginOnce { acquire, begin };
+                this.numbered_request_in_lock(id, floor, acquire, request)
+            });
         };
         self.at_level(id, FeatureLevel::SCHEDULES, "schedules and forced runs", move |this| {
             this.begin_run(id, floor, &begin, kind)
@@ -57,9 +46,10 @@ impl Requests {
         floor: u64,
         begin: wire::BeginOnce,
     ) -> Result<(), ErrorBody> {
-        let (calendar, check) = calendar(&begin).ok_or_else(|| error::bad_request(NO_SCHEDULE))?;
+        let schedule = begin.schedule.as_ref().ok_or_else(|| error::bad_request(NO_SCHEDULE))?;
+        let kind = RunKind::CatchUp(calendar(schedule), check(&begin));
         self.at_level(id, FeatureLevel::SCHEDULE_TRACKING, "running missed times", move |this| {
-            this.begin_run(id, floor, &begin, RunKind::CatchUp(calendar, check))
+            this.begin_run(id, floor, &begin, kind)
         })
     }
 
@@ -69,9 +59,12 @@ impl Requests {
         floor: u64,
         begin: wire::BeginOnce,
     ) -> Result<(), ErrorBody> {
-        let (calendar, check) = calendar(&begin).ok_or_else(|| error::bad_request(NO_SCHEDULE))?;
-        let start_delay_ms = begin.schedule.as_ref().map_or(0, |it| it.start_delay_ms);
-        let kind = RunKind::SetSchedule { calendar, check, start_delay_ms };
+        let schedule = begin.schedule.as_ref().ok_or_else(|| error::bad_request(NO_SCHEDULE))?;
+        let kind = RunKind::SetSchedule {
+            calendar: calendar(schedule),
+            check: check(&begin),
+            start_delay_ms: schedule.start_delay_ms,
+        };
         self.at_level(id, FeatureLevel::SCHEDULE_TRACKING, "storing a schedule", move |this| {
             this.begin_run(id, floor, &begin, kind)
         })
@@ -84,8 +77,7 @@ impl Requests {
         begin: &wire::BeginOnce,
         kind: RunKind,
     ) -> Result<(), ErrorBody> {
-        let (acquire, mut begin) = (Number(begin.acquire), parameters(begin));
-        begin.schedule.every_ms = 0;
+        let (acquire, begin) = (Number(begin.acquire), parameters(begin));
         let request = core::Request::BeginRun { acquire, begin, kind };
         self.numbered_request_in_lock(id, floor, acquire, request)
     }
@@ -124,23 +116,12 @@ impl Requests {
         end: wire::EndOnce,
     ) -> Result<(), ErrorBody> {
         self.when_supported(id, ONCE, move |this| {
-            let (acquire, empty) = (Number(end.acquire), wire::Output::default());
+            let acquire = Number(end.acquire);
             let releases = end.release && this.may_combine();
-            let is_marked = end.marked
-                && this.node.query(|state, _| state.feature_level() >= FeatureLevel::JOB_REPAIRS);
-            let end = match &end.end {
-                Some(wire::end_once::End::Done(it)) if is_marked => End::Marked(to_core(it)),
-                Some(wire::end_once::End::Done(output)) => End::Done(to_core(output)),
-                Some(wire::end_once::End::Undone(_)) => End::Undone,
-                Some(wire::end_once::End::Failed(failed)) => {
-                    let output = to_core(failed.output.as_ref().unwrap_or(&empty));
-                    End::Failed { code: failed.code, output }
-                }
-                None => {
-                    let what =
-                        "the request must specify the job's outcome: done, not done, or failed";
-                    return Err(error::bad_request(what));
-                }
+            let rules = this.node.query(|state, _| state.job_rules());
+            let Some(end) = conversions::end(&end, rules) else {
+                let what = "the request must specify the job's outcome: done, not done, or failed";
+                return Err(error::bad_request(what));
             };
             let request = match releases {
                 true => core::Request::EndAndRelease { acquire, end },
@@ -167,7 +148,9 @@ impl Requests {
         check_name(&resolve.name)?;
         self.at_level(id, FeatureLevel::ONCE_CAPACITY, "resolving runs", move |this| {
             let resolution = match &resolve.resolution {
-                Some(resolve_once::Resolution::Completed(it)) => Resolution::Completed(to_core(it)),
+                Some(resolve_once::Resolution::Completed(it)) => {
+                    Resolution::Completed(conversions::output(it))
+                }
                 Some(resolve_once::Resolution::Forgotten(true)) => Resolution::Forgotten,
                 _ => return Err(error::bad_request("the run must be completed or forgotten")),
             };
@@ -225,57 +208,6 @@ impl Requests {
             Some(lock) => self.numbered_lock_request(id, floor, &lock, request),
             None => self.number(id, floor, request),
         }
-    }
-}
-
-pub(super) fn parameters(begin: &wire::BeginOnce) -> Begin<'_> {
-    let again = match begin.again() {
-        begin_once::Again::Ask => Again::Ask,
-        begin_once::Again::Repeat => Again::Repeat,
-        begin_once::Again::Settled => Again::Settled,
-    };
-    let schedule = Schedule {
-        asked: Stamp(begin.asked_stamp_ms),
-        now: Stamp(begin.now_stamp_ms),
-        every_ms: begin.every_ms,
-    };
-    Begin { input: &begin.input, schedule, keep_ms: begin.keep_ms, again }
-}
-
-fn calendar(begin: &wire::BeginOnce) -> Option<(Arc<Calendar>, ScheduleCheck)> {
-    let schedule = begin.schedule.as_ref()?;
-    let times = ScheduledTimes {
-        previous: Stamp(schedule.previous_stamp_ms),
-        at: Stamp(schedule.at_stamp_ms),
-        next: Stamp(schedule.next_stamp_ms),
-        after_next: Stamp(schedule.after_next_stamp_ms),
-    };
-    let (expression, zone) = (schedule.expression.as_str().into(), schedule.zone.as_str().into());
-    let check = match begin.schedule_check() {
-        begin_once::ScheduleCheck::Same => ScheduleCheck::Same,
-        begin_once::ScheduleCheck::Equivalent => ScheduleCheck::Equivalent,
-        begin_once::ScheduleCheck::Replace => ScheduleCheck::Replace,
-    };
-    Some((Arc::new(Calendar { expression, zone, times }), check))
-}
-
-fn to_core(output: &wire::Output) -> core::Output<'_> {
-    core::Output { result: &output.result, errors: &output.errors }
-}
-
-/// Converts the state machine's reply to a `BeginOnce` request.
-pub(super) fn begun(begun: &Begun) -> wire::Begun {
-    let (state, attempts, since) = match begun {
-        Begun::Done => (begun::State::Done, &[][..], Stamp(0)),
-        Begun::Now { interrupted } => (begun::State::Now, &interrupted[..], Stamp(0)),
-        Begun::Interrupted { attempts, since } => {
-            (begun::State::Interrupted, &attempts[..], *since)
-        }
-    };
-    wire::Begun {
-        state: state.into(),
-        attempts: attempts.iter().map(|token| token.0).collect(),
-        since_stamp_ms: since.0,
     }
 }
 

@@ -4,11 +4,12 @@
 //! the read does not confirm the replay, the request is proposed like any other.
 
 use lockkeeper_core::{Begun, Mode, Right, StateMachine};
+use lockkeeper_types::once::conversions;
 use lockkeeper_wire::native::{self as wire, response::Body};
 
 use super::error::{self, ErrorBody};
+use super::messages;
 use super::requests::Requests;
-use super::{messages, once};
 use crate::auth::Need;
 use crate::net::client_memory::QueryReservation;
 use crate::net::limits::RESPONSE_BACKLOG_BYTES_MAX;
@@ -108,11 +109,15 @@ impl Requests {
         });
         let Some(record) = record else { return self.propose_acquire(*id, *floor, acquire) };
         let body = Some(Body::Once(record)).filter(|body| body.encoded_len() <= RECORD_BYTES_MAX);
-        self.outbox.respond(*id, body.unwrap_or_else(|| Body::Begun(once::begun(&Begun::Done))));
+        self.outbox
+            .respond(*id, body.unwrap_or_else(|| Body::Begun(conversions::begun(&Begun::Done))));
         Ok(())
     }
 }
 
 fn is_replay(state: &StateMachine, acquire: &wire::Acquire) -> bool {
-    acquire.begin.as_ref().is_some_and(|it| state.is_replay(&acquire.lock, &once::parameters(it)))
+    acquire
+        .begin
+        .as_ref()
+        .is_some_and(|it| state.is_replay(&acquire.lock, &conversions::parameters(it)))
 }

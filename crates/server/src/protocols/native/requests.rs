@@ -7,6 +7,7 @@ use lockkeeper_core::{
     Number, OWNER_FIELD_BYTES_MAX, PURPOSE_BYTES_MAX, Revocation, Secret, SessionId, Token,
 };
 use lockkeeper_node::{NodeHandle, Sink, Unavailable};
+use lockkeeper_types::once::conversions;
 use lockkeeper_wire::native::{self as wire, request::Body as RequestBody, response::Body};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -15,7 +16,7 @@ use super::error::{self, ErrorBody, Subject};
 use super::outbox::{Outbox, Target};
 use super::queries::{self, Queries};
 use super::replays::Replays;
-use super::{Invitation, Native, messages, once, operators};
+use super::{Invitation, Native, messages, operators};
 use crate::auth::{self, AuthorizationPoint, Need};
 use crate::inspect::revocation;
 use crate::net::limits::WATCHES_MAX;
@@ -294,7 +295,11 @@ impl Requests {
             let subject = Subject { lock: Some(lock), number: id, ..Subject::default() };
             return Err(error::in_grace_period(subject, &why));
         }
-        let request = match begin.as_ref().filter(|_| self.may_combine()).map(once::parameters) {
+        let request = match begin
+            .as_ref()
+            .filter(|_| self.may_combine())
+            .map(conversions::parameters)
+        {
             Some(begin) => core::Request::AcquireAndBegin { lock, wait, purpose, begin },
             None => {
                 core::Request::Acquire { lock, mode: messages::mode(mode.as_ref()), wait, purpose }

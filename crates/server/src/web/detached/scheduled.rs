@@ -1,10 +1,10 @@
 //! Converts the schedule of an HTTP call to the state machine's request.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use lockkeeper_api::detached::BeginJob;
-use lockkeeper_core::{Calendar, FeatureLevel, RunKind, ScheduleCheck, ScheduledTimes, Stamp};
+use lockkeeper_core::{Calendar, Rules, RunKind, ScheduleCheck, Stamp};
+use lockkeeper_types::once::conversions;
 use lockkeeper_types::schedule::{self, Schedule};
 
 use super::{Call, Result};
@@ -40,13 +40,13 @@ impl Call<'_> {
         called: Stamp,
     ) -> Result<Prepared> {
         let Some(schedule) = schedule else { return Ok(Prepared::default()) };
-        let (record, level) = self.state(|state| (state.once(&job.name), state.feature_level()));
+        let (record, rules) = self.state(|state| (state.once(&job.name), state.job_rules()));
         let (stored, stored_ms) =
             record.and_then(|it| Some((it.calendar?, it.start_delay_ms))).unzip();
         let delay = Duration::from_millis(job.start_delay_ms.or(stored_ms).unwrap_or(0));
         let prepared = self.node.run_blocking(move || {
             schedule::Call::new(&schedule.with_start_delay(delay), called.0).map(|call| Prepared {
-                kind: Some(run_kind(&call, stored.as_ref(), level)),
+                kind: Some(run_kind(&call, stored.as_ref(), rules)),
                 run_warning: call.run_warning().map(|it| call.describe(it)),
                 replay_warning: call.replay_warning().map(|it| call.describe(it)),
             })
@@ -55,25 +55,17 @@ impl Call<'_> {
     }
 }
 
-fn run_kind(call: &schedule::Call, stored: Option<&Calendar>, level: FeatureLevel) -> RunKind {
-    let own = call.times();
-    let times = ScheduledTimes {
-        previous: Stamp(own.previous_stamp_ms),
-        at: Stamp(own.at_stamp_ms),
-        next: Stamp(own.next_stamp_ms),
-        after_next: Stamp(own.after_next_stamp_ms),
-    };
-    let (expression, zone) = (own.expression.as_str().into(), own.zone.as_str().into());
-    let calendar = Arc::new(Calendar { expression, zone, times });
+fn run_kind(call: &schedule::Call, stored: Option<&Calendar>, rules: Rules) -> RunKind {
     let check = match stored {
         Some(it) if call.is_other_spelling_of(&it.expression, &it.zone) => {
             ScheduleCheck::Equivalent
         }
         _ => ScheduleCheck::Same,
     };
-    if own.start_delay_ms > 0 && level >= FeatureLevel::SCHEDULE_TRACKING {
-        RunKind::Delayed { calendar, check, start_delay_ms: own.start_delay_ms }
-    } else {
-        RunKind::Scheduled(calendar, check)
-    }
+    RunKind::scheduled(
+        conversions::calendar(call.times()),
+        check,
+        call.times().start_delay_ms,
+        rules,
+    )
 }

@@ -1,5 +1,6 @@
 //! Tests of calendar schedules, on a server's state machine and on an external backend's record.
 
+mod generated;
 mod stores;
 mod year;
 

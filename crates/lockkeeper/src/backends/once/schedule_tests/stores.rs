@@ -1,13 +1,15 @@
 //! Applies each call to a server's state machine and to an external backend's record, and checks
 //! that both respond alike.
 
-use std::sync::Arc;
-
 use lockkeeper_core as core;
 use lockkeeper_core::{Command, Number, Refusal, Reply, Request, SessionId, Stamp, StateMachine};
+use lockkeeper_types::once::conversions;
 use lockkeeper_types::schedule::times_around;
+use lockkeeper_wire::native::begin_once::{Again, ScheduleCheck};
+use lockkeeper_wire::native::end_once::End;
+use lockkeeper_wire::native::{self, begun, refused::Code};
 
-use super::super::*;
+use super::super::{Record, Verdict, Worker};
 use crate::Schedule;
 
 const KEY: &str = "job";
@@ -17,6 +19,8 @@ const KEY: &str = "job";
 pub(super) struct Call<'a> {
     pub(super) schedule: Option<&'a Schedule>,
     pub(super) every_ms: u64,
+    pub(super) keep_ms: u64,
+    pub(super) input: &'a [u8],
     /// When the call started, and how long it then waited.
     pub(super) started_ms: u64,
     pub(super) waited_ms: u64,
@@ -33,6 +37,7 @@ pub(super) struct Call<'a> {
 pub(super) enum Ending {
     #[default]
     Succeeds,
+    IsMarked,
     Fails,
     Crashes,
     DoesNotStart,
@@ -52,6 +57,8 @@ pub(super) struct Stores {
     pub(super) record: Record,
     /// Whether to leave out the external backend, which has no leader's clock and no restores.
     pub(super) is_server_only: bool,
+    /// Whether the leader's clock has differed from a caller's, or has been set back.
+    have_clocks_differed: bool,
     sessions: u64,
     now: Stamp,
 }
@@ -59,9 +66,16 @@ pub(super) struct Stores {
 impl Stores {
     pub(super) fn new() -> Self {
         let (state, record) = (StateMachine::default(), Record::default());
-        let mut stores = Self { state, record, is_server_only: false, sessions: 0, now: Stamp(0) };
+        let mut stores = Self {
+            state,
+            record,
+            is_server_only: false,
+            have_clocks_differed: false,
+            sessions: 0,
+            now: Stamp(0),
+        };
         stores.apply(&Command::FoundCluster { cluster: core::ClusterId(1) });
-        stores.apply(&Command::RaiseFeatureLevel { to: core::FeatureLevel::SCHEDULES });
+        stores.apply(&Command::RaiseFeatureLevel { to: core::FeatureLevel::SUPPORTED });
         stores
     }
 
@@ -76,7 +90,9 @@ impl Stores {
 
     pub(super) fn call(&mut self, call: Call<'_>) -> Response {
         let now_ms = call.started_ms + call.waited_ms;
+        self.have_clocks_differed |= now_ms < self.now.0;
         self.now = Stamp(now_ms.saturating_add_signed(call.skew_ms));
+        self.have_clocks_differed |= call.skew_ms != 0;
         self.sessions += 1;
         let (session, secret) = (SessionId(self.sessions), core::Secret([1; 16]));
         let owner = core::OwnerRef::default();
@@ -88,6 +104,8 @@ impl Stores {
             asked_stamp_ms: call.started_ms,
             now_stamp_ms: now_ms,
             every_ms: call.every_ms,
+            keep_ms: call.keep_ms,
+            input: call.input.to_vec(),
             again: if call.again { Again::Repeat } else { Again::Ask }.into(),
             schedule: call
                 .schedule
@@ -96,65 +114,55 @@ impl Stores {
             extra: call.force,
             ..native::BeginOnce::default()
         };
-        let response = self.call_server(&begin, call.ending);
+        let worker = Worker { token, entry_names: &[], host: "", pid: 0, now_ms };
+        let response = self.begin_on_server(&begin);
+        if !self.is_server_only {
+            assert_eq!(self.begin_on_backend(&begin, &worker), response);
+        }
+        self.compare(true, now_ms);
+        let has_run = matches!(response, Response::Ran | Response::RanAfterInterruption);
+        // An extra run of a key without a record is not recorded.
+        if let Some(end) =
+            call.ending.request().filter(|_| has_run && self.state.once(KEY).is_some())
+        {
+            self.end(&end, &worker);
+        }
         self.request(4, Request::Release { acquire: Number(1) });
         self.apply(&Command::EndSession { session, reason: core::EndReason::Closed });
-        if !self.is_server_only {
-            let worker = Worker { token, entry_names: &[], host: "", pid: 0, now_ms };
-            assert_eq!(self.call_backend(&begin, &worker, call.ending), response);
-            self.compare(now_ms);
-        }
+        self.compare(false, now_ms);
         response
     }
 
-    fn call_server(&mut self, begin: &native::BeginOnce, ending: Ending) -> Response {
-        let ran = match self.request(2, core_request(begin)) {
-            Reply::Begun(core::Begun::Now { interrupted }) => ran(interrupted.len()),
-            Reply::Begun(core::Begun::Done) => return Response::Replayed,
-            Reply::Begun(core::Begun::Interrupted { .. }) => return Response::Interrupted,
-            Reply::Refused(Refusal::OtherSchedule) => {
-                return Response::Rejected(Code::OtherSchedule);
-            }
-            Reply::Refused(Refusal::Superseded) => return Response::Rejected(Code::Superseded),
-            Reply::Refused(Refusal::ClocksDiffer { .. }) => {
-                return Response::Rejected(Code::ClocksDiffer);
-            }
+    fn begin_on_server(&mut self, request: &native::BeginOnce) -> Response {
+        let (acquire, begin) = (Number(1), conversions::parameters(request));
+        let request = match conversions::run_kind(request, self.state.job_rules()) {
+            Some(kind) => Request::BeginRun { acquire, begin, kind },
+            None => Request::BeginOnce { acquire, begin },
+        };
+        Response::Rejected(match self.request(2, request) {
+            Reply::Begun(begun) => return Response::of(&conversions::begun(&begun)),
+            Reply::Refused(Refusal::OtherInput) => Code::OtherInput,
+            Reply::Refused(Refusal::OtherSchedule) => Code::OtherSchedule,
+            Reply::Refused(Refusal::Superseded) => Code::Superseded,
+            Reply::Refused(Refusal::ClocksDiffer { .. }) => Code::ClocksDiffer,
             other => panic!("{other:?}"),
-        };
-        let output = core::Output::default();
-        let end = match ending {
-            Ending::Succeeds => core::End::Done(output),
-            Ending::Fails => core::End::Failed { code: 1, output },
-            Ending::DoesNotStart => core::End::Undone,
-            Ending::Crashes => return ran,
-        };
-        let reply = self.request(3, Request::EndOnce { acquire: Number(1), end });
-        assert!(reply == Reply::Done || begin.extra && self.state.once(KEY).is_none(), "{reply:?}");
-        ran
+        })
     }
 
-    fn call_backend(
-        &mut self,
-        begin: &native::BeginOnce,
-        worker: &Worker<'_>,
-        ending: Ending,
-    ) -> Response {
-        let begun = match self.record.clone().begin(begin, worker) {
-            Ok(verdict) => self.store(verdict),
-            Err((code, _)) => return Response::Rejected(code),
-        };
-        let end = match (begun.state(), ending) {
-            (begun::State::Done, _) => return Response::Replayed,
-            (begun::State::Interrupted, _) => return Response::Interrupted,
-            (_, Ending::Succeeds) => Some(End::Done(native::Output::default())),
-            (_, Ending::Fails) => Some(End::Failed(native::Failed { code: 1, output: None })),
-            (_, Ending::DoesNotStart) => Some(End::Undone(true)),
-            (_, Ending::Crashes) => None,
-        };
-        if let Some(end) = end.filter(|_| !self.record.is_empty()) {
-            self.store(self.record.clone().end(&end, worker, false).unwrap());
+    fn begin_on_backend(&mut self, request: &native::BeginOnce, worker: &Worker<'_>) -> Response {
+        let entry_names = &[format!("entry-{}", worker.token)];
+        match self.record.clone().begin(request, &Worker { entry_names, ..*worker }) {
+            Ok(verdict) => Response::of(&self.store(verdict)),
+            Err((code, _)) => Response::Rejected(code),
         }
-        ran(begun.attempts.len())
+    }
+
+    fn end(&mut self, request: &native::EndOnce, worker: &Worker<'_>) {
+        let end = conversions::end(request, self.state.job_rules()).unwrap();
+        assert_eq!(self.request(3, Request::EndOnce { acquire: Number(1), end }), Reply::Done);
+        if !self.is_server_only {
+            self.store(self.record.clone().end(request, worker, false).unwrap());
+        }
     }
 
     fn store<T>(&mut self, verdict: Verdict<T>) -> T {
@@ -169,21 +177,26 @@ impl Stores {
         }
     }
 
-    fn compare(&self, now_ms: u64) {
-        let (server, backend) = (self.state.once(KEY), self.record.view(KEY, false, now_ms));
-        let server =
-            server.map(|it| (it.asked.0, it.every_ms, it.calendar.map(|it| it.times.at.0)));
-        let at = |view: &native::Once| view.schedule.as_ref().map(|it| it.at_stamp_ms);
-        assert_eq!(server, backend.as_ref().map(|it| (it.asked_stamp_ms, it.every_ms, at(it))));
-        let history = backend.map(|view| view.history).unwrap_or_default();
-        let scheduled = self.state.once_history(KEY).into_iter().map(|run| run.scheduled);
-        let scheduled: Vec<_> = scheduled.map(|time| time.unwrap_or_default().0).collect();
-        assert_eq!(scheduled, history.iter().map(|it| it.scheduled_stamp_ms).collect::<Vec<_>>());
-        let history: Vec<_> = history.iter().map(|it| (it.token, it.extra, it.failed)).collect();
-        let past = |run: core::PastRun| {
-            (run.token.0, run.is_extra, (run.outcome == core::RunOutcome::Failed(1)).then_some(1))
+    /// Compares the whole views. `is_held` tells whether the latest call still holds the lock.
+    fn compare(&self, is_held: bool, now_ms: u64) {
+        if self.is_server_only {
+            return;
+        }
+        let server = self.state.once(KEY).map(|view| {
+            let (runs, start) = (self.state.once_history(KEY), self.state.once_history_start(KEY));
+            conversions::with_history(conversions::once(view, Stamp(now_ms)), runs, start)
+        });
+        let holder = self.state.token(SessionId(self.sessions), Number(1)).filter(|_| is_held);
+        let entry = holder.map(|token| [format!("entry-{token}")]);
+        let has_entry = entry.is_some_and(|it| self.record.entry_names() == Some(&it[..]));
+        let backend = self.record.view(KEY, has_entry, now_ms);
+        let is_exact = !self.have_clocks_differed;
+        // Each store measures the age of a record on its own clock.
+        let comparable = |job| {
+            let job = native::Once { kept_ms: 0, ..job };
+            if is_exact { job } else { without_store_times(job) }
         };
-        assert_eq!(self.state.once_history(KEY).into_iter().map(past).collect::<Vec<_>>(), history);
+        assert_eq!(server.map(comparable), backend.map(comparable));
     }
 
     pub(super) fn forget(&mut self) {
@@ -212,33 +225,36 @@ impl Stores {
     }
 }
 
-fn ran(interrupted: usize) -> Response {
-    if interrupted == 0 { Response::Ran } else { Response::RanAfterInterruption }
+impl Response {
+    fn of(begun: &native::Begun) -> Self {
+        match begun.state() {
+            begun::State::Done => Self::Replayed,
+            begun::State::Interrupted => Self::Interrupted,
+            _ if begun.attempts.is_empty() => Self::Ran,
+            _ => Self::RanAfterInterruption,
+        }
+    }
 }
 
-fn core_request(begin: &native::BeginOnce) -> Request<'static> {
-    let scheduled = begin.schedule.as_ref().map(|it| {
-        let times = core::ScheduledTimes {
-            previous: Stamp(it.previous_stamp_ms),
-            at: Stamp(it.at_stamp_ms),
-            next: Stamp(it.next_stamp_ms),
-            after_next: Stamp(it.after_next_stamp_ms),
+impl Ending {
+    fn request(self) -> Option<native::EndOnce> {
+        let output = native::Output { result: b"result \xff".to_vec(), errors: b"errors".to_vec() };
+        let end = match self {
+            Self::Succeeds | Self::IsMarked => End::Done(output),
+            Self::Fails => End::Failed(native::Failed { code: 1, output: Some(output) }),
+            Self::DoesNotStart => End::Undone(true),
+            Self::Crashes => return None,
         };
-        let (expression, zone) = (it.expression.as_str().into(), it.zone.as_str().into());
-        let check = match begin.schedule_check() {
-            ScheduleCheck::Same => core::ScheduleCheck::Same,
-            ScheduleCheck::Equivalent => core::ScheduleCheck::Equivalent,
-            ScheduleCheck::Replace => core::ScheduleCheck::Replace,
-        };
-        core::RunKind::Scheduled(Arc::new(core::Calendar { expression, zone, times }), check)
-    });
-    let kind = if begin.extra { Some(core::RunKind::Extra) } else { scheduled };
-    let (asked, now) = (Stamp(begin.asked_stamp_ms), Stamp(begin.now_stamp_ms));
-    let schedule = core::Schedule { asked, now, every_ms: begin.every_ms };
-    let again = if begin.again() == Again::Ask { core::Again::Ask } else { core::Again::Repeat };
-    let (acquire, begin) = (Number(1), core::Begin { input: b"", schedule, keep_ms: 0, again });
-    match kind {
-        Some(kind) => Request::BeginRun { acquire, begin, kind },
-        None => Request::BeginOnce { acquire, begin },
+        let marked = self == Self::IsMarked;
+        Some(native::EndOnce { end: Some(end), marked, ..native::EndOnce::default() })
     }
+}
+
+/// Clears what depends on a store's own clocks. A server stamps runs with the leader's time, and
+/// drops their output earlier than their record.
+fn without_store_times(job: native::Once) -> native::Once {
+    let clear = |run| native::PastRun { begun_stamp_ms: 0, done_stamp_ms: 0, ..run };
+    let history = job.history.into_iter().map(clear).collect();
+    let (output, output_bytes) = (None, 0);
+    native::Once { begun_stamp_ms: 0, done_stamp_ms: 0, history, output, output_bytes, ..job }
 }

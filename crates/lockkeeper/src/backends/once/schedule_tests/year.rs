@@ -12,15 +12,19 @@ const ZONES: [&str; 5] =
 const EXPRESSIONS: [&str; 6] =
     ["30 2 * * *", "@daily", "0 8,17 * * *", "0 3 * * 1-5", "30 */2 * * 0", "0 1 1,15 * 5"];
 
-struct Rng(u64);
+pub(super) struct Rng(pub(super) u64);
 
 impl Rng {
-    fn below(&mut self, limit: u64) -> u64 {
+    pub(super) fn below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (self.0 >> 24) % limit
     }
 
-    fn one_in(&mut self, count: u64) -> bool {
+    pub(super) fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+        &items[usize::try_from(self.below(items.len() as u64)).unwrap()]
+    }
+
+    pub(super) fn one_in(&mut self, count: u64) -> bool {
         self.below(count) == 0
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use lockkeeper_core::{Event, Refusal, Reply, Right, SessionId, Stamp, StateMachine};
 use lockkeeper_node::{Sink, Unavailable, WatchId};
+use lockkeeper_types::once::conversions;
 use lockkeeper_wire::native::{self as wire, response::Body};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -15,7 +16,7 @@ use tokio::time::Instant;
 use self::session::{BoundSession, SessionReport};
 use self::watches::watch_body;
 use super::error::{self, ErrorBody, Subject};
-use super::{messages, once};
+use super::messages;
 use crate::auth::{Caller, Need};
 use crate::net::client_memory::{ClientMemory, QueryReservation};
 use crate::net::limits::{QUERIES_FREE, QUERIES_MAX, QUERY_BYTES, REQUESTS_WAITING_MAX};
@@ -274,13 +275,14 @@ impl Sink for Outbox {
                 Some(Target::Open(session)) => return own.opened(id, session, state),
                 _ => Body::Done(wire::Done {}),
             },
-            Ok(Reply::Begun(begun)) => Body::Begun(once::begun(begun)),
+            Ok(Reply::Begun(begun)) => Body::Begun(conversions::begun(begun)),
             Ok(Reply::Granted { token }) => {
                 Body::Granted(wire::Granted { token: token.0, begun: None })
             }
-            Ok(Reply::GrantedAndBegun { token, begun }) => {
-                Body::Granted(wire::Granted { token: token.0, begun: Some(once::begun(begun)) })
-            }
+            Ok(Reply::GrantedAndBegun { token, begun }) => Body::Granted(wire::Granted {
+                token: token.0,
+                begun: Some(conversions::begun(begun)),
+            }),
             Ok(&Reply::Queued { place }) => {
                 let mut queued = messages::queued(place, lock, state, now);
                 // Omit the holder for slow readers, because 1,000 responses with large owner fields

@@ -1,0 +1,304 @@
+//! The JSON form of a run-once record. The field names and their order are a persistent format.
+//!
+//! An earlier release drops the fields that it does not know when it writes a record, so every
+//! later field needs a safe default. Release `51a58a4` also drops the schedule and the history.
+
+use std::sync::Arc;
+
+use lockkeeper_jobs::{self as jobs, RunOutcome, ScheduledTimes, Stamp, Token, Tracking};
+use serde::{Deserialize, Serialize};
+
+use super::Record;
+
+/// The stored state of one run-once key.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Json {
+    done: Option<DoneRun>,
+    /// The unresolved runs, oldest first. If the latest attempt is undone, the record reverts to
+    /// the entries before the last one.
+    open: Vec<OpenRun>,
+    /// Earlier attempts and extra runs, oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    history: Vec<PastRun>,
+    /// The time from which the history has the runs of every scheduled time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    known_since_ms: Option<u64>,
+}
+
+/// The fields common to all runs. Timestamps are in milliseconds since the Unix epoch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Run {
+    /// When the run was requested, on the requesting client's clock.
+    asked_ms: u64,
+    /// The interval of a periodic job, or 0 for a one-time key.
+    every_ms: u64,
+    keep_ms: u64,
+    #[serde(with = "text")]
+    input: Vec<u8>,
+    host: String,
+    pid: u32,
+    begun_ms: u64,
+    /// With a schedule, `asked_ms` is the scheduled time and `every_ms` the distance to the next.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    calendar: Option<Calendar>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct OpenRun {
+    run: Run,
+    /// The fencing tokens of the run's attempts, oldest first. Never empty.
+    attempts: Vec<u64>,
+    /// The names under which the backend stores the queue entry of the latest attempt.
+    place: Vec<String>,
+    failure: Option<Failure>,
+    /// Whether the latest attempt is a retry. If so, the preceding `OpenRun` in the record contains
+    /// the state of this run before the retry.
+    is_repeated: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Failure {
+    code: i32,
+    output: Output,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct DoneRun {
+    run: Run,
+    token: u64,
+    at_ms: u64,
+    output: Output,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Output {
+    #[serde(with = "text")]
+    result: Vec<u8>,
+    #[serde(with = "text")]
+    errors: Vec<u8>,
+}
+
+/// The schedule of a run, with the run's scheduled time and its neighbours.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Calendar {
+    expression: String,
+    zone: String,
+    previous_ms: u64,
+    at_ms: u64,
+    next_ms: u64,
+    after_next_ms: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    start_delay_ms: Option<u64>,
+}
+
+/// One attempt. Its outcome is unknown if it has neither a completion time nor an exit code.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct PastRun {
+    token: u64,
+    scheduled_ms: Option<u64>,
+    begun_ms: u64,
+    done_ms: Option<u64>,
+    host: String,
+    failed: Option<i32>,
+    is_extra: bool,
+    /// For an unfinished extra run, the names under which the backend stores its queue entry.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    place: Vec<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_marked: bool,
+}
+
+impl From<Json> for Record {
+    fn from(json: Json) -> Self {
+        let Json { done, open, history, known_since_ms } = json;
+        let of_open = open.iter().filter_map(|it| Some((*it.attempts.last()?, &it.place)));
+        let entries = of_open.chain(history.iter().map(|it| (it.token, &it.place)));
+        let entries = entries.filter(|(_, names)| !names.is_empty());
+        let entries = entries.map(|(token, names)| (Token(token), names.clone())).collect();
+        let runs = done.iter().map(|it| &it.run).chain(open.iter().map(|it| &it.run));
+        let calendar = runs.rev().find_map(|run| run.calendar.as_ref());
+        let known_since_ms = known_since_ms.or_else(|| Some(calendar?.at_ms.saturating_add(1)));
+        let tracking = known_since_ms.map(|ms| Tracking {
+            known_since: Stamp(ms),
+            start_delay_ms: calendar.and_then(|it| it.start_delay_ms).unwrap_or(0),
+            ..Tracking::default()
+        });
+        let state = jobs::Record {
+            done: done.map(|done| jobs::DoneRun {
+                run: done.run.into(),
+                token: Token(done.token),
+                at: Stamp(done.at_ms),
+                // The backend removes the record itself, so the wall clock serves only for display.
+                at_ms: done.at_ms,
+                output: Some(done.output.into()),
+            }),
+            open: open.into_iter().map(Into::into).collect(),
+            history: history.into_iter().map(Into::into).collect(),
+            tracking,
+        };
+        Self { state, entries }
+    }
+}
+
+impl From<Record> for Json {
+    fn from(Record { state, entries }: Record) -> Self {
+        let jobs::Record { done, open, history, tracking } = state;
+        let start_delay_ms = tracking.as_ref().map(|it| it.start_delay_ms).filter(|ms| *ms > 0);
+        let place = |token: Option<&Token>| {
+            token.and_then(|token| entries.get(token)).cloned().unwrap_or_default()
+        };
+        let open = open.into_iter().map(|open| OpenRun {
+            run: Run::of(open.run, start_delay_ms),
+            place: place(open.attempts.last()),
+            attempts: open.attempts.iter().map(|token| token.0).collect(),
+            failure: open.failure.map(|it| Failure { code: it.code, output: it.output.into() }),
+            is_repeated: open.is_repeated,
+        });
+        let history = history.into_iter().map(|run| {
+            let may_run = run.is_extra && run.outcome == RunOutcome::Unknown;
+            PastRun { place: place(may_run.then_some(&run.token)), ..run.into() }
+        });
+        Self {
+            done: done.map(|done| DoneRun {
+                run: Run::of(done.run, start_delay_ms),
+                token: done.token.0,
+                at_ms: done.at.0,
+                output: done.output.map(Into::into).unwrap_or_default(),
+            }),
+            open: open.collect(),
+            history: history.collect(),
+            known_since_ms: tracking.map(|tracking| tracking.known_since.0),
+        }
+    }
+}
+
+impl Run {
+    fn of(run: jobs::Run, start_delay_ms: Option<u64>) -> Self {
+        Self {
+            asked_ms: run.asked.0,
+            every_ms: run.every_ms,
+            keep_ms: run.keep_ms,
+            input: run.input.into(),
+            host: run.host.into(),
+            pid: run.pid,
+            begun_ms: run.begun.0,
+            calendar: run.calendar.map(|it| Calendar {
+                expression: it.expression.to_string(),
+                zone: it.zone.to_string(),
+                previous_ms: it.times.previous.0,
+                at_ms: it.times.at.0,
+                next_ms: it.times.next.0,
+                after_next_ms: it.times.after_next.0,
+                start_delay_ms,
+            }),
+        }
+    }
+}
+
+impl From<Run> for jobs::Run {
+    fn from(run: Run) -> Self {
+        let calendar = run.calendar.map(|it| jobs::Calendar {
+            expression: it.expression.into(),
+            zone: it.zone.into(),
+            times: ScheduledTimes {
+                previous: Stamp(it.previous_ms),
+                at: Stamp(it.at_ms),
+                next: Stamp(it.next_ms),
+                after_next: Stamp(it.after_next_ms),
+            },
+        });
+        Self {
+            asked: Stamp(run.asked_ms),
+            every_ms: run.every_ms,
+            keep_ms: run.keep_ms,
+            input: run.input.into(),
+            host: run.host.into(),
+            pid: run.pid,
+            begun: Stamp(run.begun_ms),
+            calendar: calendar.map(Arc::new),
+        }
+    }
+}
+
+impl From<OpenRun> for jobs::OpenRun {
+    fn from(open: OpenRun) -> Self {
+        Self {
+            run: open.run.into(),
+            attempts: open.attempts.into_iter().map(Token).collect(),
+            failure: (open.failure)
+                .map(|it| jobs::Failure { code: it.code, output: it.output.into() }),
+            is_repeated: open.is_repeated,
+        }
+    }
+}
+
+impl From<PastRun> for jobs::PastRun {
+    fn from(run: PastRun) -> Self {
+        let outcome = match (run.done_ms, run.failed) {
+            (Some(at_ms), _) if run.is_marked => RunOutcome::Marked(Stamp(at_ms)),
+            (Some(at_ms), _) => RunOutcome::Done(Stamp(at_ms)),
+            (None, Some(code)) => RunOutcome::Failed(code),
+            (None, None) => RunOutcome::Unknown,
+        };
+        Self {
+            token: Token(run.token),
+            scheduled: run.scheduled_ms.map(Stamp),
+            begun: Stamp(run.begun_ms),
+            host: run.host.into(),
+            outcome,
+            is_extra: run.is_extra,
+        }
+    }
+}
+
+impl From<jobs::PastRun> for PastRun {
+    fn from(run: jobs::PastRun) -> Self {
+        let (done_ms, failed) = match run.outcome {
+            RunOutcome::Done(at) | RunOutcome::Marked(at) => (Some(at.0), None),
+            RunOutcome::Failed(code) => (None, Some(code)),
+            RunOutcome::Unknown | RunOutcome::Running => (None, None),
+        };
+        Self {
+            token: run.token.0,
+            scheduled_ms: run.scheduled.map(|at| at.0),
+            begun_ms: run.begun.0,
+            done_ms,
+            host: run.host.into(),
+            failed,
+            is_extra: run.is_extra,
+            place: Vec::new(),
+            is_marked: matches!(run.outcome, RunOutcome::Marked(_)),
+        }
+    }
+}
+
+impl From<Output> for jobs::StoredOutput {
+    fn from(Output { result, errors }: Output) -> Self {
+        Self { result: result.into(), errors: errors.into() }
+    }
+}
+
+impl From<jobs::StoredOutput> for Output {
+    fn from(jobs::StoredOutput { result, errors }: jobs::StoredOutput) -> Self {
+        Self { result: result.into(), errors: errors.into() }
+    }
+}
+
+/// Serializes bytes as a string with one character per byte. This keeps command output readable for
+/// a person who inspects the record on the backend.
+mod text {
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub(super) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(&bytes.iter().map(|byte| char::from(*byte)).collect::<String>())
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+        let text = String::deserialize(from)?;
+        let bytes: Result<_, _> = text.chars().map(u8::try_from).collect();
+        bytes.map_err(D::Error::custom)
+    }
+}

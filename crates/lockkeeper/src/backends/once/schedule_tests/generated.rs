@@ -1,0 +1,57 @@
+//! Random sequences of calls of every kind. [`Stores`] compares the stores after each request.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::stores::{Call, Ending, Stores};
+use super::year::Rng;
+use super::{DAY_MS, HOUR_MS, MONDAY_MS, Schedule, ScheduleCheck, utc};
+
+const CALLS: usize = 60;
+
+fn random_call<'a>(schedules: &'a [Schedule], now_ms: u64, rng: &mut Rng) -> Call<'a> {
+    use Ending::{Crashes, DoesNotStart, Fails, IsMarked, Succeeds};
+
+    // Most calls agree on a schedule, so that the history fills.
+    let schedule = if rng.one_in(4) { rng.pick(schedules) } else { &schedules[0] };
+    let schedule = (!rng.one_in(6)).then_some(schedule);
+    let waited_ms = *rng.pick(&[0, 0, 0, 20_000, 2 * HOUR_MS]);
+    let checks = [ScheduleCheck::Same, ScheduleCheck::Equivalent, ScheduleCheck::Replace];
+    Call {
+        schedule,
+        every_ms: if schedule.is_some() { 0 } else { *rng.pick(&[0, HOUR_MS, DAY_MS]) },
+        keep_ms: *rng.pick(&[HOUR_MS, 400 * DAY_MS]),
+        input: rng.pick::<&[u8]>(&[b"", b"", b"a", b"b"]),
+        started_ms: now_ms - waited_ms,
+        waited_ms,
+        skew_ms: 0,
+        again: rng.one_in(3),
+        force: rng.one_in(10),
+        check: if rng.one_in(3) { *rng.pick(&checks) } else { ScheduleCheck::Same },
+        ending: *rng.pick(&[Succeeds, Succeeds, Succeeds, IsMarked, Fails, Crashes, DoesNotStart]),
+    }
+}
+
+#[test]
+fn server_and_backend_have_the_same_view_after_every_request() {
+    let seeds: u64 = std::env::var("SCHEDULE_SEEDS").map_or(60, |it| it.parse().unwrap());
+    let delayed = utc("@hourly").with_start_delay(Duration::from_secs(600));
+    let schedules = [utc("@hourly"), delayed, utc("0 * * * *"), utc("30 */6 * * *")];
+    let mut responses = BTreeSet::new();
+    for seed in 1..=seeds {
+        // The test harness prints this only after a failure.
+        eprintln!("seed {seed}");
+        let (mut rng, mut stores, mut now_ms) = (Rng(seed), Stores::new(), MONDAY_MS);
+        for _ in 0..CALLS {
+            now_ms += rng.pick(&[0, 1_234, HOUR_MS / 3, HOUR_MS, HOUR_MS, 5 * HOUR_MS]);
+            let response = stores.call(random_call(&schedules, now_ms, &mut rng));
+            responses.insert(format!("{response:?}"));
+            match rng.below(100) {
+                0 => stores.forget(),
+                1..10 => stores.restart(),
+                _ => {}
+            }
+        }
+    }
+    assert!(responses.len() >= 7, "{responses:?}");
+}

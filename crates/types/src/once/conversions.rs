@@ -1,0 +1,159 @@
+//! Converts between the native protocol's messages and the types of the run-once rules.
+
+use std::sync::Arc;
+
+use lockkeeper_jobs::{
+    Again, Begin, Begun, Calendar, End, Output, PastRun, Rules, RunKind, RunOutcome, Schedule,
+    ScheduleCheck, ScheduledTimes, Stamp, Status, View,
+};
+use lockkeeper_wire::native::{self as wire, begin_once, begun, end_once, once};
+
+/// Returns the parameters of a call. A scheduled or extra run has no interval.
+pub fn parameters(begin: &wire::BeginOnce) -> Begin<'_> {
+    let again = match begin.again() {
+        begin_once::Again::Ask => Again::Ask,
+        begin_once::Again::Repeat => Again::Repeat,
+        begin_once::Again::Settled => Again::Settled,
+    };
+    let schedule = Schedule {
+        asked: Stamp(begin.asked_stamp_ms),
+        now: Stamp(begin.now_stamp_ms),
+        every_ms: if begin.extra || begin.schedule.is_some() { 0 } else { begin.every_ms },
+    };
+    Begin { input: &begin.input, schedule, keep_ms: begin.keep_ms, again }
+}
+
+/// Returns the kind of a call's run, or `None` for a one-time job or an interval.
+pub fn run_kind(begin: &wire::BeginOnce, rules: Rules) -> Option<RunKind> {
+    if begin.extra {
+        return Some(RunKind::Extra);
+    }
+    let schedule = begin.schedule.as_ref()?;
+    Some(RunKind::scheduled(calendar(schedule), check(begin), schedule.start_delay_ms, rules))
+}
+
+/// Converts a schedule, without its start delay.
+pub fn calendar(schedule: &wire::Schedule) -> Arc<Calendar> {
+    let times = ScheduledTimes {
+        previous: Stamp(schedule.previous_stamp_ms),
+        at: Stamp(schedule.at_stamp_ms),
+        next: Stamp(schedule.next_stamp_ms),
+        after_next: Stamp(schedule.after_next_stamp_ms),
+    };
+    let (expression, zone) = (schedule.expression.as_str().into(), schedule.zone.as_str().into());
+    Arc::new(Calendar { expression, zone, times })
+}
+
+/// Returns how a call's schedule is compared with the stored one.
+pub fn check(begin: &wire::BeginOnce) -> ScheduleCheck {
+    match begin.schedule_check() {
+        begin_once::ScheduleCheck::Same => ScheduleCheck::Same,
+        begin_once::ScheduleCheck::Equivalent => ScheduleCheck::Equivalent,
+        begin_once::ScheduleCheck::Replace => ScheduleCheck::Replace,
+    }
+}
+
+/// Returns the outcome that a request reports. Earlier rules record a marked run as an ordinary one.
+pub fn end(request: &wire::EndOnce, rules: Rules) -> Option<End<'_>> {
+    Some(match request.end.as_ref()? {
+        end_once::End::Done(it) if request.marked && rules >= Rules::Repairs => {
+            End::Marked(output(it))
+        }
+        end_once::End::Done(it) => End::Done(output(it)),
+        end_once::End::Undone(_) => End::Undone,
+        end_once::End::Failed(failed) => {
+            let output = failed.output.as_ref().map(output).unwrap_or_default();
+            End::Failed { code: failed.code, output }
+        }
+    })
+}
+
+/// Borrows the output of a request.
+pub fn output(output: &wire::Output) -> Output<'_> {
+    Output { result: &output.result, errors: &output.errors }
+}
+
+/// Converts the reply to a `BeginOnce` request.
+pub fn begun(begun: &Begun) -> wire::Begun {
+    let (state, attempts, since) = match begun {
+        Begun::Done => (begun::State::Done, &[][..], Stamp(0)),
+        Begun::Now { interrupted } => (begun::State::Now, &interrupted[..], Stamp(0)),
+        Begun::Interrupted { attempts, since } => {
+            (begun::State::Interrupted, &attempts[..], *since)
+        }
+    };
+    wire::Begun {
+        state: state.into(),
+        attempts: attempts.iter().map(|token| token.0).collect(),
+        since_stamp_ms: since.0,
+    }
+}
+
+/// Adds a record's history, and the time from which it is complete.
+pub fn with_history(job: wire::Once, runs: Vec<PastRun>, start: Option<Stamp>) -> wire::Once {
+    let history = runs.into_iter().map(past_run).collect();
+    wire::Once { history, history_start_stamp_ms: start.map_or(0, |start| start.0), ..job }
+}
+
+/// Converts a record, without its history.
+pub fn once(view: View, now: Stamp) -> wire::Once {
+    let is_overdue = view.is_overdue(now);
+    let state = match view.status {
+        Status::Running => once::State::Running,
+        Status::Done => once::State::Done,
+        Status::Interrupted => once::State::Interrupted,
+        Status::Registered => once::State::Registered,
+    };
+    wire::Once {
+        name: view.name.to_string(),
+        state: state.into(),
+        asked_stamp_ms: view.asked.0,
+        begun_stamp_ms: view.begun.0,
+        done_stamp_ms: view.done.map_or(0, |done| done.0),
+        attempts: view.attempts.iter().map(|token| token.0).collect(),
+        host: view.host,
+        pid: view.pid,
+        every_ms: view.every_ms,
+        input: view.input,
+        output: view.output.map(|(result, errors)| wire::Output { result, errors }),
+        output_withheld: false,
+        output_bytes: u32::try_from(view.output_len).unwrap_or(u32::MAX),
+        failed: view.failed,
+        kept_ms: view.kept_ms.unwrap_or(0),
+        is_overdue,
+        now_stamp_ms: now.0,
+        schedule: view.calendar.map(|Calendar { expression, zone, times }| wire::Schedule {
+            expression: expression.into(),
+            zone: zone.into(),
+            previous_stamp_ms: times.previous.0,
+            at_stamp_ms: times.at.0,
+            next_stamp_ms: times.next.0,
+            after_next_stamp_ms: times.after_next.0,
+            start_delay_ms: view.start_delay_ms,
+        }),
+        history: Vec::new(),
+        origin: None,
+        history_start_stamp_ms: 0,
+        long_runs_expected: false,
+    }
+}
+
+fn past_run(run: PastRun) -> wire::PastRun {
+    let (state, done, failed) = match run.outcome {
+        RunOutcome::Unknown => (once::State::Interrupted, Stamp(0), None),
+        RunOutcome::Running => (once::State::Running, Stamp(0), None),
+        RunOutcome::Done(at) | RunOutcome::Marked(at) => (once::State::Done, at, None),
+        RunOutcome::Failed(code) => (once::State::Interrupted, Stamp(0), Some(code)),
+    };
+    wire::PastRun {
+        token: run.token.0,
+        state: state.into(),
+        scheduled_stamp_ms: run.scheduled.map_or(0, |at| at.0),
+        begun_stamp_ms: run.begun.0,
+        done_stamp_ms: done.0,
+        host: run.host.into(),
+        failed,
+        extra: run.is_extra,
+        marked: matches!(run.outcome, RunOutcome::Marked(_)),
+    }
+}
