@@ -2,6 +2,7 @@ package lockkeeper
 
 import (
 	"context"
+	"math"
 	"time"
 )
 
@@ -77,9 +78,18 @@ func Every(interval time.Duration) JobOption {
 	return option(func(a *acquisition) { a.body.EveryMs = a.positiveMillis("Every", interval) })
 }
 
-// Keep sets how long the cluster keeps the job's record and result.
+// Forever is the retention that never ends.
+const Forever time.Duration = math.MaxInt64
+
+// Keep sets how long the cluster keeps a one-time key and its result. After that, the job can run
+// again. By default, the key never expires, and its result stays for at least 24 hours. For a
+// recurring job, Keep limits only the result.
 func Keep(retention time.Duration) JobOption {
-	return option(func(a *acquisition) { a.body.KeepMs = a.positiveMillis("Keep", retention) })
+	return option(func(a *acquisition) {
+		if a.body.KeepMs = a.positiveMillis("Keep", retention); retention == Forever {
+			*a.body.KeepMs = 1<<53 - 1
+		}
+	})
 }
 
 // RepeatInterrupted runs the job even if an earlier attempt was interrupted. Use it only for work

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
+from datetime import timedelta
 from typing import Any
 
 import lockkeeper
@@ -35,7 +36,13 @@ def look_up(run: lockkeeper.Interrupted, key: str, payment: Payment) -> lockkeep
     return lockkeeper.AGAIN if receipt is None else lockkeeper.Done(receipt)
 
 
-@lockkeeper.once("payment/{key}", input=lambda key, payment: payment, resolve=look_up, timeout=10)
+@lockkeeper.once(
+    "payment/{key}",
+    input=lambda key, payment: payment,
+    keep=timedelta(days=90),
+    resolve=look_up,
+    timeout=10,
+)
 def pay(key: str, payment: Payment) -> object:
     reference = f"{key}/{lockkeeper.current_lock().token}"
     return provider.charge(reference, payment.account, payment.cents)

@@ -44,7 +44,10 @@ export interface OnceOptions<T> extends CallOptions {
   schedule?: { cron: string; timeZone: string; startDelayMs?: number | undefined } | undefined;
   /** Runs the job once per interval. */
   everyMs?: number | undefined;
-  /** How long the cluster keeps the record and the result. */
+  /**
+   * How long the cluster keeps a one-time key and its result, or `Infinity`. By default, the key
+   * never expires. For a recurring job, this limits only the result.
+   */
   keepMs?: number | undefined;
   /** Runs the job even if an earlier attempt was interrupted. */
   again?: boolean | undefined;

@@ -170,7 +170,9 @@ pub struct BeginJob {
     /// The longest delay between a scheduled time and the call. The job becomes overdue this much
     /// later. Requires `schedule`. The default is the key's stored delay.
     pub start_delay_ms: Option<u64>,
-    /// How long to keep the record and the result.
+    /// How long to keep a one-time key and its result, or the result of a recurring job. By
+    /// default, the record lasts, and its result is kept for at least 24 hours. 9007199254740991
+    /// keeps both forever.
     pub keep_ms: Option<u64>,
     /// Run the job even if an earlier attempt was interrupted.
     #[serde(default)]

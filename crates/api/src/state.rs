@@ -238,7 +238,7 @@ pub struct Once {
     pub every_ms: Option<u64>,
     /// The exit code of the failed attempt.
     pub exit_code: Option<i32>,
-    /// How much longer the record of the completed run will be retained.
+    /// How much longer the record of the completed run will be retained. Null if it lasts.
     pub kept_ms: Option<u64>,
     /// The stored output. Null if there is none, or if it is withheld.
     pub output: Option<RecordedOutput>,

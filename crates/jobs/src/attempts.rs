@@ -142,10 +142,10 @@ impl Record {
 
     /// Returns whether `begin` would only replay the result of a completed one-time key.
     #[must_use]
-    pub fn is_replay(&self, begin: &Begin<'_>) -> bool {
+    pub fn is_replay(&self, begin: &Begin<'_>, rules: Rules) -> bool {
         !self.is_monitored()
             && begin.schedule.every_ms == 0
-            && begin.check().is_ok()
+            && begin.check(rules).is_ok()
             && self.newest().is_some_and(|run| !run.conflicts_with_input(begin.input))
     }
 

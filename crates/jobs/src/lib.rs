@@ -53,4 +53,4 @@ pub use record::{DoneRun, Failure, OpenRun, Record, Run, StoredOutput};
 pub use request::{Again, Begin, Begun, Call, End, Holder, Output};
 pub use store::{RestoreGap, Rules, Store};
 pub use tracking::Tracking;
-pub use view::{Status, View};
+pub use view::{Query, Status, View};

@@ -19,8 +19,13 @@ pub const INTERVAL_MS_MAX: u64 = 400 * 86_400_000;
 /// Maximum retention of a run-once record in milliseconds (10 years).
 pub const KEEP_MS_MAX: u64 = 3_650 * 86_400_000;
 
+/// A retention of at least this many milliseconds never ends. It is the largest exact integer of
+/// JSON, so every client's longest duration saturates at or above it.
+pub const FOREVER_MS: u64 = (1 << 53) - 1;
+
 /// Default retention of a run-once job's output in milliseconds (one day).
 pub const OUTPUT_KEPT_MS: u64 = 86_400_000;
 
-/// Default retention of a completed run-once record in milliseconds (15 days).
+/// Default retention of a completed record in milliseconds (15 days), before
+/// [`Rules::Lasting`](crate::Rules::Lasting).
 pub const KEPT_MS: u64 = 15 * 86_400_000;

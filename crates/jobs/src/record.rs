@@ -98,7 +98,7 @@ pub struct DoneRun {
     pub at: Stamp,
     /// The value of the retention clock at its first tick after the run completed, or `u64::MAX`
     /// until that tick. The first tick does not count towards the record's age, because it may
-    /// include time from before the run completed.
+    /// include time from before the run completed. `u64::MAX - 1` means that no time limit is left.
     pub at_ms: u64,
     /// The output of the run, or `None` once the output's retention period has expired.
     pub output: Option<StoredOutput>,

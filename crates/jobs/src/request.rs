@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{INPUT_BYTES_MAX, KEEP_MS_MAX, RESULT_BYTES_MAX};
+use crate::limits::{FOREVER_MS, INPUT_BYTES_MAX, KEEP_MS_MAX, RESULT_BYTES_MAX};
 use crate::tracking::CallOptions;
 use crate::{Calendar, Error, Limit, Rules, RunKind, Schedule, Stamp, Token, octets};
 
@@ -117,7 +117,7 @@ impl<'a> Call<'a> {
     ///
     /// [`Error::Limit`], [`Error::BadSchedule`] or [`Error::Unsupported`].
     pub fn new(begin: Begin<'a>, kind: Option<&'a RunKind>, rules: Rules) -> Result<Self, Error> {
-        begin.check()?;
+        begin.check(rules)?;
         let (calendar, options) = kind.and_then(RunKind::schedule).unzip();
         if (kind.is_some() && rules < Rules::Schedules)
             || calendar.is_some_and(|calendar| !calendar.is_valid())
@@ -138,12 +138,13 @@ impl Begin<'_> {
     /// # Errors
     ///
     /// [`Error::Limit`].
-    pub fn check(&self) -> Result<(), Error> {
+    pub fn check(&self, rules: Rules) -> Result<(), Error> {
         if self.input.len() > INPUT_BYTES_MAX {
             return Err(Error::Limit(Limit::InputBytes));
         }
         self.schedule.check()?;
-        if self.keep_ms > KEEP_MS_MAX {
+        let is_forever = self.keep_ms >= FOREVER_MS && rules >= Rules::Lasting;
+        if self.keep_ms > KEEP_MS_MAX && !is_forever {
             return Err(Error::Limit(Limit::Keep));
         }
         Ok(())

@@ -17,11 +17,13 @@ pub enum Rules {
     Tracking,
     /// Marked runs. A schedule change keeps the record's retention.
     Repairs,
+    /// Only a one-time key with an explicit retention expires.
+    Lasting,
 }
 
 impl Rules {
     /// The rules of an external backend, and of an upgraded cluster.
-    pub const LATEST: Self = Self::Repairs;
+    pub const LATEST: Self = Self::Lasting;
 }
 
 /// The store's rules, and its knowledge beyond the key's record.

@@ -49,13 +49,26 @@ pub struct View {
     pub output_len: usize,
     /// The exit code, if the latest attempt failed.
     pub failed: Option<i32>,
-    /// If the run has completed, the minimum time for which its record will still be retained, in
-    /// milliseconds.
+    /// The minimum time for which the record will still be retained, in milliseconds, or `None` if
+    /// it does not expire.
     pub kept_ms: Option<u64>,
     /// The schedule of the latest run, if it has one.
     pub calendar: Option<Calendar>,
     /// How long after a scheduled time its call may start, in milliseconds.
     pub start_delay_ms: u64,
+}
+
+/// What a store adds to a record in order to describe it.
+#[derive(Clone, Copy, Debug)]
+pub struct Query {
+    /// The rules of the record's retention.
+    pub rules: Rules,
+    /// Whether the [pending attempt](Record::pending_token) holds its lock.
+    pub is_running: bool,
+    /// The time on the retention clock.
+    pub time_ms: u64,
+    /// Whether to copy the output.
+    pub has_output: bool,
 }
 
 impl View {
@@ -110,16 +123,10 @@ impl Record {
         (self.history, start)
     }
 
-    /// Describes the record, unless it is empty. `is_running` tells whether the
-    /// [pending attempt](Self::pending_token) holds its lock, and `time_ms` is the retention clock.
+    /// Describes the record, unless it is empty.
     #[must_use]
-    pub fn view(
-        &self,
-        name: &str,
-        is_running: bool,
-        time_ms: u64,
-        has_output: bool,
-    ) -> Option<View> {
+    pub fn view(&self, name: &str, query: Query) -> Option<View> {
+        let Query { rules, is_running, time_ms, has_output } = query;
         let run = self.current()?;
         let open = self.open.last();
         let done = self.done.as_ref().filter(|_| open.is_none());
@@ -156,7 +163,7 @@ impl Record {
                 .map(|output| (output.result.to_vec(), output.errors.to_vec())),
             failed: failure.map(|failure| failure.code),
             kept_ms: self
-                .kept_ms()
+                .kept_ms(rules)
                 .zip(done)
                 .map(|(kept_ms, done)| kept_ms.saturating_sub(age_ms(done.at_ms))),
             calendar: self.calendar().map(|calendar| Calendar::clone(calendar)),

@@ -242,8 +242,8 @@ pub(crate) fn beyond(limit: Limit, max: u64) -> String {
         Limit::OnceBytes => {
             format!(
                 "the run-once store has reached its limit of {max} bytes; raise the limit with \
-                 `lockkeeper cluster once-limit`, shorten the retention of new keys, or resolve \
-                 the keys in `lockkeeper once ls --interrupted`, which never expire"
+                 `lockkeeper cluster once-limit`, or delete old keys with `lockkeeper once forget \
+                 --completed` and give new ones a retention"
             )
         }
         Limit::OnceLimitMin => {
@@ -252,7 +252,10 @@ pub(crate) fn beyond(limit: Limit, max: u64) -> String {
         Limit::OnceLimitMax => format!("the limit can be at most {max} bytes"),
         Limit::OnceIntervalMin => format!("the minimum interval is {max} ms"),
         Limit::OnceIntervalMax => format!("the maximum interval is {} days", max / 86_400_000),
-        Limit::OnceKeep => format!("the maximum retention is {} days", max / 86_400_000),
+        Limit::OnceKeep => format!(
+            "the maximum retention is {} days, or forever from feature level 4",
+            max / 86_400_000
+        ),
         Limit::AccessRules => format!("the cluster already has {max} access rules; withdraw some"),
         Limit::AccessTokens => format!("{max} clients already have access tokens; withdraw some"),
         Limit::LeaseSeconds => format!("the maximum etcd lease TTL is {max} s"),

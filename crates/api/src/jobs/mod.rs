@@ -16,6 +16,12 @@ use crate::{RestorePeriod, ms};
 /// How long an unrepaired time stays visible by default.
 pub const UNREPAIRED_WINDOW: Duration = Duration::from_hours(7 * 24);
 
+/// The remedies for a run-once store that is filling.
+pub const STORE_ADVICE: &str = "Delete old keys with `lockkeeper once forget --completed --prefix \
+    PREFIX --older-than DUR`, give new one-time keys a retention (--keep), and resolve the keys in \
+    `lockkeeper once ls --interrupted`. If the servers have the memory, raise the limit with \
+    `lockkeeper cluster once-limit`.";
+
 /// No hold or run is unusually long before this many milliseconds.
 pub const LONG_MS_MIN: u64 = 60_000;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::lock::{HoldOptions, WaitOptions};
-use super::values::duration;
+use super::values::{duration, retention};
 
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -54,10 +54,10 @@ pub(crate) struct Once {
     #[arg(long, value_name = "TEXT")]
     pub(crate) input: Option<String>,
 
-    /// How long to keep the job's record and output. After the record expires, the job can run
-    /// again. A recurring job keeps both until at least two further runs were due [default: 15 days
-    /// for the record, 24 hours for the output]
-    #[arg(long, value_name = "DUR", value_parser = duration)]
+    /// How long to keep a one-time key and its output, or `forever`. After that, the job can run
+    /// again. Required for a one-time key on etcd and ZooKeeper. For a recurring job, it limits only
+    /// the output [default: the record lasts, and the output stays for at least 24 hours]
+    #[arg(long, value_name = "DUR", value_parser = retention)]
     pub(crate) keep: Option<Duration>,
 
     /// Do not store the output. The child process writes directly to stdout and stderr
@@ -233,12 +233,16 @@ pub(crate) enum OnceCommand {
     },
     /// Delete a job's record, so that the job can run again
     ///
-    /// Requires the `operate` permission. With any option that selects keys, only interrupted
-    /// one-time keys are deleted.
+    /// Requires the `operate` permission. With any option that selects keys, only one-time keys
+    /// are deleted: the interrupted ones, or with --completed the completed ones.
     Forget {
         /// Delete the named keys only if they are interrupted
         #[arg(long)]
         interrupted: bool,
+        /// Delete completed keys instead, to free their space. Requires --prefix, and --older-than
+        /// or --before
+        #[arg(long, requires = "prefix", conflicts_with = "interrupted")]
+        completed: bool,
         #[command(flatten)]
         bulk: Bulk,
     },
@@ -263,7 +267,7 @@ pub(crate) struct Bulk {
     /// Requires a single key
     #[arg(long, value_name = "T", conflicts_with_all = ["prefix", "keys_from"])]
     pub(crate) if_token: Option<u64>,
-    /// Select all interrupted keys with this prefix
+    /// Select the keys with this prefix
     #[arg(long)]
     pub(crate) prefix: Option<String>,
     #[command(flatten)]

@@ -15,6 +15,11 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
         .map_err(|error| format!("{error}; durations look like 200ms, 30s, 5m, 1h30m"))
 }
 
+/// Parses a duration, or `forever`.
+pub(super) fn retention(text: &str) -> Result<Duration, String> {
+    if text.eq_ignore_ascii_case("forever") { Ok(Duration::MAX) } else { duration(text) }
+}
+
 /// Parses a minute or a second in the past. Returns its first and last millisecond.
 pub(super) fn past_time(text: &str) -> Result<(u64, u64), String> {
     past_time_before(text.trim(), &Zoned::now())

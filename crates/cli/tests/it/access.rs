@@ -246,6 +246,27 @@ fn metrics_token_cannot_read_stored_output() {
 }
 
 #[test]
+fn check_of_all_jobs_fails_for_a_blind_token_and_a_filling_quota() {
+    let secure = Secure::bootstrap();
+    let [own, other] = ["a", "b"].map(|name| secure.url_of(&[name, "write", name]));
+    let run = |url: &str, line: &str| secure.group.run_at(url, &Vec::from_iter(line.split(' ')));
+    wait_for("the quota", || {
+        (secure.as_admin(&["access", "quota", "a", "--bytes", "200KiB"]).code == Some(0))
+            .then_some(())
+    });
+    run(&own, "once a/job --every 1h -- true").assert(0, &[]);
+    run(&other, "once check --all a/").assert(77, &["nothing was checked"]);
+    run(&other, "once check --all b/").assert(0, &[]);
+    for key in 0..6 {
+        run(&own, &format!("once a/{key} -- head -c 28000 /dev/zero")).assert(0, &[]);
+    }
+    for url in [&own, &secure.me] {
+        run(url, "once check --all").assert(65, &["byte quota of", "access quota"]);
+    }
+    run(&other, "once check --all b/").assert(0, &[]);
+}
+
+#[test]
 fn waiter_does_not_start_after_its_session_or_access_was_ended() {
     let secure = Secure::bootstrap();
     let json = |arguments: &[&str]| -> Value {

@@ -173,3 +173,28 @@ fn key_that_was_retried_after_it_was_listed_is_left_unchanged() {
         }
     }
 }
+
+#[test]
+fn check_fails_for_a_filling_store_until_old_keys_are_forgotten() {
+    let store = Store::start();
+    wait_for("feature level 4", || {
+        (store.run("once kept --keep forever -- true").code == Some(0)).then_some(())
+    });
+    store.expect("once pay/hourly --every 1h -- true", &[]);
+    for key in 0..27 {
+        store.expect("once check --all", &[]);
+        store.expect(&format!("once pay/{key} -- head -c 31000 /dev/zero"), &[]);
+    }
+    store.run("once check --all").assert(65, &["80%", "once forget --completed", "--keep"]);
+    store.run("once pay/failed -- false").assert(1, &[]);
+
+    let forget = "once forget --completed --prefix pay/";
+    store.run(&format!("{forget} --yes")).assert(64, &["--older-than"]);
+    store.expect(&format!("{forget} --older-than 1h --yes"), &["no completed keys match"]);
+    store.expect(&format!("{forget} --older-than 0s --dry-run"), &["27 completed keys will be"]);
+    store.expect(&format!("{forget} --older-than 0s --yes"), &["27 of 27"]);
+    let left = store.json("once ls --all");
+    let left = Vec::from_iter(left["onces"].as_array().unwrap().iter().map(|it| &it["key"]));
+    assert_eq!(left, ["kept", "pay/failed", "pay/hourly"]);
+    store.expect("once check --all kept", &[]);
+}

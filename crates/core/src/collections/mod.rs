@@ -4,6 +4,6 @@ mod packed;
 mod pages;
 mod shards;
 
-pub(crate) use packed::{Appender, Deadline, PackedMap};
+pub(crate) use packed::{Appender, Deadline, PackedMap, SPARE};
 pub(crate) use pages::Pages;
 pub(crate) use shards::Shards;

@@ -20,6 +20,9 @@ const SHARDS: usize = 1_024;
 /// reference counts, a full block is an allocation of 1 KiB.
 const BLOCK_BYTES_MAX: usize = 1_008;
 
+/// The deadline of an entry that is never due, but that [`PackedMap::spare_keys`] finds.
+pub(crate) const SPARE: u64 = u64::MAX - 1;
+
 /// Determines when an entry is due.
 pub(crate) trait Deadline {
     /// Returns the time from which `value` is due, or `None` if it never is.
@@ -32,12 +35,18 @@ struct Block {
     bytes: Arc<[u8]>,
     /// No entry is due before this time.
     deadline: u64,
+    /// Whether an entry has the deadline [`SPARE`].
+    has_spare: bool,
 }
 
 impl Block {
     fn new<D: Deadline>(bytes: &[u8]) -> Self {
-        let deadline = Entries(bytes).filter_map(|(_, value)| D::of(value)).min();
-        Self { bytes: bytes.into(), deadline: deadline.unwrap_or(u64::MAX) }
+        let mut block = Self { bytes: bytes.into(), deadline: u64::MAX, has_spare: false };
+        for deadline in Entries(bytes).filter_map(|(_, value)| D::of(value)) {
+            block.deadline = block.deadline.min(deadline);
+            block.has_spare |= deadline == SPARE;
+        }
+        block
     }
 
     fn entries(&self) -> Entries<'_> {
@@ -135,6 +144,19 @@ impl<D: Deadline> PackedMap<D> {
             .flat_map(Block::entries)
             .filter(move |(_, value)| D::of(value).is_some_and(|deadline| deadline <= time))
             .map(|entry| named(entry).0)
+    }
+
+    /// Iterates over the shards, each with its keys whose deadline is [`SPARE`]. `rotation` selects
+    /// the first shard.
+    pub(crate) fn spare_keys(
+        &self,
+        rotation: u64,
+    ) -> impl Iterator<Item = impl Iterator<Item = &str>> {
+        let shards = self.shards.iter().cycle().skip((rotation % SHARDS as u64) as usize);
+        shards.take(SHARDS).map(|blocks| {
+            let entries = blocks.iter().filter(|block| block.has_spare).flat_map(Block::entries);
+            entries.filter(|(_, value)| D::of(value) == Some(SPARE)).map(|entry| named(entry).0)
+        })
     }
 
     /// Iterates in key order from `start`. Creating the iterator takes one search per shard.

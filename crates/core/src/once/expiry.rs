@@ -6,7 +6,7 @@ use std::ops::Bound;
 use super::OnceTable;
 use crate::{FeatureLevel, LockName, StateMachine};
 
-/// The maximum number of records that one command examines below [`FeatureLevel::ONCE_CAPACITY`].
+/// The maximum number of records that one command examines without an index.
 const SWEPT_MAX: usize = 10_000;
 
 /// The maximum number of records that one command changes from [`FeatureLevel::ONCE_CAPACITY`],
@@ -39,10 +39,56 @@ impl StateMachine {
             scanned_batch(once)
         };
         once.head.swept = swept;
+        let rules = self.job_rules();
         for name in due {
-            once.put(&name, &once.get(&name).unwrap_or_default().kept(time_ms));
+            let mut record = self.once.get(&name).unwrap_or_default().kept(time_ms, rules);
+            if record.has_spare_output() && self.is_short_of_space(&name) {
+                record.drop_spare_output();
+            }
+            self.once.put(&name, &record);
+        }
+        if self.once.head.swept.is_none() {
+            self.drop_spare_outputs();
         }
     }
+
+    /// Returns whether the store, or a quota that the key is charged to, is over half full.
+    fn is_short_of_space(&self, name: &str) -> bool {
+        is_over_half(self.once.bytes(), self.once.bytes_max())
+            || self.quotas_of_once(name).any(|it| is_over_half(it.bytes, it.bytes_max))
+    }
+
+    /// Drops one batch of the outputs that became spare while there was enough space.
+    ///
+    /// A quota may stay over half full although other identities own all spare outputs. The search
+    /// is therefore bounded, and each revision starts it in another shard.
+    fn drop_spare_outputs(&mut self) {
+        let is_any_short = is_over_half(self.once.bytes(), self.once.bytes_max())
+            || self.once_quotas().any(|it| is_over_half(it.bytes, it.bytes_max));
+        if !is_any_short {
+            return;
+        }
+        let mut examined = 0;
+        let mut found = Vec::new();
+        for shard in self.once.spare_keys(self.revision.0) {
+            let keys = shard.inspect(|_| examined += 1).filter(|name| self.is_short_of_space(name));
+            found.extend(keys.take(CHANGED_MAX - found.len()).map(LockName::from));
+            if examined >= SWEPT_MAX || found.len() == CHANGED_MAX {
+                break;
+            }
+        }
+        for name in found {
+            if self.is_short_of_space(&name) {
+                let mut record = self.once.get(&name).unwrap_or_default();
+                record.drop_spare_output();
+                self.once.put(&name, &record);
+            }
+        }
+    }
+}
+
+const fn is_over_half(bytes: u64, bytes_max: u64) -> bool {
+    bytes > bytes_max / 2
 }
 
 /// The keys that are due, and the position of the sweep unless it is complete.

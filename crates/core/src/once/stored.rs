@@ -10,7 +10,7 @@ use crate::model::encoding::encode_to;
 /// What a write or the expiry sweep needs to know about a record without decoding it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Summary {
-    /// See [`OnceRecord::next_change_ms`].
+    /// See [`OnceRecord::next_change_ms`]. A record with spare output has the deadline `SPARE`.
     pub(super) next_change_ms: Option<u64>,
     pub(super) bytes: u64,
 }

@@ -10,7 +10,7 @@ use super::capacity::{Priority, Reservation, forgotten_size_bytes, record_size_b
 use super::stored::{self, Stored, Summary};
 use super::{OnceRecord, Origin, RestoreGap};
 use crate::access::{Charges, OverQuota, Payer};
-use crate::collections::{Appender, PackedMap, Shards};
+use crate::collections::{Appender, PackedMap, SPARE, Shards};
 use crate::machine::Locks;
 use crate::{
     FeatureLevel, Limit, LockName, Number, ONCE_BYTES_MAX, ONCE_LIMIT_BYTES_MAX,
@@ -102,6 +102,14 @@ impl OnceTable {
         self.records.due_keys(self.head.swept.as_deref(), self.head.time_ms)
     }
 
+    /// Iterates over the shards, each with its keys that have spare output.
+    pub(super) fn spare_keys(
+        &self,
+        rotation: u64,
+    ) -> impl Iterator<Item = impl Iterator<Item = &str>> {
+        self.records.spare_keys(rotation)
+    }
+
     pub(crate) fn is_unused(&self) -> bool {
         self.len() == 0 && self.head == OnceHead::default()
     }
@@ -121,7 +129,8 @@ impl OnceTable {
 
     fn summary(&self, name: &str, record: &OnceRecord) -> Summary {
         let bytes = record_size_bytes(name, record, self.reservation(self.is_running(name)));
-        Summary { bytes, next_change_ms: record.next_change_ms() }
+        let spare = || record.has_spare_output().then_some(SPARE);
+        Summary { bytes, next_change_ms: record.next_change_ms().or_else(spare) }
     }
 
     /// Replaces the record of a key. An empty record deletes the key.

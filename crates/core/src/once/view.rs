@@ -2,6 +2,8 @@
 
 use std::ops::Bound;
 
+use lockkeeper_jobs::Query;
+
 use super::{OnceRecord, OnceView, PastRun};
 use crate::{Stamp, StateMachine};
 
@@ -110,6 +112,12 @@ impl StateMachine {
     }
 
     fn view_once(&self, name: &str, record: &OnceRecord, has_output: bool) -> Option<OnceView> {
-        record.view(name, self.once.is_running(name), self.once.head.time_ms, has_output)
+        let query = Query {
+            rules: self.job_rules(),
+            is_running: self.once.is_running(name),
+            time_ms: self.once.head.time_ms,
+            has_output,
+        };
+        record.view(name, query)
     }
 }

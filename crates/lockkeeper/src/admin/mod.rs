@@ -341,9 +341,7 @@ impl<'a> Admin<'a> {
             query.count_max = u32::try_from(wanted - items.len()).unwrap_or(u32::MAX);
             let mut page = self.onces_page(query.clone()).await?;
             let last = page.items.last().filter(|_| page.more).map(|key| key.name.clone());
-            let is_noted = |key: &Once| {
-                key.state != OnceState::Done || key.every.is_some() || key.schedule.is_some()
-            };
+            let is_noted = |key: &Once| key.state != OnceState::Done || key.is_recurring();
             items.extend(page.items.into_iter().filter(|key| !noted || is_noted(key)));
             match last {
                 Some(last) if items.len() < wanted => query.after = last,

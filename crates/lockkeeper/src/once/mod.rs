@@ -127,12 +127,14 @@ impl OnceRequest {
         self
     }
 
-    /// Sets how long the result and the completion record are retained. After that, the key can run
-    /// again.
+    /// Sets how long a one-time key and its result are retained. After that, the key can run again.
+    /// [`Duration::MAX`] retains both forever.
     ///
-    /// By default, the result is retained for 24 hours and the completion record for 15 days. With
-    /// [`OnceRequest::every`], both are retained for at least two intervals, and with a schedule
-    /// until two further scheduled times have passed.
+    /// By default, the record never expires. Its result is retained for 24 hours, and after that
+    /// while the store is at most half full. On etcd and ZooKeeper, a one-time key has no default.
+    ///
+    /// The record of a recurring job never expires, so this limits only its result, which stays
+    /// until at least two further runs were due.
     pub fn keep(mut self, time: Duration) -> Self {
         self.begin.keep_ms = millis(time).max(1);
         self

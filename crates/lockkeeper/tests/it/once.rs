@@ -57,7 +57,7 @@ async fn second_caller_waits_and_receives_the_stored_result() {
     assert!(matches!(error, Error::NoResult { .. }), "{error:?}");
     let record = one.admin().get_once("charge/order-42").await.unwrap().unwrap();
     assert_eq!((record.state, record.attempts), (OnceState::Done, vec![paid]));
-    assert_eq!(record.kept.unwrap().as_secs(), 15 * 86_400);
+    assert_eq!(record.kept, None);
 }
 
 #[tokio::test]

@@ -272,11 +272,10 @@ pub(super) fn of_stores(
     let etcd = key_bytes_max.map(|max| node.query(|state, _| KeySpace::of(state.keys(), max)));
     let etcd = etcd.map(|it| ("etcd", it.into(), "Run `etcdctl compact`, or set etcd_retention."));
     let (once, consul) = node.query(|state, _| (stores::once(state), stores::consul(state)));
-    let raise = "Raise the limit with `lockkeeper cluster once-limit` if the servers have the \
-                 memory, or shorten the retention of new keys. Interrupted keys never expire: \
-                 list them with `lockkeeper once ls --interrupted`, and resolve them with `once \
-                 mark-completed` or `once forget --prefix`.";
-    let all = [("run-once", once, raise), ("Consul", consul, "Delete keys that are not needed.")];
+    let all = [
+        ("run-once", once, lockkeeper_api::jobs::STORE_ADVICE),
+        ("Consul", consul, "Delete keys that are not needed."),
+    ];
     let all = all.into_iter().chain(etcd);
     all.filter(|(_, store, _)| store.is_filling || store.is_full).map(|(name, store, advice)| {
         let (state, effect) = match store.is_full {

@@ -6,6 +6,7 @@ use lockkeeper_core::{OnceView, Right, Stamp, StateMachine};
 use lockkeeper_types::once::conversions;
 use lockkeeper_wire::native as wire;
 
+use super::stores;
 use crate::auth::Caller;
 use crate::lock_view::convert::ListSpace;
 use crate::net::limits::{PAGE_DEFAULT, PAGE_MAX};
@@ -78,6 +79,7 @@ pub(crate) fn page(
         doubt_since_stamp_ms: since.0,
         doubt_until_stamp_ms: until.0,
         hidden,
+        filling: stores::filling_for_jobs(state, caller),
     }
 }
 

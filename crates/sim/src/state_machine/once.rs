@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use lockkeeper_core::{
-    Again, Begin, Begun, Command, End, Number, Output, Reply, Request, Schedule, Stamp,
-    StateMachine, Token,
+    Again, Begin, Begun, Command, End, FeatureLevel, Number, Output, Reply, Request, Schedule,
+    Stamp, StateMachine, Token,
 };
 
 use crate::Rng;
@@ -180,7 +180,11 @@ impl Model {
         let now_ms = self.counted_ms;
         let is_gone = |name: &String, _: &mut Key| state.once(name).is_none();
         for (name, key) in self.keys.extract_if(.., is_gone) {
-            let keep_ms = if key.done_keep_ms == 0 { 15 * DAY_MS } else { key.done_keep_ms };
+            let keep_ms = match key.done_keep_ms {
+                0 if state.feature_level() >= FeatureLevel::LASTING_RECORDS => u64::MAX,
+                0 => 15 * DAY_MS,
+                keep_ms => keep_ms,
+            };
             let is_over = key.done_ms.is_none_or(|done_ms| now_ms - done_ms >= keep_ms);
             if !key.open.is_empty() || !is_over {
                 return Err(format!("the record of {name:?} expired too early"));

@@ -120,6 +120,7 @@ pub fn once(view: View, now: Stamp) -> wire::Once {
         output_bytes: u32::try_from(view.output_len).unwrap_or(u32::MAX),
         failed: view.failed,
         kept_ms: view.kept_ms.unwrap_or(0),
+        lasts: view.status == Status::Done && view.kept_ms.is_none(),
         is_overdue,
         now_stamp_ms: now.0,
         schedule: view.calendar.map(|Calendar { expression, zone, times }| wire::Schedule {

@@ -7,6 +7,7 @@ mod output;
 use std::time::Duration;
 
 pub use input::digest;
+pub use lockkeeper_jobs::limits::FOREVER_MS;
 pub use lockkeeper_jobs::{EARLY_MS_MAX, earliest_ms, late_ms_max, spacing_ms, tolerance_ms};
 pub use output::{check_len, output_of};
 

@@ -37,7 +37,8 @@ pub struct Once {
     pub output_len: u32,
     /// The exit code, if the latest attempt failed.
     pub failed: Option<i32>,
-    /// The completion record will be retained for at least this much longer.
+    /// The completion record will be retained for at least this much longer. It is `None` if the
+    /// record does not expire.
     pub kept: Option<Duration>,
     /// Whether the next periodic run should already have been requested.
     pub is_overdue: bool,
@@ -50,6 +51,14 @@ pub struct Once {
     pub running_for: Option<Duration>,
     /// Whether the responding server's `long_holds_expected` setting covers the key.
     pub expects_long_runs: bool,
+}
+
+impl Once {
+    /// Returns whether the key has an interval or a schedule.
+    #[must_use]
+    pub const fn is_recurring(&self) -> bool {
+        self.every.is_some() || self.schedule.is_some()
+    }
 }
 
 /// The schedule of a run-once key. Times are in milliseconds since the Unix epoch.
@@ -141,6 +150,23 @@ pub struct Onces {
     /// The period for which records of runs may be missing after a restore from a backup. It is
     /// given as a start and an end, in milliseconds since the Unix epoch.
     pub doubt: Option<(u64, u64)>,
+    /// Whether keys were omitted, because the client may not read them.
+    pub has_hidden: bool,
+    /// The store and the byte quotas that are at least 80% full. A client that may not read every
+    /// name sees only its own quotas.
+    pub filling: Vec<FillingSpace>,
+}
+
+/// The run-once store or a byte quota, when it is nearly full.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FillingSpace {
+    /// The identity that has the quota, or `None` for the store.
+    pub identity: Option<String>,
+    /// The usage in bytes.
+    pub bytes: u64,
+    /// The limit in bytes.
+    pub bytes_max: u64,
 }
 
 impl From<once::State> for OnceState {
@@ -197,7 +223,7 @@ impl From<native::Once> for Once {
             is_output_withheld: once.output_withheld,
             output_len: once.output_bytes,
             failed: once.failed,
-            kept: is_done.then(|| Duration::from_millis(once.kept_ms)),
+            kept: (is_done && !once.lasts).then(|| Duration::from_millis(once.kept_ms)),
             is_overdue: once.is_overdue,
             schedule: once.schedule.map(|schedule| OnceSchedule {
                 expression: schedule.expression,
@@ -222,7 +248,15 @@ impl From<native::Onces> for Onces {
             items: onces.onces.into_iter().map(Into::into).collect(),
             more: onces.more,
             doubt: (until > 0).then_some((since, until)),
+            has_hidden: onces.hidden,
+            filling: onces.filling.into_iter().map(Into::into).collect(),
         }
+    }
+}
+
+impl From<native::FillingSpace> for FillingSpace {
+    fn from(native::FillingSpace { identity, bytes, bytes_max }: native::FillingSpace) -> Self {
+        Self { identity: Some(identity).filter(|it| !it.is_empty()), bytes, bytes_max }
     }
 }
 

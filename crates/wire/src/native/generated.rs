@@ -620,7 +620,8 @@ pub struct BeginOnce {
     /// The interval between runs, or 0 to run only once.
     #[prost(uint64, tag = "5")]
     pub every_ms: u64,
-    /// The retention period. If 0, output is kept for 1 day and the rest of the record for 15 days.
+    /// The retention of a one-time key, or of a recurring job's output. From 2^53 - 1, it never ends.
+    /// If 0, the record lasts, and its output is kept for at least 1 day.
     #[prost(uint64, tag = "6")]
     pub keep_ms: u64,
     #[prost(enumeration = "begin_once::Again", tag = "7")]
@@ -922,6 +923,9 @@ pub struct Once {
     /// `output` is absent because the client lacks the write permission on the key.
     #[prost(bool, tag = "22")]
     pub output_withheld: bool,
+    /// The completed record does not expire, and `kept_ms` is 0.
+    #[prost(bool, tag = "23")]
+    pub lasts: bool,
 }
 /// Nested message and enum types in `Once`.
 pub mod once {
@@ -1041,6 +1045,20 @@ pub struct Onces {
     /// Some keys were omitted because the client is not allowed to read them.
     #[prost(bool, tag = "5")]
     pub hidden: bool,
+    /// The store and the quotas of run-once records that are at least 80% full. A client that may not
+    /// read every name sees only its own quotas.
+    #[prost(message, repeated, tag = "6")]
+    pub filling: ::prost::alloc::vec::Vec<FillingSpace>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FillingSpace {
+    /// The identity that has the quota, or empty for the store.
+    #[prost(string, tag = "1")]
+    pub identity: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub bytes_max: u64,
 }
 /// Deletes a key's record, so that the next request starts a new run. Rejected during a run.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -33,7 +33,10 @@ pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Fai
         OnceCommand::MarkCompleted { at, result, bulk } => {
             resolve::mark_completed(global, &entries(&bulk)?, at, result, &bulk).await?;
         }
-        OnceCommand::Forget { interrupted, bulk } => {
+        OnceCommand::Forget { completed: true, bulk, .. } => {
+            resolve::forget_completed(global, &bulk).await?;
+        }
+        OnceCommand::Forget { interrupted, bulk, .. } => {
             let is_conditional = interrupted
                 || bulk.names.is_empty()
                 || listing::cutoff_ms(bulk.age).is_some()
@@ -90,7 +93,7 @@ fn truncation_notice(max: usize) -> String {
 }
 
 fn ls(global: &Global, filter: &Filter<'_>, listed: Listed) -> Result<(), Failure> {
-    let Listed { jobs: keys, more, restore } = listed;
+    let Listed { jobs: keys, more, restore, .. } = listed;
     if global.output == Output::Json {
         let onces = keys.iter().map(json::Once::listed).collect();
         let doubt = restore.map(|it| (it.since_ms, it.until_ms).into());

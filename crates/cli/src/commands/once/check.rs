@@ -1,11 +1,12 @@
 //! `once check`, which tells a monitoring script whether jobs need attention.
 
 use lockkeeper::Client;
-use lockkeeper_api::jobs::{JobHealth, JobProblem, UNREPAIRED_WINDOW};
+use lockkeeper::views::FillingSpace;
+use lockkeeper_api::jobs::{JobHealth, JobProblem, STORE_ADVICE, UNREPAIRED_WINDOW};
 use serde_json::json;
 
 use super::key_list::{self, KEYS_MAX};
-use super::listing::{self, Filter, restore_period};
+use super::listing::{self, Filter, Listed, restore_period};
 use super::options::reserved_key_advice;
 use crate::args::{Check, Global, Output};
 use crate::commands::inspect::explain;
@@ -25,9 +26,9 @@ type Checked = (String, Option<JobHealth>);
 pub(super) async fn run(global: &Global, flags: &Check) -> Result<(), Failure> {
     let client = Target::of(global)?.connect_for_query(global).await?;
     let restore = restore_period(global, &client, "").await?;
-    let jobs = match flags.all {
+    let (jobs, filling) = match flags.all {
         true => with_problems(&client, flags).await?,
-        false => named(&client, flags, restore).await?,
+        false => (named(&client, flags, restore).await?, Vec::new()),
     };
     let fails = |problem: &&JobProblem| problem.is_current() || flags.since.is_some();
     let failure = |(_, health): &Checked| match health {
@@ -46,6 +47,7 @@ pub(super) async fn run(global: &Global, flags: &Check) -> Result<(), Failure> {
         Output::Table if global.quiet => {}
         Output::Table => print(&jobs)?,
     }
+    let shortages = filling.iter().map(shortage);
     let failed: Vec<_> = jobs.iter().filter(|job| failure(job).is_some()).collect();
     if !failed.is_empty() {
         let names = failed.iter().take(SHOWN_MAX).map(|(name, _)| Printable(name).to_string());
@@ -53,7 +55,14 @@ pub(super) async fn run(global: &Global, flags: &Check) -> Result<(), Failure> {
         let names = names.chain(more).collect::<Vec<_>>().join(", ");
         let what = format!("the check failed for {}: {names}", count(failed.len() as u64, "job"));
         let advice = reserved_key_advice().filter(|_| failed.iter().any(|job| job.1.is_none()));
-        return Err(Failure::new(Reason::CheckFailed, what).advise(advice.unwrap_or_default()));
+        let advice: Vec<_> = advice.into_iter().chain(shortages).collect();
+        return Err(Failure::new(Reason::CheckFailed, what).advise(advice.join(" ")));
+    }
+    if !filling.is_empty() {
+        let advice = shortages.collect::<Vec<_>>().join(" ");
+        return Err(
+            Failure::new(Reason::CheckFailed, "new keys will soon be rejected").advise(advice)
+        );
     }
     // Jobs that the backup lacks are not listed, and their calls are rejected.
     restore.filter(|_| flags.all).map_or(Ok(()), |restore| {
@@ -62,22 +71,53 @@ pub(super) async fn run(global: &Global, flags: &Check) -> Result<(), Failure> {
     })
 }
 
-/// Returns the jobs that have a problem. Failed one-time keys never displace a recurring job.
-async fn with_problems(client: &Client, flags: &Check) -> Result<Vec<Checked>, Failure> {
+fn shortage(space: &FillingSpace) -> String {
+    let usage = lockkeeper_api::text::usage(space.bytes, space.bytes_max);
+    match &space.identity {
+        None => format!("The run-once store uses {usage}. {STORE_ADVICE}"),
+        Some(identity) => format!(
+            "The byte quota of {} uses {usage}. Delete old keys with `lockkeeper once forget \
+             --completed`, give new ones a --keep, or raise it with `lockkeeper access quota`.",
+            Printable(identity)
+        ),
+    }
+}
+
+/// Returns the jobs that have a problem, and the limits that are nearly reached. Failed one-time
+/// keys never displace a recurring job.
+async fn with_problems(
+    client: &Client,
+    flags: &Check,
+) -> Result<(Vec<Checked>, Vec<FillingSpace>), Failure> {
     let prefix = match (&flags.prefix, &flags.names[..]) {
         (None, []) => "",
         (Some(prefix), []) | (None, [prefix]) => prefix,
         _ => return Err(Failure::new(Reason::Usage, "--all accepts only one prefix")),
     };
     let filter = Filter { prefix, with_problems: true, window: flags.since, ..Filter::default() };
-    let mut jobs = listing::list(client, &filter, KEYS_MAX).await?.jobs;
+    let Listed { mut jobs, filling, .. } = listing::list(client, &filter, KEYS_MAX).await?;
+    if jobs.is_empty() {
+        require_readable(client, prefix).await?;
+    }
     jobs.sort_by_key(|JobHealth { job, problems, .. }| {
-        (
-            !problems.iter().any(JobProblem::is_current),
-            job.every.is_none() && job.schedule.is_none(),
-        )
+        (!problems.iter().any(JobProblem::is_current), !job.is_recurring())
     });
-    Ok(jobs.into_iter().map(|health| (health.job.name.clone(), Some(health))).collect())
+    let checked = jobs.into_iter().map(|health| (health.job.name.clone(), Some(health)));
+    Ok((checked.collect(), filling))
+}
+
+/// Fails if there are jobs to check under `prefix`, but the client may read no key there.
+async fn require_readable(client: &Client, prefix: &str) -> Result<(), Failure> {
+    let admin = client.admin();
+    let monitored = admin.list_onces(prefix, None, true, 1).await?;
+    if !monitored.has_hidden
+        || !monitored.items.is_empty()
+        || !admin.list_onces(prefix, None, false, 1).await?.items.is_empty()
+    {
+        return Ok(());
+    }
+    Err(Failure::new(Reason::Denied, "nothing was checked: this client may read none of the jobs")
+        .advise("Use an access token that may read them, or check only your own prefix."))
 }
 
 async fn named(

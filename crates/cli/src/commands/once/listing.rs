@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lockkeeper::views::{Once, OnceState};
+use lockkeeper::views::{FillingSpace, Once, OnceState};
 use lockkeeper::{Client, Error};
 use lockkeeper_api::jobs::{JobHealth, UNREPAIRED_WINDOW};
 
@@ -23,6 +23,8 @@ pub(super) struct Filter<'a> {
     pub(super) all: bool,
     /// Whether to list only interrupted keys.
     pub(super) interrupted: bool,
+    /// Whether to list only completed one-time keys. Requires `all`.
+    pub(super) completed: bool,
     /// Whether to list only the keys that need attention.
     pub(super) with_problems: bool,
     /// Replaces the default period in which an unrepaired time is a problem.
@@ -43,6 +45,7 @@ pub(super) struct Listed {
     pub(super) jobs: Vec<JobHealth>,
     pub(super) more: bool,
     pub(super) restore: Option<RestorePeriod>,
+    pub(super) filling: Vec<FillingSpace>,
 }
 
 /// Returns the first `max` matching keys.
@@ -51,9 +54,10 @@ pub(super) async fn list(
     filter: &Filter<'_>,
     max: usize,
 ) -> Result<Listed, Error> {
-    let Filter { prefix, all, interrupted, with_problems, before_ms, window } = *filter;
+    let Filter { prefix, all, interrupted, completed, with_problems, before_ms, window } = *filter;
     let matches = |JobHealth { job, problems, .. }: &JobHealth| {
         (!interrupted || job.state == OnceState::Interrupted)
+            && (!completed || (job.state == OnceState::Done && !job.is_recurring()))
             && (!with_problems || !problems.is_empty())
             && before_ms.is_none_or(|before_ms| job.begun_stamp_ms < before_ms)
     };
@@ -69,7 +73,7 @@ pub(super) async fn list(
         if after.is_none() || jobs.len() > max {
             let more = jobs.len() > max;
             jobs.truncate(max);
-            return Ok(Listed { jobs, more, restore });
+            return Ok(Listed { jobs, more, restore, filling: page.filling });
         }
     }
 }

@@ -153,7 +153,7 @@ pub(super) fn stores_output(job: &Once) -> bool {
     // A run that was marked as completed has an empty output.
     match job.output.as_ref().filter(|_| job.output_len > 0 || job.failed.is_some()) {
         Some(output) => *output != Output::not_stored(),
-        None => job.schedule.is_none() && job.every.is_none(),
+        None => !job.is_recurring(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! `once mark-completed` and the bulk forms of `once forget`, which resolve interrupted runs.
+//! `once mark-completed` and the bulk forms of `once forget`, which change many keys.
 //!
 //! Each change names the attempt that was listed, so it cannot affect a later one.
 
@@ -48,6 +48,7 @@ const MISSED_RUN: &str = "; to mark another run, name it with --at, as `once che
 enum Action {
     Complete(views::Output),
     Forget,
+    ForgetCompleted,
 }
 
 /// The state that the connections share.
@@ -62,7 +63,8 @@ struct Progress {
     failure: Option<Failure>,
 }
 
-/// The interrupted keys that a command will change.
+/// The keys that a command will change.
+#[derive(Default)]
 struct Selection {
     keys: Vec<Once>,
     /// The named keys without a record, which may have completed after the backup.
@@ -119,10 +121,34 @@ pub(super) async fn forget(global: &Global, entries: &[Entry], bulk: &Bulk) -> R
         skipped => note(global, format!("skipping {}", count(skipped, kind))),
     };
     // Without its record, a recurring job could repeat a run and is never reported as overdue.
-    skip("recurring key", &|key| key.every.is_some() || key.schedule.is_some())?;
+    skip("recurring key", &Once::is_recurring)?;
     // Such a run may have been completed after the backup.
     skip("unknown key", &|key| restore.is_some_and(|restore| restore.may_hide_run_of(key)))?;
     apply(global, client, selection, Action::Forget, bulk).await
+}
+
+pub(super) async fn forget_completed(global: &Global, bulk: &Bulk) -> Result<(), Failure> {
+    let Some(before_ms) = listing::cutoff_ms(bulk.age) else {
+        return Err(Failure::new(Reason::Usage, "--completed requires --older-than or --before")
+            .advise(
+                "A forgotten job can run again, so choose an age at which no caller retries.",
+            ));
+    };
+    let client = Target::of(global)?.connect_for_query(global).await?;
+    let (prefix, before_ms) = (bulk.prefix.as_deref().unwrap_or_default(), Some(before_ms));
+    let filter = Filter { prefix, all: true, completed: true, before_ms, ..Filter::default() };
+    let keys = matching(&client, &filter).await?;
+    let selection = Selection { keys, before_ms, ..Selection::default() };
+    apply(global, client, selection, Action::ForgetCompleted, bulk).await
+}
+
+async fn matching(client: &Client, filter: &Filter<'_>) -> Result<Vec<Once>, Failure> {
+    let found = listing::list(client, filter, KEYS_MAX).await?;
+    if found.more {
+        return Err(Failure::new(Reason::Limit, format!("more than {KEYS_MAX} keys match"))
+            .advise("Nothing was changed. Use a longer --prefix, or --before."));
+    }
+    Ok(found.jobs.into_iter().map(|health| health.job).collect())
 }
 
 /// Prints a line unless the output is JSON.
@@ -145,12 +171,7 @@ async fn select(
     let (mut keys, mut lost, mut rejected) = (Vec::new(), Vec::new(), Vec::new());
     if let Some(prefix) = &bulk.prefix {
         let filter = Filter { prefix, interrupted: true, before_ms, ..Filter::default() };
-        let found = listing::list(client, &filter, KEYS_MAX).await?;
-        if found.more {
-            return Err(Failure::new(Reason::Limit, format!("more than {KEYS_MAX} keys match"))
-                .advise("Nothing was changed. Use a longer --prefix, or --before."));
-        }
-        keys = found.jobs.into_iter().map(|health| health.job).collect();
+        keys = matching(client, &filter).await?;
     }
     for entry in entries.iter().collect::<BTreeSet<_>>() {
         match entry.look_up(client).await? {
@@ -218,9 +239,13 @@ async fn apply(
     let selected: Vec<_> = runs.iter().map(|(name, _)| name.clone()).collect();
     let (done, effect) = match action {
         Action::Complete(_) => ("marked as completed", "Their work will not be repeated."),
-        Action::Forget => ("forgotten", "The next call for each key will run its job again."),
+        Action::Forget | Action::ForgetCompleted => {
+            ("forgotten", "The next call for each key will run its job again.")
+        }
     };
-    let describe = |number: usize| count(number as u64, "interrupted key");
+    let is_completed = matches!(action, Action::ForgetCompleted);
+    let kind = if is_completed { "completed key" } else { "interrupted key" };
+    let describe = |number: usize| count(number as u64, kind);
     if !is_json && total > 0 {
         preview(&keys, &lost, restore, if dry_run { total } else { SHOWN_MAX })?;
         output::line(format!("  {} will be {done}. {effect}", describe(total)))?;
@@ -236,7 +261,7 @@ async fn apply(
         rejected.append(&mut progress.rejected);
         note(global, format!("{done}: {} of {}", progress.changed.len(), describe(total)))?;
     } else if total == 0 {
-        note(global, "no interrupted keys match".to_owned())?;
+        note(global, format!("no {kind}s match"))?;
     }
     for (name, why) in &rejected {
         note(global, format!("{}: not changed: {why}", Printable(name)))?;
@@ -325,6 +350,7 @@ async fn work(client: Client, action: Action, progress: Arc<Mutex<Progress>>) {
                 }
             }
             Action::Forget => admin.forget_interrupted(&name, if_token).await.map(|()| true),
+            Action::ForgetCompleted => admin.forget_once(&name, if_token).await.map(|()| true),
         };
         let progress = &mut *progress.lock();
         match result {

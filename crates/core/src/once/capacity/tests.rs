@@ -106,6 +106,68 @@ impl Store {
     }
 }
 
+const DAY_MS: u64 = 86_400_000;
+
+impl Store {
+    fn pass_days(&mut self, days: u64) {
+        for passed_ms in [0, days * DAY_MS] {
+            self.apply(&Command::PassTime { passed_ms });
+        }
+        self.bytes();
+    }
+
+    fn has_output(&self, key: &str) -> bool {
+        self.state.once(key).expect("the record lasts").output.is_some()
+    }
+}
+
+#[test]
+fn records_of_earlier_levels_last_from_level_4() {
+    for days_before in [0, 2] {
+        let mut store = Store::new(FeatureLevel::JOB_REPAIRS, u64::MAX);
+        for key in ["payment", "nightly"] {
+            store.run(key, Again::Ask, Some(DONE)).unwrap();
+        }
+        store.pass_days(days_before);
+        store.apply(&Command::RaiseFeatureLevel { to: FeatureLevel::LASTING_RECORDS });
+        store.pass_days(20);
+        store.pass_days(4_000);
+        assert_eq!(store.has_output("payment"), days_before == 0);
+        assert!(!store.has_output("nightly"));
+        assert_eq!(store.state.once("payment").unwrap().kept_ms, None);
+        assert_eq!(store.run("payment", Again::Ask, None), Ok(false));
+    }
+}
+
+#[test]
+fn old_results_are_dropped_only_while_the_store_or_quota_is_over_half_full() {
+    for (mut store, _) in Store::small() {
+        store.apply(&Command::RaiseFeatureLevel { to: FeatureLevel::LASTING_RECORDS });
+        let run_all = |store: &mut Store, prefix: &str| {
+            let keys = Vec::from_iter((0..10).map(|key| format!("{prefix}{key}")));
+            keys.iter().for_each(|key| _ = store.run(key, Again::Ask, Some(End::Done(LARGE))));
+            keys
+        };
+        store.run("empty", Again::Ask, Some(End::Done(Output::default()))).unwrap();
+        let old = run_all(&mut store, "old");
+        store.pass_days(30);
+        assert!(old.iter().all(|key| store.has_output(key)));
+
+        let new = run_all(&mut store, "new");
+        store.pass_days(0);
+        assert_eq!(old.iter().filter(|key| store.has_output(key)).count(), 5);
+        assert!(store.bytes() <= LIMIT / 2);
+
+        let newest = run_all(&mut store, "newest");
+        store.pass_days(0);
+        assert!(!old.iter().any(|key| store.has_output(key)));
+        assert!(new.iter().chain(&newest).all(|key| store.has_output(key)));
+        store.pass_days(1);
+        assert!((LIMIT / 2 - RESERVED..=LIMIT / 2).contains(&store.bytes()));
+        assert!(store.has_output("empty"));
+    }
+}
+
 #[test]
 fn only_a_running_attempt_reserves_space() {
     let mut store = Store::new(FeatureLevel::ONCE_CAPACITY, u64::MAX);

@@ -28,7 +28,7 @@ impl StateMachine {
     /// Returns whether `begin` would only replay the result of a completed one-time key.
     #[must_use]
     pub fn is_replay(&self, name: &str, begin: &Begin<'_>) -> bool {
-        self.once.get(name).is_some_and(|record| record.is_replay(begin))
+        self.once.get(name).is_some_and(|record| record.is_replay(begin, self.job_rules()))
     }
 
     /// Returns whether the run that a call belongs to has completed. Unlike [`Self::is_replay`],

@@ -223,7 +223,9 @@ impl OnceModel {
         self.counted_ms += passed_ms;
         let now_ms = self.counted_ms;
         let open: Vec<String> = self.open().map(|attempt| attempt.key.clone()).collect();
+        let level = self.level;
         self.attempts.retain_mut(|attempt| {
+            let (expires, is_recurring) = (attempt.expires(level), attempt.every_ms > 0);
             let (kept_ms, output_kept_ms) = (attempt.kept_ms(15), attempt.kept_ms(1));
             let Outcome::Done { counted_ms, output, .. } = &mut attempt.outcome else {
                 return true;
@@ -235,10 +237,11 @@ impl OnceModel {
             if open.contains(&attempt.key) {
                 return true;
             }
-            if now_ms - *counted_ms >= output_kept_ms {
+            // The model's store is never half full.
+            if now_ms - *counted_ms >= output_kept_ms && (expires || is_recurring) {
                 *output = None;
             }
-            now_ms - *counted_ms < kept_ms
+            !expires || now_ms - *counted_ms < kept_ms
         });
     }
 
@@ -251,7 +254,7 @@ impl OnceModel {
                 let age_ms = counted_ms.map_or(0, |counted_ms| self.counted_ms - counted_ms);
                 // The retention may already have elapsed if a later attempt was undone.
                 let left_ms = newest.kept_ms(15).saturating_sub(age_ms);
-                (Some(*at), None, output.clone(), Some(left_ms))
+                (Some(*at), None, output.clone(), newest.expires(self.level).then_some(left_ms))
             }
         };
         Some(OnceView {
@@ -355,6 +358,10 @@ impl Attempt {
 
     fn is_running(&self, holders: &[u64]) -> bool {
         self.outcome == Outcome::Unknown && holders.contains(&self.token)
+    }
+
+    fn expires(&self, level: FeatureLevel) -> bool {
+        level < FeatureLevel::LASTING_RECORDS || (self.every_ms == 0 && self.keep_ms > 0)
     }
 
     fn kept_ms(&self, default_days: u64) -> u64 {

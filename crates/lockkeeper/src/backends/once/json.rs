@@ -24,6 +24,8 @@ pub(super) struct Json {
     /// The time from which the history has the runs of every scheduled time.
     #[serde(skip_serializing_if = "Option::is_none")]
     known_since_ms: Option<u64>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    lasts: bool,
 }
 
 /// The fields common to all runs. Timestamps are in milliseconds since the Unix epoch.
@@ -113,7 +115,7 @@ struct PastRun {
 
 impl From<Json> for Record {
     fn from(json: Json) -> Self {
-        let Json { done, open, history, known_since_ms } = json;
+        let Json { done, open, history, known_since_ms, lasts } = json;
         let of_open = open.iter().filter_map(|it| Some((*it.attempts.last()?, &it.place)));
         let entries = of_open.chain(history.iter().map(|it| (it.token, &it.place)));
         let entries = entries.filter(|(_, names)| !names.is_empty());
@@ -139,12 +141,12 @@ impl From<Json> for Record {
             history: history.into_iter().map(Into::into).collect(),
             tracking,
         };
-        Self { state, entries }
+        Self { state, entries, lasts }
     }
 }
 
 impl From<Record> for Json {
-    fn from(Record { state, entries }: Record) -> Self {
+    fn from(Record { state, entries, lasts }: Record) -> Self {
         let jobs::Record { done, open, history, tracking } = state;
         let start_delay_ms = tracking.as_ref().map(|it| it.start_delay_ms).filter(|ms| *ms > 0);
         let place = |token: Option<&Token>| {
@@ -171,6 +173,7 @@ impl From<Record> for Json {
             open: open.collect(),
             history: history.collect(),
             known_since_ms: tracking.map(|tracking| tracking.known_since.0),
+            lasts,
         }
     }
 }

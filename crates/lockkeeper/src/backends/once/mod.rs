@@ -10,8 +10,8 @@ mod schedule_tests;
 use std::collections::BTreeMap;
 
 use lockkeeper_jobs::{
-    self as jobs, Call, Decision, Error, Holder, Limit, Rules, RunOutcome, Stamp, Store, Token,
-    limits,
+    self as jobs, Call, Decision, Error, Holder, Limit, Query, Rules, Run, RunOutcome, Stamp,
+    Store, Token, limits,
 };
 use lockkeeper_types::once::conversions;
 use lockkeeper_wire::native::{self, refused::Code};
@@ -22,6 +22,10 @@ use self::json::Json;
 const STORE: Store = Store { rules: Rules::LATEST, leader_time: None, gap: None };
 const DAY_MS: u64 = 86_400_000;
 
+/// A default retention would let a job run again, and none could fill a store that others share.
+const NEEDS_RETENTION: &str = "on etcd and ZooKeeper, a one-time key needs a retention, after \
+    which its job can run again; pass --keep 90d or --keep forever, or set `keep` in a library";
+
 /// The stored state of one run-once key.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(from = "Json", into = "Json")]
@@ -30,6 +34,9 @@ pub(super) struct Record {
     /// For each attempt without an outcome, the names under which the backend stores its queue
     /// entry.
     entries: BTreeMap<Token, Vec<String>>,
+    /// Whether the record is stored without an expiry. Earlier releases gave every completed
+    /// record one.
+    lasts: bool,
 }
 
 /// The client that makes a run-once request, and the current time.
@@ -61,6 +68,9 @@ impl Record {
         worker: &Worker<'_>,
     ) -> Result<Verdict<native::Begun>, Rejection> {
         let kind = conversions::run_kind(request, STORE.rules);
+        if kind.is_none() && request.every_ms == 0 && request.keep_ms == 0 && self.is_empty() {
+            return Err((Code::BadRequest, NEEDS_RETENTION.to_owned()));
+        }
         let call = Call::new(conversions::parameters(request), kind.as_ref(), STORE.rules);
         let Worker { token, host, pid, now_ms, .. } = *worker;
         let holder = Holder { token: Token(token), host, pid, at: Stamp(now_ms) };
@@ -70,7 +80,7 @@ impl Record {
             return Ok(Verdict::Unchanged(conversions::begun(&begun)));
         }
         self.entries.insert(holder.token, worker.entry_names.to_vec());
-        Ok(Verdict::Write(self, conversions::begun(&begun)))
+        Ok(self.write(conversions::begun(&begun)))
     }
 
     /// Records the outcome of an attempt. `is_repeated` indicates that an earlier write may have
@@ -86,7 +96,7 @@ impl Record {
         end.check(STORE.rules).map_err(rejection)?;
         let token = Token(worker.token);
         let Err(error) = self.state.end(&end, token, Stamp(worker.now_ms)) else {
-            return Ok(Verdict::Write(self, ()));
+            return Ok(self.write(()));
         };
         // After a takeover, a closed attempt does not prove that this result was stored.
         let is_stored = self.state.done.as_ref().is_some_and(|done| done.token == token);
@@ -96,13 +106,25 @@ impl Record {
         if is_repeated { Ok(Verdict::Unchanged(())) } else { Err(rejection(error)) }
     }
 
+    fn write<T>(mut self, response: T) -> Verdict<T> {
+        // An earlier release has started a one-time key without a retention.
+        let has_default = |run: &Run| run.every_ms == 0 && run.keep_ms == 0;
+        let is_declared = self.state.done.as_ref().is_some_and(|done| !has_default(&done.run));
+        self.lasts = is_declared && self.state.kept_ms(STORE.rules).is_none();
+        Verdict::Write(self, response)
+    }
+
+    const fn retention_rules(&self) -> Rules {
+        if self.lasts { STORE.rules } else { Rules::Repairs }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         !self.state.has_runs()
     }
 
     /// Returns the retention time in milliseconds, or `None` if the record does not expire.
     pub(super) fn kept_ms(&self) -> Option<u64> {
-        self.state.kept_ms()
+        self.state.kept_ms(self.retention_rules())
     }
 
     /// Returns the wall-clock time at which the retention ends, if it does.
@@ -134,8 +156,9 @@ impl Record {
     pub(super) fn view(&self, name: &str, has_entry: bool, now_ms: u64) -> Option<native::Once> {
         let held = self.pending_token().filter(|_| has_entry);
         let is_running = held.is_some() && held == self.state.pending_token();
-        let job =
-            conversions::once(self.state.view(name, is_running, now_ms, true)?, Stamp(now_ms));
+        let query =
+            Query { rules: self.retention_rules(), is_running, time_ms: now_ms, has_output: true };
+        let job = conversions::once(self.state.view(name, query)?, Stamp(now_ms));
         let (runs, start) = self.state.clone().into_history(STORE.rules, |it| Some(it) == held);
         Some(conversions::with_history(job, runs, start))
     }
@@ -187,7 +210,10 @@ fn beyond(limit: Limit) -> String {
             format!("the longest interval is {} days", limits::INTERVAL_MS_MAX / DAY_MS)
         }
         Limit::Keep => {
-            format!("a record is kept for at most {} days", limits::KEEP_MS_MAX / DAY_MS)
+            format!(
+                "a record is kept for at most {} days, or forever",
+                limits::KEEP_MS_MAX / DAY_MS
+            )
         }
     }
 }
@@ -209,6 +235,7 @@ mod tests {
             asked_stamp_ms: asked_ms,
             now_stamp_ms: asked_ms,
             every_ms,
+            keep_ms: DAY_MS,
             again: again.into(),
             ..native::BeginOnce::default()
         }
@@ -261,7 +288,7 @@ mod tests {
         let settled = begin(record.clone(), &begin_request(Again::Settled, 0, 6), 8).0;
         assert!(end(settled, &End::Undone(true), 8).is_empty());
         let record = end(again, &done(), 8);
-        assert_eq!((record.token(), record.kept_ms()), (Some(8), Some(limits::KEPT_MS)));
+        assert_eq!((record.token(), record.kept_ms()), (Some(8), Some(DAY_MS)));
         assert_eq!(begin(record.clone(), &once, 9).1, begun::State::Done);
         let stored = serde_json::to_vec(&record).unwrap();
         let read: Record = serde_json::from_slice(&stored).unwrap();
@@ -286,6 +313,35 @@ mod tests {
         );
         let behind = first.begin(&begin_request(Again::Ask, 10_000, 48_000), &worker(2));
         assert!(matches!(behind, Err((Code::ClocksDiffer, _))));
+    }
+
+    #[test]
+    fn only_a_one_time_key_expires_and_it_needs_a_retention() {
+        let call = |every_ms, keep_ms| native::BeginOnce {
+            keep_ms,
+            ..begin_request(Again::Ask, every_ms, 5)
+        };
+        let Err((_, why)) = Record::default().begin(&call(0, 0), &worker(1)) else { panic!() };
+        assert!(why.contains("--keep forever"), "{why}");
+        for (every_ms, keep_ms, expected) in
+            [(0, 5_000, Some(5_000)), (0, u64::MAX, None), (10_000, 0, None), (10_000, 5, None)]
+        {
+            let record = end(begin(Record::default(), &call(every_ms, keep_ms), 1).0, &done(), 1);
+            let read: Record =
+                serde_json::from_slice(&serde_json::to_vec(&record).unwrap()).unwrap();
+            assert_eq!(read.kept_ms(), expected);
+            assert_eq!(begin(read, &call(0, 0), 2).1, begun::State::Done);
+        }
+    }
+
+    #[test]
+    fn records_of_earlier_releases_keep_their_expiry() {
+        let read = |json| serde_json::from_str::<Record>(json).unwrap();
+        let completed = read(include_str!("../../../testdata/once_51a58a4/done.json"));
+        assert_eq!(completed.kept_ms(), Some(30 * DAY_MS));
+        let failed = read(include_str!("../../../testdata/once_51a58a4/failed.json"));
+        let retry = native::BeginOnce { keep_ms: 0, ..begin_request(Again::Repeat, 0, 5) };
+        assert_eq!(end(begin(failed, &retry, 11).0, &done(), 11).kept_ms(), Some(15 * DAY_MS));
     }
 
     /// Parses a record that release 51a58a4 wrote to etcd, and checks that it serializes to the

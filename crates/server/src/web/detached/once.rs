@@ -100,7 +100,8 @@ impl Call<'_> {
         let schedule = Schedule { asked: job.called_at_ms.map_or(now, Stamp), now, every_ms };
         let again = if job.again { Again::Repeat } else { Again::Ask };
         let begin = Begin { input, schedule, keep_ms, again };
-        begin.check().map(|()| begin).map_err(|refusal| self.refused(&refusal.into(), None))
+        let rules = self.state(StateMachine::job_rules);
+        begin.check(rules).map(|()| begin).map_err(|refusal| self.refused(&refusal.into(), None))
     }
 
     /// Returns the current time on the caller's clock, or else on this server's.

@@ -87,8 +87,12 @@ public final class OnceRequest {
     }
 
     /**
-     * Sets how long the result and the completion record are retained. After that, the key can run
-     * again. By default, the result is retained for 24 hours and the record for 15 days.
+     * Sets how long a one-time key and its result are retained. After that, the key can run again.
+     * {@code ChronoUnit.FOREVER.getDuration()} retains both forever. For a recurring job, this
+     * limits only the result.
+     *
+     * <p>By default, the record never expires. Its result is retained for 24 hours, and after that
+     * while the store is at most half full.
      */
     public OnceRequest keep(Duration retention) {
         return new OnceRequest(this, next -> next.keepMs = millis(retention));

@@ -198,6 +198,20 @@ impl StateMachine {
         quotas.map(|(id, bytes_max)| ByteQuotaView { id, bytes_max, bytes: self.stored_bytes(id) })
     }
 
+    /// Iterates over the byte quotas that run-once records are charged to.
+    pub fn once_quotas(&self) -> impl Iterator<Item = ByteQuotaView<'_>> {
+        self.byte_quotas().filter(|quota| self.once.charges.total(quota.id) > 0)
+    }
+
+    /// Iterates over the byte quotas that the record of a run-once key is charged to.
+    pub(crate) fn quotas_of_once(&self, name: &str) -> impl Iterator<Item = ByteQuotaView<'_>> {
+        let ids = self.once.charges.get(name).into_iter().flat_map(|charge| charge.ids.iter());
+        ids.filter_map(|id| {
+            let bytes_max = self.access.0.byte_quotas.get(id)?;
+            Some(ByteQuotaView { id, bytes_max, bytes: self.stored_bytes(id) })
+        })
+    }
+
     fn stored_bytes(&self, id: IdRef<'_>) -> u64 {
         self.keys.charges.total(id)
             + self.tree.charges.total(id)

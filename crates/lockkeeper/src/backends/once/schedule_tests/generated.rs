@@ -20,7 +20,7 @@ fn random_call<'a>(schedules: &'a [Schedule], now_ms: u64, rng: &mut Rng) -> Cal
     Call {
         schedule,
         every_ms: if schedule.is_some() { 0 } else { *rng.pick(&[0, HOUR_MS, DAY_MS]) },
-        keep_ms: *rng.pick(&[HOUR_MS, 400 * DAY_MS]),
+        keep_ms: *rng.pick(&[0, HOUR_MS, 400 * DAY_MS, u64::MAX]),
         input: rng.pick::<&[u8]>(&[b"", b"", b"a", b"b"]),
         started_ms: now_ms - waited_ms,
         waited_ms,

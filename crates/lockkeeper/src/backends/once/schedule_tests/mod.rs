@@ -141,13 +141,13 @@ fn weekday_job_is_not_overdue_at_the_weekend() {
 }
 
 #[test]
-fn record_outlives_two_further_scheduled_times() {
+fn record_lasts_and_its_output_outlives_two_further_scheduled_times() {
     let (irregular, mut stores) = (utc("0 3 4,5 1 *"), Stores::new());
     assert_eq!(stores.call(call(&irregular, 0, 3)), Ran);
-    assert!(stores.record.kept_ms() > Some(366 * DAY_MS));
+    assert_eq!(stores.record.kept_ms(), None);
     for (days, is_kept) in [(0, true), (366, true), (100, false)] {
         stores.apply(&Command::PassTime { passed_ms: days * DAY_MS });
-        assert_eq!(stores.state.once("job").is_some_and(|it| it.output.is_some()), is_kept);
+        assert_eq!(stores.state.once("job").unwrap().output.is_some(), is_kept);
     }
 }
 

@@ -104,7 +104,8 @@ impl Stores {
             asked_stamp_ms: call.started_ms,
             now_stamp_ms: now_ms,
             every_ms: call.every_ms,
-            keep_ms: call.keep_ms,
+            // A backend needs the retention of a one-time key.
+            keep_ms: if call.schedule.is_none() { call.keep_ms.max(1) } else { call.keep_ms },
             input: call.input.to_vec(),
             again: if call.again { Again::Repeat } else { Again::Ask }.into(),
             schedule: call

@@ -87,14 +87,8 @@ fn run_year(schedule: &Schedule, rng: &mut Rng) -> BTreeMap<String, u32> {
         if rng.one_in(20) {
             stores.restart();
         }
-        // After a long outage, the record may have expired. The stores measure that differently.
-        if forgets || stores.state.once("job").is_none() {
-            let is_expired = !forgets && newest.is_some();
-            assert!(!is_expired || newest.unwrap().0 + 15 * DAY_MS < arrives_ms, "expired early");
-            match stores.state.once("job") {
-                Some(_) => stores.forget(),
-                None => stores.record = super::super::Record::default(),
-            }
+        if forgets {
+            stores.forget();
             newest = None;
         }
         let runs = match newest {
