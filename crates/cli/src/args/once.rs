@@ -64,12 +64,13 @@ pub(crate) struct Once {
     #[arg(long)]
     pub(crate) no_store_output: bool,
 
-    /// Exit code if the job has already run, so that its output is replayed
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    pub(crate) replayed_exit_code: u8,
+    /// Exit code if the job has already run, so that its output is replayed [default: 0, but a late
+    /// call with --schedule fails]
+    #[arg(long, value_name = "N")]
+    pub(crate) replayed_exit_code: Option<u8>,
 
-    /// Exit code if the replayed output is truncated, missing, or mixed with stderr [default: the
-    /// value of --replayed-exit-code]
+    /// Exit code if the replayed output is truncated, missing, or mixed with stderr [default: fail
+    /// if the stdout of a one-time key goes to a file or pipe, and otherwise as for any replay]
     #[arg(long, value_name = "N")]
     pub(crate) truncated_exit_code: Option<u8>,
 
@@ -88,8 +89,8 @@ pub(crate) struct ScheduleOptions {
     #[arg(long, value_name = "CRON")]
     pub(crate) schedule: Option<String>,
 
-    /// Time zone of the scheduler that starts the job, such as Europe/Berlin. Set this if CRON_TZ
-    /// gives the schedule other times than the system's zone [default: the system's zone]
+    /// Time zone of the scheduler that starts the job, such as Europe/Berlin. Set this if TZ or
+    /// CRON_TZ gives the schedule other times than the system's zone [default: the system's zone]
     #[arg(long, value_name = "ZONE", requires = "schedule")]
     pub(crate) tz: Option<String>,
 
@@ -99,8 +100,8 @@ pub(crate) struct ScheduleOptions {
     #[arg(hide_possible_values = true)]
     pub(crate) dialect: Option<Dialect>,
 
-    /// Longest delay between a scheduled time and the call, such as a random sleep. Later calls
-    /// print a warning, and the job becomes overdue this much later
+    /// Longest delay between a scheduled time and the call, such as a random sleep. A later call
+    /// fails if it would only replay, and the job becomes overdue this much later
     #[arg(long, value_name = "DUR", value_parser = duration, requires = "schedule")]
     pub(crate) start_delay: Option<Duration>,
 }

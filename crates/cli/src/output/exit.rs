@@ -62,6 +62,10 @@ pub(crate) enum Reason {
     Superseded,
     /// The call started at a time that only another scheduler's rules give its schedule.
     OtherDialect,
+    /// The call started too late to come from the scheduler, and would only replay.
+    LateCall,
+    /// A replay cannot give the standard output of the job.
+    NoResult,
     /// The scheduled time to catch up has completed, or may have run.
     NotMissed,
     /// `once check` found a job that needs attention.
@@ -119,6 +123,8 @@ impl Reason {
             Self::OtherInput => (65, "LK-OTHER-INPUT"),
             Self::OtherSchedule => (65, "LK-OTHER-SCHEDULE"),
             Self::Superseded => (65, "LK-SUPERSEDED"),
+            Self::LateCall => (65, "LK-LATE-CALL"),
+            Self::NoResult => (65, "LK-NO-RESULT"),
             Self::NotMissed => (65, "LK-NOT-MISSED"),
             Self::CheckFailed => (65, "LK-CHECK-FAILED"),
             Self::ClocksDiffer => (69, "LK-CLOCKS-DIFFER"),

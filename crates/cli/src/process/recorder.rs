@@ -28,8 +28,12 @@ use super::relay;
 /// retained.
 const RECORD_BYTES_MAX: usize = 32 << 10;
 
-/// The notice that precedes the recorded stderr if either stream was truncated.
+/// The notice that precedes the recorded stderr if stdout was truncated, and perhaps stderr.
 pub(crate) const TRUNCATION_NOTICE: &[u8] = b"lockkeeper: only the end of the output was kept\n";
+
+/// The notice that precedes the recorded stderr if only stderr was truncated. Both have one length.
+pub(crate) const STDERR_TRUNCATION_NOTICE: &[u8; TRUNCATION_NOTICE.len()] =
+    b"lockkeeper: only the end of its stderr was kept\n";
 
 /// The notice that ends the recorded stderr if both streams were recorded as stdout.
 pub(crate) const MERGED_NOTICE: &[u8] = b"lockkeeper: the stored stdout includes stderr\n";
@@ -173,6 +177,13 @@ pub(crate) fn has_one_destination() -> bool {
         && (!is_device || io::stdout().is_terminal())
 }
 
+/// Returns whether stdout leads to a file, pipe or socket of its own, so that its reader would not
+/// see a notice on stderr.
+pub(crate) fn is_stdout_captured() -> bool {
+    let kind = fstat(io::stdout()).map(|out| FileType::from_raw_mode(out.st_mode));
+    kind.is_ok_and(|kind| kind != FileType::CharacterDevice) && !has_one_destination()
+}
+
 /// Truncates stdout and stderr so that together they fit the size limit. The longer stream is
 /// truncated first. If anything was removed, a notice is added at the start of stderr.
 fn fit_to_limit(mut result: Tail, mut errors: Tail) -> Output {
@@ -189,10 +200,8 @@ fn fit_to_limit(mut result: Tail, mut errors: Tail) -> Output {
     };
     longer.drop_first(of_longer + of_each);
     shorter.drop_first(of_each);
-    Output {
-        result: result.into_lines(),
-        errors: [TRUNCATION_NOTICE, &errors.into_lines()].concat(),
-    }
+    let notice = if result.is_truncated { TRUNCATION_NOTICE } else { STDERR_TRUNCATION_NOTICE };
+    Output { result: result.into_lines(), errors: [notice, &errors.into_lines()].concat() }
 }
 
 impl Stream {
@@ -289,8 +298,9 @@ mod tests {
             let [written, failed] = [bytes(result), bytes(errors)];
             let output = fit_to_limit(keep(&written), keep(&failed));
             let is_truncated = result + errors > RECORD_BYTES_MAX;
-            let errors = output.errors.strip_prefix(TRUNCATION_NOTICE).unwrap_or(&output.errors);
-            assert_eq!(output.errors.starts_with(TRUNCATION_NOTICE), is_truncated);
+            let notice = if kept.0 < result { TRUNCATION_NOTICE } else { STDERR_TRUNCATION_NOTICE };
+            let errors = output.errors.strip_prefix(notice).unwrap_or(&output.errors);
+            assert_eq!(output.errors.starts_with(notice), is_truncated);
             assert_eq!((output.result.len(), errors.len()), kept);
             assert!(written.ends_with(&output.result) && failed.ends_with(errors));
         }

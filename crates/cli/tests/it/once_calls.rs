@@ -41,6 +41,19 @@ fn conflicting_cron_tz_warns_at_a_scheduled_time_and_fails_otherwise() {
 }
 
 #[test]
+fn conflicting_tz_warns_at_a_scheduled_time_and_fails_otherwise() {
+    let (home, zone) = (Home::new(), "Pacific/Marquesas");
+    for (hours, option, code) in [(0, "-q", 0), (15, "-q", 64), (15, "--tz=Pacific/Marquesas", 0)] {
+        let at = (Timestamp::now() - SignedDuration::from_hours(hours)).in_tz(zone).unwrap();
+        let (schedule, key) = (at.strftime("%M %H * * *").to_string(), format!("{hours}/{code}"));
+        let line = ["once", &key, "--local", "--schedule", &schedule, option, "--", "true"];
+        let call = Finished::run(home.command(&line).env("TZ", zone));
+        call.assert(code, &[]);
+        assert_eq!(call.stderr.contains("TZ selects the zone"), option == "-q", "{call:?}");
+    }
+}
+
+#[test]
 fn conflicting_cron_tz_prevents_storing_a_schedule_and_catching_up() {
     let (home, (schedule, at)) = (Home::new(), daily(0));
     for line in [

@@ -25,19 +25,41 @@ fn scripts_can_tell_a_run_from_a_complete_or_truncated_replay() {
         let last = events.next_back().unwrap();
         assert_eq!((last["event"].as_str(), last["output"].as_str()), (Some(event), output));
     }
-    once(&home, "long", "", "true").assert(0, &["only the end of the output was kept"]);
 }
 
 #[test]
-fn replay_reports_merged_and_missing_output() {
+fn replay_gives_the_stdout_of_a_one_time_key_or_fails() {
     let home = Home::new();
-    for (key, options) in [("merged", "2>&1"), ("missing", "--no-store-output")] {
-        once(&home, key, options, "echo out; echo err >&2").assert(0, &[]);
-        let replayed = once(&home, key, "--progress json", "false");
+    let both = "echo out; echo err >&2";
+    for (key, first, script, reported, loss) in [
+        ("long", "", "seq 20000", "truncated", Some("only the end of its output")),
+        ("merged", "2>&1", both, "merged", Some("together with its stderr")),
+        ("missing", "--no-store-output", both, "missing", Some("was not stored")),
+        ("noisy", "", "echo out; seq 20000 >&2", "truncated", None),
+        ("recurring", "--every 1d", "seq 20000", "truncated", None),
+    ] {
+        once(&home, key, first, script).assert(0, &[]);
+        for options in ["", "> file"] {
+            let replayed = once(&home, key, options, "false");
+            match loss {
+                Some(loss) => {
+                    replayed.assert(65, &[loss, "--truncated-exit-code", "[LK-NO-RESULT]"]);
+                    assert_eq!(replayed.stdout, "");
+                }
+                None => replayed.assert(0, &[]),
+            }
+        }
+        for accepting in ["2>&1", "> /dev/null", "--no-store-output"] {
+            once(&home, key, accepting, "false").assert(0, &[]);
+        }
+        let replayed = once(&home, key, "--progress json --truncated-exit-code 0", "false");
         replayed.assert(0, &[]);
         let mut events = replayed.stderr.lines().filter_map(|it| it.parse::<Value>().ok());
-        assert_eq!(events.next_back().unwrap()["output"], key);
+        assert_eq!(events.next_back().unwrap()["output"], reported);
     }
+    once(&home, "marked", "", "false").assert(1, &[]);
+    home.run(&["once", "mark-completed", "marked", "--yes"]).assert(0, &[]);
+    once(&home, "marked", "", "false").assert(0, &[]);
 }
 
 #[test]

@@ -161,12 +161,26 @@ fn calls_that_suggest_a_wrong_crontab_warn_even_when_quiet() {
 }
 
 #[test]
+fn late_call_that_would_only_replay_fails_unless_that_is_declared() {
+    let site = Site::new("0 3 * * *");
+    site.succeed(&["08 03:00", "08 03:04"]);
+    let remedies = ["--start-delay", "--replayed-exit-code", "[LK-LATE-CALL]"];
+    site.call("08 15:00", &[], "").assert(65, &remedies);
+    site.call("08 15:00", &["--again"], "").assert(65, &remedies);
+    site.call("08 15:00", &["--replayed-exit-code", "0"], "").assert(0, &[]);
+    site.call("08 15:00", &["--start-delay", "13h"], "").assert(0, &[]);
+    site.call("08 15:00", &["--dialect", "kubernetes"], "").assert(0, &["has already run"]);
+    assert_eq!(site.runs(), "08T02:00");
+}
+
+#[test]
 fn warnings_show_times_in_the_zone_of_the_schedule() {
     let site = Site::new("0 3 * * *");
     let tokyo = ["--tz", "Asia/Tokyo"];
     let times = "time 2036-01-07 03:00 JST, not yet for 2036-01-08 03:00 JST";
     site.call("07 18:00", &tokyo, "").assert(0, &[times]);
-    site.call("07 18:30", &tokyo, "").assert(0, &["after its scheduled time 2036-01-07 03:00 JST"]);
+    site.call("07 18:30", &tokyo, "")
+        .assert(65, &["after its scheduled time 2036-01-07 03:00 JST"]);
 }
 
 #[test]
@@ -229,16 +243,6 @@ fn schedule_can_be_changed_after_the_suggested_repair() {
     site.set_schedule("07 04:00", &[]).assert(65, &advice);
     site.run("07 04:00", &["once", "mark-completed", "job", "--yes"]).assert(0, &[]);
     site.call("07 04:00", &["--change-schedule"], "").assert(0, &["is now '0 5 * * *'"]);
-}
-
-#[test]
-fn zone_from_the_environment_is_used_with_a_warning() {
-    let home = Home::new();
-    let mut command = home.command(&["once", "x", "-q", "--local", "--schedule", "@daily"]);
-    command.env("TZ", "Pacific/Marquesas").args(["--", "printenv", "LOCKKEEPER_SCHEDULED_AT"]);
-    let finished = Finished::run(&mut command);
-    finished.assert(0, &["TZ selects the zone Pacific/Marquesas"]);
-    assert!(finished.stdout.ends_with("T09:30:00Z\n"), "{finished:?}");
 }
 
 #[test]

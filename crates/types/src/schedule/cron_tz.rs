@@ -1,4 +1,4 @@
-//! Detects a `CRON_TZ` variable that contradicts the default zone of a schedule.
+//! Detects a `CRON_TZ` or `TZ` variable that leaves the zone of a schedule in doubt.
 //!
 //! cronie starts jobs in that zone, but Debian's cron only passes the variable on. Neither zone is
 //! therefore a safe default, and the wrong one skips runs or gives them the wrong date. A call that
@@ -22,6 +22,27 @@ pub fn cron_tz_conflict(schedule: &Schedule) -> Option<&str> {
 /// [`Error::Config`] if `CRON_TZ` contradicts the default zone of `schedule`.
 pub fn require_certain_zone(schedule: &Schedule) -> Result<(), Error> {
     cron_tz_conflict(schedule).map_or(Ok(()), |conflict| Err(Error::Config(conflict.to_owned())))
+}
+
+/// Records a conflict if the default zone comes from `TZ`, and `/etc/localtime` gives other times
+/// from `now_ms` on. cron passes a crontab's `TZ` to the job, but does not start the job by it.
+///
+/// This applies only to the command line. A program's own scheduler obeys `TZ`.
+#[must_use]
+pub fn with_tz_conflict(schedule: Schedule, now_ms: u64) -> Schedule {
+    let machine =
+        schedule.cron_zone("/etc/localtime").map(|zone| Schedule { zone, ..schedule.clone() });
+    if schedule.zone_conflict.is_some()
+        || machine.is_none_or(|machine| schedule.has_times_of(&machine, now_ms))
+    {
+        return schedule;
+    }
+    let conflict = format!(
+        "TZ selects the zone {}, but cron starts jobs by /etc/localtime, which gives other times. \
+         Specify the zone that your scheduler uses with --tz",
+        schedule.zone_name.escape_debug()
+    );
+    Schedule { zone_conflict: Some(conflict.into()), ..schedule }
 }
 
 impl Schedule {

@@ -20,7 +20,7 @@ use jiff::{Span, Timestamp};
 use lockkeeper_wire::native;
 
 pub use self::call::{Call, Warning, utc};
-pub use self::cron_tz::{cron_tz_conflict, require_certain_zone};
+pub use self::cron_tz::{cron_tz_conflict, require_certain_zone, with_tz_conflict};
 pub use self::fields::Dialect;
 use self::fields::{Fields, split_prefixes};
 use crate::error::Error;

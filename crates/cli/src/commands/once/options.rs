@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use lockkeeper::{Client, OnceRequest, Schedule};
 use lockkeeper_api::jobs::RunId;
+use lockkeeper_types::schedule::cron_tz_conflict;
 
 use super::listing;
 use super::repair::{self, Repair};
@@ -80,7 +81,7 @@ pub(crate) struct OnceOptions {
     input: Option<String>,
     keep: Option<Duration>,
     pub(super) stores_output: bool,
-    pub(super) replayed_exit_code: u8,
+    pub(super) replayed_exit_code: Option<u8>,
     pub(super) truncated_exit_code: Option<u8>,
     /// When this call started, which determines its scheduled time.
     started: SystemTime,
@@ -104,7 +105,7 @@ impl From<&args::Retry> for OnceOptions {
             input: None,
             keep: None,
             stores_output: !retry.no_store_output,
-            replayed_exit_code: 0,
+            replayed_exit_code: None,
             truncated_exit_code: None,
             started: SystemTime::now(),
             retry: Some(retry.run.clone()),
@@ -236,7 +237,7 @@ impl OnceOptions {
     }
 
     pub(crate) fn zone_warning(&self) -> Option<String> {
-        timing::zone_warning(&self.timing, self.schedule.as_ref()?)
+        cron_tz_conflict(self.schedule.as_ref()?).map(str::to_owned)
     }
 
     /// Returns the usage error for running `once KEY` without a command.

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::{Duration, SystemTime};
 
+use lockkeeper::Dialect;
 use lockkeeper::views::{Once, Output};
 use lockkeeper_api::text::timestamp;
 use serde_json::json;
@@ -11,11 +12,50 @@ use super::options::OnceOptions;
 use super::timing::Start;
 use crate::args::Global;
 use crate::output::exit::{Failure, Reason};
+use crate::output::hints::{line, with_name};
 use crate::output::progress::Progress;
 use crate::output::stderr_line;
 use crate::output::stored;
 use crate::output::text::{self, Printable, local_time, rfc3339};
-use crate::process::recorder::{MERGED_NOTICE, TRUNCATION_NOTICE, has_one_destination};
+use crate::process::recorder::{
+    MERGED_NOTICE, STDERR_TRUNCATION_NOTICE, TRUNCATION_NOTICE, has_one_destination,
+    is_stdout_captured,
+};
+
+/// How much of a job's output a replay can give.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Completeness {
+    Complete,
+    StderrTruncated,
+    Truncated,
+    /// The streams were stored together, but this call separates them.
+    Merged,
+    NotStored,
+    Expired,
+}
+
+impl Completeness {
+    /// Returns the name in progress events.
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Complete => "complete",
+            Self::StderrTruncated | Self::Truncated => "truncated",
+            Self::Merged => "merged",
+            Self::NotStored | Self::Expired => "missing",
+        }
+    }
+
+    /// Returns why the stored stdout is not the job's, if it is not.
+    const fn loss(self) -> Option<&'static str> {
+        match self {
+            Self::Complete | Self::StderrTruncated => None,
+            Self::Truncated => Some("only the end of its output was stored"),
+            Self::Merged => Some("its stdout was stored together with its stderr"),
+            Self::NotStored => Some("its output was not stored"),
+            Self::Expired => Some("its output has expired"),
+        }
+    }
+}
 
 /// Prints the stored output, and returns the exit code.
 pub(super) fn replay(
@@ -24,73 +64,115 @@ pub(super) fn replay(
     record: &Once,
     progress: &mut Progress,
 ) -> Result<u8, Failure> {
-    let (scheduled, start) = (plan.scheduled_time(), plan.start());
-    if let Some(cause) = start.filter(|_| !plan.changes_schedule).and_then(Start::other_dialect) {
-        let what = format!("not run: {cause}");
-        return Err(Failure::new(Reason::OtherDialect, what).about(&record.name));
-    }
-    match (&record.schedule, scheduled) {
-        (Some(stored), _) if plan.changes_schedule => progress.warn(&format!(
-            "the schedule is now '{}' ({}); nothing ran, and the next run is at {}",
-            Printable(&stored.expression),
-            Printable(&stored.zone),
-            text::scheduled_time(timestamp(stored.next_stamp_ms).into(), &stored.zone)
-        )),
-        (Some(stored), None) if plan.every.is_none() && plan.again => progress.warn(&format!(
-            "not run: the run for {} is already completed; to repair another run, use `once retry`",
-            text::scheduled_time(timestamp(stored.at_stamp_ms).into(), &stored.zone)
-        )),
-        (Some(stored), None) if plan.every.is_none() => progress.warn(&format!(
-            "not run: the key has the schedule '{}', but this call has no --schedule",
-            Printable(&stored.expression)
-        )),
-        _ => start.and_then(|it| late_warning(it, record)).iter().for_each(|it| progress.warn(it)),
-    }
+    check_call(plan, record, progress)?;
     let Output { result, errors } = record.output.clone().unwrap_or_default();
     let (is_merged, errors) = match errors.strip_suffix(MERGED_NOTICE) {
         Some(rest) if has_one_destination() => (false, rest),
         Some(_) => (true, &errors[..]),
         None => (false, &errors[..]),
     };
-    let (completeness, suffix) = match &record.output {
-        None => ("missing", "; its output has expired"),
-        Some(output) if *output == Output::not_stored() => ("missing", ""),
-        Some(_) if errors.starts_with(TRUNCATION_NOTICE) => ("truncated", "; this is its output"),
-        Some(_) if is_merged => ("merged", "; this is its output"),
-        Some(_) if result.is_empty() && errors.is_empty() => ("complete", ""),
-        Some(_) => ("complete", "; this is its output"),
+    let completeness = match &record.output {
+        None => Completeness::Expired,
+        Some(output) if *output == Output::not_stored() => Completeness::NotStored,
+        Some(_) if errors.starts_with(TRUNCATION_NOTICE) => Completeness::Truncated,
+        Some(_) if errors.starts_with(STDERR_TRUNCATION_NOTICE) => Completeness::StderrTruncated,
+        Some(_) if is_merged => Completeness::Merged,
+        Some(_) => Completeness::Complete,
     };
     let done_ms = record.done_stamp_ms.unwrap_or(record.begun_stamp_ms);
+    let completed = format!("completed at {}{}", local_time(done_ms), by(&record.host));
+    let accepts_loss = !plan.stores_output || plan.truncated_exit_code.is_some();
+    if let Some(loss) = completeness.loss()
+        && !record.is_recurring()
+        && !accepts_loss
+        && is_stdout_captured()
+    {
+        let show = line(&with_name(&["once", "show"], &record.name, &[]));
+        let failure = Failure::new(Reason::NoResult, format!("{completed}, but {loss}"));
+        return Err(failure.about(&record.name).advise(format!(
+            "Nothing ran. `{show}` prints what is stored. If the caller does not need the whole \
+             output, add --truncated-exit-code 0 or --no-store-output."
+        )));
+    }
     let details = json!({
-        "output": completeness,
+        "output": completeness.name(),
         "done": rfc3339(done_ms),
         "host": record.host,
-        "scheduled_at": scheduled.map(text::utc_seconds),
+        "scheduled_at": plan.scheduled_time().map(text::utc_seconds),
     });
     if !progress.report("replayed", details) && !global.quiet {
-        let (name, when, by) = (Printable(&record.name), local_time(done_ms), by(&record.host));
+        let suffix = match completeness {
+            Completeness::Expired => "; its output has expired",
+            Completeness::NotStored => "",
+            _ if result.is_empty() && errors.is_empty() => "",
+            _ => "; this is its output",
+        };
         // A failed write to stderr cannot be reported.
-        stderr_line(&format!("lockkeeper: {name}: completed at {when}{by}{suffix}."));
+        stderr_line(&format!("lockkeeper: {}: {completed}{suffix}.", Printable(&record.name)));
     }
     let _ = stored(io::stderr().lock(), errors);
     stored(io::stdout().lock(), &result)?;
-    let truncated = plan.truncated_exit_code.filter(|_| completeness != "complete");
-    Ok(truncated.unwrap_or(plan.replayed_exit_code))
+    let truncated = plan.truncated_exit_code.filter(|_| completeness != Completeness::Complete);
+    Ok(truncated.or(plan.replayed_exit_code).unwrap_or(0))
 }
 
-fn late_warning(start: Start<'_>, record: &Once) -> Option<String> {
-    let (at, zone) = (start.late_for()?, start.schedule.zone());
+/// Rejects a call that suggests a skipped run, and explains any other call that does not fit.
+fn check_call(plan: &OnceOptions, record: &Once, progress: &mut Progress) -> Result<(), Failure> {
+    let start = plan.start().filter(|_| !plan.changes_schedule);
+    if let Some(cause) = start.and_then(Start::other_dialect) {
+        let what = format!("not run: {cause}");
+        return Err(Failure::new(Reason::OtherDialect, what).about(&record.name));
+    }
+    if let Some(start) = start.filter(|_| plan.replayed_exit_code.is_none())
+        && let Some(what) = lateness(start, record)
+    {
+        // Kubernetes can start a duplicate of a Job at any time.
+        if start.schedule.dialect() != Dialect::Kubernetes {
+            return Err(Failure::new(Reason::LateCall, what).about(&record.name).advise(format!(
+                "Check that the scheduler uses this schedule and the zone {}. If it delays its \
+                 calls, add --start-delay. To accept a late replay, add --replayed-exit-code 0. \
+                 For an extra run, use --force.",
+                Printable(start.schedule.zone())
+            )));
+        }
+        progress.warn(&what);
+    }
+    let Some(stored) = &record.schedule else { return Ok(()) };
+    let time = |at_ms| text::scheduled_time(timestamp(at_ms).into(), &stored.zone);
+    if plan.changes_schedule {
+        progress.warn(&format!(
+            "the schedule is now '{}' ({}); nothing ran, and the next run is at {}",
+            Printable(&stored.expression),
+            Printable(&stored.zone),
+            time(stored.next_stamp_ms)
+        ));
+    } else if plan.schedule.is_none() && plan.every.is_none() {
+        progress.warn(&match plan.again {
+            true => format!(
+                "not run: the run for {} is already completed; to repair another run, use `once \
+                 retry`",
+                time(stored.at_stamp_ms)
+            ),
+            false => format!(
+                "not run: the key has the schedule '{}', but this call has no --schedule",
+                Printable(&stored.expression)
+            ),
+        });
+    }
+    Ok(())
+}
+
+fn lateness(start: Start<'_>, record: &Once) -> Option<String> {
+    let at = start.late_for()?;
     let late = start.time.duration_since(at).unwrap_or_default();
     let why = match SystemTime::from(timestamp(record.asked_stamp_ms)) < at {
         true => "which is not due after a change of the schedule",
         false => "which has already run",
     };
     Some(format!(
-        "not run: this call started {} after its scheduled time {}, {why}; use --force for an \
-         extra run, or check that the scheduler uses this schedule and the zone {}",
+        "not run: this call started {} after its scheduled time {}, {why}",
         text::duration(Duration::from_secs(late.as_secs() / 60 * 60)),
-        text::scheduled_time(at, zone),
-        Printable(zone)
+        text::scheduled_time(at, start.schedule.zone())
     ))
 }
 

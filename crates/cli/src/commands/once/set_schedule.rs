@@ -45,9 +45,6 @@ pub(super) async fn run(global: &Global, flags: &SetSchedule) -> Result<(), Fail
             "next": next, "is_stored": !flags.dry_run,
         }));
     }
-    if let Some(warning) = timing::zone_warning(&flags.timing, &schedule) {
-        output::line(format!("WARNING: {warning}"))?;
-    }
     if global.quiet { Ok(()) } else { print(flags, &schedule, before.as_ref(), &times) }
 }
 

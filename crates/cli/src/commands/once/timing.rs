@@ -1,13 +1,12 @@
 //! The schedule options of `once`, and the messages for a call that does not fit its schedule.
 
-use std::fs;
 use std::time::SystemTime;
 
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp, civil};
+use jiff::{Timestamp, civil};
 use lockkeeper::{Dialect, Error, Schedule};
 use lockkeeper_types::once::millis;
-use lockkeeper_types::schedule::{Call, Warning, cron_tz_conflict, require_certain_zone, utc};
+use lockkeeper_types::schedule::{Call, Warning, require_certain_zone, utc, with_tz_conflict};
 
 use crate::args::{self, ScheduleOptions};
 use crate::output::exit::{Failure, Reason};
@@ -44,7 +43,9 @@ fn parse(options: &ScheduleOptions) -> Result<Option<Schedule>, Failure> {
     };
     let parsed = match &options.tz {
         Some(zone) => Schedule::in_zone(&expression, zone),
-        None => Schedule::new(&expression),
+        // The expression can name its own zone.
+        None if expression.contains("TZ=") => Schedule::new(&expression),
+        None => Schedule::new(&expression).map(|it| with_tz_conflict(it, text::now_ms())),
     };
     Ok(Some(parsed.map_err(usage)?.with_start_delay(options.start_delay.unwrap_or_default())))
 }
@@ -143,26 +144,4 @@ impl Start<'_> {
     fn show(self, time_ms: u64) -> String {
         text::scheduled_time(utc(time_ms).into(), self.schedule.zone())
     }
-}
-
-/// Returns a warning if the schedule's default zone contradicts `CRON_TZ`, or comes from `TZ` and
-/// differs from `/etc/localtime`. cron passes a crontab's `TZ` to the job, but does not start the
-/// job by it.
-pub(super) fn zone_warning(options: &ScheduleOptions, schedule: &Schedule) -> Option<String> {
-    if let Some(conflict) = cron_tz_conflict(schedule) {
-        return Some(conflict.to_owned());
-    }
-    if options.tz.is_some() || options.schedule.as_ref()?.contains("TZ=") {
-        return None;
-    }
-    let machine = TimeZone::tzif("local", &fs::read("/etc/localtime").ok()?).ok()?;
-    let (own, now) = (TimeZone::system(), Timestamp::now());
-    let mut months = (0..12).map(|month| now + SignedDuration::from_hours(month * 730));
-    months.any(|time| own.to_offset(time) != machine.to_offset(time)).then(|| {
-        format!(
-            "TZ selects the zone {}, but cron starts jobs by /etc/localtime, which differs; name \
-             the scheduler's zone with --tz",
-            Printable(schedule.zone())
-        )
-    })
 }
