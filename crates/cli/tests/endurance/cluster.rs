@@ -55,9 +55,10 @@ impl Deployment {
         let limit_mib = limit_mib(minutes);
         // The manual recommends an `etcd_retention` of one hour, which must have passed as well.
         let retention_minutes = (minutes / 6).min(60);
+        let data_dir = self.path(&format!("data-{id}")).display().to_string();
         format!(
             "cluster = {members:?}
-             data_dir = 'data-{id}'
+             data_dir = '{data_dir}'
              listen = '{client}'
              listen_peer = '{peer}'
              zookeeper_listen = '{zookeeper}'

@@ -172,7 +172,15 @@ impl ServerConfig {
         let of_environment = Settings::from_environment(environment)?;
         let flags =
             Settings { log_level: flags.log_level.map(log_filter_of_flag).transpose()?, ..flags };
-        let config = Self::from_settings(flags.or(of_environment).or(of_file))?;
+        let overrides = flags.or(of_environment);
+        // The file outlasts the working directory that it was written for.
+        if let Some(path) = of_file.data_dir.as_ref().filter(|_| overrides.data_dir.is_none())
+            && path.is_relative()
+            && !has_data(path)
+        {
+            return Err(ConfigError::RelativeDataDir { path: path.clone() });
+        }
+        let config = Self::from_settings(overrides.or(of_file))?;
         config.check()?;
         Ok(config)
     }
@@ -666,6 +674,15 @@ pub enum ConfigError {
     MissingDataDir {
         /// The default directory.
         default: String,
+    },
+    /// The configuration file has a relative data directory, which has no data.
+    #[error(
+        "the configuration file's data_dir {path:?} is relative, and has no data in this working \
+         directory: use an absolute path. If this server has run before, use its existing directory"
+    )]
+    RelativeDataDir {
+        /// The configured path.
+        path: PathBuf,
     },
     /// The server has no ID, and cannot tell which entry of the member list is its own.
     #[error(
