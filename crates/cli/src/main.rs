@@ -179,7 +179,11 @@ fn report_parse_error(mut error: clap::Error) -> ExitCode {
     let guess = arguments().skip_while(|word| word != "once").nth(1);
     let guess = guess.and_then(|word| once::options::subcommand_advice(&word));
     let reserved = once::options::reserved_key_advice().filter(|_| error.use_stderr());
-    let _ = error.print();
+    if error.use_stderr() {
+        stderr_line(output::without_secrets(&error.to_string()).trim_end());
+    } else {
+        let _ = error.print();
+    }
     if let Some(advice) = reserved {
         stderr_line(&advice);
     }

@@ -240,7 +240,7 @@ impl Failure {
     /// closed.
     pub(crate) fn print(&self) {
         if self.reason != Reason::ReaderGone && !self.is_quiet {
-            stderr_line(&self.to_string());
+            stderr_line(&super::without_secrets(&self.to_string()));
         }
     }
 

@@ -48,6 +48,22 @@ pub(crate) fn stderr_line(line: &str) {
     let _ = io::stderr().write_all(format!("{line}\n").as_bytes());
 }
 
+/// Hides access tokens and handles, which an error repeats if they were passed in the wrong place.
+pub(crate) fn without_secrets(text: &str) -> String {
+    let is_secret = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
+    ["lk1_", lockkeeper_api::detached::HANDLE_PREFIX].iter().fold(
+        text.to_owned(),
+        |text, prefix| {
+            let mut parts = text.split(prefix);
+            let start = parts.next().unwrap_or_default().to_owned();
+            parts.fold(start, |shown, part| {
+                let rest = part.trim_start_matches(is_secret);
+                format!("{shown}{prefix}{}{rest}", if rest == part { "" } else { "…" })
+            })
+        },
+    )
+}
+
 /// Writes the stored output of a command. Another client may have stored it, so it is escaped on a
 /// terminal. Files and pipes receive the exact bytes.
 pub(crate) fn stored(mut out: impl Write + IsTerminal, bytes: &[u8]) -> io::Result<()> {

@@ -13,6 +13,22 @@ fn run(arguments: &[&str]) -> Finished {
 }
 
 #[test]
+fn secret_in_the_wrong_place_is_not_printed() {
+    let (url, handle) = ("lockkeeper://lk1_hunter2-_@a", "lkh1_hunter2");
+    for arguments in [
+        &["status", url][..],
+        &["try", url],
+        &["who", "x", "--url", &format!("file:{url}")],
+        &["server", "--config", url],
+        &["release", handle],
+        &["release", "--local", "--handle-file", handle],
+    ] {
+        let failed = run(arguments);
+        assert!(failed.code != Some(0) && !failed.stderr.contains("hunter2"), "{failed:?}");
+    }
+}
+
+#[test]
 fn invalid_command_line_reports_the_specific_error() {
     for (arguments, parts) in [
         (&["lock"][..], &["<NAME>"][..]),
