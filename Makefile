@@ -131,7 +131,7 @@ simulations:
 		--ignore-default-filter -E 'binary_id(lockkeeper-sim::it)'
 
 computations: simulations
-	@$(NEXTEST) -E 'package(lockkeeper-core) + package(lockkeeper-sim)'
+	@$(NEXTEST) -E 'package(lockkeeper-jobs) + package(lockkeeper-core) + package(lockkeeper-sim)'
 
 client-suites:
 	@$(STAGES) --jobs 3 $(CLIENT_SUITES) script-tests

@@ -341,7 +341,7 @@ groups:
           summary: '{{ or $labels.key "A run-once job" }} has earlier runs that never completed'
           description: >-
             Run `lockkeeper once check KEY`, and retry each listed time or mark it as completed.
-            Otherwise, the alert ends after 7 days or 20 runs.
+            If a later success makes up for earlier times, call the job with --self-repairing.
 
       - alert: LockkeeperOnceNeedsTrust
         expr: |

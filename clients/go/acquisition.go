@@ -21,25 +21,26 @@ const (
 
 // acquireBody is the request of `acquire` and `once/begin`.
 type acquireBody struct {
-	Handle       string          `json:"handle"`
-	Name         string          `json:"name"`
-	TTLMs        int64           `json:"ttl_ms"`
-	WaitMs       int64           `json:"wait_ms"`
-	Purpose      string          `json:"purpose,omitempty"`
-	Mode         string          `json:"mode,omitempty"`
-	Permits      map[string]int  `json:"permits,omitempty"`
-	Input        json.RawMessage `json:"input,omitempty"`
-	Schedule     *string         `json:"schedule,omitempty"`
-	Zone         *string         `json:"tz,omitempty"`
-	StartDelayMs *int64          `json:"start_delay_ms,omitempty"`
-	EveryMs      *int64          `json:"every_ms,omitempty"`
-	KeepMs       *int64          `json:"keep_ms,omitempty"`
-	Again        bool            `json:"again,omitempty"`
-	Resolve      bool            `json:"resolve,omitempty"`
-	Resolution   *outcome        `json:"resolution,omitempty"`
-	Replaces     []string        `json:"replaces,omitempty"`
-	CalledAtMs   int64           `json:"called_at_ms,omitempty"`
-	SentAtMs     int64           `json:"sent_at_ms,omitempty"`
+	Handle        string          `json:"handle"`
+	Name          string          `json:"name"`
+	TTLMs         int64           `json:"ttl_ms"`
+	WaitMs        int64           `json:"wait_ms"`
+	Purpose       string          `json:"purpose,omitempty"`
+	Mode          string          `json:"mode,omitempty"`
+	Permits       map[string]int  `json:"permits,omitempty"`
+	Input         json.RawMessage `json:"input,omitempty"`
+	Schedule      *string         `json:"schedule,omitempty"`
+	Zone          *string         `json:"tz,omitempty"`
+	StartDelayMs  *int64          `json:"start_delay_ms,omitempty"`
+	EveryMs       *int64          `json:"every_ms,omitempty"`
+	SelfRepairing bool            `json:"self_repairing,omitempty"`
+	KeepMs        *int64          `json:"keep_ms,omitempty"`
+	Again         bool            `json:"again,omitempty"`
+	Resolve       bool            `json:"resolve,omitempty"`
+	Resolution    *outcome        `json:"resolution,omitempty"`
+	Replaces      []string        `json:"replaces,omitempty"`
+	CalledAtMs    int64           `json:"called_at_ms,omitempty"`
+	SentAtMs      int64           `json:"sent_at_ms,omitempty"`
 }
 
 // acquisition is one call for a lock or a job, up to the start of its work.

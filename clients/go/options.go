@@ -62,7 +62,7 @@ func Input(value any) JobOption {
 	})
 }
 
-// Schedule runs the job once for each time of a five-field crontab expression, in a time zone such
+// Schedule runs the job once for each time of a crontab expression, in a time zone such
 // as "Europe/Berlin". The application's own scheduler makes the calls.
 func Schedule(cron, zone string) JobOption {
 	return option(func(a *acquisition) { a.body.Schedule, a.body.Zone = &cron, &zone })
@@ -72,6 +72,10 @@ func Schedule(cron, zone string) JobOption {
 func StartDelay(delay time.Duration) JobOption {
 	return option(func(a *acquisition) { a.body.StartDelayMs = millis(delay) })
 }
+
+// SelfRepairing declares that a completed run repairs all earlier times of the schedule. Otherwise,
+// a failed or missed time is reported until it is repaired.
+func SelfRepairing() JobOption { return option(func(a *acquisition) { a.body.SelfRepairing = true }) }
 
 // Every runs the job once per interval.
 func Every(interval time.Duration) JobOption {

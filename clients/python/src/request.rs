@@ -88,6 +88,7 @@ pub(crate) struct OnceOptions {
     schedule: Option<String>,
     tz: Option<String>,
     start_delay: Option<f64>,
+    self_repairing: bool,
     change_schedule: bool,
     force: bool,
     repeat_interrupted: bool,
@@ -118,6 +119,7 @@ impl OnceOptions {
                 None => Schedule::new(expression)?,
             };
             let delay = self.start_delay.map_or(Duration::ZERO, duration);
+            let schedule = schedule.with_self_repair(self.self_repairing);
             request = request.schedule(schedule.with_start_delay(delay));
         }
         if self.change_schedule {

@@ -120,7 +120,7 @@ def test_lock_and_once_on_a_backend(urls, backend, name):
             with pytest.raises(lockkeeper.Unsupported):
                 client.once(name).run(never)
         else:
-            assert client.once(name, input=1).run(lambda _: [1]) == [1]
+            assert client.once(name, input=1, keep=3600).run(lambda _: [1]) == [1]
             assert other.once(name, input=1).run(never) == [1]
 
 

@@ -42,6 +42,7 @@ function jobFields<T>(name: string, options: OnceOptions<T>): object {
     schedule: schedule?.cron,
     tz: schedule?.timeZone,
     start_delay_ms: duration("startDelayMs", schedule?.startDelayMs, 0),
+    self_repairing: schedule?.selfRepairing || undefined,
     every_ms: duration("everyMs", options.everyMs, 1),
     keep_ms: duration("keepMs", options.keepMs, 1),
     again: options.again,

@@ -41,7 +41,13 @@ export interface OnceOptions<T> extends CallOptions {
   /** JSON of at most 56 KiB. A later call with a different input fails with `LK-OTHER-INPUT`. */
   input?: unknown;
   /** Runs the job once for each time of a crontab schedule. Your own scheduler makes the calls. */
-  schedule?: { cron: string; timeZone: string; startDelayMs?: number | undefined } | undefined;
+  schedule?: {
+    cron: string;
+    timeZone: string;
+    startDelayMs?: number | undefined;
+    /** Declares that a completed run repairs all earlier failed and missed times. */
+    selfRepairing?: boolean | undefined;
+  } | undefined;
   /** Runs the job once per interval. */
   everyMs?: number | undefined;
   /**

@@ -170,6 +170,10 @@ pub struct BeginJob {
     /// The longest delay between a scheduled time and the call. The job becomes overdue this much
     /// later. Requires `schedule`. The default is the key's stored delay.
     pub start_delay_ms: Option<u64>,
+    /// Declares that a completed run repairs all earlier failed and missed times. Requires
+    /// `schedule`.
+    #[serde(default)]
+    pub self_repairing: bool,
     /// How long to keep a one-time key and its result, or the result of a recurring job. By
     /// default, the record lasts, and its result is kept for at least 24 hours. 9007199254740991
     /// keeps both forever.

@@ -244,6 +244,9 @@ pub struct Once {
     pub output: Option<RecordedOutput>,
     /// Whether the output is withheld, because the client lacks `write` on the key. False in lists.
     pub is_output_withheld: bool,
+    /// The latest unrepaired time that has failed, if a later run has followed it. Null in lists,
+    /// and without `write` on the key.
+    pub earlier_failure: Option<EarlierFailure>,
     /// Null if the key has no schedule.
     pub schedule: Option<Schedule>,
     /// The last 20 runs, oldest first. Empty in `once ls`.
@@ -257,6 +260,16 @@ pub struct Once {
     pub problems: Vec<&'static str>,
     /// The state and the problems in a few words. The text may change.
     pub summary: String,
+}
+
+/// A failed run that a later run has followed.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct EarlierFailure {
+    /// The scheduled time.
+    pub scheduled_at: String,
+    /// The output of its last attempt.
+    pub output: RecordedOutput,
 }
 
 /// The schedule of a run-once key.
@@ -287,6 +300,8 @@ pub struct PastRun {
     pub begun: String,
     /// The completion time, if the run has completed.
     pub done: Option<String>,
+    /// When the attempt of a recurring job failed, if it did.
+    pub failed: Option<String>,
     /// The host name.
     pub host: String,
     /// The exit code, if the attempt failed.
@@ -372,6 +387,10 @@ impl From<&views::Once> for Once {
             output: output
                 .map(|it| RecordedOutput { stdout: text(&it.result), stderr: text(&it.errors) }),
             is_output_withheld: once.is_output_withheld,
+            earlier_failure: once.backlog.failure.as_ref().map(|(at_ms, it)| EarlierFailure {
+                scheduled_at: rfc3339(*at_ms),
+                output: RecordedOutput { stdout: text(&it.result), stderr: text(&it.errors) },
+            }),
             schedule: once.schedule.as_ref().map(|schedule| Schedule {
                 expression: schedule.expression.clone(),
                 zone: schedule.zone.clone(),
@@ -395,6 +414,7 @@ impl From<&views::PastRun> for PastRun {
             scheduled_at: run.scheduled_stamp_ms.map(rfc3339),
             begun: rfc3339(run.begun_stamp_ms),
             done: run.done_stamp_ms.map(rfc3339),
+            failed: run.failed_stamp_ms.map(rfc3339),
             host: run.host.clone(),
             exit_code: run.failed,
             is_forced: run.is_forced,

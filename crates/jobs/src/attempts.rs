@@ -47,7 +47,7 @@ impl Record {
             call.check_clock(leader_time)?;
         }
         match call.kind {
-            Some(RunKind::SetSchedule { .. }) => self.set_schedule(run, call.options, store.rules),
+            Some(RunKind::SetSchedule { .. }) => self.set_schedule(run, call, store.rules),
             Some(RunKind::CatchUp(..)) => self.catch_up(run, token, call, store),
             _ => self.begin_if_due(run, token, call, store),
         }
@@ -87,6 +87,7 @@ impl Record {
         if !is_due && self.would_move_open_run(&run) {
             return Err(Error::OtherSchedule);
         }
+        self.update_backlog(call, is_due, store.rules);
         if store.rules >= Rules::Tracking {
             self.track(&run, options, begin.schedule.now, is_due);
         }
@@ -110,8 +111,14 @@ impl Record {
     /// # Errors
     ///
     /// [`Error::NotBegun`], which leaves the record unchanged.
-    pub fn end(&mut self, end: &End<'_>, token: Token, at: Stamp) -> Result<(), Error> {
-        if self.end_extra(token, end, at) {
+    pub fn end(
+        &mut self,
+        end: &End<'_>,
+        token: Token,
+        at: Stamp,
+        rules: Rules,
+    ) -> Result<(), Error> {
+        if self.end_extra(token, end, at, rules) {
             return Ok(());
         }
         // An attempt has one outcome, so a failed attempt cannot later be reported as having no
@@ -129,6 +136,7 @@ impl Record {
             End::Failed { code, output } => {
                 open.failure = Some(Failure { code, output: output.into() });
                 self.open.push(open);
+                self.archive_as_failed(at, rules);
             }
         }
         Ok(())
@@ -136,6 +144,7 @@ impl Record {
 
     /// Makes `run` the key's completed run, which resolves all unfinished runs.
     pub fn complete(&mut self, run: Run, token: Token, at: Stamp, output: Output<'_>) {
+        self.note_completed(&run);
         self.open.clear();
         self.done = Some(DoneRun { run, token, at, at_ms: UNCOUNTED, output: Some(output.into()) });
     }

@@ -95,18 +95,31 @@ pub enum RunKind {
         /// The longest start delay in milliseconds.
         start_delay_ms: u64,
     },
+    /// Like [`Self::Delayed`], for a job whose completed run repairs all earlier times. Requires
+    /// [`Rules::Lasting`].
+    SelfRepairing {
+        /// The call's schedule.
+        calendar: Arc<Calendar>,
+        /// How it is compared with the stored schedule.
+        check: ScheduleCheck,
+        /// The longest start delay in milliseconds.
+        start_delay_ms: u64,
+    },
 }
 
 impl RunKind {
-    /// Returns the kind of an ordinary scheduled call. Earlier rules ignore the start delay.
+    /// Returns the kind of an ordinary scheduled call. Earlier rules ignore its declarations.
     #[must_use]
     pub fn scheduled(
         calendar: Arc<Calendar>,
         check: ScheduleCheck,
         start_delay_ms: u64,
+        is_self_repairing: bool,
         rules: Rules,
     ) -> Self {
-        if start_delay_ms > 0 && rules >= Rules::Tracking {
+        if is_self_repairing && rules >= Rules::Lasting {
+            Self::SelfRepairing { calendar, check, start_delay_ms }
+        } else if start_delay_ms > 0 && rules >= Rules::Tracking {
             Self::Delayed { calendar, check, start_delay_ms }
         } else {
             Self::Scheduled(calendar, check)
@@ -120,11 +133,22 @@ impl RunKind {
             Self::Scheduled(calendar, check) => (calendar, *check, Some(0)),
             Self::CatchUp(calendar, check) => (calendar, *check, None),
             Self::Delayed { calendar, check, start_delay_ms }
+            | Self::SelfRepairing { calendar, check, start_delay_ms }
             | Self::SetSchedule { calendar, check, start_delay_ms } => {
                 (calendar, *check, Some(*start_delay_ms))
             }
         };
-        Some((calendar, CallOptions { check, start_delay_ms }))
+        let is_self_repairing = match self {
+            Self::CatchUp(..) | Self::SetSchedule { .. } => None,
+            _ => Some(matches!(self, Self::SelfRepairing { .. })),
+        };
+        Some((calendar, CallOptions { check, start_delay_ms, is_self_repairing }))
+    }
+
+    /// Returns the scheduled time of the call, unless the run is an extra run.
+    #[must_use]
+    pub fn scheduled_time(&self) -> Option<Stamp> {
+        self.schedule().map(|(calendar, _)| calendar.times.at)
     }
 }
 

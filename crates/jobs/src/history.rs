@@ -44,6 +44,9 @@ pub enum RunOutcome {
     Failed(i32),
     /// The run of a recurring job was marked as completed at this time, so its duration is unknown.
     Marked(Stamp),
+    /// The attempt of a recurring job failed with this exit code at this time. Requires
+    /// [`Rules::Lasting`].
+    FailedAt(i32, Stamp),
 }
 
 /// The parts of a record that snapshots store separately, because version 3 has no fields for them.
@@ -99,8 +102,25 @@ impl Record {
                 if self.history.iter().any(is_marked) { marked } else { RunOutcome::Done(done.at) };
             return Some(PastRun::new(&done.run, done.token, outcome));
         };
-        let failed = open.failure.as_ref().map(|failure| RunOutcome::Failed(failure.code));
-        Some(PastRun::new(&open.run, *open.attempts.last()?, failed.unwrap_or(RunOutcome::Unknown)))
+        let token = *open.attempts.last()?;
+        let archived = self.history.iter().find(|run| run.token == token && !run.is_extra);
+        let outcome = match (&open.failure, archived.map(|run| run.outcome)) {
+            (None, _) => RunOutcome::Unknown,
+            (Some(_), Some(failed @ RunOutcome::FailedAt(..))) => failed,
+            (Some(failure), _) => RunOutcome::Failed(failure.code),
+        };
+        Some(PastRun::new(&open.run, token, outcome))
+    }
+
+    /// Notes when the latest attempt failed. The record of a one-time key stays small.
+    pub(crate) fn archive_as_failed(&mut self, at: Stamp, rules: Rules) {
+        if let Some(open) = self.open.last().filter(|it| it.run.every_ms > 0)
+            && let Some((failure, &token)) = open.failure.as_ref().zip(open.attempts.last())
+            && rules >= Rules::Lasting
+        {
+            let outcome = RunOutcome::FailedAt(failure.code, at);
+            self.add_to_history(PastRun::new(&open.run, token, outcome), rules);
+        }
     }
 
     /// Copies the latest attempt to the history.
@@ -134,7 +154,13 @@ impl Record {
     }
 
     /// Records the outcome of an extra run. Returns `false` if `token` has no unfinished extra run.
-    pub(crate) fn end_extra(&mut self, token: Token, end: &End<'_>, at: Stamp) -> bool {
+    pub(crate) fn end_extra(
+        &mut self,
+        token: Token,
+        end: &End<'_>,
+        at: Stamp,
+        rules: Rules,
+    ) -> bool {
         let is_own = |run: &PastRun| {
             run.is_extra && run.token == token && run.outcome == RunOutcome::Unknown
         };
@@ -148,6 +174,10 @@ impl Record {
                 // A catch-up run resolves the interrupted run of its scheduled time.
                 let scheduled = self.history[index].scheduled;
                 self.open.retain(|open| Some(open.run.asked) != scheduled);
+                scheduled.into_iter().for_each(|at| self.note_caught_up(at));
+            }
+            End::Failed { code, .. } if rules >= Rules::Lasting => {
+                self.history[index].outcome = RunOutcome::FailedAt(code, at);
             }
             End::Failed { code, .. } => self.history[index].outcome = RunOutcome::Failed(code),
             End::Undone => drop(self.history.remove(index)),

@@ -19,14 +19,15 @@
 //!   from the fact that the latest attempt no longer holds its lock.
 //! - **Retention uses the store's own clock**, which never runs fast.
 //! - **Only scheduling uses wall clocks.** They determine whether a periodic run is due. See
-//!   `interval.rs` for intervals, `calendar.rs` for calendar schedules and `tracking.rs` for missed
-//!   times.
+//!   `interval.rs` for intervals, `calendar.rs` for calendar schedules, `tracking.rs` for
+//!   catch-up runs and `backlog.rs` for the times that need them.
 //!
 //! **Invariants.** This crate reads no clock and performs no I/O. Its serializable types are part
 //! of the log and snapshot formats, so their fields and variants keep their order. A change of
 //! behaviour needs a new variant of [`Rules`].
 
 mod attempts;
+mod backlog;
 mod calendar;
 mod error;
 mod history;
@@ -42,6 +43,7 @@ mod tracking;
 mod view;
 
 pub use attempts::Decision;
+pub use backlog::{Backlog, Repairs, Summary, TimeRange};
 pub use calendar::{
     Calendar, EARLY_MS_MAX, RunKind, ScheduleCheck, ScheduledTimes, earliest_ms, late_ms_max,
 };
@@ -53,4 +55,4 @@ pub use record::{DoneRun, Failure, OpenRun, Record, Run, StoredOutput};
 pub use request::{Again, Begin, Begun, Call, End, Holder, Output};
 pub use store::{RestoreGap, Rules, Store};
 pub use tracking::Tracking;
-pub use view::{Query, Status, View};
+pub use view::{History, Query, Status, View};

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(doc)]
 use crate::Details;
-use crate::{Calendar, Output, PastRun, Stamp, Token, Tracking, octets};
+use crate::{Calendar, Output, PastRun, Repairs, Stamp, Token, Tracking, octets};
 
 /// The number of unfinished runs kept per key: the latest and its predecessor.
 pub(crate) const OPEN_RUNS_MAX: usize = 2;
@@ -28,6 +28,9 @@ pub struct Record {
     /// Snapshots store this in a separate record.
     #[serde(skip)]
     pub tracking: Option<Tracking>,
+    /// Snapshots store this in a separate record.
+    #[serde(skip)]
+    pub repairs: Option<Repairs>,
 }
 
 /// The fields common to completed and unfinished runs.

@@ -124,8 +124,12 @@ impl<'a> Call<'a> {
         {
             return Err(Error::BadSchedule);
         }
-        let needs_tracking = !matches!(kind, None | Some(RunKind::Scheduled(..) | RunKind::Extra));
-        if needs_tracking && rules < Rules::Tracking {
+        let needed = match kind {
+            None | Some(RunKind::Scheduled(..) | RunKind::Extra) => Rules::Intervals,
+            Some(RunKind::SelfRepairing { .. }) => Rules::Lasting,
+            Some(_) => Rules::Tracking,
+        };
+        if rules < needed {
             return Err(Error::Unsupported);
         }
         Ok(Self { begin, kind, calendar, options: options.unwrap_or_default() })

@@ -17,7 +17,8 @@ pub enum Rules {
     Tracking,
     /// Marked runs. A schedule change keeps the record's retention.
     Repairs,
-    /// Only a one-time key with an explicit retention expires.
+    /// Only a one-time key with an explicit retention expires. Failed and missed times stay in a
+    /// backlog, and a failed run has a duration.
     Lasting,
 }
 

@@ -1,8 +1,8 @@
 //! What a key knows about its schedule beyond its runs: a schedule that was registered before the
 //! first run, the declared start delay, and the time from which the history is complete.
 //!
-//! A scheduled time has no run if it is absent from a complete history. Only such a time, or one
-//! whose attempts did not complete, can be caught up. Everything here requires
+//! A scheduled time has no run if it is absent from a complete history. Only such a time, one whose
+//! attempts did not complete, or one in the backlog can be caught up. Everything here requires
 //! [`Rules::Tracking`].
 
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Again, Begun, Calendar, Call, Decision, EARLY_MS_MAX, Error, PastRun, Record, Rules, Run,
-    RunOutcome, ScheduleCheck, Stamp, Store, Token,
+    Again, Begun, Calendar, Call, Decision, EARLY_MS_MAX, Error, PastRun, Record, Repairs, Rules,
+    Run, RunOutcome, ScheduleCheck, Stamp, Store, Token,
 };
 
 /// The state of a key that has had a schedule.
@@ -42,14 +42,18 @@ impl Tracking {
     pub(crate) fn obscure(&mut self, time: Stamp) {
         self.known_since = self.known_since.max(Stamp(time.0.saturating_add(1)));
     }
-
-    /// Notes that any scheduled time up to a restore may have run without a record.
-    pub fn restore(&mut self, now: Stamp) {
-        self.obscure(Stamp(now.0.saturating_add(EARLY_MS_MAX)));
-    }
 }
 
 impl Record {
+    /// Notes that any scheduled time up to a restore may have run without a record. Returns whether
+    /// the key has such times.
+    pub fn restore(&mut self, now: Stamp) -> bool {
+        self.repairs.iter_mut().for_each(Repairs::restore);
+        let Some(tracking) = &mut self.tracking else { return false };
+        tracking.obscure(Stamp(now.0.saturating_add(EARLY_MS_MAX)));
+        true
+    }
+
     /// Returns whether the key has a run, rather than only a schedule or no record.
     #[must_use]
     pub fn has_runs(&self) -> bool {
@@ -105,10 +109,7 @@ impl Record {
     /// history of a new schedule starts with the call's own time only if that time starts now.
     pub(crate) fn track(&mut self, call: &Run, options: CallOptions, now: Stamp, is_due: bool) {
         let Some(calendar) = &call.calendar else { return };
-        let is_kept = self.tracking.is_some()
-            && self.calendar().is_some_and(|stored| {
-                options.check != ScheduleCheck::Replace || calendar.has_labels_of(stored)
-            });
+        let is_kept = self.keeps_schedule(calendar, options.check);
         let tracking = self.tracking.get_or_insert_default();
         if !is_kept {
             // Earlier times may have run without a record, so a catch-up must reject them.
@@ -119,8 +120,16 @@ impl Record {
         tracking.start_delay_ms = options.start_delay_ms.unwrap_or(tracking.start_delay_ms);
     }
 
+    /// Returns whether a call with `calendar` continues the tracked schedule.
+    pub(crate) fn keeps_schedule(&self, calendar: &Calendar, check: ScheduleCheck) -> bool {
+        let is_same = |stored: &Arc<Calendar>| {
+            check != ScheduleCheck::Replace || calendar.has_labels_of(stored)
+        };
+        self.tracking.is_some() && self.calendar().is_some_and(is_same)
+    }
+
     /// Returns the attempts for a scheduled time, oldest first.
-    fn attempts_for(&self, at: Stamp) -> Vec<PastRun> {
+    pub(crate) fn attempts_for(&self, at: Stamp) -> Vec<PastRun> {
         let latest = self.latest_attempt();
         let is_copy = |run: &PastRun| {
             latest.as_ref().is_some_and(|latest| !run.is_extra && run.token == latest.token)
@@ -139,6 +148,8 @@ pub(crate) struct CallOptions {
     pub(crate) check: ScheduleCheck,
     /// The start delay to store, or `None` to keep it.
     pub(crate) start_delay_ms: Option<u64>,
+    /// The declaration to store, or `None` to keep it.
+    pub(crate) is_self_repairing: Option<bool>,
 }
 
 impl Record {
@@ -147,11 +158,12 @@ impl Record {
     /// replaces the schedule, the key's times stay as they are.
     pub(crate) fn set_schedule(
         &mut self,
-        call: Run,
-        options: CallOptions,
+        run: Run,
+        call: &Call<'_>,
         rules: Rules,
     ) -> Result<Decision, Error> {
-        let calendar = call.calendar.clone().ok_or(Error::BadSchedule)?;
+        let options = call.options;
+        let calendar = run.calendar.clone().ok_or(Error::BadSchedule)?;
         self.check_schedule(&calendar, options.check)?;
         let is_change = options.check == ScheduleCheck::Replace || self.calendar().is_none();
         // A retry must find the interrupted run under its own scheduled time.
@@ -161,11 +173,12 @@ impl Record {
         if is_change && self.newest().is_some_and(|run| run.asked >= calendar.times.end()) {
             return Err(Error::Superseded);
         }
-        self.track(&call, options, call.asked, false);
+        self.update_backlog(call, false, rules);
+        self.track(&run, options, run.asked, false);
         if is_change && self.newest().is_some() {
-            self.adopt_schedule(call, ScheduleCheck::Replace, rules);
+            self.adopt_schedule(run, ScheduleCheck::Replace, rules);
         } else if is_change {
-            let registration = (Run { calendar: None, ..call }, calendar);
+            let registration = (Run { calendar: None, ..run }, calendar);
             self.tracking.get_or_insert_default().registration = Some(registration);
         }
         Ok(Decision::changed(Begun::Done))
@@ -192,12 +205,16 @@ impl Record {
         {
             return Err(Error::TimeCompleted);
         }
+        let is_regular = self.newest().is_some_and(|run| run.asked == at)
+            || begin.schedule.now < calendar.times.end();
+        let has_backlog = store.rules >= Rules::Lasting && self.tracking.is_some();
+        let range = (has_backlog && !is_regular).then(|| self.range_to_catch_up(&calendar.times));
+        let range = range.flatten();
         let is_known = self.tracking.as_ref().is_some_and(|tracking| tracking.known_since <= at);
-        if !is_known || self.calendar().is_none() {
+        if !(is_known || range.is_some()) || self.calendar().is_none() {
             return Err(Error::TimeObscured);
         }
-        let is_latest = self.newest().is_some_and(|run| run.asked == at);
-        if is_latest || begin.schedule.now < calendar.times.end() {
+        if is_regular {
             return match self.begin_if_due(run, token, call, store)? {
                 Decision { begun: Begun::Done, .. } => Err(Error::TimeCompleted),
                 decision => Ok(decision),
@@ -213,7 +230,14 @@ impl Record {
             Some(last) if begin.again == Again::Ask => {
                 Ok(Decision::unchanged(Begun::Interrupted { attempts: earlier, since: last.begun }))
             }
+            // The attempts have left the history, or were lost in a restore.
+            None if begin.again == Again::Ask && range.is_some_and(|it| it.was_started) => {
+                Ok(Decision::unchanged(Begun::Interrupted { attempts: earlier, since: at }))
+            }
             _ => {
+                if has_backlog {
+                    self.note_catch_up(&calendar.times);
+                }
                 let run = PastRun::new(&run, token, RunOutcome::Unknown);
                 self.add_to_history(PastRun { is_extra: true, ..run }, store.rules);
                 let tracking = self.tracking.get_or_insert_default();

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use crate::{
-    Calendar, PastRun, Record, Rules, Run, RunOutcome, Stamp, StoredOutput, Token, tolerance_ms,
+    Calendar, PastRun, Record, Repairs, Rules, Run, RunOutcome, Stamp, StoredOutput, Token,
+    tolerance_ms,
 };
 
 /// The status of the latest run of a run-once key.
@@ -58,6 +59,17 @@ pub struct View {
     pub start_delay_ms: u64,
 }
 
+/// The earlier runs of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct History {
+    /// The last 20 attempts, oldest first.
+    pub runs: Vec<PastRun>,
+    /// The moment from which `runs` has the runs of every scheduled time, if there is one.
+    pub start: Option<Stamp>,
+    /// The times that need a repair.
+    pub repairs: Option<Repairs>,
+}
+
 /// What a store adds to a record in order to describe it.
 #[derive(Clone, Copy, Debug)]
 pub struct Query {
@@ -104,14 +116,9 @@ impl Record {
         self.current().is_some_and(is_late)
     }
 
-    /// Returns the last 20 attempts, oldest first, and the time from which they include the runs of
-    /// every scheduled time. `is_held` tells whether a fencing token still holds the lock.
+    /// Returns the record's history. `is_held` tells whether a fencing token still holds the lock.
     #[must_use]
-    pub fn into_history(
-        mut self,
-        rules: Rules,
-        is_held: impl Fn(Token) -> bool,
-    ) -> (Vec<PastRun>, Option<Stamp>) {
+    pub fn into_history(mut self, rules: Rules, is_held: impl Fn(Token) -> bool) -> History {
         self.archive_latest(rules);
         let tracking = self.tracking.as_ref().filter(|_| self.calendar().is_some());
         let start = tracking.map(|tracking| tracking.known_since);
@@ -120,7 +127,7 @@ impl Record {
                 run.outcome = RunOutcome::Running;
             }
         }
-        (self.history, start)
+        History { runs: self.history, start, repairs: self.repairs }
     }
 
     /// Describes the record, unless it is empty.

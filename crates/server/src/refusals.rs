@@ -147,8 +147,8 @@ pub(crate) fn code_and_text(refusal: &Refusal) -> (Code, String) {
         }
         Refusal::TimeObscured => (
             Code::NotMissed,
-            "it is unknown whether that scheduled time has run, because it precedes the key's \
-             record, a restore, a schedule change or the last 20 runs",
+            "that scheduled time is not known to be unrepaired, and precedes the key's record, a \
+             restore, a schedule change or the last 20 runs",
         ),
         Refusal::NotInterrupted => (
             Code::StaleToken,

@@ -122,6 +122,7 @@ class Client(BaseClient):
         schedule: str | None = None,
         tz: str | ZoneInfo | None = None,
         start_delay: Duration | None = None,
+        self_repairing: bool = False,
         change_schedule: bool = False,
         force: bool = False,
         repeat_interrupted: bool = False,
@@ -139,10 +140,11 @@ class Client(BaseClient):
         `force` makes an extra run, whose result is not stored.
         `repeat_interrupted` retries an interrupted run, so its work may be done twice.
         `start_delay` is the longest delay between a scheduled time and the call.
+        `self_repairing` declares that a completed run repairs earlier failed and missed times.
         """
         options = once_options(
-            key, input, every, keep, schedule, tz, start_delay, change_schedule, force,
-            repeat_interrupted, timeout, purpose, max_hold,
+            key, input, every, keep, schedule, tz, start_delay, self_repairing, change_schedule,
+            force, repeat_interrupted, timeout, purpose, max_hold,
         )  # fmt: skip
         return OnceRequest(self, options, on_wait, cancel, warn_in_transaction)
 

@@ -60,6 +60,7 @@ class OnceOptions(RequestOptions, total=False):
     schedule: str | None
     tz: str | ZoneInfo | None
     start_delay: Duration | None
+    self_repairing: bool
     change_schedule: bool
     repeat_interrupted: bool
 

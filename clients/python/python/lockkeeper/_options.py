@@ -103,6 +103,7 @@ def once_options(
     schedule: str | None,
     tz: str | ZoneInfo | None,
     start_delay: Duration | None,
+    self_repairing: bool,
     change_schedule: bool,
     force: bool,
     repeat_interrupted: bool,
@@ -112,6 +113,8 @@ def once_options(
 ) -> dict[str, Any]:
     if schedule is None and (tz is not None or start_delay is not None or change_schedule):
         raise InvalidArgument("tz, start_delay and change_schedule require a schedule")
+    if schedule is None and self_repairing:
+        raise InvalidArgument("self_repairing requires a schedule")
     return {
         "key": text("the key", key),
         "input": [] if input is NO_INPUT else [plain_input(input)],
@@ -120,6 +123,7 @@ def once_options(
         "schedule": None if schedule is None else text("schedule", schedule),
         "tz": None if tz is None else text("tz", tz.key if isinstance(tz, ZoneInfo) else tz),
         "start_delay": seconds("start_delay", start_delay),
+        "self_repairing": bool(self_repairing),
         "change_schedule": bool(change_schedule),
         "force": bool(force),
         "repeat_interrupted": bool(repeat_interrupted),

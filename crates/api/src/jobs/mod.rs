@@ -5,16 +5,13 @@
 
 mod report;
 mod times;
-
-use std::time::Duration;
+mod unrepaired;
 
 use lockkeeper_types::views::{Once, OnceState, PastRun};
 
 pub use self::times::{RecentTime, recent_times, stored_schedule};
+pub use self::unrepaired::Unrepaired;
 use crate::{RestorePeriod, ms};
-
-/// How long an unrepaired time stays visible by default.
-pub const UNREPAIRED_WINDOW: Duration = Duration::from_hours(7 * 24);
 
 /// The remedies for a run-once store that is filling.
 pub const STORE_ADVICE: &str = "Delete old keys with `lockkeeper once forget --completed --prefix \
@@ -52,8 +49,8 @@ pub enum JobProblem {
     Overdue(Option<RunId>),
     /// The attempt with this fencing token is running far longer than expected.
     Hung(u64),
-    /// These other scheduled times, oldest first, failed or were missed.
-    Unrepaired(Vec<RecentTime>),
+    /// Other scheduled times failed or were missed.
+    Unrepaired(Unrepaired),
 }
 
 impl JobProblem {
@@ -82,7 +79,7 @@ impl JobProblem {
             Self::Unknown(run) | Self::Interrupted(run) => vec![*run],
             Self::Overdue(run) => Vec::from_iter(*run),
             Self::Hung(_) => Vec::new(),
-            Self::Unrepaired(times) => times.iter().map(|time| RunId::At(time.at.0)).collect(),
+            Self::Unrepaired(it) => it.times.iter().map(|time| RunId::At(time.at.0)).collect(),
         }
     }
 }
@@ -99,11 +96,10 @@ pub struct JobHealth {
 }
 
 impl JobHealth {
-    /// Finds the problems of a job. A recurring job's record must have its history. Unrepaired
-    /// times are reported if they were due within `window`.
+    /// Finds the problems of a job. A recurring job's record must have its history.
     #[must_use]
-    pub fn of(job: Once, restore: Option<RestorePeriod>, now_ms: u64, window: Duration) -> Self {
-        let mut times = match job.schedule {
+    pub fn of(job: Once, restore: Option<RestorePeriod>, now_ms: u64) -> Self {
+        let times = match job.schedule {
             Some(_) => recent_times(&job, restore, now_ms, TIMES_MAX),
             None => Vec::new(),
         };
@@ -126,15 +122,18 @@ impl JobHealth {
         problems.extend(hung_attempt(&job).map(JobProblem::Hung));
 
         let current: Vec<_> = problems.iter().flat_map(JobProblem::runs).collect();
-        let known_ms = job.schedule.as_ref().and_then(|it| it.history_start_stamp_ms);
-        let since_ms = now_ms.saturating_sub(ms(window)).max(known_ms.unwrap_or(0));
-        times.retain(|time| {
-            matches!(time.state, "failed" | "interrupted" | "missed")
-                && time.at.0 >= since_ms
-                && !current.contains(&RunId::At(time.at.0))
-        });
-        problems.extend((!times.is_empty()).then_some(JobProblem::Unrepaired(times)));
+        problems.extend(Unrepaired::of(&job, &times, &current).map(JobProblem::Unrepaired));
         Self { job, problems, restore }
+    }
+
+    /// Ignores the unrepaired times before `since_ms`.
+    #[must_use]
+    pub fn since(mut self, since_ms: u64) -> Self {
+        self.problems.retain_mut(|problem| match problem {
+            JobProblem::Unrepaired(unrepaired) => unrepaired.narrow(&self.job, since_ms),
+            _ => true,
+        });
+        self
     }
 }
 

@@ -1,8 +1,10 @@
 //! Describes the problems of a job, with the commands that repair them.
 
-use lockkeeper_types::views::OnceState;
+use lockkeeper_types::views::{OnceState, TimeRange};
 
-use super::{JobHealth, JobProblem, RecentTime, RunId, last_attempt, next_due_ms, usual_ms};
+use super::{
+    JobHealth, JobProblem, RecentTime, RunId, Unrepaired, last_attempt, next_due_ms, usual_ms,
+};
 use crate::text::{Printable, clock, rfc3339, run_state, run_word, span_ms, with_name};
 use crate::{Once, Problem};
 
@@ -11,6 +13,10 @@ const TIMES_SHOWN: usize = 5;
 
 const REPAIR: &str = "Check the job's effects. Then retry the run, with the job's command as CMD, \
                       or mark it as completed.";
+
+const REPAIR_EARLIER: &str = "Check the job's effects. Then retry each run, with the job's command \
+    as CMD, or mark it as completed. --until marks all of them. If a later success makes up for \
+    earlier times, or the job skips times on purpose, call it with --self-repairing.";
 
 const OVERDUE: &str = "Check the scheduler and its error output on the job's hosts. Then retry the \
                        run, with the job's command as CMD. If the job is retired, use `once \
@@ -93,7 +99,7 @@ impl JobHealth {
                 ("the job is running far longer than expected", vec![self.long_run(*token)], STUCK)
             }
             JobProblem::Unrepaired(times) => {
-                ("earlier runs were never completed", self.unrepaired(times), REPAIR)
+                ("earlier runs were never completed", self.unrepaired(times), REPAIR_EARLIER)
             }
         };
         Problem {
@@ -111,14 +117,8 @@ impl JobHealth {
 
     fn repairs(&self, problem: &JobProblem) -> Vec<Vec<String>> {
         let job = &self.job;
-        let has_catch_up =
-            job.schedule.as_ref().is_some_and(|it| it.history_start_stamp_ms.is_some());
-        match problem {
-            JobProblem::Hung(token) => {
-                return vec![self.command(&["unlock"], &RunId::Token(*token).option())];
-            }
-            JobProblem::Unrepaired(_) if !has_catch_up => return Vec::new(),
-            _ => {}
+        if let JobProblem::Hung(token) = problem {
+            return vec![self.command(&["unlock"], &RunId::Token(*token).option())];
         }
         let mut commands = Vec::new();
         for option in problem.runs().into_iter().take(TIMES_SHOWN).map(RunId::option) {
@@ -129,6 +129,10 @@ impl JobHealth {
                     .push(self.command(&["once", "retry"], &[option.clone(), program].concat()));
             }
             commands.push(self.command(&["once", "mark-completed"], &option));
+        }
+        if let JobProblem::Unrepaired(Unrepaired { last_ms, .. }) = problem {
+            let until = ["--until".to_owned(), time(last_ms.next_multiple_of(1_000))];
+            commands.push(self.command(&["once", "mark-completed"], &until));
         }
         commands
     }
@@ -173,7 +177,8 @@ impl JobHealth {
         format!("A run started {origin}, and has been running for {running}. {usual}")
     }
 
-    fn unrepaired(&self, times: &[RecentTime]) -> Vec<String> {
+    fn unrepaired(&self, unrepaired: &Unrepaired) -> Vec<String> {
+        let Unrepaired { times, ranges, summary, last_ms, .. } = unrepaired;
         let describe = |it: &RecentTime| match (time(it.at.0), last_attempt(&self.job, it.at.0)) {
             (at, Some(run)) => {
                 format!(
@@ -182,11 +187,26 @@ impl JobHealth {
                     ending(run.failed)
                 )
             }
-            (at, None) => format!("The run for {at} was missed."),
+            (at, None) if it.state == "missed" => format!("The run for {at} was missed."),
+            (at, None) => format!("The run for {at} failed, or its outcome is unknown."),
         };
-        let more = times.last().filter(|_| times.len() > TIMES_SHOWN);
-        let more = more.map(|last| format!("There are more, up to {}.", time(last.at.0)));
-        times.iter().take(TIMES_SHOWN).map(describe).chain(more).collect()
+        let span = |it: &TimeRange| match it.first_stamp_ms == it.last_stamp_ms {
+            true => format!("for {}", time(it.last_stamp_ms)),
+            false => format!("from {} to {}", time(it.first_stamp_ms), time(it.last_stamp_ms)),
+        };
+        let summary = summary.iter().map(|(all, count)| {
+            format!("{count} older failures or outages {} were not repaired.", span(all))
+        });
+        let ranges = ranges.iter().map(|it| {
+            let what = if it.was_started { "did not complete" } else { "were missed" };
+            format!("Runs {} {what}, and cannot be retried here.", span(it))
+        });
+        let all = summary.chain(ranges).chain(times.iter().map(describe));
+        let mut lines: Vec<_> = all.take(TIMES_SHOWN + 1).collect();
+        if let Some(more) = lines.get_mut(TIMES_SHOWN) {
+            *more = format!("There are more, up to {}.", time(*last_ms));
+        }
+        lines
     }
 }
 

@@ -63,7 +63,10 @@ pub fn stored_schedule(stored: &OnceSchedule) -> Option<Schedule> {
         "local" => Schedule::new(&stored.expression),
         zone => Schedule::in_zone(&stored.expression, zone),
     };
-    let schedule = parsed.ok()?.with_start_delay(stored.start_delay);
+    let schedule = parsed
+        .ok()?
+        .with_start_delay(stored.start_delay)
+        .with_self_repair(stored.is_self_repairing);
     has_time(&schedule, stored.next_stamp_ms).then_some(schedule)
 }
 

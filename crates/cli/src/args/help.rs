@@ -21,7 +21,7 @@ const COMMANDS: [(&str, &[&str]); 7] = [
 /// The headings of the options of `once`.
 const ONCE_OPTIONS: [(&str, &[&str]); 6] = [
     ("Common options", &["schedule", "tz", "every", "max_hold", "again"]),
-    ("Scheduling", &["start_delay", "dialect", "force", "at", "change_schedule"]),
+    ("Scheduling", &["start_delay", "self_repairing", "dialect", "force", "at", "change_schedule"]),
     (
         "Record and output",
         &["input", "keep", "no_store_output", "replayed_exit_code", "truncated_exit_code"],

@@ -36,7 +36,7 @@ pub(crate) struct Once {
     /// Minimum interval between runs. The next run is due when 90% of the interval has passed since
     /// the previous run was requested. For a job at fixed times, use --schedule
     #[arg(long, value_name = "DUR", value_parser = duration)]
-    #[arg(conflicts_with_all = ["schedule", "tz", "dialect", "start_delay", "at"])]
+    #[arg(conflicts_with_all = ["schedule", "tz", "dialect", "start_delay", "self_repairing", "at"])]
     pub(crate) every: Option<Duration>,
 
     /// Make an extra run under the key's lock. It does not count as a scheduled run, and does not
@@ -104,6 +104,11 @@ pub(crate) struct ScheduleOptions {
     /// fails if it would only replay, and the job becomes overdue this much later
     #[arg(long, value_name = "DUR", value_parser = duration, requires = "schedule")]
     pub(crate) start_delay: Option<Duration>,
+
+    /// Declare that a completed run repairs all earlier failed and missed times, as for a job that
+    /// refreshes a cache or skips times on purpose. Each run stores its own declaration
+    #[arg(long, requires = "schedule")]
+    pub(crate) self_repairing: bool,
 }
 
 /// The schedulers whose rules differ.
@@ -143,9 +148,7 @@ pub(crate) struct Check {
     /// With --all, check only the keys with this prefix
     #[arg(long, requires = "all", conflicts_with = "names")]
     pub(crate) prefix: Option<String>,
-    /// Also fail for each scheduled time in this period, such as 7d, that failed or was missed and
-    /// has not been repaired, within the job's last 20 runs [default: list those of 7 days, without
-    /// failing]
+    /// Ignore the failed and missed times that are older than this, such as 7d
     #[arg(long, value_name = "DUR", value_parser = duration)]
     pub(crate) since: Option<Duration>,
 }
@@ -180,8 +183,8 @@ pub(crate) struct RunSelection {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OnceCommand {
-    /// Exit with code 65 if a job is failed, interrupted, overdue, hung or missing
-    #[command(after_help = "Example: lockkeeper once check --all --since 7d")]
+    /// Exit with code 65 if a job is failed, interrupted, overdue, hung, unrepaired or missing
+    #[command(after_help = "Example: lockkeeper once check --all")]
     Check(Check),
     /// Run a failed or missed run, or fail if there is nothing to repair
     #[command(
@@ -227,6 +230,11 @@ pub(crate) enum OnceCommand {
         #[arg(long, value_name = "TIME")]
         #[arg(conflicts_with_all = ["if_token", "keys_from", "prefix", "older_than", "before"])]
         at: Option<String>,
+        /// Mark all failed and missed times of a job up to and including this time. Requires a
+        /// single key
+        #[arg(long, value_name = "TIME")]
+        #[arg(conflicts_with_all = ["at", "if_token", "keys_from", "prefix", "older_than", "before"])]
+        until: Option<String>,
         /// The result that later calls receive: a command's output, or JSON for a library
         /// [default: no result]
         #[arg(long, value_name = "TEXT")]

@@ -84,7 +84,8 @@ async fn round(client: &Client, history: &Mutex<History>, job: u64) -> Result<()
     history.lock().unwrap().holder.take_if(|lease| lease.token() == guard.token());
     guard.release().await?;
     if client.promises().has_once
-        && let Begun::Now(attempt) = client.once(format!("suite/job/{job}")).begin::<u64>().await?
+        && let Begun::Now(attempt) =
+            client.once(format!("suite/job/{job}")).keep(Duration::MAX).begin::<u64>().await?
     {
         assert!(history.lock().unwrap().jobs.insert(job), "job {job} ran twice");
         attempt.done(&job).await?;

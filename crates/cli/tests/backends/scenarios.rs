@@ -175,7 +175,9 @@ async fn slow_replies(service: &dyn Service) {
     let view = hold.client.admin().lock("suite/slow-start", 0).await.unwrap().unwrap();
     assert_eq!(view.holder_count, 1);
     if client.promises().has_once {
-        let begun = soon("a run", client.once("suite/slow-job").begin::<u8>()).await.unwrap();
+        let begun = soon("a run", client.once("suite/slow-job").keep(Duration::MAX).begin::<u8>())
+            .await
+            .unwrap();
         let Begun::Now(attempt) = begun else { panic!("{begun:?}") };
         soon("the result is stored", attempt.done(&1)).await.unwrap();
     }

@@ -59,7 +59,7 @@ fn repair_night(incident: &str, later: &str, subcommand: &str) {
     let runs = site.runs();
     let repairs = Vec::from_iter(runs.split(", ").filter(|run| run.ends_with("repair")));
     assert_eq!(repairs, ["08T02:00 repair"][..usize::from(is_retry)], "{case}");
-    let check = paste(&site, now, "once check --all --since 7d");
+    let check = paste(&site, now, "once check --all");
     let is_well = !matches!(later, "failed" | "missed");
     let is_silent = check.stdout.is_empty() && check.stderr.is_empty();
     assert_eq!((check.code == Some(0), is_silent), (is_well, is_well), "{case}: {check:?}");
@@ -68,14 +68,14 @@ fn repair_night(incident: &str, later: &str, subcommand: &str) {
 }
 
 #[test]
-fn unrepaired_nights_stay_visible_for_a_week_and_fail_only_with_since() {
+fn unrepaired_nights_fail_the_check_until_they_are_repaired() {
     let site = Site::new("0 3 * * *");
-    site.call("05 03:00", &[], "exit 3").assert(3, &[]);
+    site.call("05 03:00", &[], "echo disk full >&2; exit 3").assert(3, &[]);
     site.succeed(&["07 03:00"]);
     let run = |line| paste(&site, "07 09:00", line);
     for line in ["once check job", "once check --all", "once check --all j", "explain"] {
         let report = run(line);
-        report.assert(0, &[]);
+        report.assert(if line == "explain" { 0 } else { 65 }, &[]);
         for part in ["failed with exit code 3", "2036-01-06T02:00:00Z was missed"] {
             assert!(report.stdout.contains(part), "{line}: {report:?}");
         }
@@ -87,9 +87,61 @@ fn unrepaired_nights_stay_visible_for_a_week_and_fail_only_with_since() {
     run("once check job --since 1d").assert(0, &[]);
     run("once check --all --prefix other --since 7d").assert(0, &[]);
     run("once retry job -- CMD").assert(64, &["--at 2036-01-05T02:00:00Z, or --at 2036-01-06"]);
-    site.succeed(&["08 03:00", "09 03:00", "10 03:00", "11 03:00", "12 03:00"]);
-    paste(&site, "12 09:00", "once retry job -- CMD").assert(0, &["for 2036-01-06 03:00 CET"]);
-    assert_eq!(paste(&site, "12 09:00", "explain").stdout, "Nothing needs attention\n");
+    (8..31).for_each(|day| site.succeed(&[&format!("{day:02} 03:00")]));
+    let run = |line| paste(&site, "30 09:00", line);
+    assert_eq!(site.check("30 09:00"), "unrepaired");
+    assert!(run("once show job").stdout.contains("2036-01-05 03:00 CET:\ndisk full"));
+    run("once retry job --at 2036-01-05T03:00 -- CMD").assert(0, &[]);
+    run("once retry job -- CMD").assert(0, &["for 2036-01-06 03:00 CET"]);
+    assert_eq!(run("explain").stdout, "Nothing needs attention\n");
+}
+
+#[test]
+fn one_command_acknowledges_an_outage() {
+    let site = Site::new("*/5 * * * *");
+    site.succeed(&["05 03:00", "07 03:00"]);
+    site.call("07 03:05", &[], "false").assert(1, &[]);
+    let until = |time| paste(&site, "07 03:06", &format!("once mark-completed job --until {time}"));
+    until("2036-01-06T03:00").assert(0, &[]);
+    let report = paste(&site, "07 03:06", "once check job").stdout;
+    for part in ["2036-01-06T02:05:00Z was missed", "--until 2036-01-07T01:55", "--self-repairing"]
+    {
+        assert!(report.contains(part), "{report}");
+    }
+    until("2036-01-07T03:00").assert(0, &[]);
+    assert_eq!(site.check("07 03:06"), "failed");
+    until("2036-01-07T03:05").assert(0, &[]);
+    assert_eq!(site.check("07 03:06"), Value::Null);
+}
+
+#[test]
+fn later_success_repairs_earlier_times_only_if_that_is_declared() {
+    for (options, problem) in [(&[][..], "unrepaired".into()), (&["--self-repairing"], Value::Null)]
+    {
+        let site = Site::new("0 3 * * *");
+        site.call("05 03:00", options, "false").assert(1, &[]);
+        site.call("07 03:00", options, "").assert(0, &[]);
+        assert_eq!(site.check("07 09:00"), problem);
+    }
+}
+
+#[test]
+fn unrepaired_night_outlasts_a_schedule_change() {
+    let site = Site::new("0 3 * * *");
+    site.succeed(&["05 03:00", "07 03:00"]);
+    paste(&site, "07 09:00", "once set-schedule job --schedule @daily").assert(0, &["--until"]);
+    assert_eq!(site.check("07 09:00"), "unrepaired");
+    paste(&site, "07 09:00", &suggestion(&site, "07 09:00", "mark-completed")).assert(0, &[]);
+    assert_eq!(site.check("07 09:00"), Value::Null);
+}
+
+#[test]
+fn missed_time_with_a_second_is_reported_and_repaired() {
+    let site = Site::new("45 0 3 ? * mon#1,tue#2,wed#2");
+    site.succeed(&["07 03:00:45", "09 03:00:45"]);
+    let retry = suggestion(&site, "09 09:00", "retry");
+    paste(&site, "09 09:00", &retry).assert(0, &["for 2036-01-08 03:00:45 CET"]);
+    assert_eq!(site.check("09 09:00"), Value::Null);
 }
 
 #[test]

@@ -52,6 +52,11 @@ impl Site {
         times.iter().for_each(|time| self.call(time, &[], "").assert(0, &[]));
     }
 
+    /// Makes a late call that may replay, as an operator does.
+    fn repeat(&self, time: &str) -> Finished {
+        self.call(time, &["--replayed-exit-code", "0"], "")
+    }
+
     /// Returns the scheduled times that ran, in UTC. `!` marks a reported interruption.
     pub(crate) fn runs(&self) -> String {
         let log = self.home.read("log").replace("2036-01-", "").replace(":00Z", "");
@@ -89,9 +94,10 @@ fn trial_and_extra_runs_do_not_skip_a_night() {
     site.succeed(&["07 15:00", "08 03:00"]);
     let second_site = site.call("08 03:04", &[], "");
     assert_eq!((second_site.code, &*second_site.stderr), (Some(0), ""));
-    site.call("08 15:00", &[], "").assert(0, &["12h after its scheduled time", "--force"]);
+    site.call("08 15:00", &[], "").assert(65, &["12h after its scheduled time", "--force"]);
     site.call("08 15:00", &["--force"], "exit 3").assert(3, &[]);
-    site.succeed(&["08 15:01", "09 03:00"]);
+    site.repeat("08 15:01").assert(0, &[]);
+    site.succeed(&["09 03:00"]);
     assert_eq!(site.runs(), "07T02:00, 08T02:00, 08T02:00, 09T02:00");
     let runs = site.show("09 04:00")["runs"].clone();
     assert_eq!((&runs[2]["is_forced"], &runs[2]["exit_code"]), (&true.into(), &3.into()));
@@ -123,7 +129,9 @@ fn irregular_times_each_run_once() {
     site.succeed(&["07 08:00", "07 17:00", "08 07:59:45", "08 08:00"]);
     assert_eq!(site.runs(), "07T07:00, 07T16:00, 08T07:00");
     let site = Site::new("12 0 * * *");
-    site.succeed(&["07 00:12", "07 22:36", "08 00:12"]);
+    site.succeed(&["07 00:12"]);
+    site.repeat("07 22:36").assert(0, &[]);
+    site.succeed(&["08 00:12"]);
     assert_eq!(site.runs(), "06T23:12, 07T23:12");
 }
 

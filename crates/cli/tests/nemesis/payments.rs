@@ -323,7 +323,7 @@ async fn pay_once(
     database: &mut tokio_postgres::Client,
     order: u64,
 ) -> Result<i64, Error> {
-    let request = client.once(payment_table::key(order)).input(&order);
+    let request = client.once(payment_table::key(order)).keep(Duration::MAX).input(&order);
     let attempt = match request.begin().await? {
         Begun::Done(receipt) => return Ok(receipt),
         Begun::Now(attempt) => attempt,

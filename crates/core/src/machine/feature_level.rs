@@ -79,7 +79,8 @@ impl FeatureLevel {
     pub const CHARGED_RESOLUTIONS: Self = Self(4);
     /// The level from which a client that may only read the metrics cannot open a session.
     pub const METRICS_ONLY: Self = Self(4);
-    /// The level from which a run-once record expires only after an explicit retention.
+    /// The level from which a run-once record expires only after an explicit retention, and keeps
+    /// its failed and missed times until they are repaired.
     pub const LASTING_RECORDS: Self = Self(4);
     /// The highest level that this program supports.
     pub const SUPPORTED: Self = Self(4);

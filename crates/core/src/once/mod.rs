@@ -25,7 +25,7 @@ pub use lockkeeper_jobs::{
     ScheduleCheck, ScheduledTimes, Status as OnceStatus, View as OnceView,
 };
 pub(crate) use lockkeeper_jobs::{
-    Details as OnceDetails, Record as OnceRecord, RestoreGap, Tracking,
+    Details as OnceDetails, Record as OnceRecord, Repairs, RestoreGap, Tracking,
 };
 pub use operator::Resolution;
 pub(crate) use table::{OnceHead, OnceLoader, OnceTable};
@@ -104,7 +104,7 @@ impl StateMachine {
             open.attempts.push(token);
             open.failure = None;
         }
-        record.end(end, token, context.at)?;
+        record.end(end, token, context.at, self.job_rules())?;
         self.once.put(&name, &record);
         Ok(Reply::Done)
     }

@@ -17,6 +17,9 @@ pub enum Resolution<'a> {
     Completed(#[serde(borrow)] Output<'a>),
     /// The work was not done. The key's record is deleted.
     Forgotten,
+    /// No failed or missed time up to this one needs a repair. The latest run stays as it is.
+    /// Requires [`FeatureLevel::LASTING_RECORDS`].
+    Acknowledged(Stamp),
 }
 
 impl StateMachine {
@@ -32,6 +35,9 @@ impl StateMachine {
     ) -> Outcome {
         if self.feature_level < FeatureLevel::ONCE_CAPACITY {
             return Err(Refusal::FeatureLevelTooLow);
+        }
+        if let Resolution::Acknowledged(until) = resolution {
+            return self.acknowledge(name, until.min(at));
         }
         let (mut record, run, token) = match self.once.get(name) {
             Some(mut record) => {
@@ -62,6 +68,17 @@ impl StateMachine {
         // A full store has no space for the history entry, but must not prevent the resolution.
         if self.once.put_resolved(&name, &marked, payer.as_ref()).is_err() {
             self.once.put_resolved(&name, &record, payer.as_ref())?;
+        }
+        Ok(Reply::Done)
+    }
+
+    fn acknowledge(&mut self, name: &str, until: Stamp) -> Outcome {
+        if self.feature_level < FeatureLevel::LASTING_RECORDS {
+            return Err(Refusal::FeatureLevelTooLow);
+        }
+        let mut record = self.once.get(name).ok_or(Refusal::NotBegun)?;
+        if record.acknowledge(until) {
+            self.once.put(&name.into(), &record);
         }
         Ok(Reply::Done)
     }

@@ -321,9 +321,8 @@ impl OnceTable {
         self.clear_forgotten();
         for (name, _) in self.monitored.clone().iter() {
             if let Some(mut record) = self.get(name)
-                && let Some(tracking) = &mut record.tracking
+                && record.restore(gap.until)
             {
-                tracking.restore(gap.until);
                 self.put(name, &record);
             }
         }
@@ -343,6 +342,7 @@ impl OnceTable {
             let is_open = record.is_monitored().then_some(!record.open.is_empty());
             let is_valid = record.current().is_some()
                 && (self.has_headroom || record.tracking.is_none())
+                && (level >= FeatureLevel::LASTING_RECORDS || record.repairs.is_none())
                 && record.is_in_order()
                 && self.monitored.get(name).copied() == is_open
                 && self.running.get(name).copied() == token

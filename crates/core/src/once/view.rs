@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use lockkeeper_jobs::Query;
+use lockkeeper_jobs::{History, Query};
 
 use super::{OnceRecord, OnceView, PastRun};
 use crate::{Stamp, StateMachine};
@@ -30,17 +30,19 @@ impl StateMachine {
     /// Returns the last 20 attempts of a run-once key, oldest first.
     #[must_use]
     pub fn once_history(&self, name: &str) -> Vec<PastRun> {
-        self.history_of(name).0
+        self.once_past(name).runs
     }
 
     /// Returns the time from which [`StateMachine::once_history`] lists the runs of every scheduled
     /// time, if there is such a time.
     #[must_use]
     pub fn once_history_start(&self, name: &str) -> Option<Stamp> {
-        self.history_of(name).1
+        self.once_past(name).start
     }
 
-    fn history_of(&self, name: &str) -> (Vec<PastRun>, Option<Stamp>) {
+    /// Returns the history of a run-once key, with the times that need a repair.
+    #[must_use]
+    pub fn once_past(&self, name: &str) -> History {
         let lock = self.locks.get(name);
         let is_held = |token| lock.is_some_and(|lock| lock.hold(token).is_some());
         self.once.get(name).unwrap_or_default().into_history(self.job_rules(), is_held)

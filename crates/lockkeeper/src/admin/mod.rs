@@ -8,6 +8,7 @@ pub(crate) mod http;
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use lockkeeper_types::responses;
 use lockkeeper_wire::native::resolve_once::Resolution;
@@ -323,6 +324,7 @@ impl<'a> Admin<'a> {
             {
                 *key = whole;
                 key.output = None;
+                key.backlog.failure = None;
             }
         }
         Ok(page)
@@ -405,6 +407,20 @@ impl<'a> Admin<'a> {
     /// The same errors as [`Admin::complete_interrupted`].
     pub async fn forget_interrupted(&self, name: &str, if_token: u64) -> Result<(), Error> {
         self.resolve(name, if_token, Resolution::Forgotten(true)).await
+    }
+
+    /// Declares that no failed or missed time of a job up to and including `until` needs a repair.
+    /// This runs nothing, and does not resolve the job's latest run.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Refused`] with [`RefusedCode::NotBegun`] if the key has no record, or
+    /// [`RefusedCode::Unsupported`] below feature level 4. On an external backend, [`Error::Busy`]
+    /// while the job runs.
+    pub async fn acknowledge_times(&self, name: &str, until: SystemTime) -> Result<(), Error> {
+        let since_epoch = until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let until_ms = lockkeeper_types::once::millis(since_epoch);
+        self.resolve(name, 0, Resolution::AcknowledgedStampMs(until_ms)).await
     }
 
     async fn resolve(&self, name: &str, if_token: u64, how: Resolution) -> Result<(), Error> {

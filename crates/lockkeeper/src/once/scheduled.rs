@@ -62,9 +62,8 @@ impl OnceRequest {
     /// Once the next scheduled time has arrived, the run is recorded only in the key's history. It
     /// stores no result, and changes neither the latest run nor what is due.
     ///
-    /// [`OnceRequest::begin`] fails with [`RefusedCode::NotMissed`] if the time has completed or if
-    /// the history cannot show whether it has run. It fails with [`RefusedCode::Unsupported`] on
-    /// external backends and if any server runs release 0.2.0 or earlier.
+    /// [`OnceRequest::begin`] fails with [`RefusedCode::NotMissed`] if the time has completed, or if
+    /// the key's record cannot show whether it has run.
     pub fn catch_up(mut self, time: SystemTime) -> Self {
         self.begin.is_catch_up = true;
         self.started_at(time)

@@ -28,11 +28,15 @@ async fn check_unstorable_results([one, other]: &[Client; 2]) {
     let large = Ok("x".repeat(32 << 10));
     let invalid = Err(BTreeMap::from([((1, 2), 3)]));
     for (key, result) in [("suite/large", large), ("suite/invalid", invalid)] {
-        let begun = soon("the run begins", one.once(key).begin::<()>()).await;
+        let begun = soon("the run begins", one.once(key).keep(Duration::MAX).begin::<()>()).await;
         let Ok(Begun::Now(attempt)) = begun else { panic!("{begun:?}") };
         let stored = soon("completion", attempt.done(&result)).await;
         assert!(matches!(stored, Err(Error::NoResult { .. })), "{stored:?}");
-        let replay = soon("a replay", other.once(key).repeat_interrupted().begin::<()>()).await;
+        let replay = soon(
+            "a replay",
+            other.once(key).keep(Duration::MAX).repeat_interrupted().begin::<()>(),
+        )
+        .await;
         assert!(replay.unwrap_err().to_string().ends_with("no result was stored"));
     }
 }
@@ -140,7 +144,8 @@ async fn check_shared_locks_and_permits([one, other]: &[Client; 2]) {
 
 async fn check_once([one, other]: &[Client; 2]) {
     let begin = |request: OnceRequest| async move { request.begin::<String>().await };
-    let begun = soon("the run begins", begin(one.once("suite/pay/1").input(&10))).await;
+    let begun =
+        soon("the run begins", begin(one.once("suite/pay/1").keep(Duration::MAX).input(&10))).await;
     let capabilities = one.promises();
     if !capabilities.has_once {
         assert!(is_unsupported(&begun.unwrap_err(), capabilities.engine));
@@ -148,27 +153,30 @@ async fn check_once([one, other]: &[Client; 2]) {
     }
     let Begun::Now(attempt) = begun.unwrap() else { panic!("the run had already begun") };
     let token = attempt.token();
-    let second = other.once("suite/pay/1").input(&10);
+    let second = other.once("suite/pay/1").keep(Duration::MAX).input(&10);
     let second = tokio::spawn(begin(second));
     soon("completion", attempt.done("receipt")).await.unwrap();
     let second = soon("the second caller", second).await.unwrap().unwrap();
     assert!(matches!(&second, Begun::Done(receipt) if receipt == "receipt"), "{second:?}");
     let record = soon("a record", one.admin().get_once("suite/pay/1")).await.unwrap().unwrap();
     assert_eq!((record.attempts, record.pid), (vec![token], std::process::id()));
-    let wrong = soon("a rejection", begin(one.once("suite/pay/1").input(&99))).await.unwrap_err();
+    let wrong = soon("a rejection", begin(one.once("suite/pay/1").keep(Duration::MAX).input(&99)))
+        .await
+        .unwrap_err();
     assert!(
         matches!(&wrong, Error::Refused(no) if no.code == RefusedCode::OtherInput),
         "{wrong:?}"
     );
 
     let Begun::Now(attempt) =
-        soon("the next request", begin(one.once("suite/pay/2"))).await.unwrap()
+        soon("the next request", begin(one.once("suite/pay/2").keep(Duration::MAX))).await.unwrap()
     else {
         panic!("the run had already begun")
     };
     let first = attempt.token();
     drop(attempt);
-    let found = soon("the next grant", begin(other.once("suite/pay/2"))).await.unwrap();
+    let found =
+        soon("the next grant", begin(other.once("suite/pay/2").keep(Duration::MAX))).await.unwrap();
     let Begun::Interrupted { attempt, token, .. } = found else { panic!("{found:?}") };
     assert_eq!(token, Some(first));
     let listed = soon("a list", one.admin().list_onces("suite/pay/", None, true, 0)).await.unwrap();

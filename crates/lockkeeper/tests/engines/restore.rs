@@ -32,7 +32,8 @@ async fn last_token(url: &str, count: usize) -> u64 {
 /// Runs a run-once job, and returns whether it was executed rather than replayed.
 async fn run_job(url: &str, key: &str) -> bool {
     let client = connect(url).await;
-    let begun = soon("a decision", client.once(key).begin::<u8>()).await.unwrap();
+    let begun =
+        soon("a decision", client.once(key).keep(Duration::MAX).begin::<u8>()).await.unwrap();
     let Begun::Now(attempt) = begun else { return false };
     attempt.done(&1).await.unwrap();
     true

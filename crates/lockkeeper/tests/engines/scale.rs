@@ -101,7 +101,7 @@ async fn complete(client: &Client, key: &str, keep: Duration) {
 async fn check_many_records(url: &str, copy: impl FnOnce()) {
     let client = connect(url).await;
     complete(&client, "job", Duration::from_secs(3_600)).await;
-    drop(client.once("last").begin::<u8>().await.unwrap());
+    drop(client.once("last").keep(Duration::MAX).begin::<u8>().await.unwrap());
     copy();
     let (guard, begun) = (client.lock("x").acquire().await.unwrap(), Instant::now());
     let noted = client.admin().list_onces("", None, true, 0).await.unwrap();

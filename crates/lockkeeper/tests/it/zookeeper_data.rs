@@ -89,7 +89,9 @@ async fn accounts_share_locks_and_records_with_minimal_permissions() {
 
 /// Runs a job that has not run yet.
 async fn run(client: &Client, key: &str) -> Result<(), Error> {
-    let Begun::Now(attempt) = client.once(key).begin::<u8>().await? else { panic!("{key} ran") };
+    let Begun::Now(attempt) = client.once(key).keep(Duration::MAX).begin::<u8>().await? else {
+        panic!("{key} ran")
+    };
     attempt.done(&7).await
 }
 

@@ -30,6 +30,13 @@ pub(crate) fn operator_action(body: &Body) -> Option<String> {
         }
         Body::ResolveOnce(resolve) => match resolve.resolution {
             Some(Resolution::Completed(_)) => format!("once mark-completed {:?}", resolve.name),
+            Some(Resolution::AcknowledgedStampMs(ms)) => {
+                format!(
+                    "once mark-completed {:?} --until {}",
+                    resolve.name,
+                    lockkeeper_api::text::rfc3339(ms)
+                )
+            }
             _ => format!("once forget {:?}", resolve.name),
         },
         Body::SetOnceLimit(limit) => format!("cluster once-limit {}", limit.bytes_max),

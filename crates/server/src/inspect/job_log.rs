@@ -88,8 +88,8 @@ fn incidents(
         JobProblem::Overdue(_) => vec![Incident::Gap(next_due_ms(job))],
         JobProblem::Hung(token) => vec![Incident::Hang(*token)],
         // A missed time was logged when the job became overdue.
-        JobProblem::Unrepaired(times) => {
-            let attempts = times.iter().filter_map(|time| last_attempt(job, time.at.0));
+        JobProblem::Unrepaired(unrepaired) => {
+            let attempts = unrepaired.times.iter().filter_map(|time| last_attempt(job, time.at.0));
             attempts.map(|run| Incident::Attempt(run.token)).collect()
         }
     };

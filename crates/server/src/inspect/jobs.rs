@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use lockkeeper_api::jobs::{JobHealth, UNREPAIRED_WINDOW};
+use lockkeeper_api::jobs::JobHealth;
 use lockkeeper_api::text::{Printable, run_state};
 use lockkeeper_api::{self as api, Problem, recent_times};
 use lockkeeper_core::OnceView;
@@ -59,7 +59,7 @@ pub(super) fn health_of(
     long_runs_expected: &[String],
 ) -> JobHealth {
     jobs::expect_long_runs(&mut job, long_runs_expected);
-    JobHealth::of(job.into(), restore_period(locks.state), locks.now.0, UNREPAIRED_WINDOW)
+    JobHealth::of(job.into(), restore_period(locks.state), locks.now.0)
 }
 
 /// Describes a job whose lock is free, in one line.
@@ -121,8 +121,12 @@ impl Scope {
             });
             let page = found.by_ref().take(filter.count_max);
             let onces = page.filter_map(|job| this.detailed(locks, &job.name));
-            let onces =
-                onces.map(|job| api::Once { output: None, is_output_withheld: false, ..job });
+            let onces = onces.map(|job| api::Once {
+                output: None,
+                is_output_withheld: false,
+                earlier_failure: None,
+                ..job
+            });
             let onces = onces.collect();
             let doubt = state.once_doubt().map(|(since, until)| (since.0, until.0).into());
             api::Onces { onces, more: found.next().is_some(), doubt }

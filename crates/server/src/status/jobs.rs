@@ -25,21 +25,25 @@ pub(crate) fn with_output(
     caller: &Caller,
 ) -> Option<wire::Once> {
     let mut view = state.once(name)?;
-    let output_withheld = view.output_len > 0 && !caller.may(state, Right::Write, name);
+    let may_see = caller.may(state, Right::Write, name);
+    let output_withheld = view.output_len > 0 && !may_see;
     view.output.take_if(|_| output_withheld);
-    Some(wire::Once { output_withheld, ..with_history(state, conversions::once(view, now)) })
+    Some(wire::Once { output_withheld, ..with_past(state, conversions::once(view, now), may_see) })
 }
 
 /// Adds what a list omits by default, except for the output.
 pub(crate) fn with_history(state: &StateMachine, job: wire::Once) -> wire::Once {
-    let name = &job.name;
-    let (runs, start) = (state.once_history(name), state.once_history_start(name));
-    let origin = state.once_origin(name).map(|origin| wire::Origin {
+    with_past(state, job, false)
+}
+
+fn with_past(state: &StateMachine, job: wire::Once, has_output: bool) -> wire::Once {
+    let origin = state.once_origin(&job.name).map(|origin| wire::Origin {
         token: origin.token.0,
         session: origin.session.0,
         acquire: origin.acquire.0,
     });
-    wire::Once { origin, ..conversions::with_history(job, runs, start) }
+    let history = state.once_past(&job.name);
+    wire::Once { origin, ..conversions::with_history(job, history, has_output) }
 }
 
 /// Notes whether one of the prefixes in `long_holds_expected` covers a job.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use lockkeeper_jobs::{
-    Again, Begin, Begun, Calendar, End, Output, PastRun, Rules, RunKind, RunOutcome, Schedule,
-    ScheduleCheck, ScheduledTimes, Stamp, Status, View,
+    Again, Begin, Begun, Calendar, End, Failure, History, Output, PastRun, Repairs, Rules, RunKind,
+    RunOutcome, Schedule, ScheduleCheck, ScheduledTimes, Stamp, Status, Summary, TimeRange, View,
 };
 use lockkeeper_wire::native::{self as wire, begin_once, begun, end_once, once};
 
@@ -29,7 +29,13 @@ pub fn run_kind(begin: &wire::BeginOnce, rules: Rules) -> Option<RunKind> {
         return Some(RunKind::Extra);
     }
     let schedule = begin.schedule.as_ref()?;
-    Some(RunKind::scheduled(calendar(schedule), check(begin), schedule.start_delay_ms, rules))
+    Some(RunKind::scheduled(
+        calendar(schedule),
+        check(begin),
+        schedule.start_delay_ms,
+        schedule.self_repairing,
+        rules,
+    ))
 }
 
 /// Converts a schedule, without its start delay.
@@ -89,10 +95,39 @@ pub fn begun(begun: &Begun) -> wire::Begun {
     }
 }
 
-/// Adds a record's history, and the time from which it is complete.
-pub fn with_history(job: wire::Once, runs: Vec<PastRun>, start: Option<Stamp>) -> wire::Once {
-    let history = runs.into_iter().map(past_run).collect();
-    wire::Once { history, history_start_stamp_ms: start.map_or(0, |start| start.0), ..job }
+/// Adds a record's history. The output of an earlier failure is included if `has_output` is true.
+pub fn with_history(mut job: wire::Once, history: History, has_output: bool) -> wire::Once {
+    let History { runs, start, repairs } = history;
+    job.history = runs.into_iter().map(past_run).collect();
+    job.history_start_stamp_ms = start.map_or(0, |start| start.0);
+    if let Some((schedule, repairs)) = job.schedule.as_mut().zip(repairs.as_ref()) {
+        schedule.self_repairing = repairs.backlog.is_self_repairing;
+    }
+    job.backlog = repairs.map(|repairs| backlog(repairs, has_output));
+    job
+}
+
+fn backlog(Repairs { backlog, failure }: Repairs, has_output: bool) -> wire::Backlog {
+    let range = |range: &TimeRange| wire::TimeRange {
+        first_stamp_ms: range.first.0,
+        last_stamp_ms: range.last.0,
+        started: range.was_started,
+        retriable: range.is_retriable,
+    };
+    wire::Backlog {
+        ranges: backlog.ranges.iter().map(range).collect(),
+        summary: backlog.summary.map(|Summary { first, last, .. }| {
+            range(&TimeRange { first, last, was_started: true, is_retriable: false })
+        }),
+        summary_count: backlog.summary.map_or(0, |summary| summary.count),
+        acknowledged_stamp_ms: backlog.acknowledged.0,
+        failure_stamp_ms: failure.as_ref().map_or(0, |(at, _)| at.0),
+        failure: failure.filter(|_| has_output).map(|(_, Failure { code, output })| {
+            let output =
+                wire::Output { result: output.result.into(), errors: output.errors.into() };
+            wire::Failed { code, output: Some(output) }
+        }),
+    }
 }
 
 /// Converts a record, without its history.
@@ -131,8 +166,10 @@ pub fn once(view: View, now: Stamp) -> wire::Once {
             next_stamp_ms: times.next.0,
             after_next_stamp_ms: times.after_next.0,
             start_delay_ms: view.start_delay_ms,
+            self_repairing: false,
         }),
         history: Vec::new(),
+        backlog: None,
         origin: None,
         history_start_stamp_ms: 0,
         long_runs_expected: false,
@@ -145,6 +182,7 @@ fn past_run(run: PastRun) -> wire::PastRun {
         RunOutcome::Running => (once::State::Running, Stamp(0), None),
         RunOutcome::Done(at) | RunOutcome::Marked(at) => (once::State::Done, at, None),
         RunOutcome::Failed(code) => (once::State::Interrupted, Stamp(0), Some(code)),
+        RunOutcome::FailedAt(code, at) => (once::State::Interrupted, at, Some(code)),
     };
     wire::PastRun {
         token: run.token.0,

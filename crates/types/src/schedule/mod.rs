@@ -50,7 +50,8 @@ const WEEK_MS: u64 = 7 * DAY_MS;
 /// A calendar schedule with a time zone, for `OnceRequest::schedule`.
 ///
 /// The syntax is that of crontab(5): five fields, or a name such as `@daily`. If both day fields
-/// are restricted, a day matches if either field does.
+/// are restricted, a day matches if either field does. `L` is the last day of the month, `5L` its
+/// last Friday and `fri#1` its first. A single second may precede the five fields.
 ///
 /// At a daylight saving change, a fixed time that does not exist becomes the first instant after
 /// the gap, and a fixed time that is repeated means its first occurrence. If the minute or the hour
@@ -73,6 +74,7 @@ pub struct Schedule {
     zone: TimeZone,
     fields: Arc<Fields>,
     start_delay: Duration,
+    is_self_repairing: bool,
     /// Describes how `CRON_TZ` contradicts the default zone, if it does.
     zone_conflict: Option<Arc<str>>,
 }
@@ -138,7 +140,15 @@ impl Schedule {
             _ => text,
         };
         let (fields, start_delay) = (Arc::new(fields), Duration::ZERO);
-        Ok(Self { expression, zone_name, zone, fields, start_delay, zone_conflict: None })
+        Ok(Self {
+            expression,
+            zone_name,
+            zone,
+            fields,
+            start_delay,
+            is_self_repairing: false,
+            zone_conflict: None,
+        })
     }
 
     /// Declares that the scheduler starts each call up to `delay` after its scheduled time, for
@@ -147,6 +157,15 @@ impl Schedule {
     #[must_use]
     pub const fn with_start_delay(mut self, delay: Duration) -> Self {
         self.start_delay = delay;
+        self
+    }
+
+    /// Declares whether a completed run repairs all earlier times, as for a job that refreshes a
+    /// cache or skips times on purpose. Otherwise, a failed or missed time is reported until it is
+    /// repaired.
+    #[must_use]
+    pub const fn with_self_repair(mut self, is_self_repairing: bool) -> Self {
+        self.is_self_repairing = is_self_repairing;
         self
     }
 
@@ -257,7 +276,8 @@ impl Schedule {
         // Servers examine every job often, so skip the hours that are clearly out of range.
         let may_overlap = |date: Date, hour: i8| {
             let ms = |minute| {
-                let time = self.zone.to_ambiguous_timestamp(date.at(hour, minute, 0, 0));
+                let time =
+                    self.zone.to_ambiguous_timestamp(date.at(hour, minute, 0, 0));
                 u64::try_from(time.unambiguous().ok()?.as_millisecond()).ok()
             };
             ms(0).zip(ms(59)).is_none_or(|(first, last)| first <= end_ms && start_ms <= last)
@@ -320,7 +340,15 @@ pub fn times_around(schedule: &Schedule, started_ms: u64) -> Result<native::Sche
         next_stamp_ms: times[2],
         after_next_stamp_ms: times[3],
         start_delay_ms: millis(schedule.start_delay),
+        self_repairing: schedule.is_self_repairing,
     })
+}
+
+/// Returns the first `count` scheduled times from `start_ms` to `end_ms`.
+pub fn first_times(schedule: &Schedule, (start_ms, end_ms): (u64, u64), count: usize) -> Vec<u64> {
+    let windows = end_ms.checked_sub(start_ms).into_iter().flat_map(windows);
+    let times = windows.flat_map(|(near, far)| schedule.between(start_ms + near, start_ms + far));
+    times.take(count).collect()
 }
 
 /// Returns the last `count` scheduled times from `start_ms` to `end_ms`, oldest first.

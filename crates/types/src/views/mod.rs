@@ -1,5 +1,6 @@
 //! Types that describe locks, sessions and the cluster, as reported by the servers.
 
+mod backlog;
 mod info;
 mod once;
 
@@ -12,6 +13,7 @@ use lockkeeper_wire::native::{self, mode};
 use crate::error::Error;
 use crate::printable::Printable;
 
+pub use backlog::{Backlog, TimeRange};
 pub use info::{
     ClusterInfo, HolderInfo, KeySpace, LockChange, LockInfo, Protocol, ServerInfo, SessionDetails,
     WaiterInfo,

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use lockkeeper_wire::native::{self, once};
 
+use super::Backlog;
+
 /// The record of a run-once key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -47,6 +49,8 @@ pub struct Once {
     /// The last 20 attempts, oldest first. It is empty if the record is returned as part of a list,
     /// or by a server whose release keeps no history.
     pub history: Vec<PastRun>,
+    /// The earlier scheduled times that need a repair. It is empty whenever `history` is.
+    pub backlog: Backlog,
     /// How long the current attempt has been running, on the responding server's clock.
     pub running_for: Option<Duration>,
     /// Whether the responding server's `long_holds_expected` setting covers the key.
@@ -75,6 +79,8 @@ pub struct OnceSchedule {
     pub next_stamp_ms: u64,
     /// How long after a scheduled time its call may start.
     pub start_delay: Duration,
+    /// Whether a completed run repairs all earlier times. It is false in a list without history.
+    pub is_self_repairing: bool,
     /// The moment from which the history has the runs of every scheduled time. It is `None` if
     /// there is no such moment, and if the record is returned as part of a list.
     pub history_start_stamp_ms: Option<u64>,
@@ -94,6 +100,8 @@ pub struct PastRun {
     pub begun_stamp_ms: u64,
     /// When the attempt was recorded as completed.
     pub done_stamp_ms: Option<u64>,
+    /// When the attempt of a recurring job was recorded as failed.
+    pub failed_stamp_ms: Option<u64>,
     /// The name of the host that ran the attempt, or an empty string if unknown.
     pub host: String,
     /// The exit code, if the attempt failed.
@@ -190,6 +198,7 @@ impl From<native::PastRun> for PastRun {
             scheduled_stamp_ms: Some(run.scheduled_stamp_ms).filter(|at| *at > 0),
             begun_stamp_ms: run.begun_stamp_ms,
             done_stamp_ms: (state == OnceState::Done).then_some(run.done_stamp_ms),
+            failed_stamp_ms: run.failed.map(|_| run.done_stamp_ms).filter(|at| *at > 0),
             host: run.host,
             failed: run.failed,
             is_forced: run.extra && run.scheduled_stamp_ms == 0,
@@ -232,9 +241,11 @@ impl From<native::Once> for Once {
                 at_stamp_ms: once.asked_stamp_ms,
                 next_stamp_ms: schedule.next_stamp_ms,
                 start_delay: Duration::from_millis(schedule.start_delay_ms),
+                is_self_repairing: schedule.self_repairing,
                 history_start_stamp_ms: Some(once.history_start_stamp_ms).filter(|at| *at > 0),
             }),
             history: once.history.into_iter().map(Into::into).collect(),
+            backlog: once.backlog.unwrap_or_default().into(),
             running_for: running_ms.map(Duration::from_millis),
             expects_long_runs: once.long_runs_expected,
         }

@@ -747,6 +747,9 @@ pub struct Schedule {
     /// overdue, and is ignored below feature level 2.
     #[prost(uint64, tag = "7")]
     pub start_delay_ms: u64,
+    /// A completed run repairs all earlier failed and missed times. Ignored below feature level 4.
+    #[prost(bool, tag = "8")]
+    pub self_repairing: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Begun {
@@ -926,6 +929,9 @@ pub struct Once {
     /// The completed record does not expire, and `kept_ms` is 0.
     #[prost(bool, tag = "23")]
     pub lasts: bool,
+    /// Present with `history`, from feature level 4, if the key has a schedule.
+    #[prost(message, optional, tag = "24")]
+    pub backlog: ::core::option::Option<Backlog>,
 }
 /// Nested message and enum types in `Once`.
 pub mod once {
@@ -976,6 +982,43 @@ pub mod once {
         }
     }
 }
+/// The failed and missed times that a later run has followed, and that have not been repaired.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Backlog {
+    /// Oldest first.
+    #[prost(message, repeated, tag = "1")]
+    pub ranges: ::prost::alloc::vec::Vec<TimeRange>,
+    /// The span of older ranges that were merged.
+    #[prost(message, optional, tag = "2")]
+    pub summary: ::core::option::Option<TimeRange>,
+    /// The number of those ranges.
+    #[prost(uint64, tag = "3")]
+    pub summary_count: u64,
+    /// No time up to this one needs a repair, unless it is listed.
+    #[prost(uint64, tag = "4")]
+    pub acknowledged_stamp_ms: u64,
+    /// The latest time that has failed.
+    #[prost(uint64, tag = "5")]
+    pub failure_stamp_ms: u64,
+    /// Its exit code and output. Absent whenever `Once.output` is not requested.
+    #[prost(message, optional, tag = "6")]
+    pub failure: ::core::option::Option<Failed>,
+}
+/// Consecutive scheduled times.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TimeRange {
+    /// The first time, or an earlier moment after the time before it.
+    #[prost(uint64, tag = "1")]
+    pub first_stamp_ms: u64,
+    #[prost(uint64, tag = "2")]
+    pub last_stamp_ms: u64,
+    /// Work may have been done. Otherwise, the times were missed.
+    #[prost(bool, tag = "3")]
+    pub started: bool,
+    /// They are times of the present schedule, so they can be caught up.
+    #[prost(bool, tag = "4")]
+    pub retriable: bool,
+}
 /// Identifies the Acquire of an attempt, so that a client can recognize an attempt whose fencing
 /// token it never received.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -999,6 +1042,7 @@ pub struct PastRun {
     pub scheduled_stamp_ms: u64,
     #[prost(uint64, tag = "4")]
     pub begun_stamp_ms: u64,
+    /// When the attempt completed or failed, or 0 if that is unknown.
     #[prost(uint64, tag = "5")]
     pub done_stamp_ms: u64,
     #[prost(string, tag = "6")]
@@ -1079,7 +1123,7 @@ pub struct ResolveOnce {
     pub name: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub if_token: u64,
-    #[prost(oneof = "resolve_once::Resolution", tags = "3, 4")]
+    #[prost(oneof = "resolve_once::Resolution", tags = "3, 4, 5")]
     pub resolution: ::core::option::Option<resolve_once::Resolution>,
 }
 /// Nested message and enum types in `ResolveOnce`.
@@ -1091,6 +1135,10 @@ pub mod resolve_once {
         /// Deletes the key's record. Always true.
         #[prost(bool, tag = "4")]
         Forgotten(bool),
+        /// No failed or missed time up to this one needs a repair. This changes no run, so it ignores
+        /// `if_token` and the lock. Requires feature level 4.
+        #[prost(uint64, tag = "5")]
+        AcknowledgedStampMs(u64),
     }
 }
 /// Sets the size from which the run-once store rejects new keys. The response is Done. Requires

@@ -88,6 +88,7 @@ class Client(BaseClient):
         schedule: str | None = None,
         tz: str | ZoneInfo | None = None,
         start_delay: Duration | None = None,
+        self_repairing: bool = False,
         change_schedule: bool = False,
         force: bool = False,
         repeat_interrupted: bool = False,
@@ -98,8 +99,8 @@ class Client(BaseClient):
     ) -> OnceRequest:
         """Creates a request to run a job once. See `lockkeeper.Client.once`."""
         options = once_options(
-            key, input, every, keep, schedule, tz, start_delay, change_schedule, force,
-            repeat_interrupted, timeout, purpose, max_hold,
+            key, input, every, keep, schedule, tz, start_delay, self_repairing, change_schedule,
+            force, repeat_interrupted, timeout, purpose, max_hold,
         )  # fmt: skip
         return OnceRequest(self, options, on_wait)
 

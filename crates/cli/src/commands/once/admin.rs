@@ -4,7 +4,7 @@ use std::io;
 
 use super::key_list::{self, Entry};
 use super::listing::{self, Filter, Listed, restore_period, unknown};
-use super::{check, resolve, set_schedule, show};
+use super::{acknowledge, check, resolve, set_schedule, show};
 use crate::args::{Bulk, Confirmation, Global, OnceCommand, Output};
 use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
@@ -30,7 +30,10 @@ pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Fai
         OnceCommand::Check(flags) => check::run(global, &flags).await?,
         OnceCommand::Retry(_) => return Err(io::Error::other("`retry` needs a lock").into()),
         OnceCommand::SetSchedule(flags) => set_schedule::run(global, &flags).await?,
-        OnceCommand::MarkCompleted { at, result, bulk } => {
+        OnceCommand::MarkCompleted { until: Some(until), result, bulk, .. } => {
+            acknowledge::run(global, &until, result, &bulk).await?;
+        }
+        OnceCommand::MarkCompleted { at, result, bulk, .. } => {
             resolve::mark_completed(global, &entries(&bulk)?, at, result, &bulk).await?;
         }
         OnceCommand::Forget { completed: true, bulk, .. } => {

@@ -2,7 +2,7 @@
 
 use lockkeeper::Client;
 use lockkeeper::views::FillingSpace;
-use lockkeeper_api::jobs::{JobHealth, JobProblem, STORE_ADVICE, UNREPAIRED_WINDOW};
+use lockkeeper_api::jobs::{JobHealth, JobProblem, STORE_ADVICE};
 use serde_json::json;
 
 use super::key_list::{self, KEYS_MAX};
@@ -30,9 +30,8 @@ pub(super) async fn run(global: &Global, flags: &Check) -> Result<(), Failure> {
         true => with_problems(&client, flags).await?,
         false => (named(&client, flags, restore).await?, Vec::new()),
     };
-    let fails = |problem: &&JobProblem| problem.is_current() || flags.since.is_some();
     let failure = |(_, health): &Checked| match health {
-        Some(health) => health.problems.iter().find(fails).map(JobProblem::name),
+        Some(health) => health.problems.first().map(JobProblem::name),
         None => Some("missing"),
     };
     match global.output {
@@ -71,6 +70,10 @@ pub(super) async fn run(global: &Global, flags: &Check) -> Result<(), Failure> {
     })
 }
 
+fn since_ms(flags: &Check) -> u64 {
+    flags.since.map_or(0, |period| now_ms().saturating_sub(lockkeeper_api::ms(period)))
+}
+
 fn shortage(space: &FillingSpace) -> String {
     let usage = lockkeeper_api::text::usage(space.bytes, space.bytes_max);
     match &space.identity {
@@ -94,7 +97,8 @@ async fn with_problems(
         (Some(prefix), []) | (None, [prefix]) => prefix,
         _ => return Err(Failure::new(Reason::Usage, "--all accepts only one prefix")),
     };
-    let filter = Filter { prefix, with_problems: true, window: flags.since, ..Filter::default() };
+    let filter =
+        Filter { prefix, with_problems: true, since_ms: since_ms(flags), ..Filter::default() };
     let Listed { mut jobs, filling, .. } = listing::list(client, &filter, KEYS_MAX).await?;
     if jobs.is_empty() {
         require_readable(client, prefix).await?;
@@ -125,10 +129,10 @@ async fn named(
     flags: &Check,
     restore: Option<RestorePeriod>,
 ) -> Result<Vec<Checked>, Failure> {
-    let (mut jobs, window) = (Vec::new(), flags.since.unwrap_or(UNREPAIRED_WINDOW));
+    let mut jobs = Vec::new();
     for entry in key_list::of_arguments(&flags.names) {
         let (name, job) = entry.look_up(client).await?;
-        jobs.push((name, job.map(|job| JobHealth::of(job, restore, now_ms(), window))));
+        jobs.push((name, job.map(|job| listing::health(job, restore).since(since_ms(flags)))));
     }
     // An empty argument is probably an unset variable, whose job would go unchecked.
     if jobs.is_empty() || flags.names.iter().any(String::is_empty) {

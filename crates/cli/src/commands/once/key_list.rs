@@ -128,7 +128,7 @@ fn parse_line(line: &str) -> Option<Entry> {
         None => (line, None, None),
     };
     // A spreadsheet quotes only the separator that it uses, so a key may contain the others.
-    let has_columns = separator.map_or(cell.contains(SEPARATORS), |it| cell.contains(it));
+    let has_columns = separator.map_or_else(|| cell.contains(SEPARATORS), |it| cell.contains(it));
     let key = match cell.starts_with('"') {
         true => unquote(cell)?,
         false if has_columns || cell.ends_with(SEPARATORS) => return None,

@@ -1,10 +1,8 @@
 //! Reads the records of run-once keys, by name or with a filter.
 
-use std::time::Duration;
-
 use lockkeeper::views::{FillingSpace, Once, OnceState};
 use lockkeeper::{Client, Error};
-use lockkeeper_api::jobs::{JobHealth, UNREPAIRED_WINDOW};
+use lockkeeper_api::jobs::JobHealth;
 
 use crate::args::{Age, Global};
 use crate::connect::target::Target;
@@ -27,8 +25,8 @@ pub(super) struct Filter<'a> {
     pub(super) completed: bool,
     /// Whether to list only the keys that need attention.
     pub(super) with_problems: bool,
-    /// Replaces the default period in which an unrepaired time is a problem.
-    pub(super) window: Option<Duration>,
+    /// The moment before which unrepaired times are ignored.
+    pub(super) since_ms: u64,
     /// The latest attempt must have started before this time, in milliseconds since the Unix epoch.
     pub(super) before_ms: Option<u64>,
 }
@@ -54,7 +52,8 @@ pub(super) async fn list(
     filter: &Filter<'_>,
     max: usize,
 ) -> Result<Listed, Error> {
-    let Filter { prefix, all, interrupted, completed, with_problems, before_ms, window } = *filter;
+    let Filter { prefix, all, interrupted, completed, with_problems, before_ms, since_ms } =
+        *filter;
     let matches = |JobHealth { job, problems, .. }: &JobHealth| {
         (!interrupted || job.state == OnceState::Interrupted)
             && (!completed || (job.state == OnceState::Done && !job.is_recurring()))
@@ -67,8 +66,7 @@ pub(super) async fn list(
             client.admin().list_onces_with_history(prefix, after.as_deref(), !all, PAGE).await?;
         after = page.items.last().filter(|_| page.more).map(|key| key.name.clone());
         let restore = page.doubt.map(RestorePeriod::from);
-        let health =
-            |job| JobHealth::of(job, restore, now_ms(), window.unwrap_or(UNREPAIRED_WINDOW));
+        let health = |job| health(job, restore).since(since_ms);
         jobs.extend(page.items.into_iter().map(health).filter(matches));
         if after.is_none() || jobs.len() > max {
             let more = jobs.len() > max;
@@ -79,7 +77,7 @@ pub(super) async fn list(
 }
 
 pub(super) fn health(job: Once, restore: Option<RestorePeriod>) -> JobHealth {
-    JobHealth::of(job, restore, now_ms(), UNREPAIRED_WINDOW)
+    JobHealth::of(job, restore, now_ms())
 }
 
 /// Returns a job that must have a record, and the cluster's restore period.

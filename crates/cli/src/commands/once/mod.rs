@@ -1,5 +1,6 @@
 //! The `once` command, which runs a job once per key, and its administrative subcommands.
 
+mod acknowledge;
 pub(crate) mod admin;
 mod check;
 mod key_list;

@@ -56,8 +56,8 @@ fn warn_of_unrepaired(before: &Once, schedule: &Schedule) {
     let is_changed = |_: &_| !is_equivalent(schedule, &old.expression, &old.zone, text::now_ms());
     if let Some(problem) = unrepaired.filter(is_changed) {
         output::stderr_line(&format!(
-            "lockkeeper: {}: earlier times are not reported under the new schedule, and only \
-             --force can run them. {}",
+            "lockkeeper: {}: earlier times cannot be retried under the new schedule. They stay \
+             unrepaired until you use `once mark-completed --until`. {}",
             Printable(&before.name),
             health.describe(problem).why.join(" ")
         ));

@@ -42,13 +42,16 @@ fn scheduled_time(at_ms: u64, schedule: Option<&OnceSchedule>) -> String {
 /// Prints a key's recent runs, newest first.
 async fn print_history(client: &Client, key: &Once) -> Result<(), Failure> {
     let (runs, schedule) = (&key.history, key.schedule.as_ref());
-    // Only the lock history has the end of an attempt that did not complete.
+    // Only the lock history has the end of an attempt without a recorded end.
     let fields = [("name", Some(key.name.clone())), ("limit", Some("200".to_owned()))];
-    let holds = match runs.iter().any(|run| run.state == OnceState::Interrupted) {
+    let holds = match runs
+        .iter()
+        .any(|run| run.state == OnceState::Interrupted && run.failed_stamp_ms.is_none())
+    {
         true => api::get_optional::<History>(client, &api::target("history", &fields)).await,
         false => None,
     };
-    let took_ms = |run: &PastRun| match run.done_stamp_ms {
+    let took_ms = |run: &PastRun| match run.done_stamp_ms.or(run.failed_stamp_ms) {
         Some(done) => (!run.is_marked).then(|| done.saturating_sub(run.begun_stamp_ms)),
         None => {
             let mut holds = holds.as_ref()?.entries.iter();
@@ -100,6 +103,11 @@ pub(super) async fn run(global: &Global, name: &str) -> Result<(), Failure> {
     if key.history.len() > 1 || key.history.iter().any(|run| run.is_catch_up) {
         print_history(&client, key).await?;
     }
+    if let Some((at_ms, output)) = &key.backlog.failure {
+        let at = scheduled_time(*at_ms, key.schedule.as_ref());
+        output::line(format!("output of the failed run for {at}:"))?;
+        output::stored(io::stdout().lock(), &[&output.result[..], &output.errors].concat())?;
+    }
     if key.is_output_withheld {
         return output::line(
             "output: withheld, because it requires the write permission on the key",
@@ -121,6 +129,9 @@ fn print_record(health: &JobHealth) -> Result<(), Failure> {
             row("schedule", schedule(times));
             if !times.start_delay.is_zero() {
                 row("start delay", duration(times.start_delay));
+            }
+            if times.is_self_repairing {
+                row("self-repairing", "yes".to_owned());
             }
             if has_run {
                 row("scheduled", scheduled_time(times.at_stamp_ms, Some(times)));

@@ -47,7 +47,8 @@ fn parse(options: &ScheduleOptions) -> Result<Option<Schedule>, Failure> {
         None if expression.contains("TZ=") => Schedule::new(&expression),
         None => Schedule::new(&expression).map(|it| with_tz_conflict(it, text::now_ms())),
     };
-    Ok(Some(parsed.map_err(usage)?.with_start_delay(options.start_delay.unwrap_or_default())))
+    let schedule = parsed.map_err(usage)?.with_self_repair(options.self_repairing);
+    Ok(Some(schedule.with_start_delay(options.start_delay.unwrap_or_default())))
 }
 
 fn usage(error: Error) -> Failure {
@@ -60,13 +61,8 @@ fn usage(error: Error) -> Failure {
 /// Parses `--at`, which must be a past time of the schedule. A time without an offset is in the
 /// schedule's zone.
 pub(super) fn missed_time(text: &str, schedule: &Schedule) -> Result<SystemTime, Failure> {
-    let (text, zone) = (text.trim(), schedule.zone());
-    let in_zone = |time: civil::DateTime| text::zone(zone).to_timestamp(time);
-    let time = text.parse::<Timestamp>().or_else(|_| in_zone(text.parse()?)).ok();
-    let time = time.or_else(|| with_abbreviation(text, &text::zone(zone)));
-    let invalid = |why: &str| Failure::new(Reason::Usage, format!("--at {text:?}: {why}"));
-    let form = "expected a time such as \"2027-01-12 03:00\" or 2027-01-12T02:00:00Z";
-    let time = SystemTime::from(time.ok_or_else(|| invalid(form))?);
+    let time = time_in_zone("--at", text, schedule.zone())?;
+    let invalid = |why: &str| Failure::new(Reason::Usage, format!("--at {:?}: {why}", text.trim()));
     match Call::catch_up(schedule, epoch_ms(time), text::now_ms()) {
         Ok(call) => Ok(utc(call.times().at_stamp_ms).into()),
         Err(Error::Config(why)) => Err(invalid(&why)),
@@ -74,7 +70,18 @@ pub(super) fn missed_time(text: &str, schedule: &Schedule) -> Result<SystemTime,
     }
 }
 
-fn epoch_ms(time: SystemTime) -> u64 {
+/// Parses the time of an option. A time without an offset is in `zone`.
+pub(super) fn time_in_zone(option: &str, text: &str, zone: &str) -> Result<SystemTime, Failure> {
+    let text = text.trim();
+    let in_zone = |time: civil::DateTime| text::zone(zone).to_timestamp(time);
+    let time = text.parse::<Timestamp>().or_else(|_| in_zone(text.parse()?)).ok();
+    let time = time.or_else(|| with_abbreviation(text, &text::zone(zone)));
+    let form = "expected a time such as \"2027-01-12 03:00\" or 2027-01-12T02:00:00Z";
+    let invalid = || Failure::new(Reason::Usage, format!("{option} {text:?}: {form}"));
+    time.map(SystemTime::from).ok_or_else(invalid)
+}
+
+pub(super) fn epoch_ms(time: SystemTime) -> u64 {
     millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
 }
 

@@ -135,7 +135,7 @@ fn steps_with<'a>(field: &Field, scripts: &'a [Script]) -> Vec<Vec<(&'a Script, 
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for script in scripts {
         for (index, step) in script.steps.iter().enumerate().filter(|(_, it)| field.is_in(it)) {
-            let schedule = step.1.get("schedule").and(script.variables.get("$schedule"));
+            let schedule = step.1.get("schedule").and_then(|_| script.variables.get("$schedule"));
             groups.entry(schedule.and_then(Value::as_str)).or_default().push((script, index));
         }
     }

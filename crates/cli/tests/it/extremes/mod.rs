@@ -109,7 +109,7 @@ fn substitute(value: &mut Value, variables: &Variables) {
     match value {
         Value::String(name) if name.starts_with('$') => {
             // The request that provides a variable may have been rejected.
-            *value = variables.get(name).cloned().unwrap_or(json!(1));
+            *value = variables.get(name).cloned().unwrap_or_else(|| json!(1));
         }
         Value::Array(items) => items.iter_mut().for_each(|it| substitute(it, variables)),
         Value::Object(fields) => fields.values_mut().for_each(|it| substitute(it, variables)),

@@ -144,7 +144,9 @@ fn job_scripts() -> Vec<Script> {
     let hourly = || ("begin_once", run(3_600_000));
     let key = json!({ "name": "$name", "if_token": "$token" });
     let resolved = json!({ "name": "$name", "if_token": "$token", "completed": {} });
+    let acknowledged = json!({ "name": "$name", "acknowledged_stamp_ms": 1 });
     let mut scripts = vec![
+        Script::new([open(), acquire(), hourly(), fail(), ("resolve_once", acknowledged)]),
         Script::new([open(), combined(run(0)), fail(), ("resolve_once", resolved)]),
         Script::new([open(), acquire(), ("begin_once", run(0)), fail(), ("forget_once", key)]),
         Script::new([open(), acquire(), hourly(), fail(), acquire(), hourly()]),

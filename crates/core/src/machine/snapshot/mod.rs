@@ -11,7 +11,8 @@
 //! ```text
 //! Head · Features? · Silence? · OldCluster* · Retired* · Rewinds? · PendingGrant*
 //!      · OnceHead? · TrustedGap? · OnceLimit?
-//!      · (Once · OnceDetails? · OnceTracking?)* · OnceOrigin* · ForgottenOnce* · Access*
+//!      · (Once · OnceDetails? · OnceTracking? · OnceRepairs?)* · OnceOrigin* · ForgottenOnce*
+//!      · Access*
 //!      · (Session · Connection? · Lease? · Ids? · Answer*)*
 //!      · (Lock · (Hold · Handle*)* · Waiter*)* · (Data* · Znode)+ · (Data* · Upload)*
 //!      · KeyUsers? · Key* · Consul* · Charge* · End
@@ -37,6 +38,7 @@
 //! - Version 6 adds `OnceLimit`, `OnceOrigin` and `OnceTracking`. It is written from feature level
 //!   2. A key that has only a registered schedule has its `OnceTracking` record first.
 //! - Version 7 adds `Retired`, `Rewinds` and `TrustedGap`. It is written from feature level 3.
+//! - Version 8 adds `OnceRepairs`. It is written from feature level 4.
 //!
 //! The reader treats its input as untrusted. Records are limited to 4 MiB, memory grows only with
 //! the records read, inconsistencies are errors, and the result must pass [`StateMachine::check`].
@@ -60,7 +62,7 @@ use crate::model::encoding::encode_to;
 use crate::model::octets;
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
-use crate::once::{OnceDetails, OnceHead, OnceRecord, RestoreGap, Tracking};
+use crate::once::{OnceDetails, OnceHead, OnceRecord, Repairs, RestoreGap, Tracking};
 use crate::sessions::{CachedReply, Owner, Session};
 use crate::znodes::ZnodeRecord;
 use crate::{
@@ -154,9 +156,10 @@ impl StateMachine {
             let record = stored.decode();
             let details = record.details().map(|details| Record::OnceDetails(name, details));
             let tracking = record.tracking.clone().map(|it| Record::OnceTracking(name, it));
+            let repairs = record.repairs.clone().map(|it| Record::OnceRepairs(name, it));
             let records = match record.has_runs() {
-                true => [Some(Record::Once(name, record)), details, tracking],
-                false => [tracking, details, None],
+                true => [Some(Record::Once(name, record)), details, tracking, repairs],
+                false => [tracking, details, repairs, None],
             };
             records.iter().flatten().try_for_each(|record| writer.write(record))?;
         }
@@ -180,6 +183,7 @@ impl StateMachine {
             && self.keys.is_unused()
             && self.key_users.is_unused();
         match (self.uploads.were_used, is_old) {
+            _ if self.feature_level >= FeatureLevel::LASTING_RECORDS => 8,
             _ if self.feature_level >= FeatureLevel::SUCCESSION => 7,
             _ if self.feature_level >= FeatureLevel::ONCE_CAPACITY => 6,
             _ if self.feature_level > FeatureLevel::BASE => 5,
@@ -349,6 +353,8 @@ enum Record<'a> {
     TrustedGap(RestoreGap),
     /// How often the time has been set back.
     Rewinds(super::time::Rewinds),
+    /// The scheduled times of a run-once key that need a repair.
+    OnceRepairs(&'a str, Repairs),
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -521,7 +527,7 @@ fn invalid(what: impl Into<String>) -> io::Error {
 
 const MAGIC: &[u8; 8] = b"LKSTATE\n";
 
-const VERSION: u8 = 7;
+const VERSION: u8 = 8;
 
 /// The index of [`Record::Once`].
 const ONCE_VARIANT: u32 = 16;

@@ -4,7 +4,7 @@ use super::{Head, HoldRecord, REVISION_MAX, Record, SessionRecord, WaiterRecord}
 use crate::access::Ids;
 use crate::locks::{Hold, Lock, Ticket, Waiter};
 use crate::machine::upload::{Upload, Uploads};
-use crate::once::{OnceDetails, OnceLoader, Tracking};
+use crate::once::{OnceDetails, OnceLoader, Repairs, Tracking};
 use crate::sessions::{CachedReply, Handle, QueueEntry, ReplyCache, Session};
 use crate::znodes::{Kind, ZnodeRecord};
 use crate::{
@@ -84,6 +84,7 @@ impl Reader {
             Record::Consul(_) => Err("a Consul record requires version 5".to_owned()),
             Record::OnceDetails(name, details) => self.add_once_details(name, details),
             Record::OnceTracking(name, tracking) => self.add_once_tracking(name, tracking),
+            Record::OnceRepairs(name, repairs) => self.add_once_repairs(name, repairs),
             Record::ForgottenOnce(name) => {
                 check_lock_name(name).map_err(|_| "a run-once key has an invalid name")?;
                 self.state.once.add_forgotten(&name.into());
@@ -286,6 +287,14 @@ impl Reader {
         let record = self.state.once.get(name).filter(|_| self.version > 4);
         let record = record.and_then(|record| record.with_details(details));
         self.state.once.put(&name.into(), &record.ok_or("run-once details do not fit their key")?);
+        Ok(())
+    }
+
+    fn add_once_repairs(&mut self, name: &str, repairs: Repairs) -> Result<(), String> {
+        let record = self.state.once.get(name).filter(|it| it.tracking.is_some());
+        let mut record = record.ok_or("unrepaired times do not fit their key")?;
+        record.repairs = Some(repairs);
+        self.state.once.put(&name.into(), &record);
         Ok(())
     }
 

@@ -21,6 +21,9 @@ const CALENDAR_BYTES: usize = 96;
 /// The fixed size of a history entry, in bytes.
 const HISTORY_ENTRY_BYTES: usize = 80;
 
+/// The size of a range of unrepaired times, in bytes.
+const RANGE_BYTES: usize = 24;
+
 /// The headroom of a small limit, which allows several concurrent runs.
 const HEADROOM_BYTES_MIN: u64 = 256 << 10;
 
@@ -85,7 +88,11 @@ pub(super) fn record_size_bytes(name: &str, record: &OnceRecord, reservation: Re
         record.runs().map(of_run).chain(result.map(StoredOutput::size_bytes)).chain(history);
     let registration = record.tracking.as_ref().and_then(|it| it.registration.as_ref());
     let registration = registration.map_or(0, |(run, it)| of_run(run) + of_calendar(it));
-    (name.len() + parts.sum::<usize>() + open + registration) as u64
+    let repairs = record.repairs.as_ref().map_or(0, |repairs| {
+        let output = repairs.failure.as_ref().map_or(0, |(_, it)| it.output.size_bytes());
+        output + repairs.backlog.ranges.len() * RANGE_BYTES
+    });
+    (name.len() + parts.sum::<usize>() + open + registration + repairs) as u64
 }
 
 /// Returns the estimated number of bytes needed to store `name` in the set of forgotten keys.

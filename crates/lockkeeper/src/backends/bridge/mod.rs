@@ -297,11 +297,13 @@ impl<E: Backend> Handler<E> {
             }
             RequestBody::EndSession(end) => Some(self.end(end.session, &end.secret).await),
             RequestBody::GetLock(_) => self.query(id, body),
-            RequestBody::GetOnce(_) | RequestBody::ListOnces(_) | RequestBody::ForgetOnce(_)
-                if E::CAPABILITIES.has_once =>
-            {
-                self.query(id, body)
-            }
+            RequestBody::GetOnce(_)
+            | RequestBody::ListOnces(_)
+            | RequestBody::ForgetOnce(_)
+            | RequestBody::ResolveOnce(native::ResolveOnce {
+                resolution: Some(native::resolve_once::Resolution::AcknowledgedStampMs(_)),
+                ..
+            }) if E::CAPABILITIES.has_once => self.query(id, body),
             body => match self.session.clone() {
                 Some(session) if session.state.lock().replay(id, floor) => None,
                 Some(session) => self.handle_request(&session, id, body),
@@ -401,7 +403,10 @@ impl<E: Backend> Handler<E> {
                 });
                 None
             }
-            RequestBody::BeginOnce(_) | RequestBody::BeginRun(_) | RequestBody::EndOnce(_)
+            RequestBody::BeginOnce(_)
+            | RequestBody::BeginRun(_)
+            | RequestBody::CatchUp(_)
+            | RequestBody::EndOnce(_)
                 if E::CAPABILITIES.has_once =>
             {
                 records::handle_request(&self.shared, session, id, body)

@@ -33,7 +33,14 @@ impl<E: Backend> Shared<E> {
             RequestBody::ListOnces(list) => {
                 self.retry_for(RETRY_MAX, || self.list_onces(session, list)).await
             }
-            RequestBody::ForgetOnce(forget) => self.forget_once(forget).await,
+            RequestBody::ForgetOnce(forget) => {
+                self.change_as_operator(&forget.name, |it| it.forget(forget.if_token)).await
+            }
+            RequestBody::ResolveOnce(native::ResolveOnce {
+                name,
+                resolution: Some(native::resolve_once::Resolution::AcknowledgedStampMs(until_ms)),
+                ..
+            }) => self.change_as_operator(name, |it| it.acknowledge(now_ms().min(*until_ms))).await,
             other => Ok(unsupported::<E>(other)),
         };
         response.unwrap_or_else(error_response)
@@ -85,7 +92,13 @@ impl<E: Backend> Shared<E> {
                 // Only an unresolved run costs a request, so finish a page of completed runs.
                 let is_late = (is_noted || scanned == count) && Instant::now() >= until;
                 if is_noted || !request.noted || is_late {
-                    onces.push(native::Once { output: None, history: Vec::new(), ..once });
+                    onces.push(native::Once {
+                        output: None,
+                        history: Vec::new(),
+                        history_start_stamp_ms: 0,
+                        backlog: None,
+                        ..once
+                    });
                 }
                 if is_late || onces.len() >= count_max {
                     let more = page.has_more || scanned < count;

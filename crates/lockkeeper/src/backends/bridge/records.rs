@@ -28,7 +28,9 @@ pub(super) fn handle_request<E: Backend>(
     request: RequestBody,
 ) -> Option<Body> {
     let acquire = match &request {
-        RequestBody::BeginOnce(begin) | RequestBody::BeginRun(begin) => begin.acquire,
+        RequestBody::BeginOnce(begin)
+        | RequestBody::BeginRun(begin)
+        | RequestBody::CatchUp(begin) => begin.acquire,
         RequestBody::EndOnce(end) => end.acquire,
         _ => 0,
     };
@@ -83,6 +85,10 @@ async fn record<E: Backend>(
                 let begun = shared.change(spec, token, |record| record.begin(begin, &worker)).await;
                 begun.map(|begun| begun.map(|begun| begun.map(Body::Begun)))
             }
+            RequestBody::CatchUp(begin) => {
+                let begun = shared.change(spec, token, |it| it.catch_up(begin, &worker)).await;
+                begun.map(|begun| begun.map(|begun| begun.map(Body::Begun)))
+            }
             RequestBody::EndOnce(end) => {
                 let ended =
                     shared.change(spec, token, |it| it.end(end, &worker, is_repeated)).await;
@@ -135,11 +141,11 @@ impl<E: Backend> Shared<E> {
         Ok(Some(Err((Code::NotHeld, "the session no longer holds the lock".to_owned()))))
     }
 
-    /// Deletes the record of a run-once key. The key's lock is held in a temporary session during
-    /// the deletion.
-    pub(super) async fn forget_once(
+    /// Applies an operator's rule to a record. A temporary session holds the key's lock meanwhile.
+    pub(super) async fn change_as_operator(
         &self,
-        request: &native::ForgetOnce,
+        name: &str,
+        rule: impl FnOnce(Record) -> Result<Verdict<()>, Rejection>,
     ) -> Result<Body, BackendError> {
         let session = getrandom::u64().map_err(|why| BackendError::Unreachable(why.to_string()))?;
         match self.backend.open(session, self.ttl.max(E::CAPABILITIES.shortest_lease)).await {
@@ -149,16 +155,20 @@ impl<E: Backend> Shared<E> {
             opened => opened?,
         }
         let metadata = crate::backends::EntryMetadata { since_ms: now_ms(), ..Default::default() };
-        let (lock, mode) = (request.name.clone(), Mode::Exclusive);
+        let (lock, mode) = (name.to_owned(), Mode::Exclusive);
         let spec = EntrySpec { session, number: 1, lock, mode, metadata };
-        let response = self.forget_under(&spec, request.if_token).await;
+        let response = self.lock_and_change(&spec, rule).await;
         // If this request fails, the session expires on the backend anyway.
         let _ = self.backend.end(session, &[]).await;
         self.backend.forget(session);
         response
     }
 
-    async fn forget_under(&self, spec: &EntrySpec, if_token: u64) -> Result<Body, BackendError> {
+    async fn lock_and_change(
+        &self,
+        spec: &EntrySpec,
+        rule: impl FnOnce(Record) -> Result<Verdict<()>, Rejection>,
+    ) -> Result<Body, BackendError> {
         self.backend.enqueue(spec, false).await?;
         let queue = self.backend.read_queue(spec.session, &spec.lock, Some(spec)).await?;
         let token = match self.position(&queue, spec) {
@@ -170,15 +180,6 @@ impl<E: Backend> Shared<E> {
         let Some(token) = token else {
             let why = format!("lock {:?} is held; retry after it is released", spec.lock);
             return Ok(rejection(Code::Busy, why));
-        };
-        let rule = |record: Record| match record.token() {
-            None => {
-                Err((Code::NotBegun, "the key has no run-once record; see `once ls`".to_owned()))
-            }
-            Some(token) if token != if_token => {
-                Err((Code::StaleToken, format!("the latest attempt has the fencing token {token}")))
-            }
-            Some(_) => Ok(Verdict::Write(Record::default(), ())),
         };
         Ok(match self.change(spec, token, rule).await? {
             Some(Ok(())) => Body::Done(native::Done {}),

@@ -93,12 +93,12 @@ pub(super) fn unsupported<E: Backend>(body: &RequestBody) -> Body {
     let what = match body {
         RequestBody::BeginOnce(_)
         | RequestBody::BeginRun(_)
+        | RequestBody::CatchUp(_)
         | RequestBody::EndOnce(_)
         | RequestBody::GetOnce(_)
         | RequestBody::ListOnces(_)
         | RequestBody::ForgetOnce(_) => "run-once jobs",
         RequestBody::ResolveOnce(_) => "resolving runs as an operator",
-        RequestBody::CatchUp(_) => "running a missed time",
         RequestBody::SetSchedule(_) => "storing a schedule without a run (see --change-schedule)",
         RequestBody::SetOnceLimit(_) => "`cluster once-limit`",
         RequestBody::TrustOnces(_) => "`once trust`",

@@ -26,6 +26,14 @@ pub(super) struct Json {
     known_since_ms: Option<u64>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     lasts: bool,
+    /// The latest scheduled time for which a catch-up run has started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    caught_up_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backlog: Option<jobs::Backlog>,
+    /// The latest time in the backlog that has failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    earlier_failure: Option<(u64, Failure)>,
 }
 
 /// The fields common to all runs. Timestamps are in milliseconds since the Unix epoch.
@@ -111,11 +119,22 @@ struct PastRun {
     place: Vec<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_marked: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failed_ms: Option<u64>,
 }
 
 impl From<Json> for Record {
     fn from(json: Json) -> Self {
-        let Json { done, open, history, known_since_ms, lasts } = json;
+        let Json {
+            done,
+            open,
+            history,
+            known_since_ms,
+            lasts,
+            caught_up_ms,
+            backlog,
+            earlier_failure,
+        } = json;
         let of_open = open.iter().filter_map(|it| Some((*it.attempts.last()?, &it.place)));
         let entries = of_open.chain(history.iter().map(|it| (it.token, &it.place)));
         let entries = entries.filter(|(_, names)| !names.is_empty());
@@ -125,6 +144,7 @@ impl From<Json> for Record {
         let known_since_ms = known_since_ms.or_else(|| Some(calendar?.at_ms.saturating_add(1)));
         let tracking = known_since_ms.map(|ms| Tracking {
             known_since: Stamp(ms),
+            caught_up: Stamp(caught_up_ms.unwrap_or(0)),
             start_delay_ms: calendar.and_then(|it| it.start_delay_ms).unwrap_or(0),
             ..Tracking::default()
         });
@@ -140,6 +160,10 @@ impl From<Json> for Record {
             open: open.into_iter().map(Into::into).collect(),
             history: history.into_iter().map(Into::into).collect(),
             tracking,
+            repairs: backlog.map(|backlog| jobs::Repairs {
+                backlog,
+                failure: earlier_failure.map(|(at_ms, it)| (Stamp(at_ms), it.into())),
+            }),
         };
         Self { state, entries, lasts }
     }
@@ -147,7 +171,8 @@ impl From<Json> for Record {
 
 impl From<Record> for Json {
     fn from(Record { state, entries, lasts }: Record) -> Self {
-        let jobs::Record { done, open, history, tracking } = state;
+        let jobs::Record { done, open, history, tracking, repairs } = state;
+        let (backlog, failure) = repairs.map(|it| (it.backlog, it.failure)).unzip();
         let start_delay_ms = tracking.as_ref().map(|it| it.start_delay_ms).filter(|ms| *ms > 0);
         let place = |token: Option<&Token>| {
             token.and_then(|token| entries.get(token)).cloned().unwrap_or_default()
@@ -156,7 +181,7 @@ impl From<Record> for Json {
             run: Run::of(open.run, start_delay_ms),
             place: place(open.attempts.last()),
             attempts: open.attempts.iter().map(|token| token.0).collect(),
-            failure: open.failure.map(|it| Failure { code: it.code, output: it.output.into() }),
+            failure: open.failure.map(Into::into),
             is_repeated: open.is_repeated,
         });
         let history = history.into_iter().map(|run| {
@@ -172,6 +197,9 @@ impl From<Record> for Json {
             }),
             open: open.collect(),
             history: history.collect(),
+            caught_up_ms: tracking.as_ref().map(|it| it.caught_up.0).filter(|ms| *ms > 0),
+            backlog,
+            earlier_failure: failure.flatten().map(|(at, it)| (at.0, it.into())),
             known_since_ms: tracking.map(|tracking| tracking.known_since.0),
             lasts,
         }
@@ -231,8 +259,7 @@ impl From<OpenRun> for jobs::OpenRun {
         Self {
             run: open.run.into(),
             attempts: open.attempts.into_iter().map(Token).collect(),
-            failure: (open.failure)
-                .map(|it| jobs::Failure { code: it.code, output: it.output.into() }),
+            failure: open.failure.map(Into::into),
             is_repeated: open.is_repeated,
         }
     }
@@ -243,7 +270,9 @@ impl From<PastRun> for jobs::PastRun {
         let outcome = match (run.done_ms, run.failed) {
             (Some(at_ms), _) if run.is_marked => RunOutcome::Marked(Stamp(at_ms)),
             (Some(at_ms), _) => RunOutcome::Done(Stamp(at_ms)),
-            (None, Some(code)) => RunOutcome::Failed(code),
+            (None, Some(code)) => run
+                .failed_ms
+                .map_or(RunOutcome::Failed(code), |ms| RunOutcome::FailedAt(code, Stamp(ms))),
             (None, None) => RunOutcome::Unknown,
         };
         Self {
@@ -261,7 +290,7 @@ impl From<jobs::PastRun> for PastRun {
     fn from(run: jobs::PastRun) -> Self {
         let (done_ms, failed) = match run.outcome {
             RunOutcome::Done(at) | RunOutcome::Marked(at) => (Some(at.0), None),
-            RunOutcome::Failed(code) => (None, Some(code)),
+            RunOutcome::Failed(code) | RunOutcome::FailedAt(code, _) => (None, Some(code)),
             RunOutcome::Unknown | RunOutcome::Running => (None, None),
         };
         Self {
@@ -273,8 +302,25 @@ impl From<jobs::PastRun> for PastRun {
             failed,
             is_extra: run.is_extra,
             place: Vec::new(),
+            failed_ms: if let RunOutcome::FailedAt(_, at) = run.outcome {
+                Some(at.0)
+            } else {
+                None
+            },
             is_marked: matches!(run.outcome, RunOutcome::Marked(_)),
         }
+    }
+}
+
+impl From<Failure> for jobs::Failure {
+    fn from(Failure { code, output }: Failure) -> Self {
+        Self { code, output: output.into() }
+    }
+}
+
+impl From<jobs::Failure> for Failure {
+    fn from(jobs::Failure { code, output }: jobs::Failure) -> Self {
+        Self { code, output: output.into() }
     }
 }
 

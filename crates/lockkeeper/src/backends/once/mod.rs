@@ -10,8 +10,8 @@ mod schedule_tests;
 use std::collections::BTreeMap;
 
 use lockkeeper_jobs::{
-    self as jobs, Call, Decision, Error, Holder, Limit, Query, Rules, Run, RunOutcome, Stamp,
-    Store, Token, limits,
+    self as jobs, Call, Decision, Error, Holder, Limit, Query, Rules, Run, RunKind, RunOutcome,
+    Stamp, Store, Token, limits,
 };
 use lockkeeper_types::once::conversions;
 use lockkeeper_wire::native::{self, refused::Code};
@@ -63,7 +63,7 @@ pub(super) type Rejection = (Code, String);
 impl Record {
     /// Records the start of an attempt, or returns the key's state if no run should start.
     pub(super) fn begin(
-        mut self,
+        self,
         request: &native::BeginOnce,
         worker: &Worker<'_>,
     ) -> Result<Verdict<native::Begun>, Rejection> {
@@ -71,7 +71,27 @@ impl Record {
         if kind.is_none() && request.every_ms == 0 && request.keep_ms == 0 && self.is_empty() {
             return Err((Code::BadRequest, NEEDS_RETENTION.to_owned()));
         }
-        let call = Call::new(conversions::parameters(request), kind.as_ref(), STORE.rules);
+        self.start(request, kind.as_ref(), worker)
+    }
+
+    /// Like [`Self::begin`], for a time that failed or was missed.
+    pub(super) fn catch_up(
+        self,
+        request: &native::BeginOnce,
+        worker: &Worker<'_>,
+    ) -> Result<Verdict<native::Begun>, Rejection> {
+        let schedule = request.schedule.as_ref().ok_or_else(|| rejection(Error::BadSchedule))?;
+        let kind = RunKind::CatchUp(conversions::calendar(schedule), conversions::check(request));
+        self.start(request, Some(&kind), worker)
+    }
+
+    fn start(
+        mut self,
+        request: &native::BeginOnce,
+        kind: Option<&RunKind>,
+        worker: &Worker<'_>,
+    ) -> Result<Verdict<native::Begun>, Rejection> {
+        let call = Call::new(conversions::parameters(request), kind, STORE.rules);
         let Worker { token, host, pid, now_ms, .. } = *worker;
         let holder = Holder { token: Token(token), host, pid, at: Stamp(now_ms) };
         let decision = call.and_then(|call| self.state.begin(&call, &holder, &STORE));
@@ -95,7 +115,7 @@ impl Record {
         let end = conversions::end(request, STORE.rules).ok_or_else(missing)?;
         end.check(STORE.rules).map_err(rejection)?;
         let token = Token(worker.token);
-        let Err(error) = self.state.end(&end, token, Stamp(worker.now_ms)) else {
+        let Err(error) = self.state.end(&end, token, Stamp(worker.now_ms), STORE.rules) else {
             return Ok(self.write(()));
         };
         // After a takeover, a closed attempt does not prove that this result was stored.
@@ -104,6 +124,25 @@ impl Record {
             return Err((Code::NotHeld, "another client has taken over the run".to_owned()));
         }
         if is_repeated { Ok(Verdict::Unchanged(())) } else { Err(rejection(error)) }
+    }
+
+    /// Deletes the record if `if_token` is the fencing token of its latest attempt.
+    pub(super) fn forget(self, if_token: u64) -> Result<Verdict<()>, Rejection> {
+        match self.token().ok_or_else(no_record)? {
+            token if token == if_token => Ok(Verdict::Write(Self::default(), ())),
+            token => {
+                Err((Code::StaleToken, format!("the latest attempt has the fencing token {token}")))
+            }
+        }
+    }
+
+    /// Declares that no time up to `until_ms` needs a repair.
+    pub(super) fn acknowledge(mut self, until_ms: u64) -> Result<Verdict<()>, Rejection> {
+        self.token().ok_or_else(no_record)?;
+        Ok(match self.state.acknowledge(Stamp(until_ms)) {
+            true => self.write(()),
+            false => Verdict::Unchanged(()),
+        })
     }
 
     fn write<T>(mut self, response: T) -> Verdict<T> {
@@ -159,9 +198,13 @@ impl Record {
         let query =
             Query { rules: self.retention_rules(), is_running, time_ms: now_ms, has_output: true };
         let job = conversions::once(self.state.view(name, query)?, Stamp(now_ms));
-        let (runs, start) = self.state.clone().into_history(STORE.rules, |it| Some(it) == held);
-        Some(conversions::with_history(job, runs, start))
+        let history = self.state.clone().into_history(STORE.rules, |it| Some(it) == held);
+        Some(conversions::with_history(job, history, true))
     }
+}
+
+fn no_record() -> Rejection {
+    (Code::NotBegun, "the key has no run-once record; see `once ls`".to_owned())
 }
 
 fn rejection(error: Error) -> Rejection {
@@ -187,9 +230,13 @@ fn rejection(error: Error) -> Rejection {
         Error::NotBegun => {
             (Code::NotBegun, "the key has no record, or this session did not start a run for it")
         }
-        Error::Unsupported | Error::TimeCompleted | Error::TimeObscured => {
-            (Code::Unsupported, "this backend does not support the request")
+        Error::TimeCompleted => {
+            (Code::NotMissed, "the run for that scheduled time has already completed")
         }
+        Error::TimeObscured => {
+            (Code::NotMissed, "the key's record cannot show whether that scheduled time has run")
+        }
+        Error::Unsupported => (Code::Unsupported, "this backend does not support the request"),
     };
     (code, message.to_owned())
 }

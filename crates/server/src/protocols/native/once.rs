@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use lockkeeper_core::{self as core, Command, FeatureLevel, Number, Resolution, RunKind, Token};
+use lockkeeper_core::{
+    self as core, Command, FeatureLevel, Number, Resolution, RunKind, Stamp, Token,
+};
 use lockkeeper_types::once::conversions::{self, calendar, check, parameters};
 use lockkeeper_wire::native::{self as wire, resolve_once};
 use tokio::time::timeout;
@@ -146,12 +148,21 @@ impl Requests {
         resolve: wire::ResolveOnce,
     ) -> Result<(), ErrorBody> {
         check_name(&resolve.name)?;
-        self.at_level(id, FeatureLevel::ONCE_CAPACITY, "resolving runs", move |this| {
+        let (level, what) = match resolve.resolution {
+            Some(resolve_once::Resolution::AcknowledgedStampMs(_)) => {
+                (FeatureLevel::LASTING_RECORDS, "acknowledging times")
+            }
+            _ => (FeatureLevel::ONCE_CAPACITY, "resolving runs"),
+        };
+        self.at_level(id, level, what, move |this| {
             let resolution = match &resolve.resolution {
                 Some(resolve_once::Resolution::Completed(it)) => {
                     Resolution::Completed(conversions::output(it))
                 }
                 Some(resolve_once::Resolution::Forgotten(true)) => Resolution::Forgotten,
+                Some(resolve_once::Resolution::AcknowledgedStampMs(ms)) => {
+                    Resolution::Acknowledged(Stamp(*ms))
+                }
                 _ => return Err(error::bad_request("the run must be completed or forgotten")),
             };
             let if_token = Token(resolve.if_token);

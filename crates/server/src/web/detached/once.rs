@@ -89,8 +89,9 @@ impl Call<'_> {
         if job.schedule.is_some() && job.every_ms.is_some() {
             return Err(Error::bad_request("a job cannot have both every_ms and a schedule").into());
         }
-        if job.schedule.is_none() && job.start_delay_ms.is_some() {
-            return Err(Error::bad_request("start_delay_ms requires a schedule").into());
+        if job.schedule.is_none() && (job.start_delay_ms.is_some() || job.self_repairing) {
+            let what = "start_delay_ms and self_repairing require a schedule";
+            return Err(Error::bad_request(what).into());
         }
         if job.every_ms == Some(0) || job.keep_ms == Some(0) {
             return Err(Error::bad_request("every_ms and keep_ms cannot be 0; omit them").into());
@@ -177,11 +178,9 @@ impl Call<'_> {
     /// Starts the lease under which the caller runs or resolves the job.
     async fn hand_over(&self, start: &Start<'_>, interrupted: &[Token]) -> Result<JobState> {
         let granted = self.start_lease(&start.handle, &start.grant).await?;
-        let scheduled_at = match &start.kind {
-            Some(RunKind::Scheduled(calendar, _) | RunKind::Delayed { calendar, .. }) => {
-                Some(rfc3339(calendar.times.at.0))
-            }
-            _ => self.state(|state| scheduled_at(&state.once(&granted.name)?)),
+        let scheduled_at = match start.kind.as_ref().and_then(RunKind::scheduled_time) {
+            Some(at) => Some(rfc3339(at.0)),
+            None => self.state(|state| scheduled_at(&state.once(&granted.name)?)),
         };
         Ok(JobState {
             token: granted.token,

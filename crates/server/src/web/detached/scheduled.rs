@@ -44,8 +44,9 @@ impl Call<'_> {
         let (stored, stored_ms) =
             record.and_then(|it| Some((it.calendar?, it.start_delay_ms))).unzip();
         let delay = Duration::from_millis(job.start_delay_ms.or(stored_ms).unwrap_or(0));
+        let schedule = schedule.with_start_delay(delay).with_self_repair(job.self_repairing);
         let prepared = self.node.run_blocking(move || {
-            schedule::Call::new(&schedule.with_start_delay(delay), called.0).map(|call| Prepared {
+            schedule::Call::new(&schedule, called.0).map(|call| Prepared {
                 kind: Some(run_kind(&call, stored.as_ref(), rules)),
                 run_warning: call.run_warning().map(|it| call.describe(it)),
                 replay_warning: call.replay_warning().map(|it| call.describe(it)),
@@ -66,6 +67,7 @@ fn run_kind(call: &schedule::Call, stored: Option<&Calendar>, rules: Rules) -> R
         conversions::calendar(call.times()),
         check,
         call.times().start_delay_ms,
+        call.times().self_repairing,
         rules,
     )
 }

@@ -122,7 +122,8 @@ final class Requests {
             message.message(8, new ProtoWriter().string(1, job.schedule().expression())
                 .string(2, job.schedule().zoneName()).number(3, times.previousMs())
                 .number(4, times.atMs()).number(5, times.nextMs()).number(6, times.afterNextMs())
-                .number(7, job.schedule().startDelayMs()));
+                .number(7, job.schedule().startDelayMs())
+                .flag(8, job.schedule().isSelfRepairing()));
         }
         return message.number(9, check.ordinal()).flag(10, job.isExtra());
     }

@@ -22,9 +22,10 @@ import java.util.stream.LongStream;
 /**
  * A calendar schedule with a time zone, for run-once jobs. Instances are immutable.
  *
- * <p>The syntax is that of crontab(5): five fields, or a name such as {@code @daily}. Unlike
- * Spring's and Quartz's expressions, it has no seconds field. If both day fields are restricted, a
- * day matches if either field does.
+ * <p>The syntax is that of crontab(5): five fields, or a name such as {@code @daily}. If both day
+ * fields are restricted, a day matches if either field does. {@code L} is the last day of the
+ * month, {@code 5L} its last Friday and {@code fri#1} its first. A single second may precede the
+ * five fields.
  *
  * <p>At a daylight saving change, a fixed time that does not exist becomes the first instant after
  * the gap, and a fixed time that is repeated means its first occurrence. If the minute or the hour
@@ -58,11 +59,14 @@ public final class Schedule {
     private final CronExpression cron;
     private final Times given;
     private final long startDelayMs;
+    private final boolean isSelfRepairing;
 
     /** The scheduled time of a call and its neighbours, in milliseconds since the Unix epoch. */
     record Times(long previousMs, long atMs, long nextMs, long afterNextMs) { }
 
-    private Schedule(String expression, ZoneId zone, long startDelayMs, Times given) {
+    private Schedule(String expression, ZoneId zone, long startDelayMs, boolean isSelfRepairing,
+            Times given) {
+        this.isSelfRepairing = isSelfRepairing;
         this.given = given;
         this.startDelayMs = startDelayMs;
         this.expression = expression;
@@ -92,7 +96,7 @@ public final class Schedule {
                 .filter(field -> !field.isEmpty())
                 .collect(Collectors.joining(" "));
         try {
-            return new Schedule(normalized, zone, 0, null);
+            return new Schedule(normalized, zone, 0, false, null);
         } catch (IllegalArgumentException e) {
             throw new IllegalArgumentException(
                     "invalid schedule \"" + normalized + "\": " + e.getMessage(), e);
@@ -113,7 +117,7 @@ public final class Schedule {
      */
     public static Schedule ofTimes(String label, ZoneId zone, Instant previous, Instant at,
             Instant next, Instant afterNext) {
-        return new Schedule(Requests.checked("the label", label), zone, 0, new Times(
+        return new Schedule(Requests.checked("the label", label), zone, 0, false, new Times(
                 previous.toEpochMilli(), at.toEpochMilli(), next.toEpochMilli(),
                 afterNext.toEpochMilli()));
     }
@@ -128,7 +132,22 @@ public final class Schedule {
         if (delay.isNegative()) {
             throw new IllegalArgumentException("the start delay cannot be negative: " + delay);
         }
-        return new Schedule(expression, zone, delay.toMillis(), given);
+        return new Schedule(expression, zone, delay.toMillis(), isSelfRepairing, given);
+    }
+
+    /**
+     * Declares whether a completed run repairs all earlier times, as for a job that refreshes a
+     * cache. Otherwise, a failed or missed time is reported until it is repaired.
+     *
+     * @param isSelfRepairing the declaration
+     * @return a schedule with the same times
+     */
+    public Schedule withSelfRepair(boolean isSelfRepairing) {
+        return new Schedule(expression, zone, startDelayMs, isSelfRepairing, given);
+    }
+
+    boolean isSelfRepairing() {
+        return isSelfRepairing;
     }
 
     /**

@@ -15,7 +15,11 @@ fn random_call<'a>(schedules: &'a [Schedule], now_ms: u64, rng: &mut Rng) -> Cal
     // Most calls agree on a schedule, so that the history fills.
     let schedule = if rng.one_in(4) { rng.pick(schedules) } else { &schedules[0] };
     let schedule = (!rng.one_in(6)).then_some(schedule);
-    let waited_ms = *rng.pick(&[0, 0, 0, 20_000, 2 * HOUR_MS]);
+    let catches_up = schedule.is_some() && rng.one_in(5);
+    let waited_ms = match catches_up {
+        true => rng.below(30 * HOUR_MS),
+        false => *rng.pick(&[0, 0, 0, 20_000, 2 * HOUR_MS]),
+    };
     let checks = [ScheduleCheck::Same, ScheduleCheck::Equivalent, ScheduleCheck::Replace];
     Call {
         schedule,
@@ -26,20 +30,21 @@ fn random_call<'a>(schedules: &'a [Schedule], now_ms: u64, rng: &mut Rng) -> Cal
         waited_ms,
         skew_ms: 0,
         again: rng.one_in(3),
-        force: rng.one_in(10),
+        force: !catches_up && rng.one_in(10),
+        catches_up,
         check: if rng.one_in(3) { *rng.pick(&checks) } else { ScheduleCheck::Same },
         ending: *rng.pick(&[Succeeds, Succeeds, Succeeds, IsMarked, Fails, Crashes, DoesNotStart]),
     }
 }
 
 #[test]
+#[expect(clippy::print_stderr, reason = "shows the seed of a failure")]
 fn server_and_backend_have_the_same_view_after_every_request() {
     let seeds: u64 = std::env::var("SCHEDULE_SEEDS").map_or(60, |it| it.parse().unwrap());
-    let delayed = utc("@hourly").with_start_delay(Duration::from_secs(600));
+    let delayed = utc("@hourly").with_start_delay(Duration::from_secs(600)).with_self_repair(true);
     let schedules = [utc("@hourly"), delayed, utc("0 * * * *"), utc("30 */6 * * *")];
     let mut responses = BTreeSet::new();
     for seed in 1..=seeds {
-        // The test harness prints this only after a failure.
         eprintln!("seed {seed}");
         let (mut rng, mut stores, mut now_ms) = (Rng(seed), Stores::new(), MONDAY_MS);
         for _ in 0..CALLS {
@@ -49,6 +54,7 @@ fn server_and_backend_have_the_same_view_after_every_request() {
             match rng.below(100) {
                 0 => stores.forget(),
                 1..10 => stores.restart(),
+                10..13 => stores.acknowledge(now_ms - rng.below(10 * HOUR_MS)),
                 _ => {}
             }
         }

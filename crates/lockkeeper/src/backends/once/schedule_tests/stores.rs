@@ -28,6 +28,8 @@ pub(super) struct Call<'a> {
     pub(super) skew_ms: i64,
     pub(super) again: bool,
     pub(super) force: bool,
+    /// Whether the call catches up the time at `started_ms`.
+    pub(super) catches_up: bool,
     pub(super) check: ScheduleCheck,
     pub(super) ending: Ending,
 }
@@ -116,9 +118,9 @@ impl Stores {
             ..native::BeginOnce::default()
         };
         let worker = Worker { token, entry_names: &[], host: "", pid: 0, now_ms };
-        let response = self.begin_on_server(&begin);
+        let response = self.begin_on_server(&begin, call.catches_up);
         if !self.is_server_only {
-            assert_eq!(self.begin_on_backend(&begin, &worker), response);
+            assert_eq!(self.begin_on_backend(&begin, call.catches_up, &worker), response);
         }
         self.compare(true, now_ms);
         let has_run = matches!(response, Response::Ran | Response::RanAfterInterruption);
@@ -134,9 +136,15 @@ impl Stores {
         response
     }
 
-    fn begin_on_server(&mut self, request: &native::BeginOnce) -> Response {
+    fn begin_on_server(&mut self, request: &native::BeginOnce, catches_up: bool) -> Response {
         let (acquire, begin) = (Number(1), conversions::parameters(request));
-        let request = match conversions::run_kind(request, self.state.job_rules()) {
+        let kind = match request.schedule.as_ref().filter(|_| catches_up) {
+            Some(it) => {
+                Some(core::RunKind::CatchUp(conversions::calendar(it), conversions::check(request)))
+            }
+            None => conversions::run_kind(request, self.state.job_rules()),
+        };
+        let request = match kind {
             Some(kind) => Request::BeginRun { acquire, begin, kind },
             None => Request::BeginOnce { acquire, begin },
         };
@@ -146,13 +154,21 @@ impl Stores {
             Reply::Refused(Refusal::OtherSchedule) => Code::OtherSchedule,
             Reply::Refused(Refusal::Superseded) => Code::Superseded,
             Reply::Refused(Refusal::ClocksDiffer { .. }) => Code::ClocksDiffer,
+            Reply::Refused(Refusal::TimeCompleted | Refusal::TimeObscured) => Code::NotMissed,
+            Reply::Refused(Refusal::BadSchedule) => Code::BadRequest,
             other => panic!("{other:?}"),
         })
     }
 
-    fn begin_on_backend(&mut self, request: &native::BeginOnce, worker: &Worker<'_>) -> Response {
+    fn begin_on_backend(
+        &mut self,
+        request: &native::BeginOnce,
+        catches_up: bool,
+        worker: &Worker<'_>,
+    ) -> Response {
         let entry_names = &[format!("entry-{}", worker.token)];
-        match self.record.clone().begin(request, &Worker { entry_names, ..*worker }) {
+        let begin = if catches_up { Record::catch_up } else { Record::begin };
+        match begin(self.record.clone(), request, &Worker { entry_names, ..*worker }) {
             Ok(verdict) => Response::of(&self.store(verdict)),
             Err((code, _)) => Response::Rejected(code),
         }
@@ -184,8 +200,8 @@ impl Stores {
             return;
         }
         let server = self.state.once(KEY).map(|view| {
-            let (runs, start) = (self.state.once_history(KEY), self.state.once_history_start(KEY));
-            conversions::with_history(conversions::once(view, Stamp(now_ms)), runs, start)
+            let job = conversions::once(view, Stamp(now_ms));
+            conversions::with_history(job, self.state.once_past(KEY), true)
         });
         let holder = self.state.token(SessionId(self.sessions), Number(1)).filter(|_| is_held);
         let entry = holder.map(|token| [format!("entry-{token}")]);
@@ -208,6 +224,14 @@ impl Stores {
         }
     }
 
+    pub(super) fn acknowledge(&mut self, until_ms: u64) {
+        let resolution = core::Resolution::Acknowledged(Stamp(until_ms));
+        let reply =
+            self.apply(&Command::ResolveOnce { name: KEY, if_token: core::Token(0), resolution });
+        let verdict = self.record.clone().acknowledge(until_ms.min(self.now.0));
+        assert_eq!(reply == Reply::Done, verdict.map(|it| self.store(it)).is_ok());
+    }
+
     pub(super) fn is_overdue(&self, now_ms: u64) -> bool {
         let is_overdue = self.state.once_counts(Stamp(now_ms)).overdue == 1;
         assert_eq!(self.record.view(KEY, false, now_ms).unwrap().is_overdue, is_overdue);
@@ -220,7 +244,7 @@ impl Stores {
         self.state.write_snapshot(&mut snapshot).unwrap();
         let read = StateMachine::read_snapshot(&mut &snapshot[..]).unwrap();
         assert_eq!(read.once(KEY), self.state.once(KEY));
-        assert_eq!(read.once_history(KEY), self.state.once_history(KEY));
+        assert_eq!(read.once_past(KEY), self.state.once_past(KEY));
         assert_eq!(read.once_counts(self.now), self.state.once_counts(self.now));
         self.state = read;
     }

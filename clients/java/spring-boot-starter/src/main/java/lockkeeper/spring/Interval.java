@@ -29,7 +29,8 @@ record Interval(Duration period, boolean isDelay) implements Cadence {
         Duration grace = isDelay ? GRACE.plus(usualDuration.multipliedBy(2)) : GRACE;
         Instant next = time.plus(period);
         return Schedule.ofTimes((isDelay ? "fixed delay " : "fixed rate ") + period, ZoneOffset.UTC,
-            timeBefore(time), time, next, next.plus(period).plus(grace)).withStartDelay(grace);
+            timeBefore(time), time, next, next.plus(period).plus(grace))
+            .withStartDelay(grace).withSelfRepair(true);
     }
 
     @Override

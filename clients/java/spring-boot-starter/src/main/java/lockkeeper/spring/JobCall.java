@@ -164,6 +164,7 @@ final class JobCall {
                 ? Optional.of(request.repeatInterrupted()) : Optional.empty();
         }
         schedule = job.cadence().scheduleAt(time, hasRun() ? record.duration() : Duration.ZERO);
+        schedule = job.isSelfRepairing() ? schedule.withSelfRepair(true) : schedule;
         if (!isStrict && hasRun() && !time.isAfter(record.time())) {
             boolean isOpen =
                 time.equals(record.time()) && record.state() != OnceRecord.State.COMPLETED;

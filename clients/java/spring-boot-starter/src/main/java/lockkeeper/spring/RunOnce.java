@@ -34,4 +34,10 @@ public @interface RunOnce {
      * The wait has no timeout, and occupies a scheduler thread.
      */
     boolean takeOver() default false;
+
+    /**
+     * Declares that a completed run of a cron job repairs all earlier failed and missed times.
+     * Otherwise, each of them is reported until it is repaired. Rates and delays always repair.
+     */
+    boolean selfRepairing() default false;
 }

@@ -20,7 +20,7 @@ import org.springframework.util.StringUtils;
  * @param maxHold the hold limit, or null
  */
 record ScheduledJob(Method method, String name, Cadence cadence, boolean hasZone, Duration timeout,
-        Duration maxHold, boolean takesOver) implements GuardedMethod {
+        Duration maxHold, boolean takesOver, boolean isSelfRepairing) implements GuardedMethod {
     static ScheduledJob of(Method method, RunOnce once, String prefix,
             Function<String, String> placeholders) {
         Set<Scheduled> all = AnnotatedElementUtils.getMergedRepeatableAnnotations(method,
@@ -39,7 +39,8 @@ record ScheduledJob(Method method, String name, Cadence cadence, boolean hasZone
             Cadence.of(scheduled, isAsync, placeholders),
             StringUtils.hasText(placeholders.apply(scheduled.zone())),
             GuardedMethod.duration(placeholders.apply(once.timeout())),
-            GuardedMethod.limit(placeholders.apply(once.maxHold())), once.takeOver());
+            GuardedMethod.limit(placeholders.apply(once.maxHold())), once.takeOver(),
+            once.selfRepairing());
     }
 
     @Override
