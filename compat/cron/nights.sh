@@ -1,6 +1,7 @@
 # shellcheck shell=bash disable=SC2154
 # The second scenario of run.sh, which defines the variables. It follows docs/guides/cron.md through
-# a failure, a hang, a dead host and a missed night. libfaketime advances the clock of all hosts.
+# a failure, a hang, a dead host, a missed night and a month end. libfaketime advances the clock of
+# all hosts.
 
 # guide PATTERN prints the first line of the guide that matches.
 guide() { grep -m1 -E -e "$1" "$repository/docs/guides/cron.md"; }
@@ -42,6 +43,10 @@ fault=\$(cat "$work/fault"); : > "$work/fault"
 hostname > "$work/started"
 \$fault
 echo "\$LOCKKEEPER_SCHEDULED_AT" | tee -a "$work/completed"
+EOF
+  install /dev/stdin /opt/batch/bill.sh << EOF
+#!/bin/sh
+echo "\$LOCKKEEPER_SCHEDULED_AT" >> "$work/billed"
 EOF
   install /dev/stdin /opt/batch/shell << EOF
 #!/bin/bash
@@ -123,6 +128,42 @@ set_up_as_in_guide() {
   install_crontab '^0 3 '
 }
 
+# Runs the job's line without cron, which would need several seconds for each night.
+quick_nights() {
+  for _ in $(seq "$1"); do
+    next_day
+    set_clock 03:00:00
+    on_host "$(guide '^0 3 ' | cut -d ' ' -f 6-)" || fail "the job of $day"
+  done
+}
+
+# The job runs only on the last day, and the days on which it skips itself are not reported.
+month_end() {
+  local last site
+  on_host 'lockkeeper once forget batch/nightly --yes'
+  install_crontab '^0 4 28'
+  last=$(date -u -d "${day%-*}-01 + 2 months - 1 day" +%F)
+  [ "${last##*-}" != 28 ] || last=$(date -u -d "$last + 31 days" +%F)
+  day=$(date -u -d "$last - 2 days" +%F)
+  set_clock 12:00
+  on_host "lockkeeper once set-schedule batch/billing --schedule '0 4 L * *'"
+  for codes in '1 1' '0 0'; do
+    next_day
+    clear_results
+    set_clock 03:59:54
+    for site in site1 site2; do
+      start_cron $site
+      crons[$site]=$!
+    done
+    # shellcheck disable=SC2086
+    expect_codes $codes
+    check 06
+  done
+  expect billed "${last}T04:00:00Z"
+  day=$(date -u -d "$last + 32 days" +%F)
+  check 06 OVERDUE
+}
+
 run_nights() {
   local day site
   local -A crons=()
@@ -134,12 +175,14 @@ run_nights() {
   expect printed ''
   check 05
 
-  # The failure is repaired two days later, with the mail of the first morning.
+  # The failure is repaired 100 runs later, with the mail of the first morning.
   night 'exit 3'
   expect_codes 3 65
   check 05 'failed with exit code 3'
   cp "$work/report" "$work/first-report"
-  for _ in 1 2; do night true; expect_codes 0 0; done
+  quick_nights 99
+  night true
+  expect_codes 0 0
   check 05 UNREPAIRED
   cp "$work/first-report" "$work/report"
   paste_suggestion 'once retry'
@@ -170,4 +213,6 @@ run_nights() {
   sort -o "$work/completed" "$work/completed"
   expect completed "$(< "$work/nights")"
   on_host 'lockkeeper once show batch/nightly'
+
+  month_end
 }

@@ -153,7 +153,9 @@ pub(crate) fn local_time(unix_ms: u64) -> String {
 /// zone is used if this host does not know `zone`.
 pub(crate) fn scheduled_time(time: SystemTime, zone: &str) -> String {
     let time = Timestamp::try_from(time).unwrap_or(Timestamp::MAX);
-    time.to_zoned(self::zone(zone)).strftime("%Y-%m-%d %H:%M %Z").to_string()
+    let time = time.to_zoned(self::zone(zone));
+    let format = if time.second() == 0 { "%Y-%m-%d %H:%M %Z" } else { "%Y-%m-%d %H:%M:%S %Z" };
+    time.strftime(format).to_string()
 }
 
 /// Looks up a schedule's zone, or returns the local time zone if this host does not know it.

@@ -1,12 +1,12 @@
-//! Parses the five fields of an expression in the dialect of a scheduler.
+//! Parses the fields of an expression in the dialect of a scheduler.
 //!
 //! `croner` parses the values. This module first rewrites the syntax that only some schedulers
 //! have, and applies the rules in which they differ itself.
 
 use std::fmt;
 
-use croner::CronComponent;
 use croner::parser::{CronParser, Seconds, Year};
+use croner::{CronComponent, CronPattern, Weekday};
 use jiff::civil::Date;
 
 /// The name and the range of each field. The last value is where `5/15` ends in Kubernetes.
@@ -45,11 +45,13 @@ impl fmt::Display for Dialect {
 /// The values that each field of an expression matches.
 pub(super) struct Fields {
     pub(super) dialect: Dialect,
+    pub(super) second: i8,
     pub(super) minutes: Vec<i8>,
     pub(super) hours: Vec<i8>,
-    days: Vec<i8>,
     months: Vec<i8>,
-    weekdays: Vec<i8>,
+    /// Each day field has a pattern of its own, because the dialects combine them differently.
+    days: CronPattern,
+    weekdays: CronPattern,
     /// Whether a day must match both day fields, because one of them counts as unrestricted.
     needs_both_days: bool,
     /// Whether the times follow the wall clock through a daylight saving change.
@@ -114,12 +116,61 @@ fn check_form(expression: &str) -> Result<(), &'static str> {
     } else if expression.contains('~') {
         Err("cronie picks a random value for ~, so the times are unknown; specify the start of \
              that range, and its length with --start-delay")
-    } else if count != 5 && !(count == 1 && expression.starts_with('@')) {
-        Err("expected five fields (minute, hour, day of month, month, day of week), or a name \
-             such as @daily")
+    } else if !matches!(count, 5 | 6) && !(count == 1 && expression.starts_with('@')) {
+        Err("expected five fields (minute, hour, day of month, month, day of week), a second and \
+             those five, or a name such as @daily")
     } else {
         Ok(())
     }
+}
+
+/// Splits off the first of six fields.
+fn split_second(expression: &str) -> Result<(Option<i8>, &str), String> {
+    let first = expression.split_once(' ').filter(|_| expression.split(' ').count() == 6);
+    let Some((second, rest)) = first else { return Ok((None, expression)) };
+    match second.parse() {
+        Ok(value @ 0..60) if second.len() <= 2 && !second.starts_with(['+', '-']) => {
+            Ok((Some(value), rest))
+        }
+        _ => Err(format!("the first of six fields must be a single second (0-59), not {second:?}")),
+    }
+}
+
+/// Rejects the fields after a second if the schedulers with six fields disagree about their times.
+fn check_after_second(fields: &str) -> Result<(), &'static str> {
+    let [minute, hour, day, month, weekday] = fields.split(' ').collect::<Vec<_>>()[..] else {
+        return Ok(());
+    };
+    let is_numeric = |entry: &str| {
+        entry.split('#').next().is_some_and(|it| it.contains(|c: char| c.is_ascii_digit()))
+    };
+    if [minute, hour, month].iter().any(|field| field.contains('?')) {
+        Err("six fields start with the second, and only their day fields accept ?; omit a year")
+    } else if weekday.contains('/') || (fields.contains('?') && weekday.split(',').any(is_numeric))
+    {
+        Err("Quartz, Spring and crontab count weekdays differently; use names such as FRI")
+    } else if [day, weekday].iter().all(|field| !matches!(*field, "*" | "?")) {
+        Err("with six fields, schedulers combine the day fields differently; restrict only one, \
+             as in FRI#1 for the first Friday")
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns whether the list entry of the field at `index` has crontab syntax, or is one of `L`, `5L`
+/// and `5#1`. The parser has replaced all names with numbers.
+fn is_supported(index: usize, entry: &str) -> bool {
+    let rest = entry.trim_start_matches(|c: char| c.is_ascii_digit());
+    entry.chars().all(|c| c.is_ascii_digit() || "*-/".contains(c))
+        || (index == 2 && entry == "L")
+        || (index == 4 && ["L", "#1", "#2", "#3", "#4", "#5"].contains(&rest))
+}
+
+fn is_match(pattern: &CronPattern, date: Date) -> bool {
+    let number = |value: i8| u32::from(value.unsigned_abs());
+    let weekday = Weekday::from_days_from_sunday(number(date.weekday().to_sunday_zero_offset()));
+    let (month, day) = (number(date.month()), number(date.day()));
+    pattern.day_match(date.year().into(), month, day, weekday).unwrap_or(false)
 }
 
 /// Describes the first field that is invalid on its own, because the parser's errors name no field.
@@ -143,6 +194,7 @@ impl Fields {
     /// Parses an expression whose fields are separated by single spaces.
     pub(super) fn parse(expression: &str, named: Option<Dialect>) -> Result<Self, String> {
         check_form(expression)?;
+        let (second, expression) = split_second(expression)?;
         let dialect =
             named.unwrap_or_else(|| match expression.split([' ', ',']).any(is_of_kubernetes) {
                 true => Dialect::Kubernetes,
@@ -155,13 +207,24 @@ impl Fields {
             invalid_field(&parser, expression, dialect).unwrap_or_else(|| error.to_string())
         });
         let pattern = pattern?.pattern;
-        // The parser has replaced all names with numbers.
         let text = pattern.as_str();
-        if let Some(other) = text.chars().find(|c| !c.is_ascii_digit() && !" *,-/".contains(*c)) {
-            return Err(format!("cron does not support {other:?}"));
+        let field = |index| text.split(' ').nth(index).unwrap_or_default();
+        for (index, (name, ..)) in KINDS.into_iter().enumerate() {
+            if let Some(entry) = field(index).split(',').find(|it| !is_supported(index, it)) {
+                return Err(format!(
+                    "the {name} field does not support {entry:?}; the extensions are L for the \
+                     last day of the month, 5L for its last Friday and 5#1 for its first"
+                ));
+            }
         }
+        second.map_or(Ok(()), |_| check_after_second(expression))?;
+        let alone =
+            |days: &str, weekdays: &str| match parser.parse(&format!("0 0 {days} * {weekdays}")) {
+                Ok(cron) => Ok(cron.pattern),
+                Err(error) => Err(error.to_string()),
+            };
         let is_star = |index| {
-            let field = text.split(' ').nth(index).unwrap_or_default();
+            let field = field(index);
             let is_one = |step: &str| step.trim_start_matches('0') == "1";
             let is_all = |entry: &str| entry == "*" || entry.strip_prefix("*/").is_some_and(is_one);
             match dialect {
@@ -174,16 +237,19 @@ impl Fields {
         };
         let fields = Self {
             dialect,
+            second: second.unwrap_or(0),
             minutes: values(&pattern.minutes),
             hours: values(&pattern.hours),
-            days: values(&pattern.days),
             months: values(&pattern.months),
-            weekdays: values(&pattern.days_of_week),
+            days: alone(field(2), "*")?,
+            weekdays: alone("*", field(4))?,
             needs_both_days: is_star(2) || is_star(4),
             follows_clock: dialect == Dialect::Kubernetes || is_star(0) || is_star(1),
         };
-        let exists =
-            |month: &i8| fields.days.iter().any(|day| Date::new(2000, *month, *day).is_ok());
+        let exists = |month: &i8| {
+            let mut dates = (1..=31).filter_map(|day| Date::new(2000, *month, day).ok());
+            dates.any(|date| is_match(&fields.days, date))
+        };
         if fields.needs_both_days && !fields.months.iter().any(exists) {
             return Err("none of its months has such a day".to_owned());
         }
@@ -191,9 +257,13 @@ impl Fields {
     }
 
     pub(super) fn matches(&self, date: Date) -> bool {
-        let is_day = self.days.contains(&date.day());
-        let is_weekday = self.weekdays.contains(&date.weekday().to_sunday_zero_offset());
+        let fields = [&self.days, &self.weekdays];
+        let is_day = |pattern: &&CronPattern| is_match(pattern, date);
         self.months.contains(&date.month())
-            && if self.needs_both_days { is_day && is_weekday } else { is_day || is_weekday }
+            && if self.needs_both_days {
+                fields.iter().all(is_day)
+            } else {
+                fields.iter().any(is_day)
+            }
     }
 }

@@ -277,7 +277,7 @@ impl Schedule {
         let may_overlap = |date: Date, hour: i8| {
             let ms = |minute| {
                 let time =
-                    self.zone.to_ambiguous_timestamp(date.at(hour, minute, 0, 0));
+                    self.zone.to_ambiguous_timestamp(date.at(hour, minute, self.fields.second, 0));
                 u64::try_from(time.unambiguous().ok()?.as_millisecond()).ok()
             };
             ms(0).zip(ms(59)).is_none_or(|(first, last)| first <= end_ms && start_ms <= last)
@@ -296,7 +296,7 @@ impl Schedule {
 
     /// Returns the instants at which cron starts a job for a time on the wall clock.
     fn instants(&self, date: Date, hour: i8, minute: i8) -> [Option<Timestamp>; 2] {
-        let time = date.at(hour, minute, 0, 0);
+        let time = date.at(hour, minute, self.fields.second, 0);
         match self.zone.to_ambiguous_timestamp(time).offset() {
             AmbiguousOffset::Unambiguous { offset } => [offset.to_timestamp(time).ok(), None],
             AmbiguousOffset::Fold { before, after } => [

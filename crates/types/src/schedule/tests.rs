@@ -52,12 +52,33 @@ fn syntax_of_each_scheduler_is_accepted() {
 }
 
 #[test]
+fn days_can_count_from_either_end_of_the_month() {
+    for (expressions, expected) in [
+        (&["0 3 L * *", "0 3 l * ?", "0 0 3 L * ?", "0 3 * * 7L", "0 3 * * sun#4"][..], "28"),
+        (&["0 3 * * 5L", "0 3 * * fril", "0 0 3 * * 5l", "30 0 3 ? * FRIL"], "26"),
+        (&["0 3 * * fri#1", "0 3 * * 5#1", "0 0 3 ? * FRI#1"], "05"),
+        (&["0 3 1,L * *", "0 3 L * mon#1"], "01 28"),
+        (&["0 3 * * 5#5"], ""),
+    ] {
+        expressions.iter().for_each(|it| assert_eq!(days(it), expected, "{it}"));
+    }
+    let schedule = Schedule::in_zone("45 0 3 L * *", "UTC").unwrap();
+    let times = times_around(&schedule, ms("2028-03-01T00:00Z")).unwrap();
+    assert_eq!(times.at_stamp_ms, ms("2028-02-29T03:00:45Z"));
+}
+
+#[test]
 fn invalid_schedules_are_rejected_with_their_cause() {
     for (expression, cause) in [
         ("", "five fields"),
         ("0 3 * *", "five fields"),
-        ("0 0 3 * * *", "five fields"),
-        ("0 3 * * * ./job", "five fields"),
+        ("0 0 3 * * * 2027", "five fields"),
+        ("0 3 * * * ./job", "the day of week field"),
+        ("*/10 * * * * *", "a single second"),
+        ("0 0 3 ? * 6L", "use names"),
+        ("0 0 3 * * */2", "use names"),
+        ("0 0 3 1-7 * fri", "restrict only one"),
+        ("0 3 * * ? *", "omit a year"),
         ("@reboot", "@daily"),
         ("@nightly", "@daily"),
         ("60 3 * * *", "the minute field (0-59) is \"60\""),
@@ -67,13 +88,13 @@ fn invalid_schedules_are_rejected_with_their_cause() {
             "0 22-2 * * *",
             "the hour field (0-23) is \"22-2\": use *, values in that range, ascending",
         ),
-        ("0 3 L * *", "'L'"),
+        ("0 3 15W * *", "does not support \"15W\""),
         ("cron: 0 3 ? * 1", "'?'"),
         ("0~30 3 * * *", "--start-delay"),
         ("@every 1h", "--every"),
         ("kubernetes: 0 3 30 2 ?", "such a day"),
         ("CRON_TZ=Asia/Tokyo 0 3 * * *", "names the zone"),
-        ("0 3 * * 1#2", "'#'"),
+        ("0 3 * * 1#6", "the day of week field"),
         ("0 3 30 2 *", "such a day"),
         (&"0,".repeat(500), "at most 400 bytes"),
     ] {

@@ -4,6 +4,7 @@ import java.time.LocalDate;
 import java.time.LocalTime;
 import java.time.Month;
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.BitSet;
 import java.util.List;
 import java.util.Locale;
@@ -14,6 +15,7 @@ import java.util.stream.Stream;
 /** The dates and wall-clock times that a crontab expression matches, without a time zone. */
 final class CronExpression {
     private static final Pattern DIALECT = Pattern.compile("^(KUBERNETES|CRON|CRONIE|DEBIAN): ?");
+    private static final Pattern SECOND = Pattern.compile("[0-5]?[0-9]");
 
     private final List<LocalTime> times = new ArrayList<>();
     private final BitSet days;
@@ -23,7 +25,7 @@ final class CronExpression {
     private final boolean needsBothDays;
     private final boolean followsClock;
     private final boolean isKubernetes;
-    /** The five fields, without a prefix. */
+    /** The fields, without a prefix. */
     private final String text;
 
     /** Parses an expression whose fields are separated by single spaces. */
@@ -34,23 +36,48 @@ final class CronExpression {
         isKubernetes = dialect == null
                 ? Stream.of(text.split("[ ,]", -1)).anyMatch(CronField::isOfKubernetes)
                 : "KUBERNETES".equals(dialect);
-        String[] fields = text.split(" ");
-        if (fields.length != CronField.values().length) {
+        String[] all = text.split(" ");
+        boolean hasSecond = all.length == CronField.values().length + 1;
+        if (!hasSecond && all.length != CronField.values().length) {
             throw new IllegalArgumentException("expected five fields (minute, hour, day of month, "
-                    + "month, day of week) without a seconds field, or a name such as @daily");
+                    + "month, day of week), a second and those five, or a name such as @daily");
         }
+        String[] fields = Arrays.copyOfRange(all, hasSecond ? 1 : 0, all.length);
+        int second = hasSecond ? second(all[0], fields) : 0;
         BitSet minutes = CronField.MINUTE.parse(fields[0], isKubernetes);
-        CronField.HOUR.parse(fields[1], isKubernetes).stream().forEach(
-                hour -> minutes.stream().forEach(minute -> times.add(LocalTime.of(hour, minute))));
+        CronField.HOUR.parse(fields[1], isKubernetes).stream().forEach(hour -> minutes.stream()
+                .forEach(minute -> times.add(LocalTime.of(hour, minute, second))));
         days = CronField.DAY.parse(fields[2], isKubernetes);
         months = CronField.MONTH.parse(fields[3], isKubernetes);
         weekdays = CronField.WEEKDAY.parse(fields[4], isKubernetes);
         needsBothDays = isStar(fields[2], isKubernetes) || isStar(fields[4], isKubernetes);
         followsClock = isKubernetes || fields[0].startsWith("*") || fields[1].startsWith("*");
-        int firstDay = days.nextSetBit(0);
+        int firstDay = days.get(CronField.LAST_DAY) ? 1 : days.nextSetBit(0);
         if (needsBothDays && months.stream().allMatch(it -> Month.of(it).maxLength() < firstDay)) {
             throw new IllegalArgumentException("none of its months has such a day");
         }
+    }
+
+    /** Parses a second, unless schedulers disagree about the five fields that follow it. */
+    private static int second(String text, String[] fields) {
+        if (!SECOND.matcher(text).matches()) {
+            throw new IllegalArgumentException(
+                    "the first of six fields must be a single second (0-59), not \"" + text + "\"");
+        }
+        if ((fields[0] + fields[1] + fields[3]).contains("?")) {
+            throw new IllegalArgumentException("six fields start with the second, and only their "
+                    + "day fields accept ?; omit a year");
+        }
+        if (fields[4].contains("/") || (fields[2] + fields[4]).contains("?")
+                && fields[4].replaceAll("#[0-9]+", "").matches(".*[0-9].*")) {
+            throw new IllegalArgumentException(
+                    "Quartz, Spring and crontab count weekdays differently; use names such as FRI");
+        }
+        if (!fields[2].matches("[*?]") && !fields[4].matches("[*?]")) {
+            throw new IllegalArgumentException("with six fields, schedulers combine the day fields "
+                    + "differently; restrict only one, as in FRI#1 for the first Friday");
+        }
+        return Integer.parseInt(text);
     }
 
     /** Returns whether a day field counts as unrestricted. */
@@ -77,8 +104,13 @@ final class CronExpression {
 
     /** Returns the matching wall-clock times of a date, in order. */
     List<LocalTime> timesOn(LocalDate date) {
-        boolean isDay = days.get(date.getDayOfMonth());
-        boolean isWeekday = weekdays.get(date.getDayOfWeek().getValue() % 7);
+        int day = date.getDayOfMonth();
+        int weekday = date.getDayOfWeek().getValue();
+        int daysLeft = date.lengthOfMonth() - day;
+        boolean isDay = days.get(day) || daysLeft == 0 && days.get(CronField.LAST_DAY);
+        boolean isWeekday = weekdays.get(weekday % 7)
+                || weekdays.get(CronField.inWeek(weekday, (day + 6) / 7))
+                || daysLeft < 7 && weekdays.get(CronField.inWeek(weekday, CronField.LAST_WEEK));
         boolean matches = needsBothDays ? isDay && isWeekday : isDay || isWeekday;
         return matches && months.get(date.getMonthValue()) ? times : List.of();
     }

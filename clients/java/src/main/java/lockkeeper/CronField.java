@@ -14,6 +14,12 @@ enum CronField {
             "JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC"),
     WEEKDAY("day of week", 0, 7, "SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT");
 
+    /** The value of {@code L} in the day of month. */
+    static final int LAST_DAY = 32;
+    /** The week of an entry such as {@code 5L}. */
+    static final int LAST_WEEK = 6;
+
+    private static final Pattern IN_WEEK = Pattern.compile("([0-9]+|[A-Z]{3})(?:L|#([1-5]))");
     private static final Pattern ENTRY = Pattern.compile(
             "(?:\\*|(?<first>[0-9A-Z]+)(?:-(?<last>[0-9A-Z]+))?)(?:/(?<step>[0-9]+))?");
     private static final Pattern NUMBER = Pattern.compile("0*[0-9]{1,4}");
@@ -36,11 +42,22 @@ enum CronField {
         return entry.matches("|\\?.*|[^*/-]+/.*");
     }
 
+    /** Returns the value of a weekday in one week of the month, as in {@code 5#1}. */
+    static int inWeek(int weekday, int week) {
+        return 8 * week + weekday % 7;
+    }
+
     /** Returns the values that a field in upper case matches. Sunday is always returned as 0. */
     BitSet parse(String text, boolean isKubernetes) {
         BitSet values = new BitSet();
         for (String entry : text.split(",", -1)) {
-            if (!isKubernetes || !isOfKubernetes(entry)) {
+            Matcher inWeek = IN_WEEK.matcher(entry);
+            if (this == DAY && "L".equals(entry)) {
+                values.set(LAST_DAY);
+            } else if (this == WEEKDAY && inWeek.matches()) {
+                int week = inWeek.group(2) == null ? LAST_WEEK : number(inWeek.group(2));
+                values.set(inWeek(value(inWeek.group(1)), week));
+            } else if (!isKubernetes || !isOfKubernetes(entry)) {
                 add(entry, values);
             } else if (entry.startsWith("?")) {
                 add("*" + entry.substring(1), values);

@@ -74,7 +74,7 @@ class ScheduleTest {
     @Test
     void invalidExpressionsAreRejectedWithTheirCause() {
         Map.of("", "five fields",
-                "0 0 3 * * *", "seconds field",
+                "0 0 3 ? * 6L", "use names",
                 "@reboot", "@daily",
                 "60 3 * * *", "minute cannot be \"60\"",
                 "*/0 3 * * *", "step",

@@ -12,6 +12,8 @@ import java.util.Map;
 import java.util.SortedSet;
 import java.util.TreeSet;
 import java.util.regex.Pattern;
+import java.util.stream.Collectors;
+import java.util.stream.Stream;
 import lockkeeper.Schedule;
 import org.springframework.scheduling.support.CronExpression;
 
@@ -26,6 +28,8 @@ record SpringCron(Schedule schedule, int seconds) implements Cadence.Cron {
         "@ANNUALLY", "0 0 0 1 1 *", "@MONTHLY", "0 0 0 1 * *", "@WEEKLY", "0 0 0 * * 0",
         "@DAILY", "0 0 0 * * *", "@MIDNIGHT", "0 0 0 * * *", "@HOURLY", "0 0 * * * *");
     private static final Pattern QUARTZ = Pattern.compile("(?<!JU)L|W(?!ED)|#");
+    /** A list entry that counts from either end of the month. */
+    private static final Pattern RELATIVE = Pattern.compile("L|([0-7]|[A-Z]{3})(L|#[1-5])");
     /** The expression whose other fields do not restrict the field at the same index. */
     private static final List<String> PROBES = List.of("%s * * * * *", "0 %s * * * *",
         "0 0 %s * * *", "0 0 0 %s * *", "0 0 0 1 %s *", "0 0 0 * * %s");
@@ -38,25 +42,40 @@ record SpringCron(Schedule schedule, int seconds) implements Cadence.Cron {
         CronExpression.parse(expression);
         String text = expression.strip().toUpperCase(Locale.ROOT);
         String[] fields = MACROS.getOrDefault(text, text).split(" +");
-        if (QUARTZ.matcher(String.join(" ", fields)).find()) {
-            throw new IllegalArgumentException("L, W and # are not supported");
-        }
         SortedSet<Integer> seconds = values(0, fields[0]);
         if (seconds.size() > 1) {
             throw new IllegalArgumentException("crontab syntax has no seconds");
         }
         List<String> crontab = new ArrayList<>();
         for (int index = 1; index < fields.length; index++) {
-            crontab.add(format(FIELDS.get(index), values(index, fields[index])));
+            crontab.add(translate(index, fields[index]));
         }
         if (!crontab.get(2).equals("*") && !crontab.get(4).equals("*")) {
             throw new IllegalArgumentException(
                 "restricting both the day of month and the day of week is not supported");
         }
-        // Like Spring, this dialect omits a skipped time and repeats a repeated one.
-        Schedule schedule = Schedule.parse("kubernetes: " + String.join(" ", crontab), zone);
-        return new SpringCron(schedule.withStartDelay(Duration.ofSeconds(seconds.first())),
-            seconds.first());
+        // Like Spring, the Kubernetes dialect omits a skipped time and repeats a repeated one.
+        // Instances of 0.4.0 give the times of relative days a second, and other times none. A
+        // rolling deployment would run a time twice if the instances disagreed about that.
+        int second = seconds.first();
+        int delay = QUARTZ.matcher(String.join(" ", fields)).find() ? 0 : second;
+        String prefix = delay == second ? "kubernetes: " : "kubernetes: " + second + " ";
+        Schedule schedule = Schedule.parse(prefix + String.join(" ", crontab), zone);
+        return new SpringCron(schedule.withStartDelay(Duration.ofSeconds(delay)), delay);
+    }
+
+    private static String translate(int index, String field) {
+        Map<Boolean, List<String>> byKind = Stream.of(field.split(","))
+            .collect(Collectors.partitioningBy(entry -> RELATIVE.matcher(entry).matches()));
+        List<String> entries = new ArrayList<>(byKind.get(true));
+        String plain = String.join(",", byKind.get(false));
+        if (QUARTZ.matcher(plain).find()) {
+            throw new IllegalArgumentException("W and offsets from L are not supported");
+        }
+        if (!plain.isEmpty()) {
+            entries.add(0, format(FIELDS.get(index), values(index, plain)));
+        }
+        return entries.contains("*") ? "*" : String.join(",", entries);
     }
 
     /** Returns the moment that determines the scheduled time of a call at {@code now}. */

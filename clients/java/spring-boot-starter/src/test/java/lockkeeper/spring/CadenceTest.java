@@ -137,8 +137,8 @@ class CadenceTest extends Applications {
     @Test
     void extendedExpressionsHaveSpringsTimes() {
         ZoneId zone = ZoneId.of("Europe/Berlin");
-        for (String text : List.of("*/7 * * * * *", "0,30 30 2 * * *", "0 0 3 L * *",
-                "0 0 3 15W * *", "0 0 3 ? * 5#2", "0 0 3 1-7 * MON")) {
+        for (String text : List.of("*/7 * * * * *", "0,30 30 2 * * *", "0 0 3 L-2 * *",
+                "0 0 3 15W * *", "0 0 3 1-7 * MON")) {
             Cadence.Cron cadence = Cadence.cron(text, zone);
             ZonedDateTime time = LocalDate.of(2027, 1, 1).atStartOfDay(zone);
             for (int count = 0; count < 750 && time.getYear() < 2029; count++) {

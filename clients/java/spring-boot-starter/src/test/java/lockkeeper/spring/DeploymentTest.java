@@ -13,6 +13,7 @@ import java.time.Instant;
 import java.time.ZoneOffset;
 import java.util.Collections;
 import java.util.List;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.CountDownLatch;
 import lockkeeper.Attempt;
@@ -109,6 +110,37 @@ class DeploymentTest extends Applications {
         assertTrue(log.toString().matches("(?s).*shipping.*billing.*key-prefix.*"), log::toString);
         start(job, cron, "lockkeeper.key-prefix=shipping/").getBean(RunOnceTest.Job.class).run();
         assertEquals(2, Collections.frequency(events.all, "run"));
+    }
+
+    /** An instance of 0.4.0 stores these expressions as {@link ExtendedCron} does. */
+    @ParameterizedTest
+    @CsvSource({"0 0 3 L * *, true", "0 0 3 L * *, false", "45 0 3 ? * FRI#1, true",
+        "45 0 3 ? * FRI#1, false"})
+    void aRollingDeploymentFromAStoredSpringExpressionRunsATimeOnce(String text,
+            boolean isOldFirst) throws Exception {
+        ExtendedCron old = ExtendedCron.parse(text, ZoneOffset.UTC);
+        Instant time = old.timeOf(Instant.now());
+        List<Instant> times = new CopyOnWriteArrayList<>();
+        events.work = () -> times.add(CurrentLock.scheduledAt());
+        Callable<?> callOld = () -> {
+            server.newClient().once("nightly").schedule(old.scheduleAt(time, Duration.ZERO))
+                .startedAt(time).changeSchedule().run(String.class, lease -> {
+                    times.add(lease.scheduledAt().orElseThrow());
+                    return "";
+                });
+            return null;
+        };
+        if (isOldFirst) {
+            callOld.call();
+        }
+        var job = start(List.of(RunOnceTest.Job.class), "cron=" + text)
+            .getBean(RunOnceTest.Job.class);
+        job.run();
+        callOld.call();
+        job.run();
+        assertEquals(List.of(time), times);
+        assertTrue(record("nightly").orElseThrow().expression().startsWith("kubernetes: "));
+        assertTrue(server.run("once", "check", "nightly").contains("ok"));
     }
 
     private static void awaitStartup() throws InterruptedException {

@@ -27,7 +27,9 @@ class SpringCronTest {
     @ValueSource(strings = {"0 0 3 * * *", "0 30 2 * * *", "0 0 2 * * *", "45 30 1 * * ?",
         "0 0 0 * * *", "0 30 23 * * *", "0 0 * * * *", "0 */20 0-3 * * SUN", "0 5/25 */6 * * *",
         "0 0 9 * * MON-FRI", "0 0 9 ? * 5-7", "0 0 9 * * */2", "0 0 9 * * 0,3", "0 0 4 */10 * *",
-        "0 0 0 31 * *", "0 15 10 1,15 jan,JUL *", "0 0 9 * * wed", "@weekly", "@monthly"})
+        "0 0 0 31 * *", "0 15 10 1,15 jan,JUL *", "0 0 9 * * wed", "@weekly", "@monthly",
+        "0 0 3 L * *", "30 30 2 15,L * ?", "0 30 2 ? * SUNL", "0 0 3 * * 7L", "0 0 3 ? * 5#2",
+        "15 0 3 * * mon#1,fri"})
     void timesMatchThoseOfSpring(String expression) {
         List<String> differences = new ArrayList<>();
         for (String zone : ZONES) {
@@ -40,8 +42,8 @@ class SpringCronTest {
     }
 
     @ParameterizedTest
-    @ValueSource(strings = {"*/10 * * * * *", "0 0 3 L * *", "0 0 3 15W * *", "0 0 3 ? * 5#2",
-        "0 0 3 ? * FRIL", "0 0 3 1-7 * MON", "0 3 * * *", "0 0 3 30 2 *"})
+    @ValueSource(strings = {"*/10 * * * * *", "0 0 3 L-2 * *", "0 0 3 15W * *", "0 0 3 LW * *",
+        "0 0 3 1-7 * MON", "0 3 * * *", "0 0 3 30 2 *"})
     void unsupportedExpressionsAreRejected(String expression) {
         assertThrows(IllegalArgumentException.class,
             () -> SpringCron.parse(expression, ZoneOffset.UTC));
