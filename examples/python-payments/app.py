@@ -6,8 +6,8 @@ import json
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from http import HTTPStatus
 from datetime import timedelta
+from http import HTTPStatus
 from typing import Any
 
 import lockkeeper

@@ -178,8 +178,8 @@ impl Record {
         has_times
     }
 
-    /// Moves the times that a call leaves behind to the backlog, before the call changes the record.
-    /// `is_due` tells whether it starts a new run.
+    /// Moves the times that a call leaves behind to the backlog, before the call changes the
+    /// record. `is_due` tells whether it starts a new run.
     pub(crate) fn update_backlog(&mut self, call: &Call<'_>, is_due: bool, rules: Rules) {
         if rules < Rules::Lasting || (self.tracking.is_none() && call.calendar.is_none()) {
             return;

@@ -22,7 +22,7 @@
 //!   `interval.rs` for intervals, `calendar.rs` for calendar schedules, `tracking.rs` for
 //!   catch-up runs and `backlog.rs` for the times that need them.
 //!
-//! **Invariants.** This crate reads no clock and performs no I/O. Its serializable types are part
+//! **Invariant.** This crate reads no clock and performs no I/O. Its serializable types are part
 //! of the log and snapshot formats, so their fields and variants keep their order. A change of
 //! behaviour needs a new variant of [`Rules`].
 

@@ -200,6 +200,7 @@ fn utc(Stamp(ms): Stamp) -> String {
 }
 
 pub(crate) fn beyond(limit: Limit, max: u64) -> String {
+    // A table.
     match limit {
         Limit::LockNameBytes => format!("a lock name can be at most {max} bytes"),
         Limit::WaitersPerLock => format!("the lock already has {max} waiters; try again later"),

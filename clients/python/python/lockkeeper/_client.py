@@ -135,8 +135,8 @@ class Client(BaseClient):
     ) -> OnceRequest:
         """Creates a request to run a job once per key, interval (`every`) or crontab `schedule`.
 
-        A later request with a different `input` raises `InputMismatch`. A one-time key expires after
-        `keep`, and by default never. For a recurring job, `keep` limits only the result.
+        A later request with a different `input` raises `InputMismatch`. A one-time key expires
+        after `keep`, and by default never. For a recurring job, `keep` limits only the result.
         `force` makes an extra run, whose result is not stored.
         `repeat_interrupted` retries an interrupted run, so its work may be done twice.
         `start_delay` is the longest delay between a scheduled time and the call.

@@ -36,7 +36,8 @@ pub(crate) struct Once {
     /// Minimum interval between runs. The next run is due when 90% of the interval has passed since
     /// the previous run was requested. For a job at fixed times, use --schedule
     #[arg(long, value_name = "DUR", value_parser = duration)]
-    #[arg(conflicts_with_all = ["schedule", "tz", "dialect", "start_delay", "self_repairing", "at"])]
+    #[arg(conflicts_with_all = ["schedule", "tz", "dialect", "start_delay", "at"])]
+    #[arg(conflicts_with = "self_repairing")]
     pub(crate) every: Option<Duration>,
 
     /// Make an extra run under the key's lock. It does not count as a scheduled run, and does not
@@ -55,8 +56,8 @@ pub(crate) struct Once {
     pub(crate) input: Option<String>,
 
     /// How long to keep a one-time key and its output, or `forever`. After that, the job can run
-    /// again. Required for a one-time key on etcd and ZooKeeper. For a recurring job, it limits only
-    /// the output [default: the record lasts, and the output stays for at least 24 hours]
+    /// again. Required for a one-time key on etcd and ZooKeeper. For a recurring job, it limits
+    /// only the output [default: the record lasts, and the output stays for at least 24 hours]
     #[arg(long, value_name = "DUR", value_parser = retention)]
     pub(crate) keep: Option<Duration>,
 
@@ -233,7 +234,8 @@ pub(crate) enum OnceCommand {
         /// Mark all failed and missed times of a job up to and including this time. Requires a
         /// single key
         #[arg(long, value_name = "TIME")]
-        #[arg(conflicts_with_all = ["at", "if_token", "keys_from", "prefix", "older_than", "before"])]
+        #[arg(conflicts_with_all = ["if_token", "keys_from", "prefix", "older_than", "before"])]
+        #[arg(conflicts_with = "at")]
         until: Option<String>,
         /// The result that later calls receive: a command's output, or JSON for a library
         /// [default: no result]

@@ -146,6 +146,6 @@ fn jobs_on_etcd_can_be_checked_and_marked_as_completed() {
     run("once mark-completed job --yes --if-token 1").assert(75, &[]);
     run("once mark-completed job --yes").assert(0, &[]);
     run("once check job").assert(0, &[]);
-    run("once job --schedule @yearly -- false").assert(0, &["completed at"]);
+    run("once job --schedule @yearly --replayed-exit-code 0 -- false").assert(0, &["completed at"]);
     run("once set-schedule job --schedule @daily").assert(64, &["--change-schedule"]);
 }

@@ -111,7 +111,10 @@ fn keys_are_copied_watchers_resynchronise_and_fencing_tokens_grow() {
 fn leases_need_confirmation_and_once_records_keep_their_remaining_retention() {
     let it = Migration::new(Home::new(), Etcd::start());
     let once = |endpoint: &str| {
-        let ran = it.lockkeeper(&format!("--url {} once job -- mkdir ran", Etcd::url_at(endpoint)));
+        let ran = it.lockkeeper(&format!(
+            "--url {} once job --keep 1d -- mkdir ran",
+            Etcd::url_at(endpoint)
+        ));
         ran.assert(0, &[]);
     };
     once(&it.old);

@@ -129,7 +129,7 @@ fn full_output_is_printed_and_the_last_32_kib_are_stored() {
     let script = "head -c 100000 /dev/zero | tr '\\0' x; echo end";
     let first = once(&home, &[], script);
     assert_eq!((first.code, first.stdout.len()), (Some(0), 100_004));
-    let second = once(&home, &[], script);
+    let second = once(&home, &["--truncated-exit-code", "0"], script);
     check(&second, 0, &["lockkeeper: only the end of the output was kept\n"]);
     assert!((32_000..=32 << 10).contains(&second.stdout.len()), "{}", second.stdout.len());
     assert!(second.stdout.ends_with("xend\n"));

@@ -55,7 +55,7 @@ fn replay_gives_the_stdout_of_a_one_time_key_or_fails() {
         let replayed = once(&home, key, "--progress json --truncated-exit-code 0", "false");
         replayed.assert(0, &[]);
         let mut events = replayed.stderr.lines().filter_map(|it| it.parse::<Value>().ok());
-        assert_eq!(events.next_back().unwrap()["output"], reported);
+        assert_eq!(events.find(|it| it["event"] == "replayed").unwrap()["output"], reported);
     }
     once(&home, "marked", "", "false").assert(1, &[]);
     home.run(&["once", "mark-completed", "marked", "--yes"]).assert(0, &[]);
@@ -106,7 +106,7 @@ fn successful_command_is_completed_whatever_it_prints() {
     let home = Home::new();
     let script = r"head -c 200000 /dev/zero | tr '\0' '\377'; head -c 200000 /dev/zero >&2";
     once(&home, "x", ">out 2>errors", script).assert(0, &[]);
-    once(&home, "x", "--again --replayed-exit-code 10 >out 2>errors", "false").assert(10, &[]);
+    once(&home, "x", "--again --replayed-exit-code 10 >out 2>&1", "false").assert(10, &[]);
 }
 
 #[test]

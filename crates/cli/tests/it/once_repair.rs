@@ -82,7 +82,8 @@ fn unrepaired_nights_fail_the_check_until_they_are_repaired() {
     }
     assert!(run("once ls").stdout.contains("completed, UNREPAIRED"));
     assert!(run("status").stdout.contains("1 problem needs attention"));
-    run("once set-schedule job --schedule @daily --dry-run").assert(0, &["00Z was missed"]);
+    run("once set-schedule job --schedule @daily --tz Europe/Berlin --dry-run")
+        .assert(0, &["00Z was missed"]);
     run("once check job --since 2d").assert(65, &[]);
     run("once check job --since 1d").assert(0, &[]);
     run("once check --all --prefix other --since 7d").assert(0, &[]);
@@ -109,7 +110,7 @@ fn one_command_acknowledges_an_outage() {
         assert!(report.contains(part), "{report}");
     }
     until("2036-01-07T03:00").assert(0, &[]);
-    assert_eq!(site.check("07 03:06"), "failed");
+    assert_eq!(site.check("07 03:06"), "interrupted");
     until("2036-01-07T03:05").assert(0, &[]);
     assert_eq!(site.check("07 03:06"), Value::Null);
 }
@@ -129,7 +130,8 @@ fn later_success_repairs_earlier_times_only_if_that_is_declared() {
 fn unrepaired_night_outlasts_a_schedule_change() {
     let site = Site::new("0 3 * * *");
     site.succeed(&["05 03:00", "07 03:00"]);
-    paste(&site, "07 09:00", "once set-schedule job --schedule @daily").assert(0, &["--until"]);
+    paste(&site, "07 09:00", "once set-schedule job --schedule @daily --tz Europe/Berlin")
+        .assert(0, &["--until"]);
     assert_eq!(site.check("07 09:00"), "unrepaired");
     paste(&site, "07 09:00", &suggestion(&site, "07 09:00", "mark-completed")).assert(0, &[]);
     assert_eq!(site.check("07 09:00"), Value::Null);
@@ -153,7 +155,7 @@ fn retry_runs_nothing_unless_a_run_needs_it() {
         ("jbo", 64, "no record"),
         ("job --if-token 5", 75, "[LK-STALE-TOKEN]"),
         ("job --at 2036-01-07T03:00", 65, "already completed"),
-        ("job --at 2036-01-06T03:00", 65, "it is unknown"),
+        ("job --at 2036-01-06T03:00", 65, "not known to be unrepaired"),
         ("job --at 2036-01-07T04:00", 64, "the nearest are"),
         ("job --at 2036-01-08T03:00", 64, "future"),
     ] {

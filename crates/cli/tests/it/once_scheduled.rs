@@ -272,7 +272,7 @@ fn invalid_schedule_options_start_no_server() {
 fn start_that_matches_only_kubernetes_fails_until_the_dialect_is_named() {
     let site = Site::new("20 6 */2 * sun");
     site.succeed(&["13 06:20"]);
-    site.call("14 06:20", &[], "").assert(0, &["not run"]);
+    site.call("14 06:20", &[], "").assert(65, &["not run", "[LK-LATE-CALL]"]);
     site.call("15 06:20", &[], "").assert(64, &["--dialect kubernetes", "[LK-OTHER-DIALECT]"]);
     let dialect = ["--dialect", "kubernetes"];
     site.set_schedule("15 06:21", &dialect).assert(0, &[]);
@@ -292,8 +292,8 @@ fn changed_schedule_runs_nothing_before_its_next_time() {
     assert!(preview.contains("next times:\n  2036-01-18 09:00 CET\n  2036-01-25"), "{preview}");
     assert_eq!(site.show("12 22:00")["schedule"]["expression"], "0 9 * * mon");
     assert_eq!(site.set_schedule("12 22:00", &[]).stdout, preview.replace("would be", "is"));
-    // Kubernetes starts a CronJob at once if its new schedule has a missed time.
-    site.succeed(&["12 22:01"]);
+    // A scheduler may start a job at once if its new schedule has a missed time.
+    site.repeat("12 22:01").assert(0, &[]);
     assert_eq!(site.check("18 08:00"), Value::Null);
     site.succeed(&["18 09:00"]);
     assert_eq!(site.runs(), "07T08:00, 18T08:00");
@@ -333,7 +333,8 @@ fn missed_and_failed_times_can_be_run_later_once() {
     for at in ["2036-01-08 03:00", "2036-01-09 02:00 UTC", "2036-01-10 03:00"] {
         catch_up(at, &["--again"]).assert(65, &["already completed", "[LK-NOT-MISSED]"]);
     }
-    catch_up("2036-01-06 03:00", &[]).assert(65, &["it is unknown", "[LK-NOT-MISSED]"]);
+    catch_up("2036-01-06 03:00", &[])
+        .assert(65, &["not known to be unrepaired", "[LK-NOT-MISSED]"]);
     catch_up("2036-01-09 04:00", &[]).assert(64, &["the nearest are 2036-01-09 03:00 CET and"]);
     catch_up("2036-01-12 03:00", &[]).assert(64, &["future"]);
     assert_eq!(site.check("11 09:00"), "overdue");
@@ -365,8 +366,9 @@ fn storing_a_schedule_neither_drops_a_missed_night_nor_repeats_a_night() {
         let preview = site.set_schedule(time, &["--dry-run"]).stdout;
         assert_eq!(site.set_schedule(time, &[]).stdout, preview.replace("would be", "is"));
         assert_eq!(site.check(time) == "overdue", preview.contains("(due now)"));
-        let call = site.call(time, &[], "");
-        assert!(call.code == Some(0) && !call.stderr.contains("has already run"), "{call:?}");
+        let (call, is_due) = (site.call(time, &[], ""), expected.contains(','));
+        assert_eq!(call.code, Some(if is_due { 0 } else { 65 }), "{call:?}");
+        assert!(!call.stderr.contains("has already run"), "{call:?}");
         assert_eq!(site.runs(), expected);
     }
 }

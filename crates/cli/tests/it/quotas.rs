@@ -149,7 +149,7 @@ fn etcd_backend_keeps_its_records_at_the_session_quota_and_after_its_sessions_ar
         finished.stdout
     };
     // The first record's lease and the running command's session fill the quota.
-    for key in ["a/1", "a/2", "a/short --keep 1s"] {
+    for key in ["a/1 --keep 1d", "a/2 --keep 1d", "a/short --keep 1s"] {
         assert_eq!(once(key, "first"), "first\n");
     }
     tenant.expect("session end --identity ci --yes --now", &["1 session ended"]);

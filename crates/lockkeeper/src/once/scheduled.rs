@@ -62,8 +62,8 @@ impl OnceRequest {
     /// Once the next scheduled time has arrived, the run is recorded only in the key's history. It
     /// stores no result, and changes neither the latest run nor what is due.
     ///
-    /// [`OnceRequest::begin`] fails with [`RefusedCode::NotMissed`] if the time has completed, or if
-    /// the key's record cannot show whether it has run.
+    /// [`OnceRequest::begin`] fails with [`RefusedCode::NotMissed`] if the time has completed, or
+    /// if the key's record cannot show whether it has run.
     pub fn catch_up(mut self, time: SystemTime) -> Self {
         self.begin.is_catch_up = true;
         self.started_at(time)

@@ -110,7 +110,7 @@ async fn semaphore_holders_get_distinct_tokens_and_reject_a_plain_lock() {
 }
 
 #[tokio::test]
-async fn periodic_job_leaves_one_key_and_one_lease() {
+async fn periodic_job_leaves_one_key_and_no_lease() {
     let etcd = Etcd::start();
     let client = connect(&etcd.url()).await;
     for _ in 0..3 {
@@ -120,7 +120,7 @@ async fn periodic_job_leaves_one_key_and_one_lease() {
         sleep(Duration::from_secs(1)).await;
     }
     client.close().await;
-    assert!(etcdctl(&etcd, "lease list").starts_with("found 1 leases"));
+    assert!(etcdctl(&etcd, "lease list").starts_with("found 0 leases"));
     assert_eq!(etcdctl(&etcd, "get --from-key --keys-only !").trim(), "lockkeeper-once/job");
 }
 

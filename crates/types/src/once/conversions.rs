@@ -59,7 +59,7 @@ pub fn check(begin: &wire::BeginOnce) -> ScheduleCheck {
     }
 }
 
-/// Returns the outcome that a request reports. Earlier rules record a marked run as an ordinary one.
+/// Returns the outcome that a request reports. Earlier rules record a marked run as completed.
 pub fn end(request: &wire::EndOnce, rules: Rules) -> Option<End<'_>> {
     Some(match request.end.as_ref()? {
         end_once::End::Done(it) if request.marked && rules >= Rules::Repairs => {

@@ -157,8 +157,8 @@ fn check_after_second(fields: &str) -> Result<(), &'static str> {
     }
 }
 
-/// Returns whether the list entry of the field at `index` has crontab syntax, or is one of `L`, `5L`
-/// and `5#1`. The parser has replaced all names with numbers.
+/// Returns whether the list entry of the field at `index` has crontab syntax, or is one of `L`,
+/// `5L` and `5#1`. The parser has replaced all names with numbers.
 fn is_supported(index: usize, entry: &str) -> bool {
     let rest = entry.trim_start_matches(|c: char| c.is_ascii_digit());
     entry.chars().all(|c| c.is_ascii_digit() || "*-/".contains(c))

@@ -1,4 +1,4 @@
-//! Types that describe the unrepaired times of a job. Times are in milliseconds since the Unix epoch.
+//! The unrepaired times of a job. Times are in milliseconds since the Unix epoch.
 
 use lockkeeper_wire::native;
 

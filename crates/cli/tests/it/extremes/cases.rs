@@ -27,6 +27,8 @@ pub(super) struct Field {
     pub(super) parent: String,
     pub(super) name: String,
     pub(super) extremes: Vec<Value>,
+    /// Whether the field excludes others, so that only a request that has it can carry it.
+    pub(super) is_alternative: bool,
 }
 
 /// Valid requests, each with its name and its body.
@@ -72,7 +74,8 @@ impl Script {
 
 impl Field {
     fn is_in(&self, (request, body): &(&str, Value)) -> bool {
-        *request == self.request && body.pointer(&self.parent).is_some()
+        let fits = |parent: &Value| !self.is_alternative || parent.get(&self.name).is_some();
+        *request == self.request && body.pointer(&self.parent).is_some_and(fits)
     }
 }
 
@@ -110,7 +113,7 @@ pub(super) fn generate<'a>(
     let mut cases: Vec<_> = scripts.iter().map(unchanged).collect();
     for field in fields {
         let groups = steps_with(field, scripts);
-        let Field { request, parent, name, extremes } = field;
+        let Field { request, parent, name, extremes, .. } = field;
         assert!(!groups.is_empty(), "add a script with {request} for the field {parent}/{name}");
         for (steps, value) in groups.iter().flat_map(|it| extremes.iter().map(move |one| (it, one)))
         {

@@ -27,6 +27,7 @@ pub(super) fn fields() -> Vec<Field> {
                     request: format!("{} {route}", method.to_uppercase()),
                     parent: parent.to_owned(),
                     name: name.to_owned(),
+                    is_alternative: false,
                     // The document does not say which integers have 32 bits.
                     extremes:
                         (EXTREMES_64.iter().map(|it| json!(it))).chain([json!(u32::MAX)]).collect(),

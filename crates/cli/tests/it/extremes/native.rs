@@ -48,9 +48,12 @@ pub(super) fn fields() -> Vec<Field> {
 fn collect(message: &MessageDescriptor, request: &str, parent: &str, fields: &mut Vec<Field>) {
     for field in message.fields() {
         let (name, index) = (field.name(), if field.is_list() { "/0" } else { "" });
+        let is_alternative = field.containing_oneof().is_some_and(|it| !it.is_synthetic());
         match field.kind() {
             Kind::Message(it) => collect(&it, request, &format!("{parent}/{name}{index}"), fields),
-            kind => fields.extend(numeric(&kind, request, parent, name)),
+            kind => fields.extend(
+                numeric(&kind, request, parent, name).map(|it| Field { is_alternative, ..it }),
+            ),
         }
     }
 }
@@ -64,7 +67,7 @@ fn numeric(kind: &Kind, request: &str, parent: &str, name: &str) -> Option<Field
         other => panic!("add the extremes of {other:?}"),
     };
     let [request, parent, name] = [request, parent, name].map(str::to_owned);
-    Some(Field { request, parent, name, extremes })
+    Some(Field { request, parent, name, extremes, is_alternative: false })
 }
 
 pub(super) fn scripts() -> Vec<Script> {

@@ -315,8 +315,8 @@ impl Reader {
                 "the znode tree is missing or does not match the snapshot version".to_owned()
             );
         }
-        // Versions 5 to 7 belong to levels 1 to 3. Level 4 adds no records.
-        if u32::from(self.version.saturating_sub(4)) != self.state.feature_level.get().min(3) {
+        // Versions 5 to 8 belong to levels 1 to 4.
+        if u32::from(self.version.saturating_sub(4)) != self.state.feature_level.get() {
             return Err("the feature level doesn't match the snapshot version".to_owned());
         }
         self.once.flush(&mut self.state.once);

@@ -4,6 +4,7 @@
 //! may remain once the backend has recovered.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
@@ -159,13 +160,13 @@ async fn busy_and_cancelled_acquires_tolerate_an_error_in_any_backend_call() {
 #[tokio::test(start_paused = true)]
 async fn once_job_tolerates_an_error_in_any_backend_call() {
     sweep(&["renew", "watch_hold", "read", "write", "records"], async |backend, client| {
-        let begun = client.once("x").begin::<u8>().await?;
+        let begun = client.once("x").keep(Duration::MAX).begin::<u8>().await?;
         let Begun::Now(attempt) = begun else { panic!("first run: {begun:?}") };
         assert!(backend.store().record.is_some(), "the start was not recorded");
         let token = attempt.token();
         work(backend, attempt.lease()).await;
         attempt.done(&7).await?;
-        let repeated = client.once("x").begin::<u8>().await?;
+        let repeated = client.once("x").keep(Duration::MAX).begin::<u8>().await?;
         assert!(matches!(repeated, Begun::Done(7)), "{repeated:?}");
         client.admin().list_onces("", None, false, 0).await?;
         client.admin().forget_once("x", token).await

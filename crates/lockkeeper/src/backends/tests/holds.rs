@@ -1,5 +1,7 @@
 //! Test scenarios that need more than one injected fault.
 
+use std::time::Duration;
+
 use tokio::time::{sleep, timeout};
 
 use super::backend::{Fault, MockBackend, TTL};
@@ -104,7 +106,10 @@ async fn waiter_backs_off_while_its_watch_fails() {
 async fn completed_once_result_is_returned_after_a_transient_read_error() {
     let backend = MockBackend::default();
     let client = client(&backend);
-    let Begun::Now(attempt) = client.once("x").begin::<u8>().await.unwrap() else { panic!() };
+    let Begun::Now(attempt) = client.once("x").keep(Duration::MAX).begin::<u8>().await.unwrap()
+    else {
+        panic!()
+    };
     attempt.done(&7).await.unwrap();
     let mut reads = 0;
     backend.inject(move |method| {
@@ -112,7 +117,7 @@ async fn completed_once_result_is_returned_after_a_transient_read_error() {
         (method == "read" && reads % 2 == 0)
             .then(|| Fault { error: unreachable(), is_applied: false })
     });
-    assert!(matches!(client.once("x").begin::<u8>().await, Ok(Begun::Done(7))));
+    assert!(matches!(client.once("x").keep(Duration::MAX).begin::<u8>().await, Ok(Begun::Done(7))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -246,13 +251,14 @@ async fn waiter_fails_with_the_backend_error_when_reading_the_queue_is_denied() 
 async fn storing_a_once_result_fails_after_another_client_takes_over_the_job() {
     let backend = MockBackend::default();
     let (first, second) = (client(&backend), client(&backend));
-    let begun = first.once("x").begin::<u8>().await.unwrap();
+    let begun = first.once("x").keep(Duration::MAX).begin::<u8>().await.unwrap();
     let Begun::Now(attempt) = begun else { panic!("{begun:?}") };
     // The holder has just checked its entry.
     sleep(TTL / 20).await;
     let first_record = backend.store().record.clone();
     backend.store().entries.clear();
-    let _takeover = second.once("x").repeat_interrupted().begin::<u8>().await.unwrap();
+    let _takeover =
+        second.once("x").keep(Duration::MAX).repeat_interrupted().begin::<u8>().await.unwrap();
     assert_ne!(backend.store().record, first_record);
     attempt.check().expect("the loss has not been detected yet");
     let mut fault = Some(Fault { error: unreachable(), is_applied: false });
