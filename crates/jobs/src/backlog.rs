@@ -135,8 +135,10 @@ impl Backlog {
     fn end_schedule(&mut self, stored: &ScheduledTimes, delay_ms: u64, due: Stamp, now: Stamp) {
         let first = self.unexamined_since(stored);
         let is_replaced = due <= now && now < stored.after_next;
-        if now > stored.overdue_after(delay_ms) && first <= now && !is_replaced {
-            let range = TimeRange { first, last: now, was_started: false, is_retriable: false };
+        // Of the later times, the store knows only that they are not after `now`.
+        let last = if now < stored.after_next { stored.next } else { now };
+        if now > stored.overdue_after(delay_ms) && first <= last && !is_replaced {
+            let range = TimeRange { first, last, was_started: false, is_retriable: false };
             self.insert(range, None);
         }
     }

@@ -210,6 +210,10 @@ impl Record {
         let has_backlog = store.rules >= Rules::Lasting && self.tracking.is_some();
         let range = (has_backlog && !is_regular).then(|| self.range_to_catch_up(&calendar.times));
         let range = range.flatten();
+        let is_acknowledged = self.repairs.as_ref().is_some_and(|it| at <= it.backlog.acknowledged);
+        if is_acknowledged && !is_regular && range.is_none() {
+            return Err(Error::TimeCompleted);
+        }
         let is_known = self.tracking.as_ref().is_some_and(|tracking| tracking.known_since <= at);
         if !(is_known || range.is_some()) || self.calendar().is_none() {
             return Err(Error::TimeObscured);

@@ -205,7 +205,8 @@ fn upgrade_keeps_the_failures_that_the_history_shows() {
     let mut job = Job::new(Rules::Repairs);
     job.run(2, FAILED);
     (3..40).for_each(|hour| job.run(hour, if hour % 10 == 0 { FAILED } else { DONE }));
-    job.catch_up(20, DONE).unwrap_err();
+    job.catch_up(2, DONE).unwrap_err();
+    job.catch_up(20, DONE).unwrap();
     job.rules = Rules::Lasting;
     (41..90).for_each(|hour| job.run(hour, DONE));
     assert_eq!(job.unrepaired(), [30, 40]);

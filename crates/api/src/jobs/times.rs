@@ -16,7 +16,8 @@ use crate::{RestorePeriod, Time, ms};
 pub struct RecentTime {
     /// The scheduled time, or the start of the run if the job has an interval.
     pub at: Time,
-    /// One of `completed`, `running`, `failed`, `interrupted`, `due`, `missed` and `unknown`.
+    /// One of `completed`, `running`, `failed`, `interrupted`, `due`, `missed`, `unknown` and
+    /// `repaired`. A repaired time has no run, but an operator or a later run has made up for it.
     pub state: &'static str,
 }
 
@@ -49,7 +50,8 @@ pub fn recent_times(
         (None, _) => Vec::new(),
     };
     for (at, state) in unrecorded {
-        times.entry(at).or_insert(state);
+        let is_repaired = state == "missed" && at <= key.backlog.acknowledged_stamp_ms;
+        times.entry(at).or_insert(if is_repaired { "repaired" } else { state });
     }
     let skipped = times.len().saturating_sub(count);
     times.into_iter().skip(skipped).map(|(at, state)| RecentTime { at: Time(at), state }).collect()

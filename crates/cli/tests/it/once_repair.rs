@@ -116,6 +116,23 @@ fn one_command_acknowledges_an_outage() {
 }
 
 #[test]
+fn acknowledged_times_do_not_run_even_if_the_outage_continues() {
+    for (first, now) in [("true", "08 09:00"), ("false", "08 09:00"), ("false", "09 03:30")] {
+        let site = Site::new("0 3 * * *");
+        site.call("05 03:00", &[], first);
+        paste(&site, now, "once mark-completed job --until 2036-01-08T03:00").assert(0, &[]);
+        assert_eq!(site.check(now), Value::Null, "{first} {now}");
+        site.succeed(&["09 03:31"]);
+        for day in 5..9 {
+            let retry = format!("once retry job --at 2036-01-0{day}T03:00 -- CMD");
+            paste(&site, "09 09:00", &retry).assert(65, &["[LK-NOT-MISSED]"]);
+        }
+        assert!(!paste(&site, "09 09:00", "once show job").stdout.contains("missed"));
+        assert_eq!(site.runs(), "05T02:00, 09T02:00");
+    }
+}
+
+#[test]
 fn later_success_repairs_earlier_times_only_if_that_is_declared() {
     for (options, problem) in [(&[][..], "unrepaired".into()), (&["--self-repairing"], Value::Null)]
     {

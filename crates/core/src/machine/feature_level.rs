@@ -161,7 +161,7 @@ mod tests {
             (2, false, 6),
             (2, true, 6),
             (3, true, 7),
-            (4, true, 7),
+            (4, true, 8),
         ] {
             let mut state = raised(FeatureLevel(level));
             state.uploads.were_used = has_had_parts;

@@ -68,7 +68,7 @@ pub(super) fn recent_time(time: &RecentTime) -> String {
 /// Returns a symbol for the state of a scheduled time, so that colour is not the only sign.
 pub(super) fn symbol(time: &RecentTime) -> &'static str {
     match time.state {
-        "completed" => "✓",
+        "completed" | "repaired" => "✓",
         "failed" => "✕",
         "interrupted" => "!",
         "missed" => "–",

@@ -116,7 +116,7 @@ fn check_form(expression: &str) -> Result<(), &'static str> {
     } else if expression.contains('~') {
         Err("cronie picks a random value for ~, so the times are unknown; specify the start of \
              that range, and its length with --start-delay")
-    } else if !matches!(count, 5 | 6) && !(count == 1 && expression.starts_with('@')) {
+    } else if !(matches!(count, 5 | 6) || (count == 1 && expression.starts_with('@'))) {
         Err("expected five fields (minute, hour, day of month, month, day of week), a second and \
              those five, or a name such as @daily")
     } else {
@@ -183,9 +183,10 @@ fn invalid_field(parser: &CronParser, expression: &str, dialect: Dialect) -> Opt
         let (mut alone, rewritten) = (["*"; 5], rewrite(index, field, dialect));
         alone[index] = &rewritten;
         parser.parse(&alone.join(" ")).err()?;
+        let relative = ["", "", "L, ", "", "5L, 5#1 to 5#5, "][index];
         Some(format!(
-            "the {name} field ({range}) is {field:?}: use *, values in that range, ascending \
-             ranges such as 1-5, or steps such as */2 and 1-5/2"
+            "the {name} field ({range}) is {field:?}: use *, values in that range, {relative}\
+             ascending ranges such as 1-5, or steps such as */2 and 1-5/2"
         ))
     })
 }

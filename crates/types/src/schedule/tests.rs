@@ -89,7 +89,7 @@ fn invalid_schedules_are_rejected_with_their_cause() {
             "the hour field (0-23) is \"22-2\": use *, values in that range, ascending",
         ),
         ("0 3 15W * *", "does not support \"15W\""),
-        ("cron: 0 3 ? * 1", "'?'"),
+        ("cron: 0 3 ? * 1", "does not support \"?\""),
         ("0~30 3 * * *", "--start-delay"),
         ("@every 1h", "--every"),
         ("kubernetes: 0 3 30 2 ?", "such a day"),

@@ -1,13 +1,17 @@
 //! `once mark-completed --until`, which clears all failed and missed times of an outage.
 
-use lockkeeper::views::{self, OnceState};
+use std::time::UNIX_EPOCH;
+
+use lockkeeper::Client;
+use lockkeeper::views::{self, Once, OnceState};
+use lockkeeper_api::jobs::{JobProblem, RunId};
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::repair::{self, Repair};
 use super::resolve::{CLOSE_TIMEOUT, note, token};
 use super::{listing, timing};
-use crate::args::{Bulk, Confirmation, Global, Output};
+use crate::args::{Bulk, Confirmation, Global, Output, RunSelection};
 use crate::connect::target::Target;
 use crate::output;
 use crate::output::exit::{Failure, Reason};
@@ -42,17 +46,13 @@ pub(super) async fn run(
     let is_confirmed =
         !(is_json && dry_run) && confirm(Confirmation { yes, dry_run, now: false }, "Continue?")?;
     if is_confirmed {
-        let change = async {
-            client.admin().acknowledge_times(name, until).await?;
-            let is_included = job.state == OnceState::Interrupted && job.asked_stamp_ms <= until_ms;
-            let output =
-                views::Output { result: result.unwrap_or_default().into(), errors: Vec::new() };
-            match !is_included || Repair::of_token(token(&job)).mark(&client, name, output).await? {
-                true => Ok(()),
-                false => Err(repair::failure(&job, Reason::StaleToken, LATEST_HAS_CHANGED)),
-            }
+        let output =
+            views::Output { result: result.unwrap_or_default().into(), errors: Vec::new() };
+        let changed = async {
+            mark_current(global, &client, &job, until_ms, output).await?;
+            Ok::<_, Failure>(client.admin().acknowledge_times(name, until).await?)
         };
-        let changed = change.await;
+        let changed = changed.await;
         // The session expires if this fails.
         let _ = timeout(CLOSE_TIMEOUT, client.close()).await;
         changed?;
@@ -65,5 +65,33 @@ pub(super) async fn run(
     Ok(())
 }
 
-const LATEST_HAS_CHANGED: &str =
-    "the earlier times were marked, but the job has run again in the meantime; check it again";
+/// Marks the latest run and the overdue time if they are included. The backlog has neither.
+async fn mark_current(
+    global: &Global,
+    client: &Client,
+    job: &Once,
+    until_ms: u64,
+    output: views::Output,
+) -> Result<(), Failure> {
+    let name = &job.name;
+    let mark = async |run: Repair| match run.mark(client, name, output.clone()).await? {
+        true => Ok(()),
+        false => Err(repair::changed(name)),
+    };
+    // This changes nothing, but fails early if the store or the permissions reject the last step.
+    client.admin().acknowledge_times(name, UNIX_EPOCH).await?;
+    if job.state == OnceState::Interrupted && job.asked_stamp_ms <= until_ms {
+        mark(Repair::of_token(token(job))).await?;
+    }
+    let health = listing::get(global, client, name).await?.0;
+    let overdue = health.problems.iter().find_map(|problem| match problem {
+        JobProblem::Overdue(Some(RunId::At(at_ms))) if *at_ms <= until_ms => Some(rfc3339(*at_ms)),
+        _ => None,
+    });
+    if overdue.is_some()
+        && let Some(run) = Repair::select(&health, &RunSelection { at: overdue, if_token: None })?
+    {
+        mark(run).await?;
+    }
+    Ok(())
+}

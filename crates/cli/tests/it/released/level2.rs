@@ -8,7 +8,7 @@ use lockkeeper_test_support::cluster::Cluster;
 use serde_json::Value;
 
 use super::level1::{row, rows};
-use super::{RELEASES, cli, stdout};
+use super::{MERGED, RELEASES, cli, stdout};
 use crate::home::Finished;
 
 #[test]
@@ -55,7 +55,7 @@ fn describe_jobs(server: &Cluster) -> Vec<String> {
         lines.push(row(&job, "key state begun done attempts"));
     }
     for job in ["completed --input 1999", "completed --input 5", "marked", "forgotten"] {
-        lines.push(outcome(job, &run(server, &format!("once {job} -- echo ran"))));
+        lines.push(outcome(job, &run(server, &format!("once {job} {MERGED} -- echo ran"))));
     }
     lines
 }

@@ -8,7 +8,7 @@ use lockkeeper_test_support::cluster::Cluster;
 
 use super::level1::{row, rows};
 use super::level2::{outcome, query, run, use_handle_file};
-use super::{RELEASES, Release, stdout};
+use super::{MERGED, RELEASES, Release, stdout};
 use crate::home::{Finished, LOCKKEEPER, wait_for};
 
 fn releases() -> impl Iterator<Item = Release> {
@@ -45,7 +45,7 @@ fn describe_jobs(server: &Cluster) -> Vec<String> {
     }
     // A key without a record runs only if the operator has trusted the latest restore.
     for job in ["before", "imported --input 5", "unrecorded"] {
-        lines.push(outcome(job, &run(server, &format!("once {job} -- echo ran"))));
+        lines.push(outcome(job, &run(server, &format!("once {job} {MERGED} -- echo ran"))));
     }
     lines
 }
@@ -69,7 +69,10 @@ fn server_retired_by_an_earlier_release_starts_only_after_unretire() {
         let mut unretire = Command::new(LOCKKEEPER);
         unretire.args(["cluster", "unretire", "--data-dir"]).arg(server.data_dir(1));
         Finished::run(&mut unretire).assert(0, &[]);
-        assert_eq!(stdout(&run(&start(server), "once before -- echo ran")), "receipt");
+        assert_eq!(
+            stdout(&run(&start(server), &format!("once before {MERGED} -- echo ran"))),
+            "receipt"
+        );
     }
 }
 

@@ -23,6 +23,9 @@ use crate::home::{Finished, Home, LOCKKEEPER};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../compat/released");
 
+/// The fixtures stored both streams together, which a replay into a pipe must accept.
+const MERGED: &str = "--truncated-exit-code 0";
+
 /// Clock-based revisions are above this value; revisions counted from zero stay below it.
 const CLOCK_REVISION_MIN: u64 = 1 << 40;
 

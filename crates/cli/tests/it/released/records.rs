@@ -1,11 +1,14 @@
 //! Tests that the data written by each release can still be read. This module covers etcd keys,
 //! leases and users, as well as `once` records and access rules.
 
+use std::path::Path;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
 use lockkeeper_test_support::cluster::Cluster;
 use serde_json::{Value, json};
 
-use super::{RELEASES, cli, enable_records, etcdctl, stdout};
+use super::{MERGED, RELEASES, cli, enable_records, etcdctl, stdout};
+use crate::home::LOCKKEEPER;
 
 #[test]
 fn keys_users_once_records_and_access_rules_from_earlier_releases_are_preserved() {
@@ -42,7 +45,9 @@ fn describe(server: &Cluster) -> Vec<String> {
 
     let url = server.administrator(1);
     let admin = |arguments: &str| cli(&server.program, &url, arguments);
-    lines.push(stdout(&admin("once charge/1 -- echo ran again")));
+    // The oldest releases lack the option.
+    let merged = if server.program == Path::new(LOCKKEEPER) { MERGED } else { "--quiet" };
+    lines.push(stdout(&admin(&format!("once charge/1 {merged} -- echo ran again"))));
     let code = admin("once charge/2 -- echo ran again").code.expect("an exit code");
     lines.push(format!("charge/2: exit {code}"));
     for name in ["deploy/prod", "billing"] {

@@ -277,6 +277,7 @@ impl StateMachine {
 
 /// A snapshot record. Variants and fields must not change within a snapshot version.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "only one record exists at a time")]
 enum Record<'a> {
     /// The first record.
     Head(Head),
@@ -683,11 +684,11 @@ mod tests {
     #[test]
     fn unknown_version_and_wrong_magic_are_reported() {
         let mut bytes = snapshot_bytes(&StateMachine::default());
-        bytes[MAGIC.len()] = 8;
+        bytes[MAGIC.len()] = 9;
         let error = StateMachine::read_snapshot(&mut &bytes[..]).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "unsupported snapshot version 8; this release supports versions up to 7"
+            "unsupported snapshot version 9; this release supports versions up to 8"
         );
         let error = StateMachine::read_snapshot(&mut &b"<!doctype html>"[..]).unwrap_err();
         assert_eq!(error.to_string(), "the data is not a Lockkeeper state snapshot");
