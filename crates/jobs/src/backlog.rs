@@ -132,13 +132,20 @@ impl Backlog {
 
     /// Ends the `stored` schedule at `now`. `due` is the first time of the new one. If it has
     /// passed, it takes the place of one missed time.
-    fn end_schedule(&mut self, stored: &ScheduledTimes, delay_ms: u64, due: Stamp, now: Stamp) {
+    fn end_schedule(
+        &mut self,
+        stored: &ScheduledTimes,
+        delay_ms: u64,
+        known_since: Stamp,
+        (due, now): (Stamp, Stamp),
+    ) {
         let first = self.unexamined_since(stored);
         let is_replaced = due <= now && now < stored.after_next;
         // Of the later times, the store knows only that they are not after `now`.
         let last = if now < stored.after_next { stored.next } else { now };
         if now > stored.overdue_after(delay_ms) && first <= last && !is_replaced {
-            let range = TimeRange { first, last, was_started: false, is_retriable: false };
+            let range =
+                TimeRange { first, last, was_started: first < known_since, is_retriable: false };
             self.insert(range, None);
         }
     }
@@ -200,7 +207,12 @@ impl Record {
         if let Some((stored, own)) = stored.zip(call.calendar.map(|it| it.times)) {
             if !is_kept {
                 let due = if is_due { own.at } else { own.next };
-                backlog.end_schedule(&stored, delay_ms, due, call.begin.schedule.now);
+                backlog.end_schedule(
+                    &stored,
+                    delay_ms,
+                    known_since,
+                    (due, call.begin.schedule.now),
+                );
             } else if is_due {
                 backlog.note_missed(&stored, &own, known_since);
             }

@@ -188,6 +188,15 @@ fn times_survive_a_restore_and_may_have_run() {
 }
 
 #[test]
+fn schedule_change_does_not_report_the_times_of_a_restore_as_missed() {
+    let mut job = Job::new(Rules::Lasting);
+    job.record.restore(Stamp(5 * HOUR));
+    job.expression = "0 * * * *";
+    job.run(7, DONE);
+    assert!(matches!(job.backlog().ranges[..], [range] if range.was_started));
+}
+
+#[test]
 fn times_survive_a_schedule_change_but_cannot_be_caught_up() {
     let mut job = Job::new(Rules::Lasting);
     job.run(2, FAILED);

@@ -198,7 +198,8 @@ impl JobHealth {
             format!("{count} older failures or outages {} were not repaired.", span(all))
         });
         let ranges = ranges.iter().map(|it| {
-            let what = if it.was_started { "did not complete" } else { "were missed" };
+            let what =
+                if it.was_started { "are not known to have completed" } else { "were missed" };
             format!("Runs {} {what}, and cannot be retried here.", span(it))
         });
         let all = summary.chain(ranges).chain(times.iter().map(describe));

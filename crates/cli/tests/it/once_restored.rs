@@ -75,16 +75,19 @@ fn suggested_command_records_a_scheduled_run_that_the_backup_lacks() {
     let old = Server::start(&home, "old");
     // A time that has just passed stays due when its schedule is stored.
     let schedule = Timestamp::now().strftime("--schedule=CRON_TZ=UTC %M %H * * *").to_string();
-    old.run(&home, &["once", "set-schedule", "known", &schedule]).assert(0, &[]);
+    for key in ["known", "until"] {
+        old.run(&home, &["once", "set-schedule", key, &schedule]).assert(0, &[]);
+    }
     old.run(&home, &["cluster", "snapshot", "b"]).assert(0, &[]);
     old.stop();
     let restore = ["cluster", "restore", "--drill", "b", "--data-dir=new", "--clients-are-stopped"];
     Finished::run(&mut home.command(&restore)).assert(0, &[]);
     let server = Server::start(&home, "new");
-    for key in ["known", "new"] {
+    for (key, option) in [("known", "--at"), ("new", "--at"), ("until", "--until")] {
         let call = || server.run(&home, &["once", key, &schedule, "--", "false"]);
         let hints = call().stderr;
         let mark = hints.split('`').find(|it| it.contains("mark-completed")).expect(&hints);
+        let mark = mark.replace("--at", option);
         let words = Vec::from_iter(mark.split(' ').skip(1).chain(["--yes"]));
         Finished::run(&mut home.command(&words)).assert(0, &[]);
         call().assert(0, &[]);

@@ -65,7 +65,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Marks the latest run and the overdue time if they are included. The backlog has neither.
+/// Marks the latest run and the overdue or unknown time, which the backlog does not have.
 async fn mark_current(
     global: &Global,
     client: &Client,
@@ -85,7 +85,9 @@ async fn mark_current(
     }
     let health = listing::get(global, client, name).await?.0;
     let overdue = health.problems.iter().find_map(|problem| match problem {
-        JobProblem::Overdue(Some(RunId::At(at_ms))) if *at_ms <= until_ms => Some(rfc3339(*at_ms)),
+        JobProblem::Overdue(Some(RunId::At(at_ms))) | JobProblem::Unknown(RunId::At(at_ms)) => {
+            (*at_ms <= until_ms).then(|| rfc3339(*at_ms))
+        }
         _ => None,
     });
     if overdue.is_some()
