@@ -92,6 +92,12 @@ func TestScheduledJobReceivesItsTime(t *testing.T) {
 	equal(t, once(t, client, "a", 2, schedule), 1)
 }
 
+func TestSelfRepairIsStored(t *testing.T) {
+	server, client := start(t, longTTL)
+	equal(t, once(t, client, "a", 1, lk.Schedule("0 3 L * *", "UTC"), lk.SelfRepairing()), 1)
+	equal(t, strings.Contains(server.Run("once", "show", "a"), "self-repairing"), true)
+}
+
 func TestSignalledJobIsRecordedUnlessItsLockIsLost(t *testing.T) {
 	server, client := start(t, shortTTL)
 	caller, cancel := context.WithCancel(ctx)

@@ -78,3 +78,10 @@ def test_start_that_does_not_fit_the_schedule_is_reported_once(
 def test_start_delay_requires_a_schedule(client: lockkeeper.Client, name: str) -> None:
     with pytest.raises(lockkeeper.InvalidArgument, match="require a schedule"):
         client.once(name, start_delay=60)
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_self_repair_is_stored_only_if_declared(server, client, name, is_declared):
+    job = client.once(name, schedule="0 3 L * *", tz="UTC", self_repairing=is_declared)
+    job.run(lambda _: None)
+    assert ("self-repairing" in server.cli("once", "show", name)) == is_declared

@@ -85,4 +85,10 @@ describe("jobs", { concurrency: true }, () => {
     }
     assert.notDeepEqual(warnings, []);
   });
+
+  it("declare that a later run repairs earlier times", async () => {
+    const schedule = { cron: "30 0 3 L * *", timeZone: "UTC", selfRepairing: true };
+    assert.match(await client.once("refresh", { schedule }, (run) => run.scheduledAt), /03:00:30/);
+    assert.match(await server.run("once", "show", "refresh"), /self-repairing/);
+  });
 });

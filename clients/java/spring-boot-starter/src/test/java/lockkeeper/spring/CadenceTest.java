@@ -1,6 +1,7 @@
 package lockkeeper.spring;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.time.Duration;
@@ -58,6 +59,24 @@ class CadenceTest extends Applications {
         public void run() {
             super.run();
         }
+    }
+
+    static class SelfRepairingJob {
+        @Scheduled(cron = "${cron}")
+        @RunOnce(value = "refresh", selfRepairing = true)
+        public void run() { }
+    }
+
+    @Test
+    void onlyIntervalsAndDeclaredJobsRepairThemselves() throws Exception {
+        var instance = start(List.of(Job.class, SelfRepairingJob.class), cron);
+        instance.getBean(Job.class).run();
+        instance.getBean(SelfRepairingJob.class).run();
+        assertTrue(server.run("once", "show", "refresh").contains("self-repairing"));
+        assertFalse(server.run("once", "show", "poll").contains("self-repairing"));
+        instance.close();
+        start(List.of(Job.class), "rate=1000");
+        await(() -> server.run("once", "show", "poll").contains("self-repairing"));
     }
 
     @Test

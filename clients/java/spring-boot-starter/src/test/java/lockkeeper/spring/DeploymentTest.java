@@ -140,7 +140,7 @@ class DeploymentTest extends Applications {
         job.run();
         assertEquals(List.of(time), times);
         assertTrue(record("nightly").orElseThrow().expression().startsWith("kubernetes: "));
-        assertTrue(server.run("once", "check", "nightly").contains("ok"));
+        assertEquals("nightly  completed", server.run("once", "check", "nightly").strip());
     }
 
     private static void awaitStartup() throws InterruptedException {
