@@ -133,7 +133,8 @@ quick_nights() {
   for _ in $(seq "$1"); do
     next_day
     set_clock 03:00:00
-    on_host "$(guide '^0 3 ' | cut -d ' ' -f 6-)" || fail "the job of $day"
+    # The call is rejected until cluster time has followed the clock.
+    wait_for 30 "the job of $day has run" on_host "$(guide '^0 3 ' | cut -d ' ' -f 6-)"
   done
 }
 
@@ -146,7 +147,8 @@ month_end() {
   [ "${last##*-}" != 28 ] || last=$(date -u -d "$last + 31 days" +%F)
   day=$(date -u -d "$last - 2 days" +%F)
   set_clock 12:00
-  on_host "lockkeeper once set-schedule batch/billing --schedule '0 4 L * *'"
+  wait_for 30 "the job is registered" \
+    on_host "lockkeeper once set-schedule batch/billing --schedule '0 4 L * *'"
   for codes in '1 1' '0 0'; do
     next_day
     clear_results

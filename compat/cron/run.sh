@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs the documented crontab lines under Debian's cron on two hosts, against three TLS servers:
-# `make cron`. Each host and server has its own network namespace. Needs root, and takes 7 minutes.
+# `make cron`. Each host and server has its own network namespace. Needs root, and takes 9 minutes.
 #
 # Usage: compat/cron/run.sh LOCKKEEPER WORK_DIRECTORY
 set -euo pipefail
