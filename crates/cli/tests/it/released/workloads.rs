@@ -203,11 +203,12 @@ impl Endpoints {
 }
 
 /// Returns the options for a schedule whose next time is at least 6 hours after the first call.
+/// The calls are late for the latest time.
 pub(super) fn distant_schedule() -> &'static str {
     static OPTIONS: LazyLock<&str> =
         LazyLock::new(|| match jiff::Timestamp::now().as_second() / 3600 % 24 {
-            6..18 => "--schedule @daily --tz UTC",
-            _ => "--schedule @daily --tz Etc/GMT-12",
+            6..18 => "--schedule @daily --tz UTC --replayed-exit-code 0",
+            _ => "--schedule @daily --tz Etc/GMT-12 --replayed-exit-code 0",
         });
     &OPTIONS
 }
