@@ -49,7 +49,9 @@ fn share_a_key(url: &str) {
     let new = (LOCKKEEPER.into(), ["--schedule", &schedule]);
     for (key, first, second) in [("suite/a", &old, &new), ("suite/b", &new, &old)] {
         let call = |(program, options): &(std::path::PathBuf, [&str; 2]), more: &[&str], script| {
-            let output = once(program, url, key, &[options, more].concat(), script);
+            // The calls are late for their scheduled time.
+            let late: &[_] = if options[0] == "--every" { &[] } else { &["--start-delay=23h"] };
+            let output = once(program, url, key, &[options, late, more].concat(), script);
             (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
         };
         assert_eq!(call(first, &[], "echo 1; false"), (1, "1\n".into()), "{key}");
