@@ -128,6 +128,8 @@ class DeploymentTest extends Applications {
                     times.add(lease.scheduledAt().orElseThrow());
                     return "";
                 });
+            // The release is asynchronous, and a call that finds the lock busy stores no schedule.
+            await(() -> server.run("-o", "json", "who", "nightly").contains("\"holders\": []"));
             return null;
         };
         if (isOldFirst) {
