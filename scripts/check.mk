@@ -29,7 +29,7 @@ LINTED_SCRIPTS = $(shell find scripts packaging -name '*.sh' -o -name '*preinst'
 	compat/engines/clients.sh compat/etcd/*.sh compat/etcd/*/run.sh compat/kubernetes/*.sh \
 	compat/monitoring/*.sh compat/released/add-*.sh compat/released/build.sh \
 	compat/released/clients.sh compat/zookeeper/build.sh \
-	examples/actix/run.sh examples/spring-batch/*.sh compat/spring/run.sh compat/http/*.sh \
+	examples/actix/run.sh examples/spring-batch/*.sh compat/spring/*.sh compat/http/*.sh \
 	compat/portable/*.sh
 script-lints:
 	@.ci/shellcheck $(TOOLS)

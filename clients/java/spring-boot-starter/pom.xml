@@ -17,6 +17,7 @@
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <maven.compiler.release>17</maven.compiler.release>
     <target.directory>${project.basedir}/target</target.directory>
+    <boot3>${project.build.directory}/boot3</boot3>
   </properties>
 
   <dependencyManagement>
@@ -44,7 +45,7 @@
     <dependency>
       <groupId>org.springframework.boot</groupId>
       <artifactId>spring-boot-health</artifactId>
-      <scope>test</scope>
+      <optional>true</optional>
     </dependency>
     <dependency>
       <groupId>org.springframework</groupId>
@@ -85,6 +86,11 @@
     <dependency>
       <groupId>org.springframework.batch</groupId>
       <artifactId>spring-batch-core</artifactId>
+      <optional>true</optional>
+    </dependency>
+    <dependency>
+      <groupId>io.projectreactor</groupId>
+      <artifactId>reactor-core</artifactId>
       <scope>test</scope>
     </dependency>
     <dependency>
@@ -112,6 +118,48 @@
         <version>3.3.1</version>
       </plugin>
       <plugin>
+        <artifactId>maven-dependency-plugin</artifactId>
+        <version>3.8.1</version>
+        <executions>
+          <execution>
+            <id>boot3</id>
+            <phase>generate-sources</phase>
+            <goals><goal>copy</goal></goals>
+            <configuration>
+              <outputDirectory>${boot3}</outputDirectory>
+              <stripVersion>true</stripVersion>
+              <artifactItems>
+                <artifactItem>
+                  <groupId>org.springframework.batch</groupId>
+                  <artifactId>spring-batch-core</artifactId>
+                  <version>5.1.0</version>
+                </artifactItem>
+                <artifactItem>
+                  <groupId>org.springframework.batch</groupId>
+                  <artifactId>spring-batch-infrastructure</artifactId>
+                  <version>5.1.0</version>
+                </artifactItem>
+                <artifactItem>
+                  <groupId>org.springframework.boot</groupId>
+                  <artifactId>spring-boot-actuator</artifactId>
+                  <version>3.2.2</version>
+                </artifactItem>
+              </artifactItems>
+            </configuration>
+          </execution>
+          <execution>
+            <id>class-path</id>
+            <phase>compile</phase>
+            <goals><goal>build-classpath</goal></goals>
+            <configuration>
+              <includeScope>compile</includeScope>
+              <excludeGroupIds>org.springframework.batch</excludeGroupIds>
+              <outputProperty>common.path</outputProperty>
+            </configuration>
+          </execution>
+        </executions>
+      </plugin>
+      <plugin>
         <artifactId>maven-compiler-plugin</artifactId>
         <version>3.13.0</version>
         <configuration>
@@ -121,6 +169,21 @@
             <arg>-Werror</arg>
           </compilerArgs>
         </configuration>
+        <executions>
+          <!-- Batch 5 and 6 are versions of one artifact, so src/boot3 needs its own class path. -->
+          <execution>
+            <id>boot3</id>
+            <phase>process-classes</phase>
+            <goals><goal>compile</goal></goals>
+            <configuration>
+              <compileSourceRoots><root>${project.basedir}/src/boot3/java</root></compileSourceRoots>
+              <compilerArgs combine.children="append">
+                <arg>-classpath</arg>
+                <arg>${project.build.outputDirectory}${path.separator}${boot3}/spring-batch-core.jar${path.separator}${boot3}/spring-batch-infrastructure.jar${path.separator}${boot3}/spring-boot-actuator.jar${path.separator}${common.path}</arg>
+              </compilerArgs>
+            </configuration>
+          </execution>
+        </executions>
       </plugin>
       <plugin>
         <artifactId>maven-surefire-plugin</artifactId>

@@ -4,6 +4,7 @@ import java.time.LocalDate;
 import java.time.ZoneId;
 import lockkeeper.spring.CurrentLock;
 import lockkeeper.spring.RunOnce;
+import lockkeeper.spring.Takeover;
 import org.springframework.batch.core.job.Job;
 import org.springframework.batch.core.job.JobExecutionException;
 import org.springframework.batch.core.job.parameters.JobParametersBuilder;
@@ -27,7 +28,8 @@ class NightlyRun {
 
     /** The other site waits, and resumes the job from its checkpoint if this one stops. */
     @Scheduled(cron = "${trucks.cron}", zone = "${trucks.zone}")
-    @RunOnce(value = "assign-trucks", takeOver = true)
+    @RunOnce(value = "assign-trucks", jobs = "assignTrucks", takeOver = true,
+            onTakeover = Takeover.RESUME)
     public void assignTrucks() throws JobExecutionException {
         operator.start(job, new JobParametersBuilder()
                 .addLocalDate("day", LocalDate.ofInstant(CurrentLock.scheduledAt(), zone))

@@ -2,7 +2,7 @@ package lockkeeper.spring;
 
 import java.util.regex.Pattern;
 import org.springframework.beans.factory.config.DestructionAwareBeanPostProcessor;
-import org.springframework.util.CustomizableThreadCreator;
+import org.springframework.scheduling.concurrent.ExecutorConfigurationSupport;
 
 /**
  * Tells a run that Spring is about to interrupt its thread. The interrupt flag is not enough,
@@ -11,17 +11,14 @@ import org.springframework.util.CustomizableThreadCreator;
 record ExecutorShutdown(Instance instance) implements DestructionAwareBeanPostProcessor {
     @Override
     public boolean requiresDestruction(Object bean) {
-        return bean instanceof CustomizableThreadCreator;
+        return bean instanceof ExecutorConfigurationSupport;
     }
 
     @Override
     public void postProcessBeforeDestruction(Object bean, String name) {
-        Foreign executor = new Foreign(bean);
-        boolean interrupts =
-            Boolean.FALSE.equals(executor.field("waitForTasksToCompleteOnShutdown").value())
-                || Boolean.TRUE.equals(executor.field("cancelRemainingTasksOnClose").value());
-        if (interrupts) {
-            String prefix = ((CustomizableThreadCreator) bean).getThreadNamePrefix();
+        // An executor that lets its tasks finish has ignored the request to stop.
+        if (bean instanceof ExecutorConfigurationSupport executor && !executor.isRunning()) {
+            String prefix = executor.getThreadNamePrefix();
             instance.runs.forEach(run -> run.noteInterruptOf(Pattern.quote(prefix) + "[0-9]+"));
         }
     }

@@ -1,10 +1,16 @@
 package lockkeeper.spring;
 
 import java.lang.reflect.Method;
+import java.util.Collection;
+import java.util.Collections;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.stream.Collectors;
+import java.util.stream.Stream;
+import lockkeeper.spring.batch.BatchJobs;
+import lockkeeper.spring.jpa.OpenInView;
 import org.springframework.aop.framework.Advised;
 import org.springframework.aop.framework.AopProxyUtils;
 import org.springframework.aop.scope.ScopedObject;
@@ -12,31 +18,28 @@ import org.springframework.aop.support.AopUtils;
 import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
-import org.springframework.core.MethodClassKey;
 import org.springframework.core.MethodIntrospector;
 import org.springframework.core.annotation.AnnotatedElementUtils;
 import org.springframework.core.annotation.AnnotationUtils;
-import org.springframework.core.env.Environment;
 import org.springframework.scheduling.annotation.Scheduled;
-import org.springframework.scheduling.support.ScheduledMethodRunnable;
+import org.springframework.scheduling.config.ScheduledTaskRegistrar;
+import org.springframework.scheduling.config.Task;
 import org.springframework.util.ClassUtils;
 
 /** Finds the annotated methods of all beans, so that an invalid one fails at startup. */
 final class GuardedMethods implements BeanPostProcessor, SmartInitializingSingleton {
-    private static final String ALLOW_UNAWAITED = "lockkeeper.allow-unawaited-launch";
-
     private final ConfigurableListableBeanFactory beans;
-    private final Environment environment;
+    private final BatchJobs batch;
     private final Map<Method, GuardedMethod> methods = new ConcurrentHashMap<>();
     /** The bean and the method of each job's key. */
     private final Map<String, String> jobs = new ConcurrentHashMap<>();
-    private final Map<MethodClassKey, Launches> launches = new ConcurrentHashMap<>();
-    /** The class of each scheduled job's bean. */
-    private final Map<Method, Class<?>> scheduled = new ConcurrentHashMap<>();
+    /** The scheduled jobs, by the texts of their tasks. Spring hides a task's method. */
+    private final Map<String, ScheduledJob> tasks = new ConcurrentHashMap<>();
+    private volatile boolean hasStarted;
 
-    GuardedMethods(ConfigurableListableBeanFactory beans, Environment environment) {
+    GuardedMethods(ConfigurableListableBeanFactory beans, BatchJobs batch) {
         this.beans = beans;
-        this.environment = environment;
+        this.batch = batch;
     }
 
     /** Returns null for a method without the annotations. */
@@ -49,41 +52,38 @@ final class GuardedMethods implements BeanPostProcessor, SmartInitializingSingle
 
     /** Returns the job that a task of {@code @Scheduled} calls, or null. */
     ScheduledJob jobOf(Runnable task) {
-        // Since Spring 6.2, the task has a wrapper without an accessor.
-        Object inner =
-            Objects.requireNonNullElse(new Foreign(task).field("runnable").value(), task);
-        return inner instanceof ScheduledMethodRunnable call
-            && get(call.getTarget(), call.getMethod()) instanceof ScheduledJob job
-            && job.cadence() != null ? job : null;
+        return tasks.get(task.toString());
     }
 
-    Launches launchesOf(Class<?> type, Method method) {
-        var key = new MethodClassKey(method, type);
-        if (!launches.containsKey(key)) {
-            launches.put(key, LaunchAnalysis.of(beans, ClassUtils.getUserClass(type), method));
-        }
-        return launches.get(key);
+    /** Throws unless {@link #jobOf} recognizes exactly one task for each job. */
+    void requireTasks(ScheduledTaskRegistrar registrar) {
+        List<String> all = Stream.of(registrar.getCronTaskList(), registrar.getFixedRateTaskList(),
+            registrar.getFixedDelayTaskList()).flatMap(List::stream).map(Task::toString).toList();
+        tasks.forEach((task, job) -> {
+            if (Collections.frequency(all, task) != 1) {
+                throw new IllegalStateException("cannot identify the scheduled task of "
+                    + job.name() + " among " + all + ". Set spring.aop.proxy-target-class=true, "
+                    + "and give the job a method that no other scheduled bean shares");
+            }
+        });
     }
 
-    /** Returns a job's launches, or throws if one of them could begin after its run has ended. */
-    Launches requireAwaitedLaunches(Class<?> type, Method method) {
-        Launches found = launchesOf(type, method);
-        if (found.unawaited() != null
-                && !environment.getProperty(ALLOW_UNAWAITED, Boolean.class, false)) {
-            throw new IllegalStateException(ClassUtils.getQualifiedMethodName(method)
-                + " hands a Batch launch to another thread (" + found.unawaited() + ") and does "
-                + "not wait for it, so the job would run without its lock. Call the launcher "
-                + "directly, or wait with Future.get() or join(). To free the scheduler's thread, "
-                + "add @Async to the @RunOnce method. If the launch cannot outlive the method, set "
-                + ALLOW_UNAWAITED + "=true");
-        }
-        return found;
-    }
-
-    /** The analysis needs the classes of the other beans. */
+    /** These checks need the other beans, and report all methods at once. */
     @Override
     public void afterSingletonsInstantiated() {
-        scheduled.forEach((method, type) -> requireAwaitedLaunches(type, method));
+        hasStarted = true;
+        requireDeclarations(List.copyOf(methods.values()));
+    }
+
+    private void requireDeclarations(Collection<GuardedMethod> all) {
+        String problems = all.stream().map(it -> it instanceof ScheduledJob job
+                ? batch.declare(job.batchJobs())
+                : it.entities() == Entities.UNDECLARED && OpenInView.isEnabled(beans)
+                    ? OpenInView.undeclared(it.method()) : null)
+            .filter(Objects::nonNull).sorted().collect(Collectors.joining("\n"));
+        if (!problems.isEmpty()) {
+            throw new IllegalStateException(problems);
+        }
     }
 
     /** An expression can create another bean, so this must not run inside a map operation. */
@@ -97,7 +97,6 @@ final class GuardedMethods implements BeanPostProcessor, SmartInitializingSingle
 
     @Override
     public Object postProcessAfterInitialization(Object bean, String beanName) {
-        LaunchThreads.followAsyncCalls(bean, this);
         Class<?> type = AopProxyUtils.ultimateTargetClass(bean);
         // A scoped proxy only forwards to its target, which is a bean of its own.
         if (bean instanceof ScopedObject || !AnnotationUtils.isCandidateClass(type,
@@ -107,7 +106,8 @@ final class GuardedMethods implements BeanPostProcessor, SmartInitializingSingle
         // A refreshed bean may have another schedule.
         MethodIntrospector.MetadataLookup<GuardedMethod> lookup =
             method -> methods.get(method) instanceof LockedMethod known ? known : read(method);
-        MethodIntrospector.selectMethods(type, lookup).forEach((method, guarded) -> {
+        Map<Method, GuardedMethod> found = MethodIntrospector.selectMethods(type, lookup);
+        found.forEach((method, guarded) -> {
             String place = beanName + "." + method.getName();
             boolean isScheduled = AnnotatedElementUtils.hasAnnotation(method, Scheduled.class);
             if (isScheduled && !AopUtils.isAopProxy(bean)) {
@@ -121,12 +121,14 @@ final class GuardedMethods implements BeanPostProcessor, SmartInitializingSingle
                     + "key, " + guarded.name() + ", so only one of them would run");
             }
             if (guarded instanceof ScheduledJob job) {
-                JobAdvice.arrange((Advised) bean);
+                JobAdvice.arrange((Advised) bean, batch);
                 if (job.cadence() != null) {
-                    scheduled.put(method, type);
+                    tasks.put(ClassUtils.getQualifiedMethodName(
+                        AopUtils.selectInvocableMethod(method, bean.getClass())), job);
                 }
             }
         });
+        requireDeclarations(hasStarted ? found.values() : List.of());
         return bean;
     }
 }

@@ -2,6 +2,10 @@ package lockkeeper.spring;
 
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Optional;
+import lockkeeper.spring.batch.BatchJobs;
+import lockkeeper.spring.batch.BatchRun;
+import lockkeeper.spring.support.Frame;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.springframework.aop.Advisor;
 import org.springframework.aop.MethodBeforeAdvice;
@@ -22,13 +26,10 @@ final class JobAdvice {
     private static final Pointcut JOBS = new AnnotationMatchingPointcut(null, RunOnce.class, true);
     private static final Advisor ATTACH_TICK =
         new DefaultPointcutAdvisor(JOBS, (MethodInterceptor) Tick::attach);
-    /** Keeps a retry from starting after the lock was lost. */
-    private static final Advisor CHECK_LOCK = new DefaultPointcutAdvisor(JOBS,
-        (MethodBeforeAdvice) (method, arguments, target) -> CurrentLock.checkAll());
 
     private JobAdvice() { }
 
-    static void arrange(Advised proxy) {
+    static void arrange(Advised proxy, BatchJobs batch) {
         if (proxy.isFrozen() || proxy.indexOf(ATTACH_TICK) >= 0) {
             return;
         }
@@ -46,7 +47,11 @@ final class JobAdvice {
             }
         }
         proxy.addAdvisor(0, ATTACH_TICK);
-        proxy.addAdvisor(CHECK_LOCK);
+        // No retry starts after the lock was lost.
+        proxy.addAdvisor(new DefaultPointcutAdvisor(JOBS, (MethodBeforeAdvice) (m, args, bean) -> {
+            Frame.checkCurrent();
+            Optional.ofNullable(batch.current()).ifPresent(BatchRun::beginTry);
+        }));
     }
 
     private static Advisor restrict(PointcutAdvisor advisor, MethodMatcher methods) {

@@ -19,6 +19,8 @@ import lockkeeper.OnceRecord;
 import lockkeeper.OnceRequest;
 import lockkeeper.RefusedException;
 import lockkeeper.Schedule;
+import lockkeeper.spring.support.Backoff;
+import lockkeeper.spring.support.Run;
 import org.aopalliance.intercept.MethodInvocation;
 import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
@@ -155,7 +157,7 @@ final class JobCall {
 
     private Optional<OnceRequest> plan(Optional<OnceRecord> current) throws InterruptedException {
         record = current.orElse(null);
-        current.ifPresent(it -> instance.checkOwner(job.name(), it));
+        current.ifPresent(it -> instance.checkOwner(job.name(), it.result()));
         Instant time = time();
         if (tick.kind == Tick.Kind.STANDBY) {
             // Without a schedule, the request repeats the run under the one that it started with.
@@ -239,8 +241,9 @@ final class JobCall {
         boolean followsFailure = isUnfinished && tick.kind != Tick.Kind.DIRECT
             && record.state() == OnceRecord.State.FAILED;
         try {
-            new JobRun(instance, job, lease, time, isUnfinished ? record.time() : null,
-                followsFailure).run(invocation);
+            Instant unfinished = isUnfinished ? record.time() : null;
+            new JobRun(new Run(job.name(), job.timeout(), lease, time, unfinished, followsFailure))
+                .run(instance, job, invocation);
         } finally {
             if (job.cadence() instanceof Interval interval) {
                 tick.nextDue = (interval.isDelay() ? clock.now() : time).plus(interval.period());

@@ -1,10 +1,11 @@
 package lockkeeper.spring;
 
-import java.time.Instant;
 import java.util.concurrent.CancellationException;
-import lockkeeper.AttemptLease;
+import lockkeeper.spring.batch.BatchRun;
+import lockkeeper.spring.jpa.OpenInView;
+import lockkeeper.spring.support.Frame;
+import lockkeeper.spring.support.Run;
 import org.aopalliance.intercept.MethodInvocation;
-import org.springframework.aop.framework.AopProxyUtils;
 
 /**
  * One attempt at a scheduled time. It lasts until the method and its Batch jobs have ended, and
@@ -17,55 +18,28 @@ import org.springframework.aop.framework.AopProxyUtils;
  * </ul>
  */
 final class JobRun {
-    final Instance instance;
-    final ScheduledJob job;
-    final AttemptLease lease;
-    final Instant time;
-    /** The time of the preceding attempt if that did not complete, and otherwise null. */
-    final Instant unfinishedTime;
-    /** Whether a scheduler is repeating an attempt that reported its own failure. */
-    final boolean followsFailure;
-    final BatchRun batch;
-
-    final Thread thread = Thread.currentThread();
-    /** Set before the run is published in {@link Instance#runs}. */
-    Launches launches;
+    private final Thread thread = Thread.currentThread();
+    private final Run run;
     private volatile boolean wasInterrupted;
 
-    JobRun(Instance instance, ScheduledJob job, AttemptLease lease, Instant time,
-            Instant unfinishedTime, boolean followsFailure) {
-        this.followsFailure = followsFailure;
-        this.instance = instance;
-        this.job = job;
-        this.lease = lease;
-        this.time = time;
-        this.unfinishedTime = unfinishedTime;
-        batch = new BatchRun(this);
+    JobRun(Run run) {
+        this.run = run;
     }
 
-    CurrentLock.Frame frame() {
-        return new CurrentLock.Frame(lease, this, null);
-    }
-
-    boolean isTakeover() {
-        return time.equals(unfinishedTime);
-    }
-
-    void run(MethodInvocation invocation) throws Exception {
-        launches = instance.methods.requireAwaitedLaunches(
-            AopProxyUtils.ultimateTargetClass(invocation.getThis()), job.method());
+    void run(Instance instance, ScheduledJob job, MethodInvocation invocation) throws Exception {
+        Frame frame = new Frame(run.lease(), run, Frame.current());
+        BatchRun batch = instance.batch.begin(frame, job.batchJobs());
         instance.runs.add(this);
-        instance.stoppedJobs.remove(job.method());
         try {
             try {
                 batch.prepare();
-                PersistenceContexts.refreshFor(job.method(),
-                    () -> CurrentLock.proceed(invocation, lease, this));
+                OpenInView.apply(job.entities(), job.method(), invocation.getArguments());
+                frame.call(invocation::proceed);
             } catch (InterruptedException interrupt) {
                 wasInterrupted = true;
                 throw interrupt;
             } finally {
-                batch.awaitEnd(wasInterrupted || !lease.isHeld());
+                batch.awaitEnd(wasInterrupted || !run.lease().isHeld());
             }
             boolean hasCompletedJob = batch.requireCompleted();
             if (!hasCompletedJob && wasToldToStop()) {
@@ -73,13 +47,10 @@ final class JobRun {
                     + "interrupted, so its run is recorded as interrupted");
             }
         } finally {
-            if (!lease.isHeld() || wasToldToStop()) {
-                instance.stoppedJobs.add(job.method());
-            }
             instance.runs.remove(this);
             batch.clear();
             if (wasToldToStop() || instance.isClosing()) {
-                lease.markInterrupted();
+                run.lease().markInterrupted();
             }
         }
     }
@@ -93,6 +64,6 @@ final class JobRun {
 
     /** The client itself reports the interrupt of a lost lock or a hold limit. */
     private boolean wasToldToStop() {
-        return (wasInterrupted || thread.isInterrupted()) && lease.isHeld();
+        return (wasInterrupted || thread.isInterrupted()) && run.lease().isHeld();
     }
 }

@@ -8,6 +8,7 @@ import lockkeeper.OnceKey;
 import lockkeeper.OnceRecord;
 import lockkeeper.OnceRequest;
 import lockkeeper.RefusedException;
+import lockkeeper.spring.support.Backoff;
 import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
 import org.springframework.scheduling.support.TaskUtils;
@@ -31,7 +32,7 @@ record JobStartup(ScheduledJob job, Instance instance, Runnable task, Tick first
             }
         } catch (InterruptedException | RuntimeException error) {
             if (!instance.isClosing()) {
-                LOG.warn("Could not register or resume " + job.name(), error);
+                LOG.error("Could not register or resume " + job.name(), error);
             }
         }
     }
@@ -45,7 +46,7 @@ record JobStartup(ScheduledJob job, Instance instance, Runnable task, Tick first
                 register(request);
                 return false;
             }
-            instance.checkOwner(job.name(), record);
+            instance.checkOwner(job.name(), record.result());
             if (!job.takesOver() || record.time().equals(instance.ownTimes.get(job.name()))
                     || !isResumable(request.key(), record)) {
                 return true;

@@ -6,20 +6,16 @@ import java.time.Duration;
 import java.time.Instant;
 import java.time.LocalDate;
 import java.time.YearMonth;
-import java.util.Arrays;
 import java.util.List;
-import java.util.Set;
 import java.util.UUID;
-import java.util.concurrent.Callable;
-import java.util.concurrent.CompletionStage;
-import java.util.concurrent.Flow;
 import java.util.concurrent.Future;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Function;
-import java.util.stream.BaseStream;
 import lockkeeper.DistributedLock;
 import lockkeeper.LockBusyException;
 import lockkeeper.LockRequest;
+import lockkeeper.spring.jpa.OpenInView;
+import lockkeeper.spring.support.Frame;
 import org.aopalliance.intercept.MethodInvocation;
 import org.springframework.beans.factory.BeanFactory;
 import org.springframework.context.expression.BeanFactoryResolver;
@@ -32,22 +28,13 @@ import org.springframework.expression.spel.standard.SpelExpressionParser;
 
 /** A {@link WithLock} method. {@code maxHold} may be null. */
 record LockedMethod(Method method, String prefix, Expression template, Duration timeout,
-        Duration maxHold, boolean skipsIfBusy) implements GuardedMethod {
+        Duration maxHold, boolean skipsIfBusy, Entities entities) implements GuardedMethod {
     private static final List<Class<?>> NAME_PARTS = List.of(CharSequence.class, Long.class,
         Integer.class, Short.class, BigInteger.class, Enum.class, UUID.class, LocalDate.class,
         YearMonth.class, Instant.class);
-    private static final Set<String> DEFERRED = Set.of(Future.class.getName(),
-        CompletionStage.class.getName(), Flow.Publisher.class.getName(),
-        BaseStream.class.getName(), Callable.class.getName(), "org.reactivestreams.Publisher",
-        "kotlin.coroutines.Continuation");
 
-    static LockedMethod of(Method method, WithLock lock, String prefix,
+    static LockedMethod of(Method method, WithLock lock, String prefix, Entities entities,
             Function<String, String> placeholders) {
-        if (isDeferred(method.getReturnType()) || Arrays.stream(method.getParameterTypes())
-                .anyMatch(type -> type.getName().startsWith("kotlin.") && isDeferred(type))) {
-            throw new IllegalArgumentException(
-                "the work of an asynchronous or lazy result would continue without the lock");
-        }
         if (lock.skipIfBusy() && method.getReturnType() != void.class) {
             throw new IllegalArgumentException("skipIfBusy requires a void method");
         }
@@ -55,7 +42,8 @@ record LockedMethod(Method method, String prefix, Expression template, Duration 
             .parseExpression(placeholders.apply(lock.value()), ParserContext.TEMPLATE_EXPRESSION);
         return new LockedMethod(method, prefix, template,
             GuardedMethod.duration(placeholders.apply(lock.timeout())),
-            GuardedMethod.limit(placeholders.apply(lock.maxHold())), lock.skipIfBusy());
+            GuardedMethod.limit(placeholders.apply(lock.maxHold())), lock.skipIfBusy(),
+            lock.entities() == Entities.UNDECLARED ? entities : lock.entities());
     }
 
     @Override
@@ -75,9 +63,11 @@ record LockedMethod(Method method, String prefix, Expression template, Duration 
         try {
             return lock.call(skipsIfBusy ? Duration.ZERO : timeout, lease -> {
                 hasStarted.set(true);
-                Callable<Object> work = () -> CurrentLock.proceed(invocation, lease, null);
+                if (!isReentry) {
+                    OpenInView.apply(entities, method, invocation.getArguments());
+                }
                 Object result =
-                    isReentry ? work.call() : PersistenceContexts.refreshFor(method, work);
+                    new Frame(lease, Frame.currentRun(), Frame.current()).call(invocation::proceed);
                 if (result instanceof Future<?> future && !future.isDone()) {
                     throw new IllegalStateException(method.getName()
                         + " returned a future, whose work would continue without the lock");
@@ -109,11 +99,5 @@ record LockedMethod(Method method, String prefix, Expression template, Duration 
             name.append(value);
         }
         return name.toString();
-    }
-
-    private static boolean isDeferred(Class<?> type) {
-        return type != null && (DEFERRED.contains(type.getName())
-            || isDeferred(type.getSuperclass())
-            || Arrays.stream(type.getInterfaces()).anyMatch(LockedMethod::isDeferred));
     }
 }

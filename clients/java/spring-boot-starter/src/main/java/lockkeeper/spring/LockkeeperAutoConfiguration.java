@@ -9,7 +9,6 @@ import lockkeeper.Lockkeeper;
 import lockkeeper.ResultCodec;
 import org.springframework.aop.Advisor;
 import org.springframework.aop.Pointcut;
-import org.springframework.aop.config.AopConfigUtils;
 import org.springframework.aop.support.ComposablePointcut;
 import org.springframework.aop.support.DefaultPointcutAdvisor;
 import org.springframework.aop.support.annotation.AnnotationMatchingPointcut;
@@ -17,21 +16,14 @@ import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.beans.factory.config.BeanDefinition;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
-import org.springframework.beans.factory.support.BeanDefinitionRegistry;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
-import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
-import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
-import org.springframework.context.annotation.Conditional;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Import;
-import org.springframework.context.annotation.ImportBeanDefinitionRegistrar;
 import org.springframework.context.annotation.Role;
-import org.springframework.core.env.Environment;
-import org.springframework.core.type.AnnotationMetadata;
 import org.springframework.scheduling.annotation.SchedulingConfigurer;
 import org.springframework.util.ClassUtils;
 import tools.jackson.databind.json.JsonMapper;
@@ -39,7 +31,7 @@ import tools.jackson.databind.json.JsonMapper;
 /** Provides a client that connects on first use, and enables the annotations. */
 @AutoConfiguration
 @EnableConfigurationProperties(LockkeeperProperties.class)
-@Import(LockkeeperAutoConfiguration.Proxies.class)
+@Import(Infrastructure.class)
 public class LockkeeperAutoConfiguration {
     /** Inside Spring Security's advice, and outside that of transactions and caches. */
     private static final int ORDER = 10_000;
@@ -71,48 +63,16 @@ public class LockkeeperAutoConfiguration {
 
     @Bean
     SmartInitializingSingleton lockkeeperCommitCheck(ConfigurableListableBeanFactory beans) {
-        return () -> {
-            Transactions.checkBeforeCommits(beans);
-            PersistenceContexts.prepare(beans);
-        };
-    }
-
-    @Bean
-    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
-    static GuardedMethods lockkeeperMethods(ConfigurableListableBeanFactory beans,
-            Environment environment) {
-        return new GuardedMethods(beans, environment);
-    }
-
-    @Bean
-    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
-    static Instance lockkeeperInstance(ApplicationContext context, GuardedMethods methods) {
-        return new Instance(context, methods);
-    }
-
-    @Bean
-    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
-    static ExecutorShutdown lockkeeperExecutorShutdown(Instance instance) {
-        return new ExecutorShutdown(instance);
-    }
-
-    @Bean
-    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
-    static BatchBeans lockkeeperBatchBeans(ObjectProvider<Instance> instance) {
-        return new BatchBeans(instance);
+        return () -> Transactions.checkBeforeCommits(beans);
     }
 
     /** Runs after the application's own configurers, which may replace the scheduler. */
     @Bean
     SchedulingConfigurer lockkeeperScheduling(GuardedMethods methods, Instance instance) {
-        return tasks ->
+        return tasks -> {
+            methods.requireTasks(tasks);
             tasks.setTaskScheduler(new JobScheduler(tasks.getScheduler(), methods, instance));
-    }
-
-    @Bean
-    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
-    static LockInterceptor lockkeeperInterceptor(GuardedMethods methods, Instance instance) {
-        return new LockInterceptor(methods, instance);
+        };
     }
 
     @Bean
@@ -127,27 +87,6 @@ public class LockkeeperAutoConfiguration {
 
     private static Pointcut annotated(Class<? extends Annotation> type) {
         return new AnnotationMatchingPointcut(null, type, true);
-    }
-
-    /** Creates proxies even if {@code spring.aop.auto} is false. */
-    static final class Proxies implements ImportBeanDefinitionRegistrar {
-        @Override
-        public void registerBeanDefinitions(AnnotationMetadata metadata,
-                BeanDefinitionRegistry registry) {
-            AopConfigUtils.registerAutoProxyCreatorIfNecessary(registry);
-        }
-    }
-
-    @Configuration(proxyBeanMethods = false)
-    @Conditional(LockkeeperHealthIndicator.IsSupported.class)
-    static class HealthConfiguration {
-        @Bean
-        @ConditionalOnMissingBean(name = "lockkeeperHealthIndicator")
-        @ConditionalOnProperty(name = "management.health.lockkeeper.enabled", havingValue = "true",
-            matchIfMissing = true)
-        LockkeeperHealthIndicator lockkeeperHealthIndicator(ObjectProvider<Lockkeeper> client) {
-            return new LockkeeperHealthIndicator(client);
-        }
     }
 
     @Configuration(proxyBeanMethods = false)

@@ -11,7 +11,7 @@ import java.lang.annotation.Target;
  * instances skip that time without waiting for the run. The method must return void, and its thread
  * is interrupted if the lock is lost. {@link CurrentLock} has the fencing token.
  *
- * <p>The run includes the Spring Batch jobs that the method starts, and completes only if they do.
+ * <p>The run includes the Spring Batch jobs in {@link #jobs}, and completes only if they do.
  *
  * <p>All text attributes can contain <code>${...}</code> placeholders.
  */
@@ -29,11 +29,23 @@ public @interface RunOnce {
     String maxHold() default "";
 
     /**
-     * Makes the other instances wait for the run, and repeat it if it fails or is interrupted. A
-     * Spring Batch job resumes from its checkpoint, and other work must be idempotent.
+     * Makes the other instances wait for the run, and repeat it if it fails or is interrupted.
+     * {@link #onTakeover} applies to Spring Batch jobs, and other work must be idempotent.
      * The wait has no timeout, and occupies a scheduler thread.
      */
     boolean takeOver() default false;
+
+    /**
+     * The names of the Spring Batch jobs that the method launches, on any thread. An application
+     * with a job repository must set this attribute, if only to <code>{}</code>.
+     */
+    String[] jobs() default "";
+
+    /** Lets a run complete without a launch. The method must still wait for any that it makes. */
+    boolean jobsAreOptional() default false;
+
+    /** Required with {@link #takeOver} and {@link #jobs}. */
+    Takeover onTakeover() default Takeover.UNDECLARED;
 
     /**
      * Declares that a completed run of a cron job repairs all earlier failed and missed times.

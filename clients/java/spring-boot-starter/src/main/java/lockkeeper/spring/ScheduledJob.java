@@ -5,11 +5,13 @@ import java.time.Duration;
 import java.util.Set;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Function;
+import lockkeeper.spring.batch.DeclaredJobs;
 import org.aopalliance.intercept.MethodInvocation;
 import org.springframework.core.annotation.AnnotatedElementUtils;
 import org.springframework.scheduling.annotation.Async;
 import org.springframework.scheduling.annotation.Scheduled;
 import org.springframework.scheduling.annotation.Schedules;
+import org.springframework.util.ClassUtils;
 import org.springframework.util.StringUtils;
 
 /**
@@ -20,8 +22,9 @@ import org.springframework.util.StringUtils;
  * @param maxHold the hold limit, or null
  */
 record ScheduledJob(Method method, String name, Cadence cadence, boolean hasZone, Duration timeout,
-        Duration maxHold, boolean takesOver, boolean isSelfRepairing) implements GuardedMethod {
-    static ScheduledJob of(Method method, RunOnce once, String prefix,
+        Duration maxHold, boolean takesOver, boolean isSelfRepairing, Entities entities,
+        DeclaredJobs batchJobs) implements GuardedMethod {
+    static ScheduledJob of(Method method, RunOnce once, String prefix, Entities entities,
             Function<String, String> placeholders) {
         Set<Scheduled> all = AnnotatedElementUtils.getMergedRepeatableAnnotations(method,
             Scheduled.class, Schedules.class);
@@ -40,7 +43,8 @@ record ScheduledJob(Method method, String name, Cadence cadence, boolean hasZone
             StringUtils.hasText(placeholders.apply(scheduled.zone())),
             GuardedMethod.duration(placeholders.apply(once.timeout())),
             GuardedMethod.limit(placeholders.apply(once.maxHold())), once.takeOver(),
-            once.selfRepairing());
+            once.selfRepairing(), entities,
+            DeclaredJobs.of(ClassUtils.getQualifiedMethodName(method), once, placeholders));
     }
 
     @Override

@@ -1,17 +1,15 @@
 package lockkeeper.spring;
 
 import java.lang.reflect.Method;
-import org.aopalliance.intercept.MethodInvocation;
+import lockkeeper.spring.support.Frame;
 import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.core.annotation.AnnotatedElementUtils;
-import org.springframework.dao.OptimisticLockingFailureException;
 import org.springframework.transaction.ConfigurableTransactionManager;
 import org.springframework.transaction.TransactionExecution;
 import org.springframework.transaction.TransactionExecutionListener;
 import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.support.ResourceHolderSupport;
-import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.util.ClassUtils;
 
@@ -19,7 +17,6 @@ import org.springframework.util.ClassUtils;
 record Transactions(boolean allowsOuter) {
     private static final boolean IS_PRESENT = ClassUtils.isPresent(
         "org.springframework.transaction.TransactionManager", Transactions.class.getClassLoader());
-    private static final ThreadLocal<Boolean> IS_UNCHECKED = new ThreadLocal<>();
 
     /** Rejects a call whose writes would commit after its lock has been released. */
     void requireNone(Method method) {
@@ -36,24 +33,6 @@ record Transactions(boolean allowsOuter) {
     static void checkBeforeCommits(ListableBeanFactory beans) {
         if (IS_PRESENT) {
             Present.register(beans);
-        }
-    }
-
-    static boolean isActive() {
-        return IS_PRESENT && TransactionSynchronizationManager.isActualTransactionActive();
-    }
-
-    static boolean isVersionConflict(RuntimeException error) {
-        return error instanceof OptimisticLockingFailureException;
-    }
-
-    /** Makes a call whose transactions may commit after a loss. */
-    static void unchecked(MethodInvocation invocation) throws Throwable {
-        IS_UNCHECKED.set(true);
-        try {
-            invocation.proceed();
-        } finally {
-            IS_UNCHECKED.remove();
         }
     }
 
@@ -88,29 +67,8 @@ record Transactions(boolean allowsOuter) {
         }
 
         @Override
-        public void afterBegin(TransactionExecution transaction, Throwable failure) {
-            BatchExecution execution = BatchExecution.current();
-            if (execution == null || failure != null
-                    || !TransactionSynchronizationManager.isSynchronizationActive()) {
-                return;
-            }
-            execution.countTransactions(1);
-            TransactionSynchronizationManager.registerSynchronization(
-                new TransactionSynchronization() {
-                    @Override
-                    public void afterCompletion(int status) {
-                        execution.countTransactions(-1);
-                    }
-                });
-            PostgresTransactions.name(execution.frame.run());
-        }
-
-        @Override
         public void beforeCommit(TransactionExecution transaction) {
-            if (IS_UNCHECKED.get() == null) {
-                CurrentLock.checkAll();
-                PersistenceContexts.checkBeforeCommit();
-            }
+            Frame.checkCurrent();
         }
     }
 }

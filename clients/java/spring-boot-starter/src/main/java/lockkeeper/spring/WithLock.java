@@ -27,4 +27,7 @@ public @interface WithLock {
 
     /** Makes a void method return at once, without running, if the lock is held. */
     boolean skipIfBusy() default false;
+
+    /** With open-in-view, this or the property {@code lockkeeper.entities} is required. */
+    Entities entities() default Entities.UNDECLARED;
 }

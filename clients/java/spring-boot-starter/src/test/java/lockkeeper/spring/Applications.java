@@ -17,6 +17,7 @@ import lockkeeper.junit.LockkeeperServer;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.extension.RegisterExtension;
+import org.junit.jupiter.api.function.Executable;
 import org.springframework.beans.factory.DisposableBean;
 import org.springframework.boot.Banner;
 import org.springframework.boot.WebApplicationType;
@@ -115,7 +116,11 @@ abstract class Applications {
     }
 
     void assertStartFails(String cause, List<Class<?>> beans, String... properties) {
-        Throwable error = assertThrows(RuntimeException.class, () -> start(beans, properties));
+        assertMessage(cause, () -> start(beans, properties));
+    }
+
+    static void assertMessage(String cause, Executable call) {
+        Throwable error = assertThrows(RuntimeException.class, call);
         assertTrue(NestedExceptionUtils.getMostSpecificCause(error).getMessage().contains(cause),
             error.toString());
     }

@@ -4,20 +4,20 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
-import java.time.Instant;
-import java.time.LocalDateTime;
 import java.util.Collections;
-import java.util.Date;
 import java.util.List;
 import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
-import java.util.concurrent.FutureTask;
+import java.util.concurrent.Future;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.IntConsumer;
+import java.util.stream.Stream;
 import javax.sql.DataSource;
 import lockkeeper.OnceRecord;
+import lockkeeper.spring.support.Frame;
 import org.apache.commons.logging.LogFactory;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
@@ -45,7 +45,6 @@ import org.springframework.context.annotation.Scope;
 import org.springframework.context.annotation.ScopedProxyMode;
 import org.springframework.core.io.ClassPathResource;
 import org.springframework.core.task.SimpleAsyncTaskExecutor;
-import org.springframework.core.task.support.TaskExecutorAdapter;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.jdbc.datasource.init.ResourceDatabasePopulator;
@@ -72,6 +71,7 @@ abstract class BatchApplications extends Applications {
         volatile Callable<?> body;
         volatile IntConsumer onItem = item -> { };
         String shape = "simple";
+        String name = "assign";
         JobRepository repository;
         JobOperator operator;
         Runnable method;
@@ -118,20 +118,14 @@ abstract class BatchApplications extends Applications {
         }
 
         JobExecution launch(String tenant, String style) throws Exception {
-            var parameters = new JobParametersBuilder()
-                .addString("tenant", tenant, !style.equals("inbox"));
+            var parameters = new JobParametersBuilder().addString("tenant", tenant);
             switch (style) {
-                case "millis", "inbox" -> parameters.addLong("at", System.currentTimeMillis());
-                case "date" -> parameters.addDate("at", new Date());
-                case "local" -> parameters.addLocalDateTime("at", LocalDateTime.now());
-                case "text" -> parameters.addString("at", Instant.now().toString());
-                case "random" -> parameters.addString("id", UUID.randomUUID().toString());
-                case "token" -> parameters.addLong("token", CurrentLock.token());
+                case "timestamp" -> parameters.addLong("at", System.nanoTime());
                 case "incrementer" -> parameters.addLong("run.id", new JdbcTemplate(source)
                     .queryForObject("SELECT count(*) FROM batch_job_instance", Long.class));
                 default -> parameters.addLong("note", System.nanoTime(), false);
             }
-            JobBuilder job = new JobBuilder("assign", repository);
+            JobBuilder job = new JobBuilder(name, repository);
             job = style.equals("incrementer") ? job.incrementer(new RunIdIncrementer()) : job;
             job = shape.equals("single use") ? job.preventRestart() : job;
             Step step = shape.equals("scoped") ? context.getBean(Step.class) : step(tenant);
@@ -139,9 +133,16 @@ abstract class BatchApplications extends Applications {
                 : job.start(step).build(), parameters.toJobParameters());
         }
 
+        private static SimpleAsyncTaskExecutor oneThread() {
+            var executor = new SimpleAsyncTaskExecutor();
+            executor.setConcurrencyLimit(1);
+            return executor;
+        }
+
         private Step step(String tenant) {
             var reader = new JdbcCursorItemReaderBuilder<Integer>().name("items").dataSource(source)
-                .sql("SELECT x FROM system_range(1, " + ITEMS + ")")
+                .sql("SELECT x FROM system_range(1, " + ITEMS + ")" + (shape.equals("shrinking")
+                    ? " WHERE x NOT IN (SELECT item FROM done)" : ""))
                 .rowMapper((row, index) -> row.getInt(1)).build();
             var builder = new StepBuilder("step", repository)
                 .<Integer, Integer>chunk(2).transactionManager(transactions).reader(reader)
@@ -150,7 +151,7 @@ abstract class BatchApplications extends Applications {
                     onItem.accept(item);
                 }));
             if (shape.equals("unreliable") && SpringBootVersion.getVersion().startsWith("3")) {
-                builder.taskExecutor(new TaskExecutorAdapter(Runnable::run));
+                builder.taskExecutor(oneThread());
             } else if (shape.equals("unreliable")) {
                 builder.transactionManager(new ResourcelessTransactionManager());
             }
@@ -163,39 +164,53 @@ abstract class BatchApplications extends Applications {
 
     @EnableAsync
     static class Background {
-        @Autowired
-        JobOperator operator;
-
         @Async
-        public void call(Callable<?> body) throws Exception {
-            body.call();
+        public Future<?> call(Callable<?> body) throws Exception {
+            return CompletableFuture.completedFuture(body.call());
         }
     }
 
-    static class Nightly {
-        private final Site site;
+    abstract static class Nightly {
+        @Autowired
+        Site site;
 
-        Nightly(Site site) {
-            this.site = site;
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce(value = "nightly", takeOver = true)
         public void run() {
             try {
-                switch (site.shape) {
-                    case "lambda" -> {
-                        var task = new FutureTask<>(() -> site.body.call());
-                        new Thread(task).start();
-                        task.get();
-                    }
-                    case "background" -> site.context.getBean(Background.class).call(site.body);
-                    default -> site.body.call();
-                }
+                site.body.call();
+            } catch (InterruptedException interrupt) {
+                Thread.currentThread().interrupt();
             } catch (Exception error) {
                 // Many applications only log the launcher's checked exceptions.
                 LogFactory.getLog(Nightly.class).error("the launch failed", error);
             }
+        }
+    }
+
+    static class Plain extends Nightly {
+        @Override
+        @Scheduled(cron = "${cron}", zone = "UTC")
+        @RunOnce(value = "nightly", jobs = "assign")
+        public void run() {
+            super.run();
+        }
+    }
+
+    static class Resuming extends Nightly {
+        @Override
+        @Scheduled(cron = "${cron}", zone = "UTC")
+        @RunOnce(value = "nightly", jobs = "assign", takeOver = true, onTakeover = Takeover.RESUME)
+        public void run() {
+            super.run();
+        }
+    }
+
+    static class StartingOver extends Nightly {
+        @Override
+        @Scheduled(cron = "${cron}", zone = "UTC")
+        @RunOnce(value = "nightly", jobs = "assign", takeOver = true,
+            onTakeover = Takeover.START_OVER)
+        public void run() {
+            super.run();
         }
     }
 
@@ -212,14 +227,26 @@ abstract class BatchApplications extends Applications {
         gate.complete(null);
     }
 
-    Site site(boolean isAsync, String shape, String style) {
-        var context = start(List.of(Site.class, Nightly.class, Background.class), cron,
-            "url=" + url, "async=" + isAsync);
+    Site site(Class<? extends Nightly> method, boolean isAsync, Class<?>... others) {
+        var context = start(Stream.concat(Stream.of(Site.class, method, Background.class),
+            Stream.of(others)).toList(), cron, "url=" + url, "async=" + isAsync);
         Site site = siteOf(context);
+        site.method = context.getBean(method)::run;
+        site.body = () -> site.launch("a", "fixed");
+        return site;
+    }
+
+    Site site(Class<? extends Nightly> method, boolean isAsync, String shape, String style) {
+        Site site = site(method, isAsync);
         site.shape = shape;
-        site.method = context.getBean(Nightly.class)::run;
         site.body = () -> site.launch("a", style);
         return site;
+    }
+
+    /** Makes the writer throw once. */
+    static void failAt(Site site, int count) {
+        AtomicInteger items = new AtomicInteger();
+        site.onItem = item -> Integer.parseInt(items.incrementAndGet() == count ? "x" : "1");
     }
 
     static Site siteOf(ApplicationContext context) {
@@ -236,7 +263,7 @@ abstract class BatchApplications extends Applications {
             if (item == GATED_ITEM) {
                 atGate.countDown();
                 gate.join();
-                Optional.ofNullable(CurrentLock.frame()).ifPresent(it -> it.lease().lost().join());
+                Optional.ofNullable(Frame.current()).ifPresent(it -> it.lease().lost().join());
             }
         };
         var call = CompletableFuture.runAsync(site.method, task -> new Thread(task).start());

@@ -12,7 +12,6 @@ import java.util.Queue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
-import java.util.concurrent.atomic.AtomicInteger;
 import lockkeeper.OnceRecord;
 import lockkeeper.WorkInterruptedException;
 import org.aopalliance.intercept.MethodInterceptor;
@@ -29,14 +28,16 @@ import org.springframework.transaction.TransactionSystemException;
 /** Runs Batch jobs with a JDBC repository. compat/spring adds PostgreSQL and process faults. */
 class BatchTest extends BatchApplications {
     @ParameterizedTest
-    @CsvSource({"false, simple, fixed, true", "true, simple, millis, false",
-        "false, flow, date, false", "true, flow, incrementer, true",
-        "false, partitioned, local, true", "true, partitioned, text, false",
-        "false, scoped, fixed, false", "false, lambda, millis, true",
-        "false, background, millis, false"})
-    void aSuccessorResumesFromTheCheckpoint(boolean isAsync, String shape, String style,
+    @CsvSource({"false, simple, fixed, true", "true, simple, fixed, false",
+        "false, flow, fixed, false", "true, flow, fixed, true", "false, partitioned, fixed, true",
+        "true, partitioned, fixed, false", "false, scoped, fixed, false",
+        "false, shrinking, fixed, true", "true, shrinking, timestamp, false",
+        "false, shrinking, incrementer, false"})
+    void aSuccessorProcessesEachRemainingItemOnce(boolean isAsync, String shape, String style,
             boolean isFormerHolderSlow) throws Exception {
-        var former = runToGate(site(isAsync, shape, style));
+        Class<? extends Nightly> method =
+            shape.equals("shrinking") ? StartingOver.class : Resuming.class;
+        var former = runToGate(site(method, isAsync, shape, style));
         assertEquals(OnceRecord.State.RUNNING, state("nightly"));
         server.loseLock("nightly");
         if (!isFormerHolderSlow) {
@@ -44,7 +45,7 @@ class BatchTest extends BatchApplications {
             assertThrows(ExecutionException.class, former::get);
             assertEquals(List.of("FAILED"), statuses());
         }
-        site(isAsync, shape, style).method.run();
+        site(method, isAsync, shape, style).method.run();
         gate.complete(null);
         assertThrows(ExecutionException.class, former::get);
         assertDoneOnce(1);
@@ -54,66 +55,54 @@ class BatchTest extends BatchApplications {
     @ParameterizedTest
     @ValueSource(booleans = {false, true})
     void aFailedExecutionFailsTheRun(boolean isAsync) throws Exception {
-        Site site = site(isAsync, "simple", "fixed");
+        Site site = site(Plain.class, isAsync);
         site.onItem = item -> Integer.parseInt("x");
         assertFails(site, "did not complete");
     }
 
-    @ParameterizedTest
-    @ValueSource(strings = {"fixed", "millis"})
-    void eachOfSeveralInstancesRunsOnce(String style) throws Exception {
-        Site site = site(false, "simple", style);
-        AtomicInteger items = new AtomicInteger();
-        site.onItem = item -> Integer.parseInt(items.incrementAndGet() == ITEMS + 5 ? "x" : "1");
-        site.body = () -> List.of(site.launch("a", style), site.launch("b", style));
+    @Test
+    void eachOfSeveralInstancesRunsOnce() throws Exception {
+        Site site = site(Resuming.class, false);
+        failAt(site, ITEMS + 5);
+        site.body = () -> List.of(site.launch("a", "fixed"), site.launch("b", "fixed"));
         assertFails(site, "did not complete");
-        site.body = () -> site.launch("a", style);
+        site.body = () -> site.launch("a", "fixed");
         assertFails(site, "did not restart");
-        site.body = () ->
-            List.of(site.launch("a", style), site.launch("b", style), site.launch("c", style));
+        site.body = () -> List.of(site.launch("a", "fixed"), site.launch("b", "fixed"),
+            site.launch("c", "fixed"));
         site.method.run();
         assertDoneOnce(3);
     }
 
     @ParameterizedTest
-    @ValueSource(strings = {"fixed", "incrementer"})
-    void aCompletedInstanceIsASuccess(String style) throws Exception {
-        Site former = site(false, "simple", style);
+    @ValueSource(classes = {Resuming.class, StartingOver.class})
+    void aCompletedInstanceRunsAgainOnlyIfItStartsOver(Class<? extends Nightly> method)
+            throws Exception {
+        Site former = site(method, false);
         former.body = () -> {
-            former.launch("a", style);
+            former.launch("a", "fixed");
             server.loseLock("nightly");
             return CurrentLock.lease().lost().join();
         };
         assertThrows(WorkInterruptedException.class, former.method::run);
-        site(false, "simple", style).method.run();
-        assertDoneOnce(1);
+        database.update("DELETE FROM done");
+        site(method, false).method.run();
+        assertDoneOnce(method == Resuming.class ? 0 : 1);
     }
 
-    @Test
-    void aNonIdentifyingParameterTellsLaunchesApart() throws Exception {
-        Site site = site(false, "simple", "inbox");
-        AtomicInteger items = new AtomicInteger();
-        site.onItem = item -> Integer.parseInt(items.incrementAndGet() == ITEMS + 5 ? "x" : "1");
-        site.body = () -> List.of(site.launch("a", "inbox"), site.launch("b", "inbox"));
-        assertFails(site, "did not complete");
-        site.body = () -> List.of(site.launch("b", "inbox"), site.launch("c", "inbox"));
-        site.method.run();
-        assertDoneOnce(3);
-    }
-
-    @Test
-    void aRetryWithANewTimestampContinuesTheInstance() throws Exception {
-        Site site = site(false, "simple", "millis");
-        AtomicInteger items = new AtomicInteger();
-        site.onItem = item -> Integer.parseInt(items.incrementAndGet() == 5 ? "x" : "1");
-        site.body = () -> List.of(site.launch("a", "millis"), site.launch("a", "millis"));
+    @ParameterizedTest
+    @ValueSource(classes = {Plain.class, Resuming.class, StartingOver.class})
+    void theMethodCanRepeatAFailedLaunch(Class<? extends Nightly> method) throws Exception {
+        Site site = site(method, false, method == StartingOver.class ? "shrinking" : "", "fixed");
+        failAt(site, 5);
+        site.body = () -> List.of(site.launch("a", "fixed"), site.launch("a", "fixed"));
         site.method.run();
         assertDoneOnce(1);
     }
 
     @Test
     void anInterruptAfterTheJobCompletedIsIgnored() throws Exception {
-        Site site = site(false, "simple", "fixed");
+        Site site = site(Resuming.class, false);
         site.body = () -> {
             site.launch("a", "fixed");
             Thread.currentThread().interrupt();
@@ -125,37 +114,40 @@ class BatchTest extends BatchApplications {
     }
 
     @ParameterizedTest
-    @CsvSource({"simple, random, CurrentLock.scheduledAt()", "single use, fixed, not restartable",
-        "unreliable, fixed, could repeat or skip", "unknown, millis, UNKNOWN"})
+    @CsvSource({"simple, timestamp, CurrentLock.scheduledAt()", "unknown, fixed, UNKNOWN",
+        "simple, incrementer, CurrentLock.scheduledAt()", "single use, fixed, not restartable",
+        "unreliable, fixed, checkpoint"})
     void anUnsafeRestartFailsWithItsCause(String shape, String style, String cause)
             throws Exception {
-        runToGate(site(false, shape, style));
+        runToGate(site(Resuming.class, false, shape, style));
         server.loseLock("nightly");
         if (shape.equals("unknown")) {
             database.update("UPDATE batch_step_execution SET status = 'UNKNOWN'");
         }
-        assertFails(site(false, shape, style), cause);
+        assertFails(site(Resuming.class, false, shape, style), cause);
         assertEquals(1, statuses().size());
     }
 
-    @Test
-    void aTokenParameterStartsOneInstancePerAttempt() throws Exception {
-        Site site = site(false, "simple", "token");
-        site.onItem = item -> Integer.parseInt("x");
-        assertFails(site, "did not complete");
-        assertFails(site, "did not complete");
-        site(false, "simple", "token").method.run();
-        assertDoneOnce(1);
-        assertEquals(3, database.queryForList("SELECT * FROM batch_job_instance").size());
+    @ParameterizedTest
+    @ValueSource(strings = {"single use", "unreliable", "own launcher"})
+    void aJobThatCouldNotResumeFailsItsFirstRunAndIsNotRepeated(String shape) throws Exception {
+        for (int attempt = 0; attempt < 2; attempt++) {
+            Site site = site(Resuming.class, false, shape, "fixed");
+            if (shape.equals("own launcher")) {
+                site.operator = site.operator(site.repository, false);
+            }
+            assertFails(site, "RESUME cannot work");
+            assertEquals(List.of("COMPLETED"), statuses());
+        }
     }
 
     @Test
     void aManualRestartIsNotRecovered() throws Exception {
-        Site site = site(false, "simple", "fixed");
+        Site site = site(Resuming.class, false);
         site.onItem = item -> Integer.parseInt("x");
         assertFails(site, "did not complete");
-        Site manual = site(false, "simple", "fixed");
-        manual.method = new FutureTask<>(manual.body);
+        Site manual = siteOf(start(List.of(Site.class), "url=" + url, "async=false"));
+        manual.method = new FutureTask<>(() -> manual.launch("a", "fixed"));
         var restart = runToGate(manual);
         assertFails(site, "already running");
         gate.complete(null);
@@ -166,7 +158,7 @@ class BatchTest extends BatchApplications {
 
     @Test
     void onlySerializationFailuresOfALaunchAreRetried() throws Exception {
-        Site site = site(false, "simple", "fixed");
+        Site site = site(Resuming.class, false);
         Queue<RuntimeException> errors = new ArrayDeque<>(List.of(
             new TransactionSystemException("disk full", new SQLException("", "53100")),
             new CannotAcquireLockException("conflict in a statement"),
@@ -187,7 +179,7 @@ class BatchTest extends BatchApplications {
 
     @Test
     void onlyADirectCallResumesAJobThatAnOperatorStopped() throws Exception {
-        Site site = site(false, "simple", "fixed");
+        Site site = site(Resuming.class, false);
         site.onItem = item -> {
             atGate.countDown();
             gate.join();
@@ -207,7 +199,7 @@ class BatchTest extends BatchApplications {
         assertThrows(ExecutionException.class, run::get);
         assertEquals(List.of("STOPPED"), statuses());
 
-        Site standby = site(false, "simple", "fixed");
+        Site standby = site(Resuming.class, false);
         Runnable directCall = standby.method;
         standby.method = () -> new Tick(Tick.Kind.DUE, Instant.now()).run(directCall);
         assertFails(standby, "stopped on purpose");

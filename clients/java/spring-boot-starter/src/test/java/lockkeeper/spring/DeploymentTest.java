@@ -3,8 +3,6 @@ package lockkeeper.spring;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
-import java.io.ByteArrayOutputStream;
-import java.io.PrintStream;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.StandardCopyOption;
@@ -24,12 +22,32 @@ import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.scheduling.annotation.Scheduled;
+import org.springframework.scheduling.annotation.SchedulingConfigurer;
 import org.springframework.scheduling.concurrent.ThreadPoolTaskScheduler;
+import org.springframework.scheduling.config.ScheduledTaskRegistrar;
+import org.springframework.scheduling.support.ScheduledMethodRunnable;
+import org.springframework.util.ClassUtils;
 
 /** What happens to a job when instances start and stop. */
 class DeploymentTest extends Applications {
     private static final List<Class<?>> STANDBY =
         List.of(RunOnceTest.Standby.class, RunOnceTest.Scheduling.class);
+
+    static class Locked {
+        @Scheduled(cron = "${cron}")
+        @RunOnce("nightly")
+        public void run() { }
+    }
+
+    /** Its task has the same text as that of the job. */
+    static class Unlocked implements SchedulingConfigurer {
+        @Override
+        public void configureTasks(ScheduledTaskRegistrar tasks) {
+            tasks.addCronTask(new ScheduledMethodRunnable(new Locked(),
+                ClassUtils.getMethod(Locked.class, "run")), "@yearly");
+        }
+    }
 
     @Test
     void aNewJobIsRegisteredAfterAnOutageAndDoesNotRun(@TempDir Path directory) throws Exception {
@@ -93,23 +111,46 @@ class DeploymentTest extends Applications {
     }
 
     @Test
-    void applicationsThatShareAKeyAreWarnedAndCanUsePrefixes() {
+    void aMethodThatItsSchedulerLetsFinishIsCompleted() throws Exception {
+        var instance = start(STANDBY, cron, "lockkeeper.ttl=60s",
+            "spring.task.scheduling.shutdown.await-termination=true",
+            "spring.task.scheduling.shutdown.await-termination-period=60s");
+        awaitStartup();
+        var scheduler = instance.getBean(ThreadPoolTaskScheduler.class);
+        events.work = () -> {
+            await(scheduler.getScheduledExecutor()::isShutdown);
+            return null;
+        };
+        scheduler.execute(instance.getBean(RunOnceTest.Job.class)::run);
+        await(() -> events.all.contains("run"));
+        instance.close();
+        assertEquals(OnceRecord.State.COMPLETED, state("nightly"));
+    }
+
+    @Test
+    void anApplicationFailsOnTheKeyOfAnotherUnlessItHasAPrefix() throws Exception {
         List<Class<?>> job = List.of(RunOnceTest.Job.class);
-        PrintStream console = System.out;
-        var log = new ByteArrayOutputStream();
-        System.setOut(new PrintStream(log));
-        try {
-            for (String name : List.of("billing", "billing", "shipping")) {
-                assertEquals("", log.toString());
-                start(job, cron, "spring.application.name=" + name,
-                    "logging.level.lockkeeper.spring=warn").getBean(RunOnceTest.Job.class).run();
-            }
-        } finally {
-            System.setOut(console);
+        String shipping = "spring.application.name=shipping";
+        Runnable billing =
+            start(job, cron, "spring.application.name=billing").getBean(RunOnceTest.Job.class)::run;
+        RunOnceTest.Job other = start(job, cron, shipping).getBean(RunOnceTest.Job.class);
+        CountDownLatch finish = block(billing);
+        assertMessage("lockkeeper.key-prefix", other::run);
+        finish.countDown();
+        await(() -> state("nightly") == OnceRecord.State.COMPLETED);
+        assertMessage("lockkeeper.key-prefix", other::run);
+        billing.run();
+        for (String prefix : List.of("", "shipping/")) {
+            start(job, cron, shipping, "lockkeeper.key-prefix=" + prefix)
+                .getBean(RunOnceTest.Job.class).run();
         }
-        assertTrue(log.toString().matches("(?s).*shipping.*billing.*key-prefix.*"), log::toString);
-        start(job, cron, "lockkeeper.key-prefix=shipping/").getBean(RunOnceTest.Job.class).run();
         assertEquals(2, Collections.frequency(events.all, "run"));
+    }
+
+    @Test
+    void tasksThatCannotBeToldApartFailAtStartup() {
+        assertStartFails("cannot identify the scheduled task",
+            List.of(RunOnceTest.Scheduling.class, Locked.class, Unlocked.class), cron);
     }
 
     /** An instance of 0.4.0 stores these expressions as {@link ExtendedCron} does. */

@@ -1,404 +1,167 @@
 package lockkeeper.spring;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
-import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
-import static org.junit.jupiter.api.Assertions.assertTrue;
 
-import java.lang.reflect.Method;
 import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutionException;
-import java.util.concurrent.Executor;
-import java.util.concurrent.ExecutorService;
-import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.FutureTask;
-import java.util.stream.Stream;
 import lockkeeper.OnceRecord;
 import org.junit.jupiter.api.Test;
-import org.springframework.beans.factory.DisposableBean;
-import org.springframework.beans.factory.annotation.Autowired;
-import org.springframework.context.annotation.Lazy;
-import org.springframework.core.task.SimpleAsyncTaskExecutor;
-import org.springframework.core.task.TaskExecutor;
-import org.springframework.scheduling.annotation.Async;
-import org.springframework.scheduling.annotation.EnableAsync;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.scheduling.annotation.Scheduled;
-import org.springframework.util.ReflectionUtils;
+import reactor.core.publisher.Mono;
+import reactor.core.scheduler.Schedulers;
 
-/** Hands a Batch launch to the application's own threads. */
+/** Attributes launches to runs by the names of their jobs. */
 class HandoffTest extends BatchApplications {
-    private Site site;
-
-    interface Importer {
-        void launch();
-
-        CompletableFuture<Void> launchOn(Executor executor);
-    }
-
-    record BatchImporter(Site site) implements Importer {
+    static class Idle extends Nightly {
         @Override
-        public void launch() {
-            try {
-                site.launch("a", "millis");
-            } catch (Exception error) {
-                throw new IllegalStateException(error);
-            }
-        }
-
-        @Override
-        public CompletableFuture<Void> launchOn(Executor executor) {
-            return CompletableFuture.runAsync(() -> launch(), executor);
-        }
-    }
-
-    record Import(Importer importer) implements Callable<String> {
-        @Override
-        public String call() {
-            importer.launch();
-            return "";
-        }
-    }
-
-    /** Has no launcher of its own. */
-    @EnableAsync
-    static class AsyncImporter {
-        @Autowired
-        Importer importer;
-
-        @Async
-        public void launch() {
-            importer.launch();
-        }
-
-        @Async
-        public void await(CompletableFuture<?> release) {
-            release.join();
-        }
-    }
-
-    abstract static class Jobs implements DisposableBean {
-        final ExecutorService pool = Executors.newSingleThreadExecutor();
-        final CompletableFuture<Void> release = new CompletableFuture<>();
-        @Autowired
-        TaskExecutor executor;
-        @Autowired
-        Site site;
-        @Autowired
-        Importer importer;
-        @Autowired
-        AsyncImporter background;
-
-        Future<?> inBackground(Runnable task) {
-            return pool.submit(task);
-        }
-
-        Runnable newTask() {
-            return importer::launch;
-        }
-
-        static Runnable wrap(Runnable task) {
-            return () -> task.run();
-        }
-
-        @Override
-        public void destroy() {
-            release.complete(null);
-            pool.shutdown();
-        }
-    }
-
-    /** A lazy bean is checked at each call instead of at startup. */
-    @Lazy
-    public static class Unawaited extends Jobs {
         @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("submit")
-        public void submit() {
-            pool.submit(() -> site.launch("a", "millis"));
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("taskExecutor")
-        public void taskExecutor() {
-            executor.execute(() -> importer.launch());
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("runAsync")
-        public void runAsync() {
-            CompletableFuture.runAsync(importer::launch);
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("laterStage")
-        public void laterStage() {
-            CompletableFuture.supplyAsync(() -> 1, pool).thenAccept(one -> importer.launch());
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("thread")
-        public void thread() {
-            new Thread(importer::launch, "import-" + CurrentLock.token()).start();
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("threadSubclass")
-        public void threadSubclass() {
-            new Thread() {
-                @Override
-                public void run() {
-                    importer.launch();
-                }
-            }.start();
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("taskClass")
-        public void taskClass() {
-            pool.submit(new Import(importer));
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("variable")
-        public void variable() {
-            Runnable task = importer::launch;
-            String.join("", "not", "a", "wait");
-            pool.execute(task);
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("wrapper")
-        public void wrapper() {
-            pool.execute(wrap(importer::launch));
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("helper")
-        public void helper() {
-            inBackground(newTask());
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("otherBean")
-        public void otherBean() {
-            importer.launchOn(pool);
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("loop")
-        public void loop() {
-            List.of(1, 2).forEach(tenant -> pool.execute(importer::launch));
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("earlierWait")
-        public void earlierWait() {
-            CompletableFuture.runAsync(() -> { }).join();
-            pool.execute(importer::launch);
-            pool.execute(release::join);
-        }
-    }
-
-    public static class Awaited extends Jobs {
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce(value = "submit", takeOver = true)
-        public void submit() throws Exception {
-            pool.submit(() -> site.launch("a", "millis")).get();
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce(value = "runAsync", takeOver = true)
-        public void runAsync() {
-            CompletableFuture.runAsync(importer::launch).join();
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce(value = "thread", takeOver = true)
-        public void thread() throws Exception {
-            Thread thread = new Thread(importer::launch);
-            thread.start();
-            thread.join();
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce(value = "latch", takeOver = true)
-        public void latch() throws Exception {
-            var done = new CountDownLatch(1);
-            executor.execute(() -> {
-                importer.launch();
-                done.countDown();
-            });
-            done.await();
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce(value = "taskClass", takeOver = true)
-        public void taskClass() throws Exception {
-            pool.submit(new Import(importer)).get();
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce(value = "helper", takeOver = true)
-        public void helper() throws Exception {
-            inBackground(wrap(newTask())).get();
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce(value = "otherBean", takeOver = true)
-        public void otherBean() {
-            importer.launchOn(pool).join();
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce(value = "stream", takeOver = true)
-        public void stream() {
-            Stream.of(pool).map(importer::launchOn).forEach(CompletableFuture::join);
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce(value = "invokeAll", takeOver = true)
-        public void invokeAll() throws Exception {
-            pool.invokeAll(List.of(() -> site.launch("a", "millis")));
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce(value = "asyncBean", takeOver = true)
-        public void asyncBean() {
-            background.launch();
-        }
-
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce(value = "otherBackgroundWork", takeOver = true)
-        public void otherBackgroundWork() {
-            Runnable other = release::join;
-            Runnable launch = importer::launch;
-            launch.run();
-            executor.execute(other);
-            new Thread(release::join).start();
-            background.await(release);
-        }
-    }
-
-    static class Daily extends Jobs {
-        @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("nightly")
+        @RunOnce(value = "nightly", jobs = "assign", jobsAreOptional = true)
         public void run() {
-            Executor direct = Runnable::run;
-            direct.execute(importer::launch);
+            super.run();
         }
     }
 
-    static class Slow extends Jobs {
-        @Autowired
-        Events events;
-        private volatile Future<?> launch;
-
+    static class Second {
         @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce("nightly")
-        public void run() throws Exception {
-            launch = pool.submit(() -> {
-                work(events, "preparing");
-                importer.launch();
-            });
-            launch.get();
-        }
+        @RunOnce(value = "second", jobs = "assign")
+        public void run() { }
+    }
 
-        Future<?> launch() {
-            return launch;
+    static class Manual {
+        @WithLock("nightly")
+        public void call(Callable<?> body) throws Exception {
+            body.call();
         }
     }
 
-    @Test
-    void anUnawaitedLaunchPreventsStartupUnlessItIsAllowed() throws Exception {
-        assertStartFails("wait with Future.get()", beans(Daily.class), cron, "url=" + url,
-            "async=false");
-        jobs(Daily.class, "lockkeeper.allow-unawaited-launch=true").run();
+    @ParameterizedTest
+    @ValueSource(strings = {"thread", "reactor", "@Async", "own launcher"})
+    void anAwaitedLaunchDecidesTheOutcomeOfItsRun(String way) throws Exception {
+        Site site = site(way.equals("own launcher") ? Plain.class : Resuming.class, false);
+        Callable<?> launch = site.body;
+        site.body = switch (way) {
+            case "thread" -> () -> inThread(launch).get();
+            case "reactor" ->
+                Mono.fromCallable(launch).subscribeOn(Schedulers.boundedElastic())::block;
+            case "@Async" -> () -> site.context.getBean(Background.class)
+                .call(() -> inThread(launch).get());
+            default -> launch;
+        };
+        if (way.equals("own launcher")) {
+            site.operator = site.operator(site.repository, true);
+        } else {
+            site.onItem = item -> Integer.parseInt("x");
+            assertFails(site, "did not complete");
+        }
+        site.onItem = item -> CurrentLock.lease().check();
+        site.method.run();
         assertDoneOnce(1);
     }
 
     @Test
-    void eachUnawaitedLaunchIsRejectedBeforeItBegins() throws Exception {
-        Unawaited jobs = jobs(Unawaited.class);
-        for (Method method : methodsOf(Unawaited.class)) {
-            assertFails(jobs, method, "does not wait for it");
-        }
+    void aLaunchAfterTheMethodReturnedIsRefused() throws Exception {
+        Site site = site(Plain.class, false);
+        Callable<?> launch = site.body;
+        site.body = () -> null;
+        assertFails(site, "jobsAreOptional");
+        assertMessage("is not running", launch::call);
         assertEquals(List.of(), statuses());
     }
 
     @Test
-    void eachAwaitedLaunchDecidesTheOutcomeOfItsRun() throws Exception {
-        Awaited jobs = jobs(Awaited.class);
-        for (Method method : methodsOf(Awaited.class)) {
-            site.onItem = item -> Integer.parseInt("x");
-            assertFails(jobs, method, "did not complete");
-            site.onItem = item -> CurrentLock.lease().check();
-            ReflectionUtils.invokeMethod(method, jobs);
-            assertEquals(OnceRecord.State.COMPLETED, state(method.getName()));
-            assertEquals(ITEMS, database.update("DELETE FROM done"), method.getName());
-        }
+    void aReturnDuringALaunchFailsTheRunAfterTheJobHasEnded() throws Exception {
+        Site site = site(Plain.class, false);
+        Callable<?> launch = site.body;
+        Thread method = Thread.currentThread();
+        site.onItem = item -> {
+            atGate.countDown();
+            gate.join();
+            CurrentLock.lease().check();
+        };
+        site.body = () -> {
+            inThread(launch);
+            atGate.await();
+            return inThread(() -> {
+                await(() -> method.getState() == Thread.State.TIMED_WAITING);
+                return gate.complete(null);
+            });
+        };
+        assertFails(site, "must wait for that thread");
+        assertEquals(List.of("COMPLETED"), statuses());
     }
 
     @Test
-    void anUnrelatedLaunchIsNotPartOfARun() throws Exception {
-        CountDownLatch finish = block(new FutureTask<>(callOf(jobs(Slow.class))));
-        site.onItem = item -> Integer.parseInt("x");
-        Importer importer = site.context.getBean(Importer.class);
-        importer.launch();
-        importer.launchOn(new SimpleAsyncTaskExecutor()).join();
-        assertEquals(List.of("FAILED", "FAILED"), statuses());
-        site.onItem = item -> assertNull(CurrentLock.run());
-        importer.launch();
-        importer.launchOn(new SimpleAsyncTaskExecutor()).join();
-        assertEquals(2 * ITEMS, database.update("DELETE FROM done"));
-        site.onItem = item -> { };
-        finish.countDown();
-        await(() -> state("nightly") != OnceRecord.State.RUNNING);
+    void optionalJobsNeedNoLaunch() throws Exception {
+        Site site = site(Idle.class, false);
+        site.body = () -> null;
+        site.method.run();
+        assertEquals(OnceRecord.State.COMPLETED, state("nightly"));
+    }
+
+    @ParameterizedTest
+    @ValueSource(booleans = {false, true})
+    void anUnlistedJobIsRefusedOnlyInARun(boolean isLauncherABean) throws Exception {
+        Site site = site(Plain.class, false);
+        site.operator = isLauncherABean ? site.operator : site.operator(site.repository, false);
+        site.name = "other";
+        assertFails(site, "Add \"other\" to the jobs");
+        assertEquals(List.of(), statuses());
+        site.body.call();
+        assertEquals(List.of("COMPLETED"), statuses());
+    }
+
+    @Test
+    void aManualLaunchNeedsALock() throws Exception {
+        Site site = site(Plain.class, false, Manual.class);
+        assertMessage("use @WithLock", site.body::call);
+        site.context.getBean(Manual.class).call(site.body);
+        assertEquals(List.of("COMPLETED"), statuses());
+    }
+
+    @Test
+    void theThreadDecidesBetweenMethodsThatListOneJob() throws Exception {
+        Site site = site(Resuming.class, false, Second.class);
+        Callable<?> launch = site.body;
+        site.body = () -> inThread(launch).get();
+        assertFails(site, "before it launched");
+        assertEquals(List.of(), statuses());
+        site.body = launch;
+        site.method.run();
         assertDoneOnce(1);
     }
 
     @Test
     void aTaskCannotLaunchAfterALossHasEndedTheWait() throws Exception {
-        Slow job = jobs(Slow.class);
-        var run = new FutureTask<>(callOf(job));
-        CountDownLatch finish = block(run);
+        Site site = site(Plain.class, false);
+        Callable<?> launch = site.body;
+        var task = new FutureTask<>(() -> {
+            atGate.countDown();
+            gate.join();
+            return launch.call();
+        });
+        site.body = () -> {
+            new Thread(task).start();
+            return task.get();
+        };
+        var call = CompletableFuture.runAsync(site.method, it -> new Thread(it).start());
+        atGate.await();
         server.loseLock("nightly");
-        assertThrows(ExecutionException.class, run::get);
-        finish.countDown();
-        String message = assertThrows(ExecutionException.class, job.launch()::get).getMessage();
-        assertTrue(message.contains("lost its lock"), message);
+        assertThrows(ExecutionException.class, call::get);
+        gate.complete(null);
+        assertThrows(ExecutionException.class, task::get);
         assertEquals(List.of(), statuses());
     }
 
-    private static Callable<Void> callOf(Slow job) {
-        return () -> {
-            job.run();
-            return null;
-        };
-    }
-
-    private static List<Class<?>> beans(Class<?> jobs) {
-        return List.of(Site.class, BatchImporter.class, AsyncImporter.class,
-            SimpleAsyncTaskExecutor.class, jobs);
-    }
-
-    private <T> T jobs(Class<T> type, String... properties) {
-        site = siteOf(start(beans(type), Stream.concat(Stream.of(properties),
-            Stream.of(cron, "url=" + url, "async=false")).toArray(String[]::new)));
-        return site.context.getBean(type);
-    }
-
-    private static List<Method> methodsOf(Class<?> type) {
-        return Stream.of(type.getMethods()).filter(it -> it.isAnnotationPresent(RunOnce.class))
-            .toList();
-    }
-
-    private void assertFails(Jobs jobs, Method method, String cause) throws Exception {
-        String message = assertThrows(IllegalStateException.class,
-            () -> ReflectionUtils.invokeMethod(method, jobs), method.getName()).getMessage();
-        assertTrue(message.contains(cause), message);
-        assertEquals(OnceRecord.State.FAILED, state(method.getName()));
+    private static Future<?> inThread(Callable<?> work) {
+        var task = new FutureTask<>(work);
+        new Thread(task).start();
+        return task;
     }
 }

@@ -1,16 +1,11 @@
 package lockkeeper.spring;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
-import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
-import static org.junit.jupiter.api.Assertions.assertTrue;
 
-import jakarta.persistence.AttributeConverter;
 import jakarta.persistence.CascadeType;
 import jakarta.persistence.Column;
-import jakarta.persistence.Convert;
 import jakarta.persistence.ElementCollection;
-import jakarta.persistence.Embeddable;
 import jakarta.persistence.Entity;
 import jakarta.persistence.EntityManager;
 import jakarta.persistence.EntityManagerFactory;
@@ -20,17 +15,23 @@ import jakarta.persistence.ManyToOne;
 import jakarta.persistence.OneToMany;
 import jakarta.persistence.Version;
 import java.io.Serializable;
-import java.time.LocalDateTime;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Set;
+import java.util.TreeMap;
 import java.util.UUID;
 import java.util.function.Supplier;
 import javax.sql.DataSource;
+import org.hibernate.Hibernate;
+import org.hibernate.Session;
+import org.hibernate.annotations.Filter;
+import org.hibernate.annotations.FilterDef;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.context.annotation.Bean;
 import org.springframework.dao.OptimisticLockingFailureException;
 import org.springframework.jdbc.core.JdbcTemplate;
@@ -51,25 +52,17 @@ class JpaTest extends Applications {
     private Service service;
 
     @Entity(name = "account")
+    @FilterDef(name = "visible")
     static class Account {
         @Id
         long id;
         long balance;
         String note;
-        @Convert(converter = Text.class)
-        StringBuilder settings;
         @OneToMany(mappedBy = "account", cascade = CascadeType.ALL)
+        @Filter(name = "visible", condition = "id < 2")
         List<Card> cards;
         @ElementCollection
         Set<String> tags;
-        Address address;
-        LocalDateTime updated;
-    }
-
-    @Embeddable
-    static class Address {
-        String city;
-        String street;
     }
 
     @Entity(name = "card")
@@ -110,26 +103,6 @@ class JpaTest extends Applications {
         }
     }
 
-    @Entity(name = "report")
-    static class Report {
-        @Id
-        long id;
-        long total;
-    }
-
-    /** Converts a class without equals(). */
-    public static class Text implements AttributeConverter<StringBuilder, String> {
-        @Override
-        public String convertToDatabaseColumn(StringBuilder value) {
-            return value.toString();
-        }
-
-        @Override
-        public StringBuilder convertToEntityAttribute(String column) {
-            return new StringBuilder(column);
-        }
-    }
-
     static class Persistence {
         @Bean
         DataSource source() {
@@ -143,7 +116,7 @@ class JpaTest extends Applications {
             factory.setDataSource(source);
             factory.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
             factory.setManagedTypes(PersistenceManagedTypes.of(Account.class.getName(),
-                Card.class.getName(), Seat.class.getName(), Report.class.getName()));
+                Card.class.getName(), Seat.class.getName()));
             factory.setJpaPropertyMap(Map.of("hibernate.hbm2ddl.auto", "create"));
             return factory;
         }
@@ -155,9 +128,20 @@ class JpaTest extends Applications {
     }
 
     static class Service {
-        @WithLock("account")
+        @WithLock(value = "account", entities = Entities.REFRESH)
         @Transactional("jpa")
         public <T> T locked(Supplier<T> work) {
+            return work.get();
+        }
+
+        @WithLock(value = "account", entities = Entities.DETACH)
+        @Transactional("jpa")
+        public <T> T detaching(Object argument, Supplier<T> work) {
+            return work.get();
+        }
+
+        @WithLock("account")
+        public <T> T byDefault(Supplier<T> work) {
             return work.get();
         }
     }
@@ -168,7 +152,7 @@ class JpaTest extends Applications {
         service = context.getBean(Service.class);
         factory = context.getBean(EntityManagerFactory.class);
         other = new JdbcTemplate(context.getBean(DataSource.class));
-        other.update("INSERT INTO account (id, balance, settings, city) VALUES (1, 0, 'a', 'a')");
+        other.update("INSERT INTO account (id, balance) VALUES (1, 0)");
         other.update("INSERT INTO card (id, account_id) VALUES (1, 1)");
         manager = factory.createEntityManager();
         TransactionSynchronizationManager.bindResource(factory, new EntityManagerHolder(manager));
@@ -181,7 +165,7 @@ class JpaTest extends Applications {
     }
 
     @Test
-    void readsSeeThePreviousCommitAndResultsLoadLazily() {
+    void aRefreshShowsThePreviousCommit() {
         Account account = manager.find(Account.class, 1L);
         other.update("UPDATE account SET balance = 10");
         assertEquals(11, service.locked(() -> ++manager.find(Account.class, 1L).balance));
@@ -195,68 +179,81 @@ class JpaTest extends Applications {
         assertEquals(Set.of("new"), service.locked(() -> Set.copyOf(account.tags)));
         other.update("INSERT INTO card (id, account_id) VALUES (2, 1)");
         assertEquals(2, service.locked(() -> account.cards.size()));
-        other.update("DELETE FROM card WHERE id = 1");
-        assertNull(service.locked(() -> manager.find(Card.class, 1L)));
-        assertEquals(1, account.cards.size());
-    }
-
-    @Test
-    void unsavedChangesAreStoredOrReported() {
-        for (String change : List.of("note", "card", "tag", "balance")) {
-            for (int deposit : List.of(0, 10)) {
-                manager.clear();
-                other.update("UPDATE account SET balance = 0");
-                String text = change + deposit;
-                Account account = manager.find(Account.class, 1L);
-                switch (change) {
-                    case "note" -> account.note = text;
-                    case "card" -> account.cards.get(0).note = text;
-                    case "tag" -> account.tags.add(text);
-                    default -> account.balance += 100;
-                }
-                other.update("UPDATE account SET balance = ?", deposit);
-                if (deposit > 0 && change.equals("balance")) {
-                    assertThrows(OptimisticLockingFailureException.class,
-                        () -> service.locked(() -> ++account.balance), text);
-                    assertEquals("10", value("balance FROM account"));
-                    continue;
-                }
-                service.locked(() -> ++account.balance);
-                assertEquals(change.equals("balance") ? "101" : Integer.toString(deposit + 1),
-                    value("balance FROM account"), text);
-                assertTrue(change.equals("balance") || value("concat(account.note, card.note, "
-                    + "(SELECT max(tags) FROM account_tags)) FROM account, card").contains(text));
-            }
-        }
-    }
-
-    @Test
-    void theCallersReferencesStayAttached() {
-        Account account = manager.find(Account.class, 1L);
-        Address address = account.address;
-        Set<String> tags = account.tags;
-        List<Card> cards = account.cards;
-        assertEquals(Set.of(), tags);
-        other.update("UPDATE account SET street = 'b'");
-        other.update("INSERT INTO account_tags VALUES (1, 'b')");
-        service.locked(() -> tags.add(address.city = "c"));
-        assertEquals("bc", value("concat(street, city) FROM account"));
-        assertEquals("2", value("count(*) FROM account_tags"));
-        Card card = cards.get(0);
         other.update("UPDATE card SET version = 5, note = 'a'");
+        Card card = account.cards.get(0);
         service.locked(() -> card.note += "b");
-        assertEquals("ab6", value("concat(note, version) FROM card"));
+        assertEquals("ab6", value("concat(note, version) FROM card WHERE id = " + card.id));
+    }
+
+    @Test
+    void aRefreshReachesAnEntityBehindAProxy() {
+        Account account = manager.getReference(Account.class, 1L);
+        Account loaded = (Account) Hibernate.unproxy(account);
+        other.update("UPDATE account SET balance = 10");
+        assertEquals(11, service.locked(() -> ++loaded.balance));
+    }
+
+    @Test
+    void aRefreshKeepsTheSessionsFilters() {
+        other.update("INSERT INTO card (id, account_id) VALUES (2, 1)");
+        manager.unwrap(Session.class).enableFilter("visible");
+        Account account = manager.find(Account.class, 1L);
+        assertEquals(1, account.cards.size());
+        assertEquals(1, service.locked(() -> account.cards.size()));
+    }
+
+    @Test
+    void aDeletedRowFailsTheCall() {
+        Card card = manager.find(Card.class, 1L);
         other.update("DELETE FROM card");
         assertThrows(OptimisticLockingFailureException.class,
             () -> service.locked(() -> card.note = "lost"));
     }
 
+    @ParameterizedTest
+    @ValueSource(strings = {"attribute", "child", "element", "new child"})
+    void anUnsavedChangeFailsTheCallAndIsKept(String change) {
+        Account account = manager.find(Account.class, 1L);
+        switch (change) {
+            case "attribute" -> account.note = "a";
+            case "child" -> account.cards.get(0).note = "a";
+            case "element" -> account.tags.add("a");
+            default -> {
+                Card card = new Card();
+                card.id = 2;
+                card.note = "a";
+                card.account = account;
+                account.cards.add(card);
+            }
+        }
+        assertMessage("unsaved changes", () -> service.locked(() -> 1));
+        assertMessage("unsaved changes", () -> service.detaching(1, () -> 1));
+        manager.getTransaction().begin();
+        manager.getTransaction().commit();
+        assertEquals("a", value("concat(note, (SELECT max(note) FROM card), "
+            + "(SELECT max(tags) FROM account_tags)) FROM account"));
+    }
+
     @Test
-    void aFilteredCollectionIsNotWidened() {
-        other.update("INSERT INTO card (id, account_id) VALUES (2, 1)");
-        manager.createQuery("FROM account a JOIN FETCH a.cards c WHERE c.id = 1", Account.class)
-            .getResultList();
-        assertThrows(OptimisticLockingFailureException.class, () -> service.locked(() -> 1));
+    void detachingReadsAgainAndRefusesEntityArguments() {
+        Account account = manager.find(Account.class, 1L);
+        other.update("UPDATE account SET balance = 10");
+        for (Object argument : List.of(account, List.of(account), Map.of(1, account))) {
+            assertMessage("Pass its ID", () -> service.detaching(argument, () -> 1));
+        }
+        service.detaching(null, () -> ++manager.find(Account.class, 1L).balance);
+        assertEquals("11", value("balance FROM account"));
+    }
+
+    @Test
+    void thePropertyDecidesForOtherMethods() {
+        Account account = manager.find(Account.class, 1L);
+        other.update("UPDATE account SET balance = 10");
+        assertMessage("lockkeeper.entities=refresh", () -> service.byDefault(() -> 1));
+        Map<String, Long> balances = new TreeMap<>(Map.of("keep", 0L, "refresh", 10L));
+        balances.forEach((choice, balance) -> assertEquals(balance,
+            start(List.of(Service.class), "lockkeeper.entities=" + choice).getBean(Service.class)
+                .byDefault(() -> account.balance)));
     }
 
     @Test
@@ -266,40 +263,6 @@ class JpaTest extends Applications {
         other.update("UPDATE seat SET bookings = 10 * place");
         service.locked(() -> seats.stream().map(seat -> ++seat.bookings).toList());
         assertEquals("2", value("count(*) FROM seat WHERE bookings = 10 * place + 1"));
-    }
-
-    @Test
-    void roundedNanosecondsAreNotAConflict() {
-        Account account = manager.find(Account.class, 1L);
-        service.locked(() -> account.updated = LocalDateTime.of(2027, 1, 1, 0, 0, 0, 123_456_789));
-        account.updated = account.updated.plusYears(1);
-        service.locked(() -> ++account.balance);
-        assertEquals("2028", value("extract(year FROM updated) FROM account"));
-    }
-
-    @Test
-    void theOrderOfABagIsNotAConflict() {
-        Account account = manager.find(Account.class, 1L);
-        assertEquals(1, account.cards.size());
-        for (long id : List.of(2, 3)) {
-            Card card = new Card();
-            card.id = id;
-            card.account = account;
-            account.cards.add(0, card);
-            service.locked(() -> ++account.balance);
-        }
-        assertEquals("3", value("count(*) FROM card"));
-    }
-
-    @Test
-    void theResultOfANativeQueryNeedsNoTable() {
-        other.execute("DROP TABLE report");
-        Report report = (Report) manager
-            .createNativeQuery("SELECT 1 AS id, 5 AS total", Report.class).getSingleResult();
-        Account account = manager.find(Account.class, 1L);
-        other.update("UPDATE account SET balance = 10");
-        service.locked(() -> account.balance += report.total);
-        assertEquals("15", value("balance FROM account"));
     }
 
     private String value(String query) {

@@ -1,4 +1,4 @@
-package lockkeeper.spring;
+package lockkeeper.spring.batch;
 
 import java.lang.ref.ReferenceQueue;
 import java.lang.ref.WeakReference;
@@ -6,41 +6,43 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.TimeUnit;
-import java.util.concurrent.locks.Condition;
-import java.util.concurrent.locks.ReentrantLock;
 import java.util.stream.Stream;
 import lockkeeper.LockkeeperException;
+import lockkeeper.spring.Takeover;
+import lockkeeper.spring.support.Frame;
 import org.aopalliance.intercept.MethodInvocation;
-import org.apache.commons.logging.Log;
-import org.apache.commons.logging.LogFactory;
+import org.springframework.batch.core.BatchStatus;
+import org.springframework.batch.core.ExitStatus;
+import org.springframework.batch.core.scope.context.JobSynchronizationManager;
+import org.springframework.dao.OptimisticLockingFailureException;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
- * A job execution that a {@link RunOnce} method started in this process.
+ * A job execution that a run started in this process.
  *
  * <p>Once it has lost its lock or was stopped, it commits nothing except the fact that it failed.
  * Its other state is unreliable: a checkpoint in memory can be ahead of a chunk that rolled back,
  * and a flow can turn the failed step into a completed job.
  */
-final class BatchExecution {
-    private static final Log LOG = LogFactory.getLog(RunOnce.class);
-    static final Foreign JOBS =
-        Foreign.type(BatchBeans.PACKAGE + "scope.context.JobSynchronizationManager");
-    private static final Foreign STEPS =
-        Foreign.type(BatchBeans.PACKAGE + "scope.context.StepSynchronizationManager");
+final class LiveExecution implements Frame.Scope {
     /** An entry outlives its run for as long as any thread can still use the execution. */
-    private static final Map<Identity, BatchExecution> ALL = new ConcurrentHashMap<>();
+    private static final Map<Identity, LiveExecution> ALL = new ConcurrentHashMap<>();
     private static final ReferenceQueue<Object> UNUSED = new ReferenceQueue<>();
+    /** Is set while the thread writes a checkpoint that a successor would resume from. */
+    private static final ThreadLocal<LiveExecution> CHECKPOINT = new ThreadLocal<>();
 
-    final CurrentLock.Frame frame;
+    static {
+        Frame.findScopesWith(LiveExecution::current);
+    }
 
+    private final BatchRun owner;
+    private final Frame frame;
     private final Identity identity;
-    private final ReentrantLock lock = new ReentrantLock();
-    private final Condition changed = lock.newCondition();
     /** The threads of the running steps, by the IDs of their executions. */
     private final Map<Object, Thread> steps = new ConcurrentHashMap<>();
     private int openTransactions;
     private volatile Thread thread;
+    private volatile boolean hasWritten;
     private volatile boolean hasEnded;
     private volatile boolean hasOutcome;
     private volatile boolean isStopped;
@@ -66,51 +68,57 @@ final class BatchExecution {
         }
     }
 
-    BatchExecution(BatchRecord record, CurrentLock.Frame frame) {
+    LiveExecution(Execution execution, BatchRun owner, Frame frame) {
+        this.owner = owner;
         this.frame = frame;
-        identity = new Identity(record.execution().value(), UNUSED);
+        identity = new Identity(execution.job().execution(), UNUSED);
         Stream.generate(UNUSED::poll).takeWhile(Objects::nonNull).forEach(ALL::remove);
         ALL.put(identity, this);
     }
 
-    /** Returns the observed execution of a job execution or step execution, or null. */
-    static BatchExecution of(Foreign subject) {
-        Foreign job = subject.has("getJobExecution") ? subject.call("getJobExecution") : subject;
-        return ALL.get(new Identity(job.value(), null));
+    /** Returns the live execution of a job or step, or null. {@code subject} may be null. */
+    static LiveExecution of(Execution subject) {
+        return subject == null ? null : ALL.get(new Identity(subject.job().execution(), null));
     }
 
-    /** Returns the observed execution that the current thread works for, or null. */
-    static BatchExecution current() {
-        if (ALL.isEmpty()) {
-            return null;
-        }
-        Foreign step = STEPS.call("getContext").call("getStepExecution");
-        return of(step.isNull() ? JOBS.call("getContext") : step);
+    /** Returns the live execution that the current thread works for, or null. */
+    static LiveExecution current() {
+        return ALL.isEmpty() ? null : of(BatchApi.INSTANCE.current());
     }
 
-    /** Throws if the execution must not commit. */
-    void check() {
-        frame.checkAll();
+    @Override
+    public Frame frame() {
+        return frame;
+    }
+
+    @Override
+    public void check() {
+        frame.check();
         if (isStopped || hasEnded) {
             throw new CancellationException("this Batch execution was stopped or taken over");
         }
     }
 
-    /** Handles a write of the job repository about {@code subject}. */
-    Object write(MethodInvocation invocation, Foreign subject) throws Throwable {
-        BatchRecord record = new BatchRecord(subject);
-        boolean isStep = subject.has("getJobExecution");
+    /** Handles a write of the job repository about {@code record}. */
+    Object write(MethodInvocation invocation, Execution record) throws Throwable {
+        hasWritten = true;
+        boolean isStep = record.isStep();
         boolean isStatus = invocation.getMethod().getName().equals("update");
-        boolean isInChunk = Transactions.isActive();
-        if (hasEnded && (!isStep || !record.isRunning() && !steps.containsKey(record.id()))) {
+        boolean isInChunk = TransactionSynchronizationManager.isActualTransactionActive();
+        if (hasEnded
+                && (!isStep || !record.isRunning() && !steps.containsKey(record.state().id()))) {
             // The application changes a finished execution.
             return invocation.proceed();
         }
         // Batch 5 also marks a step as stopped in the chunk that sees an interrupt.
         boolean isOutcome = isStatus && !isInChunk && (!record.isRunning()
-            || !subject.call("getEndTime").isNull());
-        if (isStatus && !isInChunk && record.is("STARTED")) {
+            || record.state().hasEndTime());
+        if (isStatus && !isInChunk && record.is(BatchStatus.STARTED)) {
             noteStart(record, isStep);
+        }
+        if (isInChunk && isStep && owner.declared.takeover() == Takeover.RESUME
+                && record.state().hasItems()) {
+            CHECKPOINT.set(this);
         }
         // A pending interrupt can make the connection pool or the driver reject the write.
         boolean isInterrupted = !isInChunk && Thread.interrupted();
@@ -120,62 +128,79 @@ final class BatchExecution {
             } else if (isInChunk || !invocation.getMethod().getName().endsWith("Context")) {
                 return writeProgress(invocation, record, isStep && isStatus && !isInChunk);
             } else if (!isStep || mayCommit()) {
-                Transactions.unchecked(invocation);
+                Frame.unchecked(invocation::proceed);
             }
             return null;
         } finally {
+            CHECKPOINT.remove();
             if (isInterrupted) {
                 Thread.currentThread().interrupt();
             }
         }
     }
 
-    private Object writeProgress(MethodInvocation invocation, BatchRecord record,
-            boolean startsStep) throws Throwable {
-        BatchRecord job = job();
+    /** Notes an unreliable checkpoint. Call this inside the repository's own transaction advice. */
+    boolean findsObstacle(Execution step) {
+        if (CHECKPOINT.get() != this) {
+            return false;
+        }
+        Thread own = steps.getOrDefault(step.state().id(), Thread.currentThread());
+        if (own != Thread.currentThread()) {
+            step.put(Execution.OBSTACLE, "the threads of a step share a checkpoint. Partition it");
+        } else if (!BatchTransactions.hasJoined()) {
+            step.put(Execution.OBSTACLE, "a step does not commit its items and its checkpoint "
+                + "together. Give it the transactionManager(...) of the job repository's database");
+        }
+        return !step.get(Execution.OBSTACLE).isEmpty();
+    }
+
+    private Object writeProgress(MethodInvocation invocation, Execution record, boolean startsStep)
+            throws Throwable {
+        Execution job = job();
         boolean wasRunning = job.isRunning();
         try {
             check();
             Object result = invocation.proceed();
             // The repository copies the stored status, which a successor has set to FAILED.
-            if (wasRunning && job.is("FAILED")) {
+            if (wasRunning && job.is(BatchStatus.FAILED)) {
                 isStopped = true;
                 check();
             }
             return result;
         } catch (RuntimeException error) {
             // A changed version shows a takeover, even if this process has not yet seen the loss.
-            isStopped |= Transactions.isVersionConflict(error);
+            isStopped |= error instanceof OptimisticLockingFailureException;
             if (startsStep) {
-                update(() -> steps.remove(record.id()));
+                update(() -> steps.remove(record.state().id()));
             }
             throw error;
         }
     }
 
-    private void writeOutcome(MethodInvocation invocation, BatchRecord record, boolean isStep)
+    private void writeOutcome(MethodInvocation invocation, Execution record, boolean isStep)
             throws Throwable {
-        if (record.is("UNKNOWN") && mayCommit()) {
+        if (record.is(BatchStatus.UNKNOWN) && mayCommit()) {
             confirmLock();
         }
         boolean mayCommit = mayCommit();
         try {
             if (mayCommit) {
-                Transactions.unchecked(invocation);
-            } else if (isStep ? steps.containsKey(record.id()) : !hasOutcome) {
-                record.fail("Lockkeeper stopped this execution after a lost lock or an interrupt");
-                Transactions.unchecked(invocation);
+                Frame.unchecked(invocation::proceed);
+            } else if (isStep ? steps.containsKey(record.state().id()) : !hasOutcome) {
+                record.fail(ExitStatus.FAILED.addExitDescription(
+                    "Lockkeeper stopped this execution after a lost lock or an interrupt"));
+                Frame.unchecked(invocation::proceed);
             }
             hasOutcome |= !isStep;
         } catch (RuntimeException error) {
-            isStopped |= Transactions.isVersionConflict(error);
+            isStopped |= error instanceof OptimisticLockingFailureException;
             if (mayCommit) {
                 throw error;
             }
-            LOG.debug("The next attempt records that " + job() + " has ended", error);
+            BatchRun.LOG.debug("The next attempt records the end of this execution", error);
         } finally {
             if (isStep) {
-                update(() -> steps.remove(record.id()));
+                update(() -> steps.remove(record.state().id()));
             } else if (thread == null) {
                 update(() -> hasEnded = true);
             }
@@ -185,7 +210,7 @@ final class BatchExecution {
     /** A successor may have aborted the transaction, and UNKNOWN would prevent its restart. */
     private void confirmLock() {
         try {
-            frame.run().lease.confirm();
+            owner.run.lease().confirm();
         } catch (LockkeeperException unconfirmed) {
             isStopped = true;
         } catch (InterruptedException interrupt) {
@@ -194,18 +219,18 @@ final class BatchExecution {
         }
     }
 
-    private void noteStart(BatchRecord record, boolean isStep) {
-        Foreign scope = JOBS.call("getContext");
+    private void noteStart(Execution record, boolean isStep) {
         if (isStep) {
-            steps.putIfAbsent(record.id(), Thread.currentThread());
-        } else if (thread == null && of(scope) == this) {
+            steps.putIfAbsent(record.state().id(), Thread.currentThread());
+        } else if (thread == null && current() == this) {
             update(() -> thread = Thread.currentThread());
             // The job scope closes after the job's listeners and its last write.
             Runnable end = () -> update(() -> {
                 hasEnded = thread == Thread.currentThread();
                 thread = null;
             });
-            scope.call("registerDestructionCallback", BatchExecution.class.getName(), end);
+            JobSynchronizationManager.getContext()
+                .registerDestructionCallback(LiveExecution.class.getName(), end);
         }
     }
 
@@ -217,47 +242,38 @@ final class BatchExecution {
     void stop() {
         update(() -> {
             isStopped = true;
-            job().steps().stream().filter(step -> steps.containsKey(step.id()))
-                .forEach(step -> step.execution().call("setTerminateOnly"));
+            job().steps().stream().filter(step -> steps.containsKey(step.state().id()))
+                .forEach(Execution::terminate);
             Stream.concat(Stream.ofNullable(thread), steps.values().stream()).distinct()
                 .forEach(Thread::interrupt);
         });
     }
 
-    /** Waits for the job, and for the workers that an interrupted job leaves behind. */
-    void awaitEnd() throws InterruptedException {
-        lock.lock();
-        try {
-            while (thread != null || !hasEnded && !isStopped && job().isRunning()) {
-                // A job with a repository of its own sends no signal.
-                changed.await(1, TimeUnit.SECONDS);
-            }
-            while (!steps.isEmpty() || openTransactions > 0) {
-                if (!isStopped) {
-                    stop();
-                }
-                changed.await();
-            }
-        } finally {
-            lock.unlock();
+    /** Once the job has ended, this stops the workers that an interrupted job leaves behind. */
+    boolean isOver() {
+        if (thread != null || !hasEnded && !isStopped && job().isRunning()) {
+            return false;
         }
+        boolean hasWorkers = !steps.isEmpty() || openTransactions > 0;
+        if (hasWorkers && !isStopped) {
+            stop();
+        }
+        return !hasWorkers;
+    }
+
+    boolean isUnobserved() {
+        return !hasWritten;
     }
 
     private boolean mayCommit() {
         return !isStopped && !hasEnded && frame.isHeld();
     }
 
-    private BatchRecord job() {
-        return new BatchRecord(new Foreign(identity.get()));
+    private Execution job() {
+        return BatchApi.INSTANCE.execution(identity.get());
     }
 
     private void update(Runnable change) {
-        lock.lock();
-        try {
-            change.run();
-            changed.signalAll();
-        } finally {
-            lock.unlock();
-        }
+        owner.monitor.update(change);
     }
 }

@@ -1,10 +1,10 @@
-package lockkeeper.spring;
+package lockkeeper.spring.support;
 
 import java.time.Duration;
 import java.util.concurrent.ThreadLocalRandom;
 
 /** Paces the retries of one operation. */
-final class Backoff {
+public final class Backoff {
     private static final long PAUSE_MS_MAX = 1_000;
 
     private final long start = System.nanoTime();
@@ -12,12 +12,12 @@ final class Backoff {
     private long pauseMs = 5;
 
     /** {@code timeout} is null if the operation ends only with the application. */
-    Backoff(Duration timeout) {
+    public Backoff(Duration timeout) {
         this.timeout = timeout;
     }
 
     /** Returns false without waiting if the timeout has passed. */
-    boolean pause() throws InterruptedException {
+    public boolean pause() throws InterruptedException {
         if (timeout != null && timeout.minusNanos(System.nanoTime() - start).isNegative()) {
             return false;
         }
