@@ -27,6 +27,7 @@ def start(services: Services, boot: str, skews: list[float], *options: str) -> d
         offset = services.directory / f"offset-{port}"
         offset.write_text(f"{skew:+}")
         command = [*builds.bank(boot), "--server.address=127.0.0.1", f"--server.port={port}"]
+        command += ["--lockkeeper.entities=refresh"]
         instances[f"http://127.0.0.1:{port}"] = services.start_site(
             f"bank-{port}", [*command, *options], env=wall_clock(offset) if skew else None
         )
@@ -49,6 +50,15 @@ def deposits(services: Services, boot: str) -> None:
     assert services.sql("SELECT balance FROM account") == "101"
     health = json.loads(request(f"{urls[0]}/actuator/health"))
     assert health["components"]["lockkeeper"]["status"] == "UP", health
+
+
+def undeclared(services: Services, boot: str) -> None:
+    services.start_postgres()
+    command = [*builds.bank(boot), "--server.address=127.0.0.1", "--server.port=0"]
+    assert services.start_site("default", command).wait(120) != 0
+    assert "Set lockkeeper.entities=refresh" in services.log("default")
+    services.start_site("closed", [*command, "--spring.jpa.open-in-view=false"])
+    services.await_log("closed", "Started Bank")
 
 
 def count_runs(services: Services, period: int, periods: int) -> dict[str, int]:

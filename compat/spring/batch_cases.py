@@ -68,9 +68,9 @@ class Night:
             site.terminate()
             site.wait(120)
 
-    def check(self, is_complete: bool, writers: int) -> None:
+    def check(self, is_complete: bool, writers: int, instances: int = 1) -> None:
         query = "SELECT count(*), count(DISTINCT truck), count(DISTINCT site) FROM assignments"
-        rows, trucks, sites = map(int, self.services.sql(query).split("|"))
+        rows, trucks, sites = map(int, self.services.sql(query).split())
         query = "SELECT status FROM batch_job_execution ORDER BY job_execution_id"
         *earlier, last = self.services.sql(query).split()
         facts = f"{rows=} {trucks=} {sites=} {earlier=} {last=} record={self.state()}"
@@ -78,7 +78,7 @@ class Night:
         assert {trucks == 100, last == "COMPLETED", self.state() == "done"} == {is_complete}, facts
         assert set(earlier) <= {"FAILED", "STOPPED"}, facts
         assert sites == writers or not is_complete, facts
-        assert self.services.sql("SELECT count(*) FROM batch_job_instance") == "1"
+        assert self.services.sql("SELECT count(*) FROM batch_job_instance") == str(instances)
 
 
 def takeover(services: Services, boot: str, fault: str, arrival: str, profiles: str) -> None:
@@ -124,7 +124,21 @@ def takeover(services: Services, boot: str, fault: str, arrival: str, profiles: 
         services.await_log(first, "completed with the following parameters")
     services.links[first].set()
     night.stop_sites()
-    night.check(fault != "error", 1 if fault == "none" else 2)
+    # The threaded job starts over, so each attempt has its own instance.
+    attempts = int(services.sql("SELECT count(*) FROM batch_job_execution"))
+    night.check(
+        fault != "error", 1 if fault == "none" else 2, attempts if "threads" in profiles else 1
+    )
+
+
+def at_startup(services: Services, boot: str) -> None:
+    services.start_postgres()
+    services.sql(builds.batch_schema(boot))
+    *java, main = builds.items(boot)
+    command = [*java, "-Djobs=file-scheduled-direct", main, "--spring.profiles.active=RESUME"]
+    assert services.start_site("app", [*command, f"--cron={DISTANT_CRON}"]).wait(120) != 0
+    assert "Set spring.batch.job.enabled=false" in services.log("app")
+    assert services.sql("SELECT count(*) FROM batch_job_instance") == "0"
 
 
 def resume_window(services: Services, long_phase: str) -> None:

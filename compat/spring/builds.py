@@ -19,6 +19,7 @@ JAVA = [os.environ["JAVA"], *QUICK_JVM]
 
 VERSIONS = ["3.2.2", "3.5.16", "4.0.10", "4.2.0"]
 OLDEST, NEWEST = VERSIONS[0], VERSIONS[-1]
+RELEASE = "24d416c"
 
 # The sources are written for Boot 4.
 BOOT_3 = {
@@ -104,6 +105,33 @@ def starter_tests(boot: str) -> list[str]:
     return [*JAVA, "-cp", ":".join([classes, *path]), *launcher, "--scan-classpath", classes]
 
 
-def batch_schema(boot: str) -> str:
+@functools.cache
+def items(boot: str, is_released: bool = False) -> list[str]:
+    """Returns the command that starts the jobs of `src/items`, on this starter or that of 0.4.0."""
+    source, path = HERE / "src/items/Items.java", jars(boot)
+    if is_released:
+        path = [*released_jars(), *(jar for jar in path if "/target/client/" not in jar)]
+        declarations = r"import .*Takeover;|, jobs = \S+\s+onTakeover = [\w.]+"
+        text = re.sub(declarations, "", source.read_text())
+        source = OUTPUT / "Items.java"
+        source.write_text(text)
+    classes = compile_for(boot, f"items-{is_released}", [source], path)
+    return [*JAVA, "-cp", ":".join([str(classes), *path]), "items.Items"]
+
+
+@functools.cache
+def released_jars() -> list[str]:
+    directory = OUTPUT / RELEASE
+    if not any(directory.glob("target/spring-boot-starter/*.jar")):
+        directory.mkdir(parents=True, exist_ok=True)
+        sources = subprocess.check_output(["git", "-C", ROOT, "archive", RELEASE, "clients/java"])
+        subprocess.run(["tar", "-xC", directory], input=sources, check=True)
+        command = ["mvn", "-B", "-q", "-f", f"{directory}/clients/java/reactor.xml", "package"]
+        options = ["-Dmaven.test.skip", f"-Dtarget.directory={directory}/target"]
+        subprocess.run([*command, *options], check=True)
+    return [str(jar) for jar in directory.glob("target/**/lockkeeper-*.jar")]
+
+
+def batch_schema(boot: str, database: str = "postgresql") -> str:
     with zipfile.ZipFile(next(jar for jar in jars(boot) if "spring-batch-core" in jar)) as jar:
-        return jar.read("org/springframework/batch/core/schema-postgresql.sql").decode()
+        return jar.read(f"org/springframework/batch/core/schema-{database}.sql").decode()

@@ -1,6 +1,7 @@
-"""PostgreSQL, three Lockkeeper servers and the applications of one test case, on loopback."""
+"""A database, three Lockkeeper servers and the applications of one test case, on loopback."""
 
 import contextlib
+import getpass
 import json
 import os
 import shutil
@@ -15,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from builds import ROOT
+from builds import HERE, ROOT
 
 Process = subprocess.Popen[bytes]
 
@@ -51,7 +52,11 @@ class Services(contextlib.ExitStack):
         self.directory.chmod(0o755)
         self.database_port, *self.ports = free_ports(7)
         self.url = "lockkeeper://" + ",".join(f"127.0.0.1:{port}" for port in self.ports[:3])
+        self.processes: dict[str, Process] = {}
         self.links: dict[str, threading.Event] = {}
+        self.jdbc_url = f"jdbc:postgresql://127.0.0.1:{self.database_port}/postgres?user=app"
+        self.sql_client = ["psql", "-XqAt", "-F", "\t", "-v", "ON_ERROR_STOP=1", "-h", "127.0.0.1"]
+        self.sql_client += ["-p", str(self.database_port), "-d", "postgres", "-U", "app"]
 
     def spawn(self, name: str, command: list[str], **options: Any) -> Process:
         with (self.directory / f"{name}.log").open("w") as log:
@@ -63,7 +68,7 @@ class Services(contextlib.ExitStack):
                 cwd=self.directory,
                 **options,
             )
-        self.enter_context(process)
+        self.processes[name] = self.enter_context(process)
         self.callback(process.send_signal, signal.SIGQUIT if name == "postgres" else signal.SIGKILL)
         return process
 
@@ -71,7 +76,9 @@ class Services(contextlib.ExitStack):
         return (self.directory / f"{name}.log").read_text()
 
     def await_log(self, name: str, text: str) -> None:
-        wait_until(f"{name} logs {text!r}", lambda: text in self.log(name))
+        process, description = self.processes[name], f"{name} logs {text!r}"
+        wait_until(description, lambda: text in self.log(name) or process.poll() is not None)
+        assert text in self.log(name), f"{name} exited before it logged {text!r}"
 
     def start_postgres(self) -> None:
         initdb = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
@@ -84,11 +91,25 @@ class Services(contextlib.ExitStack):
         serve = [f"{tools}/postgres", "-D", "postgres", "-F", "-k", "", "-h", "127.0.0.1"]
         self.spawn("postgres", [*serve, "-p", str(self.database_port)], user=user)
         self.await_log("postgres", "ready to accept")
-        self.sql("CREATE ROLE app LOGIN; GRANT ALL ON SCHEMA public TO app", "postgres")
+        self.sql("CREATE ROLE app LOGIN; GRANT ALL ON SCHEMA public TO app", "-U", "postgres")
 
-    def sql(self, statements: str, role: str = "app") -> str:
-        url = f"postgresql://{role}@127.0.0.1:{self.database_port}/postgres"
-        command = ["psql", "-XqAt", "-v", "ON_ERROR_STOP=1", url]
+    def start_mysql(self) -> None:
+        tools = subprocess.check_output([HERE / "mysql.sh"], text=True).strip()
+        server = [f"{tools}/mysqld", "--no-defaults", f"--datadir={self.directory}/mysql"]
+        server += [f"--user={getpass.getuser()}"]
+        assert self.spawn("initialize", [*server, "--initialize-insecure"]).wait() == 0
+        server += ["--bind-address=127.0.0.1", f"--port={self.database_port}", "--mysqlx=OFF"]
+        self.spawn("mysql", [*server, f"--socket={self.directory}/mysql.sock"])
+        self.await_log("mysql", "ready for connections")
+        self.jdbc_url = f"jdbc:mysql://127.0.0.1:{self.database_port}/app?user=root"
+        self.sql_client = [f"{tools}/mysql", "--no-defaults", "-NB", "-uroot", "-h127.0.0.1"]
+        self.sql_client += [f"-P{self.database_port}"]
+        self.sql("CREATE DATABASE app")
+        self.sql_client += ["app"]
+
+    def sql(self, statements: str, *options: str) -> str:
+        """Returns the rows of the result, with tabs between their columns."""
+        command = [*self.sql_client, *options]
         return subprocess.check_output(command, input=statements, text=True, timeout=60).strip()
 
     def start_cluster(self, size: int = 3, data: str = "data", **options: Any) -> list[Process]:
@@ -119,9 +140,9 @@ class Services(contextlib.ExitStack):
         link.set()
         self.callback(link.set)
         relays = ",".join(f"127.0.0.1:{self._relay(port, link)}" for port in self.ports[:3])
-        database = f"jdbc:postgresql://127.0.0.1:{self.database_port}/postgres?user=app"
         urls = [f"--lockkeeper.url=lockkeeper://{relays}?discover=false"]
-        return self.spawn(name, [*command, *urls, f"--spring.datasource.url={database}"], **options)
+        urls += [f"--spring.datasource.url={self.jdbc_url}"]
+        return self.spawn(name, [*command, *urls], **options)
 
     def _relay(self, port: int, link: threading.Event) -> int:
         listener = self.enter_context(socket.create_server(("127.0.0.1", 0)))

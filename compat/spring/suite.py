@@ -11,14 +11,16 @@ from pathlib import Path
 from typing import Any
 
 import builds
-from bank_cases import beside_shedlock, deposits, skewed_clocks
-from batch_cases import ARRIVALS, FAULTS, LAUNCHERS, restore, resume_window, takeover
+from bank_cases import beside_shedlock, deposits, skewed_clocks, undeclared
+from batch_cases import ARRIVALS, FAULTS, LAUNCHERS, at_startup, restore, resume_window, takeover
 from builds import NEWEST, OLDEST, VERSIONS
+from item_cases import matrix, mysql, rolling
 from services import Services, wait_until
 
 SHORT = [
     (takeover, NEWEST, "sigterm", "during", "sync"),
-    (takeover, OLDEST, "freeze-checkpoint", "during", "partitions,timestamp"),
+    (takeover, OLDEST, "freeze-checkpoint", "during", "partitions"),
+    (matrix, NEWEST, "START_OVER", "shrinking-scheduled-direct", "steps-uuid-reactor"),
 ]
 
 
@@ -28,7 +30,7 @@ def starter_tests(services: Services, boot: str) -> None:
 
 
 def minimal(services: Services, boot: str) -> None:
-    optional = re.compile(r"(batch|jdbc|-tx|transaction|persistence|sql|data-|meter-core)[^/]*$")
+    optional = re.compile(r"(batch|jdbc|-tx|transact|persist|sql|data-|meter-core|react)[^/]*$")
     path = [jar for jar in builds.jars(boot) if not optional.search(jar)]
     classes = builds.compile_for(boot, "minimal", [builds.HERE / "src/minimal/Minimal.java"], path)
     services.start_cluster()
@@ -50,12 +52,15 @@ def all_cases() -> Iterator[tuple[Any, ...]]:
     yield from itertools.product([minimal], [OLDEST, NEWEST])
     # A Latin square, so that each pair of a fault, a launcher and a version occurs.
     for (row, fault), (column, launcher) in itertools.product(*map(enumerate, [FAULTS, LAUNCHERS])):
-        extra = ["", ",timestamp", ",virtual"][(row + 2 * column) % 3]
+        extra = ",virtual" if (row + 2 * column) % 3 == 2 else ""
         boot = VERSIONS[(row + column) % len(VERSIONS)]
         yield takeover, boot, fault, ARRIVALS[(row + column) % len(ARRIVALS)], launcher + extra
+    yield from itertools.product([matrix], VERSIONS, ["RESUME", "START_OVER"])
+    yield from itertools.product([rolling], [OLDEST, NEWEST], ["RESUME", "START_OVER"])
+    yield from itertools.product([mysql, at_startup], [OLDEST, NEWEST])
     yield from [(resume_window, "run"), (resume_window, "outage"), (restore,), (beside_shedlock,)]
     yield from [(skewed_clocks, OLDEST, 3.4, -0.3), (skewed_clocks, NEWEST, -3.4, 20)]
-    yield from itertools.product([deposits, starter_tests], VERSIONS)
+    yield from itertools.product([deposits, undeclared, starter_tests], VERSIONS)
     yield from itertools.product([unsupported], ["2.7.18", "3.1.12"])
 
 

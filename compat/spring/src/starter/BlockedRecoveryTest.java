@@ -21,7 +21,8 @@ class BlockedRecoveryTest extends BatchApplications {
         Site site;
 
         @Scheduled(cron = "${cron}", zone = "UTC")
-        @RunOnce(value = "nightly", takeOver = true, timeout = "6s")
+        @RunOnce(value = "nightly", jobs = "assign", takeOver = true, onTakeover = Takeover.RESUME,
+            timeout = "6s")
         public void run() throws Exception {
             site.launch("a", "fixed");
         }
@@ -29,7 +30,7 @@ class BlockedRecoveryTest extends BatchApplications {
 
     @Test
     void aBlockedRecoveryFailsAfterTheTimeoutAndCanBeRepeated() throws Exception {
-        var former = runToGate(site(false, "simple", "fixed"));
+        var former = runToGate(site(Resuming.class, false));
         Successor successor = siteOf(start(List.of(Site.class, Successor.class), cron,
             "url=" + url + ";LOCK_TIMEOUT=600000", "async=false")).context.getBean(Successor.class);
         server.loseLock("nightly");

@@ -1,17 +1,17 @@
 package trucks;
 
 import java.time.Instant;
-import java.time.LocalDate;
 import java.time.ZoneOffset;
 import java.util.Map;
 import java.util.Scanner;
 import javax.sql.DataSource;
+import lockkeeper.spring.RunOnce;
+import lockkeeper.spring.Takeover;
 import org.springframework.batch.core.configuration.annotation.StepScope;
 import org.springframework.batch.core.configuration.support.MapJobRegistry;
 import org.springframework.batch.core.job.Job;
 import org.springframework.batch.core.job.JobExecutionException;
 import org.springframework.batch.core.job.builder.JobBuilder;
-import org.springframework.batch.core.job.parameters.JobParametersBuilder;
 import org.springframework.batch.core.launch.JobOperator;
 import org.springframework.batch.core.launch.support.TaskExecutorJobOperator;
 import org.springframework.batch.core.partition.support.SimplePartitioner;
@@ -61,30 +61,6 @@ class Variants {
         }, Instant.now());
     }
 
-    static class TimestampRun extends NightlyRun {
-        private final JobOperator operator;
-        private final Job job;
-
-        TimestampRun(JobOperator operator, Job job) {
-            super(operator, job, ZoneOffset.UTC);
-            this.operator = operator;
-            this.job = job;
-        }
-
-        @Override
-        @Scheduled(cron = "${trucks.cron}", zone = "UTC")
-        public void assignTrucks() throws JobExecutionException {
-            operator.start(job, new JobParametersBuilder().addLocalDate("day", LocalDate.EPOCH)
-                .addLong("started", System.currentTimeMillis()).toJobParameters());
-        }
-    }
-
-    @Bean
-    @Profile("timestamp")
-    NightlyRun nightlyRun(JobOperator operator, Job job) {
-        return new TimestampRun(operator, job);
-    }
-
     @Bean
     @Primary
     @Profile("async")
@@ -104,16 +80,36 @@ class Variants {
             (row, index) -> new Truck(row.getInt("id"), row.getString("depot")))));
     }
 
+    /** A reader of unprocessed items must not resume. */
+    static class StartingOver extends NightlyRun {
+        StartingOver(JobOperator operator, Job job) {
+            super(operator, job, ZoneOffset.UTC);
+        }
+
+        @Override
+        @Scheduled(cron = "${trucks.cron}", zone = "UTC")
+        @RunOnce(value = "assign-trucks", jobs = "assignTrucks", takeOver = true,
+            onTakeover = Takeover.START_OVER)
+        public void assignTrucks() throws JobExecutionException {
+            super.assignTrucks();
+        }
+    }
+
     @Bean
-    @Primary
+    @Profile("threads")
+    NightlyRun nightlyRun(JobOperator operator, Job job) {
+        return new StartingOver(operator, job);
+    }
+
+    @Bean("assignTrucks")
     @Profile("threads")
     Job threaded(JobRepository repository, PlatformTransactionManager transactions,
             SynchronizedItemReader<Truck> reader, ItemProcessor<Truck, Assignment> planner,
             ItemWriter<Assignment> writer) {
-        return new JobBuilder("threaded", repository).start(new StepBuilder("assign", repository)
-            .<Truck, Assignment>chunk(5).transactionManager(transactions).reader(reader)
-            .processor(planner).writer(writer).taskExecutor(new SimpleAsyncTaskExecutor()).build())
-            .build();
+        return new JobBuilder("assignTrucks", repository)
+            .start(new StepBuilder("assign", repository).<Truck, Assignment>chunk(5)
+                .transactionManager(transactions).reader(reader).processor(planner).writer(writer)
+                .taskExecutor(new SimpleAsyncTaskExecutor()).build()).build();
     }
 
     @Bean
@@ -127,8 +123,7 @@ class Variants {
             .rowMapper((row, index) -> new Truck(row.getInt("id"), row.getString("depot"))).build();
     }
 
-    @Bean
-    @Primary
+    @Bean("assignTrucks")
     @Profile("partitions")
     Job partitioned(JobRepository repository, PlatformTransactionManager transactions,
             JdbcPagingItemReader<Truck> reader, ItemProcessor<Truck, Assignment> planner,
@@ -136,7 +131,7 @@ class Variants {
         Step worker = new StepBuilder("assign", repository).<Truck, Assignment>chunk(10)
             .transactionManager(transactions).reader(reader).processor(planner).writer(writer)
             .build();
-        return new JobBuilder("partitioned", repository).start(new StepBuilder("split", repository)
+        return new JobBuilder("assignTrucks", repository).start(new StepBuilder("split", repository)
             .partitioner("assign", new SimplePartitioner()).step(worker).gridSize(2)
             .taskExecutor(new SimpleAsyncTaskExecutor()).build()).build();
     }
