@@ -40,7 +40,8 @@ public final class CurrentLock {
     public static Instant scheduledAt() {
         Run run = Frame.currentRun();
         if (run == null) {
-            throw new IllegalStateException("this thread is not in a @RunOnce method");
+            throw new IllegalStateException("this thread is not in a @RunOnce method. Read the "
+                + "time on the method's own thread, and pass it on");
         }
         return run.time();
     }

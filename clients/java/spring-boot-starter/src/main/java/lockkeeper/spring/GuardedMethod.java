@@ -69,11 +69,13 @@ sealed interface GuardedMethod permits LockedMethod, ScheduledJob {
     private static void requireSynchronous(Method method) {
         Class<?> result = method.getReturnType();
         String remedy = KotlinDetector.isSuspendingFunction(method)
-            ? "Remove suspend, and wrap the body in runBlocking { }"
+            ? "Remove suspend, and wrap the body in runBlocking { } without a dispatcher"
             : isA(result, "org.reactivestreams.Publisher") ? "Call block() or blockLast() in the "
                 + "method, instead of returning a Mono or a Flux"
             : Stream.of(Future.class, CompletionStage.class, Flow.Publisher.class, BaseStream.class,
                 Callable.class).anyMatch(type -> type.isAssignableFrom(result))
+                || Stream.of("kotlin.sequences.Sequence", "kotlinx.coroutines.flow.Flow",
+                    "kotlinx.coroutines.Job").anyMatch(name -> isA(result, name))
             ? "Wait for the result, or collect it, inside the method" : null;
         if (remedy != null) {
             throw new IllegalArgumentException("the work of an asynchronous or lazy result would "

@@ -44,7 +44,7 @@ public @interface RunOnce {
     /** Lets a run complete without a launch. The method must still wait for any that it makes. */
     boolean jobsAreOptional() default false;
 
-    /** Required with {@link #takeOver} and {@link #jobs}. */
+    /** Required with {@link #takeOver} and {@link #jobs}, and for any restart of those jobs. */
     Takeover onTakeover() default Takeover.UNDECLARED;
 
     /**

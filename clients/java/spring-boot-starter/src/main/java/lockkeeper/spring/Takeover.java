@@ -2,7 +2,7 @@ package lockkeeper.spring;
 
 /** What the Spring Batch jobs of a {@link RunOnce} method do when their run is repeated. */
 public enum Takeover {
-    /** A method with {@code takeOver} and {@code jobs} fails at startup. */
+    /** No job restarts. A method with {@code takeOver} and {@code jobs} fails at startup. */
     UNDECLARED,
     /**
      * The same parameters restart the same job instance from its checkpoint, and other parameters

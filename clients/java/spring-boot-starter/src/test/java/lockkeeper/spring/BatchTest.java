@@ -23,10 +23,21 @@ import org.springframework.aop.framework.Advised;
 import org.springframework.batch.core.job.JobExecution;
 import org.springframework.batch.core.job.parameters.JobParametersBuilder;
 import org.springframework.dao.CannotAcquireLockException;
+import org.springframework.scheduling.annotation.Scheduled;
 import org.springframework.transaction.TransactionSystemException;
 
 /** Runs Batch jobs with a JDBC repository. compat/spring adds PostgreSQL and process faults. */
 class BatchTest extends BatchApplications {
+    /** Each call is another run. */
+    static class Polling extends Nightly {
+        @Override
+        @Scheduled(cron = "-")
+        @RunOnce(value = "nightly", jobs = "assign", onTakeover = Takeover.START_OVER)
+        public void run() {
+            super.run();
+        }
+    }
+
     @ParameterizedTest
     @CsvSource({"false, simple, fixed, true", "true, simple, fixed, false",
         "false, flow, fixed, false", "true, flow, fixed, true", "false, partitioned, fixed, true",
@@ -91,13 +102,33 @@ class BatchTest extends BatchApplications {
     }
 
     @ParameterizedTest
-    @ValueSource(classes = {Plain.class, Resuming.class, StartingOver.class})
+    @ValueSource(classes = {Resuming.class, StartingOver.class})
     void theMethodCanRepeatAFailedLaunch(Class<? extends Nightly> method) throws Exception {
         Site site = site(method, false, method == StartingOver.class ? "shrinking" : "", "fixed");
         failAt(site, 5);
         site.body = () -> List.of(site.launch("a", "fixed"), site.launch("a", "fixed"));
         site.method.run();
         assertDoneOnce(1);
+    }
+
+    @Test
+    void aRestartWithoutADeclarationIsRefused() throws Exception {
+        Site site = site(Plain.class, false, "shrinking", "fixed");
+        failAt(site, 5);
+        site.body = () -> List.of(site.launch("a", "fixed"), site.launch("a", "fixed"));
+        assertFails(site, "Add onTakeover");
+        assertEquals(List.of("FAILED"), statuses());
+    }
+
+    @Test
+    void laterRunsSeeThatAnInstanceHasCompletedAfterStartingOver() throws Exception {
+        Site site = site(Polling.class, false, "shrinking", "fixed");
+        failAt(site, 5);
+        assertMessage("x", site.method::run);
+        site.method.run();
+        site.method.run();
+        assertEquals(List.of("FAILED", "COMPLETED"), statuses());
+        assertEquals(ITEMS, database.update("DELETE FROM done"));
     }
 
     @Test

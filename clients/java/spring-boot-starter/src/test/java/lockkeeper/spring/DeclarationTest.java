@@ -50,9 +50,9 @@ class DeclarationTest extends BatchApplications {
         public void run() { }
     }
 
-    static class WithoutTakeOver {
+    static class Misspelled {
         @Scheduled(cron = "-")
-        @RunOnce(value = "a", jobs = "assign", onTakeover = Takeover.RESUME)
+        @RunOnce(value = "a", jobs = "asign", jobsAreOptional = true)
         public void run() { }
     }
 
@@ -73,7 +73,7 @@ class DeclarationTest extends BatchApplications {
     static Stream<Arguments> mistakes() {
         return Stream.of(Arguments.of(Unlisted.class, "Add jobs = \"assign\""),
             Arguments.of(Undecided.class, "WHERE NOT done"),
-            Arguments.of(WithoutTakeOver.class, "requires takeOver"),
+            Arguments.of(Misspelled.class, "must be one of the Job beans [assign]"),
             Arguments.of(Listing.class, "Use jobs = \"assign\""),
             Arguments.of(Reactive.class, "Call block()"));
     }

@@ -2,6 +2,7 @@ package lockkeeper.spring;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.util.List;
 import java.util.concurrent.Callable;
@@ -23,6 +24,15 @@ class HandoffTest extends BatchApplications {
         @Override
         @Scheduled(cron = "${cron}", zone = "UTC")
         @RunOnce(value = "nightly", jobs = "assign", jobsAreOptional = true)
+        public void run() {
+            super.run();
+        }
+    }
+
+    static class WithoutJobs extends Nightly {
+        @Override
+        @Scheduled(cron = "${cron}", zone = "UTC")
+        @RunOnce(value = "nightly", jobs = {})
         public void run() {
             super.run();
         }
@@ -115,6 +125,22 @@ class HandoffTest extends BatchApplications {
         assertEquals(List.of(), statuses());
         site.body.call();
         assertEquals(List.of("COMPLETED"), statuses());
+    }
+
+    @Test
+    void anAsyncCallOfAMethodWithoutJobsOutlivesItsRunButCannotLaunch() throws Exception {
+        Site site = site(WithoutJobs.class, false);
+        Callable<?> launch = site.body;
+        var call = new CompletableFuture<Future<?>>();
+        site.body = () -> call.complete(site.context.getBean(Background.class).call(() -> {
+            gate.join();
+            return launch.call();
+        }));
+        site.method.run();
+        gate.complete(null);
+        String message = assertThrows(ExecutionException.class, call.get()::get).getMessage();
+        assertTrue(message.contains("does not list it"), message);
+        assertEquals(List.of(), statuses());
     }
 
     @Test

@@ -6,6 +6,7 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import jakarta.persistence.CascadeType;
 import jakarta.persistence.Column;
 import jakarta.persistence.ElementCollection;
+import jakarta.persistence.Embeddable;
 import jakarta.persistence.Entity;
 import jakarta.persistence.EntityManager;
 import jakarta.persistence.EntityManagerFactory;
@@ -15,6 +16,7 @@ import jakarta.persistence.ManyToOne;
 import jakarta.persistence.OneToMany;
 import jakarta.persistence.Version;
 import java.io.Serializable;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
@@ -63,6 +65,12 @@ class JpaTest extends Applications {
         List<Card> cards;
         @ElementCollection
         Set<String> tags;
+        Address address;
+    }
+
+    @Embeddable
+    static class Address {
+        String city;
     }
 
     @Entity(name = "card")
@@ -140,6 +148,9 @@ class JpaTest extends Applications {
             return work.get();
         }
 
+        @WithLock(value = "account", entities = Entities.REFRESH)
+        public void refreshing(Object argument) { }
+
         @WithLock("account")
         public <T> T byDefault(Supplier<T> work) {
             return work.get();
@@ -152,7 +163,7 @@ class JpaTest extends Applications {
         service = context.getBean(Service.class);
         factory = context.getBean(EntityManagerFactory.class);
         other = new JdbcTemplate(context.getBean(DataSource.class));
-        other.update("INSERT INTO account (id, balance) VALUES (1, 0)");
+        other.update("INSERT INTO account (id, balance, city) VALUES (1, 0, 'a')");
         other.update("INSERT INTO card (id, account_id) VALUES (1, 1)");
         manager = factory.createEntityManager();
         TransactionSynchronizationManager.bindResource(factory, new EntityManagerHolder(manager));
@@ -243,6 +254,15 @@ class JpaTest extends Applications {
         }
         service.detaching(null, () -> ++manager.find(Account.class, 1L).balance);
         assertEquals("11", value("balance FROM account"));
+    }
+
+    @Test
+    void anArgumentThatARefreshWouldReplaceIsRefused() {
+        Account account = manager.find(Account.class, 1L);
+        for (Object part : List.of(account.address, account.cards, List.of(account.tags))) {
+            assertMessage("the entity that it belongs to", () -> service.refreshing(part));
+        }
+        service.refreshing(List.of(account, new Address(), new ArrayList<>(account.cards)));
     }
 
     @Test

@@ -2,6 +2,7 @@ package lockkeeper.spring.batch;
 
 import java.time.LocalDateTime;
 import java.util.List;
+import java.util.Map;
 import java.util.stream.Stream;
 import org.springframework.batch.core.BatchStatus;
 import org.springframework.batch.core.ExitStatus;
@@ -57,7 +58,7 @@ final class Batch5 implements BatchApi {
     }
 
     @Override
-    public Object identifying(Object parameters) {
+    public Map<String, ?> identifying(Object parameters) {
         return ((JobParameters) parameters).getIdentifyingParameters();
     }
 

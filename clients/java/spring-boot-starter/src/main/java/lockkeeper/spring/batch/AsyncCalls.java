@@ -13,6 +13,8 @@ import org.springframework.scheduling.annotation.AsyncAnnotationAdvisor;
 /** Makes a run that lists jobs include its calls of {@code @Async} methods, which may launch. */
 public record AsyncCalls(BatchJobs jobs) implements BeanPostProcessor {
     private static final String ATTRIBUTE = AsyncCalls.class.getName();
+    /** The method that has started the thread's call, if it declares that it launches nothing. */
+    static final ThreadLocal<String> WITHOUT_JOBS = new ThreadLocal<>();
 
     private static final class Handover {
         BatchRun run;
@@ -39,10 +41,10 @@ public record AsyncCalls(BatchJobs jobs) implements BeanPostProcessor {
     private Object send(MethodInvocation call) throws Throwable {
         Handover handover = new Handover();
         handover.run = jobs.current();
+        ((ProxyMethodInvocation) call).setUserAttribute(ATTRIBUTE, handover);
         if (handover.run == null || handover.run.declared.listed().isEmpty()) {
             return call.proceed();
         }
-        ((ProxyMethodInvocation) call).setUserAttribute(ATTRIBUTE, handover);
         Object result = call.proceed();
         handover.run.monitor.update(() -> handover.run.asyncCalls.add(() -> handover.hasEnded
             || result instanceof Future<?> future && future.isDone() && !handover.hasStarted));
@@ -50,8 +52,14 @@ public record AsyncCalls(BatchJobs jobs) implements BeanPostProcessor {
     }
 
     private static Object receive(MethodInvocation call) throws Throwable {
-        if (!(((ProxyMethodInvocation) call).getUserAttribute(ATTRIBUTE) instanceof Handover it)) {
-            return call.proceed();
+        Handover it = (Handover) ((ProxyMethodInvocation) call).getUserAttribute(ATTRIBUTE);
+        if (it.run == null || it.run.declared.listed().isEmpty()) {
+            WITHOUT_JOBS.set(it.run == null ? null : it.run.declared.method());
+            try {
+                return call.proceed();
+            } finally {
+                WITHOUT_JOBS.remove();
+            }
         }
         it.hasStarted = true;
         try {

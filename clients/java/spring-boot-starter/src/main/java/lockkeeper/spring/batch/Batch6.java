@@ -2,6 +2,7 @@ package lockkeeper.spring.batch;
 
 import java.time.LocalDateTime;
 import java.util.List;
+import java.util.Map;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
 import org.springframework.batch.core.BatchStatus;
@@ -62,7 +63,7 @@ final class Batch6 implements BatchApi {
 
     /** The equality of a parameter ignores its value. */
     @Override
-    public Object identifying(Object parameters) {
+    public Map<String, ?> identifying(Object parameters) {
         return ((JobParameters) parameters).getIdentifyingParameters().stream()
             .collect(Collectors.toMap(JobParameter::name, JobParameter::value));
     }

@@ -1,5 +1,6 @@
 package lockkeeper.spring.batch;
 
+import java.util.Map;
 import java.util.stream.Stream;
 import org.springframework.batch.core.repository.JobRepository;
 import org.springframework.beans.BeanUtils;
@@ -31,8 +32,8 @@ interface BatchApi {
 
     Object with(Object parameters, String name, String value);
 
-    /** Returns the parameters that identify a job instance, as a value with equality. */
-    Object identifying(Object parameters);
+    /** Returns the parameters that identify a job instance. */
+    Map<String, ?> identifying(Object parameters);
 
     /** Returns the last execution of an instance, or null. */
     Execution last(JobRepository repository, String job, Object parameters);

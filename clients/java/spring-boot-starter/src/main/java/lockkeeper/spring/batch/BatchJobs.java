@@ -48,6 +48,10 @@ public final class BatchJobs {
                 return declared.method() + " lists a bean's name. Use jobs = \"" + names.get(name)
                     + "\", which is the name of its job";
             }
+            if (declared.areOptional() && !names.isEmpty() && !names.containsValue(name)) {
+                return declared.method() + " has jobsAreOptional, which would hide a wrong name, "
+                    + "so " + name + " must be one of the Job beans " + names.values();
+            }
             if (context.containsBean("jobLauncherApplicationRunner")
                     && (atStartup.isBlank() ? names.containsValue(name) : atStartup.equals(name))) {
                 return "Boot would run the Batch job " + name + " at startup, without the lock of "
@@ -75,6 +79,9 @@ public final class BatchJobs {
             return current();
         }
         Frame.checkCurrent();
+        if (Frame.current() == null && AsyncCalls.WITHOUT_JOBS.get() != null) {
+            throw refuseUnlisted(job, AsyncCalls.WITHOUT_JOBS.get());
+        }
         List<String> methods = byMethod.values().stream().filter(it -> it.listed().contains(job))
             .map(DeclaredJobs::method).sorted().toList();
         List<BatchRun> owners =
@@ -95,6 +102,11 @@ public final class BatchJobs {
     LiveExecution adopt(Execution execution) {
         return runs.values().stream().map(run -> run.adopt(execution)).filter(Objects::nonNull)
             .findFirst().orElse(null);
+    }
+
+    static IllegalStateException refuseUnlisted(String job, String method) {
+        return refuse(job,
+            method + " does not list it. Add \"" + job + "\" to the jobs of its @RunOnce");
     }
 
     /** Also logs the error, because the launching thread may have no caller that reads it. */

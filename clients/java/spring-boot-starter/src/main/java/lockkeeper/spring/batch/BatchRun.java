@@ -90,8 +90,7 @@ public final class BatchRun {
     private void admit(Launch launch, Object key) {
         String name = launch.job.name();
         if (!declared.listed().contains(name)) {
-            throw BatchJobs.refuse(name, declared.method() + " does not list it. Add \"" + name
-                + "\" to the jobs of its @RunOnce");
+            throw BatchJobs.refuseUnlisted(name, declared.method());
         }
         if (isStopped || hasReturned && !launch.isAwaited) {
             throw BatchJobs.refuse(name, declared.method() + " has returned or was stopped. That "

@@ -5,7 +5,7 @@ import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CopyOnWriteArrayList;
-import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.Predicate;
 import lockkeeper.spring.Takeover;
 import lockkeeper.spring.support.Run;
 import org.springframework.aop.framework.AopProxyUtils;
@@ -15,6 +15,7 @@ import org.springframework.batch.core.repository.JobRepository;
 /** Applies {@link Takeover} to the launches of a run. */
 final class BatchTakeover {
     private static final String ATTEMPT = "lockkeeper.attempt";
+    private static final int ATTEMPTS_MAX = 1_000;
 
     private final BatchRun batch;
     private final Run run;
@@ -23,7 +24,6 @@ final class BatchTakeover {
     private final List<Execution> earlier = new CopyOnWriteArrayList<>();
     /** The jobs whose parameters are known to be the same in every attempt. */
     private final Set<String> continued = ConcurrentHashMap.newKeySet();
-    private final AtomicInteger freshStarts = new AtomicInteger();
     private volatile boolean isRepeat;
 
     BatchTakeover(BatchRun batch) {
@@ -60,22 +60,39 @@ final class BatchTakeover {
     Execution plan(Launch launch, boolean isRelaunch) throws InterruptedException {
         String job = launch.job.name();
         launch.obstacle = obstacleOf(launch);
-        Execution last = lastOf(launch);
-        boolean isEarlier =
-            isRepeat && !isRelaunch && last != null && run.time().equals(last.timeFor(run));
         if (isRepeat || choice == Takeover.START_OVER) {
             requireNoObstacle(job, launch.obstacle);
         }
+        Execution last = lastOf(launch);
+        Predicate<Execution> isEarlier =
+            it -> isRepeat && !isRelaunch && it != null && run.time().equals(it.timeFor(run));
         if (choice == Takeover.RESUME) {
-            return resume(launch, isEarlier ? last : null);
+            return resume(launch, isEarlier.test(last) ? last : null);
         }
         earlier.removeIf(execution -> execution.job().name().equals(job));
-        if (choice == Takeover.START_OVER && last != null && !last.isRunning()
-                && (isEarlier || !last.is(BatchStatus.COMPLETED))) {
-            launch.parameters = BatchApi.INSTANCE.with(launch.parameters, ATTEMPT,
-                run.lease().token() + "." + freshStarts.incrementAndGet());
+        if (choice == Takeover.UNDECLARED && wouldRestart(last)) {
+            throw BatchJobs.refuse(job, "it would restart " + last.describe() + ", and "
+                + batch.declared.method() + " does not declare how. " + DeclaredJobs.CHOICES);
+        }
+        // The attempts are numbered, so that a later run finds the one that has completed. A job
+        // without parameters is meant to run at every scheduled time.
+        Object requested = launch.parameters;
+        for (int attempt = 2; choice == Takeover.START_OVER && (wouldRestart(last)
+                || isEarlier.test(last) && !last.isRunning()); attempt++) {
+            if (attempt > ATTEMPTS_MAX) {
+                throw BatchJobs.refuse(job, ATTEMPTS_MAX + " attempts with its parameters failed");
+            }
+            launch.parameters = BatchApi.INSTANCE.with(requested, ATTEMPT,
+                (BatchApi.INSTANCE.identifying(requested).isEmpty() ? run.time() + " " : "")
+                    + attempt);
+            last = lastOf(launch);
         }
         return null;
+    }
+
+    private static boolean wouldRestart(Execution last) {
+        return last != null && !last.isRunning() && !last.is(BatchStatus.COMPLETED)
+            && !last.is(BatchStatus.ABANDONED);
     }
 
     private Execution resume(Launch launch, Execution last) {
@@ -143,7 +160,8 @@ final class BatchTakeover {
         for (JobRepository repository : repositories()) {
             Execution last = launch.parameters == null ? null
                 : BatchApi.INSTANCE.last(repository, launch.job.name(), launch.parameters);
-            if (last != null && last.instance().equals(launch.instance)) {
+            if (last != null && last.instance()
+                    .equals(Execution.instance(launch.job.name(), launch.parameters))) {
                 return new BatchRecovery(run, repository).recover(last);
             }
         }

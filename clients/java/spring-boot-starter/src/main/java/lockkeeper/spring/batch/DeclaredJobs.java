@@ -9,20 +9,21 @@ import lockkeeper.spring.Takeover;
 /** What a {@link RunOnce} method declares about Batch. {@code names} is null without a list. */
 public record DeclaredJobs(String method, List<String> names, boolean areOptional,
         Takeover takeover) {
+    static final String CHOICES = "Add onTakeover = Takeover.START_OVER if the job is idempotent "
+        + "or reads only unprocessed items, as in WHERE NOT done, because a restart would skip "
+        + "some. Add onTakeover = Takeover.RESUME if its readers save their position in an input "
+        + "that does not change, and derive its parameters from CurrentLock.scheduledAt()";
+
     /** Throws if the attributes are incomplete or contradict each other. */
     public static DeclaredJobs of(String method, RunOnce once, Function<String, String> values) {
         List<String> names = List.of(once.jobs()).equals(List.of("")) ? null
             : Stream.of(once.jobs()).map(values).toList();
-        boolean needsChoice = once.takeOver() && names != null && !names.isEmpty();
-        if (needsChoice && once.onTakeover() == Takeover.UNDECLARED) {
-            throw new IllegalArgumentException("declare what a takeover does with " + names
-                + ". Add onTakeover = Takeover.START_OVER if the job is idempotent or reads only "
-                + "unprocessed items, as in WHERE NOT done, because a restart would skip some of "
-                + "them. Add onTakeover = Takeover.RESUME if its input does not change, and derive "
-                + "its parameters from CurrentLock.scheduledAt(), without a timestamp or a UUID");
+        boolean hasJobs = names != null && !names.isEmpty();
+        if (hasJobs && once.takeOver() && once.onTakeover() == Takeover.UNDECLARED) {
+            throw new IllegalArgumentException("declare how " + names + " continues. " + CHOICES);
         }
-        if (!needsChoice && once.onTakeover() != Takeover.UNDECLARED) {
-            throw new IllegalArgumentException("onTakeover requires takeOver = true and jobs");
+        if (!hasJobs && once.onTakeover() != Takeover.UNDECLARED) {
+            throw new IllegalArgumentException("onTakeover requires jobs");
         }
         return new DeclaredJobs(method, names, once.jobsAreOptional(), once.onTakeover());
     }

@@ -31,9 +31,9 @@ public final class OpenInView {
 
     /** Returns the error message for a method without a declaration. */
     public static String undeclared(Method method) {
-        return "with open-in-view, " + ClassUtils.getQualifiedMethodName(method) + " could use JPA "
-            + "entities that were loaded before its lock. Set lockkeeper.entities=refresh to read "
-            + "them again, detach to clear them, or keep if no locked method uses them. "
+        return ClassUtils.getQualifiedMethodName(method) + " could use JPA entities that were "
+            + "loaded before its lock, as with open-in-view. Set lockkeeper.entities=refresh to "
+            + "read them again, detach to clear them, or keep if no locked method uses them. "
             + "@WithLock(entities = ...) decides for one method";
     }
 
