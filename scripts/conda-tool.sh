@@ -1,10 +1,17 @@
 #!/bin/bash
-# Prints the directory of MySQL's programs, which it installs from conda-forge.
+# Prints the directory of a test server's programs, which it installs from conda-forge.
+#
+# Usage: conda-tool.sh mysql|redis
 set -eu
 
-prefix=$(realpath -m "${CARGO_TARGET_DIR:-$(dirname "$0")/../../target}/tools/mysql")
-if [ ! -x "$prefix/bin/mysqld" ]; then
+case ${1:-} in
+    mysql) packages=(mysql-server=8.4 mysql-client=8.4) program=mysqld ;;
+    redis) packages=(redis-server) program=redis-server ;;
+    *) echo "usage: $0 mysql|redis" >&2; exit 64 ;;
+esac
+prefix=$(realpath -m "${CARGO_TARGET_DIR:-$(dirname "$0")/../target}/tools/$1")
+if [ ! -x "$prefix/bin/$program" ]; then
     micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge \
-        mysql-server=8.4 mysql-client=8.4 >&2
+        "${packages[@]}" >&2
 fi
 echo "$prefix/bin"

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from builds import HERE, ROOT
+from builds import ROOT
 
 Process = subprocess.Popen[bytes]
 
@@ -94,7 +94,8 @@ class Services(contextlib.ExitStack):
         self.sql("CREATE ROLE app LOGIN; GRANT ALL ON SCHEMA public TO app", "-U", "postgres")
 
     def start_mysql(self) -> None:
-        tools = subprocess.check_output([HERE / "mysql.sh"], text=True).strip()
+        install = [f"{ROOT}/scripts/conda-tool.sh", "mysql"]
+        tools = subprocess.check_output(install, text=True).strip()
         server = [f"{tools}/mysqld", "--no-defaults", f"--datadir={self.directory}/mysql"]
         server += [f"--user={getpass.getuser()}"]
         assert self.spawn("initialize", [*server, "--initialize-insecure"]).wait() == 0
