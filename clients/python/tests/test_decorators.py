@@ -3,8 +3,9 @@
 import asyncio
 import contextlib
 import functools
-from datetime import datetime
+from datetime import datetime, timezone
 from types import SimpleNamespace
+from zoneinfo import ZoneInfo
 
 import lockkeeper
 import pytest
@@ -116,15 +117,23 @@ def test_equal_times_name_the_same_lock_through_stacked_decorators(lockkeeper_se
     assert name(datetime.fromisoformat("2027-01-01T13:00+01:00")) == "inner/12"
 
 
-def test_date_that_differs_in_utc_keeps_its_name_and_warns(lockkeeper_server):
-    def name(template, time):
-        at = datetime.fromisoformat(f"2027-03-29T{time}+01:00")
-        return lockkeeper.locked(template)(lambda at: lockkeeper.current_lock().name)(at)
+@pytest.mark.parametrize("time", ["2027-01-01T00:30", "2027-01-01T12:00", "2027-07-01T23:30"])
+@pytest.mark.parametrize("zone", ["UTC", "Europe/London", "America/New_York"])
+def test_local_datetime_is_rejected_only_as_a_day(lockkeeper_server, time, zone):
+    at = datetime.fromisoformat(time).replace(tzinfo=ZoneInfo(zone))
+    utc = at.astimezone(timezone.utc)
 
-    assert (name("{at:%F}", "01:30"), name("{at:%H}", "00:30")) == ("2027-03-29", "23")
-    assert name("{at}", "00:30") == name("{at!s}", "00:30") == "2027-03-28 23:30:00+00:00"
-    with pytest.warns(RuntimeWarning, match="pass a date"):
-        assert name("{at:%F}", "00:30") == "2027-03-28"
+    def name(template):
+        return lockkeeper.locked(template)(lambda at, to: lockkeeper.current_lock().name)(at, utc)
+
+    for template in ("{at:%Y-%m-%dT%H}", "{at:%F}/{at:%H}", "{at}", "{at!s}", "{at:%M}"):
+        assert name(template) == template.format(at=utc)
+    for template in ("{at:%F}", "{at:%Y-%m}", "{at:%F}/{to:%H}", "{at!s:.10}"):
+        if zone == "UTC":
+            assert name(template) == template.format(at=utc, to=utc)
+        else:
+            with pytest.raises(TypeError, match="pass a date"):
+                name(template)
 
 
 def test_only_a_replay_calls_on_replay(lockkeeper_server):

@@ -6,9 +6,8 @@ import enum
 import inspect
 import re
 import string
-import warnings
 import weakref
-from datetime import date, datetime, timezone
+from datetime import date, datetime, timedelta, timezone
 from typing import Any, Callable, Union
 from uuid import UUID
 
@@ -20,7 +19,11 @@ transparent: weakref.WeakSet[Callable[..., object]] = weakref.WeakSet()
 
 
 class _Formatter(string.Formatter):
-    has_changed_date = False
+    """Formats datetimes in UTC. `replaced` maps the ID of a datetime to a value to use instead."""
+
+    def __init__(self, replaced: dict[int, datetime] | None = None) -> None:
+        self._replaced = replaced or {}
+        self.local_times: list[datetime] = []
 
     def convert_field(self, value: Any, conversion: str | None) -> Any:
         value = value.value if isinstance(value, enum.Enum) else value
@@ -28,19 +31,28 @@ class _Formatter(string.Formatter):
         if not isinstance(value, (str, int, UUID, date)):
             kind = type(value).__name__
             raise TypeError(f"a name cannot contain a {kind}; use an attribute, as in {{order.id}}")
-        return value if conversion is None else super().convert_field(_in_utc(value), conversion)
-
-    def format_field(self, value: Any, format_spec: str) -> str:
-        text = format(utc := _in_utc(value), format_spec)
-        if utc is not value and format_spec:
-            with_local_date = datetime.combine(value.date(), utc.timetz())
-            self.has_changed_date |= format(with_local_date, format_spec) != text
-        return text
+        if isinstance(value, datetime) and value.tzinfo is not None:
+            if value.tzinfo.utcoffset(None) != timedelta(0):
+                self.local_times.append(value)
+            value = self._replaced.get(id(value)) or value.astimezone(timezone.utc)
+        return super().convert_field(value, conversion)
 
 
-def _in_utc(value: Any) -> Any:
-    has_zone = isinstance(value, datetime) and value.tzinfo is not None
-    return value.astimezone(timezone.utc) if has_zone else value
+def _format(name: str, values: dict[str, Any]) -> str:
+    formatter = _Formatter()
+    text = formatter.vformat(name, (), values)
+    for value in formatter.local_times:
+        utc = value.astimezone(timezone.utc)
+        other_hour, other_day = (
+            _Formatter({id(value): it}).vformat(name, (), values)
+            for it in (utc.replace(hour=utc.hour ^ 1), utc - timedelta(days=400))
+        )
+        if other_hour == text != other_day:
+            raise TypeError(
+                f"{name!r} formats a datetime in {value.tzinfo} as a day, but names use UTC, so "
+                "two local days could share a name; pass a date, or a datetime in UTC"
+            )
+    return text
 
 
 def namer(name: Name, function: Callable[..., object]) -> Callable[..., str]:
@@ -63,16 +75,7 @@ def namer(name: Name, function: Callable[..., object]) -> Callable[..., str]:
             values = {**_bind_through_wrapper(inner, name, args, kwargs), **values}
         for field in fields - values.keys():
             raise TypeError(f"{name!r} uses {{{field}}}, but the call has no such argument")
-        formatter = _Formatter()
-        text = formatter.vformat(name, (), values)
-        if formatter.has_changed_date:
-            warnings.warn(
-                f"{name!r} formats a datetime in UTC, where it has another date, so two local days "
-                "can share a name and one day can have two; pass a date, or a datetime in UTC",
-                RuntimeWarning,
-                stacklevel=1,
-            )
-        return text
+        return _format(name, values)
 
     return name_of
 
