@@ -317,8 +317,8 @@ crowds: nextest
 	LOCKKEEPER_CROWD=10 $(CROWD_TESTS) mass_reconnect::
 	LOCKKEEPER_CROWD=100 $(CROWD_TESTS) mass_session_expiry
 
-## Runs every combination of the Python client's generated tests, of which CI runs a sample. Run
-## after changing its asyncio blocks or its transaction modules.
+## Runs every combination of the Python client's generated tests, of which CI runs a sample, and
+## its tests with MySQL and Redis. Run after changing its asyncio blocks or transaction modules.
 python-matrix: tools build
 	clients/python/matrix.sh $(CLIENT_SERVER)
 

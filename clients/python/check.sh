@@ -21,7 +21,8 @@ cd "$here"
 frameworks=(tests/test_{django,frameworks,nesting,sqlalchemy}.py)
 quietly pytest -p no:cacheprovider "${frameworks[@]}" &
 status=0
-quietly pytest -p no:cacheprovider tests "${frameworks[@]/#/--ignore=}" || status=$?
+quietly pytest -p no:cacheprovider tests --ignore=tests/services "${frameworks[@]/#/--ignore=}" ||
+    status=$?
 wait "$!"
 [ "$status" = 0 ] || exit "$status"
 

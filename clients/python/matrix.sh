@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs every combination of the generated tests, of which check.sh and other-versions.sh run a
-# sample. This takes several minutes, and needs PostgreSQL.
+# sample, and the tests with MySQL and Redis. This takes 10 minutes, and needs PostgreSQL.
 #
 # Usage: matrix.sh SERVER_BIN
 set -eu
@@ -14,7 +14,14 @@ export LOCKKEEPER_BIN FULL_MATRIX=1 PYTHONDONTWRITEBYTECODE=1
 
 cd "$here"
 "$out/venv/bin/python" -m pytest -q -p no:cacheprovider tests/test_nesting.py
-for python in "$out"/venv-*/env/bin/python; do
-    "$python" --version
-    "$python" -m pytest -q -p no:cacheprovider tests/test_aio_work.py
+# Each of these files configures Django itself.
+for file in tests/services/test_*.py; do
+    "$out/venv/bin/python" -m pytest -q -p no:cacheprovider "$file"
 done
+pids=() status=0
+for python in "$out"/venv-*/env/bin/python; do
+    "$python" -m pytest -q -p no:cacheprovider tests/test_aio_{work,threads}.py &
+    pids+=("$!")
+done
+for pid in "${pids[@]}"; do wait "$pid" || status=$?; done
+[ "$status" = 0 ]

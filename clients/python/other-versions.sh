@@ -34,16 +34,20 @@ create_venv() {
 prepare() {
     local venv=$out/venv-$1/env
     when_changed "$out/venv-$1/.created" "$here/other-versions.sh" -- \
-        create_venv "$@" "$(pinned pytest-timeout)"
+        create_venv "$@" "${common[@]}"
     when_changed "$venv/.wheel" "$out/wheels" -- \
         "$venv/bin/pip" install --quiet --no-index --force-reinstall "$out"/wheels/lockkeeper-*.whl
     interpreters+=("$venv/bin/python")
 }
 
 interpreters=()
+mapfile -t common < <(pinned '\(pytest-timeout\|uvloop\|sentry-sdk\)')
 # The pinned versions need a newer Python.
-prepare 3.9 "${PYTHON_OLDEST:-}" pytest==8.4.2 anyio==4.11.0 asgiref==3.9.2
-prepare 3.15 "${PYTHON_NEWEST:-}" "$(pinned pytest)" "$(pinned anyio)" "$(pinned asgiref)"
+prepare 3.9 "${PYTHON_OLDEST:-}" pytest==8.4.2 anyio==4.11.0 asgiref==3.9.2 \
+    opentelemetry-instrumentation-{asyncio,threading}==0.62b1
+prepare 3.15 "${PYTHON_NEWEST:-}" "$(pinned pytest)" "$(pinned anyio)" "$(pinned asgiref)" \
+    "$(pinned opentelemetry-instrumentation-asyncio)" \
+    "$(pinned opentelemetry-instrumentation-threading)"
 [ "${1:-}" != --build-only ] || exit 0
 
 export PYTHONDONTWRITEBYTECODE=1

@@ -5,12 +5,15 @@ import contextlib
 import sys
 import threading
 import time
+from asyncio import gather, shield
+from concurrent.futures import ThreadPoolExecutor
 
 import anyio
 import lockkeeper
 import pytest
 from asgiref.sync import sync_to_async
 from lockkeeper import aio
+from runtimes import RUNTIMES, in_runtime
 from support import LIMIT, SHORT_TTL, combinations, eventually, forever, in_event_loop, never
 
 # The seconds in which a lock that was released too early would reach the next holder.
@@ -66,7 +69,29 @@ async def in_completion_order(work):
     return {index: await it for index, it in enumerate(asyncio.as_completed([work]))}
 
 
+async def in_own_pool(section):
+    pool = ThreadPoolExecutor(1)
+    future = asyncio.wrap_future(pool.submit(section.block))
+    pool.shutdown(wait=False)
+    await future
+
+
+async def in_coroutine(section):
+    await asyncio.to_thread(section.block)
+
+
+async def await_later(section):
+    task = asyncio.create_task(in_coroutine(section))
+    await asyncio.sleep(0)
+    await task
+
+
 WORKS = {
+    "wrap_future": in_own_pool,
+    "awaited_later": await_later,
+    "shielded_coroutine": lambda it: shield(in_coroutine(it)),
+    "shielded_gather": lambda it: shield(gather(in_coroutine(it))),
+    "shielded_anyio_thread": lambda it: shield(anyio.to_thread.run_sync(it.block)),
     "to_thread": lambda it: asyncio.to_thread(it.block),
     "executor": lambda it: in_executor(it.block),
     "sync_to_async": lambda it: sync_to_async(it.block)(),
@@ -115,11 +140,15 @@ async def fail_when(condition):
     raise LookupError
 
 
+BLOCKS = [("lock_all", "asyncio"), ("once", "asyncio"), *(("lock", it) for it in RUNTIMES)]
+
+
 @pytest.mark.parametrize(
-    ("work", "way", "kind"), combinations(WORKS, EXITS, ["lock", "lock_all", "once"])
+    ("work", "way", "kind", "runtime"),
+    [(work, way, *block) for work, way, block in combinations(WORKS, EXITS, BLOCKS)],
 )
-@in_event_loop
-async def test_next_holder_never_overlaps_the_work(server, name, work, way, kind):
+@in_runtime
+async def test_next_holder_never_overlaps_the_work(server, name, work, way, kind, runtime):
     section, scope, limit = Section(), anyio.CancelScope(), 0.5 if way == "hold_limit" else None
     background = []
 
@@ -201,12 +230,8 @@ async def test_background_tasks_do_not_delay_the_release(server, name):
             tasks = [asyncio.create_task(report(it)) for it in sections[:2]]
             group.start_soon(report, sections[2])
             tasks.append(asyncio.create_task(abandon(sections[3])))
-            for step in asyncio.as_completed([asyncio.shield(report(sections[4]))], timeout=0.01):
-                with pytest.raises(asyncio.TimeoutError):
-                    await step
+            tasks.append(asyncio.gather(report(sections[4])))
             await asyncio.wait(tasks[:1], timeout=0.01)
-            with pytest.raises(asyncio.TimeoutError):
-                await asyncio.wait_for(asyncio.shield(tasks[1]), 0.01)
             await eventually(lambda: all(it.has_started for it in sections))
         for section in sections:
             assert section.is_active
@@ -293,26 +318,6 @@ async def test_loss_stops_the_work_but_not_its_cleanup(server, name, parent, abs
             await run_block(kind, client, name, lambda _: PARENTS[parent](work()))
         assert kept[absorbed:] == ["rolled back"]
         assert times[1] - times[0] < 4
-
-
-def test_missing_private_interface_causes_one_warning(script):
-    output = script("""
-        warnings.simplefilter("always")
-        warnings.showwarning = lambda message, *_: say(message)
-        asyncio.shield = lambda future: future.get_loop().create_future()
-        for tool in range(6) if sys.version_info >= (3, 12) else ():
-            sys.monitoring.use_tool_id(tool, "other")
-
-        async def main():
-            async with lockkeeper.aio.connect(URL) as client:
-                for _ in range(2):
-                    async with client.lock(NAME):
-                        pass
-
-        asyncio.run(main())
-    """).finish()
-    assert output.count("cannot inspect the future behind shield") == 1
-    assert output.count("cannot inspect calls of gather") == (sys.version_info >= (3, 12))
 
 
 def failed_future():

@@ -20,7 +20,7 @@ from django.urls import path
 from django.utils.decorators import method_decorator
 from django.views import View
 from django_site import Account, urlpatterns
-from support import LIMIT, is_free, recipe, serving, until
+from support import LIMIT, is_free, never, recipe, serving, until
 
 pytestmark = pytest.mark.usefixtures("databases", "lockkeeper_server")
 
@@ -306,22 +306,36 @@ def test_rest_framework_views_commit_inside_the_lock(lockkeeper_client):
     assert (balance(), seen) == (2, [False, False])
 
 
-def test_plain_api_warns_once_in_a_transaction(lockkeeper_client, recwarn):
-    def use(**options):
-        with lockkeeper_client.lock("a", **options), lockkeeper_client.lock_all(["b"], **options):
-            lockkeeper.locked("c", **options)(lambda: None)()
-            lockkeeper.once("d", **options)(lambda: None)()
+@contextlib.contextmanager
+def without_autocommit():
+    transaction.set_autocommit(False)
+    try:
+        yield
+    finally:
+        transaction.rollback()
+        transaction.set_autocommit(True)
 
-    use()
-    with transaction.atomic():
-        use(warn_in_transaction=False)
-        assert not recwarn
-        use(), use()
-    assert {(it.category, it.filename) for it in recwarn} == {
-        (lockkeeper.TransactionWarning, __file__)
-    }
-    advice = [str(it.message).split("lockkeeper.django.")[1].split(",")[0] for it in recwarn]
-    assert advice == ["lock", "lock_all", "locked", "once"]
+
+@pytest.mark.parametrize("block", [transaction.atomic, without_autocommit])
+def test_plain_api_fails_in_a_transaction_before_the_work(lockkeeper_client, block):
+    def use(call, work, **options):
+        if call in ("locked", "once"):
+            return getattr(lockkeeper, call)(call, **options)(work)()
+        with getattr(lockkeeper_client, call)(call if call == "lock" else [call], **options):
+            return work()
+
+    for call in ("lock", "lock_all", "locked", "once"):
+        with block():
+            with pytest.raises(lockkeeper.TransactionWarning, match=rf"django\.{call},"):
+                use(call, lambda: never(None))
+            assert use(call, lambda: "ran", warn_in_transaction=False) == "ran"
+
+
+def test_plain_job_cannot_complete_inside_its_own_transaction(lockkeeper_client):
+    with pytest.raises(lockkeeper.TransactionWarning):
+        lockkeeper_client.once("job").run(transaction.atomic(lambda attempt: attempt.done()))
+    with pytest.raises(lockkeeper.RunInterrupted):
+        lockkeeper_client.once("job").run(never)
 
 
 def test_disconnect_from_an_async_view_pays_once(pool):

@@ -73,32 +73,3 @@ async def test_task_is_cancelled_and_cleans_up_under_the_lock(server, other, nam
         assert (was_free, is_free(other, name)) == ([False], True)
         with pytest.raises(lockkeeper.HoldLimitExceeded):
             await client.once(name, max_hold=1).run(forever)
-
-
-def test_limit_releases_only_a_lock_that_an_exception_has_discarded(script, other, name):
-    holder = script("""
-        client, kept = lockkeeper.connect(URL), []
-
-        def take(ending):
-            lock = client.lock(f"{NAME}/{ending}", max_hold=0.1).acquire()
-            if ending == "kept":
-                kept.append(lock)
-            if ending != "returned":
-                cycle = KeyError()
-                raise cycle
-
-        def main():
-            client.lock(f"{NAME}/running", max_hold=0.1).acquire()
-            for ending in ("kept", "returned", "raised"):
-                try:
-                    take(ending)
-                except KeyError:
-                    pass
-            say("ready")
-            input()
-
-        main()
-    """)
-    holder.line()
-    until(lambda: is_free(other, f"{name}/raised"))
-    assert not any(is_free(other, f"{name}/{it}") for it in ("running", "kept", "returned"))

@@ -47,6 +47,7 @@ async def test_awaited_work_fails_but_a_background_task_waits(client, name):
             inner,
             lambda: asyncio.gather(inner()),
             lambda: asyncio.to_thread(locked(lambda: None)),
+            lambda: anyio.to_thread.run_sync(locked(lambda: None)),
         ):
             with pytest.raises(RuntimeError, match="wait forever"):
                 await call()
@@ -70,22 +71,3 @@ def test_request_waits_for_an_exit_stack_that_a_worker_closes(client, name, pool
     stack.enter_context(client.semaphore(name, 1))
     with client.semaphore(name, 1, on_wait=lambda _: pool.submit(stack.close)):
         pass
-
-
-@pytest.mark.parametrize("has_task", [False, True])
-@in_event_loop
-async def test_thread_fails_once_the_block_awaits_it(client, name, has_task):
-    locked, loop = lockkeeper.locked(name, client=client), asyncio.get_running_loop()
-    inner = locked(lambda: None)
-
-    @locked
-    async def outer():
-        call = asyncio.to_thread(inner) if has_task else loop.run_in_executor(None, inner)
-        thread = asyncio.ensure_future(call)
-        await asyncio.sleep(0.1)
-        with pytest.raises(asyncio.TimeoutError):
-            await asyncio.wait_for(asyncio.shield(thread), 0.1)
-        return [thread]
-
-    with pytest.raises(RuntimeError, match="wait forever"):
-        await (await outer())[0]

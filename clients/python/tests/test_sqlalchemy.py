@@ -1,6 +1,7 @@
 """The SQLAlchemy and FastAPI modules and their guides. test_nesting.py covers nested calls."""
 
 import asyncio
+import contextlib
 import json
 from concurrent.futures import ThreadPoolExecutor
 from typing import Annotated
@@ -18,6 +19,7 @@ from support import (
     POSTGRES_PORT,
     in_event_loop,
     is_free,
+    never,
     postgres_url,
     recipe,
     serving,
@@ -162,14 +164,53 @@ def test_session_that_does_not_control_its_commit_is_rejected(sessions, lockkeep
             assert is_free(lockkeeper_client, "a")
 
 
-def test_plain_decorator_warns_unless_its_function_commits(sessions):
-    with sessions() as session:
-        lockkeeper.locked("a")(lambda db: [add(db), db.commit(), db.get(Account, 1)])(session)
-        lockkeeper.locked("a", warn_in_transaction=False)(add)(session)
-        with pytest.warns(lockkeeper.TransactionWarning, match=r"sqlalchemy\.once"):
-            lockkeeper.once("job")(lambda db: None)(db=session)
-    with sessions() as session, pytest.warns(lockkeeper.TransactionWarning, match="locked_session"):
-        lockkeeper.locked("a")(add)(session)
+ENDINGS = {
+    "commit": ([add, orm.Session.commit], True),
+    "read after commit": ([add, orm.Session.commit, lambda it: it.get(Account, 1).balance], True),
+    "unused": ([], True),
+    "no commit": ([add], False),
+    "savepoint": ([lambda it: it.begin_nested().commit()], False),
+    "change after commit": ([add, orm.Session.commit, add], False),
+    "flush after commit": ([orm.Session.commit, add, orm.Session.flush], False),
+    "SQL after commit": ([orm.Session.commit, lambda it: it.execute(sa.delete(Account))], False),
+}
+
+
+@pytest.mark.parametrize("is_scoped", [False, True])
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_plain_job_completes_only_if_it_has_committed(sessions, ending, is_scoped):
+    steps, completes = ENDINGS[ending]
+    session = orm.scoped_session(sessions) if is_scoped else sessions()
+
+    def work(db):
+        for step in steps:
+            step(db() if is_scoped else db)
+
+    for decorated in (lockkeeper.locked("a")(work), job := lockkeeper.once("job")(work)):
+        with (
+            contextlib.nullcontext() if completes else pytest.raises(lockkeeper.TransactionWarning)
+        ):
+            decorated(db=session)
+        session.close()
+    with contextlib.nullcontext() if completes else pytest.raises(lockkeeper.RunInterrupted):
+        job(session)
+
+
+def test_plain_decorator_rejects_a_session_in_a_transaction(sessions):
+    with sessions.begin() as session:
+        for decorator in (lockkeeper.locked, lockkeeper.once):
+            with pytest.raises(lockkeeper.TransactionWarning, match=r"lockkeeper\.sqlalchemy"):
+                decorator("a")(never)(session)
+            decorator("a", warn_in_transaction=False)(add)(session)
+    assert balance(sessions) == 2
+
+
+def test_plain_decorator_creates_no_session():
+    def outside_a_context():
+        raise RuntimeError
+
+    for scope in (None, outside_a_context):
+        lockkeeper.locked("a")(lambda db: None)(orm.scoped_session(pytest.fail, scope))
 
 
 @in_event_loop

@@ -9,7 +9,6 @@
 """
 
 from . import _native, aio
-from ._advice import TransactionWarning
 from ._client import Client, connect
 from ._decorators import current_attempt, current_lock, locked, once
 from ._default import configure_default_client, default_client
@@ -39,6 +38,7 @@ from ._errors import (
 from ._lock import Leader, Lease, Lock, LockRequest
 from ._lock_all import LockAllRequest
 from ._once import Attempt, Interrupted, OnceRequest
+from ._open_transactions import TransactionWarning
 from ._types import AGAIN, Done, Duration, Event, Holder, QueuePosition, Resolution, State, Stats
 from ._wait import Cancellation
 

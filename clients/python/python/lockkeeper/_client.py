@@ -45,7 +45,7 @@ class Client(BaseClient):
         `timeout` covers connecting and queueing. It is unlimited by default, and 0 does not queue.
         After `max_hold`, the lock is reported as lost, and released when its block ends. `purpose`
         is shown to waiters. `on_wait` runs in the waiting thread when the request is queued.
-        `warn_in_transaction=False` suppresses the `TransactionWarning` in a Django transaction.
+        `warn_in_transaction=False` allows the request inside a Django transaction.
         """
         return LockRequest(
             self,

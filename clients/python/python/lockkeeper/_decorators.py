@@ -5,18 +5,18 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Callable, TypedDict, TypeVar, cast
 from zoneinfo import ZoneInfo
 
 from . import aio
-from ._advice import checking_call
 from ._base import BaseClient, BaseLease
 from ._client import Client
 from ._default import default_client
 from ._names import Name, namer, transparent
 from ._once import Attempt
+from ._open_transactions import CheckedCall
 from ._options import NO_INPUT, check_finished
 from ._results import converter
 from ._types import Duration
@@ -121,25 +121,26 @@ def locked(
     `name` is a format string such as `"account/{account.id}"`, or a function that receives the
     call's arguments. The default client is `default_client()`.
 
-    `warn_in_transaction=False` suppresses the `TransactionWarning` in a database transaction.
+    `warn_in_transaction=False` allows a call whose database transaction outlasts the lock.
     """
     client, request = split_lock_options(options)
 
     def decorate(function: F) -> F:
         is_coroutine, name_of = is_async(function), namer(name, function)
-        checking = _checker("locked", function, warn_in_transaction)
+        check = _checker("locked", warn_in_transaction)
 
         def call(*args: Any, **kwargs: Any) -> Any:
             lock = view(Client, client).lock(name_of(*args, **kwargs), **request, **QUIET)
-            with checking(args, kwargs), lock as held, as_current(held):
+            checked = check(args, kwargs)
+            with lock as held, as_current(held), checked.running():
                 return check_finished("the function", function(*args, **kwargs))
 
         async def call_async(*args: Any, **kwargs: Any) -> Any:
             lock = view(aio.Client, client).lock(name_of(*args, **kwargs), **request)
-            with checking(args, kwargs):
-                async with lock as held:
-                    with as_current(held):
-                        return check_finished("the function", await function(*args, **kwargs))
+            checked = check(args, kwargs)
+            async with lock as held:
+                with as_current(held), checked.running():
+                    return check_finished("the function", await function(*args, **kwargs))
 
         return wraps(function, call_async if is_coroutine else call)
 
@@ -162,41 +163,38 @@ def once(
 
     def decorate(function: F) -> F:
         is_coroutine, key_of = is_async(function), namer(key, function)
-        checking = _checker("once", function, warn_in_transaction)
+        check = _checker("once", warn_in_transaction)
+        blocking = {} if is_coroutine else {"warn_in_transaction": warn_in_transaction}
 
         def run(kind: Any, work: Callable[[Any], object], args: Any, kwargs: Any) -> Any:
-            name, quiet = key_of(*args, **kwargs), {} if is_coroutine else QUIET
-            request = view(kind, job.client).once(name, **job.request(args, kwargs), **quiet)
+            name = key_of(*args, **kwargs)
+            request = view(kind, job.client).once(name, **job.request(args, kwargs), **blocking)
             callbacks = {it: job.callback(it, args, kwargs) for it in ("resolve", "on_replay")}
             return request.run(work, result_type=job.result_type, **callbacks)
 
         def call(*args: Any, **kwargs: Any) -> Any:
             def work(attempt: Attempt) -> object:
-                with as_current(attempt):
+                with as_current(attempt), checked.running():
                     return function(*args, **kwargs)
 
-            with checking(args, kwargs):
-                return run(Client, work, args, kwargs)
+            checked = check(args, kwargs)
+            return run(Client, work, args, kwargs)
 
         async def call_async(*args: Any, **kwargs: Any) -> Any:
             async def work(attempt: aio.Attempt) -> object:
-                with as_current(attempt):
+                with as_current(attempt), checked.running():
                     return await function(*args, **kwargs)
 
-            with checking(args, kwargs):
-                return await run(aio.Client, work, args, kwargs)
+            checked = check(args, kwargs)
+            return await run(aio.Client, work, args, kwargs)
 
         return wraps(function, call_async if is_coroutine else call)
 
     return decorate
 
 
-def _checker(
-    call: str, function: object, is_enabled: bool
-) -> Callable[[Any, Any], AbstractContextManager[None]]:
-    if not is_enabled:
-        return lambda args, kwargs: nullcontext()
-    return lambda args, kwargs: checking_call(call, function, (*args, *kwargs.values()))
+def _checker(name: str, is_enabled: bool) -> Callable[[Any, Any], CheckedCall]:
+    return lambda args, kwargs: CheckedCall(name, (*args, *kwargs.values()), is_enabled=is_enabled)
 
 
 def wraps(function: F, wrapper: Callable[..., Any]) -> F:

@@ -1,269 +1,212 @@
-"""Every use of private interfaces of CPython, asyncio, AnyIO and asgiref.
+"""Every use of private interfaces of CPython, asyncio and AnyIO.
 
-No public interface shows what a task awaits, which thread works for a future, or whether a
-coroutine is handling an exception. The functions here only read. If an interface is missing, they
-find nothing, and a `RuntimeWarning` reports the lost protection.
+No public interface shows which tasks or threads a task waits for, or whether a coroutine is
+handling an exception. `install` tries the interfaces, and fails if one is missing.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import dis
 import functools
 import gc
+import importlib
+import importlib.util
 import inspect
+import socket
 import sys
-import warnings
-from collections import deque
 from collections.abc import Iterable, Iterator
-from concurrent.futures import Future, thread
-from contextvars import Context
-from types import AsyncGeneratorType, CellType, CoroutineType, FrameType, GeneratorType
-from typing import Any, Callable, NamedTuple, TypeVar
+from concurrent.futures import Future
+from contextvars import Context, ContextVar, copy_context
+from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, GeneratorType
+from typing import Any, Callable, TypeVar
+
+from ._errors import ConfigError
 
 Function = TypeVar("Function", bound=Callable[..., Any])
+# Receives a future or job that the current task has started inside a block, and how it did so.
+Recorder = Callable[[Any, str], None]
+
+# The marks of the asyncio blocks inside which the current task or thread runs, or was started.
+async_blocks: ContextVar[tuple[Any, ...]] = ContextVar("blocks", default=())
+_anyio_job: ContextVar[Future[None] | None] = ContextVar("job", default=None)
 
 _ANYIO = "anyio._backends._asyncio"
-_POOLS = ("concurrent.futures.thread", _ANYIO, "asgiref.current_thread_executor")
-# The coroutine functions that do nothing but run a function in a thread.
-_THREAD_CALLS = {
-    ("asyncio.threads", "to_thread"),
-    ("asgiref.sync", "__call__"),
-    ("anyio.to_thread", "run_sync"),
-    ("starlette.concurrency", "run_in_threadpool"),
+_POOLS = ("concurrent.futures.thread", _ANYIO)
+_AWAITED: dict[type, str] = {
+    CoroutineType: "cr_await",
+    AsyncGeneratorType: "ag_await",
+    GeneratorType: "gi_yieldfrom",
 }
-_FRAME_OWNERS: dict[type, tuple[str, str]] = {
-    CoroutineType: ("cr_frame", "cr_await"),
-    AsyncGeneratorType: ("ag_frame", "ag_await"),
-    GeneratorType: ("gi_frame", "gi_yieldfrom"),
-}
-_ITERATOR_DEPTH_MAX = 4
-# The `sys.monitoring` IDs that are not assigned to debuggers, coverage, profilers or optimizers.
-_TOOL_IDS = (4, 3)
 _WRAPPERS = (
     "async_generator_asend", "async_generator_athrow", "coroutine_wrapper", "anext_awaitable",
 )  # fmt: skip
 
 
-class Links(NamedTuple):
-    """What a suspended task or a `gather` waits for."""
-
-    # The futures to which it passes a cancellation.
-    futures: list[asyncio.Future[Any]]
-    # The futures and tasks that stand for a thread, and to which it passes no cancellation.
-    threads: list[asyncio.Future[Any]]
-    # The task groups that it has entered.
-    groups: list[object]
-    # The results of `as_completed` that it is consuming.
-    iterators: list[object]
+# Hooks. They replace names that asyncio looks up in each call, so they also see a function that the
+# application has imported earlier. Outside a block, they only pass the call on.
 
 
-def links_of(future: asyncio.Future[Any]) -> Links:
-    links = Links(list(getattr(future, "_children", ())), [], [], [])
-    if not is_task(future):
-        inner = _captured(_callbacks(future), "shield", "inner")
-        links.threads.extend(() if inner is None else _threads_behind_shield(inner))
-        return links
-    if (waiter := waiter_of(future)) is not None:
-        links.futures.append(waiter)
-    stack = _stack(future)
-    # Each of these functions is at most 2 calls away from the future.
-    for frame in _frames(stack[-3:]):
-        function = _function(frame)
-        if function == ("asyncio.tasks", "wait_for"):
-            links.futures.extend(filter(asyncio.isfuture, [_local(frame, "fut")]))
-        elif function == ("asyncio.tasks", "_wait"):
-            links.threads.extend(filter(job_of, _local(frame, "fs") or ()))
-        elif function == ("asyncio.tasks", "_wait_for_one"):
-            links.iterators.extend(_iterators_of(frame, stack))
-        elif function == (_ANYIO, "run_sync_in_worker_thread"):
-            links.threads.extend(filter(asyncio.isfuture, [_local(frame, "future")]))
-        elif function == ("asgiref.sync", "__call__"):
-            links.threads.extend(filter(job_of, filter(asyncio.isfuture, frame.f_locals.values())))
-    links.groups.extend(group for group in _groups_in(stack) if _host(group) is future)
-    return links
+@functools.cache
+def _install_hooks(report: Recorder) -> None:
+    _hook_tasks(report)
+    _hook_executors(report)
+    # A library can import AnyIO in the middle of a block.
+    if importlib.util.find_spec("anyio") is not None:
+        _hook_anyio(report, importlib.import_module(_ANYIO))
 
 
-def futures_of(iterator: Any) -> list[asyncio.Future[Any]]:
-    """Returns the unfinished futures of an `as_completed` call."""
-    if isinstance(iterator, GeneratorType):
-        futures = _local(iterator.gi_frame, "todo") if iterator.gi_frame else ()
-    else:
-        futures = _attribute(iterator, "_todo")
-    return list(futures or ())
+def _hook_tasks(report: Recorder) -> None:
+    tasks: Any = asyncio.tasks
+    gathering = tasks._GatheringFuture.__init__
+    iterator = getattr(tasks, "_AsCompletedIterator", None)
+    starters = {
+        "shield": tasks.shield,
+        "as_completed": tasks.as_completed if iterator is None else iterator.__init__,
+        "await": tasks.wait_for,
+    }
+    kinds = {id(code): kind for kind, it in starters.items() for code in _code_in(it)}
+
+    def gather(self: object, *args: Any, **kwargs: Any) -> None:
+        gathering(self, *args, **kwargs)
+        if async_blocks.get():
+            report(self, "gather")
+
+    def hook(original: Callable[..., Any]) -> Callable[..., Any]:
+        def ensure_future(awaitable: object, *, loop: object = None) -> Any:
+            future = original(awaitable, loop=loop)
+            if async_blocks.get() and (kind := kinds.get(id(sys._getframe(1).f_code))):
+                report(future, kind)
+            return future
+
+        return functools.wraps(original)(ensure_future)
+
+    tasks._GatheringFuture.__init__ = gather
+    for name in {"ensure_future", "_ensure_future"} & vars(tasks).keys():
+        setattr(tasks, name, hook(getattr(tasks, name)))
 
 
-def is_thread(future: asyncio.Future[Any]) -> bool:
-    """Whether the future or task does nothing but wait for a thread."""
-    frame = getattr(_coroutine(future), "cr_frame", None)
-    return job_of(future) is not None or (frame is not None and _function(frame) in _THREAD_CALLS)
+def _code_in(function: Callable[..., object]) -> list[CodeType]:
+    """Before Python 3.12, a comprehension has its own code."""
+    code = inspect.unwrap(function).__code__
+    return [code, *(it for it in code.co_consts if isinstance(it, CodeType))]
 
 
-def is_executing(task: object) -> bool:
-    """Whether the task is on the call stack, as it is while it starts an eager task."""
-    return getattr(_coroutine(task), "cr_running", False)
+def _hook_executors(report: Recorder) -> None:
+    """A job is recorded if it was submitted in a block and asyncio waits for it.
 
-
-def is_task(future: object) -> bool:
-    # Tasks that are implemented in Python do not derive from `asyncio.Task`.
-    return hasattr(future, "get_coro")
-
-
-def waiter_of(task: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
-    """Returns the future whose completion resumes the task, unless the task is ready to run."""
-    return getattr(task, "_fut_waiter", None)
-
-
-def has_undelivered_cancellation(task: asyncio.Future[Any]) -> bool:
-    return getattr(task, "_must_cancel", False)
-
-
-def context_of(task: Any) -> Context | None:
-    if hasattr(task, "get_context"):
-        candidates = [task.get_context()]
-    else:
-        candidates = [getattr(task, "_context", None), *gc.get_referents(task)]
-    return next((it for it in candidates if isinstance(it, Context)), None)
-
-
-def is_cleaning_up(task: asyncio.Future[Any]) -> bool:
-    """Whether the task is suspended in an `except`, `finally` or exit method of a cancellation."""
-    return any(map(_handles_cancellation, _stack(task)))
-
-
-def tasks_of(group: object) -> set[asyncio.Future[Any]]:
-    return _attribute(group, "_tasks") or set()
-
-
-def is_joined(group: Any) -> bool:
-    """Whether the task that entered the group waits for it, or has left it."""
-    if not hasattr(group, "cancel_scope"):
-        return bool(_attribute(group, "_exiting"))
-    if not _attribute(group.cancel_scope, "_active"):
-        return True
-    frames = _frames(_stack(_host(group)))
-    return any(
-        _function(it) == (_ANYIO, "__aexit__") and _local(it, "self") is group for it in frames
-    )
-
-
-def anyio_shield() -> contextlib.AbstractContextManager[object]:
-    """Keeps a cancelled AnyIO scope from cancelling the task in each event loop iteration."""
-    if _ANYIO not in sys.modules:
-        return contextlib.nullcontext()
-    scope: contextlib.AbstractContextManager[object] = sys.modules["anyio"].CancelScope(shield=True)
-    return scope
-
-
-def current_job() -> Future[Any] | asyncio.Future[Any] | None:
-    """Returns the future of the thread pool job that the caller runs in."""
-    return next(_jobs_at(sys._getframe(), _POOLS[:2]), None)
-
-
-def futures_of_running_jobs() -> set[object]:
-    """Returns the asyncio futures for which a thread is working, even if they are cancelled."""
-    frames = sys._current_frames().values()
-    return {_destination(job) or job for frame in frames for job in _jobs_at(frame, _POOLS)}
-
-
-def job_of(future: asyncio.Future[Any]) -> Future[Any] | None:
-    """Returns the executor job whose result the future receives."""
-    source: object = _captured(_callbacks(future), "chain_future", "source")
-    return source if isinstance(source, Future) else None
-
-
-def current_gather() -> asyncio.Future[Any] | None:
-    """Returns the `gather` that created the current task. Nothing else can receive its result."""
-    task = asyncio.current_task()
-    if task is None or getattr(task, "_log_destroy_pending", True):
-        return None
-    return _captured(_callbacks(task), "gather", "outer")
-
-
-@functools.lru_cache(maxsize=1)
-def watch_finished_gathers(callback: Callable[[asyncio.Future[Any]], None]) -> None:
-    """Reports each `gather` that returns a finished future, in the context of its caller.
-
-    From Python 3.12, that happens if a child has already failed. Awaiting the result does not
-    suspend, so no task ever links to the other children. Only `gather` itself is instrumented.
+    That covers `run_in_executor` of any loop and executor, and `wrap_future(pool.submit(...))`.
     """
+    futures: Any = asyncio.futures
+    loop: Any = asyncio.BaseEventLoop
+    create, chain, run = Future.__init__, futures._chain_future, loop.run_in_executor
 
-    def on_return(_code: object, _offset: int, result: object) -> None:
-        if isinstance(result, asyncio.Future) and result.done():
-            callback(result)
+    def create_job(self: Future[Any], *args: Any, **kwargs: Any) -> None:
+        create(self, *args, **kwargs)
+        if blocks := async_blocks.get():
+            vars(self)["_lockkeeper_blocks"] = blocks
 
-    if sys.version_info >= (3, 12):
-        monitoring, event = sys.monitoring, sys.monitoring.events.PY_RETURN
-        code = getattr(inspect.unwrap(asyncio.tasks.gather), "__code__", None)
-        for tool in _TOOL_IDS if code is not None else ():
-            with contextlib.suppress(ValueError):
-                monitoring.use_tool_id(tool, "lockkeeper")
-            if monitoring.get_tool(tool) == "lockkeeper":
-                monitoring.register_callback(tool, event, on_return)
-                monitoring.set_local_events(tool, code, event)
-                return
-        _warn_missing("calls of gather (which needs the sys.monitoring tool ID 3 or 4)")
+    def chain_future(source: object, destination: object) -> None:
+        if blocks_of(source):
+            report(source, "job")
+        chain(source, destination)
 
+    def run_in_executor(self: Any, executor: object, func: object, *args: object) -> Any:
+        if func in (socket.getaddrinfo, socket.getnameinfo, self._getaddrinfo_debug):
+            return Context().run(run, self, executor, func, *args)
+        return run(self, executor, func, *args)
 
-def has_failed(future: Future[Any] | asyncio.Future[Any]) -> bool:
-    """Whether a finished future delivers no result. Its exception is not marked as retrieved."""
-    if future.cancelled() or getattr(future, "_exception", None) is not None:
-        return True
-    waiter = _destination(future)
-    return waiter is not None and waiter.cancelled()
+    concurrent: Any = Future
+    concurrent.__init__, futures._chain_future = create_job, chain_future
+    loop.run_in_executor = functools.wraps(run)(run_in_executor)
 
 
-def has_exited(frame: FrameType) -> bool:
-    """Whether the frame's function has ended. The result is valid only if it was once false."""
-    # CPython hands a frame to the garbage collector when the frame outlives its call.
-    return gc.is_tracked(frame)
+def _hook_anyio(report: Recorder, module: Any) -> None:
+    """AnyIO has its own thread pool, so this gives each call the job that an executor would."""
+    backend = getattr(module, "AsyncIOBackend", module)
+    original = backend.run_sync_in_worker_thread
+    _ = module._task_states
+
+    async def run_sync(func: Callable[..., object], *args: Any, **kwargs: Any) -> Any:
+        if not async_blocks.get():
+            return await original(func, *args, **kwargs)
+        job = Future[None]()
+        report(job, "job")
+
+        @functools.wraps(func)
+        def call(*arguments: object) -> object:
+            if not job.set_running_or_notify_cancel():
+                return None
+            _anyio_job.set(job)
+            try:
+                return func(*arguments)
+            finally:
+                job.set_result(None)
+
+        try:
+            return await original(call, *args, **kwargs)
+        finally:
+            job.cancel()
+
+    backend.run_sync_in_worker_thread = run_sync if backend is module else staticmethod(run_sync)
 
 
-def has_raised(frame: FrameType) -> bool:
-    """Whether a function that has ended did so with an exception."""
-    operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
-    return "RETURN" not in operation and "YIELD" not in operation
+@functools.cache
+def install(record: Recorder, recorded: Callable[[], set[object]], task_type: object) -> None:
+    """Starts to record work, and tries the interfaces once for each type of the current task.
+
+    `recorded` returns the unfinished work that `record` has received from the current task.
+    """
+    try:
+        _install_hooks(record)
+        results = copy_context().run(_probe, recorded)
+        missing = [name for name, works in results.items() if not works]
+    except AttributeError as error:
+        missing = [str(error)]
+    if missing:
+        raise ConfigError(
+            f"lockkeeper cannot observe {', '.join(missing)} in this environment, so an asyncio "
+            "block could release its lock before its work ends; upgrade lockkeeper, or use the "
+            "blocking API",
+            code="LK-CONFIG",
+        )
 
 
-def returns_coroutine(function: Function) -> Function:
-    """Makes a plain function count as a coroutine function, for mocks and adapters."""
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(function)
-    else:
-        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
-    return function
-
-
-@functools.lru_cache(maxsize=16)
-def check_interfaces(task_type: type) -> None:
-    """Tries the interfaces on known objects, once for each type of the current task."""
+def _probe(recorded: Callable[[], set[object]]) -> dict[str, bool]:
+    # The mark of a block that has ended.
+    async_blocks.set((lambda: None,))
     task, job = asyncio.current_task(), Future[None]()
     future = asyncio.wrap_future(job)
-    attributes = ("_fut_waiter", "_must_cancel", "_log_destroy_pending", "_exception")
+    gathers = [asyncio.gather(future) for _ in range(3)]
+    asyncio.shield(gathers[1])
+    steps: Any = asyncio.as_completed(gathers[2:])
+    next(steps).close()
+    works = zip([job, *gathers], ["job", "gather", "shield", "as_completed"])
+    attributes = ("_fut_waiter", "_must_cancel", "_log_destroy_pending", "_exception", "_callbacks")
     results = {
-        **{f"{task_type.__name__}.{name}": hasattr(task, name) for name in attributes},
+        **{kind: (work, kind) in recorded() for work, kind in works},
+        **{f"{type(task).__name__}.{name}": hasattr(task, name) for name in attributes},
+        "the children of gather": children_of(gathers[0]) == [future],
         "the context of a task": context_of(task) is not None,
-        "the job of an executor": job_of(future) is job and _destination(job) is future,
-        "the threads of an executor": hasattr(getattr(thread, "_WorkItem", None), "run"),
-        "the children of gather": links_of(asyncio.gather(future)).futures == [future],
-        "the future behind shield": links_of(asyncio.shield(future)).threads == [future],
-        "the futures behind wait": hasattr(asyncio.tasks, "_wait"),
-        "the futures behind as_completed": _detects_iterator(future),
+        "the task that awaits a future": _detects_waiter(future),
         "the exception that a coroutine handles": _detects_cleanup(),
     }
+    if sys.version_info >= (3, 11):
+        names = ("_on_task_done", "_parent_task", "_exiting")
+        results["TaskGroup"] = all(hasattr(asyncio.TaskGroup(), it) for it in names)
     job.set_result(None)
-    if (anyio := sys.modules.get(_ANYIO)) is not None:
-        backend = getattr(anyio, "AsyncIOBackend", anyio)
-        results["the threads of AnyIO"] = hasattr(backend, "run_sync_in_worker_thread")
-    if missing := [name for name, works in results.items() if not works]:
-        _warn_missing(", ".join(missing))
+    return results
 
 
-def _detects_iterator(future: asyncio.Future[None]) -> bool:
-    iterator: Any = asyncio.as_completed([future])
-    with contextlib.closing(next(iterator)) as step:
-        return step.__name__ == "_wait_for_one" and futures_of(iterator) == [future]
+def _detects_waiter(future: asyncio.Future[None]) -> bool:
+    async def wait() -> None:
+        await future
+
+    # Older versions no longer change, and cannot start a task at once.
+    if sys.version_info >= (3, 12):
+        waiter = asyncio.Task(wait(), loop=future.get_loop(), eager_start=True)
+        return (waiter, "await") in parents_of(future)
+    return True
 
 
 def _detects_cleanup() -> bool:
@@ -283,56 +226,78 @@ def _detects_cleanup() -> bool:
         return is_detected and not _handles_cancellation(coroutine)
 
 
-@functools.lru_cache(maxsize=64)
-def _warn_missing(interface: str) -> None:
-    warnings.warn(
-        f"lockkeeper cannot inspect {interface} in this environment, so an asyncio block may "
-        "release its lock before its work ends, or interrupt its cleanup; upgrade lockkeeper",
-        RuntimeWarning,
-        stacklevel=2,
-    )
+# Queries.
 
 
-def _attribute(owner: object, name: str) -> Any:
-    if not hasattr(owner, name):
-        _warn_missing(f"{type(owner).__name__}.{name}")
-    return getattr(owner, name, None)
+def blocks_of(job: object) -> tuple[Any, ...]:
+    """Returns the marks of the blocks inside which an executor's job was submitted."""
+    return getattr(job, "_lockkeeper_blocks", ())
 
 
-def _local(frame: FrameType, name: str) -> Any:
-    code = frame.f_code
-    if name not in code.co_varnames and name not in code.co_cellvars:
-        _warn_missing(f"the variable {name} of {code.co_name}")
-    return frame.f_locals.get(name)
+def is_task(future: object) -> bool:
+    # Tasks that are implemented in Python do not derive from `asyncio.Task`.
+    return hasattr(future, "get_coro")
 
 
-def _function(frame: FrameType) -> tuple[object, str]:
-    return frame.f_globals.get("__name__"), frame.f_code.co_name
+def children_of(future: object) -> list[asyncio.Future[Any]]:
+    """Returns the futures of a `gather`."""
+    return getattr(future, "_children", [])
 
 
-def _coroutine(task: Any) -> object:
-    return task.get_coro() if is_task(task) and not task.done() else None
+def is_gathered(task: object) -> bool:
+    """Whether a `gather` has created the task, so that nothing else can await it."""
+    return not getattr(task, "_log_destroy_pending", True)
 
 
-def _stack(task: object) -> list[object]:
-    """Returns the coroutine of a suspended task, and those that it awaits."""
-    stack: list[object] = []
-    owner = _coroutine(task)
-    while True:
-        while type(owner) is CoroutineType:
-            stack.append(owner)
-            owner = owner.cr_await
-        if (names := _FRAME_OWNERS.get(type(owner))) is not None:
-            stack.append(owner)
-            owner = getattr(owner, names[1])
-        elif type(owner).__name__ in _WRAPPERS:
+def waiter_of(task: object) -> asyncio.Future[Any] | None:
+    """Returns the future whose completion resumes the task, unless the task is ready to run."""
+    return getattr(task, "_fut_waiter", None)
+
+
+def parents_of(task: Any) -> Iterator[tuple[asyncio.Future[Any], object]]:
+    """Yields the tasks that await an unfinished task, each with "await" or with its task group."""
+    for callback, _ in task._callbacks or ():
+        owner = getattr(callback, "__self__", None)
+        if is_task(owner) and owner is not task:
+            yield owner, "await"  # type: ignore[misc]
+        elif sys.version_info >= (3, 11) and isinstance(owner, asyncio.TaskGroup):
+            yield vars(owner)["_parent_task"], owner
+    if (anyio := sys.modules.get(_ANYIO)) is not None and task in anyio._task_states:
+        scope = anyio._task_states[task].cancel_scope
+        while scope is not None and scope._host_task is task:
+            scope = scope._parent_scope
+        if scope is not None and scope._host_task is not None:
+            yield scope._host_task, scope
+
+
+def is_joined(group: Any) -> bool:
+    """Whether the task that entered a group of `parents_of` is leaving it, or has left it."""
+    return bool(group._exiting if hasattr(group, "_exiting") else not group._active)
+
+
+def has_undelivered_cancellation(task: asyncio.Future[Any]) -> bool:
+    return getattr(task, "_must_cancel", False)
+
+
+def context_of(task: Any) -> Context | None:
+    if hasattr(task, "get_context"):
+        candidates = [task.get_context()]
+    else:
+        candidates = [getattr(task, "_context", None), *gc.get_referents(task)]
+    return next((it for it in candidates if isinstance(it, Context)), None)
+
+
+def is_cleaning_up(task: Any) -> bool:
+    """Whether the task is suspended in an `except`, `finally` or exit method of a cancellation."""
+    owner = None if task.done() else task.get_coro()
+    while type(owner) in _AWAITED or type(owner).__name__ in _WRAPPERS:
+        if type(owner) not in _AWAITED:
             owner = next(iter(gc.get_referents(owner)), None)
+        elif _handles_cancellation(owner):
+            return True
         else:
-            return stack
-
-
-def _frames(stack: list[object]) -> list[FrameType]:
-    return [frame for it in stack if (frame := getattr(it, _FRAME_OWNERS[type(it)][0]))]
+            owner = getattr(owner, _AWAITED[type(owner)])
+    return False
 
 
 def _handles_cancellation(coroutine: object) -> bool:
@@ -348,79 +313,50 @@ def _handles_cancellation(coroutine: object) -> bool:
     return False
 
 
-def _groups_in(stack: list[object]) -> set[object]:
-    kinds = {getattr(module, "TaskGroup", None) for module in (asyncio, sys.modules.get(_ANYIO))}
-    return {it for it in _values_in(stack) if type(it) in kinds}
+def anyio_shield() -> contextlib.AbstractContextManager[object]:
+    """Keeps a cancelled AnyIO scope from cancelling the task in each event loop iteration."""
+    if _ANYIO not in sys.modules:
+        return contextlib.nullcontext()
+    scope: contextlib.AbstractContextManager[object] = sys.modules["anyio"].CancelScope(shield=True)
+    return scope
 
 
-def _iterators_of(frame: FrameType, stack: list[object]) -> Iterator[object]:
-    if sys.version_info >= (3, 13):
-        yield from filter(None, [_local(frame, "self")])
-    else:
-        # Only the caller refers to the generator, possibly through `enumerate` or a progress bar.
-        values, code = _values_in(stack), asyncio.as_completed.__code__
-        for _ in range(_ITERATOR_DEPTH_MAX):
-            generators = [it for it in values if type(it) is GeneratorType]
-            yield from (it for it in generators if it.gi_code is code)
-            wrappers = [it for it in values if type(it) is enumerate]
-            values = _values_in([*generators]) + gc.get_referents(*wrappers)
-
-
-def _values_in(stack: list[object]) -> list[Any]:
-    # Unlike `f_locals`, this leaves no copy of the application's variables in their frames.
-    values = gc.get_referents(*(stack if sys.version_info >= (3, 11) else _frames(stack)))
-    return values + gc.get_referents(*[it for it in values if type(it) is CellType])
-
-
-def _host(group: object) -> object:
-    scope = getattr(group, "cancel_scope", None)
-    return _attribute(group, "_parent_task") if scope is None else _attribute(scope, "_host_task")
-
-
-def _threads_behind_shield(future: asyncio.Future[Any]) -> Iterator[asyncio.Future[Any]]:
-    if is_thread(future):
-        yield future
-    for child in getattr(future, "_children", ()):
-        yield from _threads_behind_shield(child)
-
-
-def _jobs_at(
-    frame: FrameType | None, pools: tuple[str, ...]
-) -> Iterator[Future[Any] | asyncio.Future[Any]]:
-    callee = None
+def current_job() -> Future[Any] | asyncio.Future[Any] | None:
+    """Returns the future of the thread pool job that the caller runs in."""
+    frame: FrameType | None = sys._getframe()
     while frame is not None:
         module = frame.f_globals.get("__name__")
-        # A worker that waits for its queue may still refer to its previous job.
-        if frame.f_code.co_name in ("run", "_run_job") and module in pools and callee != "queue":
+        if frame.f_code.co_name in ("run", "_run_job") and module in _POOLS:
             values = frame.f_locals.copy()
             future = getattr(values.get("self"), "future", values.get("future"))
             if sys.version_info < (3, 13):
                 # The frame caches its own copy, which would keep the job's objects alive.
                 frame.f_locals.clear()
             if isinstance(future, (Future, asyncio.Future)):
-                yield future
-        frame, callee = frame.f_back, module
+                return future
+        frame = frame.f_back
+    return None
 
 
-def _destination(job: object) -> asyncio.Future[Any] | None:
-    return _captured(getattr(job, "_done_callbacks", ()), "chain_future", "destination")
+def current_jobs() -> set[object]:
+    """Returns the recorded jobs that the caller may run in."""
+    return {current_job(), _anyio_job.get()}
 
 
-def _callbacks(future: asyncio.Future[Any]) -> list[object]:
-    if future.cancelled():
-        return list(_queued_callbacks(future))
-    return [callback for callback, _ in getattr(future, "_callbacks", None) or ()]
+def current_gather() -> asyncio.Future[Any] | None:
+    """Returns the `gather` that created the current task."""
+    task: Any = asyncio.current_task()
+    if not is_gathered(task):
+        return None
+    return _captured((callback for callback, _ in task._callbacks or ()), "gather", "outer")
 
 
-def _queued_callbacks(future: asyncio.Future[Any]) -> Iterator[object]:
-    """Returns the callbacks of a finished future, which have moved to the event loop's queue."""
-    loop = future.get_loop()
-    # uvloop shows its queue and its handles only to the garbage collector.
-    queues = [loop._ready] if hasattr(loop, "_ready") else gc.get_referents(loop)
-    for handle in [it for queue in queues if type(queue) is deque for it in list(queue)]:
-        parts = gc.get_referents(handle)
-        if any(type(it) is tuple and it and it[0] is future for it in parts):
-            yield from parts
+def has_failed(future: Future[Any] | asyncio.Future[Any]) -> bool:
+    """Whether a finished future delivers no result. Its exception is not marked as retrieved."""
+    if future.cancelled() or getattr(future, "_exception", None) is not None:
+        return True
+    waiter = _captured(getattr(future, "_done_callbacks", ()), "chain_future", "destination")
+    return waiter is not None and waiter.cancelled()
 
 
 def _captured(callbacks: Iterable[Any], function: str, name: str) -> asyncio.Future[Any] | None:
@@ -433,3 +369,12 @@ def _captured(callbacks: Iterable[Any], function: str, name: str) -> asyncio.Fut
                 value: asyncio.Future[Any] | None = cells[name].cell_contents
                 return value
     return None
+
+
+def returns_coroutine(function: Function) -> Function:
+    """Makes a plain function count as a coroutine function, for mocks and adapters."""
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    else:
+        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return function

@@ -5,11 +5,9 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Iterator
-from types import FrameType
 from typing import TYPE_CHECKING, Any, Callable, Literal, TypeVar, overload
 
 from . import _native
-from ._advice import check_django
 from ._base import (
     RETRY_DELAY,
     Acquisitions,
@@ -20,11 +18,11 @@ from ._base import (
     log_rejoin,
 )
 from ._blocks import Block, BlockExit, Blocks
-from ._discarded import watch
 from ._errors import Cancelled, LockBusy, LockkeeperError, LockLost
 from ._log import logger
+from ._open_transactions import check_django
 from ._options import acquire_options, check_callback, check_finished
-from ._self_wait import guarded, periodic_check
+from ._self_wait import guarded
 from ._types import Duration, Event, QueuePosition
 from ._users import current_user
 from ._wait import Cancellation, background_wait, wait
@@ -88,7 +86,6 @@ class Lock(Lease, BaseLock):
 
         Raises `LockLost` if the lock was lost, and `UnknownOutcome` if no server responded.
         """
-        self._use.caller = None
         if self._hold.state != "released":
             wait(self._hold.release())
 
@@ -170,11 +167,11 @@ class LockRequest:
 
         With `blocking=False`, the call is the same as `try_acquire`.
         """
-        return self._acquire_unscoped(blocking, sys._getframe().f_back)
+        return self._acquire_unscoped(blocking)
 
     def try_acquire(self) -> Lock | None:
         """Acquires the lock without queueing. Returns None if the lock is busy."""
-        return self._acquire_unscoped(False, sys._getframe().f_back)
+        return self._acquire_unscoped(False)
 
     def release(self) -> None:
         """Releases the current thread's latest `acquire` or `try_acquire`, like `Lock.release`.
@@ -245,33 +242,30 @@ class LockRequest:
         *,
         is_unscoped: bool = False,
         is_leader: bool = False,
-        caller: FrameType | None = None,
     ) -> Lock:
         client, user = self._client._start(), current_user()
         session = client.session_id
         if self._warns and not is_leader:
             check_django("lock")
         on_wait = guarded(client, options, self._on_wait, cancel)
-        check = periodic_check(client, options, cancel)
         call = client.acquire(options, on_wait is not None)
         try:
-            lock = Lock(wait(call, cancel, on_wait, check=check))
+            lock = Lock(wait(call, cancel, on_wait))
             lock._use.options = options
             if not is_leader:
                 self._client._check_outer_locks(session, lock._hold, user)
             if is_unscoped:
                 self._acquisitions.push(user, lock)
-                watch(lock, caller)
             return lock
         except BaseException as error:
             if (cleanup := self._client._withdraw(call, error)) is not None:
                 wait(cleanup)
             raise
 
-    def _acquire_unscoped(self, blocking: bool, caller: FrameType | None) -> Lock | None:
+    def _acquire_unscoped(self, blocking: bool) -> Lock | None:
         options = acquire_options(self._options, blocking)
         try:
-            return self._acquire(options, self._cancel, is_unscoped=True, caller=caller)
+            return self._acquire(options, self._cancel, is_unscoped=True)
         except LockBusy:
             if blocking:
                 raise

@@ -5,12 +5,12 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Any, Callable
 
-from ._advice import check_django
 from ._base import BaseClient, BaseLockAll
 from ._errors import LockkeeperError
 from ._lock import Lock
+from ._open_transactions import check_django
 from ._options import check_callback
-from ._self_wait import guarded, periodic_check
+from ._self_wait import guarded
 from ._types import QueuePosition
 from ._users import current_user
 from ._wait import Cancellation, wait
@@ -61,12 +61,11 @@ class LockAllRequest(BaseLockAll):
         if self._warns:
             check_django("lock_all")
         on_wait = guarded(client, self._options, self._on_wait, self._cancel)
-        check = periodic_check(client, self._options, self._cancel)
         call = client.acquire_all(self._options, on_wait is not None)
         # If the entry of one lock fails, the later ones have no exit of their own.
         exits.callback(call.abort)
         try:
-            holds = wait(call, self._cancel, on_wait, check=check)
+            holds = wait(call, self._cancel, on_wait)
             locks = [self._adopt(Lock(hold)) for hold in holds]
             self._client._check_outer_locks(session, locks[0]._hold, user)
             return locks

@@ -7,14 +7,15 @@ import json
 from typing import Any, Callable, TypeVar, overload
 
 from . import _native
-from ._advice import check_django, check_interval_replay
+from ._advice import check_interval_replay
 from ._base import BaseAttempt, BaseClient, BaseInterrupted, can_wait, check_resolution, done_of
 from ._errors import LockkeeperError
 from ._json import encode_result
 from ._lock import Lease
+from ._open_transactions import check_django
 from ._options import check_callback, check_finished
 from ._results import converter
-from ._self_wait import guarded, periodic_check
+from ._self_wait import guarded
 from ._types import Done, QueuePosition, Resolution
 from ._users import current_user
 from ._wait import Cancellation, wait
@@ -43,12 +44,16 @@ class Attempt(Lease, BaseAttempt):
     Leaving its `with` block without an outcome leaves the key interrupted.
     """
 
+    _checks_transactions = False
+
     def done(self, result: object = None) -> Any:
         """Stores the result as JSON of at most 32 KiB. Returns it as later callers will see it.
 
         After `NoResult`, it can be called with another result. Otherwise, the run is recorded as
         completed without a result when the attempt ends.
         """
+        if self._checks_transactions:
+            check_django("once")
         self._mark_completed(result)
         self._stored = (_store(self._hold, result),)
         return self._stored[0]
@@ -77,11 +82,15 @@ class Attempt(Lease, BaseAttempt):
 class Interrupted(BaseInterrupted):
     """An earlier run whose outcome is unknown. It holds the key's lock until it is resolved."""
 
+    _checks_transactions = False
+
     def again(self) -> Attempt:
         """Records that the earlier attempts had no effect, and starts a new attempt."""
         call = self._hold.again()
         try:
-            return Attempt(wait(call))
+            attempt = Attempt(wait(call))
+            attempt._checks_transactions = self._checks_transactions
+            return attempt
         except BaseException:
             call.abort()
             raise
@@ -192,13 +201,14 @@ class OnceRequest:
         if self._warns:
             check_django("once")
         on_wait = guarded(client, self._options, self._on_wait, self._cancel)
-        check = periodic_check(client, self._options, self._cancel)
         call = client.begin(self._options, on_wait is not None)
         try:
-            begun = wait(call, self._cancel, on_wait, check=check)
+            begun = wait(call, self._cancel, on_wait)
             if isinstance(begun, _native.Hold):
                 self._client._check_outer_locks(session, begun, current_user())
-                return Interrupted(begun) if begun.interrupted else Attempt(begun)
+                run = Interrupted(begun) if begun.interrupted else Attempt(begun)
+                run._checks_transactions = self._warns
+                return run
             return done_of(self._options["key"], begun)
         except BaseException as error:
             if (cleanup := self._client._withdraw(call, error)) is not None:

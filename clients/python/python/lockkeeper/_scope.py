@@ -280,13 +280,27 @@ def stale_token(name: str, token: int, table: str) -> LockLost:
 
 def snapshot_error(name: str, isolation_level: str) -> str | None:
     """Explains why a transaction that has begun cannot request `name`, if it cannot."""
-    level = isolation_level.upper().replace("-", " ").replace("_", " ")
-    if level in ("READ COMMITTED", "READ UNCOMMITTED"):
+    if (level := _snapshot_level(isolation_level)) is None:
         return None
     return (
         f"cannot acquire {name} in a {level} transaction, whose snapshot may lack the previous "
         "holder's writes. Acquire all locks first with lock_all, or use READ COMMITTED"
     )
+
+
+def mysql_fence_error(isolation_level: str) -> str | None:
+    """Explains why the fence cannot be used on MySQL or MariaDB at this level, if it cannot."""
+    if (level := _snapshot_level(isolation_level)) is None:
+        return None
+    return (
+        f"the fence cannot be used in a {level} transaction on MySQL, whose gap locks make "
+        "unrelated locks deadlock. Set the connection's isolation_level to READ COMMITTED"
+    )
+
+
+def _snapshot_level(isolation_level: str) -> str | None:
+    level = isolation_level.upper().replace("-", " ").replace("_", " ")
+    return None if level in ("READ COMMITTED", "READ UNCOMMITTED") else level
 
 
 def _index(client: BaseClient, name: str) -> tuple[str, str]:

@@ -8,8 +8,9 @@ import sys
 from typing import TYPE_CHECKING, Any, Callable
 
 from . import _native
+from ._internals import async_blocks
 from ._types import QueuePosition
-from ._users import Use, async_blocks, current_user, uses_of
+from ._users import Use, current_user
 
 if TYPE_CHECKING:
     from .aio._work import Work
@@ -40,23 +41,6 @@ def guarded(
     def check(position: QueuePosition) -> object:
         _check(client, options, own, outer)
         return None if on_wait is None else on_wait(position)
-
-    return check
-
-
-def periodic_check(
-    client: _native.Client, options: dict[str, Any], cancel: object
-) -> Callable[[], None] | None:
-    """Returns the check that a thread pool job repeats while it waits.
-
-    An asyncio block can start to await the job at any time, and need not share its context.
-    """
-    if options["timeout"] is not None or cancel is not None or not current_user().is_pooled:
-        return None
-
-    def check() -> None:
-        works = (it.work() for it in uses_of(client) if it.work and _matches(client, options, it))
-        _check(client, options, [], list(filter(None, works)))
 
     return check
 

@@ -14,8 +14,6 @@ import sys
 import threading
 import weakref
 from concurrent.futures import Future
-from contextvars import ContextVar
-from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from . import _native
@@ -25,10 +23,6 @@ from ._wait import wait
 
 if TYPE_CHECKING:
     from ._base import Acquisitions
-    from .aio._work import Work
-
-# The asyncio blocks inside which the current task or thread runs, or was started.
-async_blocks: ContextVar[tuple[weakref.ref[Work], ...]] = ContextVar("blocks", default=())
 
 
 class User:
@@ -36,7 +30,6 @@ class User:
 
     has_ended = False
     has_failed = False
-    is_pooled = False
 
     def __init__(self) -> None:
         # Users with the same key can release each other's acquisitions through a request.
@@ -74,8 +67,6 @@ class _Thread(User):
 
 
 class _Job(User):
-    is_pooled = True
-
     def __init__(self, future: Future[Any] | asyncio.Future[Any]) -> None:
         super().__init__()
         self.key = _current_thread().key
@@ -138,13 +129,8 @@ class Use:
     request: weakref.ref[Any] | None = None
     # Whether a task is waiting for the cluster to record the attempt's outcome.
     is_recording = False
-    # The function that called `acquire`, until it ends. This keeps its variables alive.
-    caller: FrameType | None = None
-    has_caller_raised = False
     # Whether another thread or task may end the block, as with an `ExitStack`.
     is_movable = False
-    # The work of the latest asyncio block on the hold.
-    work: weakref.ref[Work] | None = None
 
     def __init__(self, hold: _native.Hold, *, is_job: bool) -> None:
         self.hold, self.is_job = hold, is_job
@@ -165,12 +151,9 @@ class Use:
         """Records that the caller has entered a block on the hold."""
         self.assign(current_user())
         self.user.blocks.add(self)
-        self.caller = None
 
     def is_unused(self) -> bool:
         """Whether no work can depend on the hold, once its `Lock` or `Attempt` is unreachable."""
-        if self.has_caller_raised and self.hold.state == "lost":
-            return True
         has_request = self.request is not None and self.request() is not None
         return self.user.has_failed or (self.user.has_ended and not has_request)
 

@@ -12,8 +12,6 @@ from ._options import seconds
 from ._sleep import Sleeper, borrow, signals_blocked
 from ._types import Duration, Holder, QueuePosition
 
-_CHECK_INTERVAL = 1.0
-
 
 def _borrow(cancel: Cancellation | None) -> Sleeper:
     sleeper = borrow()
@@ -85,13 +83,8 @@ def wait(
     cancel: Cancellation | None = None,
     on_wait: Callable[[QueuePosition], object] | None = None,
     timeout: Duration | None = None,
-    check: Callable[[], None] | None = None,
 ) -> Any:
-    """Returns the result of the call, or None on timeout. Any exception aborts the call.
-
-    `check` replaces the timeout. It runs once per second, and can end the wait with an exception.
-    """
-    timeout = timeout if check is None else _CHECK_INTERVAL
+    """Returns the result of the call, or None on timeout. Any exception aborts the call."""
     deadline = None if timeout is None else _deadline(timeout)
     sleeper = _borrow(cancel)
     try:
@@ -103,10 +96,7 @@ def wait(
             if on_wait is not None and (position := position_of(call)) is not None:
                 on_wait(position)
             elif not sleeper.sleep(deadline):
-                if check is None:
-                    return None
-                check()
-                deadline = _deadline(timeout)
+                return None
     except BaseException:
         call.abort()
         raise

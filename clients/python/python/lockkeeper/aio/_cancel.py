@@ -51,7 +51,8 @@ class Canceller:
         """Cancels the tasks that are due, and repeats that until no task is left."""
         if self._timer is not None:
             self._timer.cancel()
-        tasks = self._work.tasks()
+        self._work.find_group_members()
+        tasks = self._work.pending().tasks
         if self.root is not None and self._hold.open and not self.root.done():
             tasks.add(self.root)
         else:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Coroutine
-from types import FrameType
 from typing import TYPE_CHECKING, Any, Callable, Literal, TypeVar, overload
 
 from .. import _native
@@ -19,7 +18,6 @@ from .._base import (
     log_rejoin,
 )
 from .._blocks import Block, BlockExit, Blocks
-from .._discarded import watch
 from .._errors import LockBusy, LockkeeperError, LockLost
 from .._internals import current_gather, has_failed, returns_coroutine
 from .._log import logger
@@ -27,6 +25,7 @@ from .._options import acquire_options, check_callback, check_finished
 from .._self_wait import guarded
 from .._types import Event, QueuePosition
 from .._users import User, current_user
+from ._family import install
 from ._supervisor import Supervisor
 from ._wait import Opening, resolved, wait
 
@@ -89,7 +88,6 @@ class Lock(Lease, BaseLock):
 
         Raises `LockLost` if the lock was lost, and `UnknownOutcome` if no server responded.
         """
-        self._use.caller = None
         if self._hold.state != "released":
             await wait(self._hold.release())
 
@@ -177,12 +175,12 @@ class LockRequest:
 
         With `blocking=False`, the call is the same as `try_acquire`.
         """
-        return self._acquire_unscoped(blocking, current_user(), sys._getframe().f_back)
+        return self._acquire_unscoped(blocking, current_user())
 
     @returns_coroutine
     def try_acquire(self) -> Coroutine[Any, Any, Lock | None]:
         """Acquires the lock without queueing. Returns None if the lock is busy."""
-        return self._acquire_unscoped(False, current_user(), sys._getframe().f_back)
+        return self._acquire_unscoped(False, current_user())
 
     @returns_coroutine
     def release(self) -> Coroutine[Any, Any, None]:
@@ -231,6 +229,7 @@ class LockRequest:
         return f"<LockRequest {self._options['name']!r}>"
 
     async def _acquire(self, options: dict[str, Any], user: User) -> Lock:
+        install()
         client = self._client._start()
         session = client.session_id
         on_wait = guarded(client, options, self._on_wait)
@@ -245,9 +244,7 @@ class LockRequest:
                 await wait(cleanup)
             raise
 
-    async def _acquire_unscoped(
-        self, blocking: bool, user: User, caller: FrameType | None
-    ) -> Lock | None:
+    async def _acquire_unscoped(self, blocking: bool, user: User) -> Lock | None:
         try:
             lock = await self._acquire(acquire_options(self._options, blocking), user)
         except LockBusy:
@@ -255,7 +252,6 @@ class LockRequest:
                 raise
             return None
         self._acquisitions.push(user, lock)
-        watch(lock, caller)
         if user is not current_user() and (gather := current_gather()) is not None:
             # If another child fails, the caller never learns that it has the lock.
             hold = lock._hold

@@ -11,6 +11,7 @@ from .._options import check_callback
 from .._self_wait import guarded
 from .._types import QueuePosition
 from .._users import current_user
+from ._family import install
 from ._lock import Lock
 from ._wait import wait
 
@@ -53,6 +54,7 @@ class LockAllRequest(BaseLockAll):
                     lock._handle_exit_failure(failure, error)
 
     async def _acquire(self, exits: AsyncExitStack[bool | None]) -> list[Lock]:
+        install()
         client, user = self._client._start(), current_user()
         session = client.session_id
         on_wait = guarded(client, self._options, self._on_wait)

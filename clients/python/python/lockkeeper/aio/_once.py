@@ -17,6 +17,7 @@ from .._results import converter
 from .._self_wait import guarded
 from .._types import Done, QueuePosition, Resolution
 from .._users import current_user
+from ._family import install
 from ._lock import Lease
 from ._supervisor import Supervisor, supervised
 from ._wait import resolved, wait
@@ -216,6 +217,7 @@ class OnceRequest:
 
     async def begin(self) -> Done | Attempt | Interrupted:
         """Acquires the key's lock and returns the state of the key."""
+        install()
         client = self._client._start()
         session = client.session_id
         on_wait = guarded(client, self._options, self._on_wait)

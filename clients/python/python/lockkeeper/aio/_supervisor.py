@@ -1,6 +1,6 @@
 """Makes a lock and the work of its asyncio block end together.
 
-While the lock is held, leaving the block waits for the work that the block was awaiting. After a
+While the lock is held, leaving the block waits for the work that the block has started. After a
 loss, that work is cancelled.
 """
 
@@ -21,12 +21,16 @@ from .._users import Use
 from .._wait import result_of
 from ._cancel import CLEANUP_MAX, MESSAGE, Canceller, cancelled_at
 from ._wait import dispatcher_of, keys
-from ._work import Work, tasks_below
+from ._work import Pending, Work, tasks_below
 
-# All of these are seconds. Some threads do not report their end, so the wait polls.
+# All of these are seconds. The wait polls, because it also watches the lease.
 _POLL_MIN, _POLL_MAX = 0.001, 0.02
 _FIRST_LOG, _LOG_INTERVAL = 5.0, 60.0
 _TASK_WAIT_AFTER_LOSS = CLEANUP_MAX + 1.0
+_LONG_WAIT = (
+    "the block of %s has waited %d s for its work (tasks: %d, threads: %d). To start work that may "
+    "outlive the lock, use asyncio.create_task(asyncio.to_thread(...)), and do not await that task"
+)
 
 # The number of blocks in each task that are being cancelled, so that an inner block does not absorb
 # the cancellation of an outer one.
@@ -75,13 +79,19 @@ class Supervisor:
         """Waits for the block's work. Returns a cancellation that the caller must raise."""
         cancellation, log_after = None, _FIRST_LOG
         started_at = held_at = self._loop.time()
+        pending: Pending | None = None
+        is_starting = False
         while self._is_current() and (self._hold.open or self._hold.state == "lost"):
             now, is_held = self._loop.time(), self._hold.remaining > 0
             held_at, waited = now if is_held else held_at, now - started_at
-            tasks, threads = len(self._work.tasks()), self._work.count_threads()
+            # A shielded task gets one step to submit its job. Its later jobs are background work.
+            is_first = pending is None
+            if pending is None or pending.tasks or is_starting:
+                pending = self._work.pending()
+            is_starting = is_first and bool(pending.shielded)
+            tasks, threads = len(pending.tasks), sum(not it.done() for it in pending.jobs)
             if is_held:
-                has_outside = self._work.has_outside_tasks() and waited < self._hold.ttl
-                must_wait = tasks or threads or has_outside
+                must_wait = tasks or threads or is_starting
             else:
                 # After `close` has reported a loss, the session holds the lock until it expires.
                 is_kept = self._hold.closing and now < held_at + self._hold.ttl
@@ -95,8 +105,7 @@ class Supervisor:
                 self._canceller.run()
             if waited >= log_after:
                 log_after += _LOG_INTERVAL
-                message = "the block of %s has waited %d s for its work (tasks: %d, threads: %d)"
-                logger.warning(message, self._hold.name, waited, tasks, threads)
+                logger.warning(_LONG_WAIT, self._hold.name, waited, tasks, threads)
             try:
                 with anyio_shield():
                     await asyncio.sleep(min(_POLL_MIN + waited / 4, _POLL_MAX))
@@ -128,6 +137,7 @@ class Supervisor:
             if self._hold.state != "lost":
                 # A leader that steps down can clean up until its lease ends.
                 self._canceller.delay_while_held = math.inf
+            self._work.find_group_members()
             if not _is_cancellation_in_transit(self._task):
                 self._count_at_loss = _cancelling(self._task)
             _cancelled_blocks[self._task] = _cancelled_blocks.get(self._task, 0) + 1

@@ -17,6 +17,11 @@ _SAVEPOINT = re.compile(
 )
 
 
+def mysql_isolation_level(alias: str) -> str:
+    """Django sets the attribute when it connects. Without a level, the server's default applies."""
+    return getattr(connections[alias], "isolation_level", None) or "REPEATABLE READ"
+
+
 class Database:
     """Watches the SQL statements, because Django reports no rollback to a savepoint."""
 
@@ -71,11 +76,11 @@ class Database:
         if self._isolation_level is None:
             if self.connection.vendor == "postgresql":
                 self._isolation_level = self._query("SHOW transaction_isolation")
+            elif self.connection.vendor == "mysql":
+                self._isolation_level = mysql_isolation_level(self.connection.alias)
             else:
-                # Only MySQL has the attribute. SQLite rejects a write from an old snapshot itself.
-                level = getattr(self.connection, "isolation_level", None) or "REPEATABLE READ"
-                is_mysql = self.connection.vendor == "mysql"
-                self._isolation_level = level if is_mysql else "READ COMMITTED"
+                # SQLite rejects a write from an old snapshot itself.
+                self._isolation_level = "READ COMMITTED"
         return self._isolation_level
 
     def _query(self, sql: str) -> str:

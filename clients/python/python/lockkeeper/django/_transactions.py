@@ -12,11 +12,21 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
 from django.db.transaction import TransactionManagementError
 
-from .._advice import atomic_blocks
 from .._base import BaseClient, BaseLease, Owner
-from .._scope import DEFAULT_TIMEOUT, Fate, Job, Scope, fence_digest, snapshot_error, stale_token
-from .._users import async_blocks, current_user
-from ._database import Database
+from .._internals import async_blocks
+from .._open_transactions import atomic_blocks
+from .._scope import (
+    DEFAULT_TIMEOUT,
+    Fate,
+    Job,
+    Scope,
+    fence_digest,
+    mysql_fence_error,
+    snapshot_error,
+    stale_token,
+)
+from .._users import current_user
+from ._database import Database, mysql_isolation_level
 
 # `scope` belongs to the same thread as Django's connections.
 _local = Local(thread_critical=True)
@@ -175,6 +185,9 @@ def _check_no_other_transaction(using: str, own: Iterable[str]) -> None:
 
 def _store_token(owner: Owner, using: str) -> None:
     """Raises `LockLost` if a newer token is stored. Otherwise, locks the row until the commit."""
+    is_mysql = connections[using].vendor == "mysql"
+    if is_mysql and (why := mysql_fence_error(mysql_isolation_level(using))):
+        raise TransactionManagementError(why)
     name, token = owner._hold.name, owner._hold.token
     rows, digest = apps.get_model("lockkeeper", "Fence").objects.using(using), fence_digest(name)
     row = rows.filter(digest=digest, token__lte=token)

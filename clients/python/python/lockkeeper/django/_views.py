@@ -11,7 +11,7 @@ from typing import Any, Callable
 from django.db import connections
 from django.http import HttpRequest
 
-from .._advice import atomic_blocks
+from .._open_transactions import atomic_blocks
 from ._transactions import request_databases
 
 

@@ -16,7 +16,6 @@ from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.util import greenlet_spawn
 
 from .. import aio
-from .._advice import sessions_in
 from .._base import Owner
 from .._decorators import (
     F,
@@ -32,6 +31,7 @@ from .._decorators import (
 from .._default import default_client
 from .._lock import Lease
 from .._names import Name, namer
+from .._open_transactions import sessions_in
 from .._options import set_options
 from .._scope import check_fence_mode
 from .._scoped_job import ScopedJob

@@ -21,7 +21,7 @@ from sqlalchemy.util import await_only
 from .._base import BaseClient, Owner
 from .._errors import LockkeeperError
 from .._native import Call
-from .._scope import DEFAULT_TIMEOUT, Fate, Job, Scope, snapshot_error
+from .._scope import DEFAULT_TIMEOUT, Fate, Job, Scope, mysql_fence_error, snapshot_error
 from .._types import Done
 from ..aio._wait import wait
 from ._fence import store_token
@@ -97,6 +97,9 @@ class SessionScope(Scope):
     def enter(self, owners: list[Owner], using: Any, fence: bool, *, is_new: bool) -> None:
         """Prepares the transaction for work under locks that the scope holds."""
         connection = connect(self.session, using)
+        is_mysql = connection.dialect.name in ("mysql", "mariadb")
+        if fence and is_mysql and (why := mysql_fence_error(connection.get_isolation_level())):
+            raise InvalidRequestError(why)
         was_fenced, self._is_fenced = self._is_fenced, False
         for owner in owners if fence else ():
             self._fences[owner, connection.engine] = None
