@@ -12,7 +12,8 @@ use tokio::time::Instant;
 use crate::auth::AccessLog;
 use crate::auth::identity::Identity;
 use crate::config::ServerConfig;
-use crate::net::listeners::{Addresses, ListenerSpec};
+use crate::config::listeners::Service;
+use crate::net::listeners::Addresses;
 use crate::net::socket::Stream;
 use crate::net::tls::{ClusterTls, Handshakes};
 use crate::telemetry::lock_metrics::LockMetrics;
@@ -21,8 +22,8 @@ use crate::web::Web;
 /// The entry points of a client protocol.
 #[derive(Clone, Copy)]
 pub(crate) struct Protocol {
-    /// Returns the protocol's configured listeners.
-    pub(crate) listeners: fn(&ServerConfig) -> Vec<ListenerSpec>,
+    /// The listeners whose connections the front end serves, if it has its own.
+    pub(crate) service: Option<Service>,
     /// Starts the front end on the node's runtime. This is called even if the protocol has no
     /// listener, because a front end may maintain cluster state.
     pub(crate) start: fn(&Context<'_>) -> Arc<dyn Frontend>,

@@ -28,7 +28,6 @@ mod protocols;
 mod refusals;
 mod scans;
 mod server;
-mod start_error;
 mod status;
 mod telemetry;
 #[cfg(test)]
@@ -38,22 +37,26 @@ mod web;
 
 pub use auth::Enforcement;
 pub use auth::identity::Identity;
+pub use config::consul::{ConsulKeys, ConsulSettings};
+pub use config::etcd::as_etcd::{AsEtcd, EtcdCommand};
+pub use config::etcd::{EtcdKeys, EtcdSettings};
+pub use config::zookeeper::four_letter::Whitelist;
+pub use config::zookeeper::jaas::Users;
+pub use config::zookeeper::{ZooKeeperKeys, ZooKeeperSettings};
 pub use config::{
     ConfigError, LogFormat, Network, ServerConfig, Settings, log_filter, misspelt_variable,
     parse_size,
 };
 pub use lockkeeper_core::check_rule_name;
 pub use net::tls::{ClientAuth, TlsError, TlsSettings};
-pub use protocols::consul::{Consul, ConsulKeys, ConsulSettings};
-pub use protocols::etcd::as_etcd::{AsEtcd, EtcdCommand};
+pub use protocols::consul::Consul;
 pub use protocols::etcd::import::{
     EtcdImport, EtcdImportError, EtcdImported, EtcdSource, KeyProblem,
 };
-pub use protocols::etcd::{ETCD_METHODS, Etcd, EtcdKeys, EtcdSettings};
+pub use protocols::etcd::{ETCD_METHODS, Etcd};
 pub use protocols::native::Native;
 pub use protocols::zookeeper::{
-    Client as ZooKeeperClient, ImportError, Imported, Users, Whitelist, ZooKeeper, ZooKeeperKeys,
-    ZooKeeperSettings, import as import_from_zookeeper,
+    Client as ZooKeeperClient, ImportError, Imported, ZooKeeper, import as import_from_zookeeper,
 };
 pub use server::Server;
-pub use start_error::StartError;
+pub use server::start_error::StartError;

@@ -4,7 +4,10 @@
 //! layer overrides the same setting in earlier layers. [`ServerConfig::load`] merges and validates
 //! the layers before startup. Errors give the location of the problem and the expected value.
 
+pub(crate) mod consul;
+pub(crate) mod etcd;
 pub(crate) mod layer;
+pub(crate) mod listeners;
 mod log_level;
 mod own_id;
 pub(crate) mod parse;
@@ -12,6 +15,7 @@ mod paths;
 mod settings;
 mod units;
 mod variables;
+pub(crate) mod zookeeper;
 
 use std::ffi::OsString;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -27,17 +31,18 @@ pub use settings::{LogFormat, Network, Settings};
 pub use units::bytes as parse_size;
 pub use variables::misspelt_variable;
 
+use self::consul::ConsulSettings;
+use self::etcd::EtcdSettings;
+use self::etcd::as_etcd::AsEtcd;
+use self::zookeeper::ZooKeeperSettings;
 use crate::auth::Enforcement;
+use crate::net::host_and_port;
 use crate::net::limits::{
     CLIENT_BYTES_MAX, CONNECTIONS_MAX, ELECTION_TIMEOUT_MAX, FRAME_TIMEOUT, HANDSHAKE_TIMEOUT,
     HEARTBEAT_INTERVAL_MIN, IDLE_TIMEOUT,
 };
-use crate::net::listeners::{self, Tls};
+use crate::net::listeners::Tls;
 use crate::net::tls::{ClusterTls, ClusterTlsSettings};
-use crate::protocols::consul::ConsulSettings;
-use crate::protocols::etcd::EtcdSettings;
-use crate::protocols::etcd::as_etcd::AsEtcd;
-use crate::protocols::zookeeper::ZooKeeperSettings;
 
 const LISTEN: &str = "127.0.0.1:2379";
 const LISTEN_PEER: &str = "127.0.0.1:2380";
@@ -464,11 +469,6 @@ impl Network {
             Self::Wan => Timers::WAN,
         }
     }
-}
-
-pub(crate) fn host_and_port(address: &str) -> Option<(&str, u16)> {
-    let (host, port) = address.rsplit_once(':')?;
-    Some((host, port.parse().ok()?)).filter(|(host, _)| !host.is_empty() && !host.contains('/'))
 }
 
 /// Checks that a listener's address is `host:port`. Returns the host.

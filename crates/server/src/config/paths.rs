@@ -3,8 +3,9 @@
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
 
+use super::listeners;
 use super::{ConfigError, ServerConfig, host_and_port};
-use crate::net::listeners::{self, ListenerSpec};
+use crate::net::listeners::ListenerSpec;
 
 /// Maximum length of a Unix socket path, in bytes.
 const SOCKET_BYTES_MAX: usize = 107;

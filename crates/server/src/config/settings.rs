@@ -7,15 +7,15 @@ use std::time::Duration;
 use lockkeeper_node::{Member, NodeId};
 use toml::de::{DeTable, DeValue};
 
+use super::consul::ConsulKeys;
+use super::etcd::EtcdKeys;
 use super::layer::layer;
 use super::parse::{
     address, boolean, bytes, duration, duration_range, host, hosts, length, log_format, members,
     network, number, path, prefixes,
 };
+use super::zookeeper::ZooKeeperKeys;
 use super::{ConfigError, log_filter};
-use crate::protocols::consul::ConsulKeys;
-use crate::protocols::etcd::EtcdKeys;
-use crate::protocols::zookeeper::ZooKeeperKeys;
 
 layer! {
     "",

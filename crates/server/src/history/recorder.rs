@@ -10,7 +10,7 @@ use lockkeeper_wire::native::lock::Kind;
 
 use super::History;
 use super::record::{Client, Gap, GapCause, Line, Position, Record, Revoked, SHORT_MS, Series};
-use crate::lock_stream::{LockEvent, Step};
+use crate::lock_view::event::{LockEvent, Step};
 
 /// The maximum number of short holds that are recorded per second of log time.
 const SHORT_PER_SECOND_MAX: u32 = 1_000;

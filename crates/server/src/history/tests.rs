@@ -11,7 +11,7 @@ use lockkeeper_node::StateChange;
 use tempfile::TempDir;
 
 use super::*;
-use crate::lock_stream::LockEvent;
+use crate::lock_view::event::LockEvent;
 
 const BYTES_MAX: u64 = 1 << 20;
 

@@ -23,6 +23,7 @@ pub(crate) use self::lists::Filter;
 pub(crate) use self::metrics::ProblemMetrics;
 use crate::auth::{Caller, Enforcement, Need, Principal, UNVERIFIED};
 use crate::config::ServerConfig;
+use crate::config::etcd::EtcdSettings;
 use crate::history::{History, Record};
 use crate::lock_stream::Queues;
 use crate::lock_view::Locks;
@@ -112,7 +113,7 @@ impl Inspector {
             queues,
             history,
             long_holds_expected: config.long_holds_expected.clone(),
-            key_bytes_max: config.etcd.as_ref().map(crate::EtcdSettings::quota),
+            key_bytes_max: config.etcd.as_ref().map(EtcdSettings::quota),
             state_scans: Default::default(),
             history_scans: HistoryQueues::default(),
             facts: Cache::default(),

@@ -12,19 +12,18 @@ use lockkeeper_wire::native::lock::Kind;
 use parking_lot::Mutex;
 
 use self::collisions::Collisions;
-pub(crate) use self::event::{LockEvent, Step, event_body};
 pub(crate) use self::queues::Queues;
 use crate::history::{History, Recorder};
 use crate::lock_view::convert::loss_reason;
+use crate::lock_view::event::{LockEvent, Step, event_body};
 use crate::net::limits::LOCK_PATH_BYTES_MAX;
-use crate::protocols::zookeeper::lock_log;
 use crate::telemetry::lock_metrics::LockMetrics;
 
 mod collisions;
-mod event;
 mod queues;
 #[cfg(test)]
 mod tests;
+pub(crate) mod zookeeper_log;
 
 /// Derives the lock events of each command, and passes them to their consumers.
 pub(crate) struct LockStream {
@@ -83,7 +82,7 @@ impl StateListener for LockStream {
             }
             watches.publish(event.lock, || event_body(event.to_wire(state)));
             if change.is_leader {
-                lock_log::log(event);
+                zookeeper_log::log(event);
             }
             if event.step == Step::Lost && is_new {
                 metrics.count_loss(event.lock, event.reason);

@@ -12,6 +12,7 @@ use crate::net::limits::{LOCK_CHILDREN_SCANNED_MAX, SHORT_RESPONSE_ITEMS_MAX};
 pub(crate) mod consul;
 pub(crate) mod convert;
 pub(crate) mod entries;
+pub(crate) mod event;
 pub(crate) mod keys;
 pub(crate) mod same_name;
 pub(crate) mod znodes;

@@ -1,20 +1,12 @@
-//! Describes each listener (address, protocol, TLS and limits) and binds its sockets.
+//! Describes each listener (address, protocol, TLS and limits).
 
 use std::fmt;
-use std::fs::Permissions;
-use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use super::connections::AddressLimit;
 use super::socket::Listener;
-use super::tls::{ClusterTls, Source, TlsSettings, Versions, self_signed};
-use crate::auth::Enforcement;
-use crate::config::ServerConfig;
-use crate::protocols::PROTOCOLS;
-use crate::start_error::StartError;
+use super::tls::{TlsSettings, Versions};
 
 /// The configuration of one listener.
 pub(crate) struct ListenerSpec {
@@ -85,94 +77,6 @@ impl ListenerSpec {
             ListenAddress::Unix(_) => None,
         }
     }
-
-    async fn bind(&self) -> Result<Vec<Listener>, StartError> {
-        let bound = match &self.address {
-            ListenAddress::Tcp(address) => Listener::tcp(address).await.map(|it| vec![it]),
-            ListenAddress::AllTcp(address) => Listener::tcp_all_addresses(address).await,
-            ListenAddress::Unix(path) => Listener::unix(path).map(|it| vec![it]),
-        };
-        bound.map_err(|reason| self.error(reason))
-    }
-
-    fn error(&self, reason: io::Error) -> StartError {
-        let address = match &self.address {
-            ListenAddress::Tcp(address) | ListenAddress::AllTcp(address) => address.clone(),
-            ListenAddress::Unix(path) => format!("unix:{}", path.display()),
-        };
-        StartError::listen(address, self.setting, self.flag, reason)
-    }
-}
-
-/// Returns the listener specifications of all protocols. Each is paired with the index of its
-/// protocol in [`PROTOCOLS`].
-pub(crate) fn specs(config: &ServerConfig) -> Vec<(usize, ListenerSpec)> {
-    let protocols = PROTOCOLS.iter().enumerate();
-    let specs = protocols.flat_map(|(protocol, it)| {
-        (it.listeners)(config).into_iter().map(move |spec| (protocol, spec))
-    });
-    specs.collect()
-}
-
-/// A bound listener.
-pub(crate) struct BoundListener {
-    /// The index of the listener's protocol in [`PROTOCOLS`].
-    pub(crate) protocol: usize,
-    pub(crate) spec: ListenerSpec,
-    /// One socket per bound address.
-    pub(crate) sockets: Vec<Listener>,
-    /// The source of the listener's certificates.
-    pub(crate) tls: Option<Source>,
-}
-
-/// Loads the certificates and binds all listeners. `shared` contains the certificates from the
-/// `tls` setting.
-pub(crate) async fn bind(
-    config: &ServerConfig,
-    shared: Option<&Arc<ClusterTls>>,
-) -> Result<Vec<BoundListener>, StartError> {
-    let mut listeners = Vec::new();
-    for (protocol, spec) in specs(config) {
-        let tls = match &spec.tls {
-            Some(Tls::Own(settings)) => {
-                let read = settings.load();
-                let read = read.map_err(|reason| StartError::tls(spec.setting, reason))?;
-                Some(Source::Listener(Arc::new(read)))
-            }
-            Some(Tls::Shared(versions)) => {
-                shared.map(|shared| Source::Cluster(Arc::clone(shared), *versions))
-            }
-            Some(Tls::SelfSigned) => {
-                let generated = self_signed::for_clients(spec.has_api);
-                Some(Source::SelfSigned(
-                    generated.map_err(|reason| StartError::tls(spec.setting, reason))?,
-                ))
-            }
-            None => None,
-        };
-        listeners.push(BoundListener { protocol, sockets: Vec::new(), spec, tls });
-    }
-    for listener in listeners.iter_mut().filter(|listener| !listener.spec.is_admin) {
-        listener.sockets = listener.spec.bind().await?;
-        // The access rules decide what a local user may do, as they do on the loopback interface.
-        // Without them, the umask is the only protection.
-        if let ListenAddress::Unix(path) = &listener.spec.address
-            && config.enforcement() == Enforcement::On
-            && config.as_etcd.is_none()
-        {
-            let opened = std::fs::set_permissions(path, Permissions::from_mode(0o666));
-            opened.map_err(|reason| listener.spec.error(reason))?;
-        }
-    }
-    Ok(listeners)
-}
-
-/// Binds the admin socket. The node must already have locked its data directory.
-pub(crate) async fn bind_admin(listeners: &mut [BoundListener]) -> Result<(), StartError> {
-    for listener in listeners.iter_mut().filter(|listener| listener.spec.is_admin) {
-        listener.sockets = listener.spec.bind().await?;
-    }
-    Ok(())
 }
 
 /// The addresses to which the listeners are bound.
@@ -188,14 +92,16 @@ struct BoundAddress {
 
 impl Addresses {
     /// Collects the first address of each listener.
-    pub(crate) fn of(listeners: &[BoundListener]) -> Self {
-        let address = |listener: &BoundListener| {
-            let first = listener.sockets.first()?;
-            let (setting, protocol) = (listener.spec.setting, listener.spec.protocol);
+    pub(crate) fn of<'a>(
+        listeners: impl Iterator<Item = (&'a ListenerSpec, &'a [Listener])>,
+    ) -> Self {
+        let address = |(spec, sockets): (&ListenerSpec, &[Listener])| {
+            let first = sockets.first()?;
+            let (setting, protocol) = (spec.setting, spec.protocol);
             let (text, tcp) = (first.to_string(), first.tcp_address());
             Some(BoundAddress { setting, protocol, text, tcp })
         };
-        Self(listeners.iter().filter_map(address).collect())
+        Self(listeners.filter_map(address).collect())
     }
 
     /// Returns the TCP address of the listener configured by `setting`, including the OS-assigned

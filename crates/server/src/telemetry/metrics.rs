@@ -25,7 +25,6 @@ use prometheus_client::registry::Registry;
 
 use super::histogram::seconds;
 use super::lock_metrics::{ClassQueues, LockMetrics};
-use crate::inspect::ProblemMetrics;
 use crate::net::connections::Connections;
 use crate::status::stores;
 
@@ -34,7 +33,6 @@ pub(crate) struct Metrics {
     registry: Registry,
     /// Metrics without the prefix `lockkeeper`.
     unprefixed: Registry,
-    pub(crate) problems: ProblemMetrics,
 }
 
 impl Metrics {
@@ -42,21 +40,21 @@ impl Metrics {
         node: NodeHandle,
         connections: Arc<Connections>,
         locks: Arc<LockMetrics>,
-        clock: Arc<dyn Clock>,
-        problems: ProblemMetrics,
+        problems: Box<dyn Collector>,
         collectors: Vec<Box<dyn Collector>>,
     ) -> Self {
+        let clock = node.clock();
         let mut registry = Registry::with_prefix("lockkeeper");
         let version = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
         registry.register("build", "Server build information", version);
         locks.register(&mut registry);
         registry.register_collector(Box::new(NodeCollector { node, connections, locks, clock }));
-        registry.register_collector(Box::new(problems.clone()));
+        registry.register_collector(problems);
         let mut unprefixed = Registry::default();
         for collector in collectors {
             unprefixed.register_collector(collector);
         }
-        Self { registry, unprefixed, problems }
+        Self { registry, unprefixed }
     }
 
     /// Encodes all metrics in the OpenMetrics text format.

@@ -8,7 +8,7 @@ use axum::body::{Body, to_bytes};
 use axum::extract::{Extension, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Version, header};
-use axum::middleware::Next;
+use axum::middleware::{Next, from_fn};
 use axum::response::IntoResponse;
 use axum::routing::any;
 use lockkeeper_tls::Token;
@@ -181,11 +181,13 @@ fn cookie(head: &Parts) -> Option<&str> {
     cookies.find_map(|cookie| cookie.trim().strip_prefix(COOKIE)?.strip_prefix('='))
 }
 
+/// Protects all routes of a client port, including those of other modules, from other sites.
+pub(crate) fn guard(router: Router) -> Router {
+    router.layer(from_fn(same_origin))
+}
+
 /// Middleware that rejects a changing request if a browser sent it on behalf of another site.
-pub(crate) async fn same_origin(
-    request: axum::extract::Request,
-    next: Next,
-) -> axum::response::Response {
+async fn same_origin(request: axum::extract::Request, next: Next) -> axum::response::Response {
     let (head, body) = request.into_parts();
     // `Sec-Fetch-Site` is right even behind a proxy that rewrites `Host`, but browsers send it only
     // to trusted origins. Clients other than browsers send neither header.

@@ -21,7 +21,7 @@ pub(crate) use metrics::CertificateMetrics;
 pub(crate) use thread::{Handshakes, TlsThread};
 
 use crate::auth::identity::Identity;
-use crate::config::host_and_port;
+use crate::net::host_and_port;
 
 mod cluster;
 mod listener_files;

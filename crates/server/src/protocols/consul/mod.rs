@@ -24,7 +24,6 @@ mod prefix;
 mod response;
 mod routes;
 mod session;
-mod settings;
 #[cfg(test)]
 mod tests;
 mod txn;
@@ -47,22 +46,20 @@ use tokio::time::timeout;
 
 use self::blocking::Wakeups;
 use self::call::Peer;
-pub use self::settings::{ConsulKeys, ConsulSettings};
 use crate::auth::identity::Identity;
 use crate::auth::{ADDRESS_SCHEME, AccessLog, Caller, Enforcement};
-use crate::config::ServerConfig;
+use crate::config::consul::ConsulSettings;
+use crate::config::listeners::Service;
 use crate::frontend::{Connection, Context, Frontend, Protocol};
 use crate::http::host_names::HostNames;
 use crate::net::call_memory::{ConnectionMemory, Urgency};
 use crate::net::client_memory::ClientMemory;
 use crate::net::limits::{CLOSE_TIMEOUT, HTTP_HEADER_BYTES_MAX};
-use crate::net::listeners::{ListenAddress, ListenerSpec, Tls};
 use crate::net::socket::linger;
-use crate::net::tls::Versions;
 use crate::scans::SizedQueues;
 
 /// The Consul API's entry in [`PROTOCOLS`](crate::protocols::PROTOCOLS).
-pub(crate) const PROTOCOL: Protocol = Protocol { listeners, start };
+pub(crate) const PROTOCOL: Protocol = Protocol { service: Some(Service::Consul), start };
 
 /// How long a client may take to start and finish the head of its next request. Go clients close
 /// idle connections after 90 s.
@@ -70,16 +67,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The memory that `hyper` uses for the buffers of a connection.
 const BUFFER_BYTES: usize = 16 << 10;
-
-fn listeners(config: &ServerConfig) -> Vec<ListenerSpec> {
-    let spec = |address: &String| ListenerSpec {
-        protocol: Some("Consul"),
-        flag: Some("--consul"),
-        tls: config.tls.is_some().then_some(Tls::Shared(Versions::Old)),
-        ..ListenerSpec::new("consul_listen", ListenAddress::AllTcp(address.clone()))
-    };
-    config.consul.listen.iter().map(spec).collect()
-}
 
 fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
     let Context { config, node, random, access_log, metrics, .. } = context;

@@ -10,7 +10,7 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use tonic::Code;
 
-use super::services::maintenance::ETCD_VERSION;
+use crate::config::etcd::ETCD_VERSION;
 use crate::status::key_space::KeySpace;
 use crate::telemetry::metrics::encode_gauge;
 

@@ -30,6 +30,7 @@ use tokio::sync::Semaphore;
 
 use crate::auth::identity::Identity;
 use crate::auth::{ADDRESS_SCHEME, AccessLog, Enforcement};
+use crate::config::etcd::EtcdSettings;
 use crate::frontend::{Connection, Context, Frontend, Protocol};
 use crate::http::host_names::HostNames;
 use crate::http::{Client, TimeoutExemptions, http2};
@@ -37,7 +38,6 @@ use crate::net::call_memory::ConnectionMemory;
 use crate::net::client_memory::ClientMemory;
 use crate::scans::SizedQueues;
 
-pub(crate) mod as_etcd;
 mod auth;
 mod convert;
 mod errors;
@@ -47,23 +47,20 @@ mod metrics;
 mod profile;
 mod retention;
 mod services;
-mod settings;
 pub(crate) mod transport;
-mod url;
 mod watch;
 mod writes;
 
 use auth::tokens::Tokens;
 use metrics::{EtcdMetrics, ResponseCounts};
 use services::maintenance;
-pub use settings::{EtcdKeys, EtcdSettings};
 use transport::call::{Call, Peer};
 pub use transport::methods::ETCD_METHODS;
 use transport::{gateway, methods};
 use watch::wakeups::Wakeups;
 
 /// The etcd API's entry in [`PROTOCOLS`](crate::protocols::PROTOCOLS).
-pub(crate) const PROTOCOL: Protocol = Protocol { listeners: |_| Vec::new(), start };
+pub(crate) const PROTOCOL: Protocol = Protocol { service: None, start };
 
 fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
     let Context { config, node, clock, random, access_log, .. } = context;

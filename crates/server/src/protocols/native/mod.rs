@@ -29,14 +29,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::etcd::as_etcd::AsEtcd;
 use crate::auth::identity::Identity;
 use crate::auth::{ADDRESS_SCHEME, AccessLog, Enforcement};
-use crate::config::ServerConfig;
+use crate::config::etcd::EtcdSettings;
+use crate::config::listeners::Service;
 use crate::frontend::{Connection, Context, Frontend, Protocol};
 use crate::net::limits::{FRAME_TIMEOUT, HANDSHAKE_TIMEOUT, IDLE_TIMEOUT};
-use crate::net::listeners::{ListenAddress, ListenerSpec, Tls};
-use crate::net::tls::Versions;
 use crate::scans::ScanQueue;
 use crate::telemetry::lock_metrics::LockMetrics;
 use crate::web::Web;
@@ -55,24 +53,7 @@ mod requests;
 mod server_list;
 
 /// The native protocol's entry in [`PROTOCOLS`](crate::protocols::PROTOCOLS).
-pub(crate) const PROTOCOL: Protocol = Protocol { listeners, start };
-
-fn listeners(config: &ServerConfig) -> Vec<ListenerSpec> {
-    let tcp = config.listen.as_ref().map(|address| ListenerSpec {
-        flag: Some("--listen"),
-        has_http: true,
-        tls: config.tls.is_some().then_some(Tls::Shared(Versions::New)),
-        ..ListenerSpec::new("listen", ListenAddress::Tcp(address.clone()))
-    });
-    let tcp = config.as_etcd.as_ref().map_or_else(|| Vec::from_iter(tcp), AsEtcd::listeners);
-    let unix = config.listen_unix.as_ref();
-    let unix = unix.map(|path| ListenerSpec::new("listen_unix", ListenAddress::Unix(path.clone())));
-    let admin = config.admin_socket().map(|path| ListenerSpec {
-        is_admin: true,
-        ..ListenerSpec::new("admin_socket", ListenAddress::Unix(path))
-    });
-    tcp.into_iter().chain(unix).chain(admin).collect()
-}
+pub(crate) const PROTOCOL: Protocol = Protocol { service: Some(Service::Native), start };
 
 fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
     let Context { config, node, clock, metrics, access_log, addresses, tls, .. } = context;
@@ -81,7 +62,7 @@ fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
     Arc::new(Native {
         enforcement: config.enforcement(),
         defers_to_etcd_auth: config.as_etcd.is_some(),
-        key_bytes_max: config.etcd.as_ref().map(crate::EtcdSettings::quota),
+        key_bytes_max: config.etcd.as_ref().map(EtcdSettings::quota),
         invitation: Arc::new(Invitation { host: config.host(), port, servers, tls: tls.cloned() }),
         access_log: Arc::clone(access_log),
         idle_timeout: config.idle_timeout,

@@ -10,7 +10,8 @@ use lockkeeper_node::{Member, NodeHandle, NodeId};
 use lockkeeper_wire::native as wire;
 use parking_lot::Mutex;
 
-use crate::config::{ServerConfig, host_and_port, is_loopback, is_wildcard};
+use crate::config::{ServerConfig, is_loopback, is_wildcard};
+use crate::net::host_and_port;
 
 /// Builds the list, and keeps it until the replicated state from which it was built changes.
 #[derive(Debug, Default)]

@@ -25,64 +25,32 @@ use tokio::time::Instant;
 
 use crate::auth::identity::Identity;
 use crate::auth::{AccessLog, Enforcement};
-use crate::config::ServerConfig;
+use crate::config::listeners::Service;
+use crate::config::zookeeper::ZooKeeperSettings;
 use crate::frontend::{Connection, Context, Frontend, Protocol};
 use crate::net::client_memory::ClientMemory;
-use crate::net::connections::AddressLimit;
 use crate::net::limits::ZOOKEEPER_FRAME_BYTES_MAX;
-use crate::net::listeners::{ListenAddress, ListenerSpec, Tls};
 use crate::net::socket::Stream;
-use crate::net::tls::Versions;
 use crate::scans::ScanQueue;
 
 mod admin;
 pub(crate) mod auth;
 mod connection;
 mod import;
-pub(crate) mod lock_log;
 mod maintenance;
 mod requests;
-mod settings;
 mod watch_table;
 
 use admin::admin_server;
-pub use admin::four_letter::Whitelist;
 use admin::metrics::{Counters, ZooKeeperMetrics};
 use admin::stats::StatsSource;
 use admin::stats_source::ServerInfo;
-pub use auth::sasl::Users;
 use connection::traffic::Latency;
 pub use import::{ImportError, Imported, import};
-pub use settings::{ZooKeeperKeys, ZooKeeperSettings};
 use watch_table::WatchTable;
 
 /// The ZooKeeper protocol's entry in [`PROTOCOLS`](crate::protocols::PROTOCOLS).
-pub(crate) const PROTOCOL: Protocol = Protocol { listeners, start };
-
-fn listeners(config: &ServerConfig) -> Vec<ListenerSpec> {
-    // Connections with and without TLS are counted together.
-    let max = config.zookeeper.max_client_connections;
-    let address_limit = AddressLimit::new("zookeeper_max_client_connections", max);
-    let spec = |setting, address: &String| ListenerSpec {
-        protocol: Some("ZooKeeper"),
-        address_limit: Some(address_limit.clone()),
-        tls: config.tls.is_some().then_some(Tls::Shared(Versions::Old)),
-        ..ListenerSpec::new(setting, ListenAddress::AllTcp(address.clone()))
-    };
-    let plain = config.zookeeper.listen.as_ref().map(|address| ListenerSpec {
-        flag: Some("--zookeeper"),
-        ..spec("zookeeper_listen", address)
-    });
-    // `ServerConfig::check` has already reported any error in these settings.
-    let tls = config.zookeeper.tls().ok().flatten();
-    let tls = config.zookeeper.tls_listen.as_ref().zip(tls);
-    let tls = tls.map(|(address, tls)| ListenerSpec {
-        protocol: Some("ZooKeeper in TLS"),
-        tls: Some(Tls::Own(tls)),
-        ..spec("zookeeper_tls_listen", address)
-    });
-    plain.into_iter().chain(tls).collect()
-}
+pub(crate) const PROTOCOL: Protocol = Protocol { service: Some(Service::ZooKeeper), start };
 
 fn start(context: &Context<'_>) -> Arc<dyn Frontend> {
     let Context { config, node, clock, random, metrics, access_log, addresses, .. } = context;

@@ -23,8 +23,8 @@ use parking_lot::Mutex;
 
 use super::admin::metrics::Counters;
 use super::connection::outbox::Outbox;
-use super::lock_log;
 use super::requests::children_cache::ChildrenCache;
+use crate::lock_stream::zookeeper_log;
 use crate::lock_view::znodes::parent;
 use crate::net::client_memory::ClientMemory;
 use crate::net::limits::{WATCH_BYTES, WATCHED_PATHS_MAX};
@@ -479,7 +479,7 @@ impl WatchTable {
                 let notified = outbox.notify(&frame, changed);
                 count += u64::from(notified.is_some());
                 if let Some(session) = notified.filter(|_| changed.kind == EventType::NodeDeleted) {
-                    lock_log::watch_fired(changed.path, session);
+                    zookeeper_log::watch_fired(changed.path, session);
                 }
             }
             self.counters.notified(changed.path, count);

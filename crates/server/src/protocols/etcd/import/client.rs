@@ -15,7 +15,7 @@ use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
 use super::EtcdImportError as Error;
-use crate::protocols::etcd::url::Url;
+use crate::config::etcd::url::Url;
 
 /// The timeout for connecting to one member, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,7 +10,7 @@ use tonic::Code;
 
 use super::client::Client;
 use super::{EtcdImportError as Error, KeyProblem};
-use crate::protocols::etcd::settings::REQUEST_BYTES_MAX;
+use crate::config::etcd::REQUEST_BYTES_MAX;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 

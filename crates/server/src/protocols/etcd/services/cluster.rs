@@ -5,9 +5,9 @@ use lockkeeper_node::{Member, MemberStatus, MembershipError, Role};
 use lockkeeper_wire::etcd as wire;
 use tonic::{Code, Status};
 
+use crate::config::etcd::url::Url;
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::transport::call::Call;
-use crate::protocols::etcd::url::Url;
 use crate::protocols::etcd::{errors, profile};
 
 /// Maximum number of learners (non-voting members).

@@ -10,13 +10,11 @@ use tonic::{Code, Status};
 
 use super::static_checks;
 use crate::backups;
+use crate::config::etcd::ETCD_VERSION;
 use crate::net::limits::WRITE_TIMEOUT;
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::errors;
 use crate::protocols::etcd::transport::call::{Call, Requests, Responses};
-
-/// The emulated etcd version. Kubernetes enables features based on it.
-pub(crate) const ETCD_VERSION: &str = "3.6.17";
 
 /// The etcd version fields of the `/version` response.
 pub(crate) const VERSIONS: [(&str, &str); 3] =

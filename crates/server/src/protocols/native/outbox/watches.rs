@@ -8,7 +8,7 @@ use lockkeeper_node::WatchId;
 use lockkeeper_wire::native as wire;
 
 use super::{Outbox, State};
-use crate::lock_stream::{LockEvent, event_body};
+use crate::lock_view::event::{LockEvent, event_body};
 use crate::protocols::native::error;
 
 /// Encodes an event without its watch ID. The result is empty if watches do not report the event.

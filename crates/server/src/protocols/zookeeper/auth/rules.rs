@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 
 use crate::auth::identity::Identity;
 use crate::auth::{ADDRESS_SCHEME, Enforcement, INVALID_TOKEN, Need, denial_message, until_denied};
+use crate::config::zookeeper::four_letter::FourLetterCommand;
 use crate::lock_view::znodes;
 use crate::protocols::zookeeper::Shared;
-use crate::protocols::zookeeper::admin::four_letter::FourLetterCommand;
 use crate::protocols::zookeeper::connection::outbox::Outbox;
 
 impl Shared {

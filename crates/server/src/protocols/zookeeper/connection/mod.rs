@@ -14,10 +14,11 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::admin::four_letter;
-use super::admin::four_letter::{FourLetterCommand, MASK_BYTES};
+use super::admin::four_letter::MASK_BYTES;
 use super::requests::{Outcome, Requests, Write};
 use super::{Client, Shared};
 use crate::auth::identity::Identity;
+use crate::config::zookeeper::four_letter::FourLetterCommand;
 use crate::net::limits::{
     CLOSE_TIMEOUT, CONFIRMATION_WAIT_MIN, CONNECTION_BYTES_FREE, FRAME_TIMEOUT, QUEUE_FULL_PAUSE,
     QUEUE_FULL_TIMEOUT, SHORT_FRAME_BYTES_MAX, WRITE_TIMEOUT, ZOOKEEPER_HANDSHAKE_TIMEOUT,

@@ -24,10 +24,11 @@ use tokio::sync::Notify;
 
 use super::outbox::{HANDSHAKE, OPENING, Offer};
 use super::*;
+use crate::config::zookeeper::four_letter::Whitelist;
 use crate::net::client_memory::ClientMemory;
 use crate::protocols::zookeeper::requests::descendant_count;
 use crate::protocols::zookeeper::requests::writes::WriteKind;
-use crate::protocols::zookeeper::{Client, Whitelist, ZooKeeper, ZooKeeperSettings, watch_table};
+use crate::protocols::zookeeper::{Client, ZooKeeper, ZooKeeperSettings, watch_table};
 
 const LONG: usize = 300_000;
 

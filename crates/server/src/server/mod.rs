@@ -16,24 +16,25 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use self::accept::{Acceptor, Plain, Route};
+use self::bind::BoundListener;
+use self::start_error::StartError;
 use crate::auth::{AccessLog, AccessMetrics};
+use crate::config::etcd::as_etcd::Certificates;
 use crate::config::{ConfigError, ServerConfig};
 use crate::frontend::{Context, Frontend};
 use crate::history::History;
 use crate::inspect::{Inspector, ProblemMetrics};
 use crate::lock_stream::LockStream;
-use crate::net::accept::{self, Acceptor, Plain, Route};
 use crate::net::connections::Connections;
 use crate::net::file_limit;
 use crate::net::limits::{CLOSE_TIMEOUT, CONNECTIONS_MAX, DRAIN_TIMEOUT, HANDOVER_TIMEOUT};
-use crate::net::listeners::{self, Addresses, BoundListener, ListenerSpec};
+use crate::net::listeners::{Addresses, ListenerSpec};
 use crate::net::peers::TlsPeerTransport;
 use crate::net::tls::{
     self, CertificateMetrics, ClusterTls, Handshakes, PeerSource, Source, TlsThread, self_signed,
 };
 use crate::protocols::PROTOCOLS;
-use crate::protocols::etcd::as_etcd::Certificates;
-use crate::start_error::StartError;
 use crate::telemetry::lock_events;
 use crate::telemetry::lock_metrics::LockMetrics;
 use crate::telemetry::metrics::Metrics;
@@ -41,6 +42,10 @@ use crate::telemetry::stalls::Stalls;
 use crate::web::detached::Detached;
 use crate::web::{self, Web};
 use crate::{boot_id, http};
+
+mod accept;
+mod bind;
+pub(crate) mod start_error;
 
 /// A running node with its front ends.
 ///
@@ -88,8 +93,8 @@ impl Server {
         config.check()?;
         let tls = config.cluster_tls().map(ClusterTls::load).transpose();
         let tls = tls.map_err(ConfigError::from)?.map(Arc::new);
-        let mut listeners = listeners::bind(&config, tls.as_ref()).await?;
-        let addresses = Addresses::of(&listeners);
+        let mut listeners = bind::bind(&config, tls.as_ref()).await?;
+        let addresses = Addresses::of(listeners.iter().map(|it| (&it.spec, &*it.sockets)));
         let random = Arc::clone(&environment.random);
         let tls_handshakes = Arc::new(Handshakes::default());
         let peer_tls = peer_tls(&config, tls.as_ref())?;
@@ -99,7 +104,7 @@ impl Server {
         let environment = with_peer_tls(environment, peer_tls.zip(tls_thread.clone()), &config);
         let metrics = Arc::new(LockMetrics::new(config.client_bytes_max));
         let (node, inspector, history) = start_node(&config, environment, &metrics, &tls).await?;
-        listeners::bind_admin(&mut listeners).await?;
+        bind::bind_admin(&mut listeners).await?;
         if config.ends_sessions_of_earlier_boots {
             end_earlier_sessions(&node, &config.node.data_dir).await?;
         }
@@ -125,11 +130,11 @@ impl Server {
         let (mut collectors, pages) = collect_from_frontends(&frontends, &listeners, &context);
         collectors.push(Box::new(Stalls::start(stopping.subscribe())));
         let (open, memory) = (Arc::clone(&connections), Arc::clone(&metrics.memory));
-        let metrics =
-            Arc::new(Metrics::new(node.clone(), open, metrics, node.clock(), problems, collectors));
+        let counts = Box::new(problems.clone());
+        let metrics = Arc::new(Metrics::new(node.clone(), open, metrics, counts, collectors));
         let (frame_timeout, is_stopping) = (config.frame_timeout, stopping.subscribe());
         let rules = http::Rules::new(&node, config.enforcement(), &access_log);
-        let http = http::start(rules, metrics, memory, pages, frame_timeout, is_stopping);
+        let http = http::start(rules, metrics, problems, memory, pages, frame_timeout, is_stopping);
         let (http, http_ended, pages) = http.map_err(StartError::Http)?;
         web.set_runtime(http.runtime.clone());
         frontends.iter().for_each(|frontend| frontend.set_pages(&pages));
@@ -323,7 +328,7 @@ fn collect_from_frontends(
     let api = api.fold(Router::new(), Router::merge);
     let versions = frontends.iter().flat_map(|it| it.versions()).copied().collect();
     let web = web::http::routes(context.web, context.config, context.access_log);
-    (collectors, http::Pages { checked, api, web, versions })
+    (collectors, http::Pages { checked, api, web, guard: web::http::guard, versions })
 }
 
 /// Returns the collectors for access control and certificate expiry metrics.

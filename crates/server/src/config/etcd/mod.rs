@@ -8,8 +8,14 @@ use crate::config::ConfigError;
 use crate::config::layer::section;
 use crate::config::parse::{bytes, duration, length, number};
 
+pub(crate) mod as_etcd;
+pub(crate) mod url;
+
+/// The emulated etcd version. Kubernetes enables features based on it.
+pub(crate) const ETCD_VERSION: &str = "3.6.17";
+
 /// Maximum request size in bytes. A request must fit in one log entry.
-pub(super) const REQUEST_BYTES_MAX: usize = lockkeeper_node::COMMAND_BYTES_MAX;
+pub(crate) const REQUEST_BYTES_MAX: usize = lockkeeper_node::COMMAND_BYTES_MAX;
 
 section! {
     "etcd_",
@@ -50,7 +56,7 @@ impl EtcdSettings {
 
     /// Returns whether a client may request a lease with this TTL. The shortest lease, 1 s, is
     /// always allowed.
-    pub(super) fn allows_lease(&self, seconds: u64) -> bool {
+    pub(crate) fn allows_lease(&self, seconds: u64) -> bool {
         self.lease_ttl_max.is_none_or(|max| seconds <= max.as_secs().max(1))
     }
 

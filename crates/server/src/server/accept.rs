@@ -12,14 +12,14 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::connections::{AddressLimit, Admission, Connections};
-use super::limits::{CLOSE_TIMEOUT, HEALTH_CHECK_TIMEOUT, TLS_HANDSHAKE_TIMEOUT};
-use super::socket::{FirstBytes, Listener, Stream, detect, linger, read_some};
-use super::tls;
 use crate::auth::AccessLog;
 use crate::auth::identity::Identity;
 use crate::frontend::{Connection, Frontend};
 use crate::http;
+use crate::net::connections::{AddressLimit, Admission, Connections};
+use crate::net::limits::{CLOSE_TIMEOUT, HEALTH_CHECK_TIMEOUT, TLS_HANDSHAKE_TIMEOUT};
+use crate::net::socket::{FirstBytes, Listener, Stream, detect, linger, read_some};
+use crate::net::tls;
 use crate::time_slices::TimeSlices;
 
 /// State shared by all listeners of a server.

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use lockkeeper_core::{KEYS_BYTES_MAX, KeyServer};
 
-use super::services::maintenance::ETCD_VERSION;
-use super::settings::REQUEST_BYTES_MAX;
 use super::url::Url;
+use super::{ETCD_VERSION, EtcdKeys, REQUEST_BYTES_MAX};
 use crate::config::data_dir_or;
 use crate::config::parse::{duration, number};
-use crate::{ClientAuth, EtcdKeys, LogFormat, ServerConfig, Settings, TlsSettings};
+use crate::config::{LogFormat, ServerConfig, Settings};
+use crate::net::tls::{ClientAuth, TlsSettings};
 
 mod config_file;
 mod flags;
@@ -46,7 +46,7 @@ pub enum EtcdCommand {
 pub struct AsEtcd {
     pub(crate) profile: KeyServer,
     /// Whether the common name in a client certificate identifies an etcd user.
-    pub(super) certificates_are_users: bool,
+    pub(crate) certificates_are_users: bool,
     pub(crate) peer_tls: Option<Certificates>,
     client_tls: Option<Certificates>,
     client_urls: Vec<Url>,
@@ -244,7 +244,7 @@ fn certificates(flags: &Flags, side: &str) -> Result<Certificates, String> {
 }
 
 fn log_level(level: &str) -> Result<String, String> {
-    crate::log_filter(if ["panic", "fatal"].contains(&level) { "error" } else { level })
+    crate::config::log_filter(if ["panic", "fatal"].contains(&level) { "error" } else { level })
 }
 
 /// Reads the retention in revision mode. etcd takes a duration as its number of nanoseconds, so

@@ -5,9 +5,9 @@ use std::net::{Ipv6Addr, SocketAddrV6};
 use rustix::net::{self, AddressFamily, SocketType, sockopt};
 
 use super::{AsEtcd, Certificates};
-use crate::TlsSettings;
+use crate::config::etcd::url::Url;
 use crate::net::listeners::{ListenAddress, ListenerSpec, Tls};
-use crate::protocols::etcd::url::Url;
+use crate::net::tls::TlsSettings;
 
 impl AsEtcd {
     /// Returns the listeners for clients and for metrics.

@@ -4,12 +4,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Users, Whitelist};
+use self::four_letter::Whitelist;
+use self::jaas::Users;
 use crate::config::layer::section;
 use crate::config::parse::{address, boolean, duration, length, list, path, text};
 use crate::config::{ConfigError, host_and_port};
 use crate::net::limits::ZOOKEEPER_FRAME_BYTES_MAX;
 use crate::net::tls::{ClientAuth, TlsSettings};
+
+pub(crate) mod four_letter;
+pub(crate) mod jaas;
 
 section! {
     "zookeeper_",

@@ -7,8 +7,8 @@ use std::path::Path;
 use lockkeeper_node::{Environment, Member, member_in};
 
 use super::flags::Flags;
-use crate::Settings;
-use crate::protocols::etcd::url::Url;
+use crate::config::Settings;
+use crate::config::etcd::url::Url;
 
 /// Returns the `id`, `cluster` and `join` settings for the member `name` with peer URL `own`.
 ///

@@ -57,11 +57,11 @@ pub(crate) struct LockEvent<'a> {
     /// The path of the contender's znode, or empty.
     pub(crate) znode: &'a str,
     /// The client's description in its znode or key, which replaces that of its session.
-    pub(super) described: Option<&'a wire::Owner>,
+    pub(crate) described: Option<&'a wire::Owner>,
 }
 
 impl<'a> LockEvent<'a> {
-    pub(super) const fn new(kind: Kind, step: Step, lock: &'a str, session: SessionId) -> Self {
+    pub(crate) const fn new(kind: Kind, step: Step, lock: &'a str, session: SessionId) -> Self {
         Self {
             kind,
             step,

@@ -5,18 +5,18 @@ use std::net::SocketAddr;
 
 use lockkeeper_node::NodeId;
 
-use crate::config::host_and_port;
+use crate::net::host_and_port;
 
 /// A URL of the form `http://host:port` or `https://host:port`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Url {
-    pub(super) has_tls: bool,
+pub(crate) struct Url {
+    pub(crate) has_tls: bool,
     /// The `host:port` part of the URL.
-    pub(super) address: String,
+    pub(crate) address: String,
 }
 
 impl Url {
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let wrong = || format!("{text:?} is not a URL like http://host:2379 or https://host:2379");
         let (scheme, address) = text.trim().split_once("://").ok_or_else(wrong)?;
         let has_tls = scheme.eq_ignore_ascii_case("https");
@@ -30,14 +30,14 @@ impl Url {
     }
 
     /// Whether the host is a wildcard address.
-    pub(super) fn is_any(&self) -> bool {
+    pub(crate) fn is_any(&self) -> bool {
         self.address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified())
     }
 
     /// Derives the node ID for a member that is added with this peer URL. etcd has no flag for the
     /// ID, so the cluster and the new server each derive it from the URL. The result is higher than
     /// the ID of any initial member.
-    pub(super) fn joining_id(&self) -> NodeId {
+    pub(crate) fn joining_id(&self) -> NodeId {
         let address = self.address.to_ascii_lowercase();
         let hash = ring::digest::digest(&ring::digest::SHA256, address.as_bytes());
         1_000 + hash.as_ref()[..3].iter().fold(0, |id, byte| id << 8 | u64::from(*byte))

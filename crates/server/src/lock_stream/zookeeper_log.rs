@@ -6,7 +6,7 @@
 use lockkeeper_core::{SessionId, sequence_number};
 use lockkeeper_wire::native::lock::Kind;
 
-use crate::lock_stream::{LockEvent, Step};
+use crate::lock_view::event::{LockEvent, Step};
 use crate::lock_view::znodes::parent;
 
 macro_rules! line {
@@ -27,7 +27,7 @@ fn key(path: &str) -> &str {
 }
 
 /// Logs that `session` was notified of a lock znode's deletion.
-pub(super) fn watch_fired(path: &str, session: SessionId) {
+pub(crate) fn watch_fired(path: &str, session: SessionId) {
     if sequence_number(path).is_some() {
         line!(debug, "watch_fired", path, session);
     }
