@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::{files, imports};
 
 /// Each row has a directory in `crates`, some of its modules, and the modules that those must not
-/// import. A module includes its submodules. A capitalized name is a type in the crate root.
+/// import. A module includes its submodules.
 const RULES: &[(&str, &[&str], &[&str])] = &[
     // The layers in the table in node's `lib.rs`.
     ("node", &["admission"], &["context", "storage", "raft", "commands", "members", "node"]),
@@ -16,32 +16,60 @@ const RULES: &[(&str, &[&str], &[&str])] = &[
     ("node", &["commands"], &["sessions", "members", "node"]),
     ("node", &["sessions"], &["members", "node"]),
     ("node", &["members"], &["node"]),
-    // Modules that serve every protocol do not depend on the native front end.
-    ("server", &["auth", "backups", "config", "frontend", "history", "http", "inspect"], NATIVE),
-    ("server", &["lock_stream", "lock_view", "net", "server", "status", "telemetry"], NATIVE),
-    ("server", &["boot_id", "refusals", "scans", "start_error"], NATIVE),
-    ("server", &["web", "protocols::consul", "protocols::etcd", "protocols::zookeeper"], NATIVE),
+    // The other front ends do not depend on the native one.
+    (
+        "server",
+        &["protocols::consul", "protocols::etcd", "protocols::zookeeper"],
+        &["protocols::native"],
+    ),
     // The backends are below the client's API.
     ("lockkeeper", &["backends"], &["admin", "client", "lock", "once", "session", "settings"]),
 ];
 
-const NATIVE: &[&str] = &["protocols::native", "Native"];
+/// The start of the line in `ARCHITECTURE.md` that lists the server's modules, lowest first.
+const SERVER_LAYERS: &str = "The server's modules, from the lowest:";
 
 pub(crate) fn check(violations: &mut Vec<String>) {
+    check_rules(violations);
+    check_server(violations);
+}
+
+/// A module may import only itself and those before it. That also excludes the crate's re-exports,
+/// which would hide their origin.
+fn check_server(violations: &mut Vec<String>) {
+    let architecture = files::read(Path::new("ARCHITECTURE.md"));
+    let line = architecture.lines().find_map(|line| line.strip_prefix(SERVER_LAYERS));
+    let layers: Vec<&str> = line.unwrap_or_default().split('`').skip(1).step_by(2).collect();
+    let source = Path::new("crates/server/src");
+    for path in files::find(source, "rs") {
+        let module = module_of(&path, source);
+        if is_test(&module) || is_within(&module, &["lib", "fuzzing", "test_node"]) {
+            continue;
+        }
+        let Some(layer) = layers.iter().position(|layer| is_within(&module, &[layer])) else {
+            violations.push(format!("{}: add its module to ARCHITECTURE.md", path.display()));
+            continue;
+        };
+        for import in imports::of(&files::read(&path), &module) {
+            if !is_within(&import, &layers[..=layer]) {
+                violations.push(format!("{}: must not import `{import}`", path.display()));
+            }
+        }
+    }
+}
+
+fn check_rules(violations: &mut Vec<String>) {
     for &(package, importers, forbidden) in RULES {
         let source = Path::new("crates").join(package).join("src");
         let paths = files::find(&source, "rs");
         let modules: Vec<String> = paths.iter().map(|path| module_of(path, &source)).collect();
-        for name in
-            importers.iter().chain(forbidden).filter(|it| it.starts_with(char::is_lowercase))
-        {
+        for name in importers.iter().chain(forbidden) {
             if !modules.iter().any(|module| module == name) {
                 violations.push(format!("{}: {package} has no module `{name}`", file!()));
             }
         }
         for (path, module) in paths.iter().zip(&modules) {
-            let is_test = module.split("::").any(|name| name.ends_with("tests"));
-            if is_test || !is_within(module, importers) {
+            if is_test(module) || !is_within(module, importers) {
                 continue;
             }
             for import in imports::of(&files::read(path), module) {
@@ -51,6 +79,10 @@ pub(crate) fn check(violations: &mut Vec<String>) {
             }
         }
     }
+}
+
+fn is_test(module: &str) -> bool {
+    module.split("::").any(|name| name.ends_with("tests"))
 }
 
 fn module_of(file: &Path, source: &Path) -> String {
