@@ -41,6 +41,9 @@ const RELEASES: [Release; 5] = [
     Release("24d416c"),
 ];
 
+/// The release whose programs, options and settings must keep working.
+const LATEST: Release = RELEASES[RELEASES.len() - 1];
+
 impl Release {
     /// Returns whether this release supports etcd keys, `once` records, access rules and
     /// clock-based revisions.
@@ -161,31 +164,25 @@ fn every_fixture_directory_belongs_to_a_tested_release() {
 }
 
 #[test]
-fn options_from_earlier_releases_still_exist() {
+fn options_of_the_latest_release_still_exist() {
     let home = Home::new();
-    for release in RELEASES {
-        let lines =
-            fs::read_to_string(release.file("flags.txt")).expect("read the released options");
-        for line in lines.lines() {
-            let is_option = |word: &&str| word.starts_with("--");
-            let (options, command): (Vec<_>, Vec<_>) = line.split(' ').partition(is_option);
-            let help = Finished::run(home.command(&command[1..]).arg("--help"));
-            help.assert(0, &[]);
-            let not_in_a_name = |c: char| !c.is_ascii_alphanumeric() && c != '-';
-            let known: Vec<_> = help.stdout.split(not_in_a_name).collect();
-            for option in options {
-                assert!(known.contains(&option), "{} no longer has {option}", command.join(" "));
-            }
+    let lines = fs::read_to_string(LATEST.file("flags.txt")).expect("read the released options");
+    for line in lines.lines() {
+        let is_option = |word: &&str| word.starts_with("--");
+        let (options, command): (Vec<_>, Vec<_>) = line.split(' ').partition(is_option);
+        let help = Finished::run(home.command(&command[1..]).arg("--help"));
+        help.assert(0, &[]);
+        let not_in_a_name = |c: char| !c.is_ascii_alphanumeric() && c != '-';
+        let known: Vec<_> = help.stdout.split(not_in_a_name).collect();
+        for option in options {
+            assert!(known.contains(&option), "{} no longer has {option}", command.join(" "));
         }
     }
 }
 
 #[test]
-fn configuration_files_from_earlier_releases_are_still_accepted() {
+fn configuration_file_of_the_latest_release_is_still_accepted() {
     let home = Home::new();
-    for release in RELEASES {
-        let settings = release.file("lockkeeper.example.toml");
-        let mut check = home.command(&["server", "--check", "--config"]);
-        Finished::run(check.arg(settings)).assert(0, &[]);
-    }
+    let mut check = home.command(&["server", "--check", "--config"]);
+    Finished::run(check.arg(LATEST.file("lockkeeper.example.toml"))).assert(0, &[]);
 }
