@@ -11,7 +11,7 @@ include scripts/check.mk scripts/clients.mk
 
 .DEFAULT_GOAL := test
 .PHONY: help check lint test test-compat test-ci root nextest tools script-tests lints \
-	documentation features licences build doc-tests tests compat-tests all-tests computations \
+	documentation features licences build doc-tests tests compat-tests all-tests \
 	conformance-list simulations client-suites clients
 
 # Runs targets and prints their durations. The targets after --beside use the CPU time that the
@@ -130,9 +130,6 @@ simulations:
 	@$(NEXTEST) --features lockkeeper-sim/mutations --test-threads num-cpus \
 		--ignore-default-filter -E 'binary_id(lockkeeper-sim::it)'
 
-computations: simulations
-	@$(NEXTEST) -E 'package(lockkeeper-jobs) + package(lockkeeper-core) + package(lockkeeper-sim)'
-
 client-suites:
 	@$(STAGES) --jobs 3 $(CLIENT_SUITES) script-tests
 
@@ -144,7 +141,7 @@ clients: ## Tests the clients in other languages, their guides and their example
 # --- Long-running tests ---------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl consul
-LONG := soak proof hunt core-hunt chaos crash-loop payments conformance python-git-install python-matrix http-clients http-suites stress endurance engines etcd-beside etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka zookeeper-handover overload portable macos-check dist-test
+LONG := soak proof chaos crash-loop payments conformance python-git-install python-matrix http-clients http-suites stress endurance engines etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka zookeeper-handover overload portable macos-check dist-test
 .PHONY: all all-status packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%)
 
 ## Runs every suite that has not passed with its current inputs, continuing after failures. Requires
@@ -163,29 +160,10 @@ all-status:
 soak: tools packages ## Runs the randomized tests with new seeds, and rolling upgrades
 	@scripts/soak.sh
 
-SIM := cargo run --quiet --profile hunt --package lockkeeper-sim --features lockkeeper-sim/mutations --
-
 ## Checks that the simulator detects bugs injected into the node, front end and client. Run after
 ## changing the simulator or its checkers. Prints the first seed that detects each bug.
 proof: ## Checks that the simulator detects injected bugs
 	MUTATION_COUNTS=1 cargo test --profile hunt --package lockkeeper-sim --features mutations --test mutations --test it -- --show-output
-
-## Simulates clusters with SEEDS seeds on 2 threads, then 10% as many with the ZooKeeper backend and
-## 25% as many with etcd and with Consul clients. Prints a replay command for each violation. Run
-## after changing core, node or the client.
-## Usage: make hunt SEEDS=2000 [FROM=…]
-hunt: SEEDS ?= 2000
-hunt: ## Simulates clusters with SEEDS new seeds
-	$(SIM) --seeds $(SEEDS) $(if $(FROM),--from $(FROM)) --threads 2
-	$(SIM) --seeds $$(( ($(SEEDS) + 9) / 10 )) $(if $(FROM),--from $(FROM)) --threads 2 --through-zookeeper
-	$(SIM) --seeds $$(( ($(SEEDS) + 3) / 4 )) $(if $(FROM),--from $(FROM)) --threads 2 --with-etcd
-	$(SIM) --seeds $$(( ($(SEEDS) + 3) / 4 )) $(if $(FROM),--from $(FROM)) --threads 2 --with-consul
-
-## Runs randomized state machine tests. Run after changing core.
-## Usage: make core-hunt CORE_SEEDS=200000
-CORE_SEEDS ?= 200000
-core-hunt:
-	$(SIM) core --seeds $(CORE_SEEDS)
 
 NEMESIS := $(CARGO_TEST) --test nemesis --
 
@@ -281,13 +259,6 @@ engines: tools ## Tests the backends against real clusters
 	compat/engines/build.sh $(ENGINES)
 	PATH=$(ENGINES)/bin:$$PATH $(CARGO_TEST) --test engines --test backends -- --test-threads=1 --show-output
 	PATH=$(ENGINES)/bin:$$PATH PAYMENTS=1000 $(NEMESIS) payments_with_records
-
-## Sends the same random requests to etcd and Lockkeeper and compares the responses. Run after
-## changing the key-value store or the etcd API.
-## Usage: make etcd-beside SEEDS=1000 [FROM=…]
-etcd-beside: SEEDS ?= 300
-etcd-beside:
-	@$(MAKE) --no-print-directory soak SOAK_STAGES=diff-etcd SOAK_DIFF_ETCD_SEEDS=$(SEEDS) $(if $(FROM),SOAK_FROM=$(FROM))
 
 ## Runs 3 servers in network namespaces with 30 to 80 ms of latency between them. Requires root. Run
 ## after changing elections or timeouts.

@@ -31,7 +31,7 @@ endurance 120 endurance MINUTES=60
 chaos 90 chaos MINUTES=30
 datacentres 90 datacentres MINUTES=30
 crash-loop 90 crash-loop KILLS=200
-etcd-beside 120 etcd-beside SEEDS=300
+diff-etcd 120 soak SOAK_STAGES=diff-etcd SOAK_DIFF_ETCD_SEEDS=300
 END
   for name in payments conformance python-git-install engines etcd-suites consul-suites \
     zookeeper-suites zookeeper-kafka monitoring kubernetes cron crowds actix spring overload \

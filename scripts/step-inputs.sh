@@ -30,7 +30,7 @@ unused_paths() {
       consul-suites | zookeeper-* | monitoring | kubernetes | cron | actix | overload | http-suites)
       echo clients/ crates/{cli,server,wire}/tests/it/
       ;;
-    etcd-beside | crowds) echo clients/ ;;
+    diff-etcd | crowds) echo clients/ ;;
   esac
 }
 

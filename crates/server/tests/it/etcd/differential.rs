@@ -357,7 +357,7 @@ async fn run(seed: u64) {
 #[expect(clippy::print_stdout, reason = "`make soak` counts the completed seeds")]
 async fn random_requests_get_the_same_responses_as_from_etcd() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse().expect(name));
-    // `make etcd-beside SEEDS=1000` runs more seeds.
+    // `make soak SOAK_STAGES=diff-etcd` runs more seeds.
     let (first, count) = (number("FIRST_SEED").unwrap_or(0), number("SEEDS").unwrap_or(3));
     for seed in first..first + count {
         run(seed).await;
