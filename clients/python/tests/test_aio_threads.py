@@ -12,6 +12,7 @@ from multiprocessing import get_context
 
 import pytest
 from lockkeeper import aio
+from lockkeeper.aio._family import family_of
 from runtimes import RUNTIMES, in_runtime
 from support import LIMIT, combinations, eventually, in_event_loop
 
@@ -187,6 +188,16 @@ async def test_long_block_does_not_keep_its_finished_work(server, name):
         await asyncio.sleep(0.01)
         gc.collect()
         assert len(results) < 100
+
+
+@in_event_loop
+async def test_records_of_earlier_blocks_do_not_pile_up(server, name):
+    stopping = asyncio.create_task(asyncio.Event().wait())
+    async with aio.connect(server.url) as client:
+        for _ in range(20):
+            async with client.lock(name):
+                await give_up(asyncio.shield(stopping))
+    assert len(family_of(asyncio.current_task()).earlier) == 1
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import sys
 import threading
 import time
@@ -86,7 +87,27 @@ async def await_later(section):
     await task
 
 
+async def await_second(section):
+    task = asyncio.create_task(in_coroutine(section))
+    section.observer = asyncio.create_task(await_it(task))
+    await asyncio.sleep(0.01)
+    await task
+
+
+async def await_it(task):
+    await task
+
+
+async def submit_from_thread(section):
+    pool = ThreadPoolExecutor(1)
+    job = await asyncio.get_running_loop().run_in_executor(None, pool.submit, section.block)
+    pool.shutdown(wait=False)
+    await asyncio.wrap_future(job)
+
+
 WORKS = {
+    "second_waiter": await_second,
+    "submitted_by_thread": submit_from_thread,
     "wrap_future": in_own_pool,
     "awaited_later": await_later,
     "shielded_coroutine": lambda it: shield(in_coroutine(it)),
@@ -318,6 +339,46 @@ async def test_loss_stops_the_work_but_not_its_cleanup(server, name, parent, abs
             await run_block(kind, client, name, lambda _: PARENTS[parent](work()))
         assert kept[absorbed:] == ["rolled back"]
         assert times[1] - times[0] < 4
+
+
+@pytest.mark.parametrize("work", [it for it in WORKS if "group" in it or "await" in it])
+@in_event_loop
+async def test_eager_tasks_keep_their_threads(server, name, work):
+    section, loop = Section(), asyncio.get_running_loop()
+    loop.set_task_factory(getattr(asyncio, "eager_task_factory", None))
+    async with aio.connect(server.url) as client:
+        with contextlib.suppress(asyncio.TimeoutError):
+            async with client.lock(name):
+                loop.call_later(2 * OPPORTUNITY, section.gate.set)
+                await asyncio.wait_for(WORKS[work](section), OPPORTUNITY)
+        assert section.has_started
+        assert not section.is_active
+
+
+@in_event_loop
+async def test_child_with_its_own_context_is_awaited(server, name):
+    section, loop = Section(), asyncio.get_running_loop()
+    async with aio.connect(server.url) as client:
+        with contextlib.suppress(LookupError):
+            async with client.lock(name):
+                child = contextvars.Context().run(loop.create_task, section.run())
+                loop.call_later(OPPORTUNITY, section.gate.set)
+                await asyncio.gather(child, fail_when(lambda: section.has_started))
+        assert child.done()
+
+
+@in_event_loop
+async def test_block_ignores_the_children_of_an_outer_block_and_an_unawaited_gather(server, name):
+    async with aio.connect(server.url, ttl=600) as client, client.lock(name):
+        finish = asyncio.Event()
+        steps = asyncio.as_completed([asyncio.sleep(0), finish.wait()])
+        await next(steps)
+        async with client.lock(f"{name}/inner"):
+            background = asyncio.gather(finish.wait(), failed_future())
+            await eventually(background.done)
+        finish.set()
+        assert await next(steps)
+        assert isinstance(background.exception(), KeyError)
 
 
 def failed_future():

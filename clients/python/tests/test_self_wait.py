@@ -47,6 +47,7 @@ async def test_awaited_work_fails_but_a_background_task_waits(client, name):
             inner,
             lambda: asyncio.gather(inner()),
             lambda: asyncio.to_thread(locked(lambda: None)),
+            lambda: asyncio.get_running_loop().run_in_executor(None, locked(lambda: None)),
             lambda: anyio.to_thread.run_sync(locked(lambda: None)),
         ):
             with pytest.raises(RuntimeError, match="wait forever"):

@@ -130,14 +130,14 @@ def locked(
         check = _checker("locked", warn_in_transaction)
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            lock = view(Client, client).lock(name_of(*args, **kwargs), **request, **QUIET)
             checked = check(args, kwargs)
+            lock = view(Client, client).lock(name_of(*args, **kwargs), **request, **QUIET)
             with lock as held, as_current(held), checked.running():
                 return check_finished("the function", function(*args, **kwargs))
 
         async def call_async(*args: Any, **kwargs: Any) -> Any:
-            lock = view(aio.Client, client).lock(name_of(*args, **kwargs), **request)
             checked = check(args, kwargs)
+            lock = view(aio.Client, client).lock(name_of(*args, **kwargs), **request)
             async with lock as held:
                 with as_current(held), checked.running():
                     return check_finished("the function", await function(*args, **kwargs))

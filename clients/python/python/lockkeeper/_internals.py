@@ -13,6 +13,7 @@ import gc
 import importlib
 import importlib.util
 import inspect
+import itertools
 import socket
 import sys
 from collections.abc import Iterable, Iterator
@@ -29,6 +30,8 @@ Recorder = Callable[[Any, str], None]
 
 # The marks of the asyncio blocks inside which the current task or thread runs, or was started.
 async_blocks: ContextVar[tuple[Any, ...]] = ContextVar("blocks", default=())
+# Orders the entries of blocks and the submissions of jobs.
+clock = itertools.count(1)
 _anyio_job: ContextVar[Future[None] | None] = ContextVar("job", default=None)
 
 _ANYIO = "anyio._backends._asyncio"
@@ -93,7 +96,7 @@ def _code_in(function: Callable[..., object]) -> list[CodeType]:
 
 
 def _hook_executors(report: Recorder) -> None:
-    """A job is recorded if it was submitted in a block and asyncio waits for it.
+    """A job is stamped when it is submitted, and recorded when a task gives it to asyncio.
 
     That covers `run_in_executor` of any loop and executor, and `wrap_future(pool.submit(...))`.
     """
@@ -103,11 +106,12 @@ def _hook_executors(report: Recorder) -> None:
 
     def create_job(self: Future[Any], *args: Any, **kwargs: Any) -> None:
         create(self, *args, **kwargs)
+        vars(self)["_lockkeeper_submitted_at"] = next(clock)
         if blocks := async_blocks.get():
             vars(self)["_lockkeeper_blocks"] = blocks
 
     def chain_future(source: object, destination: object) -> None:
-        if blocks_of(source):
+        if async_blocks.get() and submitted_at(source):
             report(source, "job")
         chain(source, destination)
 
@@ -182,7 +186,8 @@ def _probe(recorded: Callable[[], set[object]]) -> dict[str, bool]:
     steps: Any = asyncio.as_completed(gathers[2:])
     next(steps).close()
     works = zip([job, *gathers], ["job", "gather", "shield", "as_completed"])
-    attributes = ("_fut_waiter", "_must_cancel", "_log_destroy_pending", "_exception", "_callbacks")
+    attributes = ["_fut_waiter", "_must_cancel", "_exception", "_callbacks"]
+    attributes += ["_log_destroy_pending", "_log_traceback"]
     results = {
         **{kind: (work, kind) in recorded() for work, kind in works},
         **{f"{type(task).__name__}.{name}": hasattr(task, name) for name in attributes},
@@ -229,9 +234,19 @@ def _detects_cleanup() -> bool:
 # Queries.
 
 
-def blocks_of(job: object) -> tuple[Any, ...]:
-    """Returns the marks of the blocks inside which an executor's job was submitted."""
-    return getattr(job, "_lockkeeper_blocks", ())
+def submitted_at(job: object) -> int:
+    return getattr(job, "_lockkeeper_submitted_at", 0)
+
+
+def enclosing_blocks(*, is_pooled: bool) -> tuple[Any, ...]:
+    """Returns the caller's marks. `run_in_executor` does not pass the context to its job."""
+    job = current_job() if is_pooled else None
+    return async_blocks.get() or getattr(job, "_lockkeeper_blocks", ())
+
+
+def was_awaited(gather: asyncio.Future[Any]) -> bool:
+    """Whether a `gather` has finished, and its exception, if any, has been retrieved."""
+    return gather.done() and not gather._log_traceback
 
 
 def is_task(future: object) -> bool:

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from typing import Any
 
-# For each running call, whether a session has committed all that it has written during the call.
-_calls: ContextVar[tuple[dict[object, bool], ...]] = ContextVar("commits", default=())
+# For each running call, whether each session transaction that it has begun may have written.
+_calls: ContextVar[tuple[dict[object, bool], ...]] = ContextVar("transactions", default=())
 
 
 class TransactionWarning(RuntimeWarning):
@@ -81,13 +81,13 @@ class CheckedCall:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Raises if the function returns without committing. It may read after its commit."""
+        """Raises if the function returns with changes that it has not committed."""
         if not self._sessions:
             yield
             return
         _listen()
-        outer, is_committed = _calls.get(), dict[object, bool]()
-        _calls.set((*outer, is_committed))
+        outer, has_written = _calls.get(), dict[object, bool]()
+        _calls.set((*outer, has_written))
         try:
             yield
         finally:
@@ -96,7 +96,7 @@ class CheckedCall:
             has_changes = (
                 session.new or session.deleted or any(map(session.is_modified, session.dirty))
             )
-            if has_changes or not is_committed.get(session):
+            if has_changes or has_written.get(session.get_transaction(), True):
                 raise _error("returned before its session had committed", self._advice)
 
     def _in_transaction(self) -> list[Any]:
@@ -115,22 +115,26 @@ def _stands_for_session(value: object) -> bool:
 def _listen() -> None:
     """Listens to the class, because the function may be the one that creates its session."""
 
-    def note(session: object, is_committed: bool) -> None:
+    listen = sys.modules["sqlalchemy.event"].listen
+
+    def on_create(_: object, transaction: object) -> None:
         for call in _calls.get():
-            call[session] = is_committed
+            call[transaction] = False
 
-    def on_commit(session: Any) -> None:
-        if not session.in_nested_transaction():
-            note(session, True)
+    def on_begin(session: Any, _: object, connection: object) -> None:
+        calls, transaction = _calls.get(), session.get_transaction()
 
-    def on_execute(state: Any) -> None:
-        if not state.is_select:
-            note(state.session, False)
+        def on_execute(*arguments: Any) -> None:
+            # SQL text has unknown effects.
+            statement = getattr(getattr(arguments[4], "compiled", None), "statement", None)
+            for call in () if getattr(statement, "is_select", False) else calls:
+                call[transaction] = True
 
-    listen, kind = sys.modules["sqlalchemy.event"].listen, sys.modules["sqlalchemy.orm"].Session
-    listen(kind, "after_commit", on_commit)
-    listen(kind, "after_flush", lambda session, _: note(session, False))
-    listen(kind, "do_orm_execute", on_execute)
+        if calls:
+            listen(connection, "before_cursor_execute", on_execute)
+
+    listen(sys.modules["sqlalchemy.orm"].Session, "after_transaction_create", on_create)
+    listen(sys.modules["sqlalchemy.orm"].Session, "after_begin", on_begin)
 
 
 def _error(problem: str, advice: str) -> TransactionWarning:

@@ -8,7 +8,7 @@ import sys
 from typing import TYPE_CHECKING, Any, Callable
 
 from . import _native
-from ._internals import async_blocks
+from ._internals import enclosing_blocks
 from ._types import QueuePosition
 from ._users import Use, current_user
 
@@ -32,8 +32,9 @@ def guarded(
     """
     if options["timeout"] is not None or cancel is not None:
         return on_wait
-    own = [it for it in current_user().blocks.copy() if _matches(client, options, it)]
-    works = (mark() for mark in async_blocks.get())
+    user = current_user()
+    own = [it for it in user.blocks.copy() if _matches(client, options, it)]
+    works = (mark() for mark in enclosing_blocks(is_pooled=user.is_pooled))
     outer = [it for it in works if it and _matches(client, options, it.use)]
     if not (own or outer) or _has_anyio_deadline():
         return on_wait

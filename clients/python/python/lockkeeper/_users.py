@@ -30,6 +30,7 @@ class User:
 
     has_ended = False
     has_failed = False
+    is_pooled = False
 
     def __init__(self) -> None:
         # Users with the same key can release each other's acquisitions through a request.
@@ -67,6 +68,8 @@ class _Thread(User):
 
 
 class _Job(User):
+    is_pooled = True
+
     def __init__(self, future: Future[Any] | asyncio.Future[Any]) -> None:
         super().__init__()
         self.key = _current_thread().key

@@ -7,6 +7,7 @@ record costs constant time, and a task that starts nothing costs nothing.
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import weakref
 from collections.abc import Iterator
@@ -14,7 +15,16 @@ from concurrent.futures import Future
 from typing import Any
 
 from .. import _internals
-from .._internals import async_blocks, children_of, is_gathered, is_task, parents_of, waiter_of
+from .._internals import (
+    async_blocks,
+    children_of,
+    clock,
+    is_gathered,
+    is_task,
+    parents_of,
+    waiter_of,
+    was_awaited,
+)
 
 _ATTRIBUTE = "_lockkeeper_family"
 # For each loop, the tasks that wait for each future. An entry lasts for one iteration of the loop.
@@ -24,9 +34,12 @@ _waiters: dict[asyncio.AbstractEventLoop, dict[object, list[asyncio.Task[Any]]]]
 class Family:
     """The unfinished work of one task. It is an attribute of that task."""
 
-    __slots__ = ("_limit", "children", "jobs", "passed")
+    __slots__ = ("_limit", "children", "closed_at", "earlier", "jobs", "passed")
 
     def __init__(self) -> None:
+        # A task gets a new record when it enters a block, which then need not read the old ones.
+        self.earlier: tuple[Family, ...] = ()
+        self.closed_at = math.inf
         self.jobs: tuple[()] | set[Future[Any]] = ()
         # The value is "await", "gather", "as_completed", "shield", "eager" or a task group.
         self.children: dict[asyncio.Future[Any], object] = {}
@@ -59,6 +72,18 @@ class Family:
         passed = ((it(), kind) for it, kind in self.passed.copy().items())
         return [*self.children.copy().items(), *((it, kind) for it, kind in passed if it)]
 
+    def absorb(self, other: Family) -> None:
+        for job in set(other.jobs):
+            self.add_job(job)
+        for child, kind in other.links():
+            if (child, kind) in other.children.items():
+                self.add(child, kind)
+            else:
+                self.add_passed(child, str(kind))
+
+    def is_empty(self) -> bool:
+        return not (self.jobs or self.children or self.passed)
+
     def _sweep(self) -> None:
         self.children = {it: kind for it, kind in self.children.items() if not _is_over(it)}
         self.passed = {it: kind for it, kind in self.passed.items() if it() is not None}
@@ -79,16 +104,44 @@ def family_of(task: object) -> Family | None:
     return getattr(task, _ATTRIBUTE, None)
 
 
-def links_of(future: asyncio.Future[Any]) -> Iterator[tuple[asyncio.Future[Any], object]]:
+def begin(task: asyncio.Future[Any], outer: int) -> int:
+    """Returns the time that separates the task's later work from what it has started so far.
+
+    `outer` is that time of the enclosing block, or 0. No block tells the records since then apart.
+    """
+    if (old := family_of(task)) is not None and not old.is_empty():
+        records, old.earlier = [*old.earlier, old], ()
+        while len(records) > 1 and records[-2].closed_at > outer:
+            newest = records.pop()
+            records[-1].absorb(newest)
+        records[-1].closed_at = next(clock)
+        setattr(task, _ATTRIBUTE, new := Family())
+        new.earlier = tuple(records)
+    return next(clock)
+
+
+def _records(task: object, since: int = 0) -> list[Family]:
+    family = family_of(task)
+    return (
+        [] if family is None else [it for it in (*family.earlier, family) if it.closed_at > since]
+    )
+
+
+def jobs_of(task: object, since: int = 0) -> set[Future[Any]]:
+    return set[Future[Any]]().union(*(it.jobs for it in _records(task, since)))
+
+
+def links_of(
+    future: asyncio.Future[Any], since: int = 0
+) -> Iterator[tuple[asyncio.Future[Any], object]]:
     """Yields what a task or `gather` waits for, or has waited for in vain."""
     yield from ((it, "await") for it in children_of(future))
     if (waiter := waiter_of(future)) is not None:
         yield waiter, "await"
-    family = family_of(future)
-    for child, kind in family.links() if family else ():
-        # A `gather` that is neither awaited nor finished is background work.
+    for child, kind in (link for it in _records(future, since) for link in it.links()):
+        # A `gather` that nothing awaits is background work.
         if kind == "gather":
-            if child.done():
+            if was_awaited(child):
                 yield child, kind
         elif kind != "eager" or _has_finished_eagerly(child):
             yield child, kind
@@ -99,21 +152,23 @@ def register(task: asyncio.Future[Any]) -> Family:
     if (own := family_of(task)) is not None:
         return own
     setattr(task, _ATTRIBUTE, own := Family())
-    unlinked = [task]
-    while unlinked:
-        child = unlinked.pop()
+    _link(task, is_new=True)
+    return own
+
+
+def _link(task: asyncio.Future[Any], is_new: bool = False) -> None:
+    unlinked = [] if task.done() else [task]
+    for child in unlinked:
         if is_gathered(child):
             continue
-        parents = list(parents_of(child))
-        if not parents:
+        if is_new or child is not task:
             # This precedes the callback that resumes a later parent.
             child.add_done_callback(_on_end)
-        for parent, kind in parents:
+        for parent, kind in parents_of(child):
             if (family := family_of(parent)) is None:
                 setattr(parent, _ATTRIBUTE, family := Family())
                 unlinked.append(parent)
             family.add(child, kind)
-    return own
 
 
 def _record(work: Any, kind: str) -> None:
@@ -139,8 +194,10 @@ def _recorded() -> set[object]:
 
 def _register_current(task: asyncio.Task[Any]) -> Family:
     family = register(task)
-    # An eager task can finish before anything awaits it, and then counts as part of the block.
     if sys.version_info >= (3, 12) and not is_gathered(task):
+        # An eager task joins its group only after its first step. If it finishes in that step,
+        # nothing can await it, so it counts as part of the block.
+        task.get_loop().call_soon(_link, task)
         for mark in async_blocks.get():
             if (work := mark()) is not None and work.root not in (None, task):
                 parent = register(work.root)
@@ -175,12 +232,14 @@ def _is_over(future: asyncio.Future[Any]) -> bool:
     for it in unvisited:
         if not it.done():
             return False
-        if (family := getattr(it, _ATTRIBUTE, None)) is None:
+        if (own := getattr(it, _ATTRIBUTE, None)) is None:
             unvisited += children_of(it)
-        elif family.jobs:
-            return False
-        elif (family.children or family.passed) and it not in seen:
+        elif it not in seen:
             seen.add(it)
-            unvisited += family.children
-            unvisited += filter(None, [reference() for reference in family.passed])
+            for family in (own, *own.earlier):
+                if family.jobs:
+                    return False
+                unvisited += family.children
+                if family.passed:
+                    unvisited += filter(None, [reference() for reference in family.passed])
     return True

@@ -91,7 +91,10 @@ class Supervisor:
             is_starting = is_first and bool(pending.shielded)
             tasks, threads = len(pending.tasks), sum(not it.done() for it in pending.jobs)
             if is_held:
-                must_wait = tasks or threads or is_starting
+                has_outside = waited < self._hold.ttl and not all(
+                    it.done() for it in pending.outside
+                )
+                must_wait = tasks or threads or has_outside or is_starting
             else:
                 # After `close` has reported a loss, the session holds the lock until it expires.
                 is_kept = self._hold.closing and now < held_at + self._hold.ttl

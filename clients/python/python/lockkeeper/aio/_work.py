@@ -10,15 +10,15 @@ from typing import Any, NamedTuple
 
 from .._internals import (
     async_blocks,
-    blocks_of,
     context_of,
     current_jobs,
     is_joined,
     is_task,
     parents_of,
+    submitted_at,
 )
 from .._users import Use
-from ._family import Family, family_of, install, links_of, register
+from ._family import Family, begin, family_of, install, jobs_of, links_of, register
 
 Link = tuple["asyncio.Future[Any]", object]
 
@@ -30,6 +30,8 @@ class Pending(NamedTuple):
     jobs: set[Future[Any]]
     # The tasks behind a `shield`. Only their jobs belong to the block.
     shielded: set[asyncio.Future[Any]]
+    # The children that lack the block's context. Others may share them, so they are not cancelled.
+    outside: set[asyncio.Future[Any]]
 
 
 class Work:
@@ -43,9 +45,12 @@ class Work:
         self._loop = root.get_loop()
         # What the block's task had started when it left the block.
         self._left: tuple[list[Link], set[Future[Any]]] = ([], set())
-        self._mark = weakref.ref(self)
-        outer = (it for it in async_blocks.get() if (work := it()) and work.use.hold.open)
-        async_blocks.set((*outer, self._mark))
+        self._mark: weakref.ref[Work] = weakref.ref(self)
+        outer: list[Work] = [
+            work for it in async_blocks.get() if (work := it()) and work.use.hold.open
+        ]
+        self._since: int = begin(root, outer[-1]._since if outer else 0)
+        async_blocks.set((*(it._mark for it in outer), self._mark))
 
     def detach(self) -> None:
         """Ignores what the block's task starts from now on."""
@@ -56,19 +61,23 @@ class Work:
 
     def pending(self) -> Pending:
         links, jobs = self._own()
-        found, seen = Pending(set(), set(jobs), set()), set()
-        unvisited = [(child, kind == "shield") for child, kind in links]
-        for entry in unvisited:
-            future, is_shielded = entry
-            family = family_of(future)
-            if entry in seen or (is_task(future) and not self._has_work(future)):
+        found, seen = Pending(set(), set(jobs), set(), set()), set()
+        unvisited = [(child, kind, kind == "shield") for child, kind in links]
+        for future, kind, is_shielded in unvisited:
+            is_running = is_task(future) and not future.done()
+            is_over = is_task(future) and not is_running and family_of(future) is None
+            if is_over or (future, is_shielded) in seen:
                 continue
-            seen.add(entry)
-            if is_task(future) and not future.done():
+            if is_task(future) and not self.is_inside(future):
+                if is_running and not is_shielded and isinstance(kind, str):
+                    found.outside.add(future)
+                continue
+            seen.add((future, is_shielded))
+            if is_running:
                 (found.shielded if is_shielded else found.tasks).add(future)
-            found.jobs.update(family.jobs if family else ())
-            unvisited += [(it, is_shielded or kind == "shield") for it, kind in links_of(future)]
-        own = {it for it in found.jobs if self._mark in blocks_of(it) and not it.done()}
+            found.jobs.update(jobs_of(future))
+            unvisited += [(it, how, is_shielded or how == "shield") for it, how in links_of(future)]
+        own = {it for it in found.jobs if submitted_at(it) > self._since and not it.done()}
         return found._replace(jobs=own)
 
     def find_group_members(self) -> None:
@@ -90,16 +99,13 @@ class Work:
                 return task in self.pending().tasks
         return not current_jobs().isdisjoint(self.pending().jobs)
 
-    def _has_work(self, task: asyncio.Future[Any]) -> bool:
-        return (not task.done() or family_of(task) is not None) and self.is_inside(task)
-
     def _own(self) -> tuple[list[Link], set[Future[Any]]]:
         if (root := self.root) is None:
             return self._left
-        family = family_of(root)
         # A group may enclose the block, so its members count only once the block waits for it.
-        links = [it for it in links_of(root) if isinstance(it[1], str) or is_joined(it[1])]
-        return links, set(family.jobs if family else ())
+        links = links_of(root, self._since)
+        joined = [(it, kind) for it, kind in links if isinstance(kind, str) or is_joined(kind)]
+        return joined, jobs_of(root, self._since)
 
 
 def tasks_below(root: asyncio.Future[Any]) -> set[asyncio.Future[Any]]:
