@@ -52,7 +52,7 @@ pub(super) async fn serve(
     }
 }
 
-/// Serves an HTTP/1 connection. Each request has a [`CallMemory`] extension.
+/// Serves an HTTP/1 connection. Each request has a `CallMemory` extension.
 async fn serve_connection(
     http: http1::Builder,
     mut connection: Connection,
