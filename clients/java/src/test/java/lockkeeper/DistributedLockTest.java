@@ -20,6 +20,8 @@ class DistributedLockTest extends ServerFixture {
         assertThrows(IllegalStateException.class, client.lock(name).shared().asLock()::lock);
         lock.unlock();
         Lock rival = other.lock(name).asLock();
+        // This opens the rival's session, which can take longer than the timeout below.
+        assertFalse(rival.tryLock());
         assertFalse(rival.tryLock(50, TimeUnit.MILLISECONDS));
         lock.unlock();
         assertThrows(IllegalMonitorStateException.class, lock::unlock);
