@@ -81,32 +81,37 @@ async def in_coroutine(section):
     await asyncio.to_thread(section.block)
 
 
-async def await_later(section):
-    task = asyncio.create_task(in_coroutine(section))
+def gated(section):
+    """Returns an event, and a job whose section starts only after the block has set that event."""
+    is_awaited = threading.Event()
+    return is_awaited, lambda: is_awaited.wait(LIMIT) and section.block()
+
+
+async def await_later(section, *, is_second=False):
+    is_awaited, job = gated(section)
+    # The observer runs first, so it already waits when the task submits its job.
+    if is_second:
+        section.observer = asyncio.create_task(await_it(lambda: task))
+    task = asyncio.create_task(asyncio.to_thread(job))
     await asyncio.sleep(0)
+    is_awaited.set()
     await task
 
 
-async def await_second(section):
-    task = asyncio.create_task(in_coroutine(section))
-    section.observer = asyncio.create_task(await_it(task))
-    await asyncio.sleep(0.01)
-    await task
-
-
-async def await_it(task):
-    await task
+async def await_it(find_task):
+    await find_task()
 
 
 async def submit_from_thread(section):
-    pool = ThreadPoolExecutor(1)
-    job = await asyncio.get_running_loop().run_in_executor(None, pool.submit, section.block)
+    pool, (is_awaited, job) = ThreadPoolExecutor(1), gated(section)
+    future = await asyncio.get_running_loop().run_in_executor(None, pool.submit, job)
     pool.shutdown(wait=False)
-    await asyncio.wrap_future(job)
+    is_awaited.set()
+    await asyncio.wrap_future(future)
 
 
 WORKS = {
-    "second_waiter": await_second,
+    "second_waiter": lambda it: await_later(it, is_second=True),
     "submitted_by_thread": submit_from_thread,
     "wrap_future": in_own_pool,
     "awaited_later": await_later,
@@ -341,7 +346,7 @@ async def test_loss_stops_the_work_but_not_its_cleanup(server, name, parent, abs
         assert times[1] - times[0] < 4
 
 
-@pytest.mark.parametrize("work", [it for it in WORKS if "group" in it or "await" in it])
+@pytest.mark.parametrize("work", [it for it in WORKS if "group" in it or it == "awaited_later"])
 @in_event_loop
 async def test_eager_tasks_keep_their_threads(server, name, work):
     section, loop = Section(), asyncio.get_running_loop()

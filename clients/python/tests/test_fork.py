@@ -90,6 +90,35 @@ def test_multiprocessing_workers_share_an_inherited_client(script):
     assert output.split() == ["1", "LK-OTHER-INPUT"]
 
 
+def test_fork_waits_for_the_first_asyncio_request(script):
+    source = """
+        import importlib.abc
+        is_importing = threading.Event()
+
+        class Slow(importlib.abc.MetaPathFinder):
+            def find_spec(self, name, path, target=None):
+                if name == "anyio._backends" and not is_importing.is_set():
+                    is_importing.set()
+                    time.sleep(0.2)
+
+        async def cycle(name):
+            async with lockkeeper.aio.connect(URL) as client, client.lock(name):
+                pass
+
+        sys.meta_path.insert(0, Slow())
+        thread = threading.Thread(target=lambda: asyncio.run(cycle(NAME)))
+        thread.start()
+        is_importing.wait()
+        if os.fork() == 0:
+            signal.alarm(20)
+            asyncio.run(cycle(NAME + "/child"))
+            os._exit(0)
+        say(os.wait()[1])
+        thread.join()
+    """
+    assert script(source).finish() == "0"
+
+
 def test_forks_under_load(script, server):
     source = """
         client, async_client = lockkeeper.connect(URL), lockkeeper.aio.Client(URL)

@@ -14,8 +14,10 @@ import importlib
 import importlib.util
 import inspect
 import itertools
+import os
 import socket
 import sys
+import threading
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
 from contextvars import Context, ContextVar, copy_context
@@ -44,6 +46,15 @@ _AWAITED: dict[type, str] = {
 _WRAPPERS = (
     "async_generator_asend", "async_generator_athrow", "coroutine_wrapper", "anext_awaitable",
 )  # fmt: skip
+
+
+# A child that is forked in the middle of an import would wait forever for that module.
+_installing = threading.RLock()
+os.register_at_fork(
+    before=_installing.acquire,
+    after_in_parent=_installing.release,
+    after_in_child=_installing.release,
+)
 
 
 # Hooks. They replace names that asyncio looks up in each call, so they also see a function that the
@@ -162,7 +173,8 @@ def install(record: Recorder, recorded: Callable[[], set[object]], task_type: ob
     `recorded` returns the unfinished work that `record` has received from the current task.
     """
     try:
-        _install_hooks(record)
+        with _installing:
+            _install_hooks(record)
         results = copy_context().run(_probe, recorded)
         missing = [name for name, works in results.items() if not works]
     except AttributeError as error:
