@@ -374,7 +374,7 @@ overload: server-bin
 
 # --- Benchmarks for the figures in the manual -----------------------------------------------------
 
-BENCHMARKS := bench bench-faults once-capacity etcd-load consul-load clients-load zookeeper-load
+BENCHMARKS := bench bench-faults once-capacity clients-load zookeeper-load
 .PHONY: $(BENCHMARKS)
 # Measure the build that the packages contain.
 $(BENCHMARKS): PROFILE := dist
@@ -400,18 +400,6 @@ bench-faults: server-bin
 ## Usage: make once-capacity [LOAD="--records 10000000"] [DATA=DIR]
 once-capacity: server-bin
 	TMPDIR=$(or $(DATA),$(TARGET_DIR)) python3 -B bench/compare/once_capacity.py $(SERVER_BIN) $(LOAD)
-
-## Compares the Go client on Lockkeeper with concurrency.Mutex on etcd 3.6, each on 3 durable servers.
-## Usage: make etcd-load [LOAD="-run go-client-64 -runs 3"]
-etcd-load: server-bin
-	compat/engines/build.sh $(ENGINES) etcd
-	cd bench/etcd && go run . $(LOAD) $(ENGINES)/bin/etcd $(SERVER_BIN)
-
-## Compares the HTTP lock API with Consul's, with a new session per lock, each on 3 durable servers.
-## Usage: make consul-load [LOAD="-runs 3 -duration 3s"]
-consul-load: server-bin
-	compat/engines/build.sh $(ENGINES) consul
-	cd bench/consul && go run . $(LOAD) $(ENGINES)/bin/consul $(SERVER_BIN)
 
 ## Benchmarks the Python and Java clients against kazoo and Curator on Apache ZooKeeper.
 ## Usage: make clients-load [RUNS=5] [DURATION=3]

@@ -24,11 +24,11 @@ def targets_of(program: str, tools: Path, seconds: int) -> dict[str, Target]:
     def target(cluster: clusters.Cluster, *subcommand: str) -> Target:
         scheme = cluster.listeners[0]
         generator = [str(tools / f"{scheme}-load"), *subcommand]
-        return Target(cluster, scheme, [program], generator, seconds)
+        return Target(cluster, scheme, [program], generator, seconds, tools=tools)
 
     zookeeper = str(ROOT / "compat/zookeeper/servers/zookeeper.sh")
     targets = {
-        NATIVE: Target(clusters.Lockkeeper(program), "lockkeeper", [program], seconds=seconds),
+        NATIVE: replace(target(clusters.Lockkeeper(program)), generator=()),
         "etcd": target(clusters.Etcd(str(tools / "etcd")), "external"),
         "ZooKeeper": target(clusters.ZooKeeper(zookeeper), "external"),
         "Consul": target(clusters.Consul(str(tools / "consul")), "external"),

@@ -4,8 +4,9 @@ import json
 import statistics
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from clusters import HOST, BenchError, Cluster, flags, output
@@ -32,6 +33,8 @@ class Target:
     generator: Sequence[str] = ()
     seconds: int = 3
     run: int = 0
+    # The directory of the load generators.
+    tools: Path = Path()
 
     def ports(self) -> list[int]:
         """Starts with the leader in every third run, because that matters to a single client."""
@@ -60,6 +63,12 @@ def pairs(workers: int, connections: int, target: Target, contended: bool = Fals
         return float(rate)
     workload = "contended" if contended else "uncontended"
     return float(target.bench(workload, workers=workers, sessions=connections)["pairs_per_s"])
+
+
+def beside(program: str, workload: str, workers: int, target: Target) -> float:
+    """Runs a generator that has a subcommand for Lockkeeper, and one for the other service."""
+    generator = [str(target.tools / program), f"{target.scheme}-{workload}"]
+    return float(replace(target, generator=generator).generate(workers=workers))
 
 
 def once(workers: int, target: Target) -> float:
@@ -115,6 +124,21 @@ ROWS = [
         "Handovers/s, 64 / 64",
         partial(pairs, 64, 64, contended=True),
         (NATIVE, "etcd", COMPATIBLE["etcd"], "ZooKeeper", COMPATIBLE["ZooKeeper"]),
+    ),
+    *(
+        Row(
+            f"go-client-{count}",
+            f"Go clients, pairs/s, {count}",
+            partial(beside, "etcd-load", "client", count),
+            (NATIVE, "etcd"),
+        )
+        for count in (1, 64)
+    ),
+    Row(
+        "http-64",
+        "HTTP sessions, pairs/s, 64 / 64",
+        partial(beside, "consul-load", "sessions", 64),
+        (NATIVE, "Consul"),
     ),
     Row("p99", f"Acquire p99 at {RATE}/s (ms) †", latency, (NATIVE, *PEERS), is_lower_better=True),
     *(

@@ -1,70 +1,75 @@
 package main
 
+// These generators hold each lock in a new session.
+
 import (
 	"bytes"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"net/http"
 
 	"github.com/hashicorp/consul/api"
 
-	"lockkeeper/compat/consul/cluster"
+	"lockkeeper/bench/driver"
 )
 
-// detachedWorkload compares Lockkeeper's own HTTP lock API with Consul's.
-const detachedWorkload = "detached-64"
-
-// sessionPerLock sends the fewest requests that hold a Consul lock in a new session. Destroying the
-// session releases the lock.
-func sessionPerLock(client *api.Client, key string) (step, error) {
-	return func() error {
-		entry := &api.SessionEntry{TTL: "60s", Behavior: api.SessionBehaviorDelete}
-		session, _, err := client.Session().CreateNoChecks(entry, nil)
-		if err != nil {
-			return err
+// consulSessions sends the fewest requests that do so on Consul. Destroying the session releases
+// the lock.
+func consulSessions(options driver.Options) {
+	options.Run(func(worker int) driver.Worker {
+		client := connect(options.Endpoint(worker))
+		acquire := func(name string) (func() error, error) {
+			entry := &api.SessionEntry{TTL: "60s", Behavior: api.SessionBehaviorDelete}
+			session, _, err := client.Session().CreateNoChecks(entry, nil)
+			if err != nil {
+				return nil, err
+			}
+			release := func() error {
+				_, err := client.Session().Destroy(session, nil)
+				return err
+			}
+			// A new key avoids the lock-delay of the previous session.
+			return release, write(client.KV().Acquire, &api.KVPair{Key: name + session, Session: session})
 		}
-		// A new key avoids the lock-delay of the previous session.
-		isAcquired, _, err := client.KV().Acquire(&api.KVPair{Key: key + session, Session: session}, nil)
-		if !isAcquired {
-			return errors.Join(errors.New("cannot acquire "+key), err)
-		}
-		_, err = client.Session().Destroy(session, nil)
-		return err
-	}, nil
+		return driver.Worker{Acquire: acquire, Close: func() error { return nil }}
+	})
 }
 
-// detachedLock calls open, acquire and release.
-func detachedLock(server *cluster.Server, key string) step {
-	client := &http.Client{Transport: &http.Transport{}}
-	post := func(route string, body []byte) ([]byte, error) {
-		url := "http://" + server.NativeAddress() + "/api/v1/" + route
-		response, err := client.Post(url, "application/json", bytes.NewReader(body))
-		if err != nil {
-			return nil, err
+// lockkeeperSessions calls open, acquire and release.
+func lockkeeperSessions(options driver.Options) {
+	options.Run(func(worker int) driver.Worker {
+		client := &http.Client{Transport: &http.Transport{}}
+		base := "http://" + options.Endpoint(worker) + "/api/v1/"
+		acquire := func(name string) (func() error, error) {
+			opened, err := post(client, base+"open", nil)
+			if err != nil {
+				return nil, err
+			}
+			var session struct{ Handle string }
+			if err := json.Unmarshal(opened, &session); err != nil {
+				return nil, err
+			}
+			request := fmt.Appendf(nil, `{"handle":%q,"name":%q,"ttl_ms":60000}`, session.Handle, name)
+			_, err = post(client, base+"acquire", request)
+			return func() error {
+				_, err := post(client, base+"release", opened)
+				return err
+			}, err
 		}
-		defer response.Body.Close()
-		body, err = io.ReadAll(response.Body)
-		if response.StatusCode != http.StatusOK {
-			return nil, fmt.Errorf("%s: %s", route, body)
-		}
-		return body, err
+		return driver.Worker{Acquire: acquire, Close: func() error { return nil }}
+	})
+}
+
+func post(client *http.Client, url string, body []byte) ([]byte, error) {
+	response, err := client.Post(url, "application/json", bytes.NewReader(body))
+	if err != nil {
+		return nil, err
 	}
-	return func() error {
-		opened, err := post("open", nil)
-		if err != nil {
-			return err
-		}
-		var session struct{ Handle string }
-		if err := json.Unmarshal(opened, &session); err != nil {
-			return err
-		}
-		request := fmt.Appendf(nil, `{"handle":%q,"name":%q,"ttl_ms":60000}`, session.Handle, key)
-		if _, err := post("acquire", request); err != nil {
-			return err
-		}
-		_, err = post("release", opened)
-		return err
+	defer response.Body.Close()
+	body, err = io.ReadAll(response.Body)
+	if response.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("%s: %s", url, body)
 	}
+	return body, err
 }

@@ -6,14 +6,13 @@ import (
 	"github.com/hashicorp/consul/api"
 
 	"lockkeeper/bench/driver"
-	"lockkeeper/compat/consul/cluster"
 )
 
 // external measures KV.Acquire and KV.Release, Consul's fastest way to lock, for `make bench`.
 // HTTP/1.1 has no multiplexing, so each worker has its own connection.
 func external(options driver.Options) {
 	options.Run(func(worker int) driver.Worker {
-		client := driver.Must(connect(&cluster.Server{Address: options.Endpoint(worker)}))
+		client := connect(options.Endpoint(worker))
 		session, _, err := client.Session().CreateNoChecks(&api.SessionEntry{TTL: "5m"}, nil)
 		driver.Check(err)
 		return driver.Worker{

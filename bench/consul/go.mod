@@ -2,10 +2,7 @@ module lockkeeper/bench/consul
 
 go 1.26.7
 
-require (
-	github.com/hashicorp/consul/api v1.34.5
-	lockkeeper/compat/consul v0.0.0
-)
+require github.com/hashicorp/consul/api v1.34.5
 
 require (
 	github.com/armon/go-metrics v0.4.1 // indirect
@@ -27,7 +24,5 @@ require (
 	golang.org/x/sys v0.48.0 // indirect
 	lockkeeper/bench/driver v0.0.0
 )
-
-replace lockkeeper/compat/consul => ../../compat/consul/go
 
 replace lockkeeper/bench/driver => ../driver

@@ -15,21 +15,25 @@ func external(options driver.Options) {
 	clients := make([]*clientv3.Client, options.Connections)
 	for i := range clients {
 		config := clientv3.Config{Endpoints: []string{options.Endpoint(i)}, Logger: zap.NewNop()}
-		clients[i] = must(clientv3.New(config))
+		clients[i] = driver.Must(clientv3.New(config))
 	}
 	options.Run(func(worker int) driver.Worker {
 		if options.IsOnce {
 			return onceWorker(clients[worker%len(clients)])
 		}
-		session := must(concurrency.NewSession(clients[worker%len(clients)]))
-		return driver.Worker{
-			Acquire: func(name string) (func() error, error) {
-				mutex := concurrency.NewMutex(session, name)
-				return func() error { return mutex.Unlock(ctx) }, mutex.Lock(ctx)
-			},
-			Close: session.Close,
-		}
+		return mutexWorker(clients[worker%len(clients)])
 	})
+}
+
+func mutexWorker(client *clientv3.Client) driver.Worker {
+	session := driver.Must(concurrency.NewSession(client))
+	return driver.Worker{
+		Acquire: func(name string) (func() error, error) {
+			mutex := concurrency.NewMutex(session, name)
+			return func() error { return mutex.Unlock(ctx) }, mutex.Lock(ctx)
+		},
+		Close: session.Close,
+	}
 }
 
 // onceWorker runs a job with the two transactions that a user would write: one claims the key, and

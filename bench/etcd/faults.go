@@ -12,6 +12,8 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
+
+	"lockkeeper/bench/driver"
 )
 
 const (
@@ -23,19 +25,19 @@ const (
 // openSession enables keepalive pings at the shortest interval that gRPC allows. By default, the
 // client would keep using a silent server.
 func openSession(endpoints string, ttlSeconds int) *concurrency.Session {
-	client := must(clientv3.New(clientv3.Config{
+	client := driver.Must(clientv3.New(clientv3.Config{
 		Endpoints:            strings.Split(endpoints, ","),
 		DialTimeout:          10 * time.Second,
 		DialKeepAliveTime:    10 * time.Second,
 		DialKeepAliveTimeout: 2 * time.Second,
 	}))
-	return must(concurrency.NewSession(client, concurrency.WithTTL(ttlSeconds)))
+	return driver.Must(concurrency.NewSession(client, concurrency.WithTTL(ttlSeconds)))
 }
 
 // hold prints the process ID when it has acquired the lock, and exits when it loses the lock.
 func hold(endpoints, name string, ttlSeconds int) {
 	session := openSession(endpoints, ttlSeconds)
-	check(concurrency.NewMutex(session, name).Lock(ctx))
+	driver.Check(concurrency.NewMutex(session, name).Lock(ctx))
 	fmt.Println(os.Getpid())
 	<-session.Done()
 	log.Fatalf("lost the lock %s", name)
