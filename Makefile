@@ -11,7 +11,7 @@ include scripts/check.mk scripts/clients.mk
 
 .DEFAULT_GOAL := test
 .PHONY: help check lint test test-compat test-ci root nextest tools script-tests lints \
-	documentation features licences build doc-tests tests compat-tests all-tests \
+	documentation features licences advisories build doc-tests tests compat-tests all-tests \
 	conformance-list simulations client-suites clients
 
 # Runs targets and prints their durations. The targets after --beside use the CPU time that the
@@ -80,12 +80,17 @@ features:
 	@CARGO_TARGET_DIR=$(TARGET_DIR)/features \
 		scripts/features.sh crates/tls/Cargo.toml crates/types/Cargo.toml crates/lockkeeper/Cargo.toml
 
-## Checks dependency licences, bans and sources. Security advisories need network access, so check
-## them separately with `cargo deny check advisories`.
+## Checks dependency licences, bans and sources.
 licences:
 	@.ci/tools $(TOOLS) cargo-deny
 	@cargo deny --locked check licenses bans sources
 	@cargo deny --locked --manifest-path clients/python/Cargo.toml --log-level error check licenses bans sources
+
+## Checks the dependencies for security advisories, which it downloads. CI runs it every night.
+advisories:
+	@.ci/tools $(TOOLS) cargo-deny
+	@cargo deny --locked check advisories
+	@cargo deny --locked --manifest-path clients/python/Cargo.toml check advisories
 
 # Always select the whole workspace. Selecting one package can change the features of its
 # dependencies, which forces a rebuild.

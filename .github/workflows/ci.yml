@@ -27,7 +27,7 @@ jobs:
       fail-fast: false
       matrix:
         target: >-
-          ${{ fromJSON(github.event_name == 'schedule' && '["soak"]'
+          ${{ fromJSON(github.event_name == 'schedule' && '["soak", "advisories"]'
           || '["check", "lint", "test", "test-compat", "msrv"]') }}
     env:
       NEEDS_ROOT: ${{ matrix.target == 'test-compat' || matrix.target == 'soak' }}

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jiff::{Timestamp, Zoned, civil};
+use jiff::{Timestamp, ZonedDateTime, civil};
 use lockkeeper_api::Time;
 use rustix::process::Signal;
 
@@ -22,12 +22,13 @@ pub(super) fn retention(text: &str) -> Result<Duration, String> {
 
 /// Parses a minute or a second in the past. Returns its first and last millisecond.
 pub(super) fn past_time(text: &str) -> Result<(u64, u64), String> {
-    past_time_before(text.trim(), &Zoned::now())
+    past_time_before(text.trim(), &ZonedDateTime::now())
 }
 
-fn past_time_before(text: &str, now: &Zoned) -> Result<(u64, u64), String> {
-    let local =
-        |time: civil::DateTime| time.to_zoned(now.time_zone().clone()).map(|it| it.timestamp());
+fn past_time_before(text: &str, now: &ZonedDateTime) -> Result<(u64, u64), String> {
+    let local = |time: civil::DateTime| {
+        time.to_zoned_datetime(now.time_zone().clone()).map(|it| it.timestamp())
+    };
     // People omit the leading zero of an hour.
     let padded = if text.find(':') == Some(1) { format!("0{text}") } else { text.to_owned() };
     let start = text.parse::<Timestamp>().or_else(|_| local(text.parse()?)).ok();
@@ -44,7 +45,7 @@ fn past_time_before(text: &str, now: &Zoned) -> Result<(u64, u64), String> {
 }
 
 /// Returns the latest moment up to `now` at which local clocks showed `time`.
-fn latest_occurrence(time: civil::Time, now: &Zoned) -> Option<Timestamp> {
+fn latest_occurrence(time: civil::Time, now: &ZonedDateTime) -> Option<Timestamp> {
     let on = |date: civil::Date| {
         let moments = now.time_zone().to_ambiguous_timestamp(date.to_datetime(time));
         [moments.later(), moments.compatible()]
@@ -139,7 +140,7 @@ mod tests {
     fn repeated_hour_selects_its_latest_occurrence_and_an_offset_needs_a_date() {
         let zone = jiff::tz::TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
         let parsed = |text, now: &str| {
-            let now = now.parse::<Timestamp>().unwrap().to_zoned(zone.clone());
+            let now = now.parse::<Timestamp>().unwrap().to_zoned_datetime(zone.clone());
             past_time_before(text, &now).map(|(from, _)| Time(from).to_string())
         };
         assert_eq!(parsed("02:30", "2027-10-31T01:00:00Z").unwrap(), "2027-10-31T00:30:00Z");

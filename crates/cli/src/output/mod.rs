@@ -105,7 +105,7 @@ pub(crate) struct Rows {
 impl Rows {
     pub(crate) fn new(headings: &[&str]) -> Self {
         let mut table = Table::new();
-        table.load_preset(NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+        table.load_style(NOTHING).set_content_arrangement(ContentArrangement::Disabled);
         if !headings.is_empty() {
             table.set_header(headings.iter().map(|heading| heading.trim_start_matches('>')));
         }

@@ -6,7 +6,7 @@ use std::fs;
 use std::time::{Duration, SystemTime};
 
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use lockkeeper::views::{Hold, Owner, Waiter};
 use lockkeeper::{Mode, SessionId};
 use lockkeeper_api::text::timestamp;
@@ -143,17 +143,22 @@ pub(crate) fn utc_seconds(time: SystemTime) -> String {
 /// included unless it is today.
 pub(crate) fn local_time(unix_ms: u64) -> String {
     let zone = TimeZone::system();
-    let time = timestamp(unix_ms).to_zoned(zone.clone());
-    let today = Zoned::new(Timestamp::now(), zone).date();
+    let time = timestamp(unix_ms).to_zoned_datetime(zone.clone());
+    let today = ZonedDateTime::new(Timestamp::now(), zone).date();
     let form = if time.date() == today { "%H:%M:%S" } else { "%Y-%m-%d %H:%M:%S" };
     time.strftime(form).to_string()
+}
+
+/// Converts a Unix timestamp in milliseconds.
+pub(crate) fn system_time(unix_ms: u64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_millis(unix_ms)
 }
 
 /// Formats a scheduled time in its schedule's zone, such as `2027-01-12 03:00 CET`. The local time
 /// zone is used if this host does not know `zone`.
 pub(crate) fn scheduled_time(time: SystemTime, zone: &str) -> String {
     let time = Timestamp::try_from(time).unwrap_or(Timestamp::MAX);
-    let time = time.to_zoned(self::zone(zone));
+    let time = time.to_zoned_datetime(self::zone(zone));
     let format = if time.second() == 0 { "%Y-%m-%d %H:%M %Z" } else { "%Y-%m-%d %H:%M:%S %Z" };
     time.strftime(format).to_string()
 }

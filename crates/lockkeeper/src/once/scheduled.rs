@@ -88,7 +88,7 @@ impl OnceRequest {
             }
             _ => times.next_stamp_ms,
         };
-        Ok(utc(next_ms).into())
+        Ok(SystemTime::UNIX_EPOCH + Duration::from_millis(next_ms))
     }
 
     fn own_schedule(&self) -> Result<&Schedule, Error> {

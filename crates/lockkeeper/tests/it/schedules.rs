@@ -128,7 +128,7 @@ async fn warnings_match_the_shared_test_vectors() {
     tracing::subscriber::set_global_default(WarningRecorder).unwrap();
     let node = Node::start().await;
     let client = Client::connect(&node.url()).await.unwrap();
-    let time = |text: &str| SystemTime::from(text.parse::<jiff::Timestamp>().unwrap());
+    let time = |text: &str| SystemTime::try_from(text.parse::<jiff::Timestamp>().unwrap()).unwrap();
     let lines = include_str!("../../../types/testdata/schedule-calls.txt").lines();
     for (index, line) in lines.filter(|line| !line.starts_with('#')).enumerate() {
         let columns: Vec<_> = line.split('|').collect();

@@ -310,11 +310,12 @@ async fn lock(scope: &Scope, frame: Frame, fields: &Fields, is_refresh: bool) ->
 
 async fn past(scope: &Scope, name: &str, fields: &Fields) -> Result<Past> {
     let (at, now) = (fields.text("at"), scope.now_ms());
-    let (since, until) = match at.parse::<DateTime>().and_then(|at| at.to_zoned(TimeZone::UTC)) {
-        Ok(at) => (Time::from(at.timestamp()).0, Time::from(at.timestamp()).0 + 59_999),
-        Err(_) if at.is_empty() => (now.saturating_sub(DAY_MS), u64::MAX),
-        Err(_) => return Err(Error::bad_request("the time must look like 2026-01-31T03:00")),
-    };
+    let (since, until) =
+        match at.parse::<DateTime>().and_then(|at| at.to_zoned_datetime(TimeZone::UTC)) {
+            Ok(at) => (Time::from(at.timestamp()).0, Time::from(at.timestamp()).0 + 59_999),
+            Err(_) if at.is_empty() => (now.saturating_sub(DAY_MS), u64::MAX),
+            Err(_) => return Err(Error::bad_request("the time must look like 2026-01-31T03:00")),
+        };
     let before = fields.text("before");
     let query = Query { since, until, after: before.parse().ok(), ..Query::latest(PAGE_ROWS) };
     let page = |before: &str| link("lock", &[("name", name), ("at", &at), ("before", before)]);

@@ -66,7 +66,8 @@ impl Call {
     pub fn catch_up(schedule: &Schedule, at_ms: u64, now_ms: u64) -> Result<Self, Error> {
         require_certain_zone(schedule)?;
         let call = Self::new(schedule, at_ms)?;
-        let local = |ms| utc(ms).to_zoned(schedule.zone.clone()).strftime("%Y-%m-%d %H:%M %Z");
+        let local =
+            |ms| utc(ms).to_zoned_datetime(schedule.zone.clone()).strftime("%Y-%m-%d %H:%M %Z");
         if at_ms != call.times.at_stamp_ms {
             return Err(Error::Config(format!(
                 "{} is not a time of the schedule {schedule}; the nearest are {} and {}",

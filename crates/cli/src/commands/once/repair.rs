@@ -11,13 +11,12 @@ use lockkeeper::{Attempt, Begun, Client, Error, OnceRequest, Schedule};
 use lockkeeper_api::jobs::{
     JobHealth, JobProblem, RunId, last_attempt, latest_run, next_due_ms, stored_schedule,
 };
-use lockkeeper_api::text::timestamp;
 
 use super::timing;
 use crate::args::RunSelection;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::{line, with_name};
-use crate::output::text::{Printable, now_ms};
+use crate::output::text::{Printable, now_ms, system_time};
 
 /// The number of runs that are listed if the user must choose one.
 const CHOICES_MAX: usize = 10;
@@ -75,7 +74,7 @@ impl Repair {
                 lost_interval(health, every)?
             }
             (_, Some(at_ms), _) => {
-                let (schedule, at) = (schedule_of(job)?, timestamp(at_ms).into());
+                let (schedule, at) = (schedule_of(job)?, system_time(at_ms));
                 let is_due =
                     at_ms >= next_due_ms(job) && schedule.time_of(SystemTime::now())? == at;
                 if is_due { Call::Due(schedule, at) } else { Call::CatchUp(schedule, at) }

@@ -1,11 +1,10 @@
 //! Replays the stored output of a completed run, and tells scripts how complete that output is.
 
 use std::io;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use lockkeeper::Dialect;
 use lockkeeper::views::{Once, Output};
-use lockkeeper_api::text::timestamp;
 use serde_json::json;
 
 use super::options::OnceOptions;
@@ -138,7 +137,7 @@ fn check_call(plan: &OnceOptions, record: &Once, progress: &mut Progress) -> Res
         progress.warn(&what);
     }
     let Some(stored) = &record.schedule else { return Ok(()) };
-    let time = |at_ms| text::scheduled_time(timestamp(at_ms).into(), &stored.zone);
+    let time = |at_ms| text::scheduled_time(text::system_time(at_ms), &stored.zone);
     if plan.changes_schedule {
         progress.warn(&format!(
             "the schedule is now '{}' ({}); nothing ran, and the next run is at {}",
@@ -165,7 +164,7 @@ fn check_call(plan: &OnceOptions, record: &Once, progress: &mut Progress) -> Res
 fn lateness(start: Start<'_>, record: &Once) -> Option<String> {
     let at = start.late_for()?;
     let late = start.time.duration_since(at).unwrap_or_default();
-    let why = match SystemTime::from(timestamp(record.asked_stamp_ms)) < at {
+    let why = match text::system_time(record.asked_stamp_ms) < at {
         true => "which is not due after a change of the schedule",
         false => "which has already run",
     };

@@ -4,7 +4,6 @@ use std::time::{Duration, SystemTime};
 
 use lockkeeper::views::{Once, OnceState};
 use lockkeeper::{Error, RefusedCode, Schedule};
-use lockkeeper_api::text::timestamp;
 use lockkeeper_types::schedule::is_equivalent;
 use serde_json::json;
 
@@ -30,7 +29,7 @@ pub(super) async fn run(global: &Global, flags: &SetSchedule) -> Result<(), Fail
         let stored = request.wait_at_most(flags.wait).set_schedule().await;
         // The session expires if this fails.
         let _ = tokio::time::timeout(Duration::from_secs(1), client.close()).await;
-        stored.map(|stored| timestamp(stored.schedule.map_or(0, |it| it.next_stamp_ms)).into())
+        stored.map(|stored| text::system_time(stored.schedule.map_or(0, |it| it.next_stamp_ms)))
     };
     let next = next.map_err(|error| explain(error, name, before.as_ref()))?;
     // A job that is overdue stays due for its latest time.
@@ -101,7 +100,7 @@ fn print(
     output::line(Printable(&line))?;
     let latest = schedule.time_of(SystemTime::now())?;
     let run = before.filter(|record| record.state != OnceState::Registered && !is_same);
-    if run.is_some_and(|run| SystemTime::from(timestamp(run.asked_stamp_ms)) < latest)
+    if run.is_some_and(|run| text::system_time(run.asked_stamp_ms) < latest)
         && times.first() != Some(&latest)
     {
         let latest = text::scheduled_time(latest, schedule.zone());

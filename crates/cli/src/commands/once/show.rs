@@ -36,7 +36,7 @@ pub(super) fn schedule(schedule: &OnceSchedule) -> String {
 /// Formats a time with its zone, so that it can be copied to `--at`.
 fn scheduled_time(at_ms: u64, schedule: Option<&OnceSchedule>) -> String {
     let zone = schedule.map_or("UTC", |schedule| &schedule.zone);
-    output::text::scheduled_time(json::text::timestamp(at_ms).into(), zone)
+    output::text::scheduled_time(output::text::system_time(at_ms), zone)
 }
 
 /// Prints a key's recent runs, newest first.

@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 use jiff::{Timestamp, civil};
 use lockkeeper::{Dialect, Error, Schedule};
 use lockkeeper_types::once::millis;
-use lockkeeper_types::schedule::{Call, Warning, require_certain_zone, utc, with_tz_conflict};
+use lockkeeper_types::schedule::{Call, Warning, require_certain_zone, with_tz_conflict};
 
 use crate::args::{self, ScheduleOptions};
 use crate::output::exit::{Failure, Reason};
@@ -64,7 +64,7 @@ pub(super) fn missed_time(text: &str, schedule: &Schedule) -> Result<SystemTime,
     let time = time_in_zone("--at", text, schedule.zone())?;
     let invalid = |why: &str| Failure::new(Reason::Usage, format!("--at {:?}: {why}", text.trim()));
     match Call::catch_up(schedule, epoch_ms(time), text::now_ms()) {
-        Ok(call) => Ok(utc(call.times().at_stamp_ms).into()),
+        Ok(call) => Ok(text::system_time(call.times().at_stamp_ms)),
         Err(Error::Config(why)) => Err(invalid(&why)),
         Err(error) => Err(error.into()),
     }
@@ -78,7 +78,7 @@ pub(super) fn time_in_zone(option: &str, text: &str, zone: &str) -> Result<Syste
     let time = time.or_else(|| with_abbreviation(text, &text::zone(zone)));
     let form = "expected a time such as \"2027-01-12 03:00\" or 2027-01-12T02:00:00Z";
     let invalid = || Failure::new(Reason::Usage, format!("{option} {text:?}: {form}"));
-    time.map(SystemTime::from).ok_or_else(invalid)
+    time.and_then(|time| time.try_into().ok()).ok_or_else(invalid)
 }
 
 pub(super) fn epoch_ms(time: SystemTime) -> u64 {
@@ -89,8 +89,8 @@ pub(super) fn epoch_ms(time: SystemTime) -> u64 {
 fn with_abbreviation(text: &str, zone: &TimeZone) -> Option<Timestamp> {
     let (time, abbreviation) = text.rsplit_once(' ')?;
     let time: civil::DateTime = time.trim().parse().ok()?;
-    let own = zone.to_ambiguous_zoned(time);
-    let candidates = [time.to_zoned(TimeZone::UTC), own.clone().earlier(), own.later()];
+    let own = zone.to_ambiguous_zoned_datetime(time);
+    let candidates = [time.to_zoned_datetime(TimeZone::UTC), own.clone().earlier(), own.later()];
     let mut candidates = candidates.into_iter().flatten();
     Some(candidates.find(|it| it.strftime("%Z").to_string() == abbreviation)?.timestamp())
 }
@@ -105,7 +105,7 @@ pub(super) struct Start<'a> {
 impl Start<'_> {
     /// Returns the call's scheduled time if the call started too late to come from the scheduler.
     pub(super) fn late_for(self) -> Option<SystemTime> {
-        self.call().filter(Call::is_late).map(|call| utc(call.times().at_stamp_ms).into())
+        self.call().filter(Call::is_late).map(|call| text::system_time(call.times().at_stamp_ms))
     }
 
     /// Describes the mismatch if the start fits the schedule only under another scheduler's rules.
@@ -149,6 +149,6 @@ impl Start<'_> {
     }
 
     fn show(self, time_ms: u64) -> String {
-        text::scheduled_time(utc(time_ms).into(), self.schedule.zone())
+        text::scheduled_time(text::system_time(time_ms), self.schedule.zone())
     }
 }

@@ -82,7 +82,7 @@ async fn describe_tree(address: (String, u16), is_restored: bool) -> Vec<String>
         }
         let data = match data.len() {
             0..64 => format!("\"{}\"", data.escape_ascii()),
-            _ => format!("sha256:{:x}", Sha256::digest(&data)),
+            _ => format!("sha256:{}", hex::encode(Sha256::digest(&data))),
         };
         lines.push(format!("{path} {data} {stat:?} {acls:?}"));
     }

@@ -74,7 +74,7 @@ impl TlsClient {
     fn new(address: SocketAddr, authority: &Path, client_certificate: Option<&Path>) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(authority).unwrap()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = lockkeeper_tls::provider();
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
