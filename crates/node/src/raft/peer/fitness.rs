@@ -22,7 +22,6 @@ use crate::storage::SLOW_SYNC;
 const PADDING_BYTES: usize = 10_000;
 
 /// What the receiver does with padding. The value is the byte of which the padding consists.
-/// Earlier releases always discard it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Padding {
     Discard = 0,
@@ -46,7 +45,6 @@ pub(crate) async fn find_successor(consensus: &Consensus, voters: Vec<NodeId>) -
     }
 }
 
-/// Returns `false` for a release that does not support the query.
 async fn can_take_over(consensus: &Consensus, voter: NodeId) -> bool {
     let Some(address) = consensus.address_of(voter) else { return false };
     let query = async {
@@ -59,7 +57,7 @@ async fn can_take_over(consensus: &Consensus, voter: NodeId) -> bool {
         Ok(response)
     };
     let response = timeout(2 * time_limit(consensus), query).await;
-    matches!(response, Ok(Ok(Some(CallResponse::Fit(true)))))
+    matches!(response, Ok(Ok(CallResponse::Fit(true))))
 }
 
 /// Returns whether `voter` is fit, and can store a large message on a majority of the voters.
@@ -101,15 +99,14 @@ async fn can_store(consensus: &Consensus) -> bool {
     matches!(timeout(SLOW_SYNC, consensus.storage.test_write(PADDING_BYTES)).await, Ok(Ok(())))
 }
 
-/// A release that does not support the call is assumed to be fit if the padding arrives.
 async fn accepts(consensus: &Consensus, voter: NodeId, padding: Padding) -> bool {
     let Some(address) = consensus.address_of(voter) else { return false };
     let call = Call::Padding(vec![padding as u8; PADDING_BYTES]);
     let hops = if padding == Padding::Replicate { 2 } else { 1 };
     match timeout(hops * time_limit(consensus), call_once(consensus, voter, &address, &call)).await
     {
-        Ok(Ok(None | Some(CallResponse::Fit(true)))) => true,
-        Ok(Ok(Some(_))) => padding == Padding::Discard,
+        Ok(Ok(CallResponse::Fit(true))) => true,
+        Ok(Ok(_)) => padding == Padding::Discard,
         Ok(Err(_)) | Err(_) => false,
     }
 }

@@ -20,8 +20,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// A slower response says too little about the voter's clock.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 
-/// A voter that is unreachable, or runs a release without the query, is retried after this time or
-/// when it reconnects.
+/// A voter that is unreachable is retried after this time, or when it reconnects.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The result of the latest poll of a voter.
@@ -98,7 +97,7 @@ async fn poll_until_failure(consensus: &Consensus, voter: NodeId) -> Option<()> 
         handshake::connect(consensus, voter, &address, Purpose::Call).await.ok()?;
     loop {
         let (sent, call) = (context.now(), send_call(&mut connection, &Call::Health));
-        let response = timeout(consensus.response_timeout(), call).await.ok()?.ok()??;
+        let response = timeout(consensus.response_timeout(), call).await.ok()?.ok()?;
         let CallResponse::Health { wall_ms, defect } = response else { return None };
         let round_trip = context.now().since(sent);
         if round_trip <= ROUND_TRIP_MAX {

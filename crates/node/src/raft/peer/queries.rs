@@ -7,13 +7,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
+use crate::NodeId;
 use crate::raft::codec;
 use crate::raft::consensus::Consensus;
 use crate::raft::peer::frame::{self, Connection};
 use crate::raft::peer::handshake::{self, Purpose};
 use crate::raft::peer::message::{Call, CallResponse};
 use crate::raft::peer::network::put_call;
-use crate::{LEADER_PRIORITY_DEFAULT, NodeId};
 
 /// A server's round-trip times to all reachable members, including itself.
 pub(crate) type RoundTrips = BTreeMap<NodeId, Duration>;
@@ -24,7 +24,7 @@ const SAMPLES: u32 = 5;
 /// Queries whether a peer has an active leader. Returns `false` if the peer does not respond.
 pub(crate) async fn has_active_leader(consensus: &Consensus, peer: NodeId, address: &str) -> bool {
     let response = call_once(consensus, peer, address, &Call::HearsLeader).await;
-    matches!(response, Ok(Some(CallResponse::HearsLeader(true))))
+    matches!(response, Ok(CallResponse::HearsLeader(true)))
 }
 
 /// Queries a peer's leader priority. Returns `None` if the peer is unreachable.
@@ -34,8 +34,8 @@ pub(crate) async fn query_priority(
     address: &str,
 ) -> Option<u32> {
     match call_once(consensus, peer, address, &Call::Priority).await.ok()? {
-        Some(CallResponse::Priority(priority)) => Some(priority),
-        _ => Some(LEADER_PRIORITY_DEFAULT),
+        CallResponse::Priority(priority) => Some(priority),
+        _ => None,
     }
 }
 
@@ -47,7 +47,7 @@ pub(crate) async fn announce_address(
     own: &str,
 ) -> Option<BTreeMap<NodeId, String>> {
     match call_once(consensus, peer, address, &Call::Moved(own.to_owned())).await.ok()? {
-        Some(CallResponse::Addresses(addresses)) => Some(addresses),
+        CallResponse::Addresses(addresses) => Some(addresses),
         _ => None,
     }
 }
@@ -60,7 +60,7 @@ pub(crate) async fn query_round_trips(
 ) -> Option<RoundTrips> {
     let query = call_once(consensus, peer, address, &Call::RoundTrips);
     match timeout(2 * measure_timeout(consensus), query).await.ok()?.ok()? {
-        Some(CallResponse::RoundTrips(round_trips)) => Some(round_trips),
+        CallResponse::RoundTrips(round_trips) => Some(round_trips),
         _ => None,
     }
 }
@@ -82,7 +82,7 @@ async fn measure(consensus: &Consensus, peer: NodeId, address: &str) -> Option<(
         let mut shortest = Duration::MAX;
         for _ in 0..SAMPLES {
             let sent = consensus.context.now();
-            send_call(&mut connection, &Call::Priority).await.ok()??;
+            send_call(&mut connection, &Call::Priority).await.ok()?;
             shortest = shortest.min(consensus.context.now().since(sent));
         }
         Some((peer, shortest))
@@ -94,14 +94,13 @@ fn measure_timeout(consensus: &Consensus) -> Duration {
     SAMPLES * consensus.context.config.timers.election_max
 }
 
-/// Makes one call on a new connection. Returns `None` if the peer does not support the call and
-/// closes the connection.
+/// Makes one call on a new connection.
 pub(super) async fn call_once(
     consensus: &Consensus,
     peer: NodeId,
     address: &str,
     call: &Call,
-) -> io::Result<Option<CallResponse>> {
+) -> io::Result<CallResponse> {
     let mut connection = handshake::connect(consensus, peer, address, Purpose::Call).await?;
     send_call(&mut connection, call).await
 }
@@ -109,13 +108,14 @@ pub(super) async fn call_once(
 pub(super) async fn send_call(
     connection: &mut Connection,
     call: &Call,
-) -> io::Result<Option<CallResponse>> {
+) -> io::Result<CallResponse> {
     let mut out = Vec::new();
     frame::put(&mut out, |out| {
         out.extend_from_slice(&0_u64.to_le_bytes());
         put_call(call, out);
     });
     frame::send(&mut connection.writer, &out).await?;
-    let Ok(frame) = connection.reader.next().await else { return Ok(None) };
-    Ok(frame.get(size_of::<u64>()..).and_then(codec::decode))
+    let frame = connection.reader.next().await?;
+    let response = frame.get(size_of::<u64>()..).and_then(codec::decode);
+    response.ok_or_else(|| frame::invalid("malformed response from peer"))
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use lockkeeper_node::{BoxFuture, NodeId, PeerStream, Transport, TransportListener};
 use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, duplex, split};
 
 use super::cluster::{NODES_MAX, machine};
 use crate::Nanos;
@@ -26,6 +27,8 @@ struct Firewall {
     refused: BTreeSet<(NodeId, String)>,
     /// Addresses at which connection attempts hang.
     silent: BTreeSet<String>,
+    /// Addresses whose connections close when the caller sends a large message.
+    fragile: BTreeSet<String>,
     /// The target of each proxy address.
     proxies: BTreeMap<String, String>,
 }
@@ -112,6 +115,11 @@ impl Network {
         }
     }
 
+    /// Closes each new connection to a node as soon as the caller sends a large message.
+    pub(super) fn close_on_large_messages(&self, id: NodeId) {
+        self.firewall.lock().fragile.insert(member(id).peer_address);
+    }
+
     pub(super) fn heal(&self) {
         self.firewall.lock().refused.clear();
         self.net.heal();
@@ -125,6 +133,28 @@ impl Network {
     pub(super) fn attempts_at(&self, address: &str) -> u64 {
         self.firewall.lock().attempts_by_address.get(address).copied().unwrap_or(0)
     }
+}
+
+fn fragile(stream: Box<dyn PeerStream>) -> Box<dyn PeerStream> {
+    const BYTES_MAX: usize = 8 << 10;
+    let (caller, relay) = duplex(4 * BYTES_MAX);
+    tokio::spawn(async {
+        let (mut from_caller, mut to_caller) = split(relay);
+        let (mut from_peer, mut to_peer) = split(stream);
+        let requests = async {
+            let mut bytes = vec![0; BYTES_MAX];
+            while let len @ 1..BYTES_MAX = from_caller.read(&mut bytes).await? {
+                to_peer.write_all(&bytes[..len]).await?;
+            }
+            io::Result::Ok(())
+        };
+        tokio::select! {
+            biased;
+            _ = requests => {}
+            _ = copy(&mut from_peer, &mut to_caller) => {}
+        }
+    });
+    Box::new(caller)
 }
 
 struct FilteredTransport {
@@ -142,6 +172,9 @@ impl Transport for FilteredTransport {
         }
         if firewall.silent.contains(address) {
             return Box::pin(std::future::pending());
+        }
+        if firewall.fragile.contains(address) {
+            return Box::pin(async { Ok(fragile(self.peers.connect(address).await?)) });
         }
         match firewall.proxies.get(address).cloned() {
             Some(target) => Box::pin(async move { self.peers.connect(&target).await }),

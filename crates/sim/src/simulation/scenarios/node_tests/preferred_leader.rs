@@ -59,6 +59,16 @@ fn preferred_server_that_reaches_no_majority_causes_no_election() {
 }
 
 #[test]
+fn preferred_server_whose_connection_closes_during_the_fitness_probe_does_not_lead() {
+    let mut cluster = Cluster::bootstrap(3);
+    let (before, preferred) = (cluster.leadership(), cluster.followers()[0]);
+    cluster.network.close_on_large_messages(preferred);
+    restart(&mut cluster, preferred, 10);
+    sleep(Duration::from_secs(60));
+    assert_eq!(cluster.leadership(), before);
+}
+
+#[test]
 fn witness_remains_leader_only_until_another_node_has_caught_up() {
     let mut cluster = Cluster::bootstrap(3);
     restart(&mut cluster, 3, 0);
