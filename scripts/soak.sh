@@ -32,7 +32,7 @@ all_stages="$simulations chaos payments client-chaos client-payments stress back
 read -ra stages <<< "${SOAK_STAGES:-$all_stages}"
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 cargo_test=(cargo test --workspace --locked)
-releases=(d30e6e2 51a58a4 d56ea9f 9ad02a4 24d416c)
+latest_release=24d416c
 
 usage_error() { echo "soak: $*" >&2; exit 2; }
 
@@ -54,7 +54,6 @@ is_selected() { [[ ${stages[*]} =~ $1 ]]; }
 
 # Builds everything first, so that stage timeouts do not include compilation.
 build() {
-  local release
   if is_selected 'sim|bootstrap|restore|core|scenarios|progress'; then
     cargo build --locked --profile hunt --package lockkeeper-sim --features lockkeeper-sim/mutations || return
   fi
@@ -77,7 +76,7 @@ build() {
       return
   fi
   if is_selected upgrades; then
-    for release in "${releases[@]}"; do compat/released/build.sh "$release" || return; done
+    compat/released/build.sh "$latest_release" || return
   fi
 }
 
@@ -197,9 +196,8 @@ run_stage() {
         LOCKKEEPER_BIN="$target/debug/lockkeeper" compat/zookeeper/probe/run.sh
       ;;
     upgrades)
-      n=${#releases[@]}
-      check "$n" releases 0 $((n * 600)) '/^test released::rolling_upgrade::from_.* ok$/ { n++ }' \
-        "${cargo_test[@]}" --test it -- released::rolling_upgrade --test-threads="$n" --show-output
+      check 2 clusters 0 1200 '/^test released::rolling_upgrade::from_.* ok$/ { n++ }' \
+        "${cargo_test[@]}" --test it -- released::rolling_upgrade --test-threads=2 --show-output
       ;;
   esac
 }

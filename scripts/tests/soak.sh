@@ -23,9 +23,7 @@ stand_in "$work/bin/go" <<< 'echo "unexpected call: go $*"; exit 1'
 for program in etcd-3.6.17 etcdutl consul-1.14.11; do
   stand_in "$CARGO_TARGET_DIR/engines/bin/$program" < /dev/null
 done
-for release in d30e6e2 51a58a4 d56ea9f 9ad02a4 24d416c; do
-  stand_in "$RELEASED_BINARIES/$release/lockkeeper" < /dev/null
-done
+stand_in "$RELEASED_BINARIES/24d416c/lockkeeper" < /dev/null
 
 soak=scripts/soak.sh
 expect success 'commit abc1234; sim 5/5 seeds \(100-104\); scenarios 5/5 seeds \(105-109\)' $soak

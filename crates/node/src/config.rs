@@ -1,7 +1,10 @@
 //! Node configuration.
 
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
+
+use lockkeeper_core::FeatureLevel;
 
 /// A node's ID within its cluster, 1 or greater. The ID is tied to one data directory until the
 /// member is removed.
@@ -70,6 +73,9 @@ pub struct NodeConfig {
     /// Instructions that tell the operator how to add this server to a cluster. They replace the
     /// default hint, which is to run `lockkeeper cluster add`.
     pub how_to_join: Option<String>,
+    /// The lowest feature level at which the node serves clients, and the highest that it reports.
+    /// Tests lower them to imitate an earlier release.
+    pub feature_levels: RangeInclusive<FeatureLevel>,
 }
 
 /// The default value of [`NodeConfig::leader_priority`].
@@ -153,6 +159,7 @@ impl NodeConfig {
             tick: Duration::ZERO,
             leader_priority: LEADER_PRIORITY_DEFAULT,
             how_to_join: None,
+            feature_levels: FeatureLevel::MINIMUM..=FeatureLevel::SUPPORTED,
         }
     }
 }

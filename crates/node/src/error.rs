@@ -15,15 +15,6 @@ pub enum Fault {
          then restart the server or add it again with an empty data directory"
     )]
     Disk(String),
-    /// Never reported, because a slow disk does not stop a node. Kept for API compatibility.
-    #[error(
-        "an fsync of the log has not returned for {seconds} s. This server is stopping so that the \
-         cluster can continue without it; check the disk"
-    )]
-    StuckDisk {
-        /// How long the fsync has been blocked.
-        seconds: u64,
-    },
     /// The log or a snapshot is corrupted.
     #[error(
         "{what} is corrupted: {detail}. Remove this server from the cluster and add it again with \

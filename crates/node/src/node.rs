@@ -13,7 +13,7 @@ use crate::commands::link::request_leader;
 use crate::commands::reads::ReadError;
 use crate::members::listing::{self, OwnListing};
 use crate::members::{
-    compatibility, ensemble, joining, leadership_transfer, membership, own_address, restore_grace,
+    ensemble, joining, leadership_transfer, membership, own_address, restore_grace,
 };
 use crate::raft::peer::message::{LeaderRequest, LeaderResponse};
 use crate::sessions::renewals::Confirmation;
@@ -125,13 +125,6 @@ impl NodeHandle {
         )
     }
 
-    /// Returns whether every member supports multi-part commands ([`Command::Part`]). A server that
-    /// runs an earlier release would stop on such a command. Returns `false` if a member is
-    /// unreachable.
-    pub async fn supports_parts(&self) -> bool {
-        compatibility::are_parts_supported(&self.node.admin).await
-    }
-
     /// Returns the error with which new lock requests are rejected during the restore grace period.
     /// Returns `None` if the grace period is not active.
     #[must_use]
@@ -149,9 +142,8 @@ impl NodeHandle {
     /// confirmed it. After a confirmation, this node's state is at least as recent as the leader's
     /// state was at that time.
     ///
-    /// Returns `false` if the session is revoked or ending, if no leader responds in time, if this
-    /// node is cut off, or if the feature level is too low. Use [`NodeHandle::heartbeat`] in those
-    /// cases.
+    /// Returns `false` if the session is revoked or ending, if no leader responds in time, or if
+    /// this node is cut off. Use [`NodeHandle::heartbeat`] in those cases.
     pub async fn renew(&self, session: SessionId) -> bool {
         self.renew_then_apply(session, |confirmed| Some(confirmed.leader_index)).await
     }
@@ -177,10 +169,6 @@ impl NodeHandle {
         session: SessionId,
         index: impl FnOnce(Confirmation) -> Option<u64>,
     ) -> bool {
-        let level = self.query(|state, _| state.feature_level());
-        if level < lockkeeper_core::FeatureLevel::PROMPT_RENEWALS {
-            return false;
-        }
         let renewed = async {
             let confirmed = self.node.tracker.renewals.renew(session).await;
             let Some(index) = confirmed.and_then(index) else { return false };
@@ -427,8 +415,7 @@ impl NodeHandle {
     }
 
     /// Adds a learner that may not be running yet, or changes a learner's address. With
-    /// [`Role::Voter`], the learner is promoted once it has caught up. All members must support the
-    /// newer log entry types.
+    /// [`Role::Voter`], the learner is promoted once it has caught up.
     ///
     /// # Errors
     ///

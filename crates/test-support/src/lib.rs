@@ -7,6 +7,7 @@
 //! **Invariant.** This crate is only used as a dev-dependency, and every server process that it
 //! starts is stopped when its handle is dropped.
 
+pub mod base_level;
 pub mod cluster;
 pub mod consul;
 pub mod ensemble;

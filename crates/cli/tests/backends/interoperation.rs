@@ -41,7 +41,7 @@ fn contenders(url: &str, lock: &str) -> u64 {
 }
 
 pub(crate) fn released() -> PathBuf {
-    run(&mut command(repository("compat/released/build.sh"), "51a58a4")).trim().into()
+    run(&mut command(repository("compat/released/build.sh"), "24d416c")).trim().into()
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn zookeeper_clients_and_lockkeeper_exclude_each_other() {
         (curator("read"), [true, true]),
         (command(built.path().join("go-lock"), &format!("{host} /x")), [false, false]),
         (lock_command(released(), &url, "x"), [false, false]),
-        (lock_command(released(), &url, "x --shared"), [false, true]),
+        (lock_command(released(), &url, "x --shared"), [true, true]),
         (lock_command(LOCKKEEPER, &url, "x --shared"), [true, true]),
     ] {
         for (arguments, expected) in [("x", [false; 2]), ("x --shared", expected)] {

@@ -4,12 +4,11 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use jiff::{SignedDuration, Timestamp};
-use lockkeeper_test_support::ports;
 use lockkeeper_test_support::zookeeper::ZooKeeper;
 
 use crate::interoperation::released;
 use crate::native::LOCKKEEPER;
-use crate::service::{Holder, POLL, Service, command};
+use crate::service::{Service, command};
 
 /// Returns a daily schedule whose latest time was an hour ago.
 fn schedule() -> String {
@@ -77,21 +76,4 @@ fn released_interval_client_shares_a_scheduled_key_on_etcd() {
 #[test]
 fn released_interval_client_shares_a_scheduled_key_on_zookeeper() {
     share_a_key(&ZooKeeper::start("", "-Dzookeeper.extendedTypesEnabled=true").url());
-}
-
-#[test]
-fn released_server_rejects_a_schedule() {
-    let (directory, port) = (tempfile::tempdir().unwrap(), ports::free_port());
-    let mut server = command(released(), "server --listen-peer 127.0.0.1:0 --data-dir");
-    let _server =
-        Holder::spawn(server.arg(directory.path()).arg(format!("--listen=127.0.0.1:{port}")));
-    let url = format!("lockkeeper://127.0.0.1:{port}");
-    let call = |key, options: &[&str]| once(LOCKKEEPER.as_ref(), &url, key, options, "echo ran");
-    POLL.until("the server runs jobs", || call("ready", &["--wait=5s"]).status.success());
-    for options in [&["--schedule", "@daily"][..], &["--force"]] {
-        let output = call("job", options);
-        assert!(String::from_utf8_lossy(&output.stderr).contains("[LK-UNSUPPORTED]"), "{output:?}");
-        assert_eq!((output.status.code(), &*output.stdout), (Some(64), &b""[..]));
-    }
-    assert_eq!(call("job", &[]).stdout, b"ran\n");
 }

@@ -26,8 +26,8 @@ impl StateMachine {
     /// Returns whether every server that applies this log supports
     /// [`Command::GrantPending`](crate::Command::GrantPending).
     ///
-    /// The leader raises the revision to a value derived from its clock only after all servers have
-    /// been upgraded. A revision that high therefore proves that the command is supported.
+    /// The leader raises the revision to a value derived from its clock only after the servers that
+    /// lack the command have stopped. A revision that high therefore proves its support.
     #[must_use]
     pub fn reads_new_entries(&self) -> bool {
         self.revision >= Revision::of_clock(CLOCK_MIN)

@@ -38,8 +38,6 @@ impl FeatureLevel {
     /// The level from which an etcd transaction has a [budget](crate::KeyCost), and cannot exceed
     /// the limit of keys per lease.
     pub const KEY_BUDGETS: Self = Self(1);
-    /// The level from which every leader accepts on-demand lease renewals.
-    pub const PROMPT_RENEWALS: Self = Self(1);
     /// The level from which withdrawing a right removes the client's queued lock requests, and a
     /// client needs no right to release its own etcd keys, leases and ephemeral znodes.
     pub const WITHDRAWN_RIGHTS: Self = Self(1);
@@ -49,8 +47,6 @@ impl FeatureLevel {
     pub const CONSUL: Self = Self(1);
     /// The level from which [`Command::Revoke`](crate::Command::Revoke) is available.
     pub const REVOCATION_REASONS: Self = Self(1);
-    /// The level from which servers without the etcd API publish their client addresses.
-    pub const DISCOVERY: Self = Self(1);
     /// The level from which the run-once records of `etcd://` clients remain when an operator ends
     /// their leases.
     pub const KEPT_RECORDS: Self = Self(1);
@@ -61,16 +57,12 @@ impl FeatureLevel {
     /// The level from which a schedule can be stored without a run, missed times can be caught up,
     /// and a job can declare a start delay.
     pub const SCHEDULE_TRACKING: Self = Self(2);
-    /// The level from which a lease renewal on a follower does not wait for unrelated log entries.
-    pub const INDEXED_RENEWALS: Self = Self(2);
     /// The level from which a restored cluster can retire its old clusters, assumes that an old
     /// cluster that returns has run jobs and issued tokens, and can record keys that it has lost.
     pub const SUCCESSION: Self = Self(3);
     /// The level from which the history shows which runs were marked as completed, and a schedule
     /// change keeps the retention of the key's record.
     pub const JOB_REPAIRS: Self = Self(3);
-    /// The level from which every server accepts the attended handles of the HTTP API.
-    pub const ATTENDED_HANDLES: Self = Self(3);
     /// The level from which the Consul keys `/a` and `a` are one lock.
     pub const CONSUL_LEADING_SLASH: Self = Self(3);
     /// The level from which revoking a session removes its queued lock requests.
@@ -82,6 +74,8 @@ impl FeatureLevel {
     /// The level from which a run-once record expires only after an explicit retention, and keeps
     /// its failed and missed times until they are repaired.
     pub const LASTING_RECORDS: Self = Self(4);
+    /// The lowest level at which this program serves clients. Release 0.4.0 supports it.
+    pub const MINIMUM: Self = Self(3);
     /// The highest level that this program supports.
     pub const SUPPORTED: Self = Self(4);
 

@@ -298,7 +298,7 @@ impl<'a> Admin<'a> {
     }
 
     /// Like [`Admin::list_onces`], but with the history of each recurring key. External backends
-    /// and releases up to 0.3.0 need one more request for each such key.
+    /// need one more request for each such key.
     ///
     /// # Errors
     ///
@@ -388,7 +388,7 @@ impl<'a> Admin<'a> {
     /// - [`Error::Busy`] while a client holds the key's lock.
     /// - [`Error::Refused`] with [`RefusedCode::StaleToken`] if that attempt has completed or is
     ///   not the latest, [`RefusedCode::NotBegun`] if the key has no record, or
-    ///   [`RefusedCode::Unsupported`] if any server runs release 0.2.0 or earlier.
+    ///   [`RefusedCode::Unsupported`] on external backends.
     /// - [`Error::Unknown`] if the response was lost.
     pub async fn complete_interrupted(
         &self,

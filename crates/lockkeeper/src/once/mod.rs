@@ -186,7 +186,7 @@ impl OnceRequest {
 
     /// Acquires the key's lock and returns the state of the key. If the result is [`Begun::Now`], a
     /// majority of the servers has recorded the start of the run. A completed one-time key is
-    /// returned without its lock, except by servers of release 0.2.0 or earlier and by backends.
+    /// returned without its lock, except by backends.
     ///
     /// # Errors
     ///

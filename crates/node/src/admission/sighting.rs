@@ -3,8 +3,8 @@
 //! The old cluster's clients may hold locks, but only a leader can restart the restore grace
 //! period. The old servers may have stopped by then, so a marker preserves the sighting across
 //! restarts. For the same reason, another leader may never find them, so a follower requests the
-//! leadership. If that fails, as it does for a learner, it notifies the leader. Release 0.3.0
-//! ignores the notification, so the follower eventually gives up.
+//! leadership. If that fails, as it does for a learner, it notifies the leader. The attempts
+//! are limited.
 
 use lockkeeper_core::ClusterId;
 

@@ -138,16 +138,11 @@ impl Batcher {
         now: Monotonic,
     ) -> Option<Bytes> {
         let queue = &mut *self.queue.lock();
-        // A batch of an earlier term may have to be proposed again, so no later one may overtake
-        // it. A batch that was sent in a term known to have ended would never be proposed again.
-        let is_undecided = |batch: &InFlight| batch.term.is_some_and(|sent| sent < term);
-        if queue.in_flight.iter().any(is_undecided) || term < queue.applied_term {
+        if queue.must_wait(term) {
             return None;
         }
-        if let Some(batch) = queue.in_flight.iter_mut().find(|batch| batch.term.is_none()) {
-            batch.term = Some(term);
-            batch.proposed_at = now;
-            return Some(batch.bytes.clone());
+        if let Some(bytes) = queue.take_unsent(term, now) {
+            return Some(bytes);
         }
         if !queue.may_send(now) {
             return None;
@@ -156,9 +151,7 @@ impl Batcher {
         let new = queue.queued.next_batch(items, may_be_large, now)?;
         let weight = new.weight();
         let Batch { commands, waiters, since, is_large, .. } = new;
-        queue.number += 1;
-        let Queue { origin, incarnation, number, .. } = *queue;
-        let bytes = entry::seal(commands, BatchId { origin, incarnation, number });
+        let (number, bytes) = queue.seal(commands);
         let (term, proposed_at) = (Some(term), now);
         let batch = InFlight {
             number,
@@ -172,6 +165,37 @@ impl Batcher {
         };
         queue.in_flight.push_back(batch);
         Some(bytes)
+    }
+
+    /// Prepares a batch that overtakes the queued commands, unless a batch is in flight. Nobody
+    /// receives the reply, and a change of leader may discard the batch.
+    pub(crate) fn prepare_if_idle(&self, command: &Command<'_>, now: Monotonic) {
+        let queue = &mut *self.queue.lock();
+        if !queue.in_flight.is_empty() {
+            return;
+        }
+        let mut commands = entry::begin();
+        command.encode(&mut commands);
+        let (number, bytes) = queue.seal(commands);
+        let batch = InFlight {
+            number,
+            term: None,
+            bytes,
+            waiters: Waiters::default(),
+            since: now,
+            proposed_at: now,
+            is_large: false,
+            weight: 1,
+        };
+        queue.bytes += batch.command_bytes();
+        queue.in_flight.push_back(batch);
+        self.ready.notify_one();
+    }
+
+    /// Like [`Self::take`], but leaves the queued commands where they are.
+    pub(crate) fn take_prepared(&self, term: u64, now: Monotonic) -> Option<Bytes> {
+        let queue = &mut *self.queue.lock();
+        if queue.must_wait(term) { None } else { queue.take_unsent(term, now) }
     }
 
     /// Marks the in-flight batches of `term` for resending after a reconnect to the leader. The
@@ -277,6 +301,27 @@ impl InFlight {
 }
 
 impl Queue {
+    /// A batch of an earlier term may have to be proposed again, so no later one may overtake it. A
+    /// batch that was sent in a term known to have ended would never be proposed again.
+    fn must_wait(&self, term: u64) -> bool {
+        let is_undecided = |batch: &InFlight| batch.term.is_some_and(|sent| sent < term);
+        self.in_flight.iter().any(is_undecided) || term < self.applied_term
+    }
+
+    fn take_unsent(&mut self, term: u64, now: Monotonic) -> Option<Bytes> {
+        let batch = self.in_flight.iter_mut().find(|batch| batch.term.is_none())?;
+        batch.term = Some(term);
+        batch.proposed_at = now;
+        Some(batch.bytes.clone())
+    }
+
+    /// Gives `commands` the next sequence number.
+    fn seal(&mut self, commands: Vec<u8>) -> (u64, Bytes) {
+        self.number += 1;
+        let Self { origin, incarnation, number, .. } = *self;
+        (number, entry::seal(commands, BatchId { origin, incarnation, number }))
+    }
+
     fn may_send(&self, now: Monotonic) -> bool {
         self.queued.may_send(self.in_flight.iter().map(|batch| batch.weight).sum(), now)
     }

@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use lockkeeper_core::Command;
+use lockkeeper_core::{Command, StateMachine};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
@@ -63,16 +63,32 @@ impl Proposer {
         }
     }
 
+    /// Returns whether clients are served in `state`. Until then, their commands and reads wait.
+    ///
+    /// The entry that assigns the cluster ID also raises the revision, so an earlier grant would
+    /// have a lower fencing token than the grants of a previous cluster. The front ends rely on the
+    /// feature level.
+    pub(crate) fn is_open(&self, state: &StateMachine) -> bool {
+        state.cluster().is_some()
+            && state.feature_level() >= *self.context.config.feature_levels.start()
+    }
+
+    /// Waits until the applied state [is open](Self::is_open).
+    pub(crate) async fn opened(&self) {
+        self.consensus.await_state(|state| self.is_open(state)).await;
+    }
+
     /// Returns the next batch for the leader of `term`, if commands are queued and the in-flight
     /// limits allow it.
     pub(crate) fn next_batch(&self, term: u64) -> Option<Bytes> {
-        if !self.consensus.contacts.gate.permissions().may_grant {
+        let may_grant = self.consensus.contacts.gate.permissions().may_grant;
+        let replica = self.consensus.replica.lock();
+        if !self.is_open(&replica.state) {
+            return self.batcher.take_prepared(term, self.context.now());
+        }
+        if !may_grant {
             return None;
         }
-        let replica = self.consensus.replica.lock();
-        // The entry that assigns the cluster ID also raises the revision. An earlier grant would
-        // have a lower fencing token than the grants of a previous cluster.
-        replica.state.cluster()?;
         let items = |session| replica.state.lease(session).map_or(0, |lease| lease.item_count);
         self.batcher.take(term, items, self.context.now())
     }

@@ -58,27 +58,23 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
     }
 }
 
-/// Waits until this node has applied every entry committed before the call, and has a cluster ID.
+/// Waits until this node is current, and serves clients.
 async fn round(proposer: &Arc<Proposer>) {
+    catch_up(proposer).await;
+    proposer.opened().await;
+}
+
+/// Waits until this node has applied every entry committed before the call.
+pub(crate) async fn catch_up(proposer: &Arc<Proposer>) {
     loop {
         let mut route = proposer.route.subscribe();
         if let Some(LeaderResponse::ReadIndex(Some(index))) =
             request_leader(proposer, LeaderRequest::ReadIndex).await
         {
-            proposer.consensus.applied(index).await;
-            return await_cluster_id(proposer, index).await;
+            return proposer.consensus.applied(index).await;
         }
         // The sender lives as long as the node.
         let _ = timeout(proposer.context.config.timers.heartbeat, route.changed()).await;
-    }
-}
-
-/// Waits for the entry that assigns the cluster ID, as commands do. The first leader proposes it
-/// after its election, so it can follow the read index. Responses identify the cluster by this ID.
-async fn await_cluster_id(proposer: &Proposer, mut applied: u64) {
-    while proposer.consensus.replica.lock().state.cluster().is_none() {
-        applied += 1;
-        proposer.consensus.applied(applied).await;
     }
 }
 

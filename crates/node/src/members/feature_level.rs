@@ -2,8 +2,9 @@
 //!
 //! # Guarantees
 //!
-//! - The level is raised only if every member at that log position, including learners, has just
-//!   told the proposing leader that it supports the level. These reports are never cached.
+//! - Above the [minimum](super::minimum_level), the level is raised only if every member at that
+//!   log position, including learners, has just told the proposing leader that it supports the
+//!   level. These reports are never cached.
 //! - Raising the level and changing the membership both hold the membership lock until their log
 //!   entry is applied. Both may be proposed only in the term in which they were checked.
 //! - A server can bypass these checks if it was added before it started, or was downgraded. Such a
@@ -46,11 +47,13 @@ fn current(admin: &ClusterAdmin) -> FeatureLevel {
 /// it has applied an entry of `term`. Returns when the term ends or the cluster reaches the highest
 /// level that this release supports.
 pub(crate) async fn raise(admin: Arc<ClusterAdmin>, term: u64) {
+    admin.proposer.opened().await;
     let consensus = &admin.consensus;
     let mut reconnects = consensus.presence.subscribe_reconnects();
     let mut metrics = consensus.roles();
     let mut logged = None;
-    while consensus.leading() == Some(term) && current(&admin) < FeatureLevel::SUPPORTED {
+    let highest = *admin.context.config.feature_levels.end();
+    while consensus.leading() == Some(term) && current(&admin) < highest {
         let (members, seen_at) = consensus.members();
         // Replication reconnects to unreachable members; this task doesn't dial them.
         if members.nodes().all(|(id, _)| consensus.is_reachable(*id)) {
@@ -92,7 +95,7 @@ async fn lowest_supported(
     for (id, node) in &others {
         queries.push(handshake::supported_level(&admin.consensus, **id, &node.peer_address));
     }
-    let mut lowest = (FeatureLevel::SUPPORTED, own);
+    let mut lowest = (*admin.context.config.feature_levels.end(), own);
     for (level, (id, _)) in join_all(queries).await.into_iter().zip(others) {
         lowest = lowest.min((level.ok()?, *id));
     }
@@ -123,8 +126,8 @@ pub(super) async fn check_joiner(
     id: NodeId,
     address: &str,
 ) -> Result<(), ChangeError> {
-    let level = current(admin);
-    if level == FeatureLevel::BASE || id == admin.context.config.id {
+    let level = current(admin).max(*admin.context.config.feature_levels.start());
+    if id == admin.context.config.id {
         return Ok(());
     }
     match handshake::supported_level(&admin.consensus, id, address).await {

@@ -3,7 +3,6 @@
 
 pub(crate) mod announcement;
 pub(crate) mod bootstrap;
-pub(crate) mod compatibility;
 mod conflict;
 pub(crate) mod ensemble;
 pub(crate) mod expected;
@@ -15,6 +14,7 @@ pub(crate) mod leadership_transfer;
 pub(crate) mod listing;
 mod load_placement;
 pub(crate) mod membership;
+pub(crate) mod minimum_level;
 pub(crate) mod old_clusters;
 pub(crate) mod own_address;
 pub(crate) mod preferred_leader;
@@ -33,12 +33,11 @@ use self::load_placement::Load;
 use self::own_address::Reachability;
 use crate::commands::Proposer;
 use crate::context::Context;
-use crate::raft::LogId;
 use crate::raft::consensus::Consensus;
 use crate::raft::peer::gate::Gate;
 use crate::sessions::SessionTracker;
 use crate::storage::Storage;
-use crate::{Defect, Monotonic, NodeId, Unavailable};
+use crate::{Defect, NodeId, Unavailable};
 
 /// Manages the cluster membership and this server's role in it.
 pub(crate) struct ClusterAdmin {
@@ -52,12 +51,8 @@ pub(crate) struct ClusterAdmin {
     pub(crate) startup_wait: Mutex<Option<String>>,
     /// Held by the leader during a membership change, and while it raises the feature level.
     pub(crate) membership_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The log ID of the latest membership in which every member confirmed that it supports
-    /// multi-part commands.
-    pub(crate) parts_supported_since: Mutex<Option<LogId>>,
-    /// The time of the last failed check for multi-part command support. The mutex also ensures
-    /// that only one check runs at a time.
-    pub(crate) parts_check_failed_at: tokio::sync::Mutex<Option<Monotonic>>,
+    /// A member that keeps the cluster below the [minimum level](minimum_level).
+    pub(crate) outdated_member: Mutex<Option<NodeId>>,
     /// The other voters' leader priorities, as last queried while this node was the leader.
     pub(crate) priorities: Mutex<BTreeMap<NodeId, u32>>,
     /// The requests per server, as last sampled while this node was the leader.
@@ -78,8 +73,7 @@ impl ClusterAdmin {
             tracker,
             startup_wait: Mutex::default(),
             membership_lock: Arc::default(),
-            parts_supported_since: Mutex::default(),
-            parts_check_failed_at: tokio::sync::Mutex::default(),
+            outdated_member: Mutex::default(),
             priorities: Mutex::default(),
             load: Mutex::default(),
             peer_address: OnceLock::new(),
@@ -105,7 +99,11 @@ impl ClusterAdmin {
             self.consensus.is_unanswered().then(|| what.to_owned())
         };
         let starting = self.startup_wait.lock().clone();
-        starting.or_else(|| own_address::waits_for(self)).or_else(stalled).or_else(unanswered)
+        starting
+            .or_else(|| self.outdated_member.lock().map(minimum_level::advice))
+            .or_else(|| own_address::waits_for(self))
+            .or_else(stalled)
+            .or_else(unanswered)
     }
 
     pub(crate) fn no_quorum(&self) -> Unavailable {

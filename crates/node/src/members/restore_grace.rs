@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use crate::Unavailable;
 use crate::admission::{Admission, Event};
 use crate::commands::RETRY;
-use crate::members::{ClusterAdmin, compatibility, old_clusters};
+use crate::members::{ClusterAdmin, old_clusters};
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
 
@@ -141,15 +141,9 @@ async fn count(admin: &Arc<ClusterAdmin>, term: u64, grace: Option<Silence>) {
         left_s = (count.total - count.before.min(count.total)).as_secs(),
         "restored from a backup: no lock is granted until the old clients' leases have expired"
     );
-    let own = Arc::clone(admin);
     tokio::select! {
         () = end(admin, term, count.total.saturating_sub(count.before)) => {}
-        () = async move {
-            if compatibility::await_support(&own, term).await {
-                write_progress(&own, term, count, begun).await;
-            }
-            std::future::pending().await
-        } => {}
+        () = write_progress(admin, term, count, begun) => {}
     }
 }
 
@@ -161,6 +155,7 @@ async fn write_progress(
     begun: crate::Monotonic,
 ) {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    admin.proposer.opened().await;
     loop {
         let passed = count.before + admin.context.now().since(begun);
         let left_ms = ms(count.total.saturating_sub(passed));

@@ -18,7 +18,7 @@ use crate::storage::markers::SIGHTING;
 /// How long a follower waits for a leader to act on its own sighting.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Reports every suspension of the grace period. Under a 0.3.0 leader, it can be very short.
+/// Reports every suspension of the grace period.
 pub(crate) fn on_entry_applied(admin: &ClusterAdmin, state: &StateMachine) {
     if state.silence().is_some_and(Silence::is_rivalled) {
         admin.gate().handle(Event::GraceSuspended);
@@ -94,7 +94,7 @@ async fn notify_leader(admin: &ClusterAdmin, clusters: &[ClusterId]) {
     let Some(leader) = consensus.active_leader() else { return };
     let Some(node) = members.get_node(&leader) else { return };
     for &old in clusters {
-        // A leader of an earlier release closes the connection.
+        // The duty is repeated if this fails.
         let _ =
             handshake::connect(consensus, leader, &node.peer_address, Purpose::Sighting(old)).await;
     }

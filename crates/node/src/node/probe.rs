@@ -1,7 +1,7 @@
 //! Checks on demand which members this node can reach.
 //!
 //! Followers exchange no messages with each other, so only a new connection shows whether another
-//! member is running. This also works without a leader, and with members of earlier releases.
+//! member is running. This also works without a leader.
 
 use std::time::Duration;
 

@@ -10,6 +10,7 @@ use crate::commands::batcher::Batcher;
 use crate::commands::{Proposer, group_commit, reads};
 use crate::context::Context;
 use crate::members::bootstrap::{self, KnownMembers};
+use crate::members::minimum_level;
 use crate::members::own_address::warn_if_name_is_loopback;
 use crate::members::{ClusterAdmin, announcement, expected, own_address, preferred_leader};
 use crate::node::{
@@ -299,6 +300,7 @@ fn run_tasks(node: &Arc<Node>, listener: Option<Box<dyn TransportListener>>) {
     node.context.spawn(compaction::take_snapshots(Arc::clone(node)));
     node.context.spawn(compaction::purge_log(Arc::clone(node)));
     node.context.spawn(leader_tasks::run(Arc::clone(node)));
+    node.context.spawn(minimum_level::reach(Arc::clone(&node.admin)));
     node.context.spawn(expected::promote_pending(Arc::clone(&node.admin)));
     node.context.spawn(preferred_leader::run(Arc::clone(&node.admin)));
 }

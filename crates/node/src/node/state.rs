@@ -37,8 +37,8 @@ pub(crate) struct Node {
     /// Notified when a Consul lock-delay may have begun, or when this node became the leader.
     pub(crate) lock_delays: Notify,
     pub(crate) leader_changes: AtomicU64,
-    /// Whether the commands that waited for the cluster ID have been woken.
-    has_seen_cluster_id: AtomicBool,
+    /// Whether the commands that waited for [`Proposer::is_open`] have been woken.
+    has_opened: AtomicBool,
     pub(crate) key_news: watch::Sender<KeyNews>,
     /// The applied version of the access rules and access tokens.
     pub(crate) access_version: watch::Sender<u64>,
@@ -56,8 +56,9 @@ pub struct KeyNews {
     pub compacted: i64,
     /// Whether all versions before the compaction revision have been deleted.
     pub is_swept: bool,
-    /// Whether every server supports the commands that modify etcd keys.
-    pub can_change: bool,
+    /// Whether this node has applied the cluster ID and the minimum feature level. Until then,
+    /// commands and linearizable reads wait.
+    pub is_open: bool,
     /// Whether this server's name and URLs are published to etcd clients.
     pub is_listed: bool,
     /// The number of sessions, including etcd leases, that this node has seen end or be revoked.
@@ -81,7 +82,7 @@ impl Node {
             remaining_work: Notify::new(),
             lock_delays: Notify::new(),
             leader_changes: AtomicU64::new(0),
-            has_seen_cluster_id: AtomicBool::new(false),
+            has_opened: AtomicBool::new(false),
             key_news: watch::Sender::default(),
             access_version: watch::Sender::default(),
         }
@@ -132,7 +133,8 @@ impl ApplyHooks for Node {
     }
 
     fn on_entry_applied(&self, state: &StateMachine, was_in_grace_period: bool) {
-        if state.cluster().is_some() && !self.has_seen_cluster_id.swap(true, Ordering::Relaxed) {
+        let is_open = self.proposer.is_open(state);
+        if is_open && !self.has_opened.swap(true, Ordering::Relaxed) {
             self.proposer.batcher.ready.notify_one();
         }
         if remaining_work::next(state).is_some() {
@@ -140,14 +142,14 @@ impl ApplyHooks for Node {
         }
         let keys = state.keys();
         let (revision, compacted) = (keys.revision(), keys.compacted());
-        let (is_swept, can_change) = (!keys.is_to_sweep(), state.reads_new_entries());
+        let is_swept = !keys.is_to_sweep();
         let is_listed = keys.servers().contains_key(&self.context.config.id);
         self.key_news.send_if_modified(|key_state| {
             let now = KeyNews {
                 revision,
                 compacted,
                 is_swept,
-                can_change,
+                is_open,
                 is_listed,
                 feature_level: state.feature_level(),
                 ..*key_state

@@ -12,6 +12,7 @@ use crate::{Defect, Member, NodeId, Unavailable};
 
 pub(super) fn status(node: &Node) -> Status {
     let leadership = node.consensus.leadership();
+    let is_open = node.proposer.is_open(&node.consensus.replica.lock().state);
     let (voters_reached, _) = node.consensus.reached();
     let raft = node.consensus.raft().metrics();
     let raft = raft.borrow_watched();
@@ -61,7 +62,7 @@ pub(super) fn status(node: &Node) -> Status {
         term: leadership.term,
         applied_index: raft.last_applied.map_or(0, |id| id.index),
         members: members.collect(),
-        is_ready: node.tracker.is_served() && waits_for.is_none(),
+        is_ready: node.tracker.is_served() && is_open && waits_for.is_none(),
         refusal: node
             .storage
             .disk_space

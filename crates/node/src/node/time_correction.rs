@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockkeeper_core::{Command, FeatureLevel};
+use lockkeeper_core::Command;
 use tokio::time::sleep;
 
 use crate::node::Node;
@@ -15,6 +15,7 @@ const LEAD_MS_MIN: u64 = 10_000;
 
 /// Runs for as long as this node is the leader of `term`.
 pub(super) async fn run(node: Arc<Node>, term: u64) {
+    node.proposer.opened().await;
     while node.tracker.expiry.term() == Some(term) {
         if let Some(ahead_ms) = lead_ms(&node).filter(|ms| *ms >= LEAD_MS_MIN)
             && node.proposer.propose_and_wait(term, &Command::RewindTime).await
@@ -26,10 +27,7 @@ pub(super) async fn run(node: Arc<Node>, term: u64) {
 }
 
 fn lead_ms(node: &Node) -> Option<u64> {
-    let logged = {
-        let state = &node.consensus.replica.lock().state;
-        (state.feature_level() >= FeatureLevel::SUCCESSION).then(|| state.stamp())?
-    };
+    let logged = node.consensus.replica.lock().state.stamp();
     let voters = node.consensus.other_voters().len() + 1;
     logged.0.checked_sub(node.context.cluster_clock.majority_limit_ms(voters)?)
 }

@@ -4,15 +4,11 @@
 //! A newly bootstrapped cluster does not know which fencing tokens an earlier cluster issued, but
 //! the protected resources remember them. Deriving tokens from the clock makes the new tokens
 //! higher than the old ones.
-//!
-//! Until all members support the `RaiseRevision` command ([`compatibility`]), tokens only increase
-//! by 1.
 
 use std::sync::Arc;
 
 use lockkeeper_core::{Command, Revision, Stamp};
 
-use crate::members::compatibility;
 use crate::node::Node;
 use crate::raft::peer::health;
 
@@ -20,11 +16,11 @@ use crate::raft::peer::health;
 /// a small lag means that it was raised very recently.
 const LAG_MIN_MS: u64 = 1_000;
 
-/// Raises the revision to match the wall clock once all members support the `RaiseRevision`
-/// command. Runs on the leader of `term`.
+/// Raises the revision to match the wall clock. Runs on the leader of `term`.
 pub(crate) async fn raise(node: Arc<Node>, term: u64) {
     health::await_first_poll(&node.consensus).await;
-    while is_behind(&node) && compatibility::await_support(&node.admin, term).await {
+    node.proposer.opened().await;
+    while is_behind(&node) && node.tracker.expiry.term() == Some(term) {
         if node.proposer.propose_and_wait(term, &raise_command(&node)).await {
             return;
         }

@@ -86,7 +86,7 @@ pub(crate) async fn watch_disk_space(node: Arc<Node>) {
 /// Fails requests that have waited too long for a leader or for their outcome. If a leader is
 /// reachable, the delay is attributed to a slow disk and a longer timeout applies.
 fn check_requests(node: &Node, pause: Pause, now: Monotonic) {
-    let is_slow = node.tracker.is_served();
+    let is_slow = node.tracker.is_served() && node.admin.outdated_member.lock().is_none();
     let time_limit = match is_slow {
         true => DISK_WAIT_MIN.max(5 * node.context.config.timers.election_max),
         false => node.context.request_timeout(),

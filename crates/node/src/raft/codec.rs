@@ -249,7 +249,7 @@ impl Appended {
 }
 
 /// Positions in a follower's log, which save the leader a binary search. A hint is an optional
-/// frame after [`Appended::Conflict`]. Earlier releases stop reading at the conflict.
+/// frame after [`Appended::Conflict`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Hint(Vec<Id>);
 

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use lockkeeper_core::StateMachine;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
@@ -132,6 +133,20 @@ impl Consensus {
         let waiting = self.replica.lock().wait(index);
         // The sender is dropped only with the node.
         let _ = waiting.await;
+    }
+
+    /// Waits until the applied state satisfies `condition`.
+    pub(crate) async fn await_state(&self, condition: impl Fn(&StateMachine) -> bool) {
+        loop {
+            let next = {
+                let replica = self.replica.lock();
+                if condition(&replica.state) {
+                    return;
+                }
+                replica.applied.map_or(1, |applied| applied.index + 1)
+            };
+            self.applied(next).await;
+        }
     }
 
     /// Whether this node is the only voter.

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use lockkeeper_core::{FeatureLevel, SessionId};
+use lockkeeper_core::SessionId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
@@ -76,17 +76,9 @@ pub(crate) async fn run(tracker: Arc<SessionTracker>) {
 /// Retries until a leader has renewed `sessions`.
 async fn request(tracker: &SessionTracker, sessions: &[SessionId]) -> RenewedIndexed {
     loop {
-        let level = tracker.consensus.replica.lock().state.feature_level();
-        let request = match level >= FeatureLevel::INDEXED_RENEWALS {
-            true => LeaderRequest::RenewIndexed(sessions.to_vec()),
-            false => LeaderRequest::Renew(sessions.to_vec()),
-        };
+        let request = LeaderRequest::RenewIndexed(sessions.to_vec());
         match request_leader(&tracker.proposer, request).await {
             Some(LeaderResponse::RenewedIndexed(Some(renewed))) => return renewed,
-            Some(LeaderResponse::Renewed(Some(renewed))) => {
-                // Any entry may have changed the sessions.
-                return with_indexes(&renewed, sessions, |_| Some(renewed.index));
-            }
             _ => sleep(tracker.context.config.timers.heartbeat).await,
         }
     }
@@ -106,18 +98,9 @@ pub(crate) async fn handle_indexed(
     tracker: &SessionTracker,
     sessions: &[SessionId],
 ) -> Option<RenewedIndexed> {
-    let renewed = handle(tracker, sessions).await?;
-    Some(with_indexes(&renewed, sessions, |session| tracker.expiry.confirmable_from(session)))
-}
-
-/// Pairs those of `sessions` that `renewed` confirms with their indexes.
-fn with_indexes(
-    renewed: &Renewed,
-    sessions: &[SessionId],
-    index_of: impl Fn(SessionId) -> Option<u64>,
-) -> RenewedIndexed {
-    let except: BTreeSet<_> = renewed.except.iter().collect();
+    let Renewed { index, except } = handle(tracker, sessions).await?;
+    let except: BTreeSet<_> = except.iter().collect();
+    let with_index = |&session| Some((session, tracker.expiry.confirmable_from(session)?));
     let confirmed = sessions.iter().filter(|session| !except.contains(session));
-    let confirmed = confirmed.filter_map(|&session| Some((session, index_of(session)?)));
-    RenewedIndexed { index: renewed.index, confirmed: confirmed.collect() }
+    Some(RenewedIndexed { index, confirmed: confirmed.filter_map(with_index).collect() })
 }

@@ -113,9 +113,6 @@ impl Snapshots {
 /// How many bytes of small records a slow core loads from a snapshot per second.
 const LOAD_RATE: u64 = 64 << 20;
 
-/// The [`LOAD_RATE`] of a peer that runs release 0.3.0.
-const OLD_LOAD_RATE: u64 = 12 << 20;
-
 /// Returns how much apply time triggers a snapshot. A restart applies the log again, and small
 /// entries can be slow, so the size of the log does not bound that time.
 fn replay_time_max(snapshot_len: u64) -> Duration {
@@ -124,7 +121,7 @@ fn replay_time_max(snapshot_len: u64) -> Duration {
 
 /// Returns the time limit for a peer to validate and install a snapshot of `len` bytes.
 pub(crate) fn install_timeout(len: u64) -> Duration {
-    Duration::from_secs(120 + 3 * (len / OLD_LOAD_RATE))
+    Duration::from_secs(120 + 16 * (len / LOAD_RATE))
 }
 
 /// Returns how much log triggers a snapshot. With a fixed amount, the snapshot writes for each

@@ -106,15 +106,14 @@ impl Client {
         Self::open_with_ttl(node, 600_000)
     }
 
+    /// Returns a client whose session is not open yet.
+    pub(crate) fn without_session(node: &NodeHandle) -> Self {
+        let (session, secret) = (SessionId(next_id() << 32), Secret([7; 16]));
+        Self { node: Some(node.clone()), session, secret, sink: Arc::default(), number: 0 }
+    }
+
     pub(crate) fn open_with_ttl(node: &NodeHandle, ttl_ms: u32) -> Self {
-        let session = SessionId(next_id() << 32);
-        let client = Self {
-            node: Some(node.clone()),
-            session,
-            secret: Secret([7; 16]),
-            sink: Arc::default(),
-            number: 0,
-        };
+        let client = Self::without_session(node);
         let (session, secret) = (client.session, client.secret);
         let reply = client.execute(|| Command::OpenSession {
             session,
@@ -128,9 +127,8 @@ impl Client {
 
     /// Opens a session and acquires a free lock, without waiting between the two commands.
     pub(crate) fn open_and_acquire(node: &NodeHandle, lock: &str) -> Token {
-        let (session, secret) = (SessionId(next_id() << 32), Secret([7; 16]));
-        let client =
-            Self { node: Some(node.clone()), session, secret, sink: Arc::default(), number: 0 };
+        let client = Self::without_session(node);
+        let Self { session, secret, .. } = client;
         let owner = OwnerRef::default();
         let open = Command::OpenSession { session, secret, ttl_ms: 600_000, owner };
         let (number, floor) = (Number(1), Number(1));

@@ -242,7 +242,6 @@ pub(crate) struct Network {
     forgotten: Mutex<Vec<watch::Sender<Cut>>>,
     node_by_address: Mutex<BTreeMap<String, NodeId>>,
     /// The number of attempts to connect to each node.
-    dials: Mutex<BTreeMap<NodeId, u64>>,
     disks: Mutex<BTreeMap<NodeId, Arc<DiskFaults>>>,
 }
 
@@ -268,16 +267,6 @@ impl Network {
     /// Drops all messages to and from a node.
     pub(crate) fn lose(&self, id: NodeId) {
         self.cut(id, Cut::Lost);
-    }
-
-    /// Treats connections to a proxy in front of a node as connections to that node.
-    pub(crate) fn add_alias(&self, member: &Member) {
-        self.node_by_address.lock().insert(member.peer_address.clone(), member.id);
-    }
-
-    /// The number of attempts to connect to a node.
-    pub(crate) fn dials(&self, id: NodeId) -> u64 {
-        self.dials.lock().get(&id).copied().unwrap_or_default()
     }
 
     /// Waits for `count` connections between two nodes, and then drops their messages. New
@@ -324,9 +313,6 @@ impl Transport for FaultyTransport {
     ) -> BoxFuture<'a, std::io::Result<Box<dyn PeerStream>>> {
         Box::pin(async move {
             let target = self.network.node_by_address.lock().get(address).copied();
-            if let Some(target) = target {
-                *self.network.dials.lock().entry(target).or_default() += 1;
-            }
             let switches = [Some(self.id), target].into_iter().flatten();
             let mut switches: Vec<_> = switches.map(|id| self.network.switch(id)).collect();
             if let Some(target) = target {

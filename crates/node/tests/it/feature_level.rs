@@ -1,7 +1,7 @@
 //! Raising the cluster feature level, and membership changes around it.
 
 use lockkeeper_core::FeatureLevel;
-use lockkeeper_node::{ClientAddresses, ClusterMember, Member, NodeId, Role, Start};
+use lockkeeper_node::{ClientAddresses, ClusterMember, Member, NodeHandle, NodeId, Role, Start};
 use lockkeeper_test_support::level_proxy::{LevelProxy, Queries};
 
 use crate::cluster::{Cluster, eventually, free_address};
@@ -30,8 +30,12 @@ fn old_joiner(cluster: &mut Cluster, id: NodeId) -> LevelProxy {
     proxy
 }
 
-fn all_at(cluster: &Cluster, level: FeatureLevel) -> bool {
-    cluster.nodes.values().all(|node| node.handle().query(|it, _| it.feature_level()) == level)
+fn level(node: &NodeHandle) -> FeatureLevel {
+    node.query(|state, _| state.feature_level())
+}
+
+fn all_at(cluster: &Cluster, expected: FeatureLevel) -> bool {
+    cluster.nodes.values().all(|node| level(node.handle()) == expected)
 }
 
 fn await_raised(cluster: &Cluster) {
@@ -42,7 +46,7 @@ fn await_raised(cluster: &Cluster) {
 fn assert_held_back(cluster: &Cluster, by: &LevelProxy) {
     let before = by.query_count();
     eventually("two more queries", || {
-        assert!(all_at(cluster, FeatureLevel::BASE));
+        assert!(cluster.nodes.values().all(|node| level(node.handle()) <= FeatureLevel::MINIMUM));
         by.query_count() >= before + 2
     });
 }
@@ -54,34 +58,15 @@ fn new_cluster_reaches_the_highest_supported_feature_level() {
 }
 
 #[test]
-fn raised_feature_level_allows_multipart_commands_even_while_a_member_is_down() {
-    let mut cluster = Cluster::bootstrap(3);
-    await_raised(&cluster);
-    let followers = cluster.followers();
-    cluster.kill(followers[0]);
-    assert!(cluster.nodes[&followers[1]].run(async |node| node.supports_parts().await));
-}
-
-#[test]
-fn concurrent_feature_support_checks_share_connection_attempts_to_a_failed_member() {
-    let (mut cluster, proxies) = bootstrap(3, Queries::Rejected);
-    proxies.iter().for_each(|proxy| cluster.network.add_alias(&proxy.member));
-    let followers = cluster.followers();
-    cluster.kill(followers[0]);
-    let before = cluster.network.dials(followers[0]);
-    let results = cluster.nodes[&followers[1]].run(async |node| {
-        futures_util::future::join_all((0..1_000).map(|_| node.supports_parts())).await
-    });
-    assert!(!results.contains(&true));
-    let dials = cluster.network.dials(followers[0]) - before;
-    assert!((1..500).contains(&dials), "{dials} connection attempts for 1,000 checks");
-}
-
-#[test]
 fn feature_level_is_not_raised_if_an_old_learner_joins_during_the_version_check() {
     let (mut cluster, proxies) = bootstrap(2, Queries::Delayed);
     eventually("a query is pending", || proxies.iter().any(|proxy| proxy.query_count() > 0));
-    let old = old_joiner(&mut cluster, 3);
+    let old = LevelProxy::start(3, free_address(), Queries::Forwarded);
+    let mut config = cluster.config(3);
+    old.configure(&mut config);
+    config.start = Start::Join;
+    config.feature_levels = FeatureLevel::MINIMUM..=FeatureLevel::MINIMUM;
+    cluster.start_with(config, |config| config);
     let member = old.member.clone();
     cluster.nodes[&1].run(async |node| node.add_learner(member).await).unwrap();
     proxies.iter().for_each(|proxy| proxy.set(Queries::Forwarded));

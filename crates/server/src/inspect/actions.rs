@@ -6,9 +6,9 @@ use hyper::StatusCode;
 use lockkeeper_api::text::seconds;
 use lockkeeper_api::{DETACHED_LABEL, EndSession, Preview, Session, Unlock};
 use lockkeeper_core::{
-    Command, FeatureLevel, PURPOSE_BYTES_MAX, Refusal, Reply, Revocation, Right, SessionId, Token,
+    Command, PURPOSE_BYTES_MAX, Refusal, Reply, Revocation, Right, SessionId, Token,
 };
-use lockkeeper_node::{ClientConnection, NodeHandle};
+use lockkeeper_node::ClientConnection;
 use lockkeeper_types::views::{HolderInfo, SessionDetails, WaiterInfo};
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 
@@ -20,18 +20,15 @@ use crate::lock_view::{KINDS, Locks, convert};
 /// The maximum length of each list in a preview.
 const LISTED_MAX: usize = 100;
 
-/// Builds the command for a revocation. Below the required feature level, the reason is dropped,
-/// because an operator must be able to revoke a lock during an upgrade.
+/// Builds the command for a revocation.
 pub(crate) fn revocation<'a>(
-    node: &NodeHandle,
     revocation: Revocation<'a>,
     reason: &'a str,
 ) -> std::result::Result<Command<'a>, String> {
     if reason.len() > PURPOSE_BYTES_MAX {
         return Err(format!("a reason can be at most {PURPOSE_BYTES_MAX} bytes"));
     }
-    let level = node.query(|state, _| state.feature_level());
-    Ok(match reason.is_empty() || level < FeatureLevel::REVOCATION_REASONS {
+    Ok(match reason.is_empty() {
         true => revocation.into(),
         false => Command::Revoke { revocation, reason },
     })
@@ -86,7 +83,7 @@ impl Scope {
 
     /// Builds the command. A preview of an old state could be wrong, so this needs a quorum.
     fn prepare<'a>(&self, what: Revocation<'a>, reason: &'a str) -> Result<Command<'a>> {
-        let command = revocation(&self.inspector.node, what, reason).map_err(Error::bad_request)?;
+        let command = revocation(what, reason).map_err(Error::bad_request)?;
         let message = "this server cannot reach a quorum, so nothing was changed";
         let no_quorum = || Error::new(StatusCode::SERVICE_UNAVAILABLE, "LK-NO-QUORUM", message);
         self.is_current.then_some(command).ok_or_else(no_quorum)

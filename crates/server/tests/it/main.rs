@@ -4,7 +4,6 @@
 mod access;
 mod attended;
 mod bad_requests;
-mod base_level;
 mod config;
 mod consul;
 mod detached;

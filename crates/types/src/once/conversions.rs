@@ -59,12 +59,10 @@ pub fn check(begin: &wire::BeginOnce) -> ScheduleCheck {
     }
 }
 
-/// Returns the outcome that a request reports. Earlier rules record a marked run as completed.
-pub fn end(request: &wire::EndOnce, rules: Rules) -> Option<End<'_>> {
+/// Returns the outcome that a request reports.
+pub fn end(request: &wire::EndOnce) -> Option<End<'_>> {
     Some(match request.end.as_ref()? {
-        end_once::End::Done(it) if request.marked && rules >= Rules::Repairs => {
-            End::Marked(output(it))
-        }
+        end_once::End::Done(it) if request.marked => End::Marked(output(it)),
         end_once::End::Done(it) => End::Done(output(it)),
         end_once::End::Undone(_) => End::Undone,
         end_once::End::Failed(failed) => {

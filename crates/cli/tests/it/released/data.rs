@@ -1,8 +1,10 @@
 //! Tests that locks and znodes can be read from the data directory and the backup of each release.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use lockkeeper::network::SystemNetwork;
+use lockkeeper_core::FeatureLevel;
 use lockkeeper_sim::workload::zookeeper::{self as zk, Znode};
 use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_wire::jute::{Auth, Hidden, Reply, Request};
@@ -11,6 +13,7 @@ use sha2::{Digest, Sha256};
 
 use super::znodes::{SEQUENTIAL, create, session};
 use super::{CLOCK_REVISION_MIN, RELEASES, cli, runtime, stdout, zookeeper_address};
+use crate::home::{LOCKKEEPER, wait_for};
 
 #[test]
 fn data_directories_from_earlier_releases_load_with_their_locks_and_znodes() {
@@ -43,7 +46,18 @@ fn describe(mut server: Cluster, is_restored: bool) -> Vec<String> {
         let token = stdout(&cli(&server.program, &server.url_of(&[1]), acquire));
         assert!(token.parse::<u64>().expect("a fencing token") > CLOCK_REVISION_MIN);
     }
+    if server.program == Path::new(LOCKKEEPER) {
+        assert_is_upgraded(&server);
+    }
     lines
+}
+
+fn assert_is_upgraded(server: &Cluster) {
+    cli(LOCKKEEPER, &server.url_of(&[1]), "cluster once-limit 2GiB").assert(0, &[]);
+    let supported = FeatureLevel::SUPPORTED.get();
+    wait_for("the highest level", || {
+        (server.status(1)?["feature_level"] == supported).then_some(())
+    });
 }
 
 /// Describes a lock's holders and waiters, omitting the fields that depend on the current time.

@@ -12,7 +12,7 @@ use lockkeeper_test_support::cluster::Cluster;
 use lockkeeper_wire::jute::{CreateOp, ErrorCode, Read, Reply, Request, SetData};
 
 use super::znodes::session;
-use super::{Release, cli, etcdctl, runtime, stdout, zookeeper_address};
+use super::{cli, etcdctl, runtime, stdout, zookeeper_address};
 use crate::cluster::Load;
 use crate::home::{Finished, LOCKKEEPER, wait_for};
 
@@ -51,21 +51,22 @@ struct Writer {
 }
 
 impl Workloads {
-    /// Starts writing to the data models that `release` supports. The names that are written are
-    /// unique to `step`.
-    pub(super) fn start(servers: &Cluster, release: Release, step: usize) -> Self {
+    /// Starts writing to every data model. The names that are written are unique to `step`.
+    pub(super) fn start(servers: &Cluster, step: usize) -> Self {
         let endpoints = Arc::new(Endpoints {
             url: servers.url(),
             etcd: [1, 2, 3].map(|id| servers.client_address(id)).join(","),
             zookeeper: (1..=3).map(|id| zookeeper_address(servers, id)).collect(),
         });
-        let mut models = vec![Model::SharedLocks, Model::Znodes];
-        if release.has_records() {
-            models.extend([Model::Keys, Model::Roles, Model::Once, Model::AccessRules]);
-        }
-        if release.feature_level() >= 1 {
-            models.push(Model::Schedules);
-        }
+        let models = [
+            Model::SharedLocks,
+            Model::Znodes,
+            Model::Keys,
+            Model::Roles,
+            Model::Once,
+            Model::AccessRules,
+            Model::Schedules,
+        ];
         let start = |model| Writer::start(model, Arc::clone(&endpoints), step);
         Self {
             locks: Load::start(&endpoints.url),

@@ -112,7 +112,7 @@ impl Record {
         is_repeated: bool,
     ) -> Result<Verdict<()>, Rejection> {
         let missing = || (Code::BadRequest, "the request has no outcome to record".to_owned());
-        let end = conversions::end(request, STORE.rules).ok_or_else(missing)?;
+        let end = conversions::end(request).ok_or_else(missing)?;
         end.check(STORE.rules).map_err(rejection)?;
         let token = Token(worker.token);
         let Err(error) = self.state.end(&end, token, Stamp(worker.now_ms), STORE.rules) else {

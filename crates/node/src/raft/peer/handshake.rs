@@ -50,21 +50,18 @@ pub(crate) enum Purpose {
     Forward,
     /// Only checks the other server's identity.
     Probe,
-    /// Checks whether the peer supports every log entry type of feature level 0. An earlier release
-    /// cannot decode this variant and closes the connection.
+    /// Like `Probe`. Release 0.4.0 sends it at feature level 0.
     Entries,
-    /// A restarted member reports its last log index. Earlier releases cannot decode this variant.
+    /// A restarted member reports its last log index.
     Return {
         last_index: u64,
     },
     /// Queries the peer's highest supported feature level. The peer sends the level as a `u32`
     /// after its handshake response. Releases that predate feature levels close the connection.
     FeatureLevel,
-    /// A message between an old cluster and its successor, which has its own response. Releases
-    /// before feature level 3 close the connection.
+    /// A message between an old cluster and its successor, which has its own response.
     Retirement(retirement::Message),
-    /// A member that cannot become the leader has seen this old cluster running. Releases before
-    /// feature level 3 close the connection.
+    /// A member that cannot become the leader has seen this old cluster running.
     Sighting(ClusterId),
 }
 
@@ -213,17 +210,9 @@ pub(crate) async fn probe_cluster(
     let mut from = own_identity(consensus);
     // A server of an earlier release would store the identity of a caller without an ID.
     from.cluster = from.cluster.or(Some(ClusterId(1)));
-    let hello = |purpose| Hello { purpose, from, to: peer };
-    let probing = async {
-        if let Some(last_index) = last_index {
-            match exchange_hellos(consensus, address, &hello(Purpose::Return { last_index })).await
-            {
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
-                result => return result,
-            }
-        }
-        exchange_hellos(consensus, address, &hello(Purpose::Probe)).await
-    };
+    let purpose = last_index.map_or(Purpose::Probe, |last_index| Purpose::Return { last_index });
+    let hello = Hello { purpose, from, to: peer };
+    let probing = exchange_hellos(consensus, address, &hello);
     match timeout(probe_timeout(consensus), probing).await {
         Ok(Ok((Reply::Welcome(identity), _))) if identity.node != peer => {
             ProbeResult::NoResponse(format!("the address belongs to server {}", identity.node))
@@ -264,16 +253,6 @@ fn probe_result(cluster: Option<ClusterId>, rejection: &str) -> ProbeResult {
     }
 }
 
-/// Returns whether a peer supports every log entry type of feature level 0. Returns `false` if it
-/// is unreachable, because newer types may be written only after every member confirms support.
-pub(crate) async fn supports_all_entries(
-    consensus: &Consensus,
-    peer: NodeId,
-    address: &str,
-) -> bool {
-    connect(consensus, peer, address, Purpose::Entries).await.is_ok()
-}
-
 /// The highest feature level that both a peer and this program support.
 ///
 /// # Errors
@@ -297,7 +276,8 @@ pub(crate) async fn supported_level(
                 let level = level.ok_or_else(|| invalid("malformed feature level from peer"))?;
                 Ok(level.try_into().unwrap_or(FeatureLevel::SUPPORTED))
             }
-            // A proxy in front of a stopped server also closes the connection.
+            // A release without feature levels closes the connection, but so does a proxy in front
+            // of a stopped server.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 connect(consensus, peer, address, Purpose::Probe).await.map(|_| FeatureLevel::BASE)
             }

@@ -99,7 +99,7 @@ pub(crate) enum LeaderRequest {
         peer_address: String,
     },
     /// Adds a learner that may not be running yet, or changes its address. If `votes` is set, it is
-    /// promoted once it has caught up. Earlier releases cannot decode this variant.
+    /// promoted once it has caught up.
     Expect {
         id: NodeId,
         peer_address: String,
@@ -201,22 +201,19 @@ pub(crate) enum Call {
     Vote(VoteCall),
     PreVote(VoteCall),
     TransferLeader(Transfer),
-    /// Queries whether the peer has an active leader. Earlier releases cannot decode this variant
-    /// and close the connection.
+    /// Queries whether the peer has an active leader.
     HearsLeader,
-    /// Queries the peer's leader priority. Earlier releases cannot decode this variant.
+    /// Queries the peer's leader priority.
     Priority,
-    /// Queries the peer's round-trip times to all members. Earlier releases cannot decode this
-    /// variant.
+    /// Queries the peer's round-trip times to all members.
     RoundTrips,
-    /// Queries whether the peer could commit entries without the caller. Earlier releases cannot
-    /// decode this variant or the next one.
+    /// Queries whether the peer could commit entries without the caller.
     CanTakeOver,
     /// Tests whether large packets reach the peer, and queries whether it is free of faults.
     Padding(Vec<u8>),
-    /// Queries the peer's clock and fitness. 0.3.0 and earlier cannot decode this variant.
+    /// Queries the peer's clock and fitness.
     Health,
-    /// Announces the caller's peer address. 0.3.0 and earlier cannot decode this variant.
+    /// Announces the caller's peer address.
     Moved(String),
 }
 

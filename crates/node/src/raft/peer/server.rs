@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
-use lockkeeper_core::FeatureLevel;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::io::AsyncWrite;
@@ -142,7 +141,9 @@ async fn serve(
         Purpose::Call => serve_calls(consensus, caller, connection).await,
         Purpose::Snapshot => snapshots::receive(consensus, caller, connection).await,
         Purpose::Forward => serve_link(caller.node, connection).await,
-        Purpose::FeatureLevel => connection.send(&FeatureLevel::SUPPORTED.get()).await,
+        Purpose::FeatureLevel => {
+            connection.send(&consensus.context.config.feature_levels.end().get()).await
+        }
         Purpose::Retirement(message) => {
             retirement::serve(consensus, caller, message, connection).await
         }

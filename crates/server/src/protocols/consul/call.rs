@@ -7,7 +7,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use hyper::header::AUTHORIZATION;
 use hyper::{HeaderMap, StatusCode};
-use lockkeeper_core::{Command, ConsulCommand, FeatureLevel, Limit, Refusal, Reply, StateMachine};
+use lockkeeper_core::{Command, ConsulCommand, Limit, Refusal, Reply, StateMachine};
 use lockkeeper_node::{ClientConnection, Unavailable};
 use lockkeeper_tls::Token;
 use parking_lot::Mutex;
@@ -171,15 +171,6 @@ impl<'a> Call<'a> {
 
     /// Executes a command through the log.
     pub(super) async fn execute(&self, command: ConsulCommand<'_>) -> Result<Reply> {
-        if self.query(StateMachine::feature_level) < FeatureLevel::CONSUL {
-            let mut news = self.consul.node.key_news();
-            let raised = news.wait_for(|news| news.feature_level >= FeatureLevel::CONSUL);
-            if !matches!(timeout(HOLD_TIMEOUT, raised).await, Ok(Ok(_))) {
-                self.consul.node.read_index().await?;
-                let why = "the Consul API needs feature level 1: upgrade and start all members";
-                return Err(Error::internal(why));
-            }
-        }
         let (mut command, principal) = (Command::Consul(command), self.caller.principal());
         let mut inner = Vec::new();
         if self.caller.is_checked() {

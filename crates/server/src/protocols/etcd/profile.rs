@@ -1,8 +1,7 @@
 //! Stores this server's name and client URLs in the replicated state, so that the member list
 //! includes them even while the server is down. Native clients discover servers from the same data.
 
-use lockkeeper_core::{Command, FeatureLevel};
-use lockkeeper_node::KeyNews;
+use lockkeeper_core::Command;
 use tokio::time::sleep;
 
 use super::Etcd;
@@ -13,11 +12,8 @@ pub(super) async fn publish(etcd: &Etcd) {
     let (node, server) = (&etcd.node, etcd.id);
     let (mut key_state, mut readiness) = (node.key_news(), node.readiness());
     let command = Command::SetKeyServer { server, profile: etcd.profile.clone() };
-    // Without the etcd API, do not change what a cluster with released servers stores.
-    let level = if etcd.is_on { FeatureLevel::BASE } else { FeatureLevel::DISCOVERY };
     let is_wanted = etcd.profile.is_some();
-    let can_write = |it: &KeyNews| it.can_change && it.feature_level >= level;
-    while key_state.wait_for(|it| can_write(it) && (is_wanted || it.is_listed)).await.is_ok()
+    while key_state.wait_for(|it| it.is_open && (is_wanted || it.is_listed)).await.is_ok()
         && readiness.wait_for(|now| now.is_ready).await.is_ok()
         && !node.is_removed()
     {

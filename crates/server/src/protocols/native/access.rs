@@ -97,45 +97,31 @@ impl Requests {
             std::mem::take(changes)
         };
         let if_version = set.if_version;
-        self.when_supported(id, "access rules", move |this| {
-            let connection = ClientConnection::new(this.node.clone());
-            let this = this.clone();
-            this.clone().spawn_responder(id, async move {
-                let principal = this.outbox.caller().principal();
-                let ops = changes.iter().map(op).collect::<Result<Vec<_>, _>>()?;
-                this.require_feature_level(&ops).await?;
-                let command = Command::SetAccess { by: principal.ids(), ops, if_version };
-                let reply = connection.execute(&command).await;
-                let who = principal.name();
-                match reply.map_err(|why| error::unavailable(&why))? {
-                    Reply::Refused(Refusal::NotAllowed { right }) => Err(error::not_allowed(
-                        this.outbox.caller().denial_message(Need::Everywhere(right)),
-                    )),
-                    Reply::Refused(refusal) => Err(error::access_refused(&refusal)),
-                    _ => {
-                        for change in &changes {
-                            this.outbox
-                                .caller()
-                                .log()
-                                .changed(who.as_deref(), &describe_change(change));
-                        }
-                        this.outbox.respond(id, Body::Done(wire::Done {}));
-                        Ok(())
+        let connection = ClientConnection::new(self.node.clone());
+        let this = self.clone();
+        self.spawn_responder(id, async move {
+            let principal = this.outbox.caller().principal();
+            let ops = changes.iter().map(op).collect::<Result<Vec<_>, _>>()?;
+            let command = Command::SetAccess { by: principal.ids(), ops, if_version };
+            let reply = connection.execute(&command).await;
+            let who = principal.name();
+            match reply.map_err(|why| error::unavailable(&why))? {
+                Reply::Refused(Refusal::NotAllowed { right }) => Err(error::not_allowed(
+                    this.outbox.caller().denial_message(Need::Everywhere(right)),
+                )),
+                Reply::Refused(refusal) => Err(error::access_refused(&refusal)),
+                _ => {
+                    for change in &changes {
+                        this.outbox
+                            .caller()
+                            .log()
+                            .changed(who.as_deref(), &describe_change(change));
                     }
+                    this.outbox.respond(id, Body::Done(wire::Done {}));
+                    Ok(())
                 }
-            })
+            }
         })
-    }
-
-    /// Rejects changes that some member could not decode.
-    async fn require_feature_level(&self, ops: &[AccessOp<'_>]) -> Result<(), ErrorBody> {
-        let needed = ops.iter().map(AccessOp::feature_level).max().unwrap_or_default();
-        let is_reached = || self.node.query(|state, _| state.feature_level() >= needed);
-        if !is_reached() {
-            // This server may not have applied the new level yet.
-            self.node.read_index().await.map_err(|why| error::unavailable(&why))?;
-        }
-        if is_reached() { Ok(()) } else { Err(error::not_supported_by_all("quotas")) }
     }
 
     // --------------------------------------------------------------------------------- queries

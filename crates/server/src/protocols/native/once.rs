@@ -13,9 +13,6 @@ use super::error::{self, ErrorBody, Subject};
 use super::outbox::Target;
 use super::requests::{Requests, check_name};
 
-/// The name of this feature, as shown in the error when some cluster members do not support it.
-const ONCE: &str = "run-once jobs";
-
 const NO_SCHEDULE: &str = "the request needs a schedule";
 
 /// How long a request waits for the feature level, which a new cluster raises after its election.
@@ -26,50 +23,41 @@ impl Requests {
         &self,
         id: u64,
         floor: u64,
-        begin: wire::BeginOnce,
+        begin: &wire::BeginOnce,
     ) -> Result<(), ErrorBody> {
-        let Some(kind) =
-            conversions::run_kind(&begin, self.node.query(|state, _| state.job_rules()))
-        else {
-            return self.when_supported(id, ONCE, move |this| {
-                let (acquire, begin) = (Number(begin.acquire), parameters(&begin));
-                let request = core::Request::BeginOnce { acquire, begin };
-                this.numbered_request_in_lock(id, floor, acquire, request)
-            });
-        };
-        self.at_level(id, FeatureLevel::SCHEDULES, "schedules and forced runs", move |this| {
-            this.begin_run(id, floor, &begin, kind)
-        })
+        let rules = self.node.query(|state, _| state.job_rules());
+        if let Some(kind) = conversions::run_kind(begin, rules) {
+            return self.begin_run(id, floor, begin, kind);
+        }
+        let acquire = Number(begin.acquire);
+        let request = core::Request::BeginOnce { acquire, begin: parameters(begin) };
+        self.numbered_request_in_lock(id, floor, acquire, request)
     }
 
     pub(super) fn catch_up(
         &self,
         id: u64,
         floor: u64,
-        begin: wire::BeginOnce,
+        begin: &wire::BeginOnce,
     ) -> Result<(), ErrorBody> {
         let schedule = begin.schedule.as_ref().ok_or_else(|| error::bad_request(NO_SCHEDULE))?;
-        let kind = RunKind::CatchUp(calendar(schedule), check(&begin));
-        self.at_level(id, FeatureLevel::SCHEDULE_TRACKING, "running missed times", move |this| {
-            this.begin_run(id, floor, &begin, kind)
-        })
+        let kind = RunKind::CatchUp(calendar(schedule), check(begin));
+        self.begin_run(id, floor, begin, kind)
     }
 
     pub(super) fn set_schedule(
         &self,
         id: u64,
         floor: u64,
-        begin: wire::BeginOnce,
+        begin: &wire::BeginOnce,
     ) -> Result<(), ErrorBody> {
         let schedule = begin.schedule.as_ref().ok_or_else(|| error::bad_request(NO_SCHEDULE))?;
         let kind = RunKind::SetSchedule {
             calendar: calendar(schedule),
-            check: check(&begin),
+            check: check(begin),
             start_delay_ms: schedule.start_delay_ms,
         };
-        self.at_level(id, FeatureLevel::SCHEDULE_TRACKING, "storing a schedule", move |this| {
-            this.begin_run(id, floor, &begin, kind)
-        })
+        self.begin_run(id, floor, begin, kind)
     }
 
     fn begin_run(
@@ -84,62 +72,28 @@ impl Requests {
         self.numbered_request_in_lock(id, floor, acquire, request)
     }
 
-    /// Returns whether one command can change both a job and its lock.
-    pub(super) fn may_combine(&self) -> bool {
-        self.node.query(|state, _| state.feature_level() >= FeatureLevel::ONCE_CAPACITY)
-    }
-
-    /// Runs `propose` once the cluster has the feature level that `what` requires.
-    fn at_level(
-        &self,
-        id: u64,
-        level: FeatureLevel,
-        what: &'static str,
-        propose: impl FnOnce(&Self) -> Result<(), ErrorBody> + Send + 'static,
-    ) -> Result<(), ErrorBody> {
-        if self.node.query(|state, _| state.feature_level() >= level) {
-            return propose(self);
-        }
-        let this = self.clone();
-        self.spawn_responder(id, async move {
-            let mut news = this.node.key_news();
-            let raised = news.wait_for(|news| news.feature_level >= level);
-            if !matches!(timeout(LEVEL_TIMEOUT, raised).await, Ok(Ok(_))) {
-                return Err(error::not_supported_by_all(what));
-            }
-            propose(&this)
-        })
-    }
-
     pub(super) fn end_once(
         &self,
         id: u64,
         floor: u64,
-        end: wire::EndOnce,
+        end: &wire::EndOnce,
     ) -> Result<(), ErrorBody> {
-        self.when_supported(id, ONCE, move |this| {
-            let acquire = Number(end.acquire);
-            let releases = end.release && this.may_combine();
-            let rules = this.node.query(|state, _| state.job_rules());
-            let Some(end) = conversions::end(&end, rules) else {
-                let what = "the request must specify the job's outcome: done, not done, or failed";
-                return Err(error::bad_request(what));
-            };
-            let request = match releases {
-                true => core::Request::EndAndRelease { acquire, end },
-                false => core::Request::EndOnce { acquire, end },
-            };
-            this.numbered_request_in_lock(id, floor, acquire, request)
-        })
+        let Some(outcome) = conversions::end(end) else {
+            let what = "the request must specify the job's outcome: done, not done, or failed";
+            return Err(error::bad_request(what));
+        };
+        let acquire = Number(end.acquire);
+        let request = match end.release {
+            true => core::Request::EndAndRelease { acquire, end: outcome },
+            false => core::Request::EndOnce { acquire, end: outcome },
+        };
+        self.numbered_request_in_lock(id, floor, acquire, request)
     }
 
-    pub(super) fn forget_once(&self, id: u64, forget: wire::ForgetOnce) -> Result<(), ErrorBody> {
+    pub(super) fn forget_once(&self, id: u64, forget: &wire::ForgetOnce) -> Result<(), ErrorBody> {
         check_name(&forget.name)?;
-        self.when_supported(id, ONCE, move |this| {
-            let if_token = Token(forget.if_token);
-            let command = Command::ForgetOnce { name: &forget.name, if_token };
-            this.propose(id, Target::Lock(forget.name.clone()), &command)
-        })
+        let command = Command::ForgetOnce { name: &forget.name, if_token: Token(forget.if_token) };
+        self.propose(id, Target::Lock(forget.name.clone()), &command)
     }
 
     pub(super) fn resolve_once(
@@ -148,60 +102,42 @@ impl Requests {
         resolve: wire::ResolveOnce,
     ) -> Result<(), ErrorBody> {
         check_name(&resolve.name)?;
-        let (level, what) = match resolve.resolution {
-            Some(resolve_once::Resolution::AcknowledgedStampMs(_)) => {
-                (FeatureLevel::LASTING_RECORDS, "acknowledging times")
-            }
-            _ => (FeatureLevel::ONCE_CAPACITY, "resolving runs"),
-        };
-        self.at_level(id, level, what, move |this| {
-            let resolution = match &resolve.resolution {
-                Some(resolve_once::Resolution::Completed(it)) => {
-                    Resolution::Completed(conversions::output(it))
-                }
-                Some(resolve_once::Resolution::Forgotten(true)) => Resolution::Forgotten,
-                Some(resolve_once::Resolution::AcknowledgedStampMs(ms)) => {
-                    Resolution::Acknowledged(Stamp(*ms))
-                }
-                _ => return Err(error::bad_request("the run must be completed or forgotten")),
-            };
-            let if_token = Token(resolve.if_token);
-            let command = Command::ResolveOnce { name: &resolve.name, if_token, resolution };
-            this.propose(id, Target::Lock(resolve.name.clone()), &command)
-        })
-    }
-
-    pub(super) fn set_once_limit(&self, id: u64, bytes_max: u64) -> Result<(), ErrorBody> {
-        self.at_level(id, FeatureLevel::ONCE_CAPACITY, "a run-once store limit", move |this| {
-            this.propose(id, Target::Cluster, &Command::SetOnceLimit { bytes_max })
-        })
-    }
-
-    pub(super) fn trust_onces(&self, id: u64) -> Result<(), ErrorBody> {
-        self.when_supported(id, ONCE, move |this| {
-            this.propose(id, Target::Cluster, &Command::TrustOnce)
-        })
-    }
-
-    /// Runs `propose` once all members support the feature named by `what`. A server running an
-    /// older release would stop if it had to apply that feature's commands.
-    pub(super) fn when_supported(
-        &self,
-        id: u64,
-        what: &'static str,
-        propose: impl FnOnce(&Self) -> Result<(), ErrorBody> + Send + 'static,
-    ) -> Result<(), ErrorBody> {
-        if self.node.query(|state, _| state.reads_new_entries()) {
-            return propose(self);
+        if !matches!(resolve.resolution, Some(resolve_once::Resolution::AcknowledgedStampMs(_))) {
+            return self.propose_resolution(id, &resolve);
         }
         let this = self.clone();
         self.spawn_responder(id, async move {
-            if this.node.supports_parts().await {
-                propose(&this)
-            } else {
-                Err(error::not_supported_by_all(what))
+            let mut news = this.node.key_news();
+            let raised = news.wait_for(|news| news.feature_level >= FeatureLevel::LASTING_RECORDS);
+            if !matches!(timeout(LEVEL_TIMEOUT, raised).await, Ok(Ok(_))) {
+                return Err(error::not_supported_by_all("acknowledging times"));
             }
+            this.propose_resolution(id, &resolve)
         })
+    }
+
+    fn propose_resolution(&self, id: u64, resolve: &wire::ResolveOnce) -> Result<(), ErrorBody> {
+        let resolution = match &resolve.resolution {
+            Some(resolve_once::Resolution::Completed(it)) => {
+                Resolution::Completed(conversions::output(it))
+            }
+            Some(resolve_once::Resolution::Forgotten(true)) => Resolution::Forgotten,
+            Some(resolve_once::Resolution::AcknowledgedStampMs(ms)) => {
+                Resolution::Acknowledged(Stamp(*ms))
+            }
+            _ => return Err(error::bad_request("the run must be completed or forgotten")),
+        };
+        let if_token = Token(resolve.if_token);
+        let command = Command::ResolveOnce { name: &resolve.name, if_token, resolution };
+        self.propose(id, Target::Lock(resolve.name.clone()), &command)
+    }
+
+    pub(super) fn set_once_limit(&self, id: u64, bytes_max: u64) -> Result<(), ErrorBody> {
+        self.propose(id, Target::Cluster, &Command::SetOnceLimit { bytes_max })
+    }
+
+    pub(super) fn trust_onces(&self, id: u64) -> Result<(), ErrorBody> {
+        self.propose(id, Target::Cluster, &Command::TrustOnce)
     }
 
     /// Proposes a request that refers to an earlier acquire request. Looks up the lock of that

@@ -183,18 +183,18 @@ impl Requests {
                 let request = core::Request::Reenter { lock: &lock, token: Token(token) };
                 self.numbered_lock_request(id, floor, &lock, request)
             }
-            RequestBody::Cancel(wire::Cancel { acquire, undo: true }) if self.may_combine() => {
+            RequestBody::Cancel(wire::Cancel { acquire, undo: true }) => {
                 self.number(id, floor, core::Request::UndoAndCancel { acquire: Number(acquire) })
             }
             RequestBody::Cancel(wire::Cancel { acquire, .. }) => {
                 self.number(id, floor, core::Request::Cancel { acquire: Number(acquire) })
             }
             RequestBody::BeginOnce(begin) | RequestBody::BeginRun(begin) => {
-                self.begin_once(id, floor, begin)
+                self.begin_once(id, floor, &begin)
             }
-            RequestBody::CatchUp(begin) => self.catch_up(id, floor, begin),
-            RequestBody::SetSchedule(begin) => self.set_schedule(id, floor, begin),
-            RequestBody::EndOnce(end) => self.end_once(id, floor, end),
+            RequestBody::CatchUp(begin) => self.catch_up(id, floor, &begin),
+            RequestBody::SetSchedule(begin) => self.set_schedule(id, floor, &begin),
+            RequestBody::EndOnce(end) => self.end_once(id, floor, &end),
             RequestBody::Authenticate(shown) => self.authenticate(id, &shown),
             RequestBody::OpenSession(open) => self.open(id, &open),
             RequestBody::ResumeSession(resume) => self.resume(id, &resume),
@@ -240,7 +240,7 @@ impl Requests {
             RequestBody::Revoke(revoke) => self.revoke(id, &revoke),
             RequestBody::RevokeSession(revoke) => self.revoke_session(id, &revoke),
             RequestBody::RevokeSessionsOf(revoke) => self.revoke_sessions_of(id, revoke),
-            RequestBody::ForgetOnce(forget) => self.forget_once(id, forget),
+            RequestBody::ForgetOnce(forget) => self.forget_once(id, &forget),
             RequestBody::ResolveOnce(resolve) => self.resolve_once(id, resolve),
             RequestBody::SetOnceLimit(limit) => self.set_once_limit(id, limit.bytes_max),
             RequestBody::TrustOnces(_) => self.trust_onces(id),
@@ -295,11 +295,7 @@ impl Requests {
             let subject = Subject { lock: Some(lock), number: id, ..Subject::default() };
             return Err(error::in_grace_period(subject, &why));
         }
-        let request = match begin
-            .as_ref()
-            .filter(|_| self.may_combine())
-            .map(conversions::parameters)
-        {
+        let request = match begin.as_ref().map(conversions::parameters) {
             Some(begin) => core::Request::AcquireAndBegin { lock, wait, purpose, begin },
             None => {
                 core::Request::Acquire { lock, mode: messages::mode(mode.as_ref()), wait, purpose }
@@ -449,14 +445,14 @@ impl Requests {
         }
         check_name(lock)?;
         let hold = Revocation::Hold { lock, if_token: Token(*if_token), now: *now };
-        let command = revocation(&self.node, hold, reason).map_err(error::bad_request)?;
+        let command = revocation(hold, reason).map_err(error::bad_request)?;
         self.propose(id, Target::Lock(lock.clone()), &command)
     }
 
     fn revoke_session(&self, id: u64, revoke: &wire::RevokeSession) -> Result<(), ErrorBody> {
         let session = session_id(revoke.session)?;
         let whole = Revocation::Session { session, now: revoke.now };
-        let command = revocation(&self.node, whole, &revoke.reason).map_err(error::bad_request)?;
+        let command = revocation(whole, &revoke.reason).map_err(error::bad_request)?;
         self.propose(id, Target::Session(session), &command)
     }
 

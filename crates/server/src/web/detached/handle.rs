@@ -4,8 +4,8 @@ use hyper::StatusCode;
 use lockkeeper_api::DETACHED_LABEL;
 use lockkeeper_api::detached::{self as api, HANDLE_PREFIX};
 use lockkeeper_core::{
-    Command, EndReason, FeatureLevel, LABELS_MAX, Limit, Number, OldCluster, OwnerRef, Refusal,
-    Reply, Request, Secret, SessionId, SessionView, StateMachine,
+    Command, EndReason, LABELS_MAX, Limit, Number, OldCluster, OwnerRef, Refusal, Reply, Request,
+    Secret, SessionId, SessionView, StateMachine,
 };
 
 use super::{ACQUIRE, Call, RELEASE, Result, UNDO, WAITER_TTL_MS};
@@ -78,10 +78,7 @@ impl Call<'_> {
         let secret = Secret((u128::from(high) << 64 | u128::from(low)).to_be_bytes());
         let api::Open { host, pid, user, program, mut labels, ttl_ms } = owner;
         let (label, ttl_ms) = match ttl_ms {
-            Some(ttl_ms) => {
-                self.require(FeatureLevel::ATTENDED_HANDLES, "release 0.3.0 or older").await?;
-                (ATTENDED_LABEL, self.check_ttl(ttl_ms, TTL_MS_MIN)?)
-            }
+            Some(ttl_ms) => (ATTENDED_LABEL, self.check_ttl(ttl_ms, TTL_MS_MIN)?),
             None => (DETACHED_LABEL, self.server.ttl_ms_max),
         };
         let (session, ttl_ms) = (SessionId(id.max(1)), ttl_ms.min(WAITER_TTL_MS));
@@ -136,7 +133,6 @@ impl Call<'_> {
     /// Undoes the handle's attempt, if any, and gives up its lock in the same log entry, so that a
     /// delayed call cannot start another. Returns whether the lock was held.
     async fn undo(&self, handle: &Handle) -> Result<bool> {
-        self.require(FeatureLevel::ONCE_CAPACITY, "a release before 0.3.0").await?;
         let undo = handle.request(UNDO, Request::UndoAndCancel { acquire: ACQUIRE });
         Ok(matches!(self.connection.execute(&undo).await?, Reply::Released { .. }))
     }

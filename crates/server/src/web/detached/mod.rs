@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
-use lockkeeper_core::{Command, FeatureLevel, Number, Refusal, Reply, StateMachine};
+use lockkeeper_core::{Command, Number, Refusal, Reply, StateMachine};
 use lockkeeper_node::{ClientConnection, Clock, NodeHandle, Random, Unavailable};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
@@ -54,9 +54,6 @@ const WAIT_MAX: Duration = Duration::from_secs(25);
 
 /// The time after which a call reports that its outcome is unknown.
 const CALL_MAX: Duration = Duration::from_secs(40);
-
-/// How long a call waits for the feature level, which a new cluster raises after its election.
-const LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The maximum size of a batch, or of a body that has a job's input or result, in bytes.
 const LONG_BODY_BYTES_MAX: usize = 64 << 10;
@@ -159,9 +156,6 @@ impl Call<'_> {
         if request.body.len() > route.body_bytes_max() {
             return Err(too_large(route.body_bytes_max()).into());
         }
-        // Below this level, a TTL could be lowered, and a renewal cannot be confirmed on demand.
-        let level = FeatureLevel::CONDITIONAL_RESUME.max(FeatureLevel::PROMPT_RENEWALS);
-        self.require(level, "a release before 0.2.0").await?;
         let body = match route {
             Route::Begin => json(&self.begin(&api::body(request)?).await?),
             Route::End => json(&self.end(&api::body(request)?).await?),
@@ -182,21 +176,6 @@ impl Call<'_> {
             Route::Status => json(&self.status(&api::parse(body)?).await?),
             Route::Begin | Route::End | Route::Batch => return Err(batch::other_route()),
         })
-    }
-
-    /// Fails below a feature level. `older` names the releases that lack it.
-    async fn require(&self, level: FeatureLevel, older: &str) -> Result<()> {
-        if self.state(StateMachine::feature_level) >= level {
-            return Ok(());
-        }
-        self.node.read_index().await?;
-        let mut news = self.node.key_news();
-        let raised = timeout(LEVEL_TIMEOUT, news.wait_for(|news| news.feature_level >= level));
-        if matches!(raised.await, Ok(Ok(_))) {
-            return Ok(());
-        }
-        let message = format!("this request requires that no server runs {older}");
-        Err(Error::new(StatusCode::NOT_IMPLEMENTED, "LK-UNSUPPORTED", message).into())
     }
 
     /// Reads the local state, which may lag.

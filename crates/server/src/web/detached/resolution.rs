@@ -1,9 +1,7 @@
 //! Resolves an interrupted run with what the caller knows about it.
 
 use lockkeeper_api::detached::{BeginJob, Outcome};
-use lockkeeper_core::{
-    Again, Begun, End, FeatureLevel, Output, Reply, Request, SessionId, StateMachine, Token,
-};
+use lockkeeper_core::{Again, Begun, End, Output, Reply, Request, SessionId, StateMachine, Token};
 
 use super::handle::Handle;
 use super::once::Start;
@@ -82,8 +80,7 @@ impl Call<'_> {
         if !matches!(reply, Reply::Begun(Begun::Now { .. })) {
             return Ok(reply);
         }
-        let can_mark = self.state(StateMachine::feature_level) >= FeatureLevel::JOB_REPAIRS;
-        let end = if can_mark { End::Marked(output) } else { End::Done(output) };
+        let end = End::Marked(output);
         let end = start.handle.request(END, Request::EndOnce { acquire: ACQUIRE, end });
         Ok(self.connection.execute(&end).await?)
     }

@@ -3,7 +3,6 @@
 use lockkeeper_wire::native::Right;
 
 use super::SecuredServer;
-use crate::base_level;
 use crate::etcd::gateway::Gateway;
 
 fn tenant(secured: &mut SecuredServer, name: &str) -> Gateway {
@@ -48,6 +47,8 @@ fn using_the_lease_of_another_tenant_is_denied() {
 }
 
 #[test]
-fn using_the_lease_of_another_tenant_is_denied_at_the_base_feature_level() {
-    assert_lease_is_protected(SecuredServer::start_in(base_level::directory()));
+fn using_the_lease_of_another_tenant_is_denied_in_a_cluster_that_was_at_level_0() {
+    assert_lease_is_protected(SecuredServer::start_in(
+        lockkeeper_test_support::base_level::directory(),
+    ));
 }

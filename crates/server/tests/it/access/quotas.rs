@@ -5,12 +5,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use futures_util::StreamExt;
 use lockkeeper_wire::jute::ErrorCode;
 use lockkeeper_wire::native::{
-    self as wire, access_change::Change, refused::Code, request::Body as RequestBody,
-    response::Body,
+    self as wire, access_change::Change, request::Body as RequestBody, response::Body,
 };
 
 use super::{NAME, SecuredServer};
-use crate::base_level;
 use crate::etcd::gateway::Gateway;
 use crate::harness::{Client, LONG_TTL_MS, fresh_id, open, runtime};
 use crate::zookeeper::client::{Zk, create};
@@ -123,18 +121,6 @@ fn byte_quota_is_shared_by_all_protocols_and_never_prevents_a_release() {
     etcd.ok(r#"lease/revoke {"ID":-1}"#);
     zk.delete("/a");
     etcd.ok(r#"kv/put {"key":<key>}"#);
-}
-
-#[test]
-fn setting_a_quota_is_unsupported_at_the_base_feature_level() {
-    let mut secured = SecuredServer::start_in(base_level::directory());
-    let changes = vec![wire::AccessChange { change: Some(set_quota(Some(1))) }];
-    let set = wire::SetAccess { changes, ..Default::default() };
-    let response = secured.administer(RequestBody::SetAccess(set));
-    assert!(
-        matches!(&response, Body::Refused(it) if it.code() == Code::Unsupported),
-        "{response:?}"
-    );
 }
 
 #[test]

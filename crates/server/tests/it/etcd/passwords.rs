@@ -4,7 +4,6 @@ use serde_json::Value;
 
 use super::client::start;
 use super::gateway::Gateway;
-use crate::base_level;
 use crate::harness::Running;
 
 /// The bcrypt hash of "secret".
@@ -73,22 +72,6 @@ fn malformed_or_too_expensive_password_hashes_are_rejected() {
         root.expect(&set_hash(hash), "bcrypt hash with a cost of 4 to 14");
     }
     assert_accepts(&root, "ann", &["secret"]);
-}
-
-#[test]
-fn bcrypt_password_hashes_require_feature_level_1() {
-    let directory = base_level::directory();
-    let server = Running::start_in(directory, |config| config.etcd = Some(Default::default()));
-    let root = root(&server);
-    assert_missing_passwords_match_nothing(&root);
-    root.expect(&set_hash(HASH), "needs cluster feature level 1");
-
-    let learner = &body(&root.send("cluster/member/list {}"))["members"][1]["ID"];
-    root.ok(&format!(r#"cluster/member/remove {{"ID":{learner}}}"#));
-    root.ok(&set_hash(HASH));
-    assert_accepts(&root, "ann", &["secret"]);
-    // This hash was stored in the unversioned format.
-    root.ok(r#"auth/authenticate {"name":"root","password":"root"}"#);
 }
 
 #[test]

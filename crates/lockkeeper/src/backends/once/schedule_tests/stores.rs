@@ -175,7 +175,7 @@ impl Stores {
     }
 
     fn end(&mut self, request: &native::EndOnce, worker: &Worker<'_>) {
-        let end = conversions::end(request, self.state.job_rules()).unwrap();
+        let end = conversions::end(request).unwrap();
         assert_eq!(self.request(3, Request::EndOnce { acquire: Number(1), end }), Reply::Done);
         if !self.is_server_only {
             self.store(self.record.clone().end(request, worker, false).unwrap());

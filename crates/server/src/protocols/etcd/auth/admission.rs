@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hyper::HeaderMap;
-use lockkeeper_core::{Command, FeatureLevel, Reply, StateMachine, UserError};
+use lockkeeper_core::{Command, Reply, StateMachine, UserError};
 use lockkeeper_node::{COMMAND_BYTES_MAX, Unavailable};
 use lockkeeper_tls::Token;
 use tokio::time::Instant;
@@ -99,25 +99,9 @@ impl Call {
         })
     }
 
-    /// Checks that a command does not interfere with another client's lease. This is needed only at
-    /// older feature levels, where the state machine does not check lease ownership. The lease may
-    /// still change between this check and the time the command is applied.
-    async fn precheck_leases(&self, command: &Command<'_>) -> Result<(), Status> {
-        if !self.caller.is_checked()
-            || self.feature_level() >= FeatureLevel::LEASE_OWNERSHIP
-            || !command.uses_leases()
-        {
-            return Ok(());
-        }
-        let principal = self.caller.principal();
-        let check = |state: &StateMachine| state.check_lease_access(&principal.ids(), command);
-        self.query(Need::Nothing, check).await?.map_err(|refusal| self.rejected(command, &refusal))
-    }
-
     /// Executes a command. The state machine authorizes it.
     pub(crate) async fn execute(&self, command: &Command<'_>) -> Result<Reply, Status> {
         self.ready().await?;
-        self.precheck_leases(command).await?;
         self.audit(command);
         let requested = command;
         let mut of_user = Vec::new();

@@ -5,7 +5,6 @@
 use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
 
-use lockkeeper_core::FeatureLevel;
 use ring::pbkdf2::{self, PBKDF2_HMAC_SHA256};
 
 /// A stored hash value that matches no password in any Lockkeeper release.
@@ -29,15 +28,14 @@ const UNVERSIONED_BYTES: usize = SALT_BYTES + DIGEST_BYTES;
 const VERSION_PBKDF2: u8 = 1;
 const VERSION_BCRYPT: u8 = 2;
 
-/// Hashes a password in a format that every server at feature level `level` can verify.
-pub(crate) fn create(password: &str, salt: [u8; SALT_BYTES], level: FeatureLevel) -> Vec<u8> {
+/// Hashes a password.
+pub(crate) fn create(password: &str, salt: [u8; SALT_BYTES]) -> Vec<u8> {
     let mut digest = [0; DIGEST_BYTES];
     pbkdf2::derive(PBKDF2_HMAC_SHA256, ITERATIONS, &salt, password.as_bytes(), &mut digest);
-    let version = (level >= FeatureLevel::VERSIONED_PASSWORDS).then_some(VERSION_PBKDF2);
-    [version.as_slice(), &salt, &digest].concat()
+    [&[VERSION_PBKDF2][..], &salt, &digest].concat()
 }
 
-/// Converts a bcrypt hash to its stored form, which requires [`FeatureLevel::VERSIONED_PASSWORDS`].
+/// Converts a bcrypt hash to its stored form.
 /// Returns `None` if the hash is malformed or its cost is out of range.
 pub(crate) fn import_bcrypt(hash: &[u8]) -> Option<Vec<u8>> {
     valid_bcrypt(hash).map(|_| [&[VERSION_BCRYPT], hash].concat())
@@ -77,20 +75,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn password_hash_format_depends_on_the_feature_level() {
+    fn versioned_and_unversioned_hashes_are_verified() {
         // An unversioned hash may begin with any byte.
-        let salt = [VERSION_BCRYPT; SALT_BYTES];
-        let old = create("ann", salt, FeatureLevel::BASE);
-        let new = create("ann", salt, FeatureLevel::VERSIONED_PASSWORDS);
-        assert_eq!((old.len(), new[0], &new[1..]), (48, 1, &old[..]));
-        for stored in [old, new] {
-            assert!(verify("ann", &stored) && !verify("Ann", &stored));
+        let hash = create("ann", [VERSION_BCRYPT; SALT_BYTES]);
+        assert_eq!((hash.len(), hash[0]), (49, 1));
+        for stored in [&hash[1..], &hash] {
+            assert!(verify("ann", stored) && !verify("Ann", stored));
         }
     }
 
     #[test]
     fn no_password_matches_a_locked_truncated_or_unknown_hash() {
-        let hash = create("", [7; SALT_BYTES], FeatureLevel::VERSIONED_PASSWORDS);
+        let hash = create("", [7; SALT_BYTES]);
         for stored in [LOCKED, &hash[..20], &[VERSION_BCRYPT], &[&[9], &hash[1..]].concat()] {
             assert!(!verify("", stored));
         }

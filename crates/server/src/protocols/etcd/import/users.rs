@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use lockkeeper_core::{FeatureLevel, KeyRange, Permission, UserOp};
+use lockkeeper_core::{KeyRange, Permission, UserOp};
 use lockkeeper_node::Random;
 use lockkeeper_wire::etcd::{self as wire, permission::Type};
 use tonic::Code;
@@ -71,8 +71,7 @@ impl Users {
                 Err(status) => return Err(status.into()),
             }
             let salt = u128::from(random.next_u64()) << 64 | u128::from(random.next_u64());
-            // The imported state starts at the base level, like that of any new cluster.
-            let hash = password_hash::create(password, salt.to_le_bytes(), FeatureLevel::BASE);
+            let hash = password_hash::create(password, salt.to_le_bytes());
             hashes.insert(name, hash);
         }
         Ok(hashes)

@@ -1,16 +1,12 @@
 //! The etcd Auth service, which manages users and roles.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use lockkeeper_core::{
-    Command, FeatureLevel, KeyRange, KeyUsers, Permission, StateMachine, UserError, UserOp,
-};
+use lockkeeper_core::{Command, KeyRange, KeyUsers, Permission, StateMachine, UserError, UserOp};
 use lockkeeper_tls::Token;
 use lockkeeper_wire::etcd::{self as wire, permission::Type};
-use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::static_checks;
@@ -20,10 +16,6 @@ use crate::protocols::etcd::auth::permissions::{Denied, Need};
 use crate::protocols::etcd::auth::tokens::Tokens;
 use crate::protocols::etcd::transport::call::Call;
 use crate::protocols::etcd::{convert, errors};
-
-/// How long a request waits for the cluster to reach the required feature level. A new cluster
-/// raises its feature level at startup.
-const LEVEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The error that etcd returns when a user without a password tries to log in. etcd also returns it
 /// when `hashedPassword` is not valid base64.
@@ -107,32 +99,23 @@ async fn run_hashing<T: Send + 'static>(
 }
 
 /// Converts a request's `hashedPassword` field to the form in which it is stored.
-async fn import_hash(call: &Call, encoded: &str) -> Result<Vec<u8>, Status> {
+fn import_hash(encoded: &str) -> Result<Vec<u8>, Status> {
     // Go's decoder skips line breaks, and `base64` wraps text of this length.
     let hash = STANDARD.decode(encoded.replace(['\r', '\n'], ""));
     let hash = hash.map_err(|_| Status::unknown(NO_PASSWORD_USER))?;
-    let stored = password_hash::import_bcrypt(hash.trim_ascii_end()).ok_or_else(|| {
+    password_hash::import_bcrypt(hash.trim_ascii_end()).ok_or_else(|| {
         let (min, max) = BCRYPT_COSTS.into_inner();
         errors::invalid(&format!(
             "hashedPassword must be the base64 of a bcrypt hash with a cost of {min} to {max}"
         ))
-    })?;
-    let (needed, mut key_state) = (FeatureLevel::VERSIONED_PASSWORDS, call.etcd.node.key_news());
-    let raised =
-        timeout(LEVEL_TIMEOUT, key_state.wait_for(|key_state| key_state.feature_level >= needed));
-    if matches!(raised.await, Ok(Ok(_))) {
-        return Ok(stored);
-    }
-    let why = format!("hashedPassword needs cluster feature level {needed}: upgrade all members");
-    Err(errors::status(Code::FailedPrecondition, &why))
+    })
 }
 
 async fn hash(call: &Call, password: String) -> Result<Vec<u8>, Status> {
     let mut salt = [0; 16];
     salt[..8].copy_from_slice(&call.etcd.random.next_u64().to_le_bytes());
     salt[8..].copy_from_slice(&call.etcd.random.next_u64().to_le_bytes());
-    let level = call.feature_level();
-    run_hashing(call, move || password_hash::create(&password, salt, level)).await
+    run_hashing(call, move || password_hash::create(&password, salt)).await
 }
 
 pub(crate) async fn add_user(call: Call, request: wire::AuthUserAddRequest) -> Done {
@@ -144,7 +127,7 @@ pub(crate) async fn add_user(call: Call, request: wire::AuthUserAddRequest) -> D
         true => None,
         // etcd discards the hash here, and accepts the empty password for the new user.
         false if password.is_empty() && !hashed_password.is_empty() => {
-            Some(import_hash(&call, &hashed_password).await?)
+            Some(import_hash(&hashed_password)?)
         }
         false => Some(hash(&call, password).await?),
     };
@@ -160,19 +143,15 @@ pub(crate) async fn change_password(
     request: wire::AuthUserChangePasswordRequest,
 ) -> Done {
     let wire::AuthUserChangePasswordRequest { name, password, hashed_password } = request;
-    // From this feature level on, the state machine itself keeps passwordless users passwordless.
-    let stored = if call.feature_level() < FeatureLevel::VERSIONED_PASSWORDS
-        && users(&call, Need::Admin).await?.is_passwordless(&name)
-    {
-        None
-    } else if !password.is_empty() {
-        Some(hash(&call, password).await?)
+    // The state machine keeps passwordless users passwordless.
+    let stored = if !password.is_empty() {
+        hash(&call, password).await?
     } else if !hashed_password.is_empty() {
-        Some(import_hash(&call, &hashed_password).await?)
+        import_hash(&hashed_password)?
     } else {
-        Some(LOCKED.to_vec())
+        LOCKED.to_vec()
     };
-    change(&call, UserOp::SetPassword { user: &name, password: stored.as_deref() }).await
+    change(&call, UserOp::SetPassword { user: &name, password: Some(&stored) }).await
 }
 
 pub(crate) async fn grant_role(call: Call, request: wire::AuthUserGrantRoleRequest) -> Done {

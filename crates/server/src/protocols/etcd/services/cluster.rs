@@ -120,7 +120,6 @@ pub(crate) async fn remove(
 const URL_EXISTS: &str = "Peer URLs already exists";
 
 async fn expect(call: &Call, member: Member, votes: bool) -> Result<(), Status> {
-    // A leader that runs an older release does not support this request.
     call.ready().await?;
     let mut others = call.etcd.node.status().members.into_iter().map(|it| it.member);
     if others.any(|other| other.id != member.id && other.peer_address == member.peer_address) {

@@ -66,12 +66,6 @@ pub(crate) async fn revoke(
     call: Call,
     request: wire::LeaseRevokeRequest,
 ) -> Result<wire::LeaseRevokeResponse, Status> {
-    if call.caller.is_checked()
-        && call.feature_level() < lockkeeper_core::FeatureLevel::WITHDRAWN_RIGHTS
-    {
-        // At this level, the state machine lets any client revoke a lease that has no keys.
-        call.query(Need::AnyRight, |_| ()).await?;
-    }
     call.execute(&Command::RevokeLease { lease: id(request.id) }).await?;
     Ok(wire::LeaseRevokeResponse { header: call.header_now() })
 }
@@ -119,7 +113,7 @@ async fn renew(call: &Call, lease: SessionId) -> Result<i64, Status> {
         if own_seconds().is_some() && confirm(call, lease).await {
             return Ok(own_seconds().unwrap_or(0).cast_signed());
         }
-        // The lease is ending, the leader is unreachable, or some servers run an older release.
+        // The lease is ending, or the leader is unreachable.
         while own_seconds().is_some() {
             let ended = async { while seconds().is_some() && key_state.changed().await.is_ok() {} };
             let is_confirmed = tokio::select! {

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt, unfold};
 use hyper::HeaderMap;
-use lockkeeper_core::{FeatureLevel, Keys, StateMachine};
+use lockkeeper_core::{Keys, StateMachine};
 use lockkeeper_node::{ClientConnection, Unavailable};
 use lockkeeper_wire::etcd as wire;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::codec::{self, Format, Reply};
 use crate::auth::Caller;
@@ -37,7 +37,7 @@ pub(crate) const RECEIVED_BYTES_MAX: usize = 4 << 20;
 /// Maximum buffered responses per stream.
 const RESPONSES_MAX: usize = 16;
 
-/// How long a call waits for a leader, or for servers running an older release to be upgraded.
+/// How long a call waits for a leader.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay between retries while a call waits for the cluster.
@@ -257,12 +257,12 @@ impl Call {
             return Err(errors::unavailable(&why));
         }
         let mut key_state = node.key_news();
-        if key_state.borrow().can_change {
+        if key_state.borrow().is_open {
             return Ok(());
         }
-        match timeout(RETRY_TIMEOUT, key_state.wait_for(|key_state| key_state.can_change)).await {
+        match timeout(RETRY_TIMEOUT, key_state.wait_for(|key_state| key_state.is_open)).await {
             Ok(_) => Ok(()),
-            Err(_) => Err(errors::status(Code::Unavailable, "not capable")),
+            Err(_) => Err(errors::no_leader()),
         }
     }
 
@@ -335,12 +335,6 @@ impl Call {
             need.authorize(&call, &state).map(|()| query(&call, &state))
         };
         self.read_in_turn(size, read).await?
-    }
-
-    /// Returns the feature level that this server has applied. Any command proposed afterwards is
-    /// applied at this level or a higher one.
-    pub(crate) fn feature_level(&self) -> FeatureLevel {
-        self.etcd.node.query(|state, _| state.feature_level())
     }
 }
 

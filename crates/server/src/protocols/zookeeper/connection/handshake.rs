@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use lockkeeper_core::{
-    Command, FeatureLevel, OwnerRef, Refusal, Secret, SessionId, StateMachine, TTL_MS_MAX,
-    TTL_MS_MIN, ZOOKEEPER_PROGRAM,
+    Command, OwnerRef, Refusal, Secret, SessionId, StateMachine, TTL_MS_MAX, TTL_MS_MIN,
+    ZOOKEEPER_PROGRAM,
 };
 use lockkeeper_node::Sink;
 use lockkeeper_wire::jute::{ConnectRequest, PASSWORD_BYTES};
@@ -198,13 +198,11 @@ async fn resume(
 }
 
 /// Returns the session's current connection number if the session can be resumed with
-/// [`Command::MoveSession`]. That requires that the cluster supports the command, the secret is
-/// correct, and the session's TTL is at least the client's timeout. The local state may be stale,
-/// but the TTL check is still safe because a TTL never decreases at this feature level.
+/// [`Command::MoveSession`]. That requires the correct secret, and a TTL of at least the client's
+/// timeout. The local state may be stale, but the check is safe because a TTL never decreases.
 fn movable_from(state: &StateMachine, id: SessionId, secret: &Secret, ttl_ms: u32) -> Option<u64> {
-    let is_movable = state.feature_level() >= FeatureLevel::CONDITIONAL_RESUME
-        && state.authenticate(id, secret)?
-        && state.lease(id)?.ttl_ms >= u64::from(ttl_ms);
+    let is_movable =
+        state.authenticate(id, secret)? && state.lease(id)?.ttl_ms >= u64::from(ttl_ms);
     state.connection(id).filter(|_| is_movable)
 }
 

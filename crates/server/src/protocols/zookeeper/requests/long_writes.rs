@@ -51,15 +51,6 @@ impl LongWriter {
     async fn propose(&self, write: Write) -> Result<(), Failure> {
         let Self { shared, outbox, session, .. } = self;
         let _turn = shared.long_write.lock().await;
-        if !shared.node.supports_parts().await {
-            tracing::warn!(
-                client = %outbox.address,
-                bytes = write.frame.len(),
-                "write larger than 1 MiB rejected: a cluster member runs an older release or is \
-                 unreachable"
-            );
-            return Err(Failure::Later);
-        }
         let Write { slot, frame, ids, reservation: _reservation } = write;
         let (encoding, session) = (Arc::clone(shared), *session);
         let encoded =

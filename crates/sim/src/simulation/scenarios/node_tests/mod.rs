@@ -18,6 +18,7 @@ mod disks;
 mod failover;
 mod links;
 mod members;
+mod minimum_level;
 mod once_retention;
 mod partial_failures;
 mod preferred_leader;
