@@ -82,9 +82,9 @@ func (s *server) classify(route string, status int, body responseBody, sentAt ti
 	code, message := Code(body.Error.Code), body.Error.Message
 	switch {
 	case status == 200 && body.answers(route):
-	case status == 404, status == 405, route == "open" && isOldServer(message):
-		r.err = errorf(ErrUnsupported, "%s does not support attended handles (HTTP %d for %s); "+
-			"this client needs a Lockkeeper release after 0.3.0", s.address, status, route)
+	case status == 404, status == 405:
+		r.err = errorf(ErrUnsupported, "%s does not serve Lockkeeper's HTTP API (HTTP %d for %s); "+
+			"check the URL", s.address, status, route)
 	case status >= 500 && status != 501, status == 408, status == 429 && code == "":
 		if !errors.Is(&Error{Code: code}, ErrUnavailable) {
 			code = ErrUnavailable
@@ -108,8 +108,6 @@ func (s *server) classify(route string, status int, body responseBody, sentAt ti
 
 // statusCodes translates rejections that have no JSON body, such as those of a proxy.
 var statusCodes = map[int]Code{401: ErrDenied, 403: ErrDenied, 413: "LK-LIMIT", 501: ErrUnsupported}
-
-func isOldServer(message string) bool { return strings.Contains(message, "unknown field `ttl_ms`") }
 
 // unreachable interprets a failure to get a response. It does not wrap the error, because callers
 // would mistake an attempt's timeout for that of their own context.

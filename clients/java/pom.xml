@@ -33,7 +33,6 @@
       <groupId>com.fasterxml.jackson.datatype</groupId>
       <artifactId>jackson-datatype-jsr310</artifactId>
       <version>2.18.2</version>
-      <scope>runtime</scope>
     </dependency>
     <!-- Only Jackson3Codec needs this. The starter's tests cover it. -->
     <dependency>

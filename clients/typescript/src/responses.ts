@@ -54,10 +54,9 @@ export function classify(route: Route, status: number, body: Body): LockkeeperEr
     const isSpecific = code && code !== "LK-UNKNOWN-OUTCOME";
     return new UnavailableError(isSpecific ? code : "LK-UNAVAILABLE", text);
   }
-  const isOld = status === 404 || status === 405 || text.includes("unknown field `ttl_ms`");
-  if (route === "open" && isOld) {
-    return new LockkeeperError("LK-UNSUPPORTED", "the server does not support attended handles "
-      + `(${message}); check the URL, and upgrade servers of release 0.3.0 or earlier`);
+  if (route === "open" && (status === 404 || status === 405)) {
+    return new LockkeeperError("LK-UNSUPPORTED",
+      `the server does not serve Lockkeeper's HTTP API (${message}); check the URL`);
   }
   switch (code) {
     // The advice for these codes is about handles, which the application never sees.

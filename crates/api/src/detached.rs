@@ -98,14 +98,6 @@ pub enum Mode {
     Exclusive,
     /// Together with other readers.
     Shared,
-    /// The spelling of [`Acquire::permits`] in release 0.3.0. Code generators cannot express it.
-    #[cfg_attr(test, schemars(skip))]
-    Permits {
-        /// The number of permits to acquire.
-        take: u32,
-        /// The total number of permits.
-        of: u32,
-    },
 }
 
 /// A lock that is held.

@@ -46,10 +46,9 @@ test("invalid arguments are rejected", async (t) => {
   await assert.rejects(connect(url).acquire("\ud800"), { code: "LK-BAD-REQUEST" });
 });
 
-test("responses from old servers and other services have specific codes", async (t) => {
-  const error = { code: "LK-BAD-REQUEST", message: "unknown field `ttl_ms`" };
+test("responses from other services have specific codes", async (t) => {
   for (const [status, text, code] of [
-    [400, JSON.stringify({ error }), "LK-UNSUPPORTED"], [404, "", "LK-UNSUPPORTED"],
+    [404, "", "LK-UNSUPPORTED"],
     [200, "null", "LK-PROTOCOL"], [302, "", "LK-PROTOCOL"], [502, "<html>", "LK-UNAVAILABLE"],
     [200, " ".repeat(2 << 20), "LK-UNREACHABLE"],
   ]) {

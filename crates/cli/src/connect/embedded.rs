@@ -109,8 +109,7 @@ fn start_locked(Startup { directory, .. }: &Startup) -> anyhow::Result<()> {
 fn stop_earlier_version(directory: &Path) -> io::Result<()> {
     let running = directory.join("running");
     let Ok(text) = fs::read_to_string(&running) else { return Ok(()) };
-    // Earlier releases use a space or a colon as the separator.
-    let Some((pid, version)) = text.trim().split_once(['@', ':', ' ']) else { return Ok(()) };
+    let Some((pid, version)) = text.trim().split_once('@') else { return Ok(()) };
     if version_numbers(version) >= version_numbers(env!("CARGO_PKG_VERSION")) {
         return Ok(());
     }

@@ -90,7 +90,7 @@ fn embedded_node_of_another_version_is_replaced_without_losing_locks() {
     let running = home.node_directory().expect("a directory").join("running");
     let text = fs::read_to_string(&running).unwrap();
     assert!(!text.contains([' ', ':']), "released clients would stop this server: {text}");
-    fs::write(running, format!("{node} 0.0.0-older")).unwrap();
+    fs::write(running, format!("{node}@0.0.0-older")).unwrap();
     assert_eq!(home.wait_for_holder(), token);
     wait_until_dead(node);
     home.wait_for_another_node(node);
@@ -114,7 +114,7 @@ fn embedded_node_of_another_version_is_stopped_only_under_the_startup_lock() {
     let home = Home::new();
     home.lock(&[], &["true"]).assert(0, &[]);
     let (node, directory) = (home.node().expect("a node"), home.node_directory().unwrap());
-    fs::write(directory.join("running"), format!("{node} 0.0.0-older")).unwrap();
+    fs::write(directory.join("running"), format!("{node}@0.0.0-older")).unwrap();
     let starting = fs::File::open(directory.join("starting")).unwrap();
     starting.lock().unwrap();
     let mut command = home.start(&[], "true");

@@ -205,7 +205,7 @@ fn invalid_and_cross_site_calls_leave_the_handle_usable() {
         (json!({ "wait": 5 }), INVALID),
         (json!({ "purpose": "x".repeat(257) }), (400, "LK-LIMIT")),
         (json!({ "purpose": "x".repeat(17 << 10) }), (413, "LK-LIMIT")),
-        (json!({ "mode": { "permits": { "take": 3, "of": 2 } } }), INVALID),
+        (json!({ "permits": { "take": 3, "of": 2 } }), INVALID),
         (json!({ "handle": "mine" }), INVALID),
         (json!({ "handle": forged }), (403, "LK-DENIED")),
     ] {

@@ -227,7 +227,7 @@ async fn withdraw(
             )?;
         }
     }
-    // This is only a hint, and older servers cannot count an identity's sessions.
+    // This is only a hint, so its failure must not fail the command.
     if name.is_none()
         && let Ok(left) = admin.count_sessions_of(&id).await
         && left.count > 0

@@ -20,9 +20,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// How long the client tries to reach a server before it reports why it cannot.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How many responses of servers without these routes end the search for a newer server.
-const OLD_SERVERS_MAX: u32 = 9;
-
 pub(super) struct Servers {
     client: Client,
     is_quiet: bool,
@@ -59,19 +56,13 @@ impl Servers {
             serde_json::to_vec(body).map_err(|error| Failure::from(io::Error::from(error)))?;
         let mut latest = Failure::new(Reason::Unavailable, "no server responded in time");
         let repeat = async {
-            let (mut old_servers, mut may_report) = (0, !self.is_quiet);
+            let mut may_report = !self.is_quiet;
             loop {
-                let mut rejected = match self.call_once(&target, &body).await {
+                let rejected = match self.call_once(&target, &body).await {
                     Err(rejected) => rejected,
                     response => return response,
                 };
                 match rejected.failure.reason {
-                    // A server has opened the handle, so the cluster has a newer one.
-                    Reason::Unsupported if !matches!(route, "open" | "status") => {
-                        let what = "no server with detached locks is reachable";
-                        rejected.failure = Failure::new(Reason::Unavailable, what);
-                    }
-                    Reason::Unsupported if old_servers < OLD_SERVERS_MAX => old_servers += 1,
                     Reason::UnknownOutcome => {}
                     _ if rejected.failure.is_outage() => {}
                     _ => return Err(rejected),
@@ -100,10 +91,6 @@ impl Servers {
         let invalid = |error| Failure::new(Reason::Protocol, format!("invalid response: {error}"));
         match response.status {
             200 => Ok(serde_json::from_slice(&response.body).map_err(invalid)?),
-            405 => {
-                let what = "this server version does not have detached locks; upgrade the server";
-                Err(Failure::new(Reason::Unsupported, what).into())
-            }
             _ => {
                 let Rejection { error, position, .. } =
                     serde_json::from_slice(&response.body).map_err(invalid)?;

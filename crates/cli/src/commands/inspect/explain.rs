@@ -55,10 +55,6 @@ pub(crate) async fn print_count(client: &Client) -> Result<(), Failure> {
 /// Adds the problems that only the other servers in the URL know, such as those of their
 /// certificates. Returns whether there are any.
 async fn add_other_servers(client: &Client, first: &Value, all: &mut Explanation) -> bool {
-    // Earlier releases neither count the problems that need action, nor know such problems.
-    if first["action_count"].is_null() {
-        return false;
-    }
     let target = api::target("explain", &[("scope", Some("server".to_owned()))]);
     let (mut asked, mut added) = (vec![first["server"].clone()], Vec::new());
     for response in client.admin().http_get_from_all(&target).await {

@@ -343,7 +343,7 @@ async fn work(client: Client, action: Action, progress: Arc<Mutex<Progress>>) {
                     Err(Error::Refused(it))
                         if it.code == RefusedCode::Unsupported && if_token != 0 =>
                     {
-                        // External backends and older servers need an attempt under the lock.
+                        // External backends need an attempt under the lock.
                         Repair::of_token(if_token).mark(&client, &name, output.clone()).await
                     }
                     result => result.map(|()| true),

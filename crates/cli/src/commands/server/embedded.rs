@@ -31,8 +31,6 @@ pub(crate) async fn run() -> Result<u8, Failure> {
     flock(&running, FlockOperation::LockExclusive).map_err(io::Error::from)?;
     running.set_len(0)?;
     running.rewind()?;
-    // Releases up to 0.2.0 stop the server if a space or a colon precedes another version. They
-    // would then fail to open the upgraded data.
     write!(running, "{}@{}", std::process::id(), env!("CARGO_PKG_VERSION"))?;
 
     let (idle, socket) = (idle()?, ShortPath::new(&socket_path()?)?);

@@ -59,8 +59,7 @@ impl Call<'_> {
         let mode = match (request.mode, request.permits) {
             (api::Mode::Exclusive, None) => Mode::Exclusive,
             (api::Mode::Shared, None) => Mode::Shared,
-            (api::Mode::Exclusive, Some(api::Permits { take, of }))
-            | (api::Mode::Permits { take, of }, None) => Mode::Permits { take, of },
+            (api::Mode::Exclusive, Some(api::Permits { take, of })) => Mode::Permits { take, of },
             _ => return Err(Error::bad_request("omit the mode if permits is set").into()),
         };
         let (handle, wanted) =

@@ -2,9 +2,9 @@ package lockkeeper;
 
 import com.fasterxml.jackson.annotation.JsonFormat;
 import com.fasterxml.jackson.databind.DeserializationFeature;
-import com.fasterxml.jackson.databind.Module;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.SerializationFeature;
+import com.fasterxml.jackson.datatype.jsr310.JavaTimeModule;
 import java.time.Duration;
 import java.time.Instant;
 import java.time.LocalDate;
@@ -34,13 +34,6 @@ final class DefaultMapper {
             mapper.configOverride(type)
                 .setFormat(JsonFormat.Value.forShape(JsonFormat.Shape.STRING));
         }
-        try {
-            return mapper.registerModule(
-                Class.forName("com.fasterxml.jackson.datatype.jsr310.JavaTimeModule")
-                    .asSubclass(Module.class).getConstructor().newInstance());
-        } catch (ReflectiveOperationException absent) {
-            // A class path that was written for an earlier release does not have the module.
-            return mapper;
-        }
+        return mapper.registerModule(new JavaTimeModule());
     }
 }

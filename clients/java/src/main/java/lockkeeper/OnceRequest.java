@@ -258,7 +258,7 @@ public final class OnceRequest {
 
     /**
      * Stores the schedule if the key has no record, and runs nothing. The job then becomes overdue
-     * if its next time does not start. Servers before 0.3.0 fail with {@code LK-UNSUPPORTED}.
+     * if its next time does not start.
      */
     public void register() throws InterruptedException {
         if (options.schedule == null) {
