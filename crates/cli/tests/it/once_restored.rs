@@ -179,13 +179,6 @@ fn every_restored_server_reports_runs_since_the_backup_as_unknown() {
         }
     }
 
-    // A run that may predate the restore can be recorded, but a later one cannot.
-    group.run(&["once", "new", "--every=1d", "--again", "--", "true"]).assert(0, &[]);
-    wait_for("the next run is due after the restore", || {
-        let late = group.run(&["once", "bill", "--every=2s", "--again", "--", "true"]);
-        late.stderr.find("nothing was recorded")
-    });
-
     group.run(&["once", "trust", "--yes"]).assert(0, &[]);
     restart(&mut group);
     assert!(!group.run(&["once", "ls"]).stdout.contains("UNKNOWN"));

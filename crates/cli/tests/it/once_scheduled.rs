@@ -214,21 +214,6 @@ fn late_retry_keeps_its_scheduled_time() {
 }
 
 #[test]
-fn marking_a_run_as_completed_too_late_does_not_skip_the_next_run() {
-    for timing in ["--schedule=0 3 * * *", "--every=1d"] {
-        let site = Site::new("");
-        let call = |time, rest: &[&str]| site.run(time, &[&["once", "job", timing], rest].concat());
-        let mark_done = ["--again", "--", "true"];
-        call("07 03:00", &["--", "false"]).assert(1, &[]);
-        let hint = "`lockkeeper once mark-completed job --if-token";
-        call("08 03:00", &mark_done).assert(65, &["nothing was recorded", hint]);
-        assert_eq!(site.show("08 03:00")["exit_code"], 1);
-        call("08 03:00", &["--again", "--", "sh", "-c", "exit 3"]).assert(3, &[]);
-        call("08 03:00", &mark_done).assert(0, &[]);
-    }
-}
-
-#[test]
 fn explicit_zone_overrides_cron_tz() {
     let home = Home::new();
     let call = |key, cron_tz, options: &[&str]| {

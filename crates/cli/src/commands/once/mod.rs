@@ -5,7 +5,6 @@ pub(crate) mod admin;
 mod check;
 mod key_list;
 mod listing;
-mod mark_done;
 mod mark_run;
 pub(crate) mod options;
 mod repair;

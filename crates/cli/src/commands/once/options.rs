@@ -1,7 +1,6 @@
 //! The options of `once`, and the requests and suggested command lines that they produce.
 
 use std::env;
-use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use lockkeeper::{Client, OnceRequest, Schedule};
@@ -75,8 +74,6 @@ pub(crate) struct OnceOptions {
     pub(super) at: Option<SystemTime>,
     pub(super) changes_schedule: bool,
     pub(super) again: bool,
-    /// Whether the call is `--again -- true`, which only records a run as completed.
-    pub(super) marks_done: bool,
     pub(super) force: bool,
     input: Option<String>,
     keep: Option<Duration>,
@@ -100,7 +97,6 @@ impl From<&args::Retry> for OnceOptions {
             at: None,
             changes_schedule: false,
             again: false,
-            marks_done: false,
             force: false,
             input: None,
             keep: None,
@@ -129,9 +125,6 @@ impl TryFrom<&args::Once> for OnceOptions {
             at,
             changes_schedule: once.change_schedule,
             again: once.again,
-            marks_done: once.again
-                && at.is_none()
-                && matches!(&once.holding.command[..], [only] if Path::new(only).ends_with("true")),
             force: once.force,
             input: once.input.clone(),
             keep: once.keep,

@@ -15,9 +15,9 @@ use tokio::time::timeout;
 
 use super::listing::restore_period;
 use super::options::{OnceOptions, mark_run_command};
+use super::repair;
 use super::replay::{by, replay};
 use super::timing::Start;
-use super::{mark_done, repair};
 use crate::args::Global;
 use crate::connect::secrets;
 use crate::output::exit::{Failure, Reason};
@@ -65,18 +65,10 @@ pub(crate) async fn resolve(
                 Err(error) => Err(error.into()),
             }
         }
-        (Begun::Now(attempt), None) => match mark_done::check(global, plan, &attempt, client).await
-        {
-            Ok(()) => {
-                announce(plan, &attempt, progress);
-                return Ok(attempt);
-            }
-            Err(failure) => {
-                progress.erase();
-                // If this request fails, the next caller sees an interrupted key.
-                Err(attempt.undone().await.map_or_else(Into::into, |()| failure))
-            }
-        },
+        (Begun::Now(attempt), None) => {
+            announce(plan, &attempt, progress);
+            return Ok(attempt);
+        }
         (Begun::Done(record), None) => {
             progress.erase();
             replay(global, plan, &record, progress)
@@ -270,7 +262,7 @@ async fn record(
 ) -> Result<u8, Failure> {
     let (name, run) = (&attempt.name().to_owned(), run_id(attempt.scheduled_at(), attempt.token()));
     match ended {
-        Ok(0) => match complete(plan, attempt, output).await {
+        Ok(0) => match attempt.done_with(output).await {
             Ok(()) => Ok(0),
             // Marking the key as done would consume a run that is still due.
             Err(error) if plan.force => Err(Failure::from(error).about(name).advise(
@@ -284,14 +276,6 @@ async fn record(
             let _ = attempt.failed(code, output).await;
             ended.map_err(|failure| failure.about(name))
         }
-    }
-}
-
-async fn complete(plan: &OnceOptions, attempt: Attempt, output: Output) -> Result<(), Error> {
-    if plan.marks_done {
-        attempt.mark_completed(output).await
-    } else {
-        attempt.done_with(output).await
     }
 }
 
