@@ -10,6 +10,7 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use lockkeeper_node::NodeHandle;
+use prometheus_client::encoding::prometheus_text;
 use tokio::time::timeout;
 
 use super::health::{health_json, livez, readyz};
@@ -17,7 +18,6 @@ use super::{Pages, Rules, rules};
 use crate::inspect::ProblemMetrics;
 use crate::scans::ScanQueue;
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::prometheus_text;
 
 /// How long a scrape waits for the number of problems.
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,7 +68,7 @@ async fn metrics(State(state): State<AppState>, headers: HeaderMap) -> Response 
     let _ = timeout(ANALYSIS_TIMEOUT, analysis).await;
     let scrape = state.scrapes.run(move || match is_openmetrics {
         true => state.metrics.encode(),
-        false => prometheus_text::from_openmetrics(&state.metrics.encode()),
+        false => state.metrics.encode_prometheus(),
     });
     let kind = if is_openmetrics { OPENMETRICS } else { prometheus_text::CONTENT_TYPE };
     ([(header::CONTENT_TYPE, kind)], scrape.await).into_response()

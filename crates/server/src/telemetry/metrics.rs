@@ -15,7 +15,7 @@ use lockkeeper_core::Stamp;
 use lockkeeper_node::{Clock, Defect, NodeHandle, Status};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{
-    DescriptorEncoder, EncodeGaugeValue, EncodeMetric, NoLabelSet, text,
+    DescriptorEncoder, EncodeGaugeValue, EncodeMetric, NoLabelSet, prometheus_text, text,
 };
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
@@ -64,6 +64,15 @@ impl Metrics {
             .and_then(|()| text::encode_registry(&mut text, &self.unprefixed))
             .and_then(|()| text::encode_eof(&mut text));
         encoded.expect("writing to a String cannot fail");
+        text
+    }
+
+    /// Encodes all metrics in the Prometheus text format, for scrapers without OpenMetrics.
+    pub(crate) fn encode_prometheus(&self) -> String {
+        let mut text = String::new();
+        for registry in [&self.registry, &self.unprefixed] {
+            prometheus_text::encode(&mut text, registry).expect("writing to a String cannot fail");
+        }
         text
     }
 }

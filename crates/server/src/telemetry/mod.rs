@@ -4,5 +4,4 @@ pub(crate) mod histogram;
 pub(crate) mod lock_events;
 pub(crate) mod lock_metrics;
 pub(crate) mod metrics;
-pub(crate) mod prometheus_text;
 pub(crate) mod stalls;
