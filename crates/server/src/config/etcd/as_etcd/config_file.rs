@@ -3,11 +3,14 @@
 //! Most keys have the names of flags. The TLS settings are in two sections, and durations are
 //! numbers of nanoseconds. As in etcd, unknown keys are not errors.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
 
+use saphyr::{ScalarStyle, Yaml, YamlLoader};
+use saphyr_parser::Parser;
+
 use super::flags::{Flags, find, unknown};
-use super::yaml::{self, Value};
 
 /// The maximum size of a configuration file.
 const BYTES_MAX: u64 = 1 << 20;
@@ -43,7 +46,14 @@ pub(super) fn read(path: &str, warnings: &mut Vec<String>) -> Result<Flags, Stri
         return Err(format!("the file is larger than {BYTES_MAX} bytes"));
     }
     let mut flags = Flags::default();
-    for (key, value) in entries("the file", &yaml::parse(&bytes)?)? {
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+    // The parser would treat a NUL as the end of the file, and drop the settings after it.
+    if is_malformed || text.contains('\0') {
+        return Err("the file is not UTF-8 text".to_owned());
+    }
+    let Some(document) = first_document(&text)? else { return Ok(flags) };
+    for (key, value) in entries("the file", &document)? {
+        let key = key.as_str();
         let mut ignore = |key: &str, why: String| {
             warnings.push(format!("{path}: {} is ignored: {why}", key.escape_debug()));
         };
@@ -53,13 +63,13 @@ pub(super) fn read(path: &str, warnings: &mut Vec<String>) -> Result<Flags, Stri
                     match TLS_KEYS.iter().find(|(known, ..)| *known == inner) {
                         Some((_, _, peer)) if key == PEER_SECTION => set(&mut flags, peer, value)?,
                         Some((_, client, _)) => set(&mut flags, client, value)?,
-                        None => ignore(inner, format!("{key} has no such key")),
+                        None => ignore(&inner, format!("{key} has no such key")),
                     }
                 }
             }
             "discovery-config" => {
                 for (inner, value) in entries(key, value)? {
-                    if ["token", "endpoints"].contains(&inner) {
+                    if ["token", "endpoints"].contains(&&*inner) {
                         set(&mut flags, &format!("discovery-{inner}"), value)?;
                     }
                 }
@@ -77,12 +87,46 @@ pub(super) fn read(path: &str, warnings: &mut Vec<String>) -> Result<Flags, Stri
     Ok(flags)
 }
 
-fn entries<'a>(name: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Value)>, String> {
-    match value {
-        Value::Null => Ok(Vec::new()),
-        Value::Map(map) => Ok(map.iter().map(|(key, value)| (key.as_str(), value)).collect()),
-        Value::Text(_) | Value::List(_) => Err(format!("{name} must contain `key: value` lines")),
+fn first_document(text: &str) -> Result<Option<Yaml<'_>>, String> {
+    let invalid = |error: &_| format!("invalid YAML: {error}");
+    let mut loader = YamlLoader::default();
+    // Keep each value's text, so that `name: 007` stays as it is.
+    loader.early_parse(false);
+    // As in etcd, the last value of a repeated key is used.
+    loader.allow_duplicate_keys(true);
+    Parser::new_from_str(text).load(&mut loader, false).map_err(|error| invalid(&error))?;
+    match loader.error() {
+        Some(error) => Err(invalid(error)),
+        None => Ok(loader.into_documents().pop()),
     }
+}
+
+/// Returns the text of a scalar, which is empty for null.
+fn scalar<'a>(value: &'a Yaml<'_>) -> Option<&'a str> {
+    let Yaml::Representation(text, style, _) = value else { return None };
+    let is_null = *style == ScalarStyle::Plain && ["~", "null", "Null", "NULL"].contains(&&**text);
+    Some(if is_null { "" } else { text.trim() })
+}
+
+/// Returns a mapping with lowercase keys, because etcd matches keys case-insensitively.
+fn entries<'a, 'y>(
+    name: &str,
+    value: &'a Yaml<'y>,
+) -> Result<BTreeMap<String, &'a Yaml<'y>>, String> {
+    let mut all = BTreeMap::new();
+    let Yaml::Mapping(mapping) = value else {
+        let is_empty = scalar(value) == Some("");
+        return is_empty
+            .then_some(all)
+            .ok_or_else(|| format!("{name} must contain `key: value` lines"));
+    };
+    for (key, value) in mapping {
+        match scalar(key).ok_or("a key is not a string")? {
+            "<<" => all.extend(entries("`<<`", value)?),
+            key => _ = all.insert(key.to_ascii_lowercase(), value),
+        }
+    }
+    Ok(all)
 }
 
 /// The supported settings whose values are integers in etcd's configuration file.
@@ -105,17 +149,11 @@ fn plain_integer(text: &str) -> Option<String> {
 }
 
 /// Sets a flag to the command-line form of `value`.
-fn set(flags: &mut Flags, flag: &str, value: &Value) -> Result<(), String> {
+fn set(flags: &mut Flags, flag: &str, value: &Yaml<'_>) -> Result<(), String> {
     let (name, is_switch) = find(flag).ok_or_else(|| unknown(flag))?;
-    let scalar = |value: &Value| match value {
-        Value::Null => Ok(String::new()),
-        Value::Text(text) => Ok(text.trim().to_owned()),
-        Value::List(_) | Value::Map(_) => Err(format!("{name} cannot have nested values")),
-    };
-    let text = match value {
-        Value::List(items) => items.iter().map(scalar).collect::<Result<Vec<_>, _>>()?.join(","),
-        value => scalar(value)?,
-    };
+    let items = value.as_sequence().map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
+    let items: Option<Vec<_>> = items.iter().map(scalar).collect();
+    let text = items.ok_or_else(|| format!("{name} cannot have nested values"))?.join(",");
     let text = plain_integer(&text).filter(|_| INTEGERS.contains(&name)).unwrap_or(text);
     let is_number = text.parse::<u64>().is_ok();
     let text = match &*text.to_ascii_lowercase() {

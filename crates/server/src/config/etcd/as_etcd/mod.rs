@@ -22,7 +22,6 @@ mod listen;
 mod members;
 #[cfg(test)]
 mod tests;
-mod yaml;
 
 use flags::Flags;
 use listen::{bound, bound_for_peers};
