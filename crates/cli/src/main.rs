@@ -10,7 +10,6 @@
 //! - [`output`] formats results, progress and errors, and defines the exit codes.
 //! - [`args`] defines the command line.
 //! - [`platform`] has the calls that differ between systems.
-//! - [`procfs`] reads process attributes on Linux.
 //!
 //! **Invariant.** Except for the commands that run a server or create its data directory, every
 //! command accesses a cluster only as a client.
@@ -26,8 +25,6 @@ mod connect;
 mod output;
 mod platform;
 mod process;
-#[cfg(linux)]
-mod procfs;
 
 use std::path::Path;
 use std::process::ExitCode;

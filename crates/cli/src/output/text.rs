@@ -2,7 +2,6 @@
 
 use std::env;
 use std::fmt;
-use std::fs;
 use std::time::{Duration, SystemTime};
 
 use jiff::tz::TimeZone;
@@ -12,7 +11,6 @@ use lockkeeper::{Mode, SessionId};
 use lockkeeper_api::text::timestamp;
 pub(crate) use lockkeeper_api::text::{Printable, clock, count, is_printable, rfc3339, seconds};
 use nix::unistd::{Uid, User};
-use rustix::process::Pid;
 
 /// Like [`Printable`], for text that may consist of several lines. Line breaks and tabs are kept.
 pub(crate) struct PrintableLines<'a>(pub(crate) &'a str);
@@ -70,11 +68,10 @@ pub(crate) fn user_name(id: u32) -> String {
 }
 
 /// Returns the name of a process's effective user.
-pub(crate) fn user_of(process: Pid) -> String {
-    let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
-    let ids = status.lines().find_map(|line| line.strip_prefix("Uid:")).unwrap_or_default();
-    let effective = ids.split_whitespace().nth(1).and_then(|id| id.parse().ok());
-    effective.map_or_else(|| "another user".to_owned(), user_name)
+#[cfg(linux)]
+pub(crate) fn user_of(process: rustix::process::Pid) -> String {
+    let user = crate::platform::proc::effective_user(process);
+    user.map_or_else(|_| "another user".to_owned(), user_name)
 }
 
 /// Formats a lock mode as `exclusive`, `shared` or a permit count such as `2 of 5`.

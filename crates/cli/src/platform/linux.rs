@@ -6,6 +6,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::SocketAddr;
 use std::process::Command;
+use std::time::Duration;
 use std::{env, io};
 
 use rustix::event::{PollFd, PollFlags, poll};
@@ -13,7 +14,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, getpid, pidfd_open, pidfd_send_signal};
 
-use crate::procfs;
+use super::proc;
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -25,12 +26,17 @@ pub(crate) fn own_program() -> io::Result<Command> {
 
 /// Returns the ID of this process's group, which is 0 if it is outside this PID namespace.
 pub(crate) fn own_process_group() -> Option<i32> {
-    procfs::process_group(getpid())
+    proc::process_group(getpid()).ok()
 }
 
 /// Returns whether this process ignores `signal`.
 pub(crate) fn ignores(signal: i32) -> bool {
-    procfs::ignores("self", signal)
+    proc::dispositions(getpid()).is_ok_and(|own| own.ignored.contains(signal))
+}
+
+/// Returns a process's CPU time, and its resident memory in bytes.
+pub(crate) fn usage(process: u32) -> io::Result<(Duration, u64)> {
+    proc::usage(process.cast_signed()).map_err(io::Error::other)
 }
 
 /// Terminates a process that locks `lock` for its whole lifetime, and waits until it has exited.

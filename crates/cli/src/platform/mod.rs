@@ -7,6 +7,8 @@
 mod linux;
 #[cfg(not(linux))]
 mod portable;
+#[cfg(linux)]
+pub(crate) mod proc;
 
 #[cfg(linux)]
 pub(crate) use self::linux::*;

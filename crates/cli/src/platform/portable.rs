@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::net::SocketAddr;
 use std::process::Command;
+use std::time::Duration;
 use std::{env, io};
 
 use rustix::fs::{FlockOperation, flock};
@@ -25,6 +26,11 @@ pub(crate) fn own_process_group() -> Option<i32> {
 /// and `acquire` therefore stop on SIGHUP even under `nohup`.
 pub(crate) const fn ignores(_signal: i32) -> bool {
     false
+}
+
+/// Fails, because only Linux has `/proc`.
+pub(crate) fn usage(_process: u32) -> io::Result<(Duration, u64)> {
+    Err(io::Error::other("this requires Linux"))
 }
 
 /// Terminates a process that locks `lock` for its whole lifetime, and waits until it has released

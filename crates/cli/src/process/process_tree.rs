@@ -25,9 +25,9 @@ use rustix::process::{
 };
 
 use crate::connect::embedded;
+use crate::platform::proc;
 use crate::process::channel::Reach;
 use crate::process::recorder::Recorder;
-use crate::procfs::{catches, ignores, process_group};
 
 /// The variables that name a command's locks. A nested command must not inherit any of them.
 pub(crate) const LOCK_VARIABLES: [&str; 3] =
@@ -86,7 +86,7 @@ impl ProcessTree {
         };
         let leader = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
         let leader = leader.ok_or_else(|| io::Error::other("the command has no process ID"))?;
-        let group = process_group(getpid());
+        let group = proc::process_group(getpid()).ok();
         Ok(Self {
             leader,
             leader_status: None,
@@ -127,7 +127,7 @@ impl ProcessTree {
     fn is_reached(&self, process: Pid, reach: Reach) -> bool {
         match reach {
             Reach::Lockkeeper => false,
-            Reach::Group => process_group(process) == self.group,
+            Reach::Group => proc::process_group(process).ok() == self.group,
             Reach::All => true,
         }
     }
@@ -145,13 +145,16 @@ impl ProcessTree {
     pub(crate) fn is_shutting_down(&self) -> bool {
         descendants(getpid()).into_iter().any(|(parent, process)| {
             let Some(signal) = self.recipients.get(&process) else { return false };
-            if ignores(process, signal.as_raw()) {
+            let Ok(proc::Dispositions { ignored, caught }) = proc::dispositions(process) else {
+                return parent == getpid();
+            };
+            if ignored.contains(signal.as_raw()) {
                 // A script's background jobs ignore both SIGINT and SIGQUIT, whereas a handler that
                 // protects its cleanup usually ignores only SIGINT.
-                return *signal == Signal::INT && !ignores(process, Signal::QUIT.as_raw());
+                return *signal == Signal::INT && !ignored.contains(Signal::QUIT.as_raw());
             }
             // Bash restores the default action in the children of a background subshell.
-            parent == getpid() || catches(process, signal.as_raw())
+            parent == getpid() || caught.contains(signal.as_raw())
         })
     }
 
@@ -277,13 +280,11 @@ pub(crate) fn check_proc() -> io::Result<()> {
 /// Returns a process's children. The embedded server is excluded, because it also serves clients
 /// other than the one that started it.
 fn children(of: Pid) -> Vec<Pid> {
-    let tasks = fs::read_dir(format!("/proc/{of}/task")).into_iter().flatten().flatten();
-    let lists = tasks.filter_map(|task| fs::read_to_string(task.path().join("children")).ok());
-    let numbers = lists.flat_map(|list| {
-        list.split_whitespace().filter_map(|number| number.parse().ok()).collect::<Vec<i32>>()
-    });
-    numbers
-        .filter_map(Pid::from_raw)
+    // A process or thread can exit at any time. `check_proc` has excluded the other errors.
+    let lists = proc::children(of).into_iter().flatten().flatten();
+    lists
+        .flatten()
+        .filter_map(|id| Pid::from_raw(id.cast_signed()))
         .filter(|process| !embedded::is_embedded_server(*process))
         .collect()
 }

@@ -16,8 +16,8 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
+use crate::platform::proc::{self, SignalMask};
 use crate::process::relay::RELAY;
-use crate::procfs::{self, SignalMask};
 
 /// The `argv[0]` with which this program runs as the parent of a witness.
 pub(crate) const PARENT: &str = "lockkeeper-witness";
@@ -70,7 +70,8 @@ impl Witness {
     }
 
     fn pending(&self) -> Option<SignalMask> {
-        self.id.map(procfs::pending)
+        // Without this information, signals are forwarded.
+        self.id.map(|id| proc::pending(id).unwrap_or_default())
     }
 
     fn kill(&mut self) {
