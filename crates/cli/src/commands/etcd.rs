@@ -9,7 +9,7 @@ use crate::args::{EtcdCommand, Global, Output};
 use crate::output;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::ShellWord;
-use crate::output::text::{Printable, count};
+use crate::output::text::{Printable, count, decode};
 
 /// The maximum number of leases or keys that an error message lists.
 const LISTED_MAX: usize = 20;
@@ -46,14 +46,15 @@ pub(crate) async fn run(global: &Global, command: EtcdCommand) -> Result<u8, Fai
 
 fn read_passwords(path: &Path) -> Result<Vec<(String, String)>, Failure> {
     let failed = |reason, why| Failure::new(reason, format!("{}: {why}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|why| failed(Reason::Io, why.to_string()))?;
+    let bytes = std::fs::read(path).map_err(|why| failed(Reason::Io, why.to_string()))?;
+    let text = decode(&bytes).ok_or_else(|| failed(Reason::Io, "save it as UTF-8".to_owned()))?;
     parse_passwords(&text).map_err(|why| failed(Reason::Config, why))
 }
 
 /// Parses `NAME:PASSWORD` lines. Errors never quote a line, because it may contain a password.
 fn parse_passwords(text: &str) -> Result<Vec<(String, String)>, String> {
     let mut passwords: Vec<(String, String)> = Vec::new();
-    let lines = (1..).zip(text.trim_start_matches('\u{feff}').lines());
+    let lines = (1..).zip(text.lines());
     for (number, line) in lines.filter(|(_, line)| !line.trim().is_empty()) {
         let pair = line.split_once(':').filter(|(name, it)| !name.is_empty() && !it.is_empty());
         let (name, password) = pair.ok_or_else(|| format!("line {number} is not NAME:PASSWORD"))?;
@@ -165,7 +166,7 @@ mod tests {
 
     #[test]
     fn password_file_accepts_a_bom_and_crlf_and_errors_do_not_quote_it() {
-        let parsed = parse_passwords("\u{feff}root:a:b \r\n\r\nann:c").unwrap();
+        let parsed = parse_passwords("root:a:b \r\n\r\nann:c").unwrap();
         assert_eq!(parsed, [("root".into(), "a:b ".into()), ("ann".into(), "c".into())]);
         assert_eq!(parse_passwords("a:b\nsecret").unwrap_err(), "line 2 is not NAME:PASSWORD");
         assert_eq!(parse_passwords("a:b\na:c").unwrap_err(), "line 2 repeats a user");

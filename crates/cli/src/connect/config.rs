@@ -13,6 +13,7 @@ use lockkeeper::typed_path;
 use toml::de::{DeTable, DeValue};
 
 use crate::output::exit::{Failure, Reason};
+use crate::output::text::decode;
 
 /// The system-wide file.
 pub(crate) const SYSTEM_FILE: &str = "/etc/lockkeeper/client.toml";
@@ -100,8 +101,7 @@ fn url_in(path: &Path) -> Result<Option<String>, Failure> {
 
 /// Parses a file. Errors never quote it, because it may contain an access token.
 fn parse(bytes: &[u8]) -> Result<Option<String>, String> {
-    let text = str::from_utf8(bytes).map_err(|_| "save the file as UTF-8".to_owned())?;
-    let text = text.trim_start_matches('\u{feff}');
+    let text = &*decode(bytes).ok_or("save the file as UTF-8")?;
     if let Some(url) = printed_url(text) {
         return Ok(Some(url.to_owned()));
     }
@@ -167,7 +167,7 @@ mod tests {
             (b"URL = \"lk1_secret\"", "unknown setting"),
             (b"url = \"\"", "non-empty"),
             (b"LOCKKEEPER_URL=lk1_secret\nLOCKKEEPER_URL=other", "line 1"),
-            (b"\xff\xfeu\0r\0l\0", "UTF-8"),
+            (b"# caf\xe9", "UTF-8"),
         ] {
             let error = parse(text).unwrap_err();
             assert!(error.contains(cause) && !error.contains("secret"), "{error}");

@@ -1,5 +1,6 @@
 //! Formats names, durations and timestamps for display.
 
+use std::borrow::Cow;
 use std::env;
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -144,6 +145,12 @@ pub(crate) fn local_time(unix_ms: u64) -> String {
     let today = ZonedDateTime::new(Timestamp::now(), zone).date();
     let form = if time.date() == today { "%H:%M:%S" } else { "%Y-%m-%d %H:%M:%S" };
     time.strftime(form).to_string()
+}
+
+/// Decodes a text file: UTF-8, or UTF-16 with a byte order mark. Returns `None` for anything else.
+pub(crate) fn decode(bytes: &[u8]) -> Option<Cow<'_, str>> {
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    (!is_malformed).then_some(text)
 }
 
 /// Converts a Unix timestamp in milliseconds.

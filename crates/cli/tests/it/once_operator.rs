@@ -121,7 +121,7 @@ fn named_key_is_marked_only_for_its_latest_attempt() {
     let stale = store.run(&format!("once mark-completed x --if-token {token} --yes"));
     assert!(stale.stderr.contains("LK-STALE-TOKEN"), "{stale:?}");
     store.expect("once mark-completed x --dry-run", &["Nothing was changed"]);
-    let partial = store.run("once mark-completed typo x\r --yes");
+    let partial = store.run("once mark-completed typo x --yes");
     partial.assert(75, &["cannot change 1 key"]);
     assert!(partial.stdout.contains("marked as completed: 1 of 1"), "{partial:?}");
     assert!(partial.stdout.contains("typo: not changed: it has no record"), "{partial:?}");
@@ -151,7 +151,7 @@ fn dry_run_prints_a_cutoff_that_excludes_later_failures() {
 fn key_that_was_retried_after_it_was_listed_is_left_unchanged() {
     let (store, home) = (Store::start(), crate::home::Home::new());
     for action in ["forget", "mark-completed"] {
-        for form in ["file", "xargs", "before"] {
+        for form in ["file", "before"] {
             let [kept, listed] = ["a", "b"].map(|it| format!("{action}/{form}/{it}"));
             for key in [&kept, &listed] {
                 store.run(&format!("once {key} -- false")).assert(1, &[]);
@@ -161,8 +161,7 @@ fn key_that_was_retried_after_it_was_listed_is_left_unchanged() {
             std::fs::write(home.path("list"), &list).unwrap();
             let keys = match form {
                 "file" => format!("--keys-from {}", home.path("list").display()),
-                "xargs" => list.replace('\n', " "),
-                _ => format!("\u{feff}{listed} {kept} --before {}", jiff::Timestamp::now()),
+                _ => format!("{listed} {kept} --before {}", jiff::Timestamp::now()),
             };
             store.run(&format!("once retry {kept} -- false")).assert(1, &[]);
             let resolved = store.run(&format!("once {action} --yes -o json {keys}"));

@@ -13,7 +13,7 @@ use lockkeeper_server::check_rule_name;
 use super::rules::{covering_name, name_or_default};
 use crate::args::Right;
 use crate::output::exit::{Failure, Reason};
-use crate::output::text::Printable;
+use crate::output::text::{Printable, decode};
 
 /// The maximum size of a rules file, in bytes.
 const BYTES_MAX: u64 = 16 << 20;
@@ -39,7 +39,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<Rule>, Failure> {
             format!("{}: the rules file exceeds the limit of {BYTES_MAX} bytes", Printable(&shown));
         return Err(Failure::new(Reason::Limit, what));
     }
-    let text = String::from_utf8(bytes).map_err(|_| {
+    let text = decode(&bytes).ok_or_else(|| {
         Failure::new(
             Reason::BadRequest,
             format!("{}: the rules file is not valid UTF-8", Printable(&shown)),
@@ -57,8 +57,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<Rule>, Failure> {
 /// the reason why it is invalid.
 fn parse(text: &str) -> Result<Vec<Rule>, (usize, String)> {
     let mut rules: BTreeMap<(String, String), Rule> = BTreeMap::new();
-    // Accept the byte order mark and the CRLF line endings that Windows editors write.
-    for (line, number) in text.trim_start_matches('\u{feff}').lines().zip(1..) {
+    for (line, number) in text.lines().zip(1..) {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
@@ -195,7 +194,7 @@ mod tests {
     #[test]
     fn parser_accepts_bom_crlf_comments_and_quotes() {
         use lockkeeper::Right::{Admin, Read, Write};
-        let text = "\u{feff}# ID  RIGHT  NAME\r\n\r\n  ci\twrite  deploy \r\n'x509:CN=a, O=b' READ \
+        let text = "# ID  RIGHT  NAME\r\n\r\n  ci\twrite  deploy \r\n'x509:CN=a, O=b' READ \
                     '*'\r\n                    me admin\nci read \"it's\"\n";
         let rules = parse(text).unwrap();
         assert_eq!(

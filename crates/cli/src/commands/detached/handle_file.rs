@@ -114,8 +114,8 @@ fn read_from(file: &File, path: &Path) -> Result<Option<Stored>, Failure> {
 
 /// Returns `None` for blank text. The error does not quote the text, which may be a secret.
 fn parse(bytes: &[u8], source: &str) -> Result<Option<Stored>, Failure> {
-    let text = String::from_utf8_lossy(bytes);
-    let text = text.trim_start_matches('\u{feff}').trim();
+    let text = encoding_rs::UTF_8.decode(bytes).0;
+    let text = text.trim();
     let (handle, is_granted) =
         text.strip_suffix(WAITING).map_or((text, true), |it| (it.trim(), false));
     match handle.strip_prefix(HANDLE_PREFIX) {

@@ -43,8 +43,7 @@ pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Fai
             let is_conditional = interrupted
                 || bulk.names.is_empty()
                 || listing::cutoff_ms(bulk.age).is_some()
-                || bulk.if_token.is_some()
-                || key_list::of_arguments(&bulk.names).iter().any(|entry| entry.token.is_some());
+                || bulk.if_token.is_some();
             match &bulk.names[..] {
                 _ if is_conditional => resolve::forget(global, &entries(&bulk)?, &bulk).await?,
                 [name] => forget(global, name, &bulk).await?,
@@ -61,8 +60,9 @@ fn entries(bulk: &Bulk) -> Result<Vec<Entry>, Failure> {
     if let Some(file) = &bulk.keys_from {
         return key_list::read(file);
     }
-    let mut entries = key_list::of_arguments(&bulk.names);
-    if entries.is_empty() && bulk.prefix.is_none() {
+    let entry = |key: &String| Entry { key: key.clone(), token: None };
+    let mut entries: Vec<_> = bulk.names.iter().map(entry).collect();
+    if bulk.names.iter().any(String::is_empty) {
         return Err(Failure::new(Reason::StaleToken, "nothing was changed: the key is empty"));
     }
     // Without its token, the preceding key would be changed unconditionally.

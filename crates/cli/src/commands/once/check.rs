@@ -5,7 +5,7 @@ use lockkeeper::views::FillingSpace;
 use lockkeeper_api::jobs::{JobHealth, JobProblem, STORE_ADVICE};
 use serde_json::json;
 
-use super::key_list::{self, KEYS_MAX};
+use super::key_list::KEYS_MAX;
 use super::listing::{self, Filter, Listed, restore_period};
 use super::options::reserved_key_advice;
 use crate::args::{Check, Global, Output};
@@ -130,13 +130,11 @@ async fn named(
     restore: Option<RestorePeriod>,
 ) -> Result<Vec<Checked>, Failure> {
     let mut jobs = Vec::new();
-    for entry in key_list::of_arguments(&flags.names) {
-        let (name, job) = entry.look_up(client).await?;
-        jobs.push((name, job.map(|job| listing::health(job, restore).since(since_ms(flags)))));
-    }
-    // An empty argument is probably an unset variable, whose job would go unchecked.
-    if jobs.is_empty() || flags.names.iter().any(String::is_empty) {
-        jobs.push((String::new(), None));
+    for name in &flags.names {
+        // An empty argument is probably an unset variable, whose job would go unchecked.
+        let job = if name.is_empty() { None } else { client.admin().get_once(name).await? };
+        let health = job.map(|job| listing::health(job, restore).since(since_ms(flags)));
+        jobs.push((name.clone(), health));
     }
     Ok(jobs)
 }

@@ -8,10 +8,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use lockkeeper::views::Once;
-use lockkeeper::{Client, Error};
-
 use crate::output::exit::{Failure, Reason};
+use crate::output::text::decode;
 
 /// The maximum number of keys that one command changes.
 pub(super) const KEYS_MAX: usize = 1_000_000;
@@ -26,20 +24,6 @@ pub(super) struct Entry {
     pub(super) key: String,
     /// The fencing token that the key's latest attempt had when it was listed.
     pub(super) token: Option<u64>,
-    /// The argument from which `key` was trimmed. It takes precedence if it has a record.
-    untrimmed: Option<String>,
-}
-
-impl Entry {
-    /// Returns the key's name and its record.
-    pub(super) async fn look_up(&self, client: &Client) -> Result<(String, Option<Once>), Error> {
-        for name in self.untrimmed.iter().chain([&self.key]) {
-            if let Some(record) = client.admin().get_once(name).await? {
-                return Ok((name.clone(), Some(record)));
-            }
-        }
-        Ok((self.key.clone(), None))
-    }
 }
 
 /// Formats one line of a list.
@@ -48,18 +32,6 @@ pub(super) fn format(key: &str, token: u64) -> String {
         true => format!("{key}\ttoken={token}\n"),
         false => format!("\"{}\"\ttoken={token}\n", key.replace('"', "\"\"")),
     }
-}
-
-/// Converts command-line arguments, which `xargs` may have taken from the lines of a list.
-pub(super) fn of_arguments(arguments: &[String]) -> Vec<Entry> {
-    let entry = |argument: &String| {
-        let (key, exact) = (trim(argument), argument.trim_end_matches('\r'));
-        let bare = || Entry { key: key.to_owned(), token: None, untrimmed: None };
-        let entry = parse_line(key).filter(|it| it.token.is_some()).unwrap_or_else(bare);
-        let is_other_key = exact != entry.key && !exact.contains(char::is_control);
-        Entry { untrimmed: is_other_key.then(|| exact.to_owned()), ..entry }
-    };
-    arguments.iter().map(entry).filter(|entry| !entry.key.is_empty()).collect()
 }
 
 /// Reads a list from a file, or from stdin for `-`.
@@ -80,33 +52,23 @@ pub(super) fn read(file: &Path) -> Result<Vec<Entry>, Failure> {
     {
         return Err(too_long());
     }
-    let text = decode(bytes).ok_or_else(|| {
+    let text = decode(&bytes).ok_or_else(|| {
         Failure::new(Reason::Usage, format!("{shown} is not a UTF-8 or UTF-16 text file"))
             .advise("Nothing was changed. Save it as CSV in UTF-8.")
     })?;
     let entries = parse(&text).map_err(|line| {
         Failure::new(Reason::Usage, format!("line {line} of {shown} is not a single key")).advise(
-            "Nothing was changed. Save only the columns that `once ls --tokens` prints, and put a \
-             key that contains a comma or a semicolon in double quotes.",
+            "Nothing was changed. Save one key per line, with only the columns that `once ls \
+             --tokens` prints, separated by a tab, a comma or a semicolon. Put a key that contains \
+             a comma or a semicolon in double quotes.",
         )
     })?;
     if entries.len() > KEYS_MAX { Err(too_long()) } else { Ok(entries) }
 }
 
-fn decode(bytes: Vec<u8>) -> Option<String> {
-    let unit = match bytes[..] {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8(bytes).ok().filter(|text| !text.contains('\0')),
-    };
-    let (pairs, []) = bytes.as_chunks() else { return None };
-    char::decode_utf16(pairs.iter().copied().map(unit)).map(Result::ok).collect()
-}
-
 /// Returns the entries, or the number of the first invalid line.
 fn parse(text: &str) -> Result<Vec<Entry>, usize> {
-    let lines = text.split(if text.contains('\n') { '\n' } else { '\r' });
-    let lines = lines.map(|line| trim(line).trim_end_matches(is_padding)).zip(1..);
+    let lines = text.lines().map(|line| trim(line).trim_end_matches(is_padding)).zip(1..);
     let lines = lines.filter(|(line, _)| !line.is_empty()).take(KEYS_MAX + 1);
     lines.map(|(line, number)| parse_line(line).ok_or(number)).collect()
 }
@@ -115,37 +77,36 @@ fn is_padding(c: char) -> bool {
     c.is_whitespace() || SEPARATORS.contains(&c)
 }
 
+/// Concatenated lists can have a byte order mark on any line.
 fn trim(text: &str) -> &str {
     text.trim_start_matches('\u{feff}').trim()
 }
 
 fn parse_line(line: &str) -> Option<Entry> {
-    // A spreadsheet that did not split the columns quotes the whole line.
-    let whole = unquote(line).filter(|whole| whole.contains('\t'));
-    let line = whole.as_deref().unwrap_or(line);
-    let (cell, separator, token) = match split_token(line) {
-        Some((cell, separator, token)) => (cell, separator, Some(token)),
-        None => (line, None, None),
+    let (cell, separators, token) = match split_token(line) {
+        // A spreadsheet quotes only the separator that it uses, so a key may contain the others.
+        Some((cell, separator, token)) => (cell, &[separator][..], Some(token)),
+        None => (line, &SEPARATORS[..], None),
     };
-    // A spreadsheet quotes only the separator that it uses, so a key may contain the others.
-    let has_columns = separator.map_or_else(|| cell.contains(SEPARATORS), |it| cell.contains(it));
+    let last_word = cell.rsplit_once(char::is_whitespace).map_or("", |(_, last)| last);
+    let has_lost_its_separator = token.is_none() && last_word.starts_with("token=");
     let key = match cell.starts_with('"') {
         true => unquote(cell)?,
-        false if has_columns || cell.ends_with(SEPARATORS) => return None,
+        false if cell.contains(separators) || cell.ends_with(SEPARATORS) => return None,
+        false if has_lost_its_separator => return None,
         false => cell.to_owned(),
     };
     let is_valid = !key.is_empty() && !key.contains(char::is_control);
-    is_valid.then_some(Entry { key, token, untrimmed: None })
+    is_valid.then_some(Entry { key, token })
 }
 
 /// Splits a line that ends with `token=N` into the text before that cell, the separator and the
-/// token. There is no separator if copying from a terminal has turned the tab into spaces.
-fn split_token(line: &str) -> Option<(&str, Option<char>, u64)> {
-    let (_, cell) = line.rsplit_once(is_padding)?;
+/// token.
+fn split_token(line: &str) -> Option<(&str, char, u64)> {
+    let (at, separator) = line.char_indices().rfind(|(_, c)| SEPARATORS.contains(c))?;
+    let cell = line[at + 1..].trim();
     let token = unquote(cell).as_deref().unwrap_or(cell).strip_prefix("token=")?.parse().ok()?;
-    let rest = line.strip_suffix(cell)?.trim_end_matches(|c: char| c.is_whitespace() && c != '\t');
-    let separator = rest.chars().next_back().filter(|c| SEPARATORS.contains(c));
-    Some((rest.strip_suffix(SEPARATORS).unwrap_or(rest).trim_end(), separator, token))
+    Some((line[..at].trim_end(), separator, token))
 }
 
 fn unquote(cell: &str) -> Option<String> {
@@ -158,14 +119,14 @@ mod tests {
     use super::*;
 
     fn entry(key: &str, token: Option<u64>) -> Entry {
-        Entry { key: key.to_owned(), token, untrimmed: None }
+        Entry { key: key.to_owned(), token }
     }
 
     #[test]
     fn decoration_and_encoding_do_not_change_a_list() {
-        let tokens = ["", "\ttoken=7", ",token=7", ";\"token=7\"", "   token=7"];
+        let tokens = ["", "\ttoken=7", ",token=7", ";\"token=7\""];
         for (start, quote) in [("", ""), ("\u{feff}", "\""), (" ", ""), ("\r", "\"")] {
-            for end in ["\n", "\r", "\r\n", " \n", "\t\r\n\r\n", "\u{a0}\n", ";;\r\n;;\r\n"] {
+            for end in ["\n", "\r\n", " \n", "\t\r\n\r\n", "\u{a0}\n", ";;\r\n;;\r\n"] {
                 for token in tokens {
                     let keys = ["ä/1", "b 2"];
                     let text =
@@ -175,12 +136,12 @@ mod tests {
                     let little = units().flat_map(u16::to_le_bytes).collect();
                     let big = units().flat_map(u16::to_be_bytes).collect();
                     for bytes in [text.clone().into_bytes(), little, big] {
-                        assert_eq!(parse(&decode(bytes).unwrap()).unwrap(), expected, "{text:?}");
+                        assert_eq!(parse(&decode(&bytes).unwrap()).unwrap(), expected, "{text:?}");
                     }
                 }
             }
         }
-        assert_eq!(decode(b"caf\xe9".to_vec()), None);
+        assert_eq!(decode(b"caf\xe9"), None);
     }
 
     #[test]
@@ -203,21 +164,24 @@ mod tests {
     }
 
     #[test]
-    fn every_printed_key_is_read_back_from_a_file_and_from_arguments() {
+    fn every_printed_key_is_read_back() {
         let parts = ["", "a", " ", ",", ";", "\"", "\u{feff}", "token=1"];
         for number in 1..parts.len().pow(4) {
             let key = [0, 3, 6, 9].map(|shift| parts[number >> shift & 7]).concat();
             let (line, expected) = (format(&key, 7), [entry(&key, Some(7))]);
-            let one_cell = format!("\"{}\"", line.trim_end().replace('"', "\"\""));
             assert_eq!(parse(&line).unwrap(), expected);
-            assert_eq!(parse(&one_cell).unwrap(), expected);
-            assert_eq!(of_arguments(&[line.replace('\n', "\r")]), expected);
         }
     }
 
     #[test]
     fn other_columns_are_rejected_with_their_line_number() {
-        let tokens = ["a\ttoken=1.8E+15", "a,token=7,paid", "a\tpaid\ttoken=7"];
+        let tokens = [
+            "a\ttoken=1.8E+15",
+            "a,token=7,paid",
+            "a\tpaid\ttoken=7",
+            "a   token=7",
+            "\"a\ttoken=7\"",
+        ];
         let lines = ["a,9", "a;9", "a\t9", r#""a","9""#, r#""a",9"#, "\"a", "\"\"", "a\rb"];
         let columns =
             ["a,paid,token=7", "a; paid; token=7", "a,,token=7", ",a,token=7", "a,\ttoken=7"];

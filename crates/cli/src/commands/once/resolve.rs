@@ -88,10 +88,10 @@ pub(super) async fn mark_completed(
     let run = RunSelection { at, if_token: bulk.if_token };
     match entries {
         [entry] if run.at.is_some() || run.if_token.is_some() => {
-            let (name, record) = entry.look_up(&client).await?;
+            let (name, record) = (&entry.key, client.admin().get_once(&entry.key).await?);
             let is_earlier = |it: Once| it.schedule.is_some() && Some(token(&it)) != run.if_token;
             if run.at.is_some() || record.is_some_and(is_earlier) {
-                let (health, _) = listing::get(global, &client, &name).await?;
+                let (health, _) = listing::get(global, &client, name).await?;
                 return mark_run::run(global, &client, (&health, &run), output, bulk).await;
             }
         }
@@ -174,7 +174,7 @@ async fn select(
         keys = matching(client, &filter).await?;
     }
     for entry in entries.iter().collect::<BTreeSet<_>>() {
-        match entry.look_up(client).await? {
+        match (entry.key.clone(), client.admin().get_once(&entry.key).await?) {
             (name, None) if restore.is_some() && entry.token.is_none_or(|it| it == 0) => {
                 lost.push(name)
             }
