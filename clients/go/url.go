@@ -2,14 +2,13 @@ package lockkeeper
 
 import (
 	"cmp"
-	"encoding/binary"
 	"io"
 	"net"
 	"os"
 	"regexp"
 	"strconv"
 	"strings"
-	"unicode/utf16"
+	"unicode/utf8"
 )
 
 const (
@@ -127,7 +126,6 @@ func readLine(path string) (string, error) {
 	return strings.TrimSpace(lines[0]), nil
 }
 
-// readText reads UTF-8, or the UTF-16 that Windows PowerShell writes.
 func readText(path string) (string, error) {
 	file, err := os.Open(path)
 	if err != nil {
@@ -139,14 +137,8 @@ func readText(path string) (string, error) {
 		return "", errorf(ErrConfig, "cannot %w", err)
 	} else if len(data) > maxFileBytes {
 		return "", errorf(ErrConfig, "%s is larger than 1 MiB", path)
+	} else if !utf8.Valid(data) {
+		return "", errorf(ErrConfig, "%s is not UTF-8 text", path)
 	}
-	text := string(data)
-	if strings.HasPrefix(text, "\xff\xfe") {
-		units := make([]uint16, len(data)/2)
-		for i := range units {
-			units[i] = binary.LittleEndian.Uint16(data[2*i:])
-		}
-		text = string(utf16.Decode(units))
-	}
-	return strings.TrimPrefix(text, "\ufeff"), nil
+	return strings.TrimPrefix(string(data), "\ufeff"), nil
 }

@@ -3,6 +3,8 @@ package lockkeeper;
 import java.io.FileInputStream;
 import java.io.IOException;
 import java.io.InputStream;
+import java.nio.ByteBuffer;
+import java.nio.charset.CharacterCodingException;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Path;
 import java.util.List;
@@ -13,7 +15,6 @@ final class TextFile {
 
     private TextFile() { }
 
-    /** Reads UTF-8, or UTF-16 with a byte order mark. */
     static String read(Path path) {
         byte[] bytes;
         try (InputStream input = new FileInputStream(path.toFile())) {
@@ -24,9 +25,13 @@ final class TextFile {
         if (bytes.length > BYTES_MAX) {
             throw new ConfigException(path + " is larger than 1 MiB");
         }
-        boolean isUtf16 = bytes.length >= 2 && (bytes[0] & 0xfe) == 0xfe;
-        String text = new String(bytes, isUtf16 ? StandardCharsets.UTF_16 : StandardCharsets.UTF_8);
-        return text.startsWith("\ufeff") ? text.substring(1) : text;
+        try {
+            String text = StandardCharsets.UTF_8.newDecoder().decode(ByteBuffer.wrap(bytes))
+                .toString();
+            return text.startsWith("\ufeff") ? text.substring(1) : text;
+        } catch (CharacterCodingException error) {
+            throw new ConfigException(path + " is not UTF-8 text");
+        }
     }
 
     /** Returns the only line that is neither blank nor a comment. */
