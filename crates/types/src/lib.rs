@@ -9,6 +9,7 @@
 pub mod error;
 pub mod once;
 pub mod printable;
+pub mod queue_entry;
 pub mod responses;
 #[cfg(feature = "schedule")]
 pub mod schedule;

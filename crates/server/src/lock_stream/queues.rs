@@ -13,7 +13,7 @@ use lockkeeper_wire::native::{self as wire, lock::Kind};
 
 use super::{LockEvent, Step};
 use crate::lock_view::convert::{count, end_reason};
-use crate::lock_view::entries::{Description, Holders};
+use crate::lock_view::entries::{Holders, described};
 use crate::lock_view::{keys, znodes};
 use crate::net::limits::LOCK_PATH_BYTES_MAX;
 
@@ -73,9 +73,10 @@ pub(super) struct Move {
 impl Entry {
     /// `mode` applies unless `value` is a description.
     fn new(session: SessionId, token: u64, mode: Mode, value: &[u8]) -> Self {
-        let description = Description::parse(value);
-        let mode = description.as_ref().map_or(mode, Description::mode);
-        let described = description.map(|it| Arc::new(it.into_owner()));
+        let (mode, described) = match described(value) {
+            Some((mode, owner)) => (mode, Some(Arc::new(owner))),
+            None => (mode, None),
+        };
         Self { session, token, mode, described, queued: None, granted: None, is_new: false }
     }
 }

@@ -7,7 +7,7 @@ use lockkeeper_core::{
 use lockkeeper_wire::native as wire;
 use prost::Message;
 
-use super::entries::Description;
+use super::entries::described;
 use super::znodes::{self, Contender, RecipeLock};
 
 /// Number of bytes available for lists in one response. This is the frame size limit minus the
@@ -152,7 +152,7 @@ fn znode_hold(
 }
 
 fn znode_owner(contender: &Contender<'_>, state: &StateMachine) -> Option<wire::Owner> {
-    let described = Description::parse(contender.value).map(Description::into_owner);
+    let described = described(contender.value).map(|(_, owner)| owner);
     described.or_else(|| owner_of(state, contender.session))
 }
 

@@ -2,8 +2,9 @@
 //! that Lockkeeper's own backends store in an entry.
 
 use lockkeeper_core::Mode;
+use lockkeeper_types::queue_entry::Description;
+use lockkeeper_types::views;
 use lockkeeper_wire::native as wire;
-use serde::Deserialize;
 
 /// A larger value is not a description.
 const DESCRIPTION_BYTES_MAX: usize = 4 << 10;
@@ -51,36 +52,18 @@ impl Holders {
     }
 }
 
-/// The value of an entry that a `zookeeper://` or `etcd://` client created.
-#[derive(Deserialize)]
-pub(crate) struct Description {
-    mode: String,
-    take: u32,
-    of: u32,
-    host: String,
-    pid: u32,
-    user: String,
-    program: String,
-    purpose: String,
-}
-
-impl Description {
-    /// Returns `None` for the values of other clients.
-    pub(crate) fn parse(value: &[u8]) -> Option<Self> {
-        let is_own = value.starts_with(b"{\"mode\":") && value.len() <= DESCRIPTION_BYTES_MAX;
-        is_own.then(|| serde_json::from_slice(value).ok())?
+/// Reads the value of an entry that a `zookeeper://` or `etcd://` client created. Returns `None`
+/// for the values of other clients.
+pub(crate) fn described(value: &[u8]) -> Option<(Mode, wire::Owner)> {
+    if value.is_empty() || value.len() > DESCRIPTION_BYTES_MAX {
+        return None;
     }
-
-    pub(crate) fn mode(&self) -> Mode {
-        match &*self.mode {
-            "shared" => Mode::Shared,
-            "permits" => Mode::Permits { take: self.take, of: self.of },
-            _ => Mode::Exclusive,
-        }
-    }
-
-    pub(crate) fn into_owner(self) -> wire::Owner {
-        let Self { host, pid, user, program, purpose, .. } = self;
-        wire::Owner { host, pid, user, program, purpose, labels: Vec::new() }
-    }
+    let description = Description::parse(value)?;
+    let mode = match description.mode() {
+        views::Mode::Exclusive => Mode::Exclusive,
+        views::Mode::Shared => Mode::Shared,
+        views::Mode::Permits { take, of } => Mode::Permits { take, of },
+    };
+    let views::Owner { host, pid, user, program, purpose, .. } = description.into_owner();
+    Some((mode, wire::Owner { host, pid, user, program, purpose, labels: Vec::new() }))
 }

@@ -10,7 +10,7 @@ use lockkeeper_core::{
 use lockkeeper_wire::native as wire;
 
 use super::convert::{self, ListSpace, count, wire_mode};
-use super::entries::{Description, Holders};
+use super::entries::{Holders, described};
 use crate::net::limits::{LOCK_CHILDREN_SCANNED_MAX, LOCK_PATH_BYTES_MAX};
 
 /// Looks up an etcd lock. Returns `None` if its queue is empty.
@@ -113,11 +113,11 @@ pub(crate) fn count_holders(queue: &[Arc<KeyVersion>]) -> usize {
 }
 
 fn mode(key: &KeyVersion) -> Mode {
-    Description::parse(&key.value).map_or(Mode::Exclusive, |it| it.mode())
+    described(&key.value).map_or(Mode::Exclusive, |(mode, _)| mode)
 }
 
 fn owner(state: &StateMachine, key: &KeyVersion) -> Option<wire::Owner> {
-    let described = Description::parse(&key.value).map(Description::into_owner);
+    let described = described(&key.value).map(|(_, owner)| owner);
     described.or_else(|| convert::owner_of(state, key.lease))
 }
 

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use lockkeeper_core::{Mode, Revision, SessionId, Stamp, Tree, sequence_number};
 
-use super::entries::{Description, Holders};
+use super::entries::{Holders, described};
 use crate::net::limits::{
     CHILD_NAME_BYTES_MAX, LISTED_MAX, LOCK_CHILDREN_SCANNED_MAX, LOCK_PATH_BYTES_MAX,
 };
@@ -203,7 +203,7 @@ pub(crate) fn contender<'a>(tree: &'a Tree, path: &'a Arc<str>) -> Option<Conten
     Some(Contender {
         name: cut(name),
         session: stat.ephemeral_owner?,
-        mode: Description::parse(value).map_or_else(|| mode(path), |it| it.mode()),
+        mode: described(value).map_or_else(|| mode(path), |(mode, _)| mode),
         token: stat.czxid,
         since: stat.ctime,
         value,

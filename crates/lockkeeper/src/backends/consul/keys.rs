@@ -14,7 +14,7 @@ use super::api::{Done, Entry, LOCK_FLAGS, Op};
 use super::http::{Agents, HttpRequest};
 use crate::backends::BackendError;
 use crate::backends::failover::Call;
-use crate::backends::value::Value;
+use crate::backends::value;
 
 /// The wait time of a blocking query.
 const WATCH_MAX: Duration = Duration::from_secs(30);
@@ -292,7 +292,7 @@ fn unlock_ops<'a>(key: &'a str, session: &'a str, held: Held) -> impl Iterator<I
 /// Whether the key contains only what a Lockkeeper client wrote.
 fn is_disposable(entry: &Entry) -> bool {
     let is_ours =
-        Value::read(&entry.bytes()).is_some_and(|(_, it)| it.since_ms > 0 && it.ttl_ms > 0);
+        value::read(&entry.bytes()).is_some_and(|(_, it)| it.since_ms > 0 && it.ttl_ms > 0);
     is_ours && entry.flags == LOCK_FLAGS
 }
 

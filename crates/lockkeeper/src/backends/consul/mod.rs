@@ -33,7 +33,7 @@ use self::queue::{Queues, own_name};
 use super::failover::{Call, Failover};
 use super::queue::Blockers;
 use super::stream::Dialer;
-use super::value::Value;
+use super::value;
 use super::{
     Backend, BackendError, ClientEnv, EntryMetadata, EntrySpec, Identity, LockQueue, Promises,
     QueueEntry, RecordPage, Stored,
@@ -200,7 +200,7 @@ impl Inner {
 fn entry_of(blocker: Blocker) -> QueueEntry {
     let (names, of, token, metadata) = match blocker {
         Blocker::Holder(key, entry) => {
-            let (_, metadata) = Value::read(&entry.bytes()).unwrap_or_default();
+            let (_, metadata) = value::read(&entry.bytes()).unwrap_or_default();
             let session = entry.session.unwrap_or_default();
             let of = identity(&session).map(|(id, _)| (id, 0));
             (vec![key, session], of, entry.modify_index, metadata)

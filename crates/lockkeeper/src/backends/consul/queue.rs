@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::sync::{Mutex as AsyncMutex, watch};
 
 use super::keys::Claim;
-use crate::backends::value::Value;
+use crate::backends::value;
 use crate::backends::{BackendError, EntryMetadata, EntrySpec, QueueEntry};
 use crate::views::Mode;
 
@@ -98,7 +98,7 @@ impl Queues {
         let entries = &mut self.queues.entry(key(spec)).or_default().entries;
         if !entries.iter().any(|own| own.number == spec.number) {
             let (number, metadata) = (spec.number, spec.metadata.clone());
-            let (claim, removed) = (Claim::new(Value::of(spec)), watch::Sender::new(()));
+            let (claim, removed) = (Claim::new(value::of(spec)), watch::Sender::new(()));
             entries.push(Own { number, metadata, claim, removed });
         }
         Ok(())

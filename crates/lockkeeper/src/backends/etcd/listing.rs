@@ -10,7 +10,7 @@ use lockkeeper_wire::etcd::{KeyValue, RangeRequest};
 
 use super::client::Client;
 use super::requests::{end_of, revision_of, successor};
-use crate::backends::value::Value;
+use crate::backends::value;
 use crate::backends::{BackendError, EntryMetadata, LockQueue, QueueEntry};
 use crate::views::Mode;
 
@@ -176,7 +176,7 @@ fn lacks_value(entry: &QueueEntry) -> bool {
 fn apply_values(entries: &mut [QueueEntry], values: &[KeyValue]) {
     let values: BTreeMap<&[u8], &[u8]> = values.iter().map(|kv| (&*kv.key, &*kv.value)).collect();
     for entry in entries {
-        if let Some(value) = values.get(entry.names[0].as_bytes()).and_then(|it| Value::read(it)) {
+        if let Some(value) = values.get(entry.names[0].as_bytes()).and_then(|it| value::read(it)) {
             (entry.mode, entry.metadata) = value;
         }
     }

@@ -32,7 +32,7 @@ use self::version::VersionCheck;
 use super::address::Address;
 use super::failover::Call;
 use super::queue::Blockers;
-use super::value::Value;
+use super::value;
 use super::{Backend, BackendError, ClientEnv, EntrySpec, LockQueue, Promises, RecordPage, Stored};
 use crate::transport::url::DEFAULT_PORT;
 use crate::views::Mode;
@@ -203,7 +203,7 @@ impl Backend for Etcd {
         let key = Bytes::from(key(spec));
         let is_new = created(key.clone(), CompareResult::Equal, 0);
         self.client
-            .txn(vec![is_new], put(key.clone(), Value::of(spec), lease(spec.session)))
+            .txn(vec![is_new], put(key.clone(), value::of(spec), lease(spec.session)))
             .await?;
         *self.readable.lock() = key;
         Ok(())
@@ -240,7 +240,7 @@ impl Backend for Etcd {
         let key = Bytes::from(key(spec));
         let exists = created(key.clone(), CompareResult::Greater, 0);
         let is_same = created(key.clone(), CompareResult::Less, queue.revision.cast_signed() + 1);
-        let rewrite = put(key, Value::of(spec), lease(spec.session));
+        let rewrite = put(key, value::of(spec), lease(spec.session));
         let response = self.client.txn(vec![exists, is_same], rewrite).await?;
         Ok(response.succeeded.then(|| revision_of(response.header).cast_unsigned()))
     }

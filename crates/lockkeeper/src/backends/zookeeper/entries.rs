@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use super::session::Session;
 use super::znodes::{CONTAINER, EPHEMERAL_SEQUENTIAL, change, read};
 use super::{ZooKeeper, contenders};
-use crate::backends::value::Value;
+use crate::backends::value;
 use crate::backends::{BackendError, EntryMetadata, EntrySpec, QueueEntry};
 use crate::views::Owner;
 
@@ -25,7 +25,7 @@ impl ZooKeeper {
         session: &Session,
         spec: &EntrySpec,
     ) -> Result<(), BackendError> {
-        let (directory, data) = (self.directory(&spec.lock), Value::of(spec));
+        let (directory, data) = (self.directory(&spec.lock), value::of(spec));
         let (id, _) = session.identity();
         let prefixes = contenders::prefixes(id.cast_unsigned(), spec.number, spec.mode);
         let paths = prefixes.each_ref().map(|prefix| format!("{directory}/{prefix}"));
@@ -143,7 +143,7 @@ impl ZooKeeper {
         entry.is_persistent = stat.ephemeral_owner == 0;
         let data = data.unwrap_or_default();
         let since_ms = u64::try_from(stat.ctime).unwrap_or(0);
-        entry.metadata = match Value::read(data) {
+        entry.metadata = match value::read(data) {
             Some((_, metadata)) => metadata,
             // Curator stores its address in the znode, and kazoo stores an identifier.
             None => EntryMetadata { owner: named(data), since_ms, ttl_ms: 0 },
