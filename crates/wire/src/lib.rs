@@ -6,5 +6,8 @@
 #![warn(clippy::unwrap_used, clippy::indexing_slicing, clippy::arithmetic_side_effects)]
 
 pub mod etcd;
+mod host_port;
 pub mod jute;
 pub mod native;
+
+pub use host_port::{AddressError, HostPort};

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use jiff::{Timestamp, ZonedDateTime, civil};
 use lockkeeper_api::Time;
+use lockkeeper_wire::HostPort;
 use rustix::process::Signal;
 
 /// Parses a duration. Every value except zero needs a unit.
@@ -115,10 +116,7 @@ pub(super) fn member(text: &str) -> Result<(u64, String), String> {
     if id == 0 {
         return Err(format!("{text:?} has the ID 0, but server IDs start at 1"));
     }
-    let (host, port) = address.rsplit_once(':').ok_or_else(form)?;
-    if host.is_empty() || port.parse::<u16>().is_err() {
-        return Err(form());
-    }
+    HostPort::parse(address).ok_or_else(form)?;
     Ok((id, address.to_owned()))
 }
 

@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use lockkeeper_wire::HostPort;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -33,9 +34,7 @@ impl Dialer {
 
     /// Connects to `host:port`.
     pub(super) async fn dial(&self, server: &str) -> io::Result<Connection> {
-        let (host, port) = server.rsplit_once(':').unwrap_or((server, ""));
-        let host = host.trim_matches(['[', ']']);
-        let port = port.parse().map_err(io::Error::other)?;
+        let HostPort { host, port } = HostPort::parse(server).ok_or(io::ErrorKind::InvalidInput)?;
         let plain = self.network.connect(host, port).await?;
         let Some(tls) = &self.tls else { return Ok(plain) };
         let Tls { config, server_name, .. } = tls.reload();

@@ -5,6 +5,8 @@ use std::borrow::Cow;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use lockkeeper_wire::HostPort;
+
 use crate::embedded;
 use crate::error::Error;
 use crate::transport::path::typed_path;
@@ -264,6 +266,7 @@ impl Target {
     /// own servers.
     pub(crate) fn service(endpoints: &[String]) -> Self {
         let all = endpoints.join(",");
+        // The list is not one address, but it is shown unchanged if its last port is split off.
         let (host, port) = all.rsplit_once(':').unwrap_or((&all, ""));
         let endpoint = Endpoint::Tcp(host.to_owned(), port.parse().unwrap_or(DEFAULT_PORT));
         Self::of(vec![endpoint])
@@ -286,43 +289,8 @@ impl fmt::Display for Endpoint {
 
 /// Parses `host`, `host:port`, `[v6]` or `[v6]:port`.
 pub(crate) fn parse_tcp(text: &str) -> Result<Endpoint, String> {
-    let (host, port) = match text.strip_prefix('[') {
-        Some(rest) => {
-            let (host, after) =
-                rest.split_once(']').ok_or_else(|| format!("{text:?} lacks a closing bracket"))?;
-            match after.strip_prefix(':') {
-                Some(port) => (host, Some(port)),
-                None if after.is_empty() => (host, None),
-                None => {
-                    return Err(format!("{text:?} has unexpected text after the closing bracket"));
-                }
-            }
-        }
-        None => match text.split_once(':') {
-            Some((_, port)) if port.contains(':') => {
-                return Err(format!("write the IPv6 address {text:?} in brackets"));
-            }
-            Some((host, port)) => (host, Some(port)),
-            None => (text, None),
-        },
-    };
-    if host.is_empty() {
-        return Err(if text.is_empty() {
-            "a host is missing".to_owned()
-        } else {
-            format!("{text:?} has no host")
-        });
-    }
-    if let Some(odd) = host.chars().find(|c| c.is_whitespace() || "/@?#".contains(*c)) {
-        return Err(format!("invalid character {odd:?} in the host {host:?}"));
-    }
-    let port = match port {
-        None => DEFAULT_PORT,
-        Some(digits) => match digits.parse() {
-            Ok(port) if port > 0 => port,
-            _ => return Err(format!("{digits:?} is not a valid port (1 to 65535)")),
-        },
-    };
+    let HostPort { host, port } =
+        HostPort::parse_or(text, DEFAULT_PORT).map_err(|it| it.to_string())?;
     Ok(Endpoint::Tcp(host.to_owned(), port))
 }
 
@@ -398,7 +366,7 @@ mod tests {
             ("unix:run/lk", "must be absolute"),
             ("lockkeeper://", "a host is missing"),
             ("lockkeeper://a,,b", "a host is missing"),
-            ("lockkeeper://:1", "\":1\" has no host"),
+            ("lockkeeper://:1", "a host is missing"),
             ("lockkeeper://a:0", "\"0\" is not a valid port"),
             ("lockkeeper://a:70000", "\"70000\" is not a valid port"),
             ("lockkeeper://::1", "in brackets"),

@@ -6,10 +6,10 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use lockkeeper_core::ClusterId;
+use lockkeeper_wire::HostPort;
 
 use crate::admission::{Admission, BOOTSTRAP_SERVER, FirstStep, REACHABLE_MIN, Round};
 use crate::members::bootstrap::{KnownMembers, Waiting};
-use crate::members::host_port::is_unspecified;
 use crate::members::{ClusterAdmin, own_address, standalone};
 use crate::raft::member::MemberRecord;
 use crate::raft::peer::dial;
@@ -92,7 +92,7 @@ fn how_to_join(admin: &ClusterAdmin) -> String {
     }
     let id = admin.context.config.id;
     let mut address = own_address(admin);
-    if let Some((_, port)) = address.rsplit_once(':').filter(|_| is_unspecified(&address)) {
+    if let Some(HostPort { port, .. }) = HostPort::parse(&address).filter(|it| it.is_wildcard()) {
         address = format!("HOST:{port}");
     }
     let add = format!("run `lockkeeper cluster add {id}={address}` on the existing cluster");

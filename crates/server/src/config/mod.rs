@@ -25,6 +25,7 @@ use std::time::Duration;
 use lockkeeper_core::{KeyServer, TTL_MS_MAX, TTL_MS_MIN};
 use lockkeeper_node::{Member, NodeConfig, NodeId, Start, Timers};
 use lockkeeper_tls::FileError;
+use lockkeeper_wire::HostPort;
 
 pub use log_level::log_filter;
 pub use settings::{LogFormat, Network, Settings};
@@ -36,7 +37,6 @@ use self::etcd::EtcdSettings;
 use self::etcd::as_etcd::AsEtcd;
 use self::zookeeper::ZooKeeperSettings;
 use crate::auth::Enforcement;
-use crate::net::host_and_port;
 use crate::net::limits::{
     CLIENT_BYTES_MAX, CONNECTIONS_MAX, ELECTION_TIMEOUT_MAX, FRAME_TIMEOUT, HANDSHAKE_TIMEOUT,
     HEARTBEAT_INTERVAL_MIN, IDLE_TIMEOUT,
@@ -351,18 +351,18 @@ impl ServerConfig {
 
     /// Returns the host that clients connect to: the host in `listen`, or the machine's host name.
     pub(crate) fn host(&self) -> Option<String> {
-        let (host, _) = host_and_port(self.listen.as_ref()?)?;
-        match is_wildcard(host) {
+        let listen = HostPort::parse(self.listen.as_ref()?)?;
+        match listen.is_wildcard() {
             true => Some(rustix::system::uname().nodename().to_string_lossy().into_owned()),
-            false => Some(host.to_owned()),
+            false => Some(listen.host.to_owned()),
         }
     }
 
     /// Whether the configuration names an address at which other machines reach this server.
     pub(crate) fn has_client_address(&self) -> bool {
-        let listen = self.listen.as_deref().and_then(host_and_port);
+        let listen = self.listen.as_deref().and_then(HostPort::parse);
         self.advertise.is_some()
-            || listen.is_some_and(|(host, _)| !is_wildcard(host) && !is_loopback(host))
+            || listen.is_some_and(|it| !it.is_wildcard() && !is_loopback(it.host))
     }
 
     /// Returns this server's name and client URLs, or `None` if it has none to publish. `port` is
@@ -375,7 +375,7 @@ impl ServerConfig {
             return None;
         }
         let scheme = if self.tls.is_some() { "https" } else { "http" };
-        let listen = format!("{}:{}", self.host()?, port?);
+        let listen = HostPort { host: &self.host()?, port: port? }.to_string();
         let url = format!("{scheme}://{}", self.advertise.as_ref().unwrap_or(&listen));
         Some(KeyServer { name: format!("server-{}", self.node.id), client_urls: vec![url] })
     }
@@ -408,14 +408,14 @@ impl ServerConfig {
         // Access tokens name the servers by the hosts of their peer addresses.
         let listed = members.iter().filter(|it| it.id == self.node.id).map(|it| &it.peer_address);
         let addresses = listeners.flatten().chain(listed).chain(&self.node.advertise_peer);
-        let own = addresses.filter_map(|it| host_and_port(it)).map(|(host, _)| host);
+        let own = addresses.filter_map(|it| HostPort::parse(it)).map(|it| it.host);
         let machine = rustix::system::uname();
         let machine = machine.nodename().to_string_lossy();
         let always = [&*machine, "localhost", "127.0.0.1", "::1"];
         let mut names: Vec<String> = Vec::new();
         for name in self.tls_names.iter().map(String::as_str).chain(own).chain(always) {
             let name = name.trim_start_matches('[').trim_end_matches(']');
-            let is_any = is_wildcard(name);
+            let is_any = name.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
             // The machine's host name may not be valid in a certificate.
             if !is_any && parse::host(name).is_ok() && !names.iter().any(|known| known == name) {
                 names.push(name.to_owned());
@@ -428,7 +428,7 @@ impl ServerConfig {
     /// Validates the peer listener's address like `check_listener`, but also accepts addresses on
     /// the demo's simulated network.
     fn check_peer_listener(&self, address: &str) -> Result<(), ConfigError> {
-        if host_and_port(address).is_none() && !address.contains(':') {
+        if !address.contains(':') {
             return Ok(());
         }
         self.check_listener("listen_peer", address)
@@ -473,15 +473,14 @@ impl Network {
 
 /// Checks that a listener's address is `host:port`. Returns the host.
 fn check_address<'a>(key: &'static str, address: &'a str) -> Result<&'a str, ConfigError> {
-    match host_and_port(address) {
-        Some((host, _)) => Ok(host),
+    match HostPort::parse(address) {
+        Some(HostPort { host, .. }) => Ok(host),
         None => Err(ConfigError::Address { key, address: address.to_owned() }),
     }
 }
 
 /// Whether a host is a loopback address. Host names other than `localhost` are treated as remote.
 pub(crate) fn is_loopback(host: &str) -> bool {
-    let host = host.trim_start_matches('[').trim_end_matches(']');
     match host.parse::<IpAddr>() {
         Ok(address) => address.is_loopback(),
         Err(_) if host.eq_ignore_ascii_case("localhost") => (host, 0)
@@ -526,18 +525,13 @@ fn check_members(id: NodeId, members: &[Member]) -> Result<(), ConfigError> {
 
 /// Whether an address identifies a single machine and port.
 fn is_specific(address: &str) -> bool {
-    host_and_port(address).is_some_and(|(host, port)| port > 0 && !is_wildcard(host))
-}
-
-pub(crate) fn is_wildcard(host: &str) -> bool {
-    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-    address.is_ok_and(|address| address.is_unspecified())
+    HostPort::parse(address).is_some_and(|it| it.port > 0 && !it.is_wildcard())
 }
 
 /// Checks that a new cluster does not mix loopback and non-loopback member addresses.
 fn check_reachability(members: &[Member]) -> Result<(), ConfigError> {
     let is_local = |member: &&Member| {
-        host_and_port(&member.peer_address).is_some_and(|(host, _)| is_loopback(host))
+        HostPort::parse(&member.peer_address).is_some_and(|it| is_loopback(it.host))
     };
     let local = members.iter().find(is_local);
     let other = members.iter().find(|member| !is_local(member));

@@ -4,9 +4,10 @@
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 use lockkeeper_node::{Environment, Member, NodeId, member_in};
+use lockkeeper_wire::HostPort;
 use nix::ifaddrs::getifaddrs;
 
-use super::{ConfigError, Settings, host_and_port};
+use super::{ConfigError, Settings};
 
 /// Returns the configured ID, or else the one that the other settings imply.
 pub(super) fn of(settings: &Settings) -> Result<NodeId, ConfigError> {
@@ -63,7 +64,7 @@ impl Machine<'_> {
 
     /// Either name may lack its domain, but two different domains do not match.
     fn has_host_name(&self, address: &str) -> bool {
-        let Some((host, _)) = host_and_port(address) else { return false };
+        let Some(HostPort { host, .. }) = HostPort::parse(address) else { return false };
         let is_short_for = |short: &str, long: &str| {
             long.split('.').next().is_some_and(|label| label.eq_ignore_ascii_case(short))
         };
@@ -75,7 +76,7 @@ impl Machine<'_> {
     }
 
     fn has_port(&self, address: &str) -> bool {
-        let port = |address| host_and_port(address).map(|(_, port)| port);
+        let port = |address| HostPort::parse(address).map(|it| it.port);
         self.listen_peer.is_some_and(|own| port(own) == port(address))
     }
 }

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use lockkeeper_node::Member;
+use lockkeeper_wire::HostPort;
 
 pub(crate) use super::units::{bytes, duration};
 use super::{LogFormat, Network};
@@ -109,8 +110,7 @@ pub(crate) fn log_format(text: &str) -> Result<LogFormat, String> {
 pub(crate) fn members(text: &str) -> Result<Vec<Member>, String> {
     let member = |item: &str| {
         let (id, address) = item.trim().split_once('=')?;
-        let (_, port) = address.rsplit_once(':')?;
-        port.parse::<u16>().ok()?;
+        HostPort::parse(address)?;
         Some(Member { id: id.parse().ok()?, peer_address: address.to_owned() })
     };
     text.split(',').map(member).collect::<Option<Vec<_>>>().ok_or_else(|| {

@@ -3,8 +3,10 @@
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
 
+use lockkeeper_wire::HostPort;
+
 use super::listeners;
-use super::{ConfigError, ServerConfig, host_and_port};
+use super::{ConfigError, ServerConfig};
 use crate::net::listeners::ListenerSpec;
 
 /// Maximum length of a Unix socket path, in bytes.
@@ -48,7 +50,7 @@ pub(super) fn check(config: &ServerConfig) -> Result<(), ConfigError> {
     let addresses: Vec<_> = own.chain(peer).chain(others.into_iter().filter_map(address)).collect();
     for (position, (key, address)) in addresses.iter().enumerate() {
         // Port 0 means any free port.
-        let has_port = host_and_port(address).is_some_and(|(_, port)| port > 0);
+        let has_port = HostPort::parse(address).is_some_and(|it| it.port > 0);
         let duplicate = addresses[..position].iter().find(|(_, other)| other == address);
         if let (true, Some((other, _))) = (has_port, duplicate) {
             let reason =

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use lockkeeper_node::{BoxFuture, PeerStream, Transport, TransportListener, refusal_without_tls};
 use lockkeeper_tls::{explain, is_plain_answer};
+use lockkeeper_wire::HostPort;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::task::{AbortHandle, JoinSet};
@@ -186,7 +187,7 @@ impl Shared {
         if error.kind() != io::ErrorKind::PermissionDenied {
             return tracing::debug!(from, %error, "peer connection closed during the TLS handshake");
         }
-        let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
+        let host = HostPort::parse(from).map_or(from, |it| it.host);
         let failure = (host.to_owned(), error.to_string());
         let mut logged = self.logged.lock();
         if !logged.contains(&failure) {

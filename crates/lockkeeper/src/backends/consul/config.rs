@@ -10,6 +10,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::Path;
 
+use lockkeeper_wire::HostPort;
 use rustls::RootCertStore;
 use rustls::pki_types::ServerName;
 
@@ -186,8 +187,8 @@ impl Environment {
         };
         if let Some(name) = self.text(SERVER_NAME)? {
             // Consul ignores a port in the name.
-            let with_port = name.rsplit_once(':').filter(|(_, port)| !port.contains(']'));
-            let host = with_port.map_or(&*name, |(host, _)| host).trim_matches(['[', ']']);
+            let host =
+                HostPort::parse_or(&name, 0).map_err(|it| format!("{SERVER_NAME}: {it}"))?.host;
             let name = ServerName::try_from(host.to_owned());
             tls.server_name = Some(name.map_err(|error| format!("{SERVER_NAME}: {error}"))?);
         }

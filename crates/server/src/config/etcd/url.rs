@@ -1,11 +1,9 @@
 //! etcd listener and member URLs.
 
 use std::fmt;
-use std::net::SocketAddr;
 
 use lockkeeper_node::NodeId;
-
-use crate::net::host_and_port;
+use lockkeeper_wire::HostPort;
 
 /// A URL of the form `http://host:port` or `https://host:port`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,7 +19,7 @@ impl Url {
         let (scheme, address) = text.trim().split_once("://").ok_or_else(wrong)?;
         let has_tls = scheme.eq_ignore_ascii_case("https");
         let is_of_host = |it: char| it.is_ascii_alphanumeric() || ".-_:[]%".contains(it);
-        let is_address = address.len() < 300 && host_and_port(address).is_some();
+        let is_address = address.len() < 300 && HostPort::parse(address).is_some();
         let is_scheme = has_tls || scheme.eq_ignore_ascii_case("http");
         match is_scheme && is_address && address.chars().all(is_of_host) {
             true => Ok(Self { has_tls, address: address.to_owned() }),
@@ -31,7 +29,7 @@ impl Url {
 
     /// Whether the host is a wildcard address.
     pub(crate) fn is_any(&self) -> bool {
-        self.address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified())
+        HostPort::parse(&self.address).is_some_and(HostPort::is_wildcard)
     }
 
     /// Derives the node ID for a member that is added with this peer URL. etcd has no flag for the

@@ -4,11 +4,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockkeeper_wire::HostPort;
+
 use self::four_letter::Whitelist;
 use self::jaas::Users;
+use crate::config::ConfigError;
 use crate::config::layer::section;
 use crate::config::parse::{address, boolean, duration, length, list, path, text};
-use crate::config::{ConfigError, host_and_port};
 use crate::net::limits::ZOOKEEPER_FRAME_BYTES_MAX;
 use crate::net::tls::{ClientAuth, TlsSettings};
 
@@ -200,9 +202,9 @@ fn connections(text: &str) -> Result<usize, String> {
 /// Parses an address that clients can connect to.
 fn advertised(text: &str) -> Result<String, String> {
     let is_host =
-        |host: &str| host.chars().all(|c| c.is_ascii_alphanumeric() || "._-:[]%".contains(c));
-    match host_and_port(text) {
-        Some((host, 1..)) if is_host(host) => Ok(text.to_owned()),
+        |host: &str| host.chars().all(|c| c.is_ascii_alphanumeric() || "._-:%".contains(c));
+    match HostPort::parse(text) {
+        Some(HostPort { host, port: 1.. }) if is_host(host) => Ok(text.to_owned()),
         _ => {
             Err("expected the host:port that clients use, such as \"zk1.example:2181\"".to_owned())
         }

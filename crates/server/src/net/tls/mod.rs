@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use lockkeeper_tls::{ALPN, explain, server_name};
+use lockkeeper_wire::HostPort;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsAcceptor;
@@ -21,7 +22,6 @@ pub(crate) use metrics::CertificateMetrics;
 pub(crate) use thread::{Handshakes, TlsThread};
 
 use crate::auth::identity::Identity;
-use crate::net::host_and_port;
 
 mod cluster;
 mod listener_files;
@@ -62,8 +62,7 @@ impl PeerSource {
             Self::Cluster(tls) => tls.now().peers.clone(),
             Self::SelfSigned(peers) => Some(peers.clone()),
             Self::Files(files) => {
-                let host =
-                    address.and_then(host_and_port).map(|(host, _)| host.trim_matches(['[', ']']));
+                let host = address.and_then(HostPort::parse).map(|it| it.host);
                 let name = host.and_then(|host| host.to_owned().try_into().ok());
                 let (accepts, connects) = (Arc::clone(files.now().config()), files.connects()?);
                 Some(Peers { accepts, connects, name: name.unwrap_or_else(server_name) })

@@ -3,6 +3,7 @@
 
 use axum::response::Response;
 use lockkeeper_node::MemberStatus;
+use lockkeeper_wire::HostPort;
 use serde_json::{Value, json};
 
 use super::blocking::Subject;
@@ -39,9 +40,8 @@ fn address(member: &MemberStatus) -> &str {
     Some(&*member.member.peer_address).filter(|it| !it.is_empty()).unwrap_or("127.0.0.1:0")
 }
 
-fn host_and_port(member: &MemberStatus) -> (&str, u16) {
-    let (host, port) = address(member).rsplit_once(':').unwrap_or_default();
-    (host.trim_matches(['[', ']']), port.parse().unwrap_or(0))
+fn host_and_port(member: &MemberStatus) -> HostPort<'_> {
+    HostPort::parse(address(member)).unwrap_or_default()
 }
 
 pub(super) async fn get(call: &Call<'_>, page: Page, argument: &str) -> Result<Response> {
@@ -106,7 +106,7 @@ fn agent(call: &Call<'_>, own: Option<&MemberStatus>) -> Value {
 }
 
 fn member(member: &MemberStatus, datacenter: &str) -> Value {
-    let (host, port) = host_and_port(member);
+    let HostPort { host, port } = host_and_port(member);
     json!({
         "Name": node_name(member.member.id),
         "Addr": host,
@@ -122,7 +122,7 @@ fn node(member: &MemberStatus, datacenter: &str) -> Value {
     json!({
         "ID": format_uuid(member.member.id.into()),
         "Node": node_name(member.member.id),
-        "Address": host_and_port(member).0,
+        "Address": host_and_port(member).host,
         "Datacenter": datacenter,
         "TaggedAddresses": {},
         "Meta": {},

@@ -10,6 +10,7 @@ use lockkeeper_core::{
 };
 use lockkeeper_node::{ClientConnection, NodeHandle};
 use lockkeeper_tls::{Pin, Token};
+use lockkeeper_wire::HostPort;
 use lockkeeper_wire::native::{self as wire, access_change::Change, response::Body};
 use tokio::sync::oneshot;
 
@@ -178,15 +179,15 @@ impl Invitation {
         let pin = tls.as_ref().and_then(|tls| tls.now().pin());
         let members = node.status().members;
         let hosts = members.iter().filter_map(|member| {
-            let (host, _) = member.member.peer_address.rsplit_once(':')?;
-            Some(port.map_or_else(|| host.to_owned(), |port| format!("{host}:{port}")))
+            let host = HostPort::parse(&member.member.peer_address)?.host;
+            Some(port.map_or_else(|| host.to_owned(), |port| HostPort { host, port }.to_string()))
         });
         // Members on the same machine may share a host.
         let mut hosts: BTreeSet<_> = hosts.collect();
         if hosts.len() < 2
             && let Some((host, port)) = host.as_ref().zip(*port)
         {
-            hosts = [format!("{host}:{port}")].into();
+            hosts = [HostPort { host, port }.to_string()].into();
         }
         // The addresses that clients would discover take precedence.
         if let Some(listed) = servers.current(node).filter(|it| !it.addresses.is_empty()) {

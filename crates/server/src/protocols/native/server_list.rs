@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use lockkeeper_core::{ClusterId, KeyServer};
 use lockkeeper_node::{Member, NodeHandle, NodeId};
+use lockkeeper_wire::HostPort;
 use lockkeeper_wire::native as wire;
 use parking_lot::Mutex;
 
-use crate::config::{ServerConfig, is_loopback, is_wildcard};
-use crate::net::host_and_port;
+use crate::config::{ServerConfig, is_loopback};
 
 /// Builds the list, and keeps it until the replicated state from which it was built changes.
 #[derive(Debug, Default)]
@@ -36,8 +36,8 @@ struct Cached {
 impl ServerList {
     pub(super) fn new(config: &ServerConfig, port: Option<u16>) -> Self {
         let allows_loopback = config.advertise.is_some();
-        let listen = config.listen.as_deref().and_then(host_and_port);
-        let is_remote = allows_loopback || listen.is_some_and(|(host, _)| !is_loopback(host));
+        let listen = config.listen.as_deref().and_then(HostPort::parse);
+        let is_remote = allows_loopback || listen.is_some_and(|it| !is_loopback(it.host));
         let profile = config.profile(port).filter(|_| config.has_client_address());
         let own = profile.map(|profile| (config.node.id, profile));
         Self { port: port.filter(|_| is_remote), own, allows_loopback, cached: Mutex::default() }
@@ -79,11 +79,12 @@ impl ServerList {
             None => None,
         };
         let url = profile.and_then(|it| it.client_urls.first()?.split_once("://"));
-        let (host, port) = match url {
-            Some((_, address)) => host_and_port(address)?,
-            None => (host_and_port(&member.peer_address)?.0, port),
+        let address = match url {
+            Some((_, address)) => HostPort::parse(address)?,
+            None => HostPort { port, ..HostPort::parse(&member.peer_address)? },
         };
-        let is_usable = !is_wildcard(host) && (self.allows_loopback || !is_loopback(host));
-        is_usable.then(|| format!("{host}:{port}"))
+        let is_usable =
+            !address.is_wildcard() && (self.allows_loopback || !is_loopback(address.host));
+        is_usable.then(|| address.to_string())
     }
 }

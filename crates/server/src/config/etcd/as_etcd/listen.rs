@@ -2,6 +2,7 @@
 
 use std::net::{Ipv6Addr, SocketAddrV6};
 
+use lockkeeper_wire::HostPort;
 use rustix::net::{self, AddressFamily, SocketType, sockopt};
 
 use super::{AsEtcd, Certificates};
@@ -45,9 +46,9 @@ impl AsEtcd {
 /// Returns the address to listen on. `localhost` means the IPv4 loopback address. Both wildcard
 /// addresses become `0.0.0.0`, to which the listener adds IPv6 if the machine has it.
 pub(super) fn bound(url: &Url) -> String {
-    match url.address.rsplit_once(':') {
-        Some(("localhost", port)) => format!("127.0.0.1:{port}"),
-        Some((_, port)) if url.is_any() => format!("0.0.0.0:{port}"),
+    match HostPort::parse(&url.address) {
+        Some(HostPort { host: "localhost", port }) => format!("127.0.0.1:{port}"),
+        Some(HostPort { port, .. }) if url.is_any() => format!("0.0.0.0:{port}"),
         _ => url.address.clone(),
     }
 }

@@ -5,6 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use lockkeeper_wire::HostPort;
 use lockkeeper_wire::jute::{
     Auth, ConnectRequest, ConnectResponse, ErrorCode, Frames, Hidden, PASSWORD_BYTES, Request,
     decode_reply, encode_request, xids,
@@ -133,8 +134,8 @@ impl Client {
 }
 
 fn with_port(server: &str) -> String {
-    let has_port = server.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    if has_port { server.to_owned() } else { format!("{server}:{PORT}") }
+    // An invalid address is reported when the connection fails.
+    HostPort::parse_or(server, PORT).map_or_else(|_| server.to_owned(), |it| it.to_string())
 }
 
 async fn connect(address: &str) -> io::Result<(TcpStream, Frames)> {

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use lockkeeper_core::{ENSEMBLE_PATH, EVERY_NAME, IdRef, Listing, Right, perms};
 use lockkeeper_node::{ClientAddresses, ClusterMember, Ensemble, NodeId, ReconfigureError, Role};
+use lockkeeper_wire::HostPort;
 use lockkeeper_wire::jute::{ErrorCode, Reconfig};
 
 use crate::auth::identity::Identity;
@@ -270,8 +271,8 @@ fn host(text: &str) -> Option<(&str, &str)> {
 fn share_address(one: &ClusterMember, other: &ClusterMember) -> bool {
     let of = |member: &ClusterMember| -> Vec<String> {
         let listing = member.clients.zookeeper.as_ref();
-        let host = member.peer_address.rsplit_once(':').map_or("", |(host, _)| host);
-        let election = listing.map(|listing| format!("{host}:{}", listing.election_port));
+        let peer = HostPort::parse(&member.peer_address).unwrap_or_default();
+        let election = listing.map(|it| HostPort { port: it.election_port, ..peer }.to_string());
         let client = listing.map(|listing| listing.client.clone());
         let addresses = [Some(member.peer_address.clone()), election, client];
         // Wildcard and loopback addresses may be the same on many machines, and ZooKeeper doesn't
