@@ -23,7 +23,7 @@ mod locks;
 mod machine;
 mod model;
 #[cfg(feature = "mutations")]
-mod mutation;
+pub mod mutation;
 mod once;
 mod sessions;
 #[cfg(test)]
@@ -49,8 +49,6 @@ pub use kv::{
 pub use locks::{HoldView, LockView, WaiterView, check_lock_name};
 pub use machine::{Counts, FeatureLevel, OldCluster, Part, Silence, StateMachine};
 pub use model::*;
-#[cfg(feature = "mutations")]
-pub use mutation::Mutation;
 pub use once::{
     Again, Begin, Begun, Calendar, End, OnceCounts, OnceSpace, OnceStatus, OnceView, Origin,
     Output, PastRun, Resolution, Rules, RunKind, RunOutcome, Schedule, ScheduleCheck,

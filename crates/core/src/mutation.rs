@@ -1,14 +1,15 @@
 //! Deliberate bugs, which tests use to verify that the simulator's checkers detect violations.
 //!
-//! Each mutation breaks one guarantee at one marked place in the code. This module is compiled only
-//! with the `mutations` feature, which only the workspace's tests enable. Even then, a mutation has
-//! no effect until a thread activates it.
+//! Each mutation breaks one guarantee at one marked place, in this crate or one above it. This
+//! module is compiled only with the `mutations` feature, which only the workspace's tests enable.
+//! Even then, a mutation has no effect until a thread activates it.
 
 use std::cell::Cell;
 
 /// A deliberate bug that tests can activate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutation {
+    // The state machine.
     /// A lock that was removed and is created again reuses an old fencing token.
     ReuseTokens,
     /// The lock is granted to the second waiter in its queue before the first.
@@ -31,11 +32,71 @@ pub enum Mutation {
     TakeAnyResult,
     /// Non-blocking acquire requests skip authorization.
     ForgetToAsk,
+
+    // The node.
+    /// The log reports a batch as durable without an fsync.
+    AcknowledgeBeforeSync,
+    /// A leader serves reads without confirming its leadership.
+    ReadWithoutQuorum,
+    /// A leader keeps the session leases from an earlier term, and proposes to end sessions
+    /// regardless of the term.
+    ExpireInAnyTerm,
+    /// A leader confirms heartbeats without checking that it still leads.
+    ConfirmWithoutQuorum,
+    /// The first entry after a restart is applied twice.
+    ApplyTwiceAfterRestart,
+    /// Server 1 bootstraps a cluster even though a member of an existing cluster has contacted it.
+    FoundThoughCalled,
+    /// An old server stops waiting when its successor no longer responds.
+    ForgetSuccessor,
+    /// A restored server grants locks before it has probed the old cluster.
+    SkipOldClusterProbe,
+    /// A restart discards the fact that the old cluster was running.
+    ForgetSighting,
+    /// A follower discards the fact that the old cluster was running.
+    DropSightingAsFollower,
+    /// The leader restarts the grace period's timer before its followers can catch up.
+    EndSuspensionAtOnce,
+    /// A follower accepts a restart of the grace period from the entries that it had missed.
+    CountReplayedRestart,
+    /// A server that joins a restored cluster does not record that it has a log.
+    JoinWithoutStartMarker,
+    /// A restart discards the fact that the cluster was retired.
+    ForgetRetirement,
+    /// A successor ignores the work that a retired server reports.
+    IgnoreRetiredWork,
+    /// A leader mistakes a response to an old message for a response to a new one.
+    CountDelayedAcks,
+    /// A leader retries a rejected cluster ID without a pause.
+    RetryClusterIdAtOnce,
+    /// A leader starts its tasks again whenever it retries the cluster ID.
+    RestartLeaderTasks,
+    /// A leader steps down although its obstacle ended during the successor's proof.
+    StepDownAfterRecovery,
+
+    // The front ends.
+    /// Responds to ZooKeeper clients whose session has not been confirmed recently.
+    AnswerUnconfirmed,
+    /// Serves etcd and Consul reads without a read index.
+    ReadKeysLocally,
+    /// Starts etcd watches one revision late.
+    SkipFirstRevision,
+    /// Reports an etcd lease or Consul session as renewed without contacting the leader.
+    RenewLocally,
+
+    // The client.
+    /// Starts the lease when a heartbeat is confirmed, instead of when the heartbeat was sent.
+    CountFromReceipt,
+    /// Reports a run-once result as stored although the lock had been lost.
+    StoreWhenLost,
+    /// Treats a ZooKeeper session as renewed as soon as a ping succeeds, without waiting for a
+    /// majority to confirm a write.
+    TrustPings,
 }
 
 impl Mutation {
-    /// All mutations.
-    pub const ALL: [Self; 11] = [
+    /// The mutations of the state machine.
+    pub const OF_CORE: [Self; 11] = [
         Self::ReuseTokens,
         Self::SkipWaiter,
         Self::LoseWakeUp,
@@ -49,24 +110,29 @@ impl Mutation {
         Self::ForgetToAsk,
     ];
 
-    /// Runs `work` with this mutation active on the current thread.
+    /// Runs `work` with this mutation active on the current thread, in addition to any others.
     pub fn during<T>(self, work: impl FnOnce() -> T) -> T {
-        struct Restore(Option<Mutation>);
+        struct Restore(u64);
         impl Drop for Restore {
             fn drop(&mut self) {
-                CHOSEN.set(self.0);
+                ACTIVE.set(self.0);
             }
         }
-        let _restore = Restore(CHOSEN.replace(Some(self)));
+        let _restore = Restore(ACTIVE.replace(ACTIVE.get() | self.bit()));
         work()
+    }
+
+    const fn bit(self) -> u64 {
+        1 << self as u8
     }
 }
 
 /// Returns whether `mutation` is active on the current thread.
-pub(crate) fn mutated(mutation: Mutation) -> bool {
-    CHOSEN.get() == Some(mutation)
+#[must_use]
+pub fn mutated(mutation: Mutation) -> bool {
+    ACTIVE.get() & mutation.bit() != 0
 }
 
 thread_local! {
-    static CHOSEN: Cell<Option<Mutation>> = const { Cell::new(None) };
+    static ACTIVE: Cell<u64> = const { Cell::new(0) };
 }

@@ -168,8 +168,6 @@ mod client;
 mod error;
 mod heartbeat;
 mod lock;
-#[cfg(feature = "mutations")]
-pub mod mutation;
 mod once;
 mod session;
 mod settings;

@@ -37,8 +37,6 @@ pub mod fuzzing;
 mod leadership;
 mod listener;
 mod members;
-#[cfg(feature = "mutations")]
-pub mod mutation;
 mod node;
 mod platform;
 mod raft;

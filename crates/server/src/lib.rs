@@ -21,8 +21,6 @@ mod http;
 mod inspect;
 mod lock_stream;
 mod lock_view;
-#[cfg(feature = "mutations")]
-pub mod mutation;
 mod net;
 mod protocols;
 mod refusals;

@@ -5,6 +5,8 @@ use std::future::Future;
 use std::ops::Deref;
 use std::time::{Duration, SystemTime};
 
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use lockkeeper_types::once::{check_len, output_of};
 use lockkeeper_wire::native::{self, begin_once, begun, end_once, request};
 use serde::Serialize;
@@ -14,8 +16,6 @@ use crate::clock::Boottime;
 use crate::error::{Error, LossReason, RefusedCode};
 use crate::lock::guard::{Guard, Lease};
 use crate::lock::run;
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::session::requests::Outcome;
 use crate::session::shutdown::Worker;
 use crate::views::Output;

@@ -26,13 +26,13 @@ mod sighting;
 mod tests;
 
 use lockkeeper_core::ClusterId;
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 
 pub(crate) use self::first_start::{BOOTSTRAP_SERVER, FirstStep, REACHABLE_MIN, Round};
 pub(crate) use self::peers::{Conflict, Peer};
 use self::sighting::Sightings;
 pub(crate) use self::sighting::{Duty, Progress};
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::{Member, NodeId};
 
 /// What a starting server knows from its data directory and its configuration.

@@ -7,9 +7,8 @@
 //! are limited.
 
 use lockkeeper_core::ClusterId;
-
 #[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
+use lockkeeper_core::mutation::{Mutation, mutated};
 
 /// How many times a follower requests the leadership.
 pub(super) const TRANSFER_ATTEMPTS: u32 = 5;

@@ -16,6 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use lockkeeper_core::{Command, Stamp};
 use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::raft::ClientWriteResult;
@@ -24,8 +26,6 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::commands::Proposer;
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::raft::{Batch, Callback, Types, committed_leader, entry};
 
 /// Commits are not delayed while fewer than this many commands are active.

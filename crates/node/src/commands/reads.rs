@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
 use crate::commands::Proposer;
 use crate::commands::link::request_leader;
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::raft::peer::message::{LeaderRequest, LeaderResponse};
 use crate::raft::quorum::Round;
 

@@ -7,10 +7,11 @@
 
 use std::time::Duration;
 
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
+
 use super::{Action, Defect, Fitness, Settings, SurveyResult, View};
 use crate::Monotonic;
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::storage::SLOW_SYNC;
 
 /// The minimum time without commits or forwarded messages that is an obstacle.

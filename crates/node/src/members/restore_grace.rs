@@ -11,6 +11,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use lockkeeper_core::{Command, Silence};
 use tokio::time::sleep;
 
@@ -18,8 +20,6 @@ use crate::Unavailable;
 use crate::admission::{Admission, Event};
 use crate::commands::RETRY;
 use crate::members::{ClusterAdmin, old_clusters};
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 
 /// The bounds on the interval at which progress is written to the Raft log. Within these bounds,
 /// the interval is 10% of the elapsed time.

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use lockkeeper_core::Command;
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use tokio::time::sleep;
 
 use crate::commands::RETRY;
 use crate::members::{ensemble, feature_level, own_address, restore_grace};
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::node::{Node, once_retention, time_correction, tokens};
 use crate::raft::peer::health;
 use crate::storage::cluster_id;

@@ -7,6 +7,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt};
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use lockkeeper_core::{Event, StateMachine};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
@@ -14,8 +16,6 @@ use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
 use tokio::task::yield_now;
 
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::raft::consensus::Consensus;
 use crate::raft::entry::BatchId;
 use crate::raft::replica::ApplyContext;

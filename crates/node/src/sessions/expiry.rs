@@ -24,14 +24,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use lockkeeper_core::{Command, EndReason, Event, SessionId, StateMachine};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::commands::RETRY;
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::sessions::SessionTracker;
 use crate::sessions::leases::TermLeases;
 use crate::{LeaseMargins, Monotonic};

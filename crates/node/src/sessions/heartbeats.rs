@@ -11,14 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockkeeper_core::SessionId;
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::Sink;
 use crate::commands::link::Route;
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::raft::peer::message::ToLeader;
 use crate::raft::quorum::Round;
 use crate::sessions::SessionTracker;

@@ -2,7 +2,7 @@
 //!
 //! `MUTATION_COUNTS=1` also counts the seeds that detect each mutation, as `make proof` does.
 
-use lockkeeper_core::Mutation;
+use lockkeeper_core::mutation::Mutation;
 use lockkeeper_sim::state_machine::{self, Failure, Trace};
 
 /// Each mutation must be detected within this many seeds.
@@ -18,7 +18,7 @@ fn find(mutation: Mutation) -> Option<Failure> {
 #[test]
 #[expect(clippy::print_stdout, reason = "reports how many seeds detect each mutation")]
 fn every_mutation_is_detected() {
-    for mutation in Mutation::ALL {
+    for mutation in Mutation::OF_CORE {
         let failure = find(mutation);
         let failure = failure.unwrap_or_else(|| panic!("{mutation:?} was not detected"));
         let Failure { seed, messages } = failure;

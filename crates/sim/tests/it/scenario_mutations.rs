@@ -1,6 +1,6 @@
 //! Tests that the directed scenarios detect the bugs that they were written for.
 
-use lockkeeper_node::mutation::Mutation;
+use lockkeeper_core::mutation::Mutation;
 use lockkeeper_sim::runner::run_seed;
 use lockkeeper_sim::simulation::{Options, Suite};
 
@@ -42,7 +42,7 @@ fn scenarios_detect_needless_retries_and_transfers() {
 #[test]
 fn scenarios_detect_a_zookeeper_session_that_is_resumed_without_confirmation() {
     let options = Options { suite: Suite::Scenarios, ..Options::default() };
-    let mutation = lockkeeper_server::mutation::Mutation::AnswerUnconfirmed;
+    let mutation = Mutation::AnswerUnconfirmed;
     let violations = mutation.during(|| run_seed(1, &options)).violations;
     let expected = "a server resumed a session that the leader had decided to expire";
     assert!(violations.iter().any(|it| it.message == expected), "{violations:?}");

@@ -15,6 +15,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use lockkeeper_wire::jute::{Check, ErrorCode, Multi, Op, PASSWORD_BYTES, Read, Request};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -25,8 +27,6 @@ use super::link::{Changed, Link, RawReply};
 use crate::backends::BackendError;
 use crate::backends::failover::{Lane, Target};
 use crate::clock::Boottime;
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 
 /// The maximum number of requests in flight, not counting renewals.
 const CALLS_MAX: usize = 32;

@@ -3,14 +3,14 @@
 use std::mem;
 use std::time::Duration;
 
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use lockkeeper_types::responses;
 use lockkeeper_wire::native::{refused, response};
 
 use super::{Driver, Link};
 use crate::clock::Moment;
 use crate::error::Error;
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::session::requests::Verdict;
 use crate::session::{Phase, State, UNNUMBERED};
 

@@ -13,6 +13,8 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use lockkeeper_core::{ClusterId, Stamp};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -23,8 +25,6 @@ use super::frame::Connection;
 use super::handshake::{Caller, Hello, Purpose, own_identity, send_hello};
 use crate::Member;
 use crate::admission::{Admission, Event};
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::raft::codec;
 use crate::raft::consensus::Consensus;
 use crate::storage::cluster_id::is_bootstrapped;

@@ -11,13 +11,13 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 
 use super::format::{self, BODY_BYTES_MAX, Kind, SEGMENT_HEADER_BYTES};
 use super::persisted::{Location, Record};
 use super::segment::{Segment, SegmentAllocatorHandle, disk_fault};
 use super::shared::{Change, Done, Shared, Taken, Work};
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::{DiskStep, Environment, Fault};
 
 /// The maximum size of a write batch. It bounds the buffer size and the latency of the first change

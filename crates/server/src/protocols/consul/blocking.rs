@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use axum::response::Response;
 use hyper::header::HeaderValue;
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use lockkeeper_core::{ConsulStore, Event, Reply, Stamp, StateMachine};
 use lockkeeper_node::{Sink, Unavailable, WatchId};
 use parking_lot::Mutex;
@@ -17,8 +19,6 @@ use super::call::Call;
 use super::error::{Error, Result};
 use super::{duration, prefix};
 use crate::auth::Need;
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 
 const WAIT_DEFAULT: Duration = Duration::from_mins(5);
 const WAIT_MAX: Duration = Duration::from_mins(10);

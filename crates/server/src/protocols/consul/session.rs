@@ -5,6 +5,8 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::response::Response;
 use hyper::StatusCode;
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use lockkeeper_core::{ConsulCommand, ConsulSession, StateMachine};
 use lockkeeper_node::Unavailable;
 use serde::Serialize;
@@ -19,8 +21,6 @@ use super::error::{Error, Result};
 use super::json::{Fields, List, Output, format_uuid, parse_uuid};
 use super::prefix::SHORT_KEYS;
 use crate::auth::Need;
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::scans::Size;
 
 const BODY_BYTES_MAX: usize = 16 << 10;

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use lockkeeper_core::{Command, Keys, OwnerRef, SessionId, StateMachine};
 use lockkeeper_wire::etcd as wire;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::static_checks;
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::errors;
 use crate::protocols::etcd::transport::call::{Call, Requests, Responses};

@@ -9,6 +9,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt, unfold};
 use hyper::HeaderMap;
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use lockkeeper_core::{Keys, StateMachine};
 use lockkeeper_node::{ClientConnection, Unavailable};
 use lockkeeper_wire::etcd as wire;
@@ -19,8 +21,6 @@ use tonic::Status;
 use super::codec::{self, Format, Reply};
 use crate::auth::Caller;
 use crate::auth::identity::Identity;
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::net::call_memory::{CallMemory, Charge};
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::auth::tokens::{User, common_name};

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+#[cfg(feature = "mutations")]
+use lockkeeper_core::mutation::{Mutation, mutated};
 use lockkeeper_core::{KeyRange, Right};
 use lockkeeper_wire::etcd::watch_create_request::FilterType;
 use lockkeeper_wire::etcd::{self as wire, watch_request::RequestUnion};
@@ -16,8 +18,6 @@ use tonic::Status;
 
 use super::wakeups::Inbox;
 use super::watcher::Watcher;
-#[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
 use crate::net::call_memory::Charge;
 use crate::protocols::etcd::auth::permissions::Need;
 use crate::protocols::etcd::transport::call::{Call, Disconnected, Requests, Responses};

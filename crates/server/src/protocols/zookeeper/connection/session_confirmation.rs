@@ -16,10 +16,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use lockkeeper_node::Monotonic;
-
 #[cfg(feature = "mutations")]
-use crate::mutation::{Mutation, mutated};
+use lockkeeper_core::mutation::{Mutation, mutated};
+use lockkeeper_node::Monotonic;
 
 /// Maximum number of unconfirmed heartbeats tracked. At the limit, new heartbeats are ignored.
 const UNCONFIRMED_MAX: usize = 64;
