@@ -75,8 +75,11 @@ lints:
 documentation:
 	@RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked $(QUIET) --document-private-items
 
-## Checks that the libraries build without warnings with no feature, and with each feature alone.
+## Checks that the libraries build without warnings with no feature, and with each feature alone,
+## and that the binary has no feature that is meant for tests.
 features:
+	@used=$$(cargo tree --locked --package lockkeeper-cli --edges normal --format '{p} {f}') && \
+		! echo "$$used" | grep -E 'test-util|mutations'
 	@CARGO_TARGET_DIR=$(TARGET_DIR)/features \
 		scripts/features.sh crates/tls/Cargo.toml crates/types/Cargo.toml crates/lockkeeper/Cargo.toml
 
