@@ -24,6 +24,10 @@ const TTL: Duration = Duration::from_secs(10);
 /// A lock that is still held after this time has been renewed.
 const OUTLAST: Duration = Duration::from_secs(13);
 
+/// Linux shares the CPU equally between sessions, and each holder's guardian has its own. The
+/// holders of several concurrent tests would starve the servers, which share the test's session.
+static MANY_PROCESSES: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
 /// Runs all scenarios.
 pub(crate) fn run(service: &dyn Service) {
     // Each concurrent test has 200 pipes to its holders.
@@ -41,7 +45,10 @@ pub(crate) fn run(service: &dyn Service) {
         scope.spawn(|| runtime.block_on(permission_change(service)));
     });
     runtime.block_on(lock_sets(service));
-    runtime.block_on(hundred_holders(service));
+    {
+        let _turn = MANY_PROCESSES.lock();
+        runtime.block_on(hundred_holders(service));
+    }
     for server in (0..3).filter(|server| short.is_none_or(|seed| seed % 3 == *server as u64)) {
         runtime.block_on(server_loss(service, server));
     }
