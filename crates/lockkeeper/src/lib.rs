@@ -155,8 +155,8 @@
 //! but will be lost unless a server responds soon. If no heartbeat is confirmed for a full TTL, the
 //! session and all its locks are lost, and the next lock request opens a new session.
 //!
-//! Choose a TTL that is longer than a leader election, so that locks survive a failover. An
-//! election takes about 0.4 s within one data centre, and several seconds across sites.
+//! Choose a TTL that is longer than a leader election, so that locks survive a failover. With the
+//! default timers, replacing a silent leader takes 1 to 2 s.
 //!
 //! **Invariant.** The client never guesses the outcome of a request, and never reports a lock as
 //! held after its own deadline.

@@ -1,5 +1,5 @@
-//! The Lockkeeper server: front ends for the native protocol, the etcd API, HTTP and the ZooKeeper
-//! protocol. The first three share one port.
+//! The Lockkeeper server: front ends for the native protocol, the etcd API, HTTP, the ZooKeeper
+//! protocol and the Consul API. The first three share one port.
 //!
 //! [`Server`] starts a node and its listeners on the current runtime, as configured by
 //! [`ServerConfig`]. Each folder in `protocols/` implements the `Frontend` trait. A front end
