@@ -37,7 +37,7 @@ pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const NO_RECORD: &str = "it has no record";
 
-const NOT_IMPORTED: &str = "it has no record, and the cluster is trusted or below feature level 3";
+const NOT_IMPORTED: &str = "it has no record, and the cluster is trusted";
 
 const LOST_RUN: &str =
     "a later run may be missing from the backup; name it with --at, as `once check` shows";
