@@ -38,7 +38,7 @@ fn from_a_cluster_that_a_dead_learner_holds_at_level_0() {
         assert_eq!(holder_token(&url, "kept"), Some(token));
     }
     assert!(!holder.has_exited(), "the holder's command was stopped");
-    cli(LOCKKEEPER, &url, &format!("cluster remove {} --yes", base_level::LEARNER)).assert(0, &[]);
+    cli(LOCKKEEPER, &url, &format!("cluster remove {}", base_level::LEARNER)).assert(0, &[]);
     assert_level_rises(&servers);
     replicas::assert_identical(&servers);
 }
