@@ -142,6 +142,11 @@ impl Record {
         Ok(())
     }
 
+    /// Removes the latest run for an operator to resolve, if `token` is its unfinished attempt.
+    pub fn take_interrupted(&mut self, token: Token) -> Option<Run> {
+        Some(self.open.pop_if(|open| open.attempts.last() == Some(&token))?.run)
+    }
+
     /// Makes `run` the key's completed run, which resolves all unfinished runs.
     pub fn complete(&mut self, run: Run, token: Token, at: Stamp, output: Output<'_>) {
         self.note_completed(&run);

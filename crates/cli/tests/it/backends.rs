@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use lockkeeper_test_support::etcd::Etcd;
+use lockkeeper_test_support::zookeeper::ZooKeeper;
 use rustix::process::Signal;
 
 use crate::home::{Finished, Home, wait_for, wait_until_dead};
@@ -134,12 +135,33 @@ fn backend_warnings_are_printed_when_the_url_is_in_a_configuration_file() {
 }
 
 #[test]
-fn jobs_on_etcd_can_be_checked_and_marked_as_completed() {
-    let (home, etcd) = (Home::new(), Etcd::start());
+fn jobs_on_etcd_can_be_registered_checked_and_resolved() {
+    check_operator_commands(&Etcd::start().url());
+}
+
+#[test]
+fn jobs_on_zookeeper_can_be_registered_checked_and_resolved() {
+    check_operator_commands(&ZooKeeper::start("", "").url());
+}
+
+fn check_operator_commands(url: &str) {
+    let home = Home::new();
     let run = |line: &str| {
         let words: Vec<_> = line.split(' ').collect();
-        Finished::run(home.command(&words).env("LOCKKEEPER_URL", etcd.url()))
+        Finished::run(home.command(&words).env("LOCKKEEPER_URL", url))
     };
+    run("once set-schedule new --schedule @yearly").assert(0, &[]);
+    run("once check new").assert(0, &[]);
+    run("once new --keep 1d -- true").assert(65, &["[LK-OTHER-SCHEDULE]"]);
+    run("once forget new --yes").assert(0, &[]);
+    run("once check new").assert(65, &["[LK-CHECK-FAILED]"]);
+    for key in ["paid/1", "paid/2", "unpaid/1", "unpaid/2"] {
+        run(&format!("once {key} --keep 1d -- false")).assert(1, &[]);
+    }
+    run("once mark-completed --prefix paid/ --yes").assert(0, &[]);
+    run("once forget --prefix unpaid/ --yes").assert(0, &[]);
+    run("once paid/2 --keep 1d -- false").assert(0, &[]);
+    run("once unpaid/2 --keep 1d -- false").assert(1, &[]);
     run("once check job").assert(65, &["[LK-CHECK-FAILED]"]);
     run("once job --schedule @yearly -- false").assert(1, &[]);
     run("once check job").assert(65, &["[LK-CHECK-FAILED]"]);
@@ -147,5 +169,6 @@ fn jobs_on_etcd_can_be_checked_and_marked_as_completed() {
     run("once mark-completed job --yes").assert(0, &[]);
     run("once check job").assert(0, &[]);
     run("once job --schedule @yearly --replayed-exit-code 0 -- false").assert(0, &["completed at"]);
-    run("once set-schedule job --schedule @daily").assert(64, &["--change-schedule"]);
+    run("once set-schedule job --schedule @daily").assert(0, &[]);
+    assert!(run("once show job").stdout.contains("@daily"));
 }

@@ -41,8 +41,8 @@ impl StateMachine {
         }
         let (mut record, run, token) = match self.once.get(name) {
             Some(mut record) => {
-                let open = record.open.pop_if(|open| open.attempts.last() == Some(&token));
-                (record, open.ok_or(Refusal::NotInterrupted)?.run, token)
+                let run = record.take_interrupted(token).ok_or(Refusal::NotInterrupted)?;
+                (record, run, token)
             }
             None if token == Token(0) && resolution != Resolution::Forgotten => {
                 (OnceRecord::default(), self.lost_run(name, at)?, Token(self.revision.0))

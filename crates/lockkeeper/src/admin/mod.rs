@@ -387,8 +387,7 @@ impl<'a> Admin<'a> {
     ///
     /// - [`Error::Busy`] while a client holds the key's lock.
     /// - [`Error::Refused`] with [`RefusedCode::StaleToken`] if that attempt has completed or is
-    ///   not the latest, [`RefusedCode::NotBegun`] if the key has no record, or
-    ///   [`RefusedCode::Unsupported`] on external backends.
+    ///   not the latest, or [`RefusedCode::NotBegun`] if the key has no record.
     /// - [`Error::Unknown`] if the response was lost.
     pub async fn complete_interrupted(
         &self,

@@ -108,7 +108,6 @@ impl OnceRequest {
     ///
     /// - The errors of [`LockRequest::acquire`](crate::LockRequest::acquire).
     /// - [`RefusedCode::OtherSchedule`] if the times change while the latest run is interrupted.
-    /// - [`RefusedCode::Unsupported`] on external backends.
     pub async fn set_schedule(self) -> Result<Once, Error> {
         let schedule = self.own_schedule()?;
         let (name, client) = (self.lock.name(), self.lock.client());

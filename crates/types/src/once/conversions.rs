@@ -59,6 +59,13 @@ pub fn check(begin: &wire::BeginOnce) -> ScheduleCheck {
     }
 }
 
+/// Returns the kind of a `SetSchedule` request, or `None` if it has no schedule.
+pub fn registration(begin: &wire::BeginOnce) -> Option<RunKind> {
+    let schedule = begin.schedule.as_ref()?;
+    let start_delay_ms = schedule.start_delay_ms;
+    Some(RunKind::SetSchedule { calendar: calendar(schedule), check: check(begin), start_delay_ms })
+}
+
 /// Returns the outcome that a request reports.
 pub fn end(request: &wire::EndOnce) -> Option<End<'_>> {
     Some(match request.end.as_ref()? {

@@ -17,7 +17,6 @@ use super::key_list::{Entry, KEYS_MAX};
 use super::listing::{self, Filter, restore_period};
 use super::mark_run;
 use super::options::reserved_key_advice;
-use super::repair::Repair;
 use crate::args::{Bulk, Confirmation, Global, Output, RunSelection};
 use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
@@ -339,23 +338,14 @@ async fn work(client: Client, action: Action, progress: Arc<Mutex<Progress>>) {
         let admin = client.admin();
         let result = match &action {
             Action::Complete(output) => {
-                match admin.complete_interrupted(&name, if_token, output.clone()).await {
-                    Err(Error::Refused(it))
-                        if it.code == RefusedCode::Unsupported && if_token != 0 =>
-                    {
-                        // External backends need an attempt under the lock.
-                        Repair::of_token(if_token).mark(&client, &name, output.clone()).await
-                    }
-                    result => result.map(|()| true),
-                }
+                admin.complete_interrupted(&name, if_token, output.clone()).await
             }
-            Action::Forget => admin.forget_interrupted(&name, if_token).await.map(|()| true),
-            Action::ForgetCompleted => admin.forget_once(&name, if_token).await.map(|()| true),
+            Action::Forget => admin.forget_interrupted(&name, if_token).await,
+            Action::ForgetCompleted => admin.forget_once(&name, if_token).await,
         };
         let progress = &mut *progress.lock();
         match result {
-            Ok(true) => progress.changed.push(name),
-            Ok(false) => progress.rejected.push((name, "it has been retried or resolved")),
+            Ok(()) => progress.changed.push(name),
             Err(Error::Busy { .. }) => progress.rejected.push((name, "a client holds its lock")),
             Err(Error::Refused(it)) if it.code == RefusedCode::NotBegun && if_token == 0 => {
                 progress.rejected.push((name, NOT_IMPORTED));
@@ -371,6 +361,5 @@ async fn work(client: Client, action: Action, progress: Arc<Mutex<Progress>>) {
             }
         }
     }
-    // Without this, the last lock of `Repair::mark` could stay held for a whole TTL.
     let _ = timeout(CLOSE_TIMEOUT, client.close()).await;
 }

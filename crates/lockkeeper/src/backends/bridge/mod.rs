@@ -300,10 +300,11 @@ impl<E: Backend> Handler<E> {
             RequestBody::GetOnce(_)
             | RequestBody::ListOnces(_)
             | RequestBody::ForgetOnce(_)
-            | RequestBody::ResolveOnce(native::ResolveOnce {
-                resolution: Some(native::resolve_once::Resolution::AcknowledgedStampMs(_)),
-                ..
-            }) if E::CAPABILITIES.has_once => self.query(id, body),
+            | RequestBody::ResolveOnce(_)
+                if E::CAPABILITIES.has_once =>
+            {
+                self.query(id, body)
+            }
             body => match self.session.clone() {
                 Some(session) if session.state.lock().replay(id, floor) => None,
                 Some(session) => self.handle_request(&session, id, body),
@@ -406,6 +407,7 @@ impl<E: Backend> Handler<E> {
             RequestBody::BeginOnce(_)
             | RequestBody::BeginRun(_)
             | RequestBody::CatchUp(_)
+            | RequestBody::SetSchedule(_)
             | RequestBody::EndOnce(_)
                 if E::CAPABILITIES.has_once =>
             {

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use lockkeeper_wire::native::resolve_once::Resolution;
 use lockkeeper_wire::native::{self, refused::Code, request::Body as RequestBody, response::Body};
 use tokio::time::Instant;
 
 use super::Shared;
 use super::records::parse;
 use super::responses::{error_response, hold, now_ms, rejection, unsupported};
+use crate::backends::once::{Record, Rejection, Verdict};
 use crate::backends::{Backend, BackendError, LockQueue, Stored, queue};
 
 /// How long a failed query is retried if its caller can retry, too. The limit is short because a
@@ -36,11 +38,9 @@ impl<E: Backend> Shared<E> {
             RequestBody::ForgetOnce(forget) => {
                 self.change_as_operator(&forget.name, |it| it.forget(forget.if_token)).await
             }
-            RequestBody::ResolveOnce(native::ResolveOnce {
-                name,
-                resolution: Some(native::resolve_once::Resolution::AcknowledgedStampMs(until_ms)),
-                ..
-            }) => self.change_as_operator(name, |it| it.acknowledge(now_ms().min(*until_ms))).await,
+            RequestBody::ResolveOnce(request) => {
+                self.change_as_operator(&request.name, |it| resolve(it, request)).await
+            }
             other => Ok(unsupported::<E>(other)),
         };
         response.unwrap_or_else(error_response)
@@ -128,6 +128,19 @@ impl<E: Backend> Shared<E> {
             .load_details(query_session, &mut queue, &[&holds[..], &waits[..]].concat())
             .await?;
         Ok((queue, Listed { holds, waits, counts }))
+    }
+}
+
+fn resolve(record: Record, request: &native::ResolveOnce) -> Result<Verdict<()>, Rejection> {
+    match &request.resolution {
+        Some(Resolution::Completed(output)) => {
+            record.resolve(request.if_token, Some(output), now_ms())
+        }
+        Some(Resolution::Forgotten(true)) => record.resolve(request.if_token, None, now_ms()),
+        Some(Resolution::AcknowledgedStampMs(until_ms)) => {
+            record.acknowledge(now_ms().min(*until_ms))
+        }
+        _ => Err((Code::BadRequest, "the run must be completed or forgotten".to_owned())),
     }
 }
 

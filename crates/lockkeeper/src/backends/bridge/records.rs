@@ -30,7 +30,8 @@ pub(super) fn handle_request<E: Backend>(
     let acquire = match &request {
         RequestBody::BeginOnce(begin)
         | RequestBody::BeginRun(begin)
-        | RequestBody::CatchUp(begin) => begin.acquire,
+        | RequestBody::CatchUp(begin)
+        | RequestBody::SetSchedule(begin) => begin.acquire,
         RequestBody::EndOnce(end) => end.acquire,
         _ => 0,
     };
@@ -80,23 +81,8 @@ async fn record<E: Backend>(
         let owner = &spec.metadata.owner;
         let (host, pid) = (&*owner.host, owner.pid);
         let worker = Worker { token, entry_names: &entry_names, host, pid, now_ms: now_ms() };
-        let response = match request {
-            RequestBody::BeginOnce(begin) | RequestBody::BeginRun(begin) => {
-                let begun = shared.change(spec, token, |record| record.begin(begin, &worker)).await;
-                begun.map(|begun| begun.map(|begun| begun.map(Body::Begun)))
-            }
-            RequestBody::CatchUp(begin) => {
-                let begun = shared.change(spec, token, |it| it.catch_up(begin, &worker)).await;
-                begun.map(|begun| begun.map(|begun| begun.map(Body::Begun)))
-            }
-            RequestBody::EndOnce(end) => {
-                let ended =
-                    shared.change(spec, token, |it| it.end(end, &worker, is_repeated)).await;
-                let done = |()| Body::Done(native::Done {});
-                ended.map(|ended| ended.map(|ended| ended.map(done)))
-            }
-            _ => return Some(rejection(Code::BadRequest, "this is not a run-once request")),
-        };
+        let response =
+            shared.change(spec, token, |it| apply(it, request, &worker, is_repeated)).await;
         match response {
             Ok(Some(Ok(response))) => return Some(response),
             Ok(Some(Err((code, why)))) => {
@@ -112,6 +98,24 @@ async fn record<E: Backend>(
         }
         backoff.pause().await;
     }
+}
+
+fn apply(
+    record: Record,
+    request: &RequestBody,
+    worker: &Worker<'_>,
+    is_repeated: bool,
+) -> Result<Verdict<Body>, Rejection> {
+    let begun = match request {
+        RequestBody::BeginOnce(begin) | RequestBody::BeginRun(begin) => record.begin(begin, worker),
+        RequestBody::CatchUp(begin) => record.catch_up(begin, worker),
+        RequestBody::SetSchedule(begin) => record.set_schedule(begin, worker),
+        RequestBody::EndOnce(end) => {
+            return Ok(record.end(end, worker, is_repeated)?.map(|()| Body::Done(native::Done {})));
+        }
+        _ => Err((Code::BadRequest, "this is not a run-once request".to_owned())),
+    };
+    Ok(begun?.map(Body::Begun))
 }
 
 impl<E: Backend> Shared<E> {

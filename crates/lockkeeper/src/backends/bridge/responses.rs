@@ -97,9 +97,9 @@ pub(super) fn unsupported<E: Backend>(body: &RequestBody) -> Body {
         | RequestBody::EndOnce(_)
         | RequestBody::GetOnce(_)
         | RequestBody::ListOnces(_)
+        | RequestBody::SetSchedule(_)
+        | RequestBody::ResolveOnce(_)
         | RequestBody::ForgetOnce(_) => "run-once jobs",
-        RequestBody::ResolveOnce(_) => "resolving runs as an operator",
-        RequestBody::SetSchedule(_) => "storing a schedule without a run (see --change-schedule)",
         RequestBody::SetOnceLimit(_) => "`cluster once-limit`",
         RequestBody::TrustOnces(_) => "`once trust`",
         RequestBody::ListLocks(_) => "listing locks",

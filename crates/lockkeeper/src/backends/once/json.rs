@@ -1,7 +1,7 @@
 //! The JSON form of a run-once record. The field names and their order are a persistent format.
 //!
 //! An earlier release drops the fields that it does not know when it writes a record, so every
-//! later field needs a safe default. Release `51a58a4` also drops the schedule and the history.
+//! later field needs a safe default.
 
 use std::sync::Arc;
 
@@ -34,6 +34,9 @@ pub(super) struct Json {
     /// The latest time in the backlog that has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     earlier_failure: Option<(u64, Failure)>,
+    /// The request that stored the schedule before the key's first run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    registration: Option<Run>,
 }
 
 /// The fields common to all runs. Timestamps are in milliseconds since the Unix epoch.
@@ -134,19 +137,24 @@ impl From<Json> for Record {
             caught_up_ms,
             backlog,
             earlier_failure,
+            registration,
         } = json;
         let of_open = open.iter().filter_map(|it| Some((*it.attempts.last()?, &it.place)));
         let entries = of_open.chain(history.iter().map(|it| (it.token, &it.place)));
         let entries = entries.filter(|(_, names)| !names.is_empty());
         let entries = entries.map(|(token, names)| (Token(token), names.clone())).collect();
-        let runs = done.iter().map(|it| &it.run).chain(open.iter().map(|it| &it.run));
+        let runs = registration.iter().chain(done.iter().map(|it| &it.run));
+        let runs = runs.chain(open.iter().map(|it| &it.run));
         let calendar = runs.rev().find_map(|run| run.calendar.as_ref());
         let known_since_ms = known_since_ms.or_else(|| Some(calendar?.at_ms.saturating_add(1)));
         let tracking = known_since_ms.map(|ms| Tracking {
             known_since: Stamp(ms),
             caught_up: Stamp(caught_up_ms.unwrap_or(0)),
             start_delay_ms: calendar.and_then(|it| it.start_delay_ms).unwrap_or(0),
-            ..Tracking::default()
+            registration: registration.clone().map(jobs::Run::from).and_then(|mut run| {
+                let calendar = run.calendar.take()?;
+                Some((run, calendar))
+            }),
         });
         let state = jobs::Record {
             done: done.map(|done| jobs::DoneRun {
@@ -200,7 +208,10 @@ impl From<Record> for Json {
             caught_up_ms: tracking.as_ref().map(|it| it.caught_up.0).filter(|ms| *ms > 0),
             backlog,
             earlier_failure: failure.flatten().map(|(at, it)| (at.0, it.into())),
-            known_since_ms: tracking.map(|tracking| tracking.known_since.0),
+            known_since_ms: tracking.as_ref().map(|tracking| tracking.known_since.0),
+            registration: tracking.and_then(|it| it.registration).map(|(run, calendar)| {
+                Run::of(jobs::Run { calendar: Some(calendar), ..run }, start_delay_ms)
+            }),
             lasts,
         }
     }

@@ -10,8 +10,8 @@ mod schedule_tests;
 use std::collections::BTreeMap;
 
 use lockkeeper_jobs::{
-    self as jobs, Call, Decision, Error, Holder, Limit, Query, Rules, Run, RunKind, RunOutcome,
-    Stamp, Store, Token, limits,
+    self as jobs, Call, Decision, End, Error, Holder, Limit, Query, Rules, Run, RunKind,
+    RunOutcome, Stamp, Store, Token, limits,
 };
 use lockkeeper_types::once::conversions;
 use lockkeeper_wire::native::{self, refused::Code};
@@ -57,6 +57,15 @@ pub(super) enum Verdict<T> {
     Write(Record, T),
 }
 
+impl<T> Verdict<T> {
+    pub(super) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Verdict<U> {
+        match self {
+            Self::Unchanged(response) => Verdict::Unchanged(convert(response)),
+            Self::Write(record, response) => Verdict::Write(record, convert(response)),
+        }
+    }
+}
+
 /// The code and message of a rejected request.
 pub(super) type Rejection = (Code, String);
 
@@ -82,6 +91,17 @@ impl Record {
     ) -> Result<Verdict<native::Begun>, Rejection> {
         let schedule = request.schedule.as_ref().ok_or_else(|| rejection(Error::BadSchedule))?;
         let kind = RunKind::CatchUp(conversions::calendar(schedule), conversions::check(request));
+        self.start(request, Some(&kind), worker)
+    }
+
+    /// Stores the request's schedule, and starts no run.
+    pub(super) fn set_schedule(
+        self,
+        request: &native::BeginOnce,
+        worker: &Worker<'_>,
+    ) -> Result<Verdict<native::Begun>, Rejection> {
+        let kind =
+            conversions::registration(request).ok_or_else(|| rejection(Error::BadSchedule))?;
         self.start(request, Some(&kind), worker)
     }
 
@@ -136,6 +156,27 @@ impl Record {
         }
     }
 
+    /// Resolves the interrupted attempt `if_token`: completes its run with `output`, or else
+    /// deletes the record.
+    pub(super) fn resolve(
+        mut self,
+        if_token: u64,
+        output: Option<&native::Output>,
+        now_ms: u64,
+    ) -> Result<Verdict<()>, Rejection> {
+        self.token().ok_or_else(no_record)?;
+        let stale = "the attempt with that fencing token has completed, or a later one has started";
+        let run = self.state.take_interrupted(Token(if_token));
+        let run = run.ok_or_else(|| (Code::StaleToken, stale.to_owned()))?;
+        let Some(output) = output.map(conversions::output) else {
+            return Ok(Verdict::Write(Self::default(), ()));
+        };
+        End::Done(output).check(STORE.rules).map_err(rejection)?;
+        self.state.complete(run, Token(if_token), Stamp(now_ms), output);
+        self.state.archive_as_marked();
+        Ok(self.write(()))
+    }
+
     /// Declares that no time up to `until_ms` needs a repair.
     pub(super) fn acknowledge(mut self, until_ms: u64) -> Result<Verdict<()>, Rejection> {
         self.token().ok_or_else(no_record)?;
@@ -158,7 +199,7 @@ impl Record {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        !self.state.has_runs()
+        self.state.current().is_none()
     }
 
     /// Returns the retention time in milliseconds, or `None` if the record does not expire.
@@ -172,9 +213,10 @@ impl Record {
         Some(self.state.done.as_ref()?.at.0.saturating_add(self.kept_ms()?))
     }
 
-    /// Returns the fencing token of the latest attempt.
+    /// Returns the fencing token of the latest attempt, which is 0 for a key that has only a
+    /// schedule.
     pub(super) fn token(&self) -> Option<u64> {
-        self.state.token().map(|token| token.0)
+        self.state.current().map(|_| self.state.token().map_or(0, |token| token.0))
     }
 
     /// Returns the fencing token of the attempt that may still be running, even in an extra run.

@@ -51,12 +51,8 @@ impl Requests {
         floor: u64,
         begin: &wire::BeginOnce,
     ) -> Result<(), ErrorBody> {
-        let schedule = begin.schedule.as_ref().ok_or_else(|| error::bad_request(NO_SCHEDULE))?;
-        let kind = RunKind::SetSchedule {
-            calendar: calendar(schedule),
-            check: check(begin),
-            start_delay_ms: schedule.start_delay_ms,
-        };
+        let kind =
+            conversions::registration(begin).ok_or_else(|| error::bad_request(NO_SCHEDULE))?;
         self.begin_run(id, floor, begin, kind)
     }
 

@@ -16,6 +16,7 @@ fn random_call<'a>(schedules: &'a [Schedule], now_ms: u64, rng: &mut Rng) -> Cal
     let schedule = if rng.one_in(4) { rng.pick(schedules) } else { &schedules[0] };
     let schedule = (!rng.one_in(6)).then_some(schedule);
     let catches_up = schedule.is_some() && rng.one_in(5);
+    let registers = schedule.is_some() && !catches_up && rng.one_in(6);
     let waited_ms = match catches_up {
         true => rng.below(30 * HOUR_MS),
         false => *rng.pick(&[0, 0, 0, 20_000, 2 * HOUR_MS]),
@@ -30,8 +31,9 @@ fn random_call<'a>(schedules: &'a [Schedule], now_ms: u64, rng: &mut Rng) -> Cal
         waited_ms,
         skew_ms: 0,
         again: rng.one_in(3),
-        force: !catches_up && rng.one_in(10),
+        force: !catches_up && !registers && rng.one_in(10),
         catches_up,
+        registers,
         check: if rng.one_in(3) { *rng.pick(&checks) } else { ScheduleCheck::Same },
         ending: *rng.pick(&[Succeeds, Succeeds, Succeeds, IsMarked, Fails, Crashes, DoesNotStart]),
     }
@@ -55,6 +57,7 @@ fn server_and_backend_have_the_same_view_after_every_request() {
                 0 => stores.forget(),
                 1..10 => stores.restart(),
                 10..13 => stores.acknowledge(now_ms - rng.below(10 * HOUR_MS)),
+                13..18 => stores.resolve(!rng.one_in(3)),
                 _ => {}
             }
         }

@@ -30,6 +30,8 @@ pub(super) struct Call<'a> {
     pub(super) force: bool,
     /// Whether the call catches up the time at `started_ms`.
     pub(super) catches_up: bool,
+    /// Whether the call only stores its schedule.
+    pub(super) registers: bool,
     pub(super) check: ScheduleCheck,
     pub(super) ending: Ending,
 }
@@ -118,9 +120,9 @@ impl Stores {
             ..native::BeginOnce::default()
         };
         let worker = Worker { token, entry_names: &[], host: "", pid: 0, now_ms };
-        let response = self.begin_on_server(&begin, call.catches_up);
+        let response = self.begin_on_server(&begin, &call);
         if !self.is_server_only {
-            assert_eq!(self.begin_on_backend(&begin, call.catches_up, &worker), response);
+            assert_eq!(self.begin_on_backend(&begin, &call, &worker), response);
         }
         self.compare(true, now_ms);
         let has_run = matches!(response, Response::Ran | Response::RanAfterInterruption);
@@ -136,9 +138,10 @@ impl Stores {
         response
     }
 
-    fn begin_on_server(&mut self, request: &native::BeginOnce, catches_up: bool) -> Response {
+    fn begin_on_server(&mut self, request: &native::BeginOnce, call: &Call<'_>) -> Response {
         let (acquire, begin) = (Number(1), conversions::parameters(request));
-        let kind = match request.schedule.as_ref().filter(|_| catches_up) {
+        let kind = match request.schedule.as_ref().filter(|_| call.catches_up) {
+            _ if call.registers => conversions::registration(request),
             Some(it) => {
                 Some(core::RunKind::CatchUp(conversions::calendar(it), conversions::check(request)))
             }
@@ -163,11 +166,15 @@ impl Stores {
     fn begin_on_backend(
         &mut self,
         request: &native::BeginOnce,
-        catches_up: bool,
+        call: &Call<'_>,
         worker: &Worker<'_>,
     ) -> Response {
         let entry_names = &[format!("entry-{}", worker.token)];
-        let begin = if catches_up { Record::catch_up } else { Record::begin };
+        let begin = match call {
+            Call { registers: true, .. } => Record::set_schedule,
+            Call { catches_up: true, .. } => Record::catch_up,
+            Call { .. } => Record::begin,
+        };
         match begin(self.record.clone(), request, &Worker { entry_names, ..*worker }) {
             Ok(verdict) => Response::of(&self.store(verdict)),
             Err((code, _)) => Response::Rejected(code),
@@ -222,6 +229,20 @@ impl Stores {
             assert_eq!(self.apply(&forget), Reply::Done);
             self.record = Record::default();
         }
+    }
+
+    /// Resolves the latest attempt as an operator, whether or not it is interrupted.
+    pub(super) fn resolve(&mut self, is_completed: bool) {
+        let Some(token) = self.record.token() else { return };
+        let output = native::Output { result: b"marked"[..].into(), ..Default::default() };
+        let output = is_completed.then_some(&output);
+        let resolution = output.map(conversions::output).map(core::Resolution::Completed);
+        let resolution = resolution.unwrap_or(core::Resolution::Forgotten);
+        let if_token = core::Token(token);
+        let reply = self.apply(&Command::ResolveOnce { name: KEY, if_token, resolution });
+        let verdict = self.record.clone().resolve(token, output, self.now.0);
+        assert_eq!(reply == Reply::Done, verdict.map(|it| self.store(it)).is_ok());
+        self.compare(false, self.now.0);
     }
 
     pub(super) fn acknowledge(&mut self, until_ms: u64) {
