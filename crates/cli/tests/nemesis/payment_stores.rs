@@ -58,7 +58,7 @@ impl Store {
     }
 
     pub(crate) fn zookeeper() -> Self {
-        let server = ZooKeeper::start("", "-Dzookeeper.extendedTypesEnabled=true");
+        let server = ZooKeeper::start("", "");
         Self::ZooKeeper(server, Site::new("payments-zookeeper"))
     }
 

@@ -408,6 +408,18 @@ impl<'a> Admin<'a> {
         self.resolve(name, if_token, Resolution::Forgotten(true)).await
     }
 
+    /// Deletes a key's record from ZooKeeper if its retention has elapsed on ZooKeeper's clock.
+    /// Without TTL znodes, such a record no longer prevents a run, but still takes up space. Every
+    /// other store deletes its expired records itself.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Busy`] while a client holds the key's lock, and [`Error::Refused`] with
+    /// [`RefusedCode::StaleToken`] if the record has not expired.
+    pub async fn forget_expired(&self, name: &str) -> Result<(), Error> {
+        self.resolve(name, 0, Resolution::Expired(true)).await
+    }
+
     /// Declares that no failed or missed time of a job up to and including `until` needs a repair.
     /// This runs nothing, and does not resolve the job's latest run.
     ///

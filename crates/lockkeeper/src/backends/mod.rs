@@ -205,6 +205,15 @@ pub(crate) trait Backend: Send + Sync + 'static {
         session: u64,
         lock: &str,
     ) -> impl Future<Output = Result<Stored, BackendError>> + Send;
+    /// Returns whether a record's retention of `keep_ms` had elapsed, on the backend's clock, when
+    /// the holder `spec` joined the queue. A backend that deletes such records itself may say no.
+    fn has_expired(
+        &self,
+        _spec: &EntrySpec,
+        _keep_ms: u64,
+    ) -> impl Future<Output = Result<bool, BackendError>> + Send {
+        async { Ok(false) }
+    }
     /// Writes the run-once record, provided that the queue entry still exists and the record's
     /// version is unchanged. Returns whether the record was written.
     fn write(

@@ -93,7 +93,7 @@ async fn each_scheduled_time_runs_once_on_etcd() {
 
 #[tokio::test]
 async fn each_scheduled_time_runs_once_on_zookeeper() {
-    check_schedules(&ZooKeeper::start("", "-Dzookeeper.extendedTypesEnabled=true").url()).await;
+    check_schedules(&ZooKeeper::start("", "").url()).await;
 }
 
 /// The fields of the warnings about keys that start with `vector/`.

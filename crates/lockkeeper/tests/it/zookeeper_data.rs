@@ -87,6 +87,20 @@ async fn accounts_share_locks_and_records_with_minimal_permissions() {
     assert!(matches!(bob.once("org/team/job").begin::<u8>().await, Ok(Begun::Done(7))));
 }
 
+#[tokio::test]
+async fn record_that_has_not_expired_is_not_forgotten_as_expired() {
+    let server = ZooKeeper::start("", "");
+    let client = connect(&server.url()).await;
+    let job = || client.once("job").keep(Duration::from_secs(3_600)).begin::<u8>();
+    let Ok(Begun::Now(attempt)) = job().await else { panic!("the job ran before") };
+    attempt.done(&7).await.unwrap();
+    // The run releases its lock in the background.
+    client.lock("job").acquire().await.unwrap().release().await.unwrap();
+    let error = client.admin().forget_expired("job").await.unwrap_err();
+    assert!(matches!(&error, Error::Refused(no) if no.code == RefusedCode::StaleToken), "{error}");
+    assert!(matches!(job().await, Ok(Begun::Done(7))));
+}
+
 /// Runs a job that has not run yet.
 async fn run(client: &Client, key: &str) -> Result<(), Error> {
     let Begun::Now(attempt) = client.once(key).keep(Duration::MAX).begin::<u8>().await? else {

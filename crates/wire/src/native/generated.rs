@@ -1123,7 +1123,7 @@ pub struct ResolveOnce {
     pub name: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub if_token: u64,
-    #[prost(oneof = "resolve_once::Resolution", tags = "3, 4, 5")]
+    #[prost(oneof = "resolve_once::Resolution", tags = "3, 4, 5, 6")]
     pub resolution: ::core::option::Option<resolve_once::Resolution>,
 }
 /// Nested message and enum types in `ResolveOnce`.
@@ -1139,6 +1139,10 @@ pub mod resolve_once {
         /// `if_token` and the lock. Requires feature level 4.
         #[prost(uint64, tag = "5")]
         AcknowledgedStampMs(u64),
+        /// Deletes the record if its retention has elapsed, and ignores `if_token`. Always true. Only
+        /// the ZooKeeper backend needs this, and servers reject it.
+        #[prost(bool, tag = "6")]
+        Expired(bool),
     }
 }
 /// Sets the size from which the run-once store rejects new keys. The response is Done. Requires

@@ -36,6 +36,9 @@ pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Fai
         OnceCommand::MarkCompleted { at, result, bulk, .. } => {
             resolve::mark_completed(global, &entries(&bulk)?, at, result, &bulk).await?;
         }
+        OnceCommand::Forget { expired: true, bulk, .. } => {
+            resolve::forget_expired(global, &bulk).await?;
+        }
         OnceCommand::Forget { completed: true, bulk, .. } => {
             resolve::forget_completed(global, &bulk).await?;
         }

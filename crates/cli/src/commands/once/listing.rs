@@ -23,6 +23,8 @@ pub(super) struct Filter<'a> {
     pub(super) interrupted: bool,
     /// Whether to list only completed one-time keys. Requires `all`.
     pub(super) completed: bool,
+    /// Whether to list only the keys whose retention has elapsed. Requires `all`.
+    pub(super) expired: bool,
     /// Whether to list only the keys that need attention.
     pub(super) with_problems: bool,
     /// The moment before which unrepaired times are ignored.
@@ -52,11 +54,12 @@ pub(super) async fn list(
     filter: &Filter<'_>,
     max: usize,
 ) -> Result<Listed, Error> {
-    let Filter { prefix, all, interrupted, completed, with_problems, before_ms, since_ms } =
-        *filter;
+    let Filter { prefix, all, interrupted, completed, expired, with_problems, .. } = *filter;
+    let Filter { before_ms, since_ms, .. } = *filter;
     let matches = |JobHealth { job, problems, .. }: &JobHealth| {
         (!interrupted || job.state == OnceState::Interrupted)
             && (!completed || (job.state == OnceState::Done && !job.is_recurring()))
+            && (!expired || job.kept.is_some_and(|kept| kept.is_zero()))
             && (!with_problems || !problems.is_empty())
             && before_ms.is_none_or(|before_ms| job.begun_stamp_ms < before_ms)
     };

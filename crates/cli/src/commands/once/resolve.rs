@@ -48,6 +48,7 @@ enum Action {
     Complete(views::Output),
     Forget,
     ForgetCompleted,
+    ForgetExpired,
 }
 
 /// The state that the connections share.
@@ -139,6 +140,20 @@ pub(super) async fn forget_completed(global: &Global, bulk: &Bulk) -> Result<(),
     let keys = matching(&client, &filter).await?;
     let selection = Selection { keys, before_ms, ..Selection::default() };
     apply(global, client, selection, Action::ForgetCompleted, bulk).await
+}
+
+pub(super) async fn forget_expired(global: &Global, bulk: &Bulk) -> Result<(), Failure> {
+    let client = Target::of(global)?.connect_for_query(global).await?;
+    let (mut keys, before_ms) = (Vec::new(), listing::cutoff_ms(bulk.age));
+    // The other stores delete such records themselves.
+    if client.promises().engine == "zookeeper" {
+        let prefix = bulk.prefix.as_deref().unwrap_or_default();
+        // This machine's clock only selects the candidates.
+        let filter = Filter { prefix, all: true, expired: true, before_ms, ..Filter::default() };
+        keys = matching(&client, &filter).await?;
+    }
+    let selection = Selection { keys, before_ms, ..Selection::default() };
+    apply(global, client, selection, Action::ForgetExpired, bulk).await
 }
 
 async fn matching(client: &Client, filter: &Filter<'_>) -> Result<Vec<Once>, Failure> {
@@ -241,9 +256,13 @@ async fn apply(
         Action::Forget | Action::ForgetCompleted => {
             ("forgotten", "The next call for each key will run its job again.")
         }
+        Action::ForgetExpired => ("forgotten", "Their records no longer prevent a run."),
     };
-    let is_completed = matches!(action, Action::ForgetCompleted);
-    let kind = if is_completed { "completed key" } else { "interrupted key" };
+    let kind = match action {
+        Action::ForgetCompleted => "completed key",
+        Action::ForgetExpired => "expired key",
+        Action::Complete(_) | Action::Forget => "interrupted key",
+    };
     let describe = |number: usize| count(number as u64, kind);
     if !is_json && total > 0 {
         preview(&keys, &lost, restore, if dry_run { total } else { SHOWN_MAX })?;
@@ -342,11 +361,18 @@ async fn work(client: Client, action: Action, progress: Arc<Mutex<Progress>>) {
             }
             Action::Forget => admin.forget_interrupted(&name, if_token).await,
             Action::ForgetCompleted => admin.forget_once(&name, if_token).await,
+            Action::ForgetExpired => admin.forget_expired(&name).await,
         };
         let progress = &mut *progress.lock();
         match result {
             Ok(()) => progress.changed.push(name),
             Err(Error::Busy { .. }) => progress.rejected.push((name, "a client holds its lock")),
+            Err(Error::Refused(it))
+                if it.code == RefusedCode::StaleToken
+                    && matches!(action, Action::ForgetExpired) =>
+            {
+                progress.rejected.push((name, "it has not expired on ZooKeeper's clock"));
+            }
             Err(Error::Refused(it)) if it.code == RefusedCode::NotBegun && if_token == 0 => {
                 progress.rejected.push((name, NOT_IMPORTED));
             }

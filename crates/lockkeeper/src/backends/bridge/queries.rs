@@ -140,6 +140,11 @@ fn resolve(record: Record, request: &native::ResolveOnce) -> Result<Verdict<()>,
         Some(Resolution::AcknowledgedStampMs(until_ms)) => {
             record.acknowledge(now_ms().min(*until_ms))
         }
+        // An expired record is passed as an empty one.
+        Some(Resolution::Expired(true)) if record.is_empty() => Ok(Verdict::Write(record, ())),
+        Some(Resolution::Expired(true)) => {
+            Err((Code::StaleToken, "the record has not expired".to_owned()))
+        }
         _ => Err((Code::BadRequest, "the run must be completed or forgotten".to_owned())),
     }
 }

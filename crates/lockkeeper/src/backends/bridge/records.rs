@@ -128,7 +128,13 @@ impl<E: Backend> Shared<E> {
         rule: impl FnOnce(Record) -> Result<Verdict<T>, Rejection>,
     ) -> Result<Option<Result<T, Rejection>>, BackendError> {
         let stored = self.backend.read(spec.session, &spec.lock).await?;
-        let (record, response) = match rule(parse(&spec.lock, &stored)?) {
+        let mut record = parse(&spec.lock, &stored)?;
+        if let Some(keep_ms) = record.kept_ms()
+            && self.backend.has_expired(spec, keep_ms).await?
+        {
+            record = Record::default();
+        }
+        let (record, response) = match rule(record) {
             Ok(Verdict::Write(record, response)) => (record, response),
             Ok(Verdict::Unchanged(response)) => return Ok(Some(Ok(response))),
             Err(rejection) => return Ok(Some(Err(rejection))),

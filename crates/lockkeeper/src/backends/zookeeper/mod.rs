@@ -55,8 +55,8 @@ pub(super) struct ZooKeeper {
     sessions: Mutex<BTreeMap<u64, Arc<Session>>>,
     /// The session for queries outside a client session, and the time at which it was last used.
     query_session: Mutex<Option<(Arc<Session>, Boottime)>>,
-    /// Whether the ensemble is known to support TTL znodes.
-    supports_ttl: AtomicBool,
+    /// Whether the ensemble supports TTL znodes, once the records directory is known to exist.
+    supports_ttl: Mutex<Option<bool>>,
     /// Whether a server has rejected a `MultiRead` request.
     lacks_multi_read: AtomicBool,
     listing: Mutex<Option<records::Listing>>,
@@ -85,7 +85,7 @@ impl ZooKeeper {
             has_private_records,
             sessions: Mutex::default(),
             query_session: Mutex::default(),
-            supports_ttl: AtomicBool::new(false),
+            supports_ttl: Mutex::default(),
             lacks_multi_read: AtomicBool::new(false),
             listing: Mutex::default(),
             entries: Mutex::default(),
@@ -329,6 +329,10 @@ impl Backend for ZooKeeper {
     async fn read(&self, id: u64, lock: &str) -> Result<Stored, BackendError> {
         let session = self.session_or_query_session(id).await?;
         self.query_result(id, self.read_record(&session, lock).await)
+    }
+
+    async fn has_expired(&self, spec: &EntrySpec, keep_ms: u64) -> Result<bool, BackendError> {
+        self.is_older_than(spec, keep_ms).await
     }
 
     async fn write(&self, spec: &EntrySpec, stored: Stored) -> Result<bool, BackendError> {

@@ -1,10 +1,14 @@
-//! Run-once records in ZooKeeper. A completed record is a TTL znode.
+//! Run-once records in ZooKeeper.
+//!
+//! A record with a retention is a TTL znode. ZooKeeper disables those by default, and the record is
+//! then persistent. It expires only under its key's lock, because a rewritten record has version 0
+//! again, so a conditional delete could remove the record of a later run.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{try_join, try_join_all};
 use lockkeeper_wire::jute::{
     Acl, Acls, Create, CreateOp, Delete, ErrorCode, Multi, Op, OpResult, ReadOp, Reply, Request,
 };
@@ -62,13 +66,38 @@ impl ZooKeeper {
         }
     }
 
+    /// Returns whether the record was written at least `age_ms` before its lock's holder `spec`
+    /// joined the queue. Both times come from ZooKeeper's clock.
+    pub(super) async fn is_older_than(
+        &self,
+        spec: &EntrySpec,
+        age_ms: u64,
+    ) -> Result<bool, BackendError> {
+        let session = self.session(spec.session)?;
+        let stat = async |path: &str| {
+            let response = session.call(&Request::Exists(read(path))).await?;
+            match (response.header.err, response.reply()) {
+                (ErrorCode::OK, Ok(Reply::Stat(stat))) => Ok(Some(stat)),
+                (ErrorCode::NO_NODE, _) => Ok(None),
+                (error, _) => Err(self.rejection(path, error)),
+            }
+        };
+        let (record, entry) = (self.record(&spec.lock), self.paths(spec)?);
+        let (Some(record), Some(entry)) = try_join(stat(&record), stat(&entry[0])).await? else {
+            return Ok(false);
+        };
+        Ok(u64::try_from(entry.ctime.saturating_sub(record.mtime)).is_ok_and(|age| age >= age_ms))
+    }
+
     pub(super) async fn write_record(
         &self,
         spec: &EntrySpec,
-        stored: Stored,
+        mut stored: Stored,
     ) -> Result<bool, BackendError> {
         let session = self.session(spec.session)?;
-        self.prepare_records(&session).await?;
+        if !self.prepare_records(&session).await? {
+            stored.keep_ms = None;
+        }
         match self.has_private_records {
             true => self.write_private(&session, spec, stored).await,
             false => self.write_with_acl(&session, spec, stored, self.acl()).await,
@@ -102,7 +131,7 @@ impl ZooKeeper {
         match error {
             ErrorCode::NO_NODE | ErrorCode::NODE_EXISTS | ErrorCode::BAD_VERSION => {
                 // An operator may have deleted the directory.
-                self.supports_ttl.store(false, Ordering::Relaxed);
+                *self.supports_ttl.lock() = None;
                 Ok(false)
             }
             error => Err(self.rejection(path, error)),
@@ -196,32 +225,29 @@ impl ZooKeeper {
         format!("{}/{RECORDS}/{name}", self.chroot)
     }
 
-    /// Verifies that TTL znodes are supported, and creates the records directory if it is missing.
-    /// This runs before the first record is written.
-    async fn prepare_records(&self, session: &Session) -> Result<(), BackendError> {
-        if self.supports_ttl.load(Ordering::Relaxed) {
-            return Ok(());
+    /// Creates the records directory if it is missing. Returns whether TTL znodes are supported.
+    async fn prepare_records(&self, session: &Session) -> Result<bool, BackendError> {
+        if let Some(supports_ttl) = *self.supports_ttl.lock() {
+            return Ok(supports_ttl);
         }
         let directory = self.records_directory();
         let path = format!("{directory}/%");
         let delete = || Op::Delete(Delete { path: Some(&path), version: -1 });
-        let probe = || change(session, vec![keep(&path, &[], self.acl(), Some(1_000)), delete()]);
-        let mut result = probe().await?;
-        if result == Err(ErrorCode::NO_NODE) {
-            self.make_directory(session, &directory, PERSISTENT).await?;
-            result = probe().await?;
-        }
-        match result {
-            // `NODE_EXISTS` means that another client is running the same probe.
-            Ok(_) | Err(ErrorCode::NODE_EXISTS) => {}
-            Err(ErrorCode::UNIMPLEMENTED) => {
-                let what = "run-once jobs require TTL znodes: start the ZooKeeper servers with \
-                            -Dzookeeper.extendedTypesEnabled=true";
-                return Err(BackendError::Unsupported(what.to_owned()));
+        let probe =
+            |keep_ms| change(session, vec![keep(&path, &[], self.acl(), keep_ms), delete()]);
+        let (mut keep_ms, mut has_made_directory) = (Some(1_000), false);
+        loop {
+            match probe(keep_ms).await? {
+                // `NODE_EXISTS` means that another client is running the same probe.
+                Ok(_) | Err(ErrorCode::NODE_EXISTS) => break,
+                Err(ErrorCode::UNIMPLEMENTED) if keep_ms.is_some() => keep_ms = None,
+                Err(ErrorCode::NO_NODE) if !has_made_directory => {
+                    self.make_directory(session, &directory, PERSISTENT).await?;
+                    has_made_directory = true;
+                }
+                Err(error) => return Err(self.rejection(&directory, error)),
             }
-            Err(error) => return Err(self.rejection(&directory, error)),
         }
-        self.supports_ttl.store(true, Ordering::Relaxed);
-        Ok(())
+        Ok(*self.supports_ttl.lock().insert(keep_ms.is_some()))
     }
 }
