@@ -98,6 +98,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Whether a request to create a queue entry can time out and still take effect later, after a
     /// subsequent request has completed.
     const MAY_BE_LATE: bool = false;
+    /// Whether a read can miss a completed change, unless [`Self::sync`] precedes it.
+    const NEEDS_SYNC: bool = false;
     /// Whether `/a` is a valid lock name that differs from `a`.
     const ALLOWS_LEADING_SLASH: bool = false;
 

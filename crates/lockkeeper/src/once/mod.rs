@@ -186,7 +186,7 @@ impl OnceRequest {
 
     /// Acquires the key's lock and returns the state of the key. If the result is [`Begun::Now`], a
     /// majority of the servers has recorded the start of the run. A completed one-time key is
-    /// returned without its lock, except by backends.
+    /// returned without its lock.
     ///
     /// # Errors
     ///
@@ -229,7 +229,7 @@ impl OnceRequest {
         // caller.
         let mut own = Vec::new();
         let settings = self.lock.client().settings();
-        let is_combined = begin.every_ms == 0 && !begin.is_extra && settings.sessions.is_none();
+        let is_combined = begin.every_ms == 0 && !begin.is_extra;
         let first = || begin.message(settings, requested_at, begin.first_again(), begin.check);
         let mut job = JobStart { begin: is_combined.then(first), sent: None };
         loop {

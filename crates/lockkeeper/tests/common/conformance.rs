@@ -158,6 +158,10 @@ async fn check_once([one, other]: &[Client; 2]) {
     soon("completion", attempt.done("receipt")).await.unwrap();
     let second = soon("the second caller", second).await.unwrap().unwrap();
     assert!(matches!(&second, Begun::Done(receipt) if receipt == "receipt"), "{second:?}");
+    let held = soon("the key's lock", other.lock("suite/pay/1").acquire()).await.unwrap();
+    let replayed = soon("a replay without the lock", begin(one.once("suite/pay/1"))).await.unwrap();
+    assert!(matches!(&replayed, Begun::Done(receipt) if receipt == "receipt"), "{replayed:?}");
+    held.release().await.unwrap();
     let record = soon("a record", one.admin().get_once("suite/pay/1")).await.unwrap().unwrap();
     assert_eq!((record.attempts, record.pid), (vec![token], std::process::id()));
     let wrong = soon("a rejection", begin(one.once("suite/pay/1").keep(Duration::MAX).input(&99)))

@@ -471,7 +471,9 @@ impl<E: Backend> Handler<E> {
         let creation = Arc::<tokio::sync::Mutex<_>>::default();
         let creating = Arc::clone(&creation).try_lock_owned().ok()?;
         let shared = Arc::clone(&self.shared);
-        let enqueued = tokio::spawn(waiting::enqueue(Arc::clone(&shared), spec.clone(), creating));
+        let begin = request.begin.filter(|_| capabilities.has_once);
+        let enqueued =
+            tokio::spawn(waiting::enqueue(Arc::clone(&shared), spec.clone(), begin, creating));
         let task =
             waiting::acquire(shared, Arc::clone(session), spec.clone(), request.wait, enqueued);
         let task = tokio::spawn(task).abort_handle();

@@ -10,7 +10,7 @@ use super::Shared;
 use super::records::parse;
 use super::responses::{error_response, hold, now_ms, rejection, unsupported};
 use crate::backends::once::{Record, Rejection, Verdict};
-use crate::backends::{Backend, BackendError, LockQueue, Stored, queue};
+use crate::backends::{Backend, BackendError, EntrySpec, LockQueue, Stored, queue};
 
 /// How long a failed query is retried if its caller can retry, too. The limit is short because a
 /// caller that is near its deadline needs a response within 1 s.
@@ -44,6 +44,26 @@ impl<E: Backend> Shared<E> {
             other => Ok(unsupported::<E>(other)),
         };
         response.unwrap_or_else(error_response)
+    }
+
+    /// Returns the record of a completed one-time key, without its lock. After any error, the
+    /// request takes the lock, and then retries or reports the error.
+    pub(super) async fn replay(
+        &self,
+        spec: &EntrySpec,
+        begin: &native::BeginOnce,
+    ) -> Option<native::Once> {
+        let read = async || {
+            let stored = self.backend.read(spec.session, &spec.lock).await.ok()?;
+            parse(&spec.lock, &stored).ok()?.replay(&spec.lock, begin, now_ms())
+        };
+        // A new key, which is the common case, needs no synchronization.
+        let record = read().await?;
+        if !E::NEEDS_SYNC {
+            return Some(record);
+        }
+        self.backend.sync(spec.session).await.ok()?;
+        read().await
     }
 
     async fn get_once(&self, session: u64, name: &str) -> Result<Body, BackendError> {

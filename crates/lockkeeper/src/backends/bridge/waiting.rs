@@ -28,12 +28,19 @@ enum Progress {
     Blocked(LockQueue, Blockers),
 }
 
-/// Creates the queue entry, retrying until the backend responds.
+/// Creates the queue entry, retrying until the backend responds. If the request would only replay
+/// the job `begin`, returns its record instead.
 pub(super) async fn enqueue<E: Backend>(
     shared: Arc<Shared<E>>,
     spec: EntrySpec,
+    begin: Option<native::BeginOnce>,
     mut creation: OwnedMutexGuard<Creation>,
-) -> Result<(), BackendError> {
+) -> Result<Option<native::Once>, BackendError> {
+    if let Some(begin) = begin
+        && let Some(record) = shared.replay(&spec, &begin).await
+    {
+        return Ok(Some(record));
+    }
     let mut backoff = shared.backoff();
     loop {
         match shared.backend.enqueue(&spec, creation.is_doubtful).await {
@@ -43,7 +50,7 @@ pub(super) async fn enqueue<E: Backend>(
             }
             result => {
                 creation.is_confirmed = result.is_ok();
-                return result;
+                return result.map(|()| None);
             }
         }
     }
@@ -55,11 +62,18 @@ pub(super) async fn acquire<E: Backend>(
     session: Arc<Session>,
     spec: EntrySpec,
     wait: bool,
-    enqueued: JoinHandle<Result<(), BackendError>>,
+    enqueued: JoinHandle<Result<Option<native::Once>, BackendError>>,
 ) {
     let Ok(enqueued) = enqueued.await else { return };
     let outcome = match enqueued {
-        Ok(()) => wait_for_turn(&shared, &session, &spec, wait).await,
+        Ok(Some(record)) => {
+            let mut state = session.state.lock();
+            if state.items.remove(&spec.number).is_some() {
+                state.complete(spec.number, Body::Once(record));
+            }
+            return;
+        }
+        Ok(None) => wait_for_turn(&shared, &session, &spec, wait).await,
         Err(error) => Err(error),
     };
     let rejection = match outcome {

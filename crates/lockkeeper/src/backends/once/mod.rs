@@ -207,8 +207,20 @@ impl Record {
         self.state.kept_ms(self.retention_rules())
     }
 
+    /// Returns the record if `request` would only replay its result. Expiry is decided under the
+    /// key's lock, so a record that seems expired at `now_ms` is not returned.
+    pub(super) fn replay(
+        &self,
+        name: &str,
+        request: &native::BeginOnce,
+        now_ms: u64,
+    ) -> Option<native::Once> {
+        let is_replay = self.state.is_replay(&conversions::parameters(request), STORE.rules);
+        let is_kept = self.expiry_ms().is_none_or(|expiry_ms| now_ms < expiry_ms);
+        (is_replay && is_kept).then(|| self.view(name, false, now_ms))?
+    }
+
     /// Returns the wall-clock time at which the retention ends, if it does.
-    #[cfg(feature = "etcd")]
     pub(super) fn expiry_ms(&self) -> Option<u64> {
         Some(self.state.done.as_ref()?.at.0.saturating_add(self.kept_ms()?))
     }

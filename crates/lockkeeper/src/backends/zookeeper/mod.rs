@@ -167,6 +167,8 @@ impl Backend for ZooKeeper {
         survives_restore: false,
     };
 
+    const NEEDS_SYNC: bool = true;
+
     fn renewal_delay(ttl: Duration) -> Duration {
         report_delay(ttl)
     }
