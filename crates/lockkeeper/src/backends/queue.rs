@@ -38,6 +38,9 @@ pub(crate) struct Blockers {
     pub(crate) indices: Vec<usize>,
     /// The waiter cannot be granted before at least this many of the entries have been removed.
     pub(crate) needed: usize,
+    /// Whether the waiter must also wake up when its only blocker is granted. A semaphore's entry
+    /// is rewritten when it is granted, so that only the first waiter watches all holders.
+    pub(crate) includes_grant: bool,
 }
 
 /// Returns the entries whose removal may unblock the entry at index `at`. The set is as small as
@@ -48,15 +51,22 @@ pub(super) fn blockers(entries: &[QueueEntry], at: usize) -> Blockers {
         Mode::Exclusive => at.checked_sub(1),
         Mode::Shared => before.iter().rposition(|entry| entry.mode != Mode::Shared),
         Mode::Permits { take, of } => {
+            // With another total, this entry could be granted while its predecessor waits.
+            if let [.., QueueEntry { mode: Mode::Permits { of: total, .. }, .. }] = before
+                && *total == of
+                && !is_granted(entries, at - 1)
+            {
+                return Blockers { indices: vec![at - 1], needed: 1, includes_grant: true };
+            }
             let taken: Vec<u64> = before.iter().filter_map(permits).collect();
             let wanted = taken.iter().sum::<u64>() + u64::from(take);
             let largest = taken.iter().copied().max().unwrap_or(1).max(1);
             let releases = wanted.saturating_sub(of.into()).div_ceil(largest);
             let needed = at - taken.len() + usize::try_from(releases).unwrap_or(0);
-            return Blockers { indices: (0..at).collect(), needed };
+            return Blockers { indices: (0..at).collect(), needed, includes_grant: false };
         }
     };
-    Blockers { indices: last.into_iter().collect(), needed: 1 }
+    Blockers { indices: last.into_iter().collect(), needed: 1, includes_grant: false }
 }
 
 /// Returns the mode of an earlier Lockkeeper entry that cannot share a queue with the entry at
@@ -107,24 +117,30 @@ mod tests {
     fn queue_order_determines_holders_and_blockers() {
         check(&[X, X, X], &[Ok(()), Err(&[0]), Err(&[1])]);
         check(&[S, S, X, S, S], &[Ok(()), Ok(()), Err(&[1]), Err(&[2]), Err(&[2])]);
-        check(&[of(3), of(4), of(1)], &[Ok(()), Err(&[0]), Err(&[0, 1])]);
+        check(&[of(3), of(4), of(1)], &[Ok(()), Err(&[0]), Err(&[1])]);
+        let larger = Mode::Permits { take: 1, of: 6 };
+        check(&[of(3), of(4), larger], &[Ok(()), Err(&[0]), Err(&[0, 1])]);
         check(&[of(3), of(2), X], &[Ok(()), Ok(()), Err(&[1])]);
         check(&[X, of(1), S], &[Ok(()), Err(&[0]), Err(&[1])]);
     }
 
     #[test]
-    fn semaphore_waiter_is_never_granted_after_fewer_removals_than_it_waits_for() {
-        let kinds = [X, of(1), of(2), of(5)];
-        for case in 0..4_usize.pow(5) {
-            let mut modes: Vec<_> = (0..5).map(|at| kinds[case >> (2 * at) & 3]).collect();
+    fn semaphore_waiter_is_never_granted_before_an_event_that_it_waits_for() {
+        let kinds = [X, of(1), of(2), of(5), Mode::Permits { take: 1, of: 2 }];
+        for case in 0..5_usize.pow(5) {
+            let mut modes: Vec<_> = (0..5).map(|at| kinds[case / 5_usize.pow(at) % 5]).collect();
             modes.push(of(2));
-            let needed = blockers(&entries(&modes), 5).needed;
-            for removed in (0..32_u32).filter(|removed| (removed.count_ones() as usize) < needed) {
+            let Blockers { needed, includes_grant, .. } = blockers(&entries(&modes), 5);
+            for removed in 0..32_u32 {
                 let left = (0..6).filter(|at| removed >> at & 1 == 0).map(|at| modes[at]);
                 let left = entries(&left.collect::<Vec<_>>());
-                assert!(!is_granted(&left, left.len() - 1), "{modes:?} without {removed:b}");
+                let has_woken = match includes_grant {
+                    true => removed >> 4 == 1 || is_granted(&left, left.len() - 2),
+                    false => removed.count_ones() as usize >= needed,
+                };
+                let is_granted = is_granted(&left, left.len() - 1);
+                assert!(has_woken || !is_granted, "{modes:?} without {removed:b}");
             }
         }
-        assert_eq!(blockers(&entries(&[of(1); 9]), 8).needed, 4);
     }
 }

@@ -137,9 +137,41 @@ async fn check_shared_locks_and_permits([one, other]: &[Client; 2]) {
             soon("a rejection", one.lock("suite/pool").permits(1, 3).try_acquire()).await.is_err()
         );
         drop((permits.unwrap(), third));
+        check_semaphore_queue(one, other).await;
     } else {
         assert!(is_unsupported(&permits.unwrap_err(), capabilities.engine));
     }
+}
+
+/// A released permit reaches the waiters in order, whichever holder releases it.
+async fn check_semaphore_queue(one: &Client, other: &Client) {
+    let request = |client: &Client, take| client.lock("suite/queue").permits(take, 4);
+    let first = soon("a permit", request(one, 1).acquire()).await.unwrap();
+    let large = soon("the other permits", request(other, 3).acquire()).await.unwrap();
+    let mut waiters = Vec::new();
+    for client in [one, other, one, other, one, other] {
+        let (queued, mut is_queued) = tokio::sync::mpsc::unbounded_channel();
+        waiters
+            .push(tokio::spawn(request(client, 1).on_wait(move |_| _ = queued.send(())).acquire()));
+        soon("the waiter is queued", is_queued.recv()).await.unwrap();
+    }
+    let conflict = soon("a rejection", one.lock("suite/queue").try_acquire()).await.unwrap_err();
+    assert!(matches!(&conflict, Error::Refused(no) if no.code == RefusedCode::ModeConflict));
+
+    large.release().await.unwrap();
+    let mut holders = Vec::new();
+    for waiter in waiters.drain(..3) {
+        holders.push(soon("three grants after one release", waiter).await.unwrap().unwrap());
+    }
+    let view = one.admin().lock("suite/queue", 0).await.unwrap().unwrap();
+    assert_eq!((view.holder_count, view.waiter_count), (4, 3));
+    // The first waiter leaves, and then neither the oldest nor the newest holder releases.
+    waiters.remove(0).abort();
+    holders.remove(1).release().await.unwrap();
+    holders.push(soon("the next grant", waiters.remove(0)).await.unwrap().unwrap());
+    assert!(!waiters[0].is_finished());
+    first.release().await.unwrap();
+    drop(soon("the last grant", waiters.remove(0)).await.unwrap().unwrap());
 }
 
 async fn check_once([one, other]: &[Client; 2]) {

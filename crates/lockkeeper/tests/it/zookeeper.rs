@@ -172,7 +172,7 @@ async fn unsupported_operations_and_invalid_zookeeper_targets_are_reported() {
         Error::Refused(no) => (no.code, no.message),
         other => panic!("{other:?}"),
     };
-    let (code, why) = refused(client.lock("x").permits(1, 2).acquire().await.unwrap_err());
+    let (code, why) = refused(client.admin().revoke("x", 1, true).await.unwrap_err());
     assert!(code == RefusedCode::Unsupported && why.contains("zookeeper"), "{why}");
     let mut theirs = kazoo(&server, "make", "/theirs").spawn().unwrap();
     assert_eq!(read_line(&mut theirs).await, "made");

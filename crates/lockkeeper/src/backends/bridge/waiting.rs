@@ -109,7 +109,8 @@ async fn wait_for_turn<E: Backend>(
             Err(error) => return Err(error),
         };
         let names = |at: &usize| queue.entries[*at].names.clone();
-        let watched = Some((blockers.needed, blockers.indices.last().map(names)));
+        let watched =
+            Some((blockers.needed, blockers.includes_grant, blockers.indices.last().map(names)));
         // A watch that keeps returning without a change must not cause a busy loop.
         if watched == last_watched {
             backoff.pause().await;
@@ -145,15 +146,15 @@ async fn advance<E: Backend>(
     }
     let phase = session.state.lock().items.get(&number).map(|item| item.phase);
     let is_new = phase == Some(Phase::Requested);
-    if let Some(current) = queue::conflict(&queue.entries, at).filter(|_| is_new) {
-        return Ok(Progress::Rejected(Box::new(mode_conflict(current))));
-    }
     let blockers = queue::blockers(&queue.entries, at);
     // The client shows the holder, and another program's entry may be one that never expires.
     let foreign = blockers.indices.last().filter(|at| **at > 0 || !is_new);
     let foreign = foreign.filter(|at| queue.entries[**at].of.is_none());
     let wanted: Vec<usize> = is_new.then_some(0).into_iter().chain(foreign.copied()).collect();
     shared.backend.load_details(id, &mut queue, &wanted).await?;
+    if let Some(current) = queue::conflict(&queue.entries, at).filter(|_| is_new) {
+        return Ok(Progress::Rejected(Box::new(mode_conflict(current))));
+    }
     if let Some(stuck) = queue.entries[..at].iter().find(|entry| entry.is_persistent) {
         return Err(BackendError::Refused(format!(
             "lock {:?}: the queue entry {:?} belongs to no session and will never expire. Delete \

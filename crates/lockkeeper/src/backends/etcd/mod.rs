@@ -255,6 +255,9 @@ impl Backend for Etcd {
             blockers.indices.iter().map(|at| &*queue.entries[*at].names[0]).collect();
         let (client, revision) = (&self.client, queue.revision.cast_signed());
         match names[..] {
+            [name] if blockers.includes_grant => {
+                watch::change(client, name.to_owned().into(), revision).await
+            }
             // The name of a key that is not UTF-8 differs from the key.
             [name] if !name.contains(char::REPLACEMENT_CHARACTER) => {
                 watch::deletion(client, name.to_owned().into(), revision).await

@@ -24,6 +24,14 @@ const SERVER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A watch on one key restarts after this time, in case etcd has lost an event.
 const KEY_WATCH_MAX: Duration = Duration::from_secs(60);
 
+/// Selects the events of a watch.
+const DELETIONS: &[FilterType] = &[FilterType::Noput];
+
+/// Waits until a key is written or deleted after `revision`. Returns early if the watch breaks.
+pub(super) async fn change(client: &Client, key: Bytes, revision: i64) -> Result<(), BackendError> {
+    watch(client, (key, Bytes::new()), revision, &[], |_| true).await.map(drop)
+}
+
 /// Waits until a key that existed at `revision` is deleted. If the watch breaks, only that key is
 /// read before the watch resumes.
 pub(super) async fn deletion(
@@ -32,7 +40,7 @@ pub(super) async fn deletion(
     revision: i64,
 ) -> Result<(), BackendError> {
     let mut seen = revision;
-    while !watch(client, (key.clone(), Bytes::new()), seen, |_| true).await? {
+    while !watch(client, (key.clone(), Bytes::new()), seen, DELETIONS, |_| true).await? {
         let (kv, current) = client.get(key.clone()).await?;
         if kv.is_none_or(|kv| kv.create_revision > revision) {
             break;
@@ -56,20 +64,23 @@ pub(super) async fn deletions(
         names.remove(&*String::from_utf8_lossy(key));
         names.len() <= left_max
     };
-    watch(client, (prefix.clone().into(), end_of(&prefix)), revision, is_enough).await.map(drop)
+    watch(client, (prefix.clone().into(), end_of(&prefix)), revision, DELETIONS, is_enough)
+        .await
+        .map(drop)
 }
 
-/// Passes the keys that are deleted after `revision` to `is_enough`, until it returns true. Returns
+/// Passes the keys that change after `revision` to `is_enough`, until it returns true. Returns
 /// false if the watch breaks first.
 async fn watch(
     client: &Client,
     (key, range_end): (Bytes, Bytes),
     revision: i64,
+    filters: &[FilterType],
     mut is_enough: impl FnMut(&[u8]) -> bool,
 ) -> Result<bool, BackendError> {
     let is_one_key = range_end.is_empty();
     // Some etcd versions lose a deletion at the start revision if that revision was compacted.
-    let (start_revision, filters) = (revision, vec![FilterType::Noput.into()]);
+    let (start_revision, filters) = (revision, filters.iter().map(|it| (*it).into()).collect());
     let create =
         WatchCreateRequest { key, range_end, start_revision, filters, ..Default::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };

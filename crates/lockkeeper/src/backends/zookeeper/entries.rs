@@ -143,10 +143,10 @@ impl ZooKeeper {
         entry.is_persistent = stat.ephemeral_owner == 0;
         let data = data.unwrap_or_default();
         let since_ms = u64::try_from(stat.ctime).unwrap_or(0);
-        entry.metadata = match value::read(data) {
-            Some((_, metadata)) => metadata,
+        (entry.mode, entry.metadata) = match value::read(data) {
+            Some(described) => described,
             // Curator stores its address in the znode, and kazoo stores an identifier.
-            None => EntryMetadata { owner: named(data), since_ms, ttl_ms: 0 },
+            None => (entry.mode, EntryMetadata { owner: named(data), since_ms, ttl_ms: 0 }),
         };
         Ok(entry)
     }

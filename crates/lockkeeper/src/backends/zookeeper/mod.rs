@@ -17,6 +17,7 @@ mod entries;
 mod link;
 mod record_acl;
 mod records;
+mod semaphores;
 mod session;
 mod znodes;
 
@@ -38,6 +39,7 @@ use super::{
     Backend, BackendError, ClientEnv, EntrySpec, Identity, LockQueue, Promises, RecordPage, Stored,
 };
 use crate::clock::Boottime;
+use crate::views::Mode;
 
 const PORT: u16 = 2181;
 
@@ -159,7 +161,7 @@ impl Backend for ZooKeeper {
         engine: "zookeeper",
         is_fair: true,
         has_shared: true,
-        has_permits: false,
+        has_permits: true,
         has_once: true,
         shortest_lease: Duration::from_secs(4),
         late_by: Duration::from_secs(2),
@@ -266,8 +268,9 @@ impl Backend for ZooKeeper {
         own: Option<&EntrySpec>,
     ) -> Result<LockQueue, BackendError> {
         let session = self.session_or_query_session(id).await?;
-        let own = own.map(|own| self.names(own)).unwrap_or_default();
-        let entries = self.query_result(id, self.queue(&session, lock, &own).await)?;
+        let names = own.map(|own| self.names(own)).unwrap_or_default();
+        let mut entries = self.query_result(id, self.queue(&session, lock, &names).await)?;
+        self.query_result(id, self.load_permits(&session, lock, &mut entries, own).await)?;
         Ok(LockQueue { lock: lock.to_owned(), entries, revision: 0 })
     }
 
@@ -288,6 +291,19 @@ impl Backend for ZooKeeper {
         Ok(())
     }
 
+    async fn grant_token(
+        &self,
+        spec: &EntrySpec,
+        mut queue: LockQueue,
+        at: usize,
+    ) -> Result<Option<u64>, BackendError> {
+        if matches!(spec.mode, Mode::Permits { .. }) {
+            self.announce_grant(spec).await?;
+        }
+        self.load_details(spec.session, &mut queue, &[at]).await?;
+        Ok(Some(queue.entries[at].token).filter(|token| *token > 0))
+    }
+
     async fn wait_for_removal(
         &self,
         session: u64,
@@ -297,7 +313,14 @@ impl Backend for ZooKeeper {
         // An entry blocks for as long as any of its znodes exists, so one watch is enough.
         let last = |at: &usize| queue.entries[*at].names.last().cloned();
         let names: Vec<String> = blockers.indices.iter().filter_map(last).collect();
-        self.watch(&*self.session(session)?, &queue.lock, &names).await.map(drop)
+        let session = self.session(session)?;
+        if let [name] = &names[..]
+            && blockers.includes_grant
+        {
+            let path = format!("{}/{name}", self.directory(&queue.lock));
+            return self.await_grant(&session, &path).await;
+        }
+        self.watch(&session, &queue.lock, &names).await.map(drop)
     }
 
     async fn is_held(&self, spec: &EntrySpec, _token: u64) -> Result<bool, BackendError> {
