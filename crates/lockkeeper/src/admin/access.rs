@@ -136,16 +136,14 @@ pub enum AccessChange {
     },
     /// Revokes all access tokens with this name.
     RemoveTokens(String),
-    /// Sets or removes an identity's session quota. Existing sessions are not affected. The change
-    /// fails with [`RefusedCode::Unsupported`] until the cluster has feature level 1.
+    /// Sets or removes an identity's session quota. Existing sessions are not affected.
     SetSessionQuota {
         /// The identity that the quota applies to. It must not be `anyone`.
         id: String,
         /// The maximum number of sessions, or `None` to remove the quota.
         sessions_max: Option<u32>,
     },
-    /// Sets or removes an identity's quota for stored bytes. Stored data is not affected. The
-    /// change fails with [`RefusedCode::Unsupported`] until the cluster has feature level 1.
+    /// Sets or removes an identity's quota for stored bytes. Stored data is not affected.
     SetByteQuota {
         /// The identity that the quota applies to. It must not be `anyone`.
         id: String,

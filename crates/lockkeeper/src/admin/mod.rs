@@ -381,7 +381,7 @@ impl<'a> Admin<'a> {
     /// `output`. `if_token` is the fencing token of the run's latest attempt.
     ///
     /// In a restored cluster that is not trusted yet, token 0 records a one-time key that has no
-    /// record. This requires feature level 3.
+    /// record.
     ///
     /// # Errors
     ///

@@ -49,13 +49,12 @@ pub mod request {
         #[prost(message, tag = "26")]
         BeginRun(super::BeginOnce),
         /// Starts a run for `schedule.at_stamp_ms`, which may be long past. It is rejected with
-        /// NOT_MISSED unless the key's history shows that this time has no completed run. Requires
-        /// feature level 2.
+        /// NOT_MISSED unless the key's history shows that this time has no completed run.
         #[prost(message, tag = "27")]
         CatchUp(super::BeginOnce),
         /// Stores `schedule` without starting a run, and responds with Begun(DONE). If the key has no
         /// schedule or the check is REPLACE, `schedule.next_stamp_ms` is the next time that is due.
-        /// Otherwise, only the start delay changes. Requires feature level 2.
+        /// Otherwise, only the start delay changes.
         #[prost(message, tag = "28")]
         SetSchedule(super::BeginOnce),
         /// Queries, which are linearizable and need no session.
@@ -243,10 +242,8 @@ pub mod access_change {
         /// Removes all access tokens with this name.
         #[prost(string, tag = "4")]
         RemoveTokens(::prost::alloc::string::String),
-        /// Requires feature level 1. The response is Refused(UNSUPPORTED) at level 0.
         #[prost(message, tag = "5")]
         SetSessionQuota(super::SessionQuota),
-        /// Requires feature level 1, like `set_session_quota`.
         #[prost(message, tag = "6")]
         SetByteQuota(super::ByteQuota),
     }
@@ -744,7 +741,7 @@ pub struct Schedule {
     #[prost(uint64, tag = "6")]
     pub after_next_stamp_ms: u64,
     /// How long after a scheduled time its call may start. It postpones the moment at which the job is
-    /// overdue, and is ignored below feature level 2.
+    /// overdue.
     #[prost(uint64, tag = "7")]
     pub start_delay_ms: u64,
     /// A completed run repairs all earlier failed and missed times. Ignored below feature level 4.
@@ -817,10 +814,10 @@ pub struct EndOnce {
     #[prost(uint64, tag = "1")]
     pub acquire: u64,
     /// Also releases the lock, and responds with Released. After Done or Refused, the client must send
-    /// Release, because a cluster below feature level 2 ignores this field.
+    /// Release, because a backend ignores this field.
     #[prost(bool, tag = "5")]
     pub release: bool,
-    /// With `done`: the attempt did no work, and only records the run. Ignored below feature level 3.
+    /// With `done`: the attempt did no work, and only records the run.
     #[prost(bool, tag = "6")]
     pub marked: bool,
     #[prost(oneof = "end_once::End", tags = "2, 3, 4")]
@@ -1116,7 +1113,7 @@ pub struct ForgetOnce {
 }
 /// Resolves an interrupted run. The response is Done. The request is rejected with BUSY while the
 /// key's lock is held, and with STALE_TOKEN unless `if_token` is the latest attempt and is
-/// interrupted. Requires feature level 2.
+/// interrupted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ResolveOnce {
     #[prost(string, tag = "1")]
@@ -1145,8 +1142,7 @@ pub mod resolve_once {
         Expired(bool),
     }
 }
-/// Sets the size from which the run-once store rejects new keys. The response is Done. Requires
-/// feature level 2.
+/// Sets the size from which the run-once store rejects new keys. The response is Done.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetOnceLimit {
     #[prost(uint64, tag = "1")]
@@ -1781,7 +1777,7 @@ pub struct Revoke {
     pub if_token: u64,
     #[prost(bool, tag = "3")]
     pub now: bool,
-    /// At most 256 bytes. From feature level 1, the lock history records it.
+    /// At most 256 bytes. The lock history records it.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
 }
