@@ -167,8 +167,8 @@ impl Batcher {
         Some(bytes)
     }
 
-    /// Prepares a batch that overtakes the queued commands, unless a batch is in flight. Nobody
-    /// receives the reply, and a change of leader may discard the batch.
+    /// Prepares a batch that overtakes the queued commands, unless a batch is in flight. The reply
+    /// is discarded, and a change of leader may discard the batch.
     pub(crate) fn prepare_if_idle(&self, command: &Command<'_>, now: Monotonic) {
         let queue = &mut *self.queue.lock();
         if !queue.in_flight.is_empty() {
