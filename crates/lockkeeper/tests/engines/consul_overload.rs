@@ -12,7 +12,7 @@ use lockkeeper_test_support::faulty_proxy::FaultyProxy;
 use lockkeeper_test_support::wait::soon;
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::io::{SimplexStream, WriteHalf, simplex, sink};
+use tokio::io::{DuplexStream, duplex, sink};
 use tokio::time::{sleep, timeout};
 
 use crate::consul_server::Consul;
@@ -23,13 +23,13 @@ const TTL: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 struct Backlog {
     is_full: AtomicBool,
-    unserved: Mutex<Vec<WriteHalf<SimplexStream>>>,
+    unserved: Mutex<Vec<DuplexStream>>,
 }
 
 impl Network for Backlog {
     fn connect<'a>(&'a self, host: &'a str, port: u16) -> Connecting<'a> {
         if self.is_full.load(Ordering::Relaxed) {
-            let (reader, writer) = simplex(1);
+            let (reader, writer) = duplex(1);
             self.unserved.lock().push(writer);
             let connection = Connection { reader: Box::new(reader), writer: Box::new(sink()) };
             return Box::pin(async { Ok(connection) });
