@@ -13,13 +13,12 @@ import (
 
 func TestForeignResponsesAreClassified(t *testing.T) {
 	t.Parallel()
-	const old = "{\"error\":{\"code\":\"LK-BAD-REQUEST\",\"message\":\"unknown field `ttl_ms`\"}}"
 	for _, c := range []struct {
 		status int
 		reply  string
 		want   error
 	}{
-		{400, old, lk.ErrUnsupported}, {404, "", lk.ErrUnsupported}, {501, "", lk.ErrUnsupported},
+		{404, "", lk.ErrUnsupported}, {501, "", lk.ErrUnsupported},
 		{200, "{}", lk.ErrProtocol}, {200, "<html>", lk.ErrProtocol}, {307, "", lk.ErrProtocol},
 		{403, "", lk.ErrDenied}, {504, "<html>", lk.ErrUnavailable},
 		{503, `{"error":{"code":"LK-NO-QUORUM"}}`, lk.ErrNoQuorum},

@@ -6,7 +6,6 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.io.IOException;
-import java.nio.charset.Charset;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
 import java.nio.file.Path;
@@ -84,10 +83,11 @@ class TargetTest {
     void urlFilesMayHaveAByteOrderMarkCommentsAndAnAssignment() throws IOException {
         Path file = directory.resolve("url");
         String text = "\ufeff# prod\r\n\r\nexport LOCKKEEPER_URL='lockkeeper://a:1'\r\n";
-        for (Charset charset : List.of(StandardCharsets.UTF_8, StandardCharsets.UTF_16LE)) {
-            Files.writeString(file, text, charset);
-            assertEquals(List.of(new Endpoint("a", 1)), Target.parse("file:" + file).endpoints());
-        }
+        Files.writeString(file, text);
+        assertEquals(List.of(new Endpoint("a", 1)), Target.parse("file:" + file).endpoints());
+        Files.writeString(file, text, StandardCharsets.UTF_16LE);
+        assertEquals(file + " is not UTF-8 text [LK-CONFIG]",
+            assertThrows(ConfigException.class, () -> Target.parse("file:" + file)).getMessage());
         for (String invalid : List.of("", "file:" + file, "lockkeeper://a\nlockkeeper://b")) {
             Files.writeString(file, invalid);
             assertThrows(ConfigException.class, () -> Target.parse("file:" + file));
