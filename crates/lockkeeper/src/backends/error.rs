@@ -37,11 +37,11 @@ pub(crate) enum BackendError {
         expect(dead_code, reason = "etcd accepts every TTL")
     )]
     TtlTooLong { message: String, max_ms: u64 },
-    /// The backend does not support the call, or its configuration does not enable the call.
+    /// The backend does not support the call.
     #[error("{0}")]
     #[cfg_attr(
-        not(any(test, feature = "zookeeper", feature = "consul")),
-        expect(dead_code, reason = "etcd supports every call")
+        not(any(test, feature = "consul")),
+        expect(dead_code, reason = "etcd and ZooKeeper support every call")
     )]
     Unsupported(String),
 }
