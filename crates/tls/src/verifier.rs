@@ -32,7 +32,6 @@ pub const CLUSTER_SUBJECT: &str = "Lockkeeper cluster ";
 
 /// Returns the crypto provider for all TLS connections.
 #[must_use]
-#[expect(deprecated, reason = "ring lacks post-quantum key exchange, but builds quickly")]
 pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     Arc::clone(PROVIDER.get_or_init(|| Arc::new(rustls::crypto::ring::default_provider())))
