@@ -66,7 +66,8 @@ fn same_again<M: Message + Default + PartialEq + Debug>(message: &Result<M, pros
 fn seeds() -> Vec<Vec<u8>> {
     let label = Label { key: "team".to_owned(), value: "blue".to_owned() };
     let owner = Owner { host: "alpha".to_owned(), pid: 7, labels: vec![label], ..Owner::default() };
-    let open = OpenSession { session: 9, secret: vec![7; 16], ttl_ms: 10_000, owner: Some(owner) };
+    let (secret, owner) = (vec![7; 16], Some(owner));
+    let open = OpenSession { session: 9, secret, ttl_ms: 10_000, owner, supports_gateway: true };
     let kind = Some(mode::Kind::Permits(Permits { take: 2, of: 3 }));
     let mode = Some(Mode { kind });
     let acquire = Acquire { lock: "a/b".to_owned(), mode, wait: true, ..Acquire::default() };

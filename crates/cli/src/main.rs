@@ -37,8 +37,8 @@ use crate::args::{Cli, Command, OnceCommand};
 use crate::commands::inspect::{explain, history, ls, session, watch, who};
 use crate::commands::server::{as_etcd, embedded};
 use crate::commands::{
-    access, bench, cert, cluster, demo, detached, etcd, fence, health, import, lock, once, server,
-    ui, unlock,
+    access, bench, cert, cluster, demo, detached, etcd, fence, gateway, health, import, lock, once,
+    server, ui, unlock,
 };
 use crate::connect::target::{self, Target};
 use crate::output::exit::{Failure, Reason};
@@ -99,7 +99,10 @@ fn run(cli: Cli) -> Result<u8, Failure> {
     // Servers take their log settings from their own configuration.
     let is_server = matches!(command, Command::Server(_) | Command::Dev(_) | Command::EmbeddedNode);
     // A command that needs a URL reports a missing or invalid one itself.
-    let url = || Target::of(&global).map(|target| target.url()).unwrap_or_default();
+    let url = || match &command {
+        Command::Gateway(args::Gateway { backend: Some(url), .. }) => url.clone(),
+        _ => Target::of(&global).map(|target| target.url()).unwrap_or_default(),
+    };
     let _logs = if is_server { None } else { logs::start_for_client(&global, &url())? };
     block_on(async {
         #[cfg(linux)]
@@ -135,6 +138,7 @@ fn run(cli: Cli) -> Result<u8, Failure> {
             Command::Status => cluster::status(&global).await,
             Command::Health => health::run(&global).await,
             Command::Fence { database } => fence::run(database),
+            Command::Gateway(flags) => gateway::run(&global, flags).await,
             Command::Etcd(command) => etcd::run(&global, command).await,
             Command::ZooKeeper(command) => import::run(command).await,
             Command::Bench(flags) => bench::run(&global, flags).await,

@@ -550,14 +550,9 @@ impl ClientBuilder {
             ClientEnv { network: self.network, clock: Arc::clone(&self.clock), ttl: self.ttl };
         let service = match service::from_url(self.url.reveal(), &env)? {
             Some(service) => service,
-            None => Service {
-                target: Target::parse(self.url.reveal())?,
-                network: env.network,
-                promises: Promises::NATIVE,
-                sessions: None,
-            },
+            None => Service::native(Target::parse(self.url.reveal())?, env.network),
         };
-        let Service { target, network, promises, sessions } = service;
+        let Service { target, network, promises, sessions, .. } = service;
         Ok(Settings {
             target,
             promises,

@@ -181,6 +181,8 @@ pub use admin::access::{
 pub use admin::http::HttpResponse;
 pub use admin::{Admin, Page, Watch};
 pub use backends::Promises;
+#[doc(hidden)]
+pub use backends::gateway::Gateway;
 pub use client::{Client, ClientBuilder, end_session};
 #[doc(inline)]
 pub use error::{Error, LossReason, Refused, RefusedCode};

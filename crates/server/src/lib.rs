@@ -46,6 +46,7 @@ pub use config::{
     parse_size,
 };
 pub use lockkeeper_core::check_rule_name;
+pub use net::socket::bind_unix;
 pub use net::tls::{ClientAuth, TlsError, TlsSettings};
 pub use protocols::consul::Consul;
 pub use protocols::etcd::import::{

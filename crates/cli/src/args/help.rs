@@ -14,7 +14,7 @@ const COMMANDS: [(&str, &[&str]); 7] = [
     ("Hold a lock across several commands", &["acquire", "renew", "release"]),
     ("Try it out", &["demo", "dev", "bench"]),
     ("Operate a cluster", &["server", "cluster", "access", "cert", "health"]),
-    ("Integrate and migrate", &["fence", "etcd", "zookeeper"]),
+    ("Integrate and migrate", &["fence", "gateway", "etcd", "zookeeper"]),
     ("Help", &["completion", "man", "help"]),
 ];
 

@@ -9,6 +9,7 @@ mod cluster;
 mod command_reference;
 mod detached;
 mod etcd;
+mod gateway;
 mod help;
 mod inspect;
 mod lock;
@@ -28,6 +29,7 @@ pub(crate) use self::cluster::{
 };
 pub(crate) use self::detached::{Acquire, HandleSource};
 pub(crate) use self::etcd::EtcdCommand;
+pub(crate) use self::gateway::Gateway;
 pub(crate) use self::inspect::{
     Confirmation, Explain, History, Ls, SessionCommand, Ui, Unlock, Watch, Who,
 };
@@ -198,6 +200,11 @@ pub(crate) enum Command {
         /// Database type
         database: Database,
     },
+    /// Serve Java clients from etcd, ZooKeeper or Consul, on a Unix socket
+    ///
+    /// The Java client starts its own gateway. Run this command as a sidecar if it cannot. After a
+    /// signal, the gateway exits when its last client has disconnected.
+    Gateway(Gateway),
     /// Migrate data from etcd
     #[command(subcommand)]
     Etcd(EtcdCommand),

@@ -8,6 +8,7 @@ pub(crate) mod demo;
 pub(crate) mod detached;
 pub(crate) mod etcd;
 pub(crate) mod fence;
+pub(crate) mod gateway;
 pub(crate) mod health;
 pub(crate) mod import;
 pub(crate) mod inspect;

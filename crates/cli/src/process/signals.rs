@@ -46,6 +46,11 @@ impl Signals {
         Self::of(&[Signal::INT, Signal::TERM])
     }
 
+    /// Listens for every signal that requests a stop.
+    pub(crate) fn for_gateway() -> io::Result<Self> {
+        Self::of(&[Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT])
+    }
+
     fn of(wanted: &[Signal]) -> io::Result<Self> {
         let streams = wanted
             .iter()

@@ -254,7 +254,7 @@ impl Connection {
     async fn with_session(load: &Load, ttl_ms: u32) -> Result<Self> {
         let mut connection = Self::open(&load.target.client).await?;
         let secret = vec![1; 16];
-        let open = wire::OpenSession { session: load.id(), secret, ttl_ms, owner: None };
+        let open = wire::OpenSession { session: load.id(), secret, ttl_ms, ..Default::default() };
         let is_open = |reply: &Reply| matches!(reply, Reply::SessionState(_));
         connection.expect([Body::OpenSession(open)], is_open).await?;
         Ok(connection)

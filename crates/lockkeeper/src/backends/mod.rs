@@ -21,6 +21,7 @@ mod error;
 mod etcd;
 #[cfg(any(feature = "etcd", feature = "zookeeper", feature = "consul"))]
 mod failover;
+pub(crate) mod gateway;
 mod once;
 mod queue;
 pub(crate) mod service;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::bridge::Host;
 use super::{ClientEnv, Promises, Sessions};
 use crate::error::Error;
 use crate::network::Network;
@@ -15,6 +16,15 @@ pub(crate) struct Service {
     pub(crate) promises: Promises,
     /// Maps the client's sessions to their identities on an external backend.
     pub(crate) sessions: Option<Arc<dyn Sessions>>,
+    /// The bridge, for a gateway.
+    pub(super) host: Option<Arc<dyn Host>>,
+}
+
+impl Service {
+    /// Describes Lockkeeper servers.
+    pub(crate) fn native(target: Target, network: Arc<dyn Network>) -> Self {
+        Self { target, network, promises: Promises::NATIVE, sessions: None, host: None }
+    }
 }
 
 /// Creates the external backend for a URL. Returns `None` for other URL schemes.
@@ -62,6 +72,6 @@ pub(crate) fn from_url(url: &str, env: &ClientEnv) -> Result<Option<Service>, Er
 fn service<E: super::Backend>(backend: E, servers: &[String], env: &ClientEnv) -> Service {
     let bridge = Arc::new(super::bridge::Bridge::new(backend, &env.network, env.ttl));
     let sessions: Arc<dyn Sessions> = Arc::clone(&bridge) as Arc<dyn Sessions>;
-    let (target, sessions) = (Target::service(servers), Some(sessions));
-    Service { target, network: bridge, promises: E::CAPABILITIES, sessions }
+    let (target, sessions, host) = (Target::service(servers), Some(sessions), Some(bridge.host()));
+    Service { target, network: bridge, promises: E::CAPABILITIES, sessions, host }
 }

@@ -70,16 +70,9 @@ impl Listener {
         Ok([first].into_iter().chain(others).collect())
     }
 
-    /// Binds a Unix socket, replacing a stale socket file. Any other file at `path` is left
-    /// untouched and causes an error.
+    /// Binds a Unix socket, whose file is removed on drop.
     pub(crate) fn unix(path: &Path) -> io::Result<Self> {
-        let listener = match UnixListener::bind(path) {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                remove_dead_socket(path)?;
-                UnixListener::bind(path)?
-            }
-            bound => bound?,
-        };
+        let listener = bind_unix(path)?;
         let id = file_id(path)?;
         Ok(Self::Unix(listener, SocketFile { path: path.to_owned(), id }))
     }
@@ -159,6 +152,21 @@ impl fmt::Display for Listener {
             },
             Self::Unix(_, file) => write!(f, "unix:{}", file.path.display()),
         }
+    }
+}
+
+/// Binds a Unix socket, replacing a stale socket file.
+///
+/// # Errors
+///
+/// Any other file at `path` is left untouched and causes an error.
+pub fn bind_unix(path: &Path) -> io::Result<UnixListener> {
+    match UnixListener::bind(path) {
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+            remove_dead_socket(path)?;
+            UnixListener::bind(path)
+        }
+        bound => bound,
     }
 }
 

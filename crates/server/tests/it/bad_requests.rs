@@ -148,7 +148,7 @@ fn unknown_sessions_and_wrong_secrets_are_rejected() {
     }
     // Opening a session with an existing ID fails, and gives no access to that session.
     let secret = wrong.to_vec();
-    let steal = OpenSession { session: mine, secret, ttl_ms: 10_000, owner: None };
+    let steal = OpenSession { session: mine, secret, ttl_ms: 10_000, ..Default::default() };
     other.request(8, RequestBody::OpenSession(steal));
     assert_eq!(other.rejection(8).code(), Code::WrongSecret);
     other.request(9, acquire("a"));
@@ -218,6 +218,7 @@ fn oversized_owner_metadata_is_rejected_with_the_limit() {
             secret: SECRET.to_vec(),
             ttl_ms: 10_000,
             owner: Some(owner),
+            supports_gateway: false,
         };
         client.request(id, RequestBody::OpenSession(open));
         assert_eq!(client.rejection(id).limit, limit);

@@ -307,7 +307,7 @@ impl<S: Read + Write> Client<S> {
 
 pub(crate) fn open(session: u64, ttl_ms: u32) -> RequestBody {
     let secret = SECRET.to_vec();
-    RequestBody::OpenSession(OpenSession { session, secret, ttl_ms, owner: None })
+    RequestBody::OpenSession(OpenSession { session, secret, ttl_ms, ..Default::default() })
 }
 
 pub(crate) fn resume(session: u64, secret: &[u8]) -> RequestBody {

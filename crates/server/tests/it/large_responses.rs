@@ -110,6 +110,7 @@ fn thousands_of_waiters_can_queue_behind_a_holder_with_large_metadata() {
             secret: SECRET.to_vec(),
             ttl_ms: LONG_TTL_MS,
             owner: Some(owner),
+            supports_gateway: false,
         }),
     );
     holder.session_state(1);

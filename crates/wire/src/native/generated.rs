@@ -379,6 +379,9 @@ pub struct OpenSession {
     pub ttl_ms: u32,
     #[prost(message, optional, tag = "4")]
     pub owner: ::core::option::Option<Owner>,
+    /// The client follows the rules of `SessionState.renewal_delay_ms`. A gateway requires this.
+    #[prost(bool, tag = "5")]
+    pub supports_gateway: bool,
 }
 /// Binds a live session to this connection and unbinds it from any other connection. The response is
 /// SessionState.
@@ -413,6 +416,11 @@ pub struct SessionState {
     /// Another SessionState with the same ID follows, containing more holds and queue entries.
     #[prost(bool, tag = "8")]
     pub more: bool,
+    /// Set only by a gateway: how long its backend takes to confirm a heartbeat on a fast network. The
+    /// client must then send heartbeats every third of the TTL minus twice this delay, must not time
+    /// them out, and must send Cancel for a lost hold once no work runs under it.
+    #[prost(uint32, optional, tag = "9")]
+    pub renewal_delay_ms: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeldItem {
@@ -1668,6 +1676,10 @@ pub struct Cluster {
     /// A human-readable description of the responding node's certificate, if it has expired.
     #[prost(string, tag = "24")]
     pub expired_certificate: ::prost::alloc::string::String,
+    /// Set only by a gateway, which sets no other field but `is_ready`: `etcd`, `zookeeper` or
+    /// `consul`. The gateway contacts its backend only if the connection has a session.
+    #[prost(string, tag = "25")]
+    pub backend: ::prost::alloc::string::String,
 }
 /// The usage of the etcd key space, the run-once store or the Consul store.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

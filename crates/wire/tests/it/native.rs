@@ -271,6 +271,7 @@ fn open_session() -> Request {
         secret: (0..16).collect(),
         ttl_ms: 10_000,
         owner: Some(owner),
+        supports_gateway: false,
     };
     request(1, 0, request::Body::OpenSession(open))
 }
@@ -322,7 +323,8 @@ fn any_request() -> impl Strategy<Value = Request> {
         Just(request::Body::Heartbeat(Heartbeat {})),
         (any::<u64>(), vec(any::<u8>(), 0..20), any::<u32>(), option::of(any_owner())).prop_map(
             |(session, secret, ttl_ms, owner)| {
-                request::Body::OpenSession(OpenSession { session, secret, ttl_ms, owner })
+                let open = OpenSession { session, secret, ttl_ms, owner, supports_gateway: true };
+                request::Body::OpenSession(open)
             }
         ),
     ];

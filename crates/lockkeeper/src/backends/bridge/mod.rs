@@ -12,31 +12,35 @@
 //! end the waiting state. The holding state ends only when the lock is released or reported as
 //! lost. The holder's queue entry is [removed](removal) only at the client's request.
 
+mod binding;
 mod holding;
+mod peer;
 mod queries;
 mod records;
 mod removal;
-mod responses;
+pub(super) mod responses;
 mod retry;
 mod sessions;
 mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::future::Future;
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use bytes::BytesMut;
-use lockkeeper_wire::native::{
-    self, Frames, Response, refused::Code, request::Body as RequestBody, response::Body,
-};
+use lockkeeper_wire::native::{self, refused::Code, request::Body as RequestBody, response::Body};
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, duplex, split};
-use tokio::sync::{mpsc, watch};
+use tokio::io::{DuplexStream, duplex, split};
+use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use self::responses::{error_response, now_ms, rejection, session_gone, unsupported};
+use self::peer::Out;
+pub(super) use self::peer::{Call, Peer};
+use self::responses::{now_ms, rejection, unsupported};
 use self::sessions::renew;
 use super::{Backend, BackendError, EntryMetadata, EntrySpec, Identity, LockQueue, Sessions};
 use crate::network::{Connecting, Connection, Network};
@@ -66,11 +70,14 @@ struct Shared<E> {
     /// same session.
     opening: tokio::sync::Mutex<()>,
     check: watch::Sender<sessions::Check>,
+    /// The number of requests to open or resume a session so far.
+    bindings: AtomicU64,
 }
 
 /// The bridge's state for one client session.
 struct Session {
     id: u64,
+    secret: Vec<u8>,
     ttl_ms: u32,
     owner: Owner,
     state: Mutex<State>,
@@ -82,6 +89,8 @@ struct Session {
 struct State {
     /// Sends responses to the connection that is currently bound to the session.
     out: Option<Out>,
+    /// The number of the request that bound it.
+    binding: u64,
     /// The session's lock handles. Each is keyed by the sequence number of the acquire or re-entry
     /// request that created it.
     items: BTreeMap<u64, Item>,
@@ -177,15 +186,51 @@ impl<E: Backend> Shared<E> {
     }
 }
 
-/// The channel that carries responses to the client. It has no size limit, but the client limits
-/// how many requests it has in flight.
-type Out = mpsc::UnboundedSender<(u64, Body)>;
-
 impl<E: Backend> Bridge<E> {
     pub(super) fn new(backend: E, network: &Arc<dyn Network>, ttl: Duration) -> Self {
-        let (network, check) = (Arc::clone(network), watch::Sender::default());
-        let (sessions, opening) = (Mutex::default(), tokio::sync::Mutex::default());
-        Self(Arc::new(Shared { backend, network, ttl, sessions, opening, check }))
+        Self(Arc::new(Shared {
+            backend,
+            network: Arc::clone(network),
+            ttl,
+            sessions: Mutex::default(),
+            opening: tokio::sync::Mutex::default(),
+            check: watch::Sender::default(),
+            bindings: AtomicU64::new(0),
+        }))
+    }
+
+    pub(super) fn host(&self) -> Arc<dyn Host> {
+        Arc::clone(&self.0) as Arc<dyn Host>
+    }
+}
+
+/// A bridge that serves one session of a gateway. It keeps itself alive for one TTL after its
+/// client has disconnected.
+pub(super) trait Host: Send + Sync {
+    /// Serves a connection of `session`, starting with the request `first`, until it closes.
+    fn serve(self: Arc<Self>, session: u64, peer: Peer, first: Call) -> Serving;
+}
+
+pub(super) type Serving = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+impl<E: Backend> Host for Shared<E> {
+    fn serve(self: Arc<Self>, session: u64, peer: Peer, first: Call) -> Serving {
+        Box::pin(serve(self, Scope::Session(session), peer, first))
+    }
+}
+
+/// The sessions that a connection may use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// The client is in this process. It may also end the sessions of other processes.
+    Process,
+    /// The client uses a gateway, which has one bridge for each session.
+    Session(u64),
+}
+
+impl Scope {
+    fn includes(self, session: u64) -> bool {
+        self == Self::Process || self == Self::Session(session)
     }
 }
 
@@ -210,9 +255,14 @@ impl<E: Backend> Network for Bridge<E> {
                 return Err(io::Error::new(kind, why));
             }
             let (near, far) = duplex(PIPE_BYTES);
-            tokio::spawn(serve(Arc::clone(&self.0), far));
-            let (reader, writer) = split(near);
-            Ok(Connection { reader: Box::new(reader), writer: Box::new(writer) })
+            let shared = Arc::clone(&self.0);
+            tokio::spawn(async move {
+                let mut peer = Peer::accept(halves(far)).await?;
+                let first = peer.next().await?;
+                serve(shared, Scope::Process, peer, first).await;
+                Some(())
+            });
+            Ok(halves(near))
         })
     }
 
@@ -235,67 +285,42 @@ impl<E: Backend> Sessions for Bridge<E> {
     }
 }
 
-/// Serves one connection from the client.
-async fn serve<E: Backend>(shared: Arc<Shared<E>>, stream: DuplexStream) {
-    let (reader, mut writer) = split(stream);
-    let (out, mut receiver) = mpsc::unbounded_channel::<(u64, Body)>();
-    let writing = tokio::spawn(async move {
-        let mut bytes = BytesMut::new();
-        native::greet(&mut bytes);
-        loop {
-            writer.write_all_buf(&mut bytes).await?;
-            let Some((id, body)) = receiver.recv().await else { return io::Result::Ok(()) };
-            let response = Response { id, body: Some(body) };
-            native::encode(&response, native::RESPONSE_BYTES_MAX, &mut bytes)
-                .map_err(io::Error::other)?;
-        }
-    });
-    let mut handler = Handler { shared, out, session: None };
-    // Any result means that the client has disconnected.
-    let _ = handler.listen(reader).await;
-    // Stopping the writer closes the session's `out` channel.
-    writing.abort();
-    let _ = writing.await;
-    if let Some(session) = handler.session {
-        handler.shared.wait_for_client(&session, &handler.out).await;
+fn halves(stream: DuplexStream) -> Connection {
+    let (reader, writer) = split(stream);
+    Connection { reader: Box::new(reader), writer: Box::new(writer) }
+}
+
+/// Serves one connection from the client, starting with the request `first`.
+async fn serve<E: Backend>(shared: Arc<Shared<E>>, scope: Scope, mut peer: Peer, first: Call) {
+    let mut handler = Handler { shared, scope, binding: 0, out: peer.out.clone(), session: None };
+    handler.take(first).await;
+    while let Some(call) = peer.next().await {
+        handler.take(call).await;
+    }
+    peer.close().await;
+    let Handler { shared, session, binding, .. } = handler;
+    if let Some(session) = session.filter(|session| shared.knows(session.id)) {
+        tokio::spawn(async move { shared.wait_for_client(&session, binding).await });
     }
 }
 
 /// The handler for one connection. It tracks the session that is bound to the connection.
 struct Handler<E> {
     shared: Arc<Shared<E>>,
+    scope: Scope,
+    /// The number of the request that bound the session to this connection.
+    binding: u64,
     out: Out,
     session: Option<Arc<Session>>,
 }
 
 impl<E: Backend> Handler<E> {
-    async fn listen(&mut self, mut reader: ReadHalf<DuplexStream>) -> io::Result<()> {
-        let mut input = BytesMut::new();
-        while native::take_greeting(&mut input).map_err(io::Error::other)?.is_none() {
-            if reader.read_buf(&mut input).await? == 0 {
-                return Ok(());
-            }
-        }
-        let mut frames = Frames::of_requests(input);
-        loop {
-            while let Some(request) = frames.next_message().map_err(io::Error::other)? {
-                let native::Request { id, floor, body: Some(body) } = request else { continue };
-                self.take(id, floor, body).await;
-            }
-            if reader.read_buf(frames.input()).await? == 0 {
-                return Ok(());
-            }
-        }
-    }
-
-    async fn take(&mut self, id: u64, floor: u64, body: RequestBody) {
+    async fn take(&mut self, Call { id, floor, body }: Call) {
         let response = match body {
-            RequestBody::OpenSession(open) => self.open(open).await,
-            RequestBody::ResumeSession(resume) => {
-                let known = self.shared.sessions.lock().get(&resume.session).cloned();
-                known.map_or_else(|| Some(session_gone()), |session| Some(self.bind(session)))
-            }
-            RequestBody::EndSession(end) => Some(self.end(end.session, &end.secret).await),
+            RequestBody::OpenSession(open) => Some(self.open(open).await),
+            RequestBody::ResumeSession(resume) => Some(self.resume(&resume).await),
+            RequestBody::EndSession(end) => Some(self.end(&end).await),
+            RequestBody::ClusterStatus(_) if self.scope != Scope::Process => self.query(id, body),
             RequestBody::GetLock(_) => self.query(id, body),
             RequestBody::GetOnce(_)
             | RequestBody::ListOnces(_)
@@ -313,71 +338,6 @@ impl<E: Backend> Handler<E> {
         };
         if let Some(response) = response {
             let _ = self.out.send((id, response));
-        }
-    }
-
-    async fn open(&mut self, open: native::OpenSession) -> Option<Body> {
-        let shared = Arc::clone(&self.shared);
-        let _one = shared.opening.lock().await;
-        let known = shared.sessions.lock().get(&open.session).cloned();
-        if let Some(session) = known {
-            return Some(self.bind(session));
-        }
-        let ttl = Duration::from_millis(open.ttl_ms.into());
-        if let Err(why) = self.shared.backend.open(open.session, ttl).await {
-            return Some(error_response(why));
-        }
-        shared.warn_if_ttl_is_too_short();
-        let owner = open.owner.map(Owner::from).unwrap_or_default();
-        let (state, renewal_error) = (Mutex::default(), Mutex::default());
-        let session =
-            Session { id: open.session, ttl_ms: open.ttl_ms, owner, state, renewal_error };
-        let session = Arc::new(session);
-        self.shared.sessions.lock().insert(open.session, Arc::clone(&session));
-        Some(self.bind(session))
-    }
-
-    /// Binds the session to this connection, and returns the session's state.
-    fn bind(&mut self, session: Arc<Session>) -> Body {
-        let mut state = session.state.lock();
-        state.out = Some(self.out.clone());
-        let (mut holds, mut waits) = (Vec::new(), Vec::new());
-        for (&acquire, item) in &state.items {
-            let lock = item.spec.lock.clone();
-            match item.phase {
-                Phase::Holding { token } => {
-                    holds.push(native::HeldItem { acquire, lock, token, is_revoked: false });
-                }
-                Phase::Waiting { position } => {
-                    waits.push(native::WaitingItem { acquire, lock, place: position })
-                }
-                // The acquire has no response yet, so the client will retransmit it.
-                Phase::Requested => {}
-                // The client treats a hold that is not listed as lost.
-                Phase::Lost => {}
-            }
-        }
-        drop(state);
-        let session_state = native::SessionState {
-            session: session.id,
-            ttl_ms: session.ttl_ms,
-            holds,
-            waits,
-            ..native::SessionState::default()
-        };
-        self.session = Some(session);
-        Body::SessionState(session_state)
-    }
-
-    async fn end(&self, named: u64, secret: &[u8]) -> Body {
-        let own = self.session.as_ref().map(|session| session.id);
-        let id = own.filter(|_| named == 0).unwrap_or(named);
-        match self.shared.backend.end(id, secret).await {
-            Ok(()) | Err(BackendError::SessionGone) => {
-                self.shared.forget(id);
-                Body::Done(native::Done {})
-            }
-            Err(why) => error_response(why),
         }
     }
 

@@ -1,5 +1,6 @@
 //! Queries for the status of locks and run-once records.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use lockkeeper_wire::native::resolve_once::Resolution;
@@ -8,7 +9,7 @@ use tokio::time::Instant;
 
 use super::Shared;
 use super::records::parse;
-use super::responses::{error_response, hold, now_ms, rejection, unsupported};
+use super::responses::{error_response, hold, now_ms, rejection, status, unsupported};
 use crate::backends::once::{Record, Rejection, Verdict};
 use crate::backends::{Backend, BackendError, EntrySpec, LockQueue, Stored, queue};
 
@@ -22,11 +23,14 @@ const PAGE_KEYS_MAX: usize = 1_000;
 
 impl<E: Backend> Shared<E> {
     /// Handles a query. `session` is the requesting session, or 0 if there is none.
-    pub(super) async fn query(&self, session: u64, request: &RequestBody) -> Body {
+    pub(super) async fn query(self: &Arc<Self>, session: u64, request: &RequestBody) -> Body {
         let response = match request {
             RequestBody::GetLock(get) => {
                 let queue = self.retry_for(RETRY_MAX, || self.read_queue(session, get)).await;
-                queue.map(|(queue, listed)| view::<E>(get, &queue, &listed))
+                queue.map(|(queue, listed)| view(get, &queue, &listed))
+            }
+            RequestBody::ClusterStatus(_) => {
+                self.check().await.map(|()| status(E::CAPABILITIES.engine))
             }
             RequestBody::GetOnce(get) => {
                 let limit = if session == 0 { RETRY_MAX } else { self.ttl };
@@ -147,7 +151,23 @@ impl<E: Backend> Shared<E> {
         self.backend
             .load_details(query_session, &mut queue, &[&holds[..], &waits[..]].concat())
             .await?;
+        if !E::SHOWS_TOKENS {
+            self.show_own_tokens(query_session, &mut queue);
+        }
         Ok((queue, Listed { holds, waits, counts }))
+    }
+
+    /// Hides the fencing tokens, except for those that the session has received.
+    fn show_own_tokens(&self, session: u64, queue: &mut LockQueue) {
+        queue.entries.iter_mut().for_each(|entry| entry.token = 0);
+        let Some(session) = self.session(session) else { return };
+        for item in session.state.lock().items.values() {
+            if let Some(token) = item.token().filter(|_| item.spec.lock == queue.lock)
+                && let Some(at) = self.position(queue, &item.spec)
+            {
+                queue.entries[at].token = token;
+            }
+        }
     }
 }
 
@@ -181,12 +201,8 @@ fn count(indices: &[usize]) -> u32 {
     u32::try_from(indices.len()).unwrap_or(u32::MAX)
 }
 
-fn view<E: Backend>(get: &native::GetLock, queue: &LockQueue, listed: &Listed) -> Body {
-    let hold = |at: &usize| {
-        let hold = hold(queue, *at);
-        let token = if E::SHOWS_TOKENS { hold.token } else { 0 };
-        native::Hold { token, ..hold }
-    };
+fn view(get: &native::GetLock, queue: &LockQueue, listed: &Listed) -> Body {
+    let hold = |at: &usize| hold(queue, *at);
     let waiter = |(at, position): (&usize, u32)| {
         let native::Hold { lock, session, mode, since_stamp_ms, held_ms, owner, .. } = hold(at);
         let waited_ms = held_ms;

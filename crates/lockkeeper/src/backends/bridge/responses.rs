@@ -45,6 +45,12 @@ pub(super) fn queued(queue: &LockQueue, at: usize) -> native::Queued {
     }
 }
 
+/// Builds a gateway's response to `ClusterStatus`.
+pub(in crate::backends) fn status(backend: &str) -> Body {
+    let backend = backend.to_owned();
+    Body::Cluster(native::Cluster { backend, is_ready: true, ..Default::default() })
+}
+
 pub(super) fn mode_conflict(current: Mode) -> Body {
     let message = "the name is in use as a lock or as a semaphore, and was requested as the other; \
                    request the same kind, or wait until it is free";
@@ -79,11 +85,11 @@ pub(super) fn lost(acquire: u64) -> Body {
     Body::LostEvent(native::LostEvent { acquire, reason: "forced".to_owned() })
 }
 
-pub(super) fn session_gone() -> Body {
+pub(in crate::backends) fn session_gone() -> Body {
     rejection(Code::UnknownSession, "the session has ended")
 }
 
-pub(super) fn rejection(code: Code, message: impl Into<String>) -> Body {
+pub(in crate::backends) fn rejection(code: Code, message: impl Into<String>) -> Body {
     let message = message.into();
     Body::Refused(native::Refused { code: code.into(), message, ..Default::default() })
 }

@@ -87,24 +87,27 @@ impl<E: Backend> Shared<E> {
 
     /// Like [`Self::ended`], but does nothing if the session has already been discarded.
     pub(super) fn ended_by_id(&self, id: u64) {
-        let known = self.sessions.lock().get(&id).cloned();
-        if let Some(session) = known {
+        if let Some(session) = self.session(id) {
             self.ended(&session);
         }
     }
 
     /// Waits one TTL for the client to reconnect, and ends the session if it does not. By then, the
     /// client has lost all its locks.
-    pub(super) async fn wait_for_client(&self, session: &Session, closed: &Out) {
+    pub(super) async fn wait_for_client(&self, session: &Session, binding: u64) {
         sleep(Duration::from_millis(session.ttl_ms.into())).await;
         // A later connection may have renewed the lease, even if it is closed by now.
-        let is_left = session.state.lock().out.as_ref().is_none_or(|out| out.same_channel(closed));
+        let is_left = session.state.lock().binding == binding;
         if is_left && self.knows(session.id) {
             // If this request fails, the session expires on the backend anyway.
             let _ = self.backend.end(session.id, &[]).await;
             // The client may have reconnected in the meantime.
             self.ended(session);
         }
+    }
+
+    pub(super) fn session(&self, id: u64) -> Option<Arc<Session>> {
+        self.sessions.lock().get(&id).cloned()
     }
 
     pub(super) fn knows(&self, session: u64) -> bool {

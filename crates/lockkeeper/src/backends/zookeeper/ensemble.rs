@@ -113,7 +113,7 @@ impl Ensemble {
         let mut connection = self.step(limit + 2 * timing.rtt(), dial).await.map_err(lost)?;
         let (mut frames, sent) = (Frames::new(RESPONSE_BYTES_MAX), Instant::now());
         let handshake = handshake(&mut connection, &mut frames, ticket);
-        let granted = self.step(limit, handshake).await.map_err(lost)?;
+        let granted = self.step(limit, handshake).await.map_err(explain_close).map_err(lost)?;
         timing.observe(sent.elapsed());
         match (ticket.id, granted.id) {
             (0, 0) => return Err(lost(io::Error::other("the server did not open a session"))),
@@ -155,6 +155,18 @@ impl Ensemble {
     }
 }
 
+/// Lists the reasons for which a server closes a new connection, because it sends none.
+fn explain_close(error: io::Error) -> io::Error {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    match error.kind() {
+        BrokenPipe | ConnectionReset | UnexpectedEof => io::Error::other(
+            "the server closed the connection; it may have no leader, be out of date, or have \
+             reached maxClientCnxns",
+        ),
+        _ => error,
+    }
+}
+
 /// Sends the connect request, and returns the session that the server grants.
 async fn handshake(
     connection: &mut Connection,
@@ -179,10 +191,7 @@ async fn handshake(
             break frame;
         }
         if connection.reader.read_buf(frames.input()).await? == 0 {
-            return Err(io::Error::other(
-                "the server closed the connection; it may have no leader, be out of date, or have \
-                 reached maxClientCnxns",
-            ));
+            return Err(io::ErrorKind::UnexpectedEof.into());
         }
     };
     let granted = ConnectResponse::decode(&frame).map_err(io::Error::other)?;

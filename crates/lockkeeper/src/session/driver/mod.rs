@@ -331,6 +331,7 @@ impl Driver {
                     secret,
                     ttl_ms: u32::try_from(shared.settings.ttl.as_millis()).unwrap_or(u32::MAX),
                     owner: Some(shared.settings.owner.clone().into()),
+                    supports_gateway: false,
                 })
             }
             Phase::Closing { .. } => end_session(shared),
