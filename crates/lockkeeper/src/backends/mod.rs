@@ -137,12 +137,12 @@ pub(crate) trait Backend: Send + Sync + 'static {
     /// Returns the names under which the backend stores an existing queue entry.
     fn names(&self, spec: &EntrySpec) -> Vec<String>;
     /// Creates a queue entry idempotently. `is_repeated` indicates that an earlier attempt had an
-    /// unknown outcome.
+    /// unknown outcome. Returns the queue if the same request has read it.
     fn enqueue(
         &self,
         spec: &EntrySpec,
         is_repeated: bool,
-    ) -> impl Future<Output = Result<(), BackendError>> + Send;
+    ) -> impl Future<Output = Result<Option<LockQueue>, BackendError>> + Send;
     /// Ensures that later reads reflect every change that completed before this call started.
     /// `session` is the requesting session, or 0 if there is none.
     fn sync(&self, _session: u64) -> impl Future<Output = Result<(), BackendError>> + Send {
@@ -150,7 +150,8 @@ pub(crate) trait Backend: Send + Sync + 'static {
     }
     /// Reads a lock's queue, oldest entry first. `own` is the entry on whose behalf the queue is
     /// read, or `None` for a query. An entry's mode is accurate if the entry is a holder, or if its
-    /// mode can affect `own`. Other entries may be reported as exclusive.
+    /// mode can affect `own`. Other entries may be reported as exclusive. Entries may be omitted if
+    /// that does not change whether `own` is granted.
     fn read_queue(
         &self,
         session: u64,
@@ -218,11 +219,13 @@ pub(crate) trait Backend: Send + Sync + 'static {
         async { Ok(false) }
     }
     /// Writes the run-once record, provided that the queue entry still exists and the record's
-    /// version is unchanged. Returns whether the record was written.
+    /// version is unchanged. With `dequeues`, the same transaction removes the entry. Returns
+    /// whether the record was written.
     fn write(
         &self,
         spec: &EntrySpec,
         stored: Stored,
+        dequeues: bool,
     ) -> impl Future<Output = Result<bool, BackendError>> + Send;
     /// Reads the next page of the run-once records whose names start with `prefix` and sort after
     /// `after`.
@@ -276,6 +279,9 @@ pub(crate) struct EntrySpec {
     pub(crate) lock: String,
     pub(crate) mode: Mode,
     pub(crate) metadata: EntryMetadata,
+    /// Whether the lock has probably never been used, like that of a new one-time key.
+    #[cfg_attr(not(feature = "zookeeper"), expect(dead_code, reason = "only ZooKeeper reads it"))]
+    pub(crate) is_first_use: bool,
 }
 
 /// The metadata of a queue entry, for display.
@@ -296,6 +302,8 @@ pub(crate) struct LockQueue {
     /// The backend's revision at the time of the snapshot.
     #[cfg_attr(not(feature = "etcd"), expect(dead_code, reason = "only etcd reads the revision"))]
     pub(crate) revision: u64,
+    /// An upper bound on the number of omitted entries that precede the reader's own.
+    pub(crate) omitted: usize,
 }
 
 /// An entry in a lock's queue.

@@ -240,8 +240,7 @@ async fn end(attempt: Attempt, end: end_once::End) -> Result<(), Error> {
     guard.retain(Worker::Thread)?;
     let settings = &guard.shared_session().settings;
     let (background, timeouts) = (settings.background.clone(), settings.connect_timeout);
-    let release = settings.sessions.is_none();
-    let body = native::EndOnce { acquire: guard.number(), end: Some(end), release, marked };
+    let body = native::EndOnce { acquire: guard.number(), end: Some(end), release: true, marked };
     let response = background.spawn(async move {
         // This task keeps the guard until the response arrives, even if the caller stops waiting.
         let response = guard.number_request(request::Body::EndOnce(body)).await;
@@ -263,7 +262,7 @@ async fn end(attempt: Attempt, end: end_once::End) -> Result<(), Error> {
             Error::Refused(rejection) if rejection.code == RefusedCode::NotHeld => {
                 Error::Lost(match guard.why_lost() {
                     // The loss event has not arrived, so the client knows only of its own release.
-                    LossReason::Released if release => LossReason::Forced,
+                    LossReason::Released => LossReason::Forced,
                     reason => reason,
                 })
             }

@@ -62,6 +62,43 @@ async fn check_long_queue(scheme: &str, port: u16, mode: fn(LockRequest) -> Lock
     }
 }
 
+type SetMode = fn(LockRequest) -> LockRequest;
+
+/// Returns the traffic per grant when `count` requests queue behind a holder, and then take turns.
+async fn traffic_per_grant(port: u16, count: u32, [holder, waiter]: [SetMode; 2]) -> u64 {
+    let proxy = FaultyProxy::start(port).await;
+    let client = connect(&Etcd::url_at(&format!("127.0.0.1:{}", proxy.port))).await;
+    let (guard, mut waiters) = (holder(client.lock("x")).acquire().await.unwrap(), Vec::new());
+    for expected in 1..=count {
+        let (sender, mut positions) = tokio::sync::mpsc::unbounded_channel();
+        let request = waiter(client.lock("x")).on_wait(move |it| _ = sender.send(it.place));
+        waiters.push(tokio::spawn(async move { request.acquire().await?.release().await }));
+        assert_eq!(soon("a queue position", positions.recv()).await, Some(expected));
+    }
+    guard.release().await.unwrap();
+    for waiter in waiters {
+        soon("every waiter's turn", waiter).await.unwrap().unwrap();
+    }
+    client.close().await;
+    proxy.bytes() / u64::from(count)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[expect(clippy::print_stdout, reason = "prints the measured traffic")]
+async fn traffic_per_grant_on_etcd_grows_slowly_with_the_queue() {
+    let etcd = Etcd::start();
+    let cases: [(&str, [SetMode; 2]); 3] = [
+        ("exclusive", [|it| it, |it| it]),
+        ("semaphore", [|it| it.permits(10, 10), |it| it.permits(1, 10)]),
+        ("readers", [|it| it, |it| it.shared()]),
+    ];
+    for (name, modes) in cases {
+        let short = traffic_per_grant(etcd.port(), 100, modes).await;
+        let long = traffic_per_grant(etcd.port(), 1_000, modes).await;
+        println!("{name}: {short} bytes per grant with 100 waiters, {long} with 1,000");
+    }
+}
+
 fn output(command: &mut std::process::Command) -> String {
     String::from_utf8(command.output().unwrap().stdout).unwrap().trim().to_owned()
 }

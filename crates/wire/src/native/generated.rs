@@ -822,7 +822,7 @@ pub struct EndOnce {
     #[prost(uint64, tag = "1")]
     pub acquire: u64,
     /// Also releases the lock, and responds with Released. After Done or Refused, the client must send
-    /// Release, because a backend ignores this field.
+    /// Release, because a backend may ignore this field.
     #[prost(bool, tag = "5")]
     pub release: bool,
     /// With `done`: the attempt did no work, and only records the run.

@@ -7,11 +7,15 @@ use std::time::Duration;
 use lockkeeper_wire::native::{self, refused::Code, response::Body};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
+use tokio::time::timeout;
 
 use super::responses::{error_response, rejection, session_gone};
 use super::{Handler, Phase, Scope, Session};
 use crate::backends::{Backend, BackendError};
 use crate::views::Owner;
+
+/// How long the end of a session waits for earlier releases, whose callers need their responses.
+const REMOVALS_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl<E: Backend> Handler<E> {
     pub(super) async fn open(&mut self, open: native::OpenSession) -> Body {
@@ -69,6 +73,10 @@ impl<E: Backend> Handler<E> {
         if known.is_none() && self.scope != Scope::Process {
             return Body::Done(native::Done {});
         }
+        if let Some(session) = known {
+            let limit = REMOVALS_WAIT_MAX + 4 * self.shared.backend.rtt();
+            let _ = timeout(limit, session.removals_done()).await;
+        }
         match self.shared.backend.end(id, &end.secret).await {
             Ok(()) | Err(BackendError::SessionGone) => {
                 self.shared.forget(id);
@@ -125,6 +133,17 @@ impl<E: Backend> Handler<E> {
 }
 
 impl Session {
+    async fn removals_done(&self) {
+        let progress = Arc::clone(&self.state.lock().progress);
+        loop {
+            let next = progress.notified();
+            if self.state.lock().in_progress.is_empty() {
+                return;
+            }
+            next.await;
+        }
+    }
+
     fn has_secret(&self, secret: &[u8]) -> bool {
         self.secret.ct_eq(secret).into()
     }

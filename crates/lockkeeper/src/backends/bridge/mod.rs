@@ -35,7 +35,7 @@ use std::time::Duration;
 use lockkeeper_wire::native::{self, refused::Code, request::Body as RequestBody, response::Body};
 use parking_lot::Mutex;
 use tokio::io::{DuplexStream, duplex, split};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
 use self::peer::Out;
@@ -98,6 +98,8 @@ struct State {
     settled: BTreeMap<u64, Body>,
     /// The requests whose responses are deferred until a queue entry has been removed.
     in_progress: BTreeSet<u64>,
+    /// Notified when one of them completes.
+    progress: Arc<Notify>,
     /// The low watermark. The client has received a response to every request with a lower sequence
     /// number.
     floor: u64,
@@ -149,7 +151,9 @@ impl State {
 
     /// Sends a request's final response, and keeps it for retransmissions.
     fn complete(&mut self, id: u64, response: Body) {
-        self.in_progress.remove(&id);
+        if self.in_progress.remove(&id) {
+            self.progress.notify_waiters();
+        }
         self.settled.insert(id, response.clone());
         self.send(id, response);
     }
@@ -427,6 +431,7 @@ impl<E: Backend> Handler<E> {
             lock: request.lock,
             mode,
             metadata: EntryMetadata { owner, since_ms: now_ms(), ttl_ms: session.ttl_ms },
+            is_first_use: request.begin.is_some(),
         };
         let creation = Arc::<tokio::sync::Mutex<_>>::default();
         let creating = Arc::clone(&creation).try_lock_owned().ok()?;

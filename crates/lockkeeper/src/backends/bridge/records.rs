@@ -3,6 +3,9 @@
 //!
 //! A holder's requests run sequentially, and the lock is released after the last one. Each write
 //! atomically checks that the holder's queue entry still exists.
+//!
+//! Only the completion of a one-time key shares its commit with the release. If the response is
+//! lost, that record still shows the outcome. The next holder could overwrite any other outcome.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +38,7 @@ pub(super) fn handle_request<E: Backend>(
         RequestBody::EndOnce(end) => end.acquire,
         _ => 0,
     };
-    let state = session.state.lock();
+    let mut state = session.state.lock();
     let held = state.items.get(&acquire).and_then(|item| Some((item, item.token()?)));
     let Some((item, token)) = held else {
         return Some(rejection(Code::NotHeld, "the session no longer holds the lock"));
@@ -44,6 +47,15 @@ pub(super) fn handle_request<E: Backend>(
         return Some(rejection(Code::ModeConflict, "a run-once job requires an exclusive lock"));
     }
     let (spec, newest) = (item.spec.clone(), Arc::clone(&item.newest));
+    let may_release = matches!(&request, RequestBody::EndOnce(end) if end.release)
+        && state.items.values().filter(|other| other.spec.number == spec.number).count() == 1
+        && item.creation.try_lock().is_ok_and(|creation| !creation.is_doubtful);
+    if may_release {
+        // The monitor would report the release as a loss.
+        item.task.abort();
+        // A retransmitted copy would find no queue entry.
+        state.in_progress.insert(id);
+    }
     drop(state);
     let (shared, session) = (Arc::clone(shared), Arc::clone(session));
     let mut newest = newest.lock();
@@ -57,9 +69,12 @@ pub(super) fn handle_request<E: Backend>(
         if let Some(response) = response {
             return session.send(id, response);
         }
-        if let Some(response) = record(&shared, &spec, token, &request).await {
-            session.state.lock().settled.insert(id, response.clone());
-            session.send(id, response);
+        if let Some(response) = record(&shared, &spec, token, &request, may_release).await {
+            let mut state = session.state.lock();
+            if matches!(response, Body::Released(_)) {
+                state.remove_item(acquire);
+            }
+            state.complete(id, response);
         }
     }));
     None
@@ -72,24 +87,32 @@ async fn record<E: Backend>(
     spec: &EntrySpec,
     token: u64,
     request: &RequestBody,
+    mut may_release: bool,
 ) -> Option<Body> {
     let mut entry_names = shared.backend.names(spec);
     // Released clients compare the stored names with the first two znodes of an entry.
     entry_names.truncate(2);
-    let (mut is_repeated, mut backoff) = (false, shared.backoff());
+    let (mut is_repeated, mut may_have_released, mut backoff) = (false, false, shared.backoff());
     loop {
         let owner = &spec.metadata.owner;
         let (host, pid) = (&*owner.host, owner.pid);
         let worker = Worker { token, entry_names: &entry_names, host, pid, now_ms: now_ms() };
-        let response =
-            shared.change(spec, token, |it| apply(it, request, &worker, is_repeated)).await;
-        match response {
-            Ok(Some(Ok(response))) => return Some(response),
+        let rule = |it| apply(it, request, &worker, is_repeated);
+        let releases = std::mem::take(&mut may_release);
+        match shared.change(spec, token, releases, rule).await {
+            Ok(Some(Ok((_, true)))) => {
+                return Some(Body::Released(native::Released { token, remaining: 0 }));
+            }
+            Ok(Some(Ok((response, false)))) => return Some(response),
+            // The first write may have arrived after the latest read.
+            Ok(Some(Err((Code::NotHeld, _)))) if may_have_released => may_have_released = false,
             Ok(Some(Err((code, why)))) => {
                 return Some(rejection(code, format!("lock {:?}: {why}", spec.lock)));
             }
             Ok(None) => {}
-            Err(error) if error.is_transient() && shared.knows(spec.session) => is_repeated = true,
+            Err(error) if error.is_transient() && shared.knows(spec.session) => {
+                (is_repeated, may_have_released) = (true, may_have_released || releases);
+            }
             Err(error) if error.is_transient() || error == BackendError::SessionGone => {
                 shared.ended_by_id(spec.session);
                 return None;
@@ -119,14 +142,15 @@ fn apply(
 }
 
 impl<E: Backend> Shared<E> {
-    /// Updates a record while its lock is held. Returns `None` if the record was modified
-    /// concurrently.
+    /// Updates a record while its lock is held. Returns the rule's response and whether the lock
+    /// was released, or `None` if the record was modified concurrently.
     async fn change<T>(
         &self,
         spec: &EntrySpec,
         token: u64,
+        may_release: bool,
         rule: impl FnOnce(Record) -> Result<Verdict<T>, Rejection>,
-    ) -> Result<Option<Result<T, Rejection>>, BackendError> {
+    ) -> Result<Option<Result<(T, bool), Rejection>>, BackendError> {
         let stored = self.backend.read(spec.session, &spec.lock).await?;
         let mut record = parse(&spec.lock, &stored)?;
         if let Some(keep_ms) = record.kept_ms()
@@ -136,14 +160,15 @@ impl<E: Backend> Shared<E> {
         }
         let (record, response) = match rule(record) {
             Ok(Verdict::Write(record, response)) => (record, response),
-            Ok(Verdict::Unchanged(response)) => return Ok(Some(Ok(response))),
+            Ok(Verdict::Unchanged(response)) => return Ok(Some(Ok((response, false)))),
             Err(rejection) => return Ok(Some(Err(rejection))),
         };
         let keep_ms = record.kept_ms();
         let value = (!record.is_empty()).then(|| serde_json::to_vec(&record).unwrap_or_default());
         let next = Stored { value, keep_ms, ..stored };
-        if self.backend.write(spec, next).await? {
-            return Ok(Some(Ok(response)));
+        let releases = may_release && record.is_final(token);
+        if self.backend.write(spec, next, releases).await? {
+            return Ok(Some(Ok((response, releases))));
         }
         if self.backend.is_held(spec, token).await? {
             return Ok(None);
@@ -166,7 +191,7 @@ impl<E: Backend> Shared<E> {
         }
         let metadata = crate::backends::EntryMetadata { since_ms: now_ms(), ..Default::default() };
         let (lock, mode) = (name.to_owned(), Mode::Exclusive);
-        let spec = EntrySpec { session, number: 1, lock, mode, metadata };
+        let spec = EntrySpec { session, number: 1, lock, mode, metadata, is_first_use: false };
         let response = self.lock_and_change(&spec, rule).await;
         // If this request fails, the session expires on the backend anyway.
         let _ = self.backend.end(session, &[]).await;
@@ -191,8 +216,8 @@ impl<E: Backend> Shared<E> {
             let why = format!("lock {:?} is held; retry after it is released", spec.lock);
             return Ok(rejection(Code::Busy, why));
         };
-        Ok(match self.change(spec, token, rule).await? {
-            Some(Ok(())) => Body::Done(native::Done {}),
+        Ok(match self.change(spec, token, false, rule).await? {
+            Some(Ok(_)) => Body::Done(native::Done {}),
             Some(Err((code, why))) => rejection(code, format!("lock {:?}: {why}", spec.lock)),
             None => rejection(
                 Code::Busy,

@@ -7,23 +7,34 @@ use lockkeeper_wire::native::{self, refused::Code, response::Body};
 use tokio::time::{Instant, sleep};
 
 use super::responses::{error_response, rejection};
-use super::{Item, LATE_MAX, Phase, Session, Shared};
+use super::{Item, LATE_MAX, Phase, Session, Shared, State};
 use crate::backends::{Backend, BackendError, EntrySpec};
 
 /// The interval between background attempts to remove an entry that may still exist.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 
+fn not_held() -> Body {
+    rejection(Code::NotHeld, "the session no longer holds the lock")
+}
+
+impl State {
+    /// Removes a handle, but not its queue entry.
+    pub(super) fn remove_item(&mut self, acquire: u64) -> Option<Item> {
+        let item = self.items.remove(&acquire)?;
+        if acquire >= self.floor {
+            // The client may still retransmit the acquire, which must not create the entry again.
+            self.complete(acquire, not_held());
+        }
+        Some(item)
+    }
+}
+
 impl<E: Backend> Shared<E> {
     /// Handles the release or cancellation request `id`. If the lock has several handles, its queue
     /// entry is removed only when the last handle is released.
     pub(super) fn release(self: &Arc<Self>, session: &Arc<Session>, id: u64, acquire: u64) {
-        let not_held = || rejection(Code::NotHeld, "the session no longer holds the lock");
         let mut state = session.state.lock();
-        let Some(item) = state.items.remove(&acquire) else { return state.send(id, not_held()) };
-        if acquire >= state.floor {
-            // The client may still retransmit the acquire, which must not create the entry again.
-            state.complete(acquire, not_held());
-        }
+        let Some(item) = state.remove_item(acquire) else { return state.send(id, not_held()) };
         let is_same = |other: &&Item| other.spec.number == item.spec.number;
         let remaining = state.items.values().filter(is_same).count();
         let (phase, remaining) = (item.phase, u32::try_from(remaining).unwrap_or(u32::MAX));

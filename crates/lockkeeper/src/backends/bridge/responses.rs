@@ -39,7 +39,7 @@ pub(super) fn queued(queue: &LockQueue, at: usize) -> native::Queued {
     let holder = holders.first().map(|first| hold(queue, *first));
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     native::Queued {
-        place: count(at - holders.len() + 1),
+        place: count(queue.omitted + at - holders.len() + 1),
         holder,
         hold_count: count(holders.len()),
     }

@@ -28,18 +28,26 @@ enum Progress {
     Blocked(LockQueue, Blockers),
 }
 
-/// Creates the queue entry, retrying until the backend responds. If the request would only replay
-/// the job `begin`, returns its record instead.
+/// The result of [`enqueue`].
+pub(super) enum Enqueued {
+    /// The entry exists. The backend may have returned the queue with it.
+    Created(Option<LockQueue>),
+    /// The job has completed, so the request needs no entry.
+    Replay(Box<native::Once>),
+}
+
+/// Creates the queue entry, retrying until the backend responds, unless the request would only
+/// replay the job `begin`.
 pub(super) async fn enqueue<E: Backend>(
     shared: Arc<Shared<E>>,
     spec: EntrySpec,
     begin: Option<native::BeginOnce>,
     mut creation: OwnedMutexGuard<Creation>,
-) -> Result<Option<native::Once>, BackendError> {
+) -> Result<Enqueued, BackendError> {
     if let Some(begin) = begin
         && let Some(record) = shared.replay(&spec, &begin).await
     {
-        return Ok(Some(record));
+        return Ok(Enqueued::Replay(Box::new(record)));
     }
     let mut backoff = shared.backoff();
     loop {
@@ -50,7 +58,7 @@ pub(super) async fn enqueue<E: Backend>(
             }
             result => {
                 creation.is_confirmed = result.is_ok();
-                return result.map(|()| None);
+                return result.map(Enqueued::Created);
             }
         }
     }
@@ -62,18 +70,18 @@ pub(super) async fn acquire<E: Backend>(
     session: Arc<Session>,
     spec: EntrySpec,
     wait: bool,
-    enqueued: JoinHandle<Result<Option<native::Once>, BackendError>>,
+    enqueued: JoinHandle<Result<Enqueued, BackendError>>,
 ) {
     let Ok(enqueued) = enqueued.await else { return };
     let outcome = match enqueued {
-        Ok(Some(record)) => {
+        Ok(Enqueued::Replay(record)) => {
             let mut state = session.state.lock();
             if state.items.remove(&spec.number).is_some() {
-                state.complete(spec.number, Body::Once(record));
+                state.complete(spec.number, Body::Once(*record));
             }
             return;
         }
-        Ok(None) => wait_for_turn(&shared, &session, &spec, wait).await,
+        Ok(Enqueued::Created(queue)) => wait_for_turn(&shared, &session, &spec, wait, queue).await,
         Err(error) => Err(error),
     };
     let rejection = match outcome {
@@ -95,10 +103,11 @@ async fn wait_for_turn<E: Backend>(
     session: &Session,
     spec: &EntrySpec,
     wait: bool,
+    mut known: Option<LockQueue>,
 ) -> Result<Result<u64, Box<Body>>, BackendError> {
     let (mut backoff, mut last_watched) = (shared.backoff(), None);
     loop {
-        let (queue, blockers) = match advance(shared, session, spec, wait).await {
+        let (queue, blockers) = match advance(shared, session, spec, wait, known.take()).await {
             Ok(Progress::Granted(token)) => return Ok(Ok(token)),
             Ok(Progress::Rejected(response)) => return Ok(Err(response)),
             Ok(Progress::Blocked(queue, blockers)) => (queue, blockers),
@@ -126,19 +135,23 @@ async fn wait_for_turn<E: Backend>(
     }
 }
 
-/// Reads the queue, and reports the request's position to the client.
+/// Reads the queue unless it is `known`, and reports the request's position to the client.
 async fn advance<E: Backend>(
     shared: &Shared<E>,
     session: &Session,
     spec: &EntrySpec,
     wait: bool,
+    known: Option<LockQueue>,
 ) -> Result<Progress, BackendError> {
     let (id, number) = (spec.session, spec.number);
     let deleted = || {
         let deleted = rejection(Code::NotHeld, "the request's queue entry was deleted");
         Progress::Rejected(Box::new(deleted))
     };
-    let mut queue = shared.backend.read_queue(id, &spec.lock, Some(spec)).await?;
+    let mut queue = match known {
+        Some(queue) => queue,
+        None => shared.backend.read_queue(id, &spec.lock, Some(spec)).await?,
+    };
     let Some(at) = shared.position(&queue, spec) else { return Ok(deleted()) };
     if queue::is_granted(&queue.entries, at) {
         let token = shared.backend.grant_token(spec, queue, at).await?;
@@ -169,7 +182,9 @@ async fn advance<E: Backend>(
         return Ok(Progress::Rejected(Box::new(busy)));
     }
     if let Some(item) = session.state.lock().items.get_mut(&number) {
-        item.phase = Phase::Waiting { position: queued.place };
+        // A position can be an upper bound, and a waiter never moves back.
+        let last = if let Phase::Waiting { position } = item.phase { position } else { u32::MAX };
+        item.phase = Phase::Waiting { position: queued.place.min(last) };
     }
     if is_new {
         session.send(number, Body::Queued(queued));

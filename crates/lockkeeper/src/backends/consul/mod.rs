@@ -54,8 +54,11 @@ const WATCHES_MAX: usize = 32;
 /// connection limit, and renewals need the free connections more.
 const WATCH_PAUSE: Duration = Duration::from_secs(30);
 /// The maximum jitter before a waiter retries. Consul notifies all waiters of a release
-/// simultaneously.
+/// simultaneously, and commits their attempts even if they fail.
 const SPREAD_MS: u64 = 50;
+/// The jitter doubles with each consecutive hold that is shorter than this.
+const SHORT_HOLD: Duration = Duration::from_millis(250);
+const DOUBLINGS_MAX: u32 = 6;
 /// The maximum lock-delay that Consul supports.
 const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 
@@ -319,7 +322,8 @@ impl Backend for Consul {
         let locks = self.0.queues.lock().begin_ending(session);
         for (lock, number) in locks {
             let (mode, metadata) = (Mode::Exclusive, EntryMetadata::default());
-            match self.dequeue(&EntrySpec { session, number, lock, mode, metadata }).await {
+            let spec = EntrySpec { session, number, lock, mode, metadata, is_first_use: false };
+            match self.dequeue(&spec).await {
                 Err(error) if error.is_transient() => return Err(error),
                 _ => {}
             }
@@ -336,8 +340,12 @@ impl Backend for Consul {
         vec![own_name(spec.session, spec.number)]
     }
 
-    async fn enqueue(&self, spec: &EntrySpec, _is_repeated: bool) -> Result<(), BackendError> {
-        self.0.queues.lock().enqueue(spec)
+    async fn enqueue(
+        &self,
+        spec: &EntrySpec,
+        _is_repeated: bool,
+    ) -> Result<Option<LockQueue>, BackendError> {
+        self.0.queues.lock().enqueue(spec).map(|()| None)
     }
 
     async fn read_queue(
@@ -351,7 +359,7 @@ impl Backend for Consul {
             let mut waiters = self.0.queues.lock().entries(session, lock);
             waiters.retain(|entry| holder.is_some() && entry.token == 0);
             let entries = holder.into_iter().chain(waiters).collect();
-            return Ok(LockQueue { lock: lock.to_owned(), entries, revision: 0 });
+            return Ok(LockQueue { lock: lock.to_owned(), entries, ..LockQueue::default() });
         };
         loop {
             if self.0.queues.lock().claim_if_first(spec).is_some() {
@@ -365,7 +373,7 @@ impl Backend for Consul {
                 .is_none_or(|it| it.token().is_some() || blocker.is_some())
             {
                 let entries = blocker.into_iter().chain(queues.entries(session, lock)).collect();
-                return Ok(LockQueue { lock: lock.to_owned(), entries, revision: 0 });
+                return Ok(LockQueue { lock: lock.to_owned(), entries, ..LockQueue::default() });
             }
         }
     }
@@ -411,9 +419,13 @@ impl Backend for Consul {
                     sleep(POLL_INTERVAL).await;
                     return Ok(());
                 };
+                let since = Instant::now();
                 let unlocked = keys::unlocked(&self.0.agents, key, holder, entry.token).await;
                 unlocked.inspect_err(|_| *self.0.watch_failed.lock() = Some(Instant::now()))?;
-                sleep(Duration::from_millis(getrandom::u64().unwrap_or(0) % SPREAD_MS)).await;
+                let is_short = since.elapsed() < SHORT_HOLD;
+                let rounds = self.0.queues.lock().count_round(session, &queue.lock, is_short);
+                let spread_ms = SPREAD_MS << rounds.min(DOUBLINGS_MAX);
+                sleep(Duration::from_millis(getrandom::u64().unwrap_or(0) % spread_ms)).await;
             }
             (_, Some((_, number))) => {
                 let removal = self.0.queues.lock().watch(session, &queue.lock, number);
@@ -453,7 +465,7 @@ impl Backend for Consul {
         Err(no_records())
     }
 
-    async fn write(&self, _want: &EntrySpec, _stored: Stored) -> Result<bool, BackendError> {
+    async fn write(&self, _: &EntrySpec, _: Stored, _: bool) -> Result<bool, BackendError> {
         Err(no_records())
     }
 

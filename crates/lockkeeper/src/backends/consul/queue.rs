@@ -38,6 +38,8 @@ struct Own {
     number: u64,
     metadata: EntryMetadata,
     claim: Claim,
+    /// How many short holds of other sessions the entry has waited for in a row.
+    rounds: u32,
     /// Dropping this sender wakes the next entry.
     removed: watch::Sender<()>,
 }
@@ -99,7 +101,7 @@ impl Queues {
         if !entries.iter().any(|own| own.number == spec.number) {
             let (number, metadata) = (spec.number, spec.metadata.clone());
             let (claim, removed) = (Claim::new(value::of(spec)), watch::Sender::new(()));
-            entries.push(Own { number, metadata, claim, removed });
+            entries.push(Own { number, metadata, claim, rounds: 0, removed });
         }
         Ok(())
     }
@@ -113,6 +115,14 @@ impl Queues {
     ) -> Option<watch::Receiver<()>> {
         let entries = &self.queues.get(&(session, lock.to_owned()))?.entries;
         Some(entries.iter().find(|own| own.number == number)?.removed.subscribe())
+    }
+
+    /// Counts a hold that the first entry has waited for. Returns how many short ones preceded it.
+    pub(super) fn count_round(&mut self, session: u64, lock: &str, is_short: bool) -> u32 {
+        let queue = self.queues.get_mut(&(session, lock.to_owned()));
+        let Some(first) = queue.and_then(|queue| queue.entries.first_mut()) else { return 0 };
+        first.rounds = if is_short { first.rounds.saturating_add(1) } else { 0 };
+        first.rounds.saturating_sub(1)
     }
 
     /// Returns the entry's claim if the entry is first in its queue.

@@ -2,16 +2,21 @@
 //!
 //! The listing contains keys only, and skips nested prefixes. Values are read only for Lockkeeper's
 //! own entries, so unrelated data under the lock's prefix is never transferred.
+//!
+//! etcd 3.7 omits the leases from such a listing, so a missing lease must be confirmed.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use lockkeeper_wire::etcd::{KeyValue, RangeRequest};
+use lockkeeper_wire::etcd::{
+    KeyValue, RangeRequest, RangeResponse, TxnResponse, request_op, response_op,
+};
 
 use super::client::Client;
+use super::predecessors;
 use super::requests::{end_of, revision_of, successor};
 use crate::backends::value;
-use crate::backends::{BackendError, EntryMetadata, LockQueue, QueueEntry};
+use crate::backends::{BackendError, EntryMetadata, EntrySpec, LockQueue, QueueEntry};
 use crate::views::Mode;
 
 /// The number of keys in the first page and in later pages. The first page is small, because etcd
@@ -31,18 +36,68 @@ struct Listing {
     revision: i64,
 }
 
+/// Builds a request for the first keys under a lock's prefix, without their values.
+pub(super) fn first_keys(lock: &str, limit: i64) -> RangeRequest {
+    let prefix = format!("{lock}/");
+    let (range_end, key) = (end_of(&prefix), prefix.into());
+    RangeRequest { key, range_end, limit, keys_only: true, ..Default::default() }
+}
+
+/// Builds the last operation of a transaction that creates an entry. See [`uncontended`].
+pub(super) fn peek(lock: &str) -> request_op::Request {
+    request_op::Request::RequestRange(first_keys(lock, 1))
+}
+
+/// Returns the queue if the entry that a transaction has created is the only key of its lock.
+pub(super) fn uncontended(spec: &EntrySpec, mut response: TxnResponse) -> Option<LockQueue> {
+    let response_op::Response::ResponseRange(range) = response.responses.pop()?.response? else {
+        return None;
+    };
+    let ([own], false) = (&range.kvs[..], range.more) else { return None };
+    let revision = revision_of(response.header).cast_unsigned();
+    let entries = vec![QueueEntry { mode: spec.mode, ..entry(own, revision) }];
+    Some(LockQueue { lock: spec.lock.clone(), entries, revision, omitted: 0 })
+}
+
+/// Returns the position of the slash that makes a key part of a nested prefix.
+pub(super) fn nesting(lock: &str, key: &[u8]) -> Option<usize> {
+    let start = lock.len() + 1;
+    Some(start + key.iter().skip(start).position(|byte| *byte == b'/')?)
+}
+
 /// Reads a lock's queue. `own` is the key and the mode of the entry on whose behalf it is read.
 pub(super) async fn read_queue(
     client: &Client,
     lock: &str,
     own: Option<(String, Mode)>,
 ) -> Result<LockQueue, BackendError> {
-    let listing = list(client, lock).await?;
+    let first = client.range(first_keys(lock, PAGE_KEYS.0)).await?;
+    let Some((key, mode)) = own else { return read_all(client, lock, first, None).await };
+    let mut queue = match predecessors::read(client, lock, &first, (&key, mode)).await? {
+        Some(queue) => queue,
+        None => read_all(client, lock, first, Some((&key, mode))).await?,
+    };
+    let before = queue.entries.iter_mut().take_while(|entry| entry.names[0] != key);
+    // An earlier suspect is checked when it has become the nearest.
+    let suspects = before.filter_map(|it| std::mem::take(&mut it.is_persistent).then_some(it));
+    if let Some(nearest) = suspects.reduce(|_, later| later) {
+        nearest.is_persistent = client.lacks_lease(nearest.names[0].clone().into()).await?;
+    }
+    Ok(queue)
+}
+
+async fn read_all(
+    client: &Client,
+    lock: &str,
+    first: RangeResponse,
+    own: Option<(&str, Mode)>,
+) -> Result<LockQueue, BackendError> {
+    let listing = list(client, lock, first).await?;
     let mut keys: Vec<&KeyValue> = listing.keys.iter().collect();
     keys.sort_by_key(|kv| kv.create_revision);
     let revision = listing.revision.cast_unsigned();
     let entries = keys.iter().map(|kv| entry(kv, revision)).collect();
-    let mut queue = LockQueue { lock: lock.to_owned(), entries, revision };
+    let mut queue = LockQueue { lock: lock.to_owned(), entries, revision, omitted: 0 };
     let own = own.and_then(|(key, mode)| {
         Some((queue.entries.iter().position(|entry| entry.names[0] == key)?, mode))
     });
@@ -78,22 +133,21 @@ pub(super) async fn load_values(
     Ok(())
 }
 
-async fn list(client: &Client, lock: &str) -> Result<Listing, BackendError> {
-    let prefix = format!("{lock}/");
-    let mut listing = Listing { keys: Vec::new(), gaps: Vec::new(), revision: 0 };
-    let (mut key, mut limit) = (Bytes::from(prefix.clone()), PAGE_KEYS.0);
+/// Completes the listing whose first page is `page`.
+async fn list(
+    client: &Client,
+    lock: &str,
+    mut page: RangeResponse,
+) -> Result<Listing, BackendError> {
+    let revision = revision_of(page.header);
+    let mut listing = Listing { keys: Vec::new(), gaps: Vec::new(), revision };
+    let mut key = Bytes::new();
     loop {
-        let (range_end, revision) = (end_of(&prefix), listing.revision);
-        let range = RangeRequest { key: key.clone(), range_end, limit, ..Default::default() };
-        let page = client.range(RangeRequest { revision, keys_only: true, ..range }).await?;
-        if revision == 0 {
-            listing.revision = revision_of(page.header);
-        }
         let is_last = !page.more || page.kvs.is_empty();
         for kv in page.kvs {
-            match kv.key.iter().skip(prefix.len()).position(|byte| *byte == b'/') {
+            match nesting(lock, &kv.key) {
                 Some(slash) => {
-                    key = end_of(&kv.key[..=prefix.len() + slash]);
+                    key = end_of(&kv.key[..=slash]);
                     if listing.gaps.last() != Some(&listing.keys.len()) {
                         listing.gaps.push(listing.keys.len());
                     }
@@ -108,12 +162,14 @@ async fn list(client: &Client, lock: &str) -> Result<Listing, BackendError> {
             return Ok(listing);
         }
         if listing.keys.len() > ENTRIES_MAX {
+            let prefix = format!("{lock}/");
             return Err(BackendError::Refused(format!(
                 "etcd has more than {ENTRIES_MAX} keys directly under {prefix:?}; choose another \
                  lock name"
             )));
         }
-        limit = PAGE_KEYS.1;
+        let next = RangeRequest { key: key.clone(), revision, ..first_keys(lock, PAGE_KEYS.1) };
+        page = client.range(next).await?;
     }
 }
 
@@ -151,14 +207,13 @@ async fn values_up_to(
 fn owner(kv: &KeyValue) -> Option<(u64, u64)> {
     let name = kv.key.rsplit(|byte| *byte == b'/').next()?;
     let (lease, number) = str::from_utf8(name).ok()?.split_once('-')?;
-    let of = (u64::from_str_radix(lease, 16).ok()?, u64::from_str_radix(number, 16).ok()?);
-    (kv.lease != 0).then_some(of)
+    Some((u64::from_str_radix(lease, 16).ok()?, u64::from_str_radix(number, 16).ok()?))
 }
 
 /// Builds an entry without its value. The fencing token is the store's revision, because that is at
 /// least the revision at which the previous holder's key was deleted. The key's creation revision
 /// could be lower than the token of a client that uses the store's revision.
-fn entry(kv: &KeyValue, revision: u64) -> QueueEntry {
+pub(super) fn entry(kv: &KeyValue, revision: u64) -> QueueEntry {
     QueueEntry {
         names: vec![String::from_utf8_lossy(&kv.key).into_owned()],
         of: owner(kv),
@@ -174,9 +229,11 @@ fn lacks_value(entry: &QueueEntry) -> bool {
 }
 
 fn apply_values(entries: &mut [QueueEntry], values: &[KeyValue]) {
-    let values: BTreeMap<&[u8], &[u8]> = values.iter().map(|kv| (&*kv.key, &*kv.value)).collect();
+    let values: BTreeMap<&[u8], &KeyValue> = values.iter().map(|kv| (&*kv.key, kv)).collect();
     for entry in entries {
-        if let Some(value) = values.get(entry.names[0].as_bytes()).and_then(|it| value::read(it)) {
+        let Some(kv) = values.get(entry.names[0].as_bytes()) else { continue };
+        entry.is_persistent = kv.lease == 0;
+        if let Some(value) = value::read(&kv.value) {
             (entry.mode, entry.metadata) = value;
         }
     }

@@ -7,6 +7,7 @@
 
 mod client;
 mod listing;
+mod predecessors;
 mod records;
 mod requests;
 mod retention;
@@ -199,14 +200,17 @@ impl Backend for Etcd {
         vec![key(spec)]
     }
 
-    async fn enqueue(&self, spec: &EntrySpec, _is_repeated: bool) -> Result<(), BackendError> {
+    async fn enqueue(
+        &self,
+        spec: &EntrySpec,
+        _is_repeated: bool,
+    ) -> Result<Option<LockQueue>, BackendError> {
         let key = Bytes::from(key(spec));
         let is_new = created(key.clone(), CompareResult::Equal, 0);
-        self.client
-            .txn(vec![is_new], put(key.clone(), value::of(spec), lease(spec.session)))
-            .await?;
+        let create = put(key.clone(), value::of(spec), lease(spec.session));
+        let response = self.client.txn(vec![is_new], [create, listing::peek(&spec.lock)]).await?;
         *self.readable.lock() = key;
-        Ok(())
+        Ok(listing::uncontended(spec, response))
     }
 
     async fn read_queue(
@@ -241,7 +245,7 @@ impl Backend for Etcd {
         let exists = created(key.clone(), CompareResult::Greater, 0);
         let is_same = created(key.clone(), CompareResult::Less, queue.revision.cast_signed() + 1);
         let rewrite = put(key, value::of(spec), lease(spec.session));
-        let response = self.client.txn(vec![exists, is_same], rewrite).await?;
+        let response = self.client.txn(vec![exists, is_same], [rewrite]).await?;
         Ok(response.succeeded.then(|| revision_of(response.header).cast_unsigned()))
     }
 
@@ -288,11 +292,22 @@ impl Backend for Etcd {
         Ok(self.client.get(records::key(lock)).await?.0.map(records::stored).unwrap_or_default())
     }
 
-    async fn write(&self, spec: &EntrySpec, stored: Stored) -> Result<bool, BackendError> {
+    async fn write(
+        &self,
+        spec: &EntrySpec,
+        stored: Stored,
+        dequeues: bool,
+    ) -> Result<bool, BackendError> {
         if stored.value.is_some() && stored.keep_ms.is_none() {
             self.count_run(spec);
         }
-        self.writer.write(&self.client, (spec, key(spec).into()), stored).await
+        let entry = (spec, key(spec).into());
+        let is_written = self.writer.write(&self.client, entry, stored, dequeues).await?;
+        if is_written && dequeues {
+            records::clean_up(&self.client, self.writer.take(spec.session, Some(spec.number)))
+                .await;
+        }
+        Ok(is_written)
     }
 
     async fn records(&self, prefix: &str, after: &str) -> Result<RecordPage, BackendError> {

@@ -64,12 +64,14 @@ pub(super) struct Writer {
 pub(super) type Doubtful = (i64, Bytes);
 
 impl Writer {
-    /// Writes a record if the queue entry `entry` exists and the record is unchanged.
+    /// Writes a record if the queue entry `entry` exists and the record is unchanged. With
+    /// `dequeues`, also deletes the entry.
     pub(super) async fn write(
         &self,
         client: &Client,
         (spec, entry): (&EntrySpec, Bytes),
         stored: Stored,
+        dequeues: bool,
     ) -> Result<bool, BackendError> {
         let (key, owner) = (key(&spec.lock), (spec.session, spec.number));
         let keep_ms = stored.keep_ms.filter(|_| stored.value.is_some());
@@ -86,7 +88,8 @@ impl Writer {
             None => delete(key.clone()),
         };
         let is_unchanged = unchanged(key, stored.version.cast_signed());
-        match client.txn(vec![created(entry, CompareResult::Greater, 0), is_unchanged], op).await {
+        let ops: Vec<_> = [op].into_iter().chain(dequeues.then(|| delete(entry.clone()))).collect();
+        match client.txn(vec![created(entry, CompareResult::Greater, 0), is_unchanged], ops).await {
             // The missing lease belongs to the record, so the session may still be alive.
             Err(BackendError::SessionGone) => {
                 Err(BackendError::Unreachable("the record's lease expired".to_owned()))

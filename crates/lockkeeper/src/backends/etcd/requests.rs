@@ -88,13 +88,23 @@ impl Client {
         Ok(response.responses.into_iter().filter_map(found).collect())
     }
 
-    /// Applies `op` if all comparisons succeed.
+    /// Returns whether a key exists without a lease. Does not transfer its value.
+    pub(super) async fn lacks_lease(&self, key: Bytes) -> Result<bool, BackendError> {
+        let (target, target_union) = (CompareTarget::Lease.into(), Some(TargetUnion::Lease(0)));
+        let no_lease =
+            etcd::Compare { target, key: key.clone(), target_union, ..Default::default() };
+        let compare = vec![created(key, CompareResult::Greater, 0), no_lease];
+        let request = etcd::TxnRequest { compare, ..Default::default() };
+        Ok(self.unary::<_, etcd::TxnResponse>(Call::Read, TXN, request).await?.succeeded)
+    }
+
+    /// Applies `ops` if all comparisons succeed.
     pub(super) async fn txn(
         &self,
         compare: Vec<etcd::Compare>,
-        op: request_op::Request,
+        ops: impl IntoIterator<Item = request_op::Request>,
     ) -> Result<etcd::TxnResponse, BackendError> {
-        let success = vec![etcd::RequestOp { request: Some(op) }];
+        let success = ops.into_iter().map(|op| etcd::RequestOp { request: Some(op) }).collect();
         self.unary(Call::Write, TXN, etcd::TxnRequest { compare, success, failure: Vec::new() })
             .await
     }

@@ -96,7 +96,7 @@ pub(super) async fn sweep(client: &Client, now_ms: u64) -> Result<(), BackendErr
     if old.as_ref() != Some(&clock) {
         let is_unchanged = unchanged(key.clone(), stored.map_or(0, |kv| kv.mod_revision));
         let value = serde_json::to_vec(&clock).unwrap_or_default();
-        if !client.txn(vec![is_unchanged], put(key, value, TIMER.0)).await?.succeeded {
+        if !client.txn(vec![is_unchanged], [put(key, value, TIMER.0)]).await?.succeeded {
             return Ok(());
         }
     }
@@ -114,7 +114,7 @@ async fn remove(client: &Client, name: &str, stored: &Stored) -> Result<(), Back
     }
     let key = records::key(name);
     let is_unchanged = unchanged(key.clone(), stored.version.cast_signed());
-    client.txn(vec![is_unchanged], delete(key)).await.map(drop)
+    client.txn(vec![is_unchanged], [delete(key)]).await.map(drop)
 }
 
 /// Returns the retention and the wall-clock expiry of a completed record.

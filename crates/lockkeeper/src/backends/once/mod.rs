@@ -202,6 +202,11 @@ impl Record {
         self.state.current().is_none()
     }
 
+    /// Whether the attempt `token` has completed a one-time key.
+    pub(super) fn is_final(&self, token: u64) -> bool {
+        self.state.done.as_ref().is_some_and(|it| it.token == Token(token) && it.run.every_ms == 0)
+    }
+
     /// Returns the retention time in milliseconds, or `None` if the record does not expire.
     pub(super) fn kept_ms(&self) -> Option<u64> {
         self.state.kept_ms(self.retention_rules())

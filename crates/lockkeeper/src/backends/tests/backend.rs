@@ -184,7 +184,7 @@ impl Backend for MockBackend {
         names(spec)
     }
 
-    async fn enqueue(&self, spec: &EntrySpec, _: bool) -> Result<(), BackendError> {
+    async fn enqueue(&self, spec: &EntrySpec, _: bool) -> Result<Option<LockQueue>, BackendError> {
         self.call("enqueue", |store| {
             store.deadlines.get(&spec.session).ok_or(BackendError::SessionGone)?;
             if !store.contains(spec) {
@@ -198,7 +198,7 @@ impl Backend for MockBackend {
                     metadata: EntryMetadata::default(),
                 });
             }
-            Ok(())
+            Ok(None)
         })
         .await
     }
@@ -210,7 +210,7 @@ impl Backend for MockBackend {
         _: Option<&EntrySpec>,
     ) -> Result<LockQueue, BackendError> {
         let entries = self.call("read_queue", |store| Ok(store.entries.clone())).await?;
-        Ok(LockQueue { lock: lock.to_owned(), entries, revision: 0 })
+        Ok(LockQueue { lock: lock.to_owned(), entries, ..LockQueue::default() })
     }
 
     async fn load_details(
@@ -262,11 +262,19 @@ impl Backend for MockBackend {
         Ok(Stored { value, ..Stored::default() })
     }
 
-    async fn write(&self, spec: &EntrySpec, stored: Stored) -> Result<bool, BackendError> {
+    async fn write(
+        &self,
+        spec: &EntrySpec,
+        stored: Stored,
+        dequeues: bool,
+    ) -> Result<bool, BackendError> {
         self.call("write", |store| {
             let is_held = store.contains(spec);
             if is_held {
                 store.record = stored.value;
+            }
+            if dequeues && store.remove(|owner| owner == (spec.session, spec.number)) {
+                store.violations.push("the entry was removed while the client was working");
             }
             Ok(is_held)
         })

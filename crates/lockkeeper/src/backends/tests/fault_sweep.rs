@@ -158,6 +158,23 @@ async fn busy_and_cancelled_acquires_tolerate_an_error_in_any_backend_call() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn completion_releases_its_lock_and_succeeds_if_its_response_is_lost() {
+    for fault in [None, Some(false), Some(true)] {
+        let backend = MockBackend::default();
+        let client = client(&backend);
+        let begun = client.once("x").keep(Duration::MAX).begin::<u8>().await.unwrap();
+        let Begun::Now(attempt) = begun else { panic!("first run: {begun:?}") };
+        let mut next = fault.map(|is_applied| Fault { error: unreachable(), is_applied });
+        backend.inject(move |method| next.take_if(|_| method == "write"));
+        attempt.done(&7).await.unwrap();
+        sleep(TTL).await;
+        let store = backend.store();
+        assert!(store.entries.is_empty(), "{fault:?}");
+        assert_eq!(store.calls.contains(&"dequeue"), fault.is_some());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn once_job_tolerates_an_error_in_any_backend_call() {
     sweep(&["renew", "watch_hold", "read", "write", "records"], async |backend, client| {
         let begun = client.once("x").keep(Duration::MAX).begin::<u8>().await?;
@@ -165,11 +182,20 @@ async fn once_job_tolerates_an_error_in_any_backend_call() {
         assert!(backend.store().record.is_some(), "the start was not recorded");
         let token = attempt.token();
         work(backend, attempt.lease()).await;
-        attempt.done(&7).await?;
+        let recorded = attempt.done(&7).await;
+        let is_stored = backend.store().record.as_ref().is_some_and(|record| {
+            !serde_json::from_slice::<serde_json::Value>(record).unwrap()["done"].is_null()
+        });
+        assert!(is_stored || recorded.is_err(), "the result was not stored");
+        assert!(!(is_stored && matches!(recorded, Err(Error::Lost(_)))), "{recorded:?}");
+        recorded?;
         let repeated = client.once("x").keep(Duration::MAX).begin::<u8>().await?;
         assert!(matches!(repeated, Begun::Done(7)), "{repeated:?}");
         client.admin().list_onces("", None, false, 0).await?;
-        client.admin().forget_once("x", token).await
+        client.admin().forget_once("x", token).await?;
+        let begun = client.once("x").keep(Duration::MAX).begin::<u8>().await?;
+        let Begun::Now(attempt) = begun else { panic!("forgotten key: {begun:?}") };
+        attempt.undone().await
     })
     .await;
 }

@@ -266,3 +266,17 @@ async fn storing_a_once_result_fails_after_another_client_takes_over_the_job() {
     let result = attempt.done(&7).await;
     assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn release_that_a_close_waits_for_is_confirmed() {
+    let backend = MockBackend::default();
+    let client = client(&backend);
+    let guard = client.lock("x").acquire().await.unwrap();
+    let mut fault = Some(Fault { error: unreachable(), is_applied: false });
+    backend.inject(move |method| fault.take_if(|_| method == "dequeue"));
+    let ((), released) = tokio::join!(client.close(), async {
+        sleep(TTL / 10).await;
+        guard.release().await
+    });
+    released.unwrap();
+}

@@ -8,6 +8,7 @@ use lockkeeper_wire::jute::{
 };
 use tokio::sync::mpsc;
 
+use super::link::RawReply;
 use super::session::Session;
 use super::znodes::{CONTAINER, EPHEMERAL_SEQUENTIAL, change, read};
 use super::{ZooKeeper, contenders};
@@ -16,7 +17,7 @@ use crate::backends::{BackendError, EntryMetadata, EntrySpec, QueueEntry};
 use crate::views::Owner;
 
 /// How often one call creates a directory that ZooKeeper keeps deleting.
-const CREATIONS_MAX: usize = 4;
+const CREATIONS_MAX: usize = 5;
 
 impl ZooKeeper {
     /// Creates an entry's znodes in one transaction, and records their names.
@@ -29,6 +30,16 @@ impl ZooKeeper {
         let (id, _) = session.identity();
         let prefixes = contenders::prefixes(id.cast_unsigned(), spec.number, spec.mode);
         let paths = prefixes.each_ref().map(|prefix| format!("{directory}/{prefix}"));
+        // Creating the directory in the same transaction saves two commits.
+        let parent = match spec.is_first_use {
+            true => Some(self.parent_acl(session, &directory).await?),
+            false => None,
+        };
+        let parent = parent.as_ref().map(RawReply::reply);
+        let mut container = match &parent {
+            Some(Ok(Reply::AclStat(acl, _))) => Some(self.container(&directory, acl)),
+            _ => None,
+        };
         for _ in 0..CREATIONS_MAX {
             let parts = paths.each_ref().map(|path| {
                 let (op, flags) = (CreateOp::Create, EPHEMERAL_SEQUENTIAL);
@@ -36,8 +47,10 @@ impl ZooKeeper {
                     (Some(path.as_str()), Some(&data[..]), Acls::of(self.acl()));
                 Op::Create(Create { op, path, data, acl, flags, ttl_ms: -1 })
             });
-            match change(session, parts.into()).await? {
+            let has_container = container.is_some();
+            match change(session, container.take().into_iter().chain(parts).collect()).await? {
                 Ok(made) => {
+                    let made = &made[made.len().saturating_sub(paths.len())..];
                     let name = |path: &String| path.rsplit('/').next().unwrap_or(path).to_owned();
                     let names: Vec<String> = made.iter().map(name).collect();
                     let is_in_sequence = contenders::are_in_sequence(&prefixes, &names);
@@ -49,6 +62,8 @@ impl ZooKeeper {
                         ))
                     });
                 }
+                // The directory may exist, or need another permission.
+                Err(_) if has_container => {}
                 // ZooKeeper deletes an empty container znode, so the directory may have just
                 // disappeared.
                 Err(ErrorCode::NO_NODE) => {
@@ -195,15 +210,14 @@ impl ZooKeeper {
         session: &Session,
         paths: &[String],
     ) -> Result<bool, BackendError> {
-        let delete = |path| Op::Delete(Delete { path: Some(path), version: -1 });
-        match change(session, paths.iter().map(|path| delete(path)).collect()).await? {
+        match change(session, deletions(paths)).await? {
             Ok(_) => return Ok(true),
             Err(ErrorCode::NO_NODE) => {}
             Err(error) => return Err(self.rejection(&paths[0], error)),
         }
         // Another client deleted some of the znodes, so delete the others individually.
         for path in paths {
-            match change(session, vec![delete(path)]).await? {
+            match change(session, deletions(std::slice::from_ref(path))).await? {
                 Ok(_) | Err(ErrorCode::NO_NODE) => {}
                 Err(error) => return Err(self.rejection(path, error)),
             }
@@ -215,6 +229,10 @@ impl ZooKeeper {
 /// Builds the operations that fail a transaction unless all the znodes exist.
 pub(super) fn checks(paths: &[String]) -> Vec<Op<'_>> {
     paths.iter().map(|path| Op::Check(Check { path: Some(path), version: -1 })).collect()
+}
+
+pub(super) fn deletions(paths: &[String]) -> Vec<Op<'_>> {
+    paths.iter().map(|path| Op::Delete(Delete { path: Some(path), version: -1 })).collect()
 }
 
 /// Builds an `Owner` from the data in another client's znode. If the data is short, printable text,

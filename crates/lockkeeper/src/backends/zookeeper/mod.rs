@@ -245,16 +245,20 @@ impl Backend for ZooKeeper {
         self.entries.lock().get(&(spec.session, spec.number)).cloned().unwrap_or_default()
     }
 
-    async fn enqueue(&self, spec: &EntrySpec, is_repeated: bool) -> Result<(), BackendError> {
+    async fn enqueue(
+        &self,
+        spec: &EntrySpec,
+        is_repeated: bool,
+    ) -> Result<Option<LockQueue>, BackendError> {
         let (session, key) = (self.session(spec.session)?, (spec.session, spec.number));
         if is_repeated {
             self.entries.lock().entry(key).or_default();
             if let Some(names) = self.find(&session, spec).await? {
                 self.entries.lock().insert(key, names);
-                return Ok(());
+                return Ok(None);
             }
         }
-        self.create(&session, spec).await
+        self.create(&session, spec).await.map(|()| None)
     }
 
     async fn sync(&self, id: u64) -> Result<(), BackendError> {
@@ -271,7 +275,7 @@ impl Backend for ZooKeeper {
         let names = own.map(|own| self.names(own)).unwrap_or_default();
         let mut entries = self.query_result(id, self.queue(&session, lock, &names).await)?;
         self.query_result(id, self.load_permits(&session, lock, &mut entries, own).await)?;
-        Ok(LockQueue { lock: lock.to_owned(), entries, revision: 0 })
+        Ok(LockQueue { lock: lock.to_owned(), entries, ..LockQueue::default() })
     }
 
     async fn load_details(
@@ -360,8 +364,17 @@ impl Backend for ZooKeeper {
         self.is_older_than(spec, keep_ms).await
     }
 
-    async fn write(&self, spec: &EntrySpec, stored: Stored) -> Result<bool, BackendError> {
-        self.write_record(spec, stored).await
+    async fn write(
+        &self,
+        spec: &EntrySpec,
+        stored: Stored,
+        dequeues: bool,
+    ) -> Result<bool, BackendError> {
+        let is_written = self.write_record(spec, stored, dequeues).await?;
+        if is_written && dequeues {
+            self.entries.lock().remove(&(spec.session, spec.number));
+        }
+        Ok(is_written)
     }
 
     async fn records(&self, prefix: &str, after: &str) -> Result<RecordPage, BackendError> {

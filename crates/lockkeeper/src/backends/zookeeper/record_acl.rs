@@ -4,12 +4,12 @@
 //! it, and so make its job run again. A private record therefore needs a directory that is closed
 //! to anonymous clients.
 
-use lockkeeper_wire::jute::{Acl, Acls, ErrorCode, Reply, Request, SetAcl, perms};
+use lockkeeper_wire::jute::{Acl, Acls, ErrorCode, Op, Reply, Request, SetAcl, perms};
 
 use super::ZooKeeper;
 use super::session::Session;
 use super::znodes::{ANYONE, CREATOR, is_hidden, unexpected_response};
-use crate::backends::{BackendError, EntrySpec, Stored};
+use crate::backends::{BackendError, Stored};
 
 /// The permissions on the directory that allow forging or deleting a record.
 const CHANGE: i32 = perms::CREATE | perms::DELETE | perms::ADMIN;
@@ -20,8 +20,9 @@ impl ZooKeeper {
     pub(super) async fn write_private(
         &self,
         session: &Session,
-        spec: &EntrySpec,
-        stored: Stored,
+        parts: Vec<Op<'_>>,
+        path: &str,
+        stored: &Stored,
     ) -> Result<bool, BackendError> {
         let directory = self.records_directory();
         let response = session.call(&Request::GetAcl(Some(&directory))).await?;
@@ -41,7 +42,7 @@ impl ZooKeeper {
                 error => return self.not_written(&directory, error),
             }
         }
-        self.write_with_acl(session, spec, stored, acl).await
+        self.write_with_acl(session, parts, path, stored, acl).await
     }
 
     /// Builds the error for a record or a records directory whose ACL denies access.

@@ -93,36 +93,39 @@ impl ZooKeeper {
         &self,
         spec: &EntrySpec,
         mut stored: Stored,
+        dequeues: bool,
     ) -> Result<bool, BackendError> {
         let session = self.session(spec.session)?;
         if !self.prepare_records(&session).await? {
             stored.keep_ms = None;
         }
+        let (entry, path) = (self.paths(spec)?, self.record(&spec.lock));
+        let parts = if dequeues { entries::deletions(&entry) } else { entries::checks(&entry) };
         match self.has_private_records {
-            true => self.write_private(&session, spec, stored).await,
-            false => self.write_with_acl(&session, spec, stored, self.acl()).await,
+            true => self.write_private(&session, parts, &path, &stored).await,
+            false => self.write_with_acl(&session, parts, &path, &stored, self.acl()).await,
         }
     }
 
-    pub(super) async fn write_with_acl(
+    /// Writes the record at `path`, in one transaction with `parts`.
+    pub(super) async fn write_with_acl<'a>(
         &self,
         session: &Session,
-        spec: &EntrySpec,
-        stored: Stored,
-        acl: Vec<Acl<'_>>,
+        mut parts: Vec<Op<'a>>,
+        path: &'a str,
+        stored: &'a Stored,
+        acl: Vec<Acl<'a>>,
     ) -> Result<bool, BackendError> {
-        let (entry, path) = (self.paths(spec)?, self.record(&spec.lock));
-        let mut parts = entries::checks(&entry);
         // A znode's create mode cannot change, so delete and recreate it.
         if stored.version > 0 {
-            parts.push(Op::Delete(Delete { path: Some(&path), version: -1 }));
+            parts.push(Op::Delete(Delete { path: Some(path), version: -1 }));
         }
         if let Some(value) = &stored.value {
-            parts.push(keep(&path, value, acl, stored.keep_ms));
+            parts.push(keep(path, value, acl, stored.keep_ms));
         }
         match change(session, parts).await? {
             Ok(_) => Ok(true),
-            Err(error) => self.not_written(&path, error),
+            Err(error) => self.not_written(path, error),
         }
     }
 

@@ -82,6 +82,22 @@ impl ZooKeeper {
         self.acl().into_iter().chain(inherited).collect()
     }
 
+    pub(super) async fn parent_acl(
+        &self,
+        session: &Session,
+        path: &str,
+    ) -> Result<RawReply, BackendError> {
+        let parent = Some(parent_of(path)).filter(|parent| !parent.is_empty());
+        session.call(&Request::GetAcl(parent.or(Some("/")))).await
+    }
+
+    /// Builds the operation that creates a lock's directory, given the ACL of its parent.
+    pub(super) fn container<'a>(&self, path: &'a str, parent: &'a Acls<'a>) -> Op<'a> {
+        let (op, path, data) = (CreateOp::Container, Some(path), Some(&[][..]));
+        let acl = Acls::of(self.directory_acl(parent));
+        Op::Create(Create { op, path, data, acl, flags: CONTAINER, ttl_ms: -1 })
+    }
+
     /// Creates a missing directory, and only those of its ancestors that are also missing. Creating
     /// an existing znode would need a permission on its parent. `flags` is the directory's mode.
     pub(super) async fn make_directory(
@@ -96,9 +112,8 @@ impl ZooKeeper {
                 return Err(self.rejection(path, ErrorCode::NO_NODE));
             }
             missing.push(path);
-            path = &path[..path.rfind('/').unwrap_or(0)];
-            let parent = if path.is_empty() { "/" } else { path };
-            let response = session.call(&Request::GetAcl(Some(parent))).await?;
+            let response = self.parent_acl(session, path).await?;
+            path = parent_of(path);
             if response.header.err != ErrorCode::NO_NODE {
                 break response;
             }
@@ -177,6 +192,10 @@ impl ZooKeeper {
         };
         BackendError::Refused(format!("{path}: {why}"))
     }
+}
+
+fn parent_of(path: &str) -> &str {
+    &path[..path.rfind('/').unwrap_or(0)]
 }
 
 /// Builds the arguments of a read without a watch.
