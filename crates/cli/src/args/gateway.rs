@@ -7,7 +7,7 @@ use clap::Args;
 #[derive(Args, Debug)]
 pub(crate) struct Gateway {
     /// An etcd://, zookeeper:// or consul:// URL [default: as for --url]
-    #[arg(value_name = "URL", conflicts_with_all = ["url", "local"])]
+    #[arg(value_name = "URL")]
     pub(crate) backend: Option<String>,
 
     /// The Unix socket to create. Every process that can open it uses the backend's credentials

@@ -32,6 +32,9 @@ pub(crate) async fn run(global: &Global, flags: args::Gateway) -> Result<u8, Fai
     // A service manager signals the application and its gateway together, and the application may
     // still have to record the outcome of a job.
     let mut signals = Signals::for_gateway()?;
+    if flags.backend.is_some() && (global.url.is_some() || global.local) {
+        return Err(Failure::new(Reason::Usage, "give the URL only once"));
+    }
     let url = flags.backend.map_or_else(|| Target::of(global).map(|it| it.url()), Ok)?;
     let gateway = Arc::new(Gateway::new(&url)?);
     let listener = listen(&flags.socket, flags.allow_group)?;
