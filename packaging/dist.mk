@@ -47,8 +47,8 @@ dist-wheels: dist-stage dist-out
 	packaging/wheels/binary.sh $(DIST_STAGE) $(DIST_OUT)
 	packaging/wheels/client.sh $(DIST_OUT)
 
-dist-jars: dist-out
-	packaging/jars.sh $(DIST_OUT)
+dist-jars: dist-stage dist-out
+	packaging/jars.sh $(DIST_STAGE) $(DIST_OUT)
 
 dist-crates dist-helm: dist-%: dist-out
 	packaging/$*/package.sh $(DIST_OUT)

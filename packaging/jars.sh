@@ -1,11 +1,16 @@
 #!/bin/bash
-# Builds the jars of the Java client and its integrations. Each contains its POM: jars.sh OUTPUT
+# Builds the jars of the Java client and its integrations. Each contains its POM.
+#
+#   jars.sh STAGE OUTPUT     STAGE/bin/lockkeeper goes into lockkeeper-binary
 set -euo pipefail
 # shellcheck source=packaging/common.sh
 . "$(dirname "$0")/common.sh"
-output=${1:?usage: jars.sh OUTPUT}
+stage=$(realpath "${1:?usage: jars.sh STAGE OUTPUT}")
+output=${2:?usage: jars.sh STAGE OUTPUT}
 
 rm -rf "$work/java"
 mvn --batch-mode --quiet --file "$repository/clients/java/reactor.xml" -Dmaven.test.skip \
   "-Dtarget.directory=$work/java" package
+mvn --batch-mode --quiet --file "$repository/clients/java/binary/pom.xml" \
+  "-Dtarget.directory=$work/java" "-Dprogram.directory=$stage/bin" package
 find "$work/java" -name 'lockkeeper-*.jar' -exec cp -t "$output" {} +

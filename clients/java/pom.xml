@@ -83,7 +83,12 @@
         <executions>
           <execution>
             <id>default-test</id>
-            <configuration><excludedGroups>virtual-threads</excludedGroups></configuration>
+            <configuration><excludedGroups>virtual-threads,backends</excludedGroups></configuration>
+          </execution>
+          <execution>
+            <id>backends</id>
+            <phase>none</phase>
+            <configuration><groups>backends</groups></configuration>
           </execution>
         </executions>
       </plugin>
@@ -124,6 +129,7 @@
                 <goals><goal>test</goal></goals>
                 <configuration>
                   <jvm>${java21}</jvm>
+                  <excludedGroups>backends</excludedGroups>
                   <reportNameSuffix>java21</reportNameSuffix>
                 </configuration>
               </execution>

@@ -34,6 +34,21 @@
     </dependency>
   </dependencies>
 
+  <profiles>
+    <!-- For a zookeeper:// or etcd:// URL. -->
+    <profile>
+      <id>backend</id>
+      <dependencies>
+        <dependency>
+          <groupId>lockkeeper</groupId>
+          <artifactId>lockkeeper-binary</artifactId>
+          <version>0.5.0</version>
+          <classifier>linux-x86_64</classifier>
+        </dependency>
+      </dependencies>
+    </profile>
+  </profiles>
+
   <build>
     <finalName>trucks</finalName>
     <plugins>

@@ -124,6 +124,7 @@ public final class Attempt<T> extends AttemptLease implements AutoCloseable {
         try {
             hold.noteClosed();
             if (!hold.session.isGranted(hold)) {
+                hold.session.release(hold, null);
                 check();
             }
             // Nothing else releases the lock until the response arrives, even if the caller stops

@@ -123,6 +123,11 @@ final class Connection {
         return isUnjoined() ? null : cluster;
     }
 
+    /** Whether this is a gateway, which contacts its backend only for a session. */
+    boolean isGateway() {
+        return cluster != null && !cluster.backend().isEmpty();
+    }
+
     /** Whether the server has no cluster ID yet, and may still bootstrap its own cluster. */
     boolean isUnjoined() {
         return cluster != null && cluster.id().isEmpty();

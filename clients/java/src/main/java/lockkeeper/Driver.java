@@ -35,6 +35,9 @@ final class Driver {
     private final Calls calls;
     private final Deque<Heartbeat> unconfirmed = new ArrayDeque<>();
     private long ttl;
+    private boolean isGateway;
+    /** How long a gateway's backend takes to confirm a heartbeat on a fast network. */
+    private long renewalDelay;
     private Connection first;
     private Link link;
     /** Whether the session is open on the current connection, so that requests can be sent. */
@@ -89,9 +92,18 @@ final class Driver {
         return !isBound && now - disconnectedAt >= OUTAGE_MIN;
     }
 
-    /** Returns the heartbeat interval, which is also the time that a server may take to respond. */
+    boolean isGateway() {
+        return isGateway;
+    }
+
+    /** Returns the time that a server may take to respond. */
     long responseTimeout() {
         return Math.min(ttl / 3, HEARTBEAT_INTERVAL_MAX);
+    }
+
+    /** Heartbeats overlap if they are slow, so that more than half of the lease always remains. */
+    private long heartbeatInterval() {
+        return Math.min((ttl - 2 * renewalDelay) / 3, HEARTBEAT_INTERVAL_MAX);
     }
 
     void flush() {
@@ -125,7 +137,7 @@ final class Driver {
         }
         long next = NEVER;
         if (isBound && session.phase() == Session.Phase.OPEN) {
-            if (now - lastHeartbeat >= responseTimeout()
+            if (now - lastHeartbeat >= heartbeatInterval()
                     || session.deadline().wantsHeartbeat(lastHeartbeat)) {
                 sendHeartbeat(now);
             }
@@ -134,7 +146,7 @@ final class Driver {
                 resendAt = NEVER;
             }
             next = maintainStandby(now);
-            next = Math.min(next, Math.min(resendAt, lastHeartbeat + responseTimeout()));
+            next = Math.min(next, Math.min(resendAt, lastHeartbeat + heartbeatInterval()));
         }
         return Math.min(next, Math.min(dialAt, responseDeadline()));
     }
@@ -366,7 +378,9 @@ final class Driver {
             return NEVER;
         }
         if (!unconfirmed.isEmpty()) {
-            return Math.max(lastRevocation, unconfirmed.peek().sent) + responseTimeout();
+            // A gateway replaces its own connections, and reports it if renewals keep failing.
+            return isGateway ? NEVER
+                : Math.max(lastRevocation, unconfirmed.peek().sent) + responseTimeout();
         }
         // The limit grows with each timeout, to allow for slow disks.
         long limit =
@@ -439,6 +453,8 @@ final class Driver {
     }
 
     private void attached(Response.SessionState state) {
+        isGateway = state.renewalDelayMs() != null;
+        renewalDelay = isGateway ? TimeUnit.MILLISECONDS.toNanos(state.renewalDelayMs()) : 0;
         grace = suspect != null && link.server().hasAddressOf(suspect) ? GRACE_HEARTBEATS : 0;
         sendHeartbeat(session.now());
         if (session.phase() == Session.Phase.OPEN) {

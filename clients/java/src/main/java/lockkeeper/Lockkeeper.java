@@ -42,10 +42,10 @@ public final class Lockkeeper implements AutoCloseable {
      */
     private record State(Connection first, Session session, boolean hasLost, boolean isClosed) { }
 
-    private Lockkeeper(Settings settings, Json json, Connection first) {
+    private Lockkeeper(Settings settings, Json json) {
         this.settings = settings;
         this.json = json;
-        state = new AtomicReference<>(new State(first, null, false, false));
+        state = new AtomicReference<>(new State(null, null, false, false));
     }
 
     /** Connects to the URL in {@code LOCKKEEPER_URL}. See {@link Builder#connect}. */
@@ -125,6 +125,9 @@ public final class Lockkeeper implements AutoCloseable {
         if (last.session != null) {
             last.session.close();
         }
+        if (settings.gateway() != null) {
+            settings.gateway().close();
+        }
         listeners.report(Long.MAX_VALUE, ClientState.CLOSED);
     }
 
@@ -158,6 +161,17 @@ public final class Lockkeeper implements AutoCloseable {
         }
     }
 
+    private void connectNow() throws InterruptedException {
+        Connection first = Dial.first(settings);
+        state.set(new State(first, null, false, false));
+        if (!ClusterCheck.check(settings.servers(), first)) {
+            state.set(new State(null, null, false, false));
+            first.close();
+        } else if (first.isGateway()) {
+            ping(Duration.ofNanos(settings.connectTimeout()));
+        }
+    }
+
     /** The settings of a client. */
     public static final class Builder {
         private static final Duration TTL_MIN = Duration.ofMillis(200);
@@ -181,6 +195,10 @@ public final class Lockkeeper implements AutoCloseable {
          * Sets the URL: {@code lockkeeper://[TOKEN@]host[:port][,host...][?tls=PATH]},
          * {@code unix:/path}, or {@code file:PATH} for a file that contains a URL and is read again
          * for each connection. The default is {@code LOCKKEEPER_URL}.
+         *
+         * <p>For an {@code etcd://}, {@code zookeeper://} or {@code consul://} URL, the client runs
+         * {@code lockkeeper gateway} as a child process. Add {@code lockkeeper-binary} to the class
+         * path, or set {@code LOCKKEEPER_BIN}.
          */
         public Builder url(String value) {
             url = Objects.requireNonNull(value, "url");
@@ -272,16 +290,15 @@ public final class Lockkeeper implements AutoCloseable {
          * @throws ProtocolException if the address is not a Lockkeeper server's client port
          */
         public Lockkeeper connect() throws InterruptedException {
-            Settings settings = settings();
-            Connection connection = Dial.first(settings);
-            boolean isKept = false;
+            Lockkeeper client = connectLazy();
+            boolean isConnected = false;
             try {
-                isKept = ClusterCheck.check(settings.servers(), connection);
-                return new Lockkeeper(settings, new Json(mapper, codec),
-                    isKept ? connection : null);
+                client.connectNow();
+                isConnected = true;
+                return client;
             } finally {
-                if (!isKept) {
-                    connection.close();
+                if (!isConnected) {
+                    client.close();
                 }
             }
         }
@@ -293,23 +310,30 @@ public final class Lockkeeper implements AutoCloseable {
          * @throws ConfigException if a setting is invalid
          */
         public Lockkeeper connectLazy() {
-            return new Lockkeeper(settings(), new Json(mapper, codec), null);
+            return new Lockkeeper(settings(), new Json(mapper, codec));
         }
 
         private Settings settings() {
             Owner owner = Owner.ofThisProcess(purpose, labels);
             Requests.checkLength("the owner description", Requests.owner(owner).length);
-            return new Settings(new Servers(targets()), ttl.toNanos(),
-                Objects.requireNonNullElse(connectTimeout, DURATION_DEFAULT).toNanos(),
-                connectTimeout != null, owner, new BootClock(time));
-        }
-
-        private Supplier<Target> targets() {
             String text = url != null ? url : System.getenv("LOCKKEEPER_URL");
             if (text == null || url == null && text.isEmpty()) {
                 throw new ConfigException(
                     "LOCKKEEPER_URL is not set; set it to lockkeeper://host:port[,host:port...]");
             }
+            String resolved = Target.resolve(text);
+            Gateway gateway = Gateway.serves(resolved) ? new Gateway(resolved) : null;
+            if (gateway != null && (token != null || tls != null)) {
+                throw new ConfigException("the access token and TLS settings apply only to "
+                    + "Lockkeeper servers; put this backend's credentials and tls=PATH in its URL");
+            }
+            return new Settings(new Servers(gateway != null ? gateway::target : targets(text)),
+                ttl.toNanos(),
+                Objects.requireNonNullElse(connectTimeout, DURATION_DEFAULT).toNanos(),
+                connectTimeout != null, owner, new BootClock(time), gateway);
+        }
+
+        private Supplier<Target> targets(String text) {
             Supplier<AccessToken> tokens = token;
             Path files = tls;
             return () -> {

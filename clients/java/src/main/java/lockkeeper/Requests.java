@@ -38,7 +38,7 @@ final class Requests {
     }
 
     static byte[] openSession(long id, byte[] secret, long ttlMs, Owner owner) {
-        return body(10, session(id, secret).number(3, ttlMs).bytes(4, owner(owner)));
+        return body(10, session(id, secret).number(3, ttlMs).bytes(4, owner(owner)).flag(5, true));
     }
 
     static byte[] resumeSession(long id, byte[] secret) {

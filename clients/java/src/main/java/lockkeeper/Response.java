@@ -49,8 +49,9 @@ interface Response {
 
     record HeldItem(long acquire, long token, boolean isRevoked) { }
 
+    /** {@code renewalDelayMs} is null unless the server is a gateway. */
     record SessionState(long ttlMs, Map<Long, HeldItem> holds, Map<Long, Integer> positions,
-            boolean isRevoked, boolean hasMore) implements Response { }
+            boolean isRevoked, boolean hasMore, Long renewalDelayMs) implements Response { }
 
     /** The client addresses of a cluster's members. Each is {@code host:port}. */
     record ServerList(String cluster, List<String> addresses) { }
@@ -64,7 +65,8 @@ interface Response {
         static final int INTERRUPTED = 3;
     }
 
-    record Cluster(String id, int voters, boolean isReady) implements Response { }
+    /** {@code backend} is empty unless the server is a gateway. */
+    record Cluster(String id, int voters, boolean isReady, String backend) implements Response { }
 
     /** {@code result} is null if it has expired. {@code expression} is empty without a schedule. */
     record Once(long askedMs, byte[] result, String expression, String zone, long scheduledMs,

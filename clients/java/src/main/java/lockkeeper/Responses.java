@@ -88,7 +88,8 @@ final class Responses {
             positions.put(item.number(1), item.integer(3));
         }
         long ttlMs = Integer.toUnsignedLong(body.integer(2));
-        return new Response.SessionState(ttlMs, holds, positions, body.flag(7), body.flag(8));
+        return new Response.SessionState(ttlMs, holds, positions, body.flag(7), body.flag(8),
+            body.has(9) ? Long.valueOf(body.number(9)) : null);
     }
 
     private static Response cluster(ProtoMessage body) throws ProtoMessage.Malformed {
@@ -96,7 +97,7 @@ final class Responses {
         for (ProtoMessage member : body.messages(5)) {
             voters += member.flag(3) ? 1 : 0;
         }
-        return new Response.Cluster(body.string(1), voters, body.flag(18));
+        return new Response.Cluster(body.string(1), voters, body.flag(18), body.string(25));
     }
 
     private static Response.ServerList serverList(ProtoMessage parent, int field)

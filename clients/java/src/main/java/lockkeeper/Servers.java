@@ -30,13 +30,13 @@ final class Servers {
         count.set(target.endpoints().size());
     }
 
-    /** Reads the URL file and the token file again, if any. Invalid contents are ignored. */
+    /** Reads the URL file and the token file again, or restarts a dead gateway. Logs a failure. */
     Target reload() {
         try {
             replaceTarget(source.get());
         } catch (ConfigException error) {
             Background.log(System.Logger.Level.WARNING,
-                "using the previous URL and access token: " + error.getMessage());
+                "using the previous connection settings: " + error.getMessage());
         }
         return target();
     }

@@ -29,11 +29,18 @@ record Target(List<Endpoint> endpoints, AccessToken token, Path tls, boolean dis
         }
     }
 
-    /** Parses a URL. A {@code file:} URL is read from the file. */
-    static Target parse(String text) {
+    /** Returns the URL in a {@code file:} URL's file, and any other URL itself. */
+    static String resolve(String text) {
         String url = text.strip();
-        if (url.startsWith("file:")) {
-            return read(path(withoutSlashes(url.substring("file:".length()))));
+        return url.startsWith("file:") ? read(path(withoutSlashes(url.substring("file:".length()))))
+            : url;
+    }
+
+    /** Parses a URL that needs no {@link Gateway}. */
+    static Target parse(String text) {
+        String url = resolve(text);
+        if (Gateway.serves(url)) {
+            throw new ConfigException("a client cannot change to another backend; restart it");
         }
         if (url.startsWith("unix:")) {
             Path path = path(withoutSlashes(url.substring("unix:".length())));
@@ -55,7 +62,8 @@ record Target(List<Endpoint> endpoints, AccessToken token, Path tls, boolean dis
 
     static ConfigException invalid(String why) {
         return new ConfigException("invalid URL: " + why + "; use lockkeeper://host:port"
-            + "[,host:port...], unix:/path/to/socket or file:/path/to/a/url");
+            + "[,host:port...], etcd://, zookeeper://, consul://, unix:/path/to/socket or "
+            + "file:/path/to/a/url");
     }
 
     private static Target parseServers(String rest) {
@@ -87,7 +95,7 @@ record Target(List<Endpoint> endpoints, AccessToken token, Path tls, boolean dis
         return new Target(endpoints, token, tls, discovers);
     }
 
-    private static Target read(Path file) {
+    private static String read(Path file) {
         if (file.startsWith("/proc") && !Files.isReadable(file)) {
             throw new ConfigException("only the running command of `lockkeeper lock` or `once` can "
                 + "read " + file + "; set LOCKKEEPER_URL to the file's contents");
@@ -99,7 +107,7 @@ record Target(List<Endpoint> endpoints, AccessToken token, Path tls, boolean dis
         if (!url.contains(":")) {
             throw invalid("there is no URL in " + file);
         }
-        return parse(url);
+        return url;
     }
 
     private static String withoutSlashes(String path) {

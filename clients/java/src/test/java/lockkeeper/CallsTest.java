@@ -56,7 +56,7 @@ class CallsTest {
     void aRevocationThatPrecedesTheRepeatedGrantIsKept() {
         send(Call.Kind.ACQUIRE);
         calls.reconcile(new Response.SessionState(1_000,
-            Map.of(1L, new Response.HeldItem(1, 7, true)), Map.of(), false, false));
+            Map.of(1L, new Response.HeldItem(1, 7, true)), Map.of(), false, false, null));
         calls.answer(1, new Response.Granted(7, null));
         assertTrue(holds.isRevoked((Hold) results.get(0)));
     }

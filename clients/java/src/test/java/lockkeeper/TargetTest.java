@@ -60,7 +60,7 @@ class TargetTest {
     @Test
     void invalidUrlsNameTheCauseAndHideSecrets() {
         Map<String, String> causes = Map.ofEntries(Map.entry("", "empty"),
-            Map.entry("a:1", "no scheme"), Map.entry("etcd://u:hunter2@a", "\"etcd\""),
+            Map.entry("a:1", "no scheme"), Map.entry("http://u:hunter2@a", "\"http\""),
             Map.entry("file:/proc/0/fd/9", "the file's contents"),
             Map.entry("embedded:", "\"embedded\""), Map.entry("unix:x", "absolute"),
             Map.entry("lockkeeper://a,", "host is missing"), Map.entry("lockkeeper://a:0", "port"),

@@ -52,7 +52,7 @@ class WireTest {
     @Test
     void responsesMatchTheGoldenFrames() throws IOException {
         expect("session_state", 1,
-            new Response.SessionState(10_000, Map.of(), Map.of(), false, false));
+            new Response.SessionState(10_000, Map.of(), Map.of(), false, false, null));
         expect("heartbeat_confirmed", 2, new Response.HeartbeatConfirmed(null));
         expect("granted", 3, new Response.Granted(42, null));
         expect("queued", 3, new Response.Queued(2,
