@@ -149,7 +149,7 @@ clients: ## Tests the clients in other languages, their guides and their example
 # --- Long-running tests ---------------------------------------------------------------------------
 
 FUZZ_TARGETS := wire jute commands apply state frames messages image log grpc json authority sasl consul
-LONG := soak proof chaos crash-loop payments conformance python-git-install python-matrix http-clients http-suites stress endurance engines etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka zookeeper-handover overload portable macos-check dist-test
+LONG := soak proof chaos crash-loop payments conformance python-git-install python-matrix http-clients http-suites stress endurance engines java-backends etcd-suites consul-suites monitoring kubernetes cron datacentres crowds actix spring fuzz zookeeper-suites zookeeper-kafka zookeeper-handover overload portable macos-check dist-test
 .PHONY: all all-status packages $(LONG) $(FUZZ_TARGETS:%=fuzz-%)
 
 ## Runs every suite that has not passed with its current inputs, continuing after failures. Requires
@@ -267,6 +267,12 @@ engines: tools ## Tests the backends against real clusters
 	compat/engines/build.sh $(ENGINES)
 	PATH=$(ENGINES)/bin:$$PATH $(CARGO_TEST) --test engines --test backends -- --test-threads=1 --show-output
 	PATH=$(ENGINES)/bin:$$PATH PAYMENTS=1000 $(NEMESIS) payments_with_records
+
+## Tests the Java client and its gateway on real ZooKeeper, etcd and Consul servers. Requires root or
+## unprivileged user namespaces. Run after changing a backend or the gateway.
+java-backends: tools server-bin
+	compat/engines/build.sh $(ENGINES)
+	PATH=$(ENGINES)/bin:$$PATH clients/java/backends.sh $(SERVER_BIN)
 
 ## Runs 3 servers in network namespaces with 30 to 80 ms of latency between them. Requires root. Run
 ## after changing elections or timeouts.

@@ -33,7 +33,7 @@ datacentres 90 datacentres MINUTES=30
 crash-loop 90 crash-loop KILLS=200
 diff-etcd 120 soak SOAK_STAGES=diff-etcd SOAK_DIFF_ETCD_SEEDS=300
 END
-  for name in payments conformance python-git-install engines etcd-suites consul-suites \
+  for name in payments conformance python-git-install engines java-backends etcd-suites consul-suites \
     zookeeper-suites zookeeper-kafka monitoring kubernetes cron crowds actix spring overload \
     python-matrix http-clients http-suites portable macos-check dist-test zookeeper-handover; do
     echo "$name 120 $name"

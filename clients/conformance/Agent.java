@@ -148,6 +148,9 @@ final class Agent implements Runnable {
             // Pass maps, lists and numbers, as an application would.
             request = request.input(JSON.treeToValue(command.get("input"), Object.class));
         }
+        if (command.has("keep_ms")) {
+            request = request.keep(time("keep_ms"));
+        }
         if (command.has("schedule")) {
             request = request.schedule(Schedule.parse(text("schedule"), ZoneId.of(text("zone"))));
         }

@@ -1,14 +1,18 @@
 """Disturbs the example's nightly job, and compares its record with the database."""
 
+import os
 import signal
 import time
+from pathlib import Path
 
+import backends
 import builds
 from services import Process, Services, wait_until, wall_clock
 
 KEY = "assign-trucks"
 LAUNCHERS = ["sync", "async", "threads", "partitions"]
 FAULTS = ["none", "kill", "freeze", "freeze-checkpoint", "partition", "forced", "sigterm", "error"]
+BACKEND_FAULTS = ["kill", "kill-gateway", "freeze", "kill-leader", "partition", "sigterm"]
 # Whether the second site starts before the scheduled time, during the run, or after the fault.
 ARRIVALS = ["before", "during", "after"]
 # The nearest times are 12 hours away, so all direct calls belong to the same one.
@@ -81,14 +85,36 @@ class Night:
         assert self.services.sql("SELECT count(*) FROM batch_job_instance") == str(instances)
 
 
+def gateway_of(site: Process) -> int:
+    """Returns the ID of a site's only child process."""
+    lists = Path(f"/proc/{site.pid}/task").glob("*/children")
+    (child,) = " ".join(it.read_text() for it in lists).split()
+    return int(child)
+
+
 def takeover(services: Services, boot: str, fault: str, arrival: str, profiles: str) -> None:
     services.start_cluster()
+    disturb(services, boot, fault, arrival, profiles)
+
+
+def on_backend(services: Services, scheme: str, fault: str, arrival: str) -> None:
+    backends.start(services, scheme)
+    disturb(services, builds.NEWEST, fault, arrival, "sync")
+
+
+def beside_curator(services: Services) -> None:
+    backends.start(services, "zookeeper")
+    assert services.start_site("app", builds.curator(services.hosts)).wait(300) == 0
+    assert "overlaps: 0" in services.log("app")
+
+
+def disturb(services: Services, boot: str, fault: str, arrival: str, profiles: str) -> None:
     gate = "batch_step_execution" if fault == "freeze-checkpoint" else "assignments"
     night = Night(services, boot, gate)
     if fault == "error":
         services.sql("ALTER TABLE assignments ADD CHECK (truck <> 77)")
     # After a forced release, the partitioned site believes for a whole TTL that it has the lock.
-    ttl = "30s" if fault == "forced" else "5s"
+    ttl = "30s" if fault in ("forced", "kill-leader") else "5s"
     if arrival == "before":
         night.start(["east", "west"], profiles, ttl)
     else:
@@ -101,10 +127,14 @@ def takeover(services: Services, boot: str, fault: str, arrival: str, profiles: 
 
     first = services.sql("SELECT min(site) FROM assignments")
     holder = night.sites[first]
-    if fault in ("partition", "forced", "sigterm"):
+    if fault in ("partition", "forced", "sigterm", "kill-gateway"):
         services.sql(f"UPDATE control SET slow_site = '{first}'")
     if fault in ("partition", "forced"):
         services.links[first].clear()
+    elif fault == "kill-gateway":
+        os.kill(gateway_of(holder), signal.SIGKILL)
+    elif fault == "kill-leader":
+        backends.kill_leader(services)
     elif fault not in ("none", "error"):
         signals = {"kill": signal.SIGKILL, "sigterm": signal.SIGTERM}
         holder.send_signal(signals.get(fault, signal.SIGSTOP))
@@ -126,9 +156,8 @@ def takeover(services: Services, boot: str, fault: str, arrival: str, profiles: 
     night.stop_sites()
     # The threaded job starts over, so each attempt has its own instance.
     attempts = int(services.sql("SELECT count(*) FROM batch_job_execution"))
-    night.check(
-        fault != "error", 1 if fault == "none" else 2, attempts if "threads" in profiles else 1
-    )
+    writers = 1 if fault in ("none", "kill-leader") else 2
+    night.check(fault != "error", writers, attempts if "threads" in profiles else 1)
 
 
 def at_startup(services: Services, boot: str) -> None:

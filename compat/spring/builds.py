@@ -93,6 +93,17 @@ def bank(boot: str) -> list[str]:
     return [*JAVA, "-cp", ":".join([str(classes), *path]), "bank.Bank"]
 
 
+def curator(hosts: str) -> list[str]:
+    """Returns the command that uses `@WithLock` and Curator on the same lock."""
+    script = f'. "{ROOT}/compat/zookeeper/lib.sh" && jars >&2 && echo "$JARS"'
+    directory = Path(subprocess.check_output(["bash", "-c", script], text=True).strip())
+    needed = re.compile("curator|zookeeper|netty|guava|failureaccess")
+    path = [jar for jar in jars(NEWEST) if not re.search(r"(batch|jdbc)[^/]*$", jar)]
+    path += [str(jar) for jar in directory.glob("*.jar") if needed.match(jar.name)]
+    classes = compile_for(NEWEST, "curator", [HERE / "src/curator/Neighbours.java"], path)
+    return [*JAVA, "-cp", ":".join([str(classes), *path]), "curator.Neighbours", hosts]
+
+
 def starter_tests(boot: str) -> list[str]:
     """Returns the command that runs the starter's own tests, and the slow ones in src/starter."""
     directories = ROOT / "clients/java/spring-boot-starter/src/test", HERE / "src/starter"

@@ -50,8 +50,9 @@ class Services(contextlib.ExitStack):
         self.server = server
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory()))
         self.directory.chmod(0o755)
-        self.database_port, *self.ports = free_ports(7)
-        self.url = "lockkeeper://" + ",".join(f"127.0.0.1:{port}" for port in self.ports[:3])
+        self.database_port, *self.ports = free_ports(10)
+        self.hosts = ",".join(f"127.0.0.1:{port}" for port in self.ports[:3])
+        self.scheme = "lockkeeper"
         self.processes: dict[str, Process] = {}
         self.links: dict[str, threading.Event] = {}
         self.jdbc_url = f"jdbc:postgresql://127.0.0.1:{self.database_port}/postgres?user=app"
@@ -121,13 +122,16 @@ class Services(contextlib.ExitStack):
             command += [f"--data-dir={data}-{at}", f"--listen=127.0.0.1:{self.ports[at]}"]
             command += [f"--listen-peer=127.0.0.1:{self.ports[at + 3]}"]
             servers.append(self.spawn(f"server-{at}", command, **options))
+        self.await_cluster()
+        return servers
+
+    def await_cluster(self) -> None:
         ready = ["once", "set-schedule", "ready", "--schedule", "@yearly"]
         wait_until("the cluster is ready", lambda: self.lockkeeper(*ready))
-        return servers
 
     def lockkeeper(self, *arguments: str) -> Any:
         """Returns a command's JSON output, or an empty dictionary if it failed or has none."""
-        command = [self.server, "--url", self.url, "-o", "json", *arguments]
+        command = [self.server, "--url", f"{self.scheme}://{self.hosts}", "-o", "json", *arguments]
         result = subprocess.run(command, capture_output=True, timeout=60, check=False)
         return (
             json.loads(result.stdout)
@@ -141,9 +145,11 @@ class Services(contextlib.ExitStack):
         link.set()
         self.callback(link.set)
         relays = ",".join(f"127.0.0.1:{self._relay(port, link)}" for port in self.ports[:3])
-        urls = [f"--lockkeeper.url=lockkeeper://{relays}?discover=false"]
+        query = "?discover=false" if self.scheme == "lockkeeper" else ""
+        urls = [f"--lockkeeper.url={self.scheme}://{relays}{query}"]
         urls += [f"--spring.datasource.url={self.jdbc_url}"]
-        return self.spawn(name, [*command, *urls], **options)
+        environment = options.pop("env", os.environ) | {"LOCKKEEPER_BIN": self.server}
+        return self.spawn(name, [*command, *urls], env=environment, **options)
 
     def _relay(self, port: int, link: threading.Event) -> int:
         listener = self.enter_context(socket.create_server(("127.0.0.1", 0)))

@@ -10,9 +10,21 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import backends
 import builds
 from bank_cases import beside_shedlock, deposits, skewed_clocks, undeclared
-from batch_cases import ARRIVALS, FAULTS, LAUNCHERS, at_startup, restore, resume_window, takeover
+from batch_cases import (
+    ARRIVALS,
+    BACKEND_FAULTS,
+    FAULTS,
+    LAUNCHERS,
+    at_startup,
+    beside_curator,
+    on_backend,
+    restore,
+    resume_window,
+    takeover,
+)
 from builds import NEWEST, OLDEST, VERSIONS
 from item_cases import matrix, mysql, rolling
 from services import Services, wait_until
@@ -29,11 +41,14 @@ def starter_tests(services: Services, boot: str) -> None:
     assert services.spawn("junit", builds.starter_tests(boot), env=environment).wait(900) == 0
 
 
-def minimal(services: Services, boot: str) -> None:
+def minimal(services: Services, boot: str, backend: str = "") -> None:
     optional = re.compile(r"(batch|jdbc|-tx|transact|persist|sql|data-|meter-core|react)[^/]*$")
     path = [jar for jar in builds.jars(boot) if not optional.search(jar)]
     classes = builds.compile_for(boot, "minimal", [builds.HERE / "src/minimal/Minimal.java"], path)
-    services.start_cluster()
+    if backend:
+        backends.start(services, backend)
+    else:
+        services.start_cluster()
     command = [*builds.JAVA, "-cp", ":".join([str(classes), *path]), "minimal.Minimal"]
     services.start_site("app", command)
     services.await_log("app", "locked ")
@@ -55,6 +70,11 @@ def all_cases() -> Iterator[tuple[Any, ...]]:
         extra = ",virtual" if (row + 2 * column) % 3 == 2 else ""
         boot = VERSIONS[(row + column) % len(VERSIONS)]
         yield takeover, boot, fault, ARRIVALS[(row + column) % len(ARRIVALS)], launcher + extra
+    for (row, scheme), (column, fault) in itertools.product(
+        *map(enumerate, [backends.SCHEMES, BACKEND_FAULTS])
+    ):
+        yield on_backend, scheme, fault, ARRIVALS[(row + column) % len(ARRIVALS)]
+    yield from [(minimal, NEWEST, "zookeeper"), (minimal, OLDEST, "etcd"), (beside_curator,)]
     yield from itertools.product([matrix], VERSIONS, ["RESUME", "START_OVER"])
     yield from itertools.product([rolling], [OLDEST, NEWEST], ["RESUME", "START_OVER"])
     yield from itertools.product([mysql, at_startup], [OLDEST, NEWEST])

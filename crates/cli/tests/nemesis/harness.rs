@@ -113,7 +113,9 @@ impl Harness {
         for &worker in workers {
             harness.start_worker(worker, rng).await;
         }
-        tokio::spawn(watch_leaders(Arc::clone(&harness)));
+        if crate::backend::selected().is_none() {
+            tokio::spawn(watch_leaders(Arc::clone(&harness)));
+        }
         harness
     }
 

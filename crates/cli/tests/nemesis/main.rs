@@ -16,6 +16,7 @@
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "test progress and reports")]
 
+mod backend;
 mod cases;
 mod checker_test;
 mod clock;

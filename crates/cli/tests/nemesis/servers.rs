@@ -23,7 +23,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::proxy::{Endpoint, Net, WORKERS, ZOOKEEPER_WORKERS};
-use crate::sites;
+use crate::{backend, sites};
 
 pub(crate) const LOCKKEEPER: &str = env!("CARGO_BIN_EXE_lockkeeper");
 
@@ -67,7 +67,7 @@ impl Servers {
         let servers = Self {
             variables: BTreeMap::new(),
             cluster,
-            has_small_disk: rustix::process::geteuid().is_root(),
+            has_small_disk: rustix::process::geteuid().is_root() && backend::selected().is_none(),
             // With data centres, libfaketime would also affect the `nsenter` wrapper.
             has_fake_clock: Path::new(FAKETIME).exists() && !sites::are_used(),
             is_wan: false,
@@ -89,6 +89,16 @@ impl Servers {
         if self.pid(id).is_some() {
             return;
         }
+        let command = match backend::selected() {
+            Some(backend) => backend.command(id, &self.cluster.data_dir(id.into())),
+            None => self.command(id),
+        };
+        self.cluster.spawn(id.into(), command);
+        self.ids.insert(id);
+        self.stopping.remove(&id);
+    }
+
+    fn command(&self, id: Endpoint) -> Command {
         let members = INITIAL_SERVERS.map(|id| format!("{id}={}", peer_proxy(id)));
         let [client, peer] = [listener(id), peer_listener(id)].map(|it| it.to_string());
         let mut command =
@@ -133,9 +143,7 @@ impl Servers {
                 .env("DONT_FAKE_MONOTONIC", "1");
         }
         command.envs(self.variables.get(&id).into_iter().flatten().copied());
-        self.cluster.spawn(id.into(), command);
-        self.ids.insert(id);
-        self.stopping.remove(&id);
+        command
     }
 
     /// Kills a server with `SIGKILL` and waits for it to exit. If strace was attaching to the
@@ -366,14 +374,14 @@ pub(crate) async fn url_for(net: &Arc<Net>, worker: Endpoint) -> String {
         net.client(at, worker, id, target).await.expect("failed to bind the proxy");
         hosts.push(at.to_string());
     }
-    let scheme = if is_zookeeper { "zookeeper" } else { "lockkeeper" };
+    let scheme = if is_zookeeper { "zookeeper" } else { backend::scheme() };
     format!("{scheme}://{}", hosts.join(","))
 }
 
 /// Connects an operator client directly to the given servers, bypassing the proxies.
 pub(crate) async fn operator(ids: &[Endpoint]) -> Option<Client> {
     let hosts: Vec<_> = ids.iter().map(|&id| listener(id).to_string()).collect();
-    let url = format!("lockkeeper://{}", hosts.join(","));
+    let url = format!("{}://{}", backend::scheme(), hosts.join(","));
     let limit = Duration::from_millis(800);
     Client::builder().url(url).connect_timeout(limit).connect().await.ok()
 }
@@ -387,7 +395,11 @@ pub(crate) async fn status(id: Endpoint) -> Option<views::Cluster> {
 pub(crate) async fn leader(ids: &[Endpoint]) -> Option<Endpoint> {
     for &id in ids {
         let is_leader = |status: views::Cluster| status.leader == Some(u64::from(id));
-        if status(id).await.is_some_and(is_leader) {
+        let leads = match backend::selected() {
+            Some(backend) => backend.is_leader(id).await,
+            None => status(id).await.is_some_and(is_leader),
+        };
+        if leads {
             return Some(id);
         }
     }

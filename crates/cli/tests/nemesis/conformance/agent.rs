@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::backend;
 use crate::harness::Harness;
 use crate::proxy::{Endpoint, WORKERS};
 use crate::workers::signal;
@@ -33,6 +34,11 @@ pub(super) enum Language {
     Java,
     Go,
     TypeScript,
+}
+
+/// Returns the clients under test.
+pub(super) fn languages() -> &'static [Language] {
+    if backend::selected().is_some() { &[Language::Rust, Language::Java] } else { &LANGUAGES }
 }
 
 pub(super) const LANGUAGES: [Language; 6] = [
@@ -147,6 +153,9 @@ impl Agent {
     fn call(self: &Arc<Self>, mut command: Value) -> Call {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         command["id"] = id.into();
+        if command["op"] == "once" && backend::selected().is_some() {
+            command["keep_ms"] = 3_600_000.into();
+        }
         let (sender, events) = mpsc::unbounded_channel();
         if let Some(calls) = &mut *self.calls.lock() {
             calls.insert(id, sender);

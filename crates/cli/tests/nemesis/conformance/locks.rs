@@ -190,7 +190,8 @@ pub(crate) async fn leader_election() {
         first.until_lock_has(1, waiters).await;
     }
     let (mut stopped_at, waiters) = (0, candidates.len() as u32 - 1);
-    for candidate in &mut candidates {
+    // A backend cannot revoke a lock.
+    for candidate in candidates.iter_mut().filter(|_| crate::backend::selected().is_none()) {
         let working = candidate.expect("working").await;
         assert!(working.at > stopped_at, "{candidate:?} started before the last leader stopped");
         first.until_lock_has(1, waiters).await;

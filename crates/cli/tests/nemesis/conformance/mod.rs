@@ -21,7 +21,7 @@ use lockkeeper_sim::Nanos;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use self::agent::{Agent, Call, LANGUAGES, TIMEOUT};
+use self::agent::{Agent, Call, TIMEOUT, languages};
 use crate::harness::Harness;
 use crate::proxy::{Endpoint, Flow, Link};
 use crate::rng::TestRng;
@@ -44,10 +44,11 @@ struct Subject {
 async fn start(case: &str) -> Vec<Subject> {
     let harness = Harness::start(case, &[], &mut TestRng::new(1)).await;
     let hosts = INITIAL_SERVERS.map(|id| listener(id).to_string());
-    let rival = Client::builder().url(format!("lockkeeper://{}", hosts.join(","))).ttl(LONG_TTL);
+    let rival = format!("{}://{}", crate::backend::scheme(), hosts.join(","));
+    let rival = Client::builder().url(rival).ttl(LONG_TTL);
     let rival = rival.connect_timeout(TIMEOUT).connect().await.expect("failed to connect");
     let mut subjects = Vec::new();
-    for language in LANGUAGES {
+    for &language in languages() {
         let agent = Agent::start(&harness, language).await;
         let (harness, lock) = (Arc::clone(&harness), format!("{language:?}/lock"));
         subjects.push(Subject { harness, agent, rival: rival.clone(), lock });

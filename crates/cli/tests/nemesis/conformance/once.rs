@@ -7,7 +7,7 @@ use jiff::{SignedDuration, Timestamp};
 use lockkeeper_test_support::cluster::Cluster;
 use serde_json::{Value, json};
 
-use super::agent::{Call, LANGUAGES, Language};
+use super::agent::{Call, Language, languages};
 use super::{LONG_TTL, Subject, finish, start};
 use crate::servers::{LOCKKEEPER, run};
 
@@ -34,7 +34,7 @@ fn can_express(subject: &Subject, value: &Value) -> bool {
 
 /// Returns the indexes of the clients that read a writer's records. CI uses only the next two.
 fn readers(writer: usize) -> impl Iterator<Item = usize> {
-    let all = LANGUAGES.len();
+    let all = languages().len();
     let count = if std::env::var_os("CONFORMANCE_ALL_PAIRS").is_some() { all } else { 2 };
     (1..=count).map(move |distance| (writer + distance) % all)
 }

@@ -155,6 +155,9 @@ impl Agent {
         if let Some(input) = command.get("input") {
             request = request.input(input);
         }
+        if let Some(keep_ms) = command["keep_ms"].as_u64() {
+            request = request.keep(Duration::from_millis(keep_ms));
+        }
         if let Some(expression) = command["schedule"].as_str() {
             request = request.schedule(Schedule::in_zone(expression, text(command, "zone"))?);
         }
