@@ -20,7 +20,6 @@ use super::{ClientEnv, service};
 use crate::clock::SystemClock;
 use crate::error::Error;
 use crate::network::{Connection, SystemNetwork};
-use crate::settings::{TTL_DEFAULT, TTL_MAX, TTL_MIN};
 
 const ONLY_JAVA: &str = "this socket belongs to a gateway, which serves only the Java client from \
     version 0.5.0; give other clients the backend's URL";
@@ -39,7 +38,8 @@ impl Gateway {
     ///
     /// [`Error::Config`] if the URL is invalid or does not name a backend.
     pub fn new(url: &str) -> Result<Self, Error> {
-        let (backend, _) = bridge(url, TTL_DEFAULT)?;
+        // This bridge opens no session, so its TTL is irrelevant.
+        let (backend, _) = bridge(url, Duration::from_secs(10))?;
         Ok(Self { url: url.to_owned(), backend, sessions: Mutex::default() })
     }
 
@@ -72,9 +72,6 @@ impl Gateway {
 
     fn add(&self, open: &native::OpenSession) -> Result<(u64, Arc<dyn Host>), Box<Body>> {
         let ttl = Duration::from_millis(open.ttl_ms.into());
-        if !(TTL_MIN..=TTL_MAX).contains(&ttl) {
-            return Err(Box::new(rejection(Code::BadRequest, "the TTL is out of range")));
-        }
         let invalid = |error: Error| rejection(Code::BadRequest, error.to_string());
         let (_, host) = bridge(&self.url, ttl).map_err(invalid)?;
         let mut sessions = self.sessions.lock();

@@ -96,6 +96,7 @@ async fn traffic_per_grant_on_etcd_grows_slowly_with_the_queue() {
         let short = traffic_per_grant(etcd.port(), 100, modes).await;
         let long = traffic_per_grant(etcd.port(), 1_000, modes).await;
         println!("{name}: {short} bytes per grant with 100 waiters, {long} with 1,000");
+        assert!(long <= 2 * short, "{name}");
     }
 }
 

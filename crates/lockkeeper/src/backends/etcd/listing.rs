@@ -65,17 +65,37 @@ pub(super) fn nesting(lock: &str, key: &[u8]) -> Option<usize> {
     Some(start + key.iter().skip(start).position(|byte| *byte == b'/')?)
 }
 
-/// Reads a lock's queue. `own` is the key and the mode of the entry on whose behalf it is read.
-pub(super) async fn read_queue(
+/// Reads a lock's whole queue.
+pub(super) async fn read_queue(client: &Client, lock: &str) -> Result<LockQueue, BackendError> {
+    read_all(client, lock, first_page(client, lock).await?, None).await
+}
+
+async fn first_page(client: &Client, lock: &str) -> Result<RangeResponse, BackendError> {
+    client.range(first_keys(lock, PAGE_KEYS.0)).await
+}
+
+/// Reads a lock's queue on behalf of the entry with the key and the mode `own`. Once the queue has
+/// been long, `created` keeps that key's creation revision for later calls.
+pub(super) async fn read_for(
     client: &Client,
     lock: &str,
-    own: Option<(String, Mode)>,
+    own @ (key, _): (&str, Mode),
+    created: &mut Option<i64>,
 ) -> Result<LockQueue, BackendError> {
-    let first = client.range(first_keys(lock, PAGE_KEYS.0)).await?;
-    let Some((key, mode)) = own else { return read_all(client, lock, first, None).await };
-    let mut queue = match predecessors::read(client, lock, &first, (&key, mode)).await? {
-        Some(queue) => queue,
-        None => read_all(client, lock, first, Some((&key, mode))).await?,
+    let mut first = None;
+    if created.is_none()
+        && predecessors::is_long(lock, first.insert(first_page(client, lock).await?))
+    {
+        *created = client.get(key.to_owned().into()).await?.0.map(|kv| kv.create_revision);
+    }
+    let partial = match *created {
+        Some(created) => predecessors::read(client, lock, own, created).await?,
+        None => None,
+    };
+    let mut queue = match (partial, first) {
+        (Some(queue), _) => queue,
+        (None, Some(first)) => read_all(client, lock, first, Some(own)).await?,
+        (None, None) => read_all(client, lock, first_page(client, lock).await?, Some(own)).await?,
     };
     let before = queue.entries.iter_mut().take_while(|entry| entry.names[0] != key);
     // An earlier suspect is checked when it has become the nearest.

@@ -16,6 +16,7 @@ mod status;
 mod version;
 mod watch;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -56,6 +57,8 @@ pub(super) struct Etcd {
     has_opened: AtomicBool,
     writer: records::Writer,
     sweeps: Mutex<Sweeps>,
+    /// The creation revisions of the entries in long queues, by session and request number.
+    long_waits: Mutex<BTreeMap<(u64, u64), i64>>,
 }
 
 /// Schedules the sweeps of expired run-once records.
@@ -84,6 +87,7 @@ impl Etcd {
             has_opened: AtomicBool::new(false),
             writer: records::Writer::default(),
             sweeps: Mutex::default(),
+            long_waits: Mutex::default(),
         })
     }
 
@@ -110,6 +114,12 @@ impl Etcd {
             });
             *sweeps = Sweeps { last: Some((task, Instant::now())), runs_since: 0 };
         }
+    }
+
+    /// Discards what remains of an entry after its key was deleted.
+    async fn clean_up(&self, spec: &EntrySpec) {
+        self.long_waits.lock().remove(&(spec.session, spec.number));
+        records::clean_up(&self.client, self.writer.take(spec.session, Some(spec.number))).await;
     }
 
     /// Returns the store's revision if the entry that received `token` still exists. A delayed
@@ -185,6 +195,7 @@ impl Backend for Etcd {
     }
 
     fn forget(&self, session: u64) {
+        self.long_waits.lock().retain(|(of, _), _| *of != session);
         let (client, leases) = (Arc::clone(&self.client), self.writer.take(session, None));
         if !leases.is_empty() {
             tokio::spawn(async move {
@@ -219,7 +230,15 @@ impl Backend for Etcd {
         lock: &str,
         own: Option<&EntrySpec>,
     ) -> Result<LockQueue, BackendError> {
-        listing::read_queue(&self.client, lock, own.map(|own| (key(own), own.mode))).await
+        let Some(own) = own else { return listing::read_queue(&self.client, lock).await };
+        let id = (own.session, own.number);
+        let mut created = self.long_waits.lock().remove(&id);
+        let queue =
+            listing::read_for(&self.client, lock, (&key(own), own.mode), &mut created).await?;
+        if let Some(created) = created {
+            self.long_waits.lock().insert(id, created);
+        }
+        Ok(queue)
     }
 
     async fn load_details(
@@ -284,7 +303,7 @@ impl Backend for Etcd {
 
     async fn dequeue(&self, spec: &EntrySpec) -> Result<bool, BackendError> {
         let existed = self.client.delete(key(spec).into()).await?;
-        records::clean_up(&self.client, self.writer.take(spec.session, Some(spec.number))).await;
+        self.clean_up(spec).await;
         Ok(existed)
     }
 
@@ -304,8 +323,7 @@ impl Backend for Etcd {
         let entry = (spec, key(spec).into());
         let is_written = self.writer.write(&self.client, entry, stored, dequeues).await?;
         if is_written && dequeues {
-            records::clean_up(&self.client, self.writer.take(spec.session, Some(spec.number)))
-                .await;
+            self.clean_up(spec).await;
         }
         Ok(is_written)
     }
