@@ -92,6 +92,17 @@ final class Driver {
         return !isBound && now - disconnectedAt >= OUTAGE_MIN;
     }
 
+    /** See {@link Session#whyUnanswered}. */
+    Response whyUnanswered(Call call, long now) {
+        if (call.queued != null && !isOutage(now)) {
+            return call.queued;
+        }
+        if (call.postponement != null && call.queued == null) {
+            return call.postponement;
+        }
+        return isBound ? Failure.unreachable("the server has not responded") : error;
+    }
+
     boolean isGateway() {
         return isGateway;
     }

@@ -13,6 +13,8 @@ final class Holds {
     /** The grants by the number of each handle, until the server has confirmed its release. */
     private final Map<Long, Hold.Grant> grants = new HashMap<>();
     private final Set<Hold.Grant> revoked = new HashSet<>();
+    /** The lost handles that the application has closed while work still ran under them. */
+    private final List<Hold> lostInUse = new ArrayList<>(0);
     private volatile boolean isSessionRevoked;
 
     Holds(Session session) {
@@ -75,6 +77,24 @@ final class Holds {
         grants.remove(number);
         grants.remove(grant.number);
         revoked.remove(grant);
+    }
+
+    /** Lets a gateway remove what remains of a lost lock, once no work runs under the handle. */
+    void acknowledgeLoss(Hold hold) {
+        if (session.scopes.uses(hold)) {
+            lostInUse.add(hold);
+            session.releaseLater(hold);
+        } else if (session.phase() == Session.Phase.OPEN) {
+            byte[] cancel = Requests.cancel(hold.number, false);
+            session.calls.add(new Call(Call.Kind.CANCEL, cancel, null));
+        }
+    }
+
+    /** Repeats the acknowledgements that had to wait for work. */
+    void acknowledgeLosses() {
+        for (int left = lostInUse.size(); left > 0; left--) {
+            acknowledgeLoss(lostInUse.remove(0));
+        }
     }
 
     /** Uses no lambda, directly or indirectly. See {@link Background#bind}. */

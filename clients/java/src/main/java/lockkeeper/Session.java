@@ -58,8 +58,6 @@ final class Session {
     private final Watchdog watchdog;
     private final Driver driver;
     private final long createdAt;
-    /** The lost handles that the application has closed while work still ran under them. */
-    private final List<Hold> lostInUse = new ArrayList<>(0);
     /** The results to pass on once the lock is released, or null. */
     private List<Runnable> deliveries;
     private volatile Phase phase = Phase.OPENING;
@@ -198,8 +196,8 @@ final class Session {
                     loss = LossReason.RELEASED;
                 } else if (loss == null) {
                     sendRelease(hold, receiver);
-                } else if (loss == LossReason.FORCED) {
-                    acknowledgeLoss(hold);
+                } else if (loss == LossReason.FORCED && driver.isGateway()) {
+                    holds.acknowledgeLoss(hold);
                 }
                 drain.wake();
                 return loss;
@@ -272,16 +270,7 @@ final class Session {
 
     /** Returns the request's queue position if a server is available, otherwise a failure. */
     Response whyUnanswered(Call call) {
-        return locked(() -> {
-            if (call.queued != null && !driver.isOutage(now)) {
-                return call.queued;
-            }
-            if (call.postponement != null && call.queued == null) {
-                return call.postponement;
-            }
-            Failure why = driver.disconnection();
-            return why != null ? why : Failure.unreachable("the server has not responded");
-        });
+        return locked(() -> driver.whyUnanswered(call, now));
     }
 
     /** Implements {@link Lockkeeper#close}. */
@@ -393,19 +382,6 @@ final class Session {
         Background.log(level, "session " + HEX.toHexDigits(id) + ": " + message);
     }
 
-    /** Lets a gateway remove what remains of a lost lock, once no work runs under the handle. */
-    private void acknowledgeLoss(Hold hold) {
-        if (!driver.isGateway() || phase != Phase.OPEN) {
-            return;
-        }
-        if (scopes.uses(hold)) {
-            lostInUse.add(hold);
-            isSweepDue = true;
-        } else {
-            add(new Call(Call.Kind.CANCEL, Requests.cancel(hold.number, false), null));
-        }
-    }
-
     private LossReason lossAt(Hold hold, long time) {
         LossReason loss = hold.isStopped ? LossReason.RELEASED : hold.loss;
         if (loss == null && hold.isEnding) {
@@ -449,9 +425,7 @@ final class Session {
     private Void sweep() {
         isSweepDue = false;
         scopes.removeEnded();
-        for (int left = lostInUse.size(); left > 0; left--) {
-            acknowledgeLoss(lostInUse.remove(0));
-        }
+        holds.acknowledgeLosses();
         if (isClosing()) {
             drain.sweep();
             return null;
