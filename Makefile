@@ -395,7 +395,7 @@ $(BENCHMARKS): PROFILE := dist
 
 ## Compares Lockkeeper with etcd, ZooKeeper, Consul and Redis, and updates the tables and the chart
 ## in docs/reference/performance.md unless --rows is given. Requires an idle machine. The row
-## `failover` is the table of `bench-faults`.
+## `failover` is the table of `bench-faults`. --backends measures our client on etcd and Consul.
 ## Usage: make bench [LOAD="--runs 6 --seconds 5 --rows pairs-64-64 failover"] [DATA=DIR]
 bench: server-bin ## Benchmarks Lockkeeper beside its peers
 	bench/compare/run.sh $(SERVER_BIN) $(LOAD)

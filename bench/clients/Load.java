@@ -25,6 +25,10 @@ final class Load {
     private static final List<Workload> JOB_WORKLOADS =
             List.of(new Workload(1, 1, 1), new Workload(64, 64, 64));
 
+    /** The workloads in which both clients use ZooKeeper. */
+    private static final List<Workload> GATEWAY_WORKLOADS =
+            List.of(new Workload(1, 1, 1), new Workload(100, 1, 1), new Workload(1_000, 1, 1));
+
     private record Workload(int threads, int clients, int locks) {}
 
     /** Acquires and releases one lock. */
@@ -41,16 +45,26 @@ final class Load {
         Callable<Client> ours = () -> lockkeeper(args[0]);
         Callable<Client> theirs = () -> curator(args[1]);
         Callable<Client> jobs = () -> jobs(args[0]);
+        Callable<Client> gateway = () -> lockkeeper("zookeeper://" + args[1]);
         double seconds = Double.parseDouble(args[3]);
         double warmUp = Double.parseDouble(args[4]);
         measure(theirs, new Workload(64, 8, 48), warmUp);
         measure(ours, new Workload(64, 8, 48), warmUp / 5);
         measure(jobs, new Workload(64, 8, 48), warmUp / 5);
+        measure(gateway, new Workload(64, 8, 48), warmUp / 5);
         for (int run = 0; run < Integer.parseInt(args[2]); run++) {
             for (Workload load : WORKLOADS) {
                 System.out.printf("Java %d %d %d %d %d%n", load.threads, load.clients, load.locks,
                         measure(ours, load, seconds), measure(theirs, load, seconds));
             }
+            for (Workload load : GATEWAY_WORKLOADS) {
+                System.out.printf("Java/gateway %d 1 1 %d %d%n", load.threads,
+                        measure(gateway, load, seconds), measure(theirs, load, seconds));
+            }
+            Workload one = new Workload(1, 1, 1);
+            System.out.printf("Java/gateway/replay 1 1 1 %d %d%n",
+                    measure(() -> replays("zookeeper://" + args[1]), one, seconds),
+                    measure(() -> reads(args[1]), one, seconds));
             for (Workload load : JOB_WORKLOADS) {
                 System.out.printf("once Java %d %d %d %d %d%n", load.threads, load.clients,
                         load.locks, measure(jobs, load, seconds), measure(ours, load, seconds));
@@ -67,6 +81,22 @@ final class Load {
         var client = Lockkeeper.connect(url);
         return new Client(name -> () -> client.once("java/" + UUID.randomUUID())
                 .keep(Duration.ofSeconds(10)).run(String.class, lease -> ""), client::close);
+    }
+
+    private static Client replays(String url) throws InterruptedException {
+        var client = Lockkeeper.connect(url);
+        return new Client(name -> () -> client.once("replayed").keep(Duration.ofHours(1))
+                .run(String.class, lease -> ""), client::close);
+    }
+
+    /** Reads a znode. Like a replay, the read must not be stale. */
+    private static Client reads(String hosts) {
+        CuratorFramework client = CuratorFrameworkFactory.newClient(hosts, new RetryOneTime(100));
+        client.start();
+        return new Client(name -> () -> {
+            client.sync().forPath("/");
+            client.getData().forPath("/");
+        }, client::close);
     }
 
     private static Client curator(String hosts) {

@@ -38,7 +38,7 @@ done
 
 # The Java program goes first, because it warms up the ZooKeeper servers.
 {
-  java -Dorg.slf4j.simpleLogger.defaultLogLevel=error -cp "$classes:$class_path" bench.Load \
+  LOCKKEEPER_BIN=$program java -Dorg.slf4j.simpleLogger.defaultLogLevel=error -cp "$classes:$class_path" bench.Load \
     "$url" "$PORTS" "$RUNS" "$DURATION" "$WARM_UP"
   "$python" -B "$here/load.py" "$url" "$PORTS" "$RUNS" "$DURATION"
 } | python3 -B "$here/summary.py"

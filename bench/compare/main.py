@@ -10,6 +10,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 import availability
+import backends
 import clusters
 import manual
 import report
@@ -54,8 +55,6 @@ def measure(row: Row, targets: dict[str, Target], runs: int) -> dict[str, list[f
 
 
 def compare(options: argparse.Namespace) -> None:
-    files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     targets = targets_of(options.program, options.work / "bin", options.seconds)
     machine = manual.machine()
     results = report.Results(machine, options.runs, options.seconds, options.warm_up, {}, {})
@@ -83,10 +82,17 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=3, help="the measured time of each run")
     parser.add_argument("--warm-up", type=int, default=75, help="for ZooKeeper's JVM, in seconds")
     parser.add_argument("--rows", nargs="+", choices=keys, help="leaves the manual unchanged")
+    parser.add_argument("--backends", action="store_true", help="our client on the peers instead")
     options = parser.parse_args()
     if min(options.runs, options.seconds, options.warm_up) < 1:
         parser.error("--runs, --seconds and --warm-up must be positive")
 
+    files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    if options.backends:
+        targets = targets_of(options.program, options.work / "bin", options.seconds)
+        print(backends.compare(targets, options.runs))
+        return
     rows = set(options.rows or keys)
     if rows != {FAULT_TABLE}:
         compare(options)

@@ -28,6 +28,26 @@ func external(options driver.Options) {
 	})
 }
 
+// locks measures api.Lock, which waits for a busy lock. Each worker keeps one session.
+func locks(options driver.Options) {
+	options.Run(func(worker int) driver.Worker {
+		client := connect(options.Endpoint(worker))
+		session, _, err := client.Session().CreateNoChecks(&api.SessionEntry{TTL: "5m"}, nil)
+		driver.Check(err)
+		return driver.Worker{
+			Acquire: func(name string) (func() error, error) {
+				lock := driver.Must(client.LockOpts(&api.LockOptions{Key: name, Session: session}))
+				_, err := lock.Lock(nil)
+				return lock.Unlock, err
+			},
+			Close: func() error {
+				_, err := client.Session().Destroy(session, nil)
+				return err
+			},
+		}
+	})
+}
+
 func write(call func(*api.KVPair, *api.WriteOptions) (bool, *api.WriteMeta, error), pair *api.KVPair) error {
 	isDone, _, err := call(pair, nil)
 	if err == nil && !isDone {

@@ -19,12 +19,14 @@ func main() {
 	switch flag.Arg(0) {
 	case "external":
 		external(driver.Parse(flag.Args()[1:]))
+	case "locks":
+		locks(driver.Parse(flag.Args()[1:]))
 	case "consul-sessions":
 		consulSessions(driver.Parse(flag.Args()[1:]))
 	case "lockkeeper-sessions":
 		lockkeeperSessions(driver.Parse(flag.Args()[1:]))
 	default:
-		log.Fatal("expected external, consul-sessions or lockkeeper-sessions")
+		log.Fatal("expected external, locks, consul-sessions or lockkeeper-sessions")
 	}
 }
 

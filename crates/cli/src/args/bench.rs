@@ -81,6 +81,8 @@ pub(crate) enum Workload {
     Paced,
     /// Throughput of run-once jobs, each with a new key
     Once,
+    /// Throughput of calls that replay a completed job
+    Replay,
     /// Like `once`, but stops after a number of jobs
     OnceFill,
     /// Server memory per held lock

@@ -62,6 +62,7 @@ async fn measure(bench: &Bench, url: &str, as_json: bool) -> Result<()> {
         Workload::Contended => contended::run(bench, url, &processes).await?,
         Workload::Paced => paced::run(bench, url).await?,
         Workload::Once => once::run(bench, url).await?,
+        Workload::Replay => once::replay(bench, url).await?,
         Workload::OnceFill => once::fill(bench, url).await?,
         Workload::Hold => hold::run(bench, url, &processes).await?,
         Workload::Idle => idle::run(bench, url, &processes).await?,

@@ -1,4 +1,4 @@
-//! The `once` workloads: each worker repeatedly runs an empty job under a new key.
+//! The `once` workloads: each worker repeatedly runs an empty job under a new key, or replays one.
 
 use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
@@ -25,6 +25,38 @@ pub(crate) async fn fill(bench: &Bench, url: &str) -> Result<Report> {
     let (begin, week) = (Instant::now(), Duration::from_secs(7 * 86_400));
     let jobs = run_workers(bench, clients, bench.records, begin..begin + week).await?;
     Ok(report(bench, &jobs, begin.elapsed()))
+}
+
+/// Runs one job, and then lets each worker repeat its call.
+pub(crate) async fn replay(bench: &Bench, url: &str) -> Result<Report> {
+    let clients = bench.connect(url).await?;
+    let key = format!("bench/replay/{:016x}", RandomState::new().hash_one(0));
+    let result = "0".repeat(bench.result_bytes);
+    if let Begun::Now(attempt) = clients[0].once(&key).keep(bench.keep).begin::<String>().await? {
+        attempt.done(&result).await?;
+    }
+    let (begin, mut workers) = (Instant::now() + bench.warm_up, JoinSet::new());
+    for client in clients.iter().cycle().take(bench.workers).cloned() {
+        let (key, keep, end) = (key.clone(), bench.keep, begin + bench.duration);
+        workers.spawn(async move {
+            let (mut calls, mut sent) = (new_histogram(), Instant::now());
+            while sent < end {
+                let Begun::Done(_) = client.once(&key).keep(keep).begin::<String>().await? else {
+                    bail!("the record of {key} has expired; raise --keep");
+                };
+                if sent >= begin {
+                    record(&mut calls, sent.elapsed());
+                }
+                sent = Instant::now();
+            }
+            Ok(calls)
+        });
+    }
+    let calls = merge(workers).await;
+    for client in clients {
+        client.close().await;
+    }
+    Ok(report(bench, &calls?, bench.duration))
 }
 
 fn report(bench: &Bench, jobs: &Histogram<u64>, duration: Duration) -> Report {
