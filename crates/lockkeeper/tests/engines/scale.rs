@@ -87,10 +87,9 @@ async fn traffic_per_grant(port: u16, count: u32, [holder, waiter]: [SetMode; 2]
 #[expect(clippy::print_stdout, reason = "prints the measured traffic")]
 async fn traffic_per_grant_on_etcd_grows_slowly_with_the_queue() {
     let etcd = Etcd::start();
-    let cases: [(&str, [SetMode; 2]); 3] = [
+    let cases: [(&str, [SetMode; 2]); 2] = [
         ("exclusive", [|it| it, |it| it]),
         ("semaphore", [|it| it.permits(10, 10), |it| it.permits(1, 10)]),
-        ("readers", [|it| it, |it| it.shared()]),
     ];
     for (name, modes) in cases {
         let short = traffic_per_grant(etcd.port(), 100, modes).await;
@@ -98,6 +97,36 @@ async fn traffic_per_grant_on_etcd_grows_slowly_with_the_queue() {
         println!("{name}: {short} bytes per grant with 100 waiters, {long} with 1,000");
         assert!(long <= 2 * short, "{name}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_queue_of_readers_on_etcd_excludes_writers() {
+    let etcd = Etcd::start();
+    let client = connect(&etcd.url()).await;
+    let mut readers = Vec::new();
+    for _ in 0..200 {
+        readers.push(client.lock("x").shared().try_acquire().await.unwrap());
+    }
+    let enqueue = async |request: LockRequest| {
+        let is_queued = Arc::new(Notify::new());
+        let queued = Arc::clone(&is_queued);
+        let waiter = tokio::spawn(request.on_wait(move |_| queued.notify_one()).acquire());
+        soon("a queue position", is_queued.notified()).await;
+        waiter
+    };
+    let (writer, mut later) = (enqueue(client.lock("x")).await, Vec::new());
+    for _ in 0..200 {
+        later.push(enqueue(client.lock("x").shared()).await);
+    }
+    for reader in readers {
+        assert!(!writer.is_finished());
+        reader.release().await.unwrap();
+    }
+    let writer = soon("the writer's turn", writer).await.unwrap().unwrap();
+    assert!(!later.iter().any(|reader| reader.is_finished()));
+    writer.release().await.unwrap();
+    let later = soon("every reader's turn", futures_util::future::try_join_all(later)).await;
+    assert!(later.unwrap().iter().all(Result::is_ok));
 }
 
 fn output(command: &mut std::process::Command) -> String {

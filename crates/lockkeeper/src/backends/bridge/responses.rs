@@ -35,11 +35,14 @@ pub(super) fn now_ms() -> u64 {
 /// Builds the `Queued` response for the entry at index `at`. It contains the entry's queue position
 /// and the lock's current holder, unless the queue is partial.
 pub(super) fn queued(queue: &LockQueue, at: usize) -> native::Queued {
-    let (holders, _) = queue::holders_and_waiters(&queue.entries[..at]);
-    let holder = holders.first().filter(|_| queue.omitted == 0).map(|first| hold(queue, *first));
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+    if queue.omitted > 0 {
+        return native::Queued { place: count(queue.omitted + at), holder: None, hold_count: 1 };
+    }
+    let (holders, _) = queue::holders_and_waiters(&queue.entries[..at]);
+    let holder = holders.first().map(|first| hold(queue, *first));
     native::Queued {
-        place: count(queue.omitted + at - holders.len() + 1),
+        place: count(at - holders.len() + 1),
         holder,
         hold_count: count(holders.len()),
     }
