@@ -41,18 +41,33 @@ def starter_tests(services: Services, boot: str) -> None:
     assert services.spawn("junit", builds.starter_tests(boot), env=environment).wait(900) == 0
 
 
-def minimal(services: Services, boot: str, backend: str = "") -> None:
+def minimal_command(boot: str) -> list[str]:
     optional = re.compile(r"(batch|jdbc|-tx|transact|persist|sql|data-|meter-core|react)[^/]*$")
     path = [jar for jar in builds.jars(boot) if not optional.search(jar)]
     classes = builds.compile_for(boot, "minimal", [builds.HERE / "src/minimal/Minimal.java"], path)
+    return [*builds.JAVA, "-cp", ":".join([str(classes), *path]), "minimal.Minimal"]
+
+
+def minimal(services: Services, boot: str, backend: str = "") -> None:
     if backend:
         backends.start(services, backend)
     else:
         services.start_cluster()
-    command = [*builds.JAVA, "-cp", ":".join([str(classes), *path]), "minimal.Minimal"]
-    services.start_site("app", command)
+    services.start_site("app", minimal_command(boot))
     services.await_log("app", "locked ")
     wait_until("it ran", lambda: services.lockkeeper("once", "show", "job").get("state") == "done")
+
+
+def late_path(services: Services) -> None:
+    """A job is registered once an operator has created the path in the URL."""
+    backends.start(services, "zookeeper")
+    command = [*minimal_command(NEWEST), f"--lockkeeper.url=zookeeper://{services.hosts}/later"]
+    services.spawn("app", command, env=os.environ | {"LOCKKEEPER_BIN": services.server})
+    services.await_log("app", "Could not register")
+    # The lock's directory keeps its parent alive until the application has used it.
+    services.lockkeeper("try", "later/lock", "--", "sleep", "15")
+    services.hosts += "/later"
+    wait_until("the job is registered", lambda: services.lockkeeper("once", "show", "job"))
 
 
 def unsupported(services: Services, boot: str) -> None:
@@ -75,6 +90,7 @@ def all_cases() -> Iterator[tuple[Any, ...]]:
     ):
         yield on_backend, scheme, fault, ARRIVALS[(row + column) % len(ARRIVALS)]
     yield from [(minimal, NEWEST, "zookeeper"), (minimal, OLDEST, "etcd"), (beside_curator,)]
+    yield (late_path,)
     yield from itertools.product([matrix], VERSIONS, ["RESUME", "START_OVER"])
     yield from itertools.product([rolling], [OLDEST, NEWEST], ["RESUME", "START_OVER"])
     yield from itertools.product([mysql, at_startup], [OLDEST, NEWEST])

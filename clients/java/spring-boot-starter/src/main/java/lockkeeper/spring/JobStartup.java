@@ -22,13 +22,28 @@ record JobStartup(ScheduledJob job, Instance instance, Runnable task, Tick first
     private static final Log LOG = LogFactory.getLog(RunOnce.class);
     /** How long after an interruption a new instance still resumes the run. */
     static final Duration RESUME_WINDOW = Duration.ofMinutes(10);
+    private static final Duration REFUSAL_PAUSE = Duration.ofSeconds(10);
 
     @Override
     public void run() {
         try {
             Backoff backoff = new Backoff(null);
-            while (!schedule.isCancelled() && !tryJoin()) {
-                backoff.pause();
+            boolean isReported = false;
+            while (!schedule.isCancelled()) {
+                try {
+                    if (tryJoin()) {
+                        return;
+                    }
+                    backoff.pause();
+                } catch (RefusedException refused) {
+                    // An operator can add the missing permission or path without a restart.
+                    if (!isReported) {
+                        LOG.error("Could not register or resume " + job.name()
+                            + "; retrying every " + REFUSAL_PAUSE.toSeconds() + " s", refused);
+                    }
+                    isReported = true;
+                    Thread.sleep(REFUSAL_PAUSE.toMillis());
+                }
             }
         } catch (InterruptedException | RuntimeException error) {
             if (!instance.isClosing()) {
