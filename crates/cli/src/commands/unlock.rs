@@ -31,8 +31,8 @@ pub(crate) async fn run(global: &Global, flags: Unlock) -> Result<u8, Failure> {
     if backend != "lockkeeper" {
         let what =
             format!("cannot revoke a lock on {backend}: `unlock` requires a Lockkeeper server");
-        let advice = "Stop the holder's `lockkeeper lock` process instead. It then stops its \
-                      command and releases the lock.";
+        let advice = "Stop the holder's process instead, which `lockkeeper who` shows. It then \
+                      stops its command and releases the lock.";
         return Err(Failure::new(Reason::Unsupported, what).advise(advice));
     }
     let lock = client.admin().lock(&flags.name, PREVIEW_MAX).await?;

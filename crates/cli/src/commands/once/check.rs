@@ -2,6 +2,7 @@
 
 use lockkeeper::Client;
 use lockkeeper::views::FillingSpace;
+use lockkeeper_api::Problem;
 use lockkeeper_api::jobs::{JobHealth, JobProblem, STORE_ADVICE};
 use serde_json::json;
 
@@ -34,17 +35,20 @@ pub(super) async fn run(global: &Global, flags: &Check) -> Result<(), Failure> {
         Some(health) => health.problems.first().map(JobProblem::name),
         None => Some("missing"),
     };
+    let can_revoke = client.promises().engine == "lockkeeper";
     match global.output {
         Output::Json => {
             let entry = |job: &Checked| {
-                let all =
-                    job.1.iter().flat_map(|it| it.problems.iter().map(|one| it.describe(one)));
+                let all = job
+                    .1
+                    .iter()
+                    .flat_map(|it| it.problems.iter().map(|one| describe(it, one, can_revoke)));
                 json!({ "key": job.0, "problem": failure(job), "details": all.collect::<Vec<_>>() })
             };
             output::document(&json!({ "jobs": jobs.iter().map(entry).collect::<Vec<_>>() }))?;
         }
         Output::Table if global.quiet => {}
-        Output::Table => print(&jobs)?,
+        Output::Table => print(&jobs, can_revoke)?,
     }
     let shortages = filling.iter().map(shortage);
     let failed: Vec<_> = jobs.iter().filter(|job| failure(job).is_some()).collect();
@@ -139,7 +143,18 @@ async fn named(
     Ok(jobs)
 }
 
-fn print(jobs: &[Checked]) -> Result<(), Failure> {
+/// Describes a problem. A backend cannot revoke a lock, so a hung run must be stopped on its host.
+fn describe(health: &JobHealth, problem: &JobProblem, can_revoke: bool) -> Problem {
+    let described = health.describe(problem);
+    if can_revoke || !matches!(problem, JobProblem::Hung(_)) {
+        return described;
+    }
+    let (host, pid) = (Printable(&health.job.host), health.job.pid);
+    let advice = format!("Check whether the job is stuck. If it is, stop process {pid} on {host}.");
+    Problem { advice, repairs: Vec::new(), ..described }
+}
+
+fn print(jobs: &[Checked], can_revoke: bool) -> Result<(), Failure> {
     if jobs.is_empty() {
         return Ok(());
     }
@@ -154,10 +169,26 @@ fn print(jobs: &[Checked]) -> Result<(), Failure> {
         jobs.flat_map(|it| it.problems.iter().map(move |one| (it, one))).collect();
     all.sort_by_key(|(_, problem)| !problem.is_current());
     for (health, problem) in all.iter().take(SHOWN_MAX) {
-        explain::print(&health.describe(problem))?;
+        explain::print(&describe(health, problem, can_revoke))?;
     }
     match all.len().saturating_sub(SHOWN_MAX) {
         0 => Ok(()),
         more => output::line(format!("\n… and {more} more")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockkeeper_wire::native;
+
+    use super::*;
+
+    #[test]
+    fn hung_run_on_a_backend_names_its_process_instead_of_unlock() {
+        let job = native::Once { host: "site1".to_owned(), pid: 42, ..Default::default() };
+        let health = listing::health(job.into(), None);
+        let described = describe(&health, &JobProblem::Hung(7), false);
+        assert!(described.repairs.is_empty() && described.advice.contains("process 42 on site1"));
+        assert_eq!(describe(&health, &JobProblem::Hung(7), true).repairs[0][0], "unlock");
     }
 }
