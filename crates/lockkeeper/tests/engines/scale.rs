@@ -4,13 +4,14 @@ use std::io::{Seek, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lockkeeper::{Begun, Client, LockRequest};
+use lockkeeper::{Begun, Client, Error, Guard, LockRequest};
 use lockkeeper_test_support::etcd::Etcd;
 use lockkeeper_test_support::faulty_proxy::FaultyProxy;
 use lockkeeper_test_support::wait::soon;
 use lockkeeper_test_support::zookeeper::ZooKeeper;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::consul_server::Consul;
@@ -99,6 +100,15 @@ async fn traffic_per_grant_on_etcd_grows_slowly_with_the_queue() {
     }
 }
 
+/// Starts a request, and returns once it is queued.
+async fn enqueue(request: LockRequest) -> JoinHandle<Result<Guard, Error>> {
+    let is_queued = Arc::new(Notify::new());
+    let queued = Arc::clone(&is_queued);
+    let waiter = tokio::spawn(request.on_wait(move |_| queued.notify_one()).acquire());
+    soon("a queue position", is_queued.notified()).await;
+    waiter
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn long_queue_of_readers_on_etcd_excludes_writers() {
     let etcd = Etcd::start();
@@ -107,13 +117,6 @@ async fn long_queue_of_readers_on_etcd_excludes_writers() {
     for _ in 0..200 {
         readers.push(client.lock("x").shared().try_acquire().await.unwrap());
     }
-    let enqueue = async |request: LockRequest| {
-        let is_queued = Arc::new(Notify::new());
-        let queued = Arc::clone(&is_queued);
-        let waiter = tokio::spawn(request.on_wait(move |_| queued.notify_one()).acquire());
-        soon("a queue position", is_queued.notified()).await;
-        waiter
-    };
     let (writer, mut later) = (enqueue(client.lock("x")).await, Vec::new());
     for _ in 0..200 {
         later.push(enqueue(client.lock("x").shared()).await);

@@ -36,8 +36,9 @@ pub(crate) async fn replay(bench: &Bench, url: &str) -> Result<Report> {
         attempt.done(&result).await?;
     }
     let (begin, mut workers) = (Instant::now() + bench.warm_up, JoinSet::new());
-    for client in clients.iter().cycle().take(bench.workers).cloned() {
-        let (key, keep, end) = (key.clone(), bench.keep, begin + bench.duration);
+    for client in clients.iter().cycle().take(bench.workers) {
+        let (client, key) = (client.clone(), key.clone());
+        let (keep, end) = (bench.keep, begin + bench.duration);
         workers.spawn(async move {
             let (mut calls, mut sent) = (new_histogram(), Instant::now());
             while sent < end {
