@@ -143,6 +143,21 @@ impl ZooKeeper {
         }
     }
 
+    /// Returns the fencing token of the entry with these znodes, or 0 if there is no such entry.
+    pub(super) async fn token(
+        &self,
+        session: &Session,
+        lock: &str,
+        names: &[String],
+    ) -> Result<u64, BackendError> {
+        let Some(name) = names.first() else { return Ok(0) };
+        let path = format!("{}/{name}", self.directory(lock));
+        match session.call(&Request::Exists(read(&path))).await?.reply() {
+            Ok(Reply::Stat(stat)) => Ok(stat.czxid.cast_unsigned()),
+            _ => Ok(0),
+        }
+    }
+
     /// Returns a copy of the entry with its fencing token and metadata. They remain unset if the
     /// entry was just deleted or this user may not read it.
     pub(super) async fn with_details(

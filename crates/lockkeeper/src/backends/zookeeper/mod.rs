@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{try_join, try_join_all};
 use lockkeeper_wire::jute::{ErrorCode, Request};
 use parking_lot::Mutex;
 
@@ -273,7 +273,13 @@ impl Backend for ZooKeeper {
     ) -> Result<LockQueue, BackendError> {
         let session = self.session_or_query_session(id).await?;
         let names = own.map(|own| self.names(own)).unwrap_or_default();
-        let mut entries = self.query_result(id, self.queue(&session, lock, &names).await)?;
+        // Reading the token at the same time saves a round trip if the lock is granted.
+        let reads =
+            try_join(self.queue(&session, lock, &names), self.token(&session, lock, &names));
+        let (mut entries, token) = self.query_result(id, reads.await)?;
+        if let Some(entry) = entries.iter_mut().find(|entry| entry.names == names) {
+            entry.token = token;
+        }
         self.query_result(id, self.load_permits(&session, lock, &mut entries, own).await)?;
         Ok(LockQueue { lock: lock.to_owned(), entries, ..LockQueue::default() })
     }
@@ -298,13 +304,12 @@ impl Backend for ZooKeeper {
     async fn grant_token(
         &self,
         spec: &EntrySpec,
-        mut queue: LockQueue,
+        queue: LockQueue,
         at: usize,
     ) -> Result<Option<u64>, BackendError> {
         if matches!(spec.mode, Mode::Permits { .. }) {
             self.announce_grant(spec).await?;
         }
-        self.load_details(spec.session, &mut queue, &[at]).await?;
         Ok(Some(queue.entries[at].token).filter(|token| *token > 0))
     }
 
