@@ -63,7 +63,7 @@ proptest! {
 
 #[test]
 fn truncated_frame_is_incomplete() {
-    let whole = frame(&open_session());
+    let whole = frame(&open_session(false));
     for cut in 0..whole.len() {
         let mut frames = Frames::of_requests(BytesMut::from(&whole[..cut]));
         assert_eq!(frames.next_message(), Ok(None), "cut at {cut}");
@@ -72,7 +72,7 @@ fn truncated_frame_is_incomplete() {
 
 #[test]
 fn truncated_message_never_panics_the_decoder() {
-    let whole = frame(&open_session());
+    let whole = frame(&open_session(false));
     for cut in 4..whole.len() {
         let mut short = BytesMut::new();
         short.put_u32(u32::try_from(cut - 4).unwrap());
@@ -214,7 +214,8 @@ fn hex_digits(text: &str) -> String {
 
 fn example_requests() -> Vec<(&'static str, Request)> {
     vec![
-        ("request open_session", open_session()),
+        ("request open_session", open_session(false)),
+        ("request open_session_for_gateway", open_session(true)),
         ("request heartbeat", request(2, 0, request::Body::Heartbeat(Heartbeat {}))),
         ("request acquire", acquire(3, "deploy/prod")),
         ("request release", request(4, 4, request::Body::Release(Release { acquire: 3 }))),
@@ -257,7 +258,7 @@ fn example_responses() -> Vec<(&'static str, Response)> {
     ]
 }
 
-fn open_session() -> Request {
+fn open_session(supports_gateway: bool) -> Request {
     let owner = Owner {
         host: "build-7".to_owned(),
         pid: 4_121,
@@ -271,7 +272,7 @@ fn open_session() -> Request {
         secret: (0..16).collect(),
         ttl_ms: 10_000,
         owner: Some(owner),
-        supports_gateway: false,
+        supports_gateway,
     };
     request(1, 0, request::Body::OpenSession(open))
 }

@@ -41,7 +41,7 @@ class WireTest {
         Owner owner =
             new Owner("build-7", 4121, "alice", "lockkeeper", "release 8.2", Map.of("dc", "eu"));
         byte[] secret = HexFormat.of().parseHex("000102030405060708090a0b0c0d0e0f");
-        expect("open_session", 1, 0,
+        expect("open_session_for_gateway", 1, 0,
             Requests.openSession(0x0123456789abcdefL, secret, 10_000, owner));
         expect("heartbeat", 2, 0, Requests.HEARTBEAT);
         expect("acquire", 3, 3,
