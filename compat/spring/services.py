@@ -148,7 +148,7 @@ class Services(contextlib.ExitStack):
         query = "?discover=false" if self.scheme == "lockkeeper" else ""
         urls = [f"--lockkeeper.url={self.scheme}://{relays}{query}"]
         urls += [f"--spring.datasource.url={self.jdbc_url}"]
-        environment = options.pop("env", os.environ) | {"LOCKKEEPER_BIN": self.server}
+        environment = (options.pop("env", None) or os.environ) | {"LOCKKEEPER_BIN": self.server}
         return self.spawn(name, [*command, *urls], env=environment, **options)
 
     def _relay(self, port: int, link: threading.Event) -> int:
