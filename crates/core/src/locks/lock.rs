@@ -104,14 +104,22 @@ impl Lock {
 
     /// Appends a waiter to the queue. Its ticket must be higher than all earlier tickets.
     pub(crate) fn queue(&mut self, ticket: Ticket, waiter: Waiter) {
-        self.overflow.get_or_insert_default().queue.insert(ticket, waiter);
+        let overflow = self.overflow.get_or_insert_default();
+        overflow.queue.insert(ticket, waiter);
+        if overflow.queue.len() == EXACT_POSITIONS_MAX + 1 {
+            overflow.first_inexact = Some(ticket);
+        }
     }
 
     /// Removes a waiter from any position in the queue.
     pub(crate) fn unqueue(&mut self, ticket: Ticket) -> Option<Waiter> {
-        let left = self.overflow.as_mut()?.queue.remove(&ticket);
+        let Overflow { queue, first_inexact, .. } = &mut **self.overflow.as_mut()?;
+        let left = queue.remove(&ticket)?;
+        if let Some(first) = first_inexact.filter(|first| ticket <= *first) {
+            *first_inexact = queue.range(first..).map(|(it, _)| *it).find(|it| *it > first);
+        }
         self.drop_empty();
-        left
+        Some(left)
     }
 
     /// Removes and returns the first waiter if the lock can be granted to it now. The caller must
@@ -160,8 +168,10 @@ impl Lock {
     /// queue length is returned as an upper bound, to avoid a long scan.
     pub(crate) fn position(&self, ticket: Ticket) -> u32 {
         let Some(overflow) = &self.overflow else { return 0 };
-        let ahead = overflow.queue.range(..ticket).take(EXACT_POSITIONS_MAX).count();
-        let position = if ahead < EXACT_POSITIONS_MAX { ahead + 1 } else { overflow.queue.len() };
+        let position = match overflow.first_inexact {
+            Some(first) if ticket >= first => overflow.queue.len(),
+            _ => overflow.queue.range(..ticket).count() + 1,
+        };
         u32::try_from(position).expect("the queue length limit fits in u32")
     }
 
@@ -230,6 +240,8 @@ struct Overflow {
     permits_taken: u64,
     /// The waiters, in ticket order.
     queue: BTreeMap<Ticket, Waiter>,
+    /// The waiter that has [`EXACT_POSITIONS_MAX`] others ahead of it.
+    first_inexact: Option<Ticket>,
 }
 
 impl Overflow {

@@ -175,3 +175,27 @@ impl WaiterView {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::test_support::{A, acquire, apply, open, request_command};
+    use crate::{Mode, Number, Request, StateMachine};
+
+    #[test]
+    fn first_thousand_positions_stay_exact_while_waiters_come_and_go() {
+        let mut state = StateMachine::default();
+        apply(&mut state, &open(A));
+        let join = |number| request_command(A, number, acquire("x", Mode::Exclusive));
+        (1..=1_004).for_each(|number| drop(apply(&mut state, &join(number))));
+        let leave = |id, it| request_command(A, id, Request::Cancel { acquire: Number(it) });
+        let steps = [leave(2_000, 1_003), leave(2_001, 1_002), join(2_002), leave(2_003, 500)];
+        let more = [leave(2_004, 1), leave(2_005, 3), join(2_006), join(2_007), join(2_008)];
+        for command in steps.iter().chain(&more) {
+            apply(&mut state, command);
+            let waits = state.session(A).unwrap().waits;
+            let expected = (1..=waits.len()).map(|it| if it <= 1_000 { it } else { waits.len() });
+            assert!(waits.iter().map(|it| it.place as usize).eq(expected), "{command:?}");
+        }
+        assert_eq!(state.session(A).unwrap().waits.len(), 1_002);
+    }
+}
