@@ -146,6 +146,7 @@ fn requirement<'a>(command: &Command<'a>) -> Requirement<'a> {
         // For these commands, the client proves that it owns the session.
         Command::ResumeSession { .. }
         | Command::MoveSession { .. }
+        | Command::ReleaseAndClose { .. }
         | Command::EndSession { reason: EndReason::Closed, .. } => Requirement::Nothing,
         Command::EndSession { reason: EndReason::Forced, .. } | Command::RevokeSession { .. } => {
             Requirement::Everywhere(Right::Operate)

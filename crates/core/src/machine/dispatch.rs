@@ -68,6 +68,9 @@ impl StateMachine {
                 self.open_session(session, secret, ttl_ms, owner, ids, context)
             }
             Command::EndSession { session, reason } => self.end_session(session, reason, context),
+            Command::ReleaseAndClose { session, acquire, ref end } => {
+                self.release_and_close(session, acquire, end.as_ref(), context)
+            }
             Command::RevokeSession { session } => self.revoke_session(session, context),
             Command::RevokeHold { lock, if_token, now } => {
                 self.revoke_hold(lock, if_token, now, context)

@@ -74,6 +74,8 @@ impl FeatureLevel {
     /// The level from which a run-once record expires only after an explicit retention, and keeps
     /// its failed and missed times until they are repaired.
     pub const LASTING_RECORDS: Self = Self(4);
+    /// The level from which one command can end a job, its lock and its session.
+    pub const RELEASE_AND_CLOSE: Self = Self(4);
     /// The lowest level at which this program serves clients. Release 0.4.0 supports it.
     pub const MINIMUM: Self = Self(3);
     /// The highest level that this program supports.

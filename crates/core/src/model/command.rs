@@ -328,6 +328,20 @@ pub enum Command<'a> {
     ///
     /// Requires [`FeatureLevel::SUCCESSION`].
     RewindTime,
+    /// Records the outcome of a session's attempt if `end` is set, releases its lock, and closes
+    /// the session. If the outcome is rejected, nothing changes. It is meant for a session that has
+    /// one request, so it does not count as an expensive end of a session.
+    ///
+    /// Requires [`FeatureLevel::RELEASE_AND_CLOSE`].
+    ReleaseAndClose {
+        /// The session to close.
+        session: SessionId,
+        /// The sequence number of the request that acquired the lock.
+        acquire: Number,
+        /// The outcome of the attempt.
+        #[serde(borrow)]
+        end: Option<End<'a>>,
+    },
 }
 
 /// An operator's request to take a hold or a session away from its client.

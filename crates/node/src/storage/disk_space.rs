@@ -200,6 +200,7 @@ pub(crate) fn frees(command: &Command<'_>) -> bool {
             | Request::BeginRun { .. } => false,
         },
         Command::EndSession { .. }
+        | Command::ReleaseAndClose { .. }
         | Command::RevokeSession { .. }
         | Command::RevokeHold { .. }
         | Command::Revoke { .. }

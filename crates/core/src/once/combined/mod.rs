@@ -11,7 +11,9 @@ use super::{Begin, Begun, End, RunKind};
 use crate::access::Payer;
 use crate::locks::Acquire;
 use crate::model::{ApplyContext, Outcome};
-use crate::{Number, Reply, SessionId, Stamp, StateMachine, Token};
+use crate::{
+    EndReason, FeatureLevel, Number, Refusal, Reply, SessionId, Stamp, StateMachine, Token,
+};
 
 /// The acquire request of an attempt that lost its lock before it reported an outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +71,25 @@ impl StateMachine {
             // The client receives the rejection when it sends its own request to start the job.
             _ => Ok(reply),
         }
+    }
+
+    pub(crate) fn release_and_close(
+        &mut self,
+        session: SessionId,
+        acquire: Number,
+        end: Option<&End<'_>>,
+        context: &mut ApplyContext<'_>,
+    ) -> Outcome {
+        if self.feature_level < FeatureLevel::RELEASE_AND_CLOSE {
+            return Err(Refusal::FeatureLevelTooLow);
+        }
+        self.sessions.get(&session).ok_or(Refusal::UnknownSession)?;
+        if let Some(end) = end {
+            self.end_once(session, acquire, end, context)?;
+        }
+        // The session may be unused, or still in the queue.
+        let released = self.release(session, acquire, context).unwrap_or(Reply::Done);
+        self.end_session(session, EndReason::Closed, context).map(|_| released)
     }
 
     pub(crate) fn undo_and_cancel(

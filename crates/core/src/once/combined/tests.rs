@@ -2,8 +2,8 @@
 
 use crate::test_support::{apply, open, request_command};
 use crate::{
-    Again, Begin, Begun, Command, EndReason, FeatureLevel, Number, OnceStatus, Origin, Reply,
-    Request, Schedule, SessionId, Stamp, StateMachine, Token,
+    Again, Begin, Begun, Command, End, EndReason, FeatureLevel, Number, OnceStatus, Origin, Output,
+    Refusal, Reply, Request, Schedule, SessionId, Stamp, StateMachine, Token,
 };
 
 const BEGIN: Begin<'_> = Begin {
@@ -77,4 +77,40 @@ fn origin_of_an_interrupted_attempt_is_kept_until_it_is_resolved() {
     let begin = Begin { again: Again::Settled, ..BEGIN };
     send(&mut state, SECOND, 2, Request::BeginOnce { acquire: Number(1), begin });
     assert_eq!(state.once_origin("job"), None);
+}
+
+#[test]
+fn release_and_close_equals_its_steps_or_changes_nothing() {
+    let acquire = Number(1);
+    let close = |session, end| Command::ReleaseAndClose { session, acquire, end };
+    let (mut before, token) = started();
+    let too_low = Reply::Refused(Refusal::FeatureLevelTooLow);
+    assert_eq!(apply(&mut before, &close(FIRST, None)).0, too_low);
+    apply(&mut before, &Command::RaiseFeatureLevel { to: FeatureLevel::RELEASE_AND_CLOSE });
+    send(&mut before, SECOND, 1, START);
+    let output = Output { result: b"7", errors: b"" };
+    let failed = End::Failed { code: 1, output };
+    for end in [None, Some(End::Done(output)), Some(failed), Some(End::Undone)] {
+        let (mut state, mut steps) = (before.clone(), before.clone());
+        if let Some(end) = end {
+            let (reply, events) = apply(&mut state, &close(SECOND, Some(end)));
+            assert_eq!((reply, events.len()), (Reply::Refused(Refusal::NotHeld), 0));
+            send(&mut steps, FIRST, 2, Request::EndOnce { acquire, end });
+        }
+        send(&mut steps, FIRST, 3, Request::Release { acquire });
+        assert_eq!(
+            apply(&mut state, &close(FIRST, end)).0,
+            Reply::Released { token, remaining: 0 }
+        );
+        assert_eq!(
+            apply(&mut state, &close(FIRST, end)).0,
+            Reply::Refused(Refusal::UnknownSession)
+        );
+        assert_eq!(state.once("job").map(|it| it.status), steps.once("job").map(|it| it.status));
+        assert_eq!(state.once_origin("job"), steps.once_origin("job"));
+        assert!(state.token(SECOND, acquire).is_some_and(|next| next > token));
+        assert_eq!(state.check(), Ok(()));
+    }
+    assert_eq!(apply(&mut before, &close(SECOND, None)).0, Reply::Done);
+    assert_eq!((before.session(SECOND), before.token(FIRST, acquire)), (None, Some(token)));
 }

@@ -128,6 +128,7 @@ impl Model {
             | Command::SetKeyServer { .. }
             | Command::SetKeyAlarm { .. }
             | Command::RewindTime
+            | Command::ReleaseAndClose { .. }
             | Command::SetOnceLimit { .. }
             | Command::AsKeyUser { .. }
             | Command::RevokeLease { .. } => unreachable!("the test generates no such command"),
