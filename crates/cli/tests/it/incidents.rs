@@ -89,6 +89,21 @@ fn server_that_is_low_on_space_is_reported_and_still_serves_its_clients() {
 }
 
 #[test]
+fn servers_stay_behind_their_load_balancer_while_a_majority_is_low_on_space() {
+    let reserve = [("LOCKKEEPER_FREE_SPACE_BYTES_MIN", "1000000000GiB")];
+    let mut servers = start_with_faulty_first_server(&reserve);
+    servers.kill(3);
+    servers.variables.extend(reserve.map(|(name, value)| (name, value.to_owned())));
+    servers.respawn(3);
+    let is_ready =
+        |id| servers.get(id, "/readyz?exclude=disk_space").filter(|it| it.contains("200 OK"));
+    for id in 1..=3 {
+        servers.wait_for_readyz(id, "nearly full");
+        wait_for("the chart's readiness probe passes", || is_ready(id));
+    }
+}
+
+#[test]
 fn locks_are_granted_with_one_server_down_and_one_low_on_space() {
     let reserve = [("LOCKKEEPER_FREE_SPACE_BYTES_MIN", "1000000000GiB")];
     let mut servers = start_with_faulty_first_server(&reserve);

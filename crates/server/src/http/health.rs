@@ -3,7 +3,7 @@
 use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use lockkeeper_node::Unavailable;
+use lockkeeper_node::{Defect, Unavailable};
 
 use super::routes::{AppState, json};
 use crate::inspect::Inspector;
@@ -33,16 +33,23 @@ pub(crate) fn readiness(inspector: &Inspector, query: Option<&str>) -> (StatusCo
     if let Some(what) = inspector.expired_certificate() {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{what}\n"));
     }
-    if status.takes_locks() {
-        return match node.defect().filter(|defect| defect.prevents_readiness()) {
+    // Holders can still renew and release while the disks of a majority are low on space.
+    let ignores_space = query.is_some_and(|it| it.split('&').any(|it| it == "exclude=disk_space"));
+    let refusal = match status.refusal {
+        Some(Unavailable::DiskFull { .. }) if ignores_space => node.silence(),
+        refusal => refusal,
+    };
+    if let Some(reason) = refusal {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"));
+    }
+    if status.is_ready {
+        let counts = |it: &Defect| !(ignores_space && *it == Defect::LowSpace);
+        return match node.defect().filter(|it| it.prevents_readiness() && counts(it)) {
             Some(defect) => {
                 (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", defect.description()))
             }
             None => (StatusCode::OK, ok(query, &["linearizable_read"])),
         };
-    }
-    if let Some(reason) = status.refusal {
-        return (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"));
     }
     if let Some(what) = status.waits_for {
         let reason = Unavailable::Waiting { what };

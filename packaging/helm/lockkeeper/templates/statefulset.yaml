@@ -144,9 +144,10 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           # A pod leaves the Service after at least 4 s of failures, which outlasts an election.
+          # Low disk space is excluded, because holders need the Service to renew their locks.
           readinessProbe:
             httpGet:
-              path: /readyz
+              path: /readyz?exclude=disk_space
               {{- include "lockkeeper.probeTarget" . | nindent 14 }}
             periodSeconds: 2
             timeoutSeconds: 2
