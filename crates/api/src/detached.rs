@@ -132,6 +132,61 @@ pub struct Status {
     pub token: Option<u64>,
 }
 
+/// A request for the result of a one-time job, or else for a handle.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct OpenJob {
+    /// The job's key.
+    pub name: String,
+    /// The job's input, as in `once/begin`.
+    #[serde(default, deserialize_with = "present")]
+    pub input: Option<Value>,
+    /// The request of `open`.
+    #[serde(default)]
+    pub open: Open,
+}
+
+/// The result of a completed job, or a handle for `once/begin`.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct OpenedJob {
+    /// The last 8 digits of the cluster's ID.
+    pub cluster: String,
+    /// A new handle, unless the job has completed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handle: Option<String>,
+    /// What `once/begin` would return, if the job has completed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub completed: Option<JobState>,
+}
+
+/// A request for the oldest holder of a native lock, such as the leader of an election.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Observe {
+    /// The lock name.
+    pub name: String,
+    /// The fencing token of the holder that the caller knows, or 0 for none.
+    #[serde(default)]
+    pub token: u64,
+    /// How long to wait until `token` is outdated. A call waits for at most 25,000.
+    #[serde(default)]
+    pub wait_ms: u64,
+}
+
+/// The oldest holder of a lock.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Observed {
+    /// The last 8 digits of the cluster's ID.
+    pub cluster: String,
+    /// Omitted if the lock is free.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub holder: Option<Holder>,
+}
+
 /// A request to start a run-once job. Repeating it is safe, and keeps its queue position.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -284,7 +339,7 @@ pub struct Batch {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct BatchCall {
-    /// `open`, `acquire`, `renew`, `release` or `status`.
+    /// Any route of locks and jobs, except `batch`.
     pub route: String,
     /// The route's request.
     #[cfg_attr(test, schemars(with = "Value"))]

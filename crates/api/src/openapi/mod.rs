@@ -7,8 +7,8 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
 
 use crate::detached::{
-    Acquire, Batch, BatchResults, BeginJob, EndJob, Granted, Handle, JobState, Open, Recorded,
-    Rejection, Release, Released, Status,
+    Acquire, Batch, BatchResults, BeginJob, EndJob, Granted, Handle, JobState, Observe, Observed,
+    Open, OpenJob, OpenedJob, Recorded, Rejection, Release, Released, Status,
 };
 use crate::{
     Cluster, EndSession, Error, Explanation, History, Lock, Locks, Onces, Preview, Session,
@@ -146,6 +146,8 @@ fn paths(types: &mut SchemaGenerator) -> Value {
         "/release": detached::<Release, Released>(types, "Release a lock, or leave its queue"),
         "/status": detached::<Handle, Status>(types, "Inspect a handle without renewing it"),
         "/batch": detached::<Batch, BatchResults>(types, "Send many calls in one request"),
+        "/observe": detached::<Observe, Observed>(types, "Wait until a lock's holder changes"),
+        "/once/open": detached::<OpenJob, OpenedJob>(types, "Get a job's result, or a handle"),
         "/once/begin": detached::<BeginJob, JobState>(types, "Start a job, or get its result"),
         "/once/end": detached::<EndJob, Recorded>(types, "Record an outcome, and release"),
     })

@@ -172,6 +172,7 @@ impl Request {
         };
         match response.status {
             StatusCode::UNAUTHORIZED => response.with("www-authenticate", "Bearer"),
+            StatusCode::SERVICE_UNAVAILABLE => response.closing(),
             StatusCode::METHOD_NOT_ALLOWED => response.with("allow", self.allowed_methods()),
             _ => response,
         }
@@ -218,6 +219,11 @@ impl Response {
     fn see_other(target: &str) -> Self {
         Self::new(StatusCode::SEE_OTHER, "text/plain", Vec::new())
             .with("location", format!("./{target}"))
+    }
+
+    /// Ends the connection, so that a load balancer can send the next request to another server.
+    fn closing(self) -> Self {
+        self.with("connection", "close")
     }
 
     fn with(mut self, name: &'static str, value: impl Into<String>) -> Self {

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::detached::{Api, BUSY, HOUR_MS, INVALID, LOST, end, handle, with};
-use crate::harness::{Running, eventually};
+use crate::harness::{Members, Running, eventually, http};
 
 const INTERRUPTED: (u16, &str) = (409, "LK-ONCE-INTERRUPTED");
 const LIMIT: (u16, &str) = (400, "LK-LIMIT");
@@ -250,7 +250,7 @@ fn calls_of_a_batch_have_their_own_results_and_never_wait() {
     assert_eq!(send("renew", &handles).0, statuses);
     assert_eq!(send("release", &handles).0, [200; 256]);
     assert_eq!(send("renew", &[handles[0].clone(), json!(null)]).0, [410, 400]);
-    for route in ["batch", "once/begin", "unlock"] {
+    for route in ["batch", "unlock"] {
         assert_eq!(send(route, &[json!({})]).0, [400]);
     }
 }
@@ -269,4 +269,108 @@ fn label_limit_counts_only_the_callers_labels() {
     Api(&server, "").ok("open", &open(15));
     let error = Api(&server, "").fails("open", &open(16), LIMIT);
     assert!(error["error"]["message"].as_str().unwrap().contains("15"), "{error}");
+}
+
+#[test]
+fn new_job_takes_three_commands_and_its_replay_none() {
+    let server = Running::start();
+    let api = Api(&server, "");
+    let job = json!({ "name": "a", "input": [1] });
+    let open = with(&job, json!({ "open": { "ttl_ms": 10_000 } }));
+    // Each command advances the revision by one.
+    let revision = || api.get("locks")["revision"].as_u64().unwrap();
+    api.ok("release", &handle(&api.request("")));
+    let before = revision();
+    let opened = api.ok("once/open", &open);
+    let request = with(&job, json!({ "handle": opened["handle"], "ttl_ms": 10_000 }));
+    let begun = api.ok("once/begin", &request);
+    api.ok("once/end", &with(&end(&request, &begun, "completed"), json!({ "result": 7 })));
+    assert_eq!(revision() - before, 3);
+
+    let replay = api.ok("once/open", &open);
+    assert_eq!((&replay["handle"], &replay["cluster"]), (&Value::Null, &opened["cluster"]));
+    assert_eq!(replay["completed"], api.ok("once/begin", &request));
+    assert_eq!((&replay["completed"]["result"], revision() - before), (&json!(7), 3));
+    assert_eq!(api.get("history?name=a").to_string().matches("\"released\"").count(), 1);
+}
+
+#[test]
+fn only_a_completed_key_with_the_same_input_replays_without_a_handle() {
+    let server = Running::start();
+    let api = Api(&server, "");
+    for outcome in ["completed", "failed", "undone", "running"] {
+        for job in jobs(outcome) {
+            let request = api.attended(&job);
+            let begun = api.ok("once/begin", &request);
+            if outcome != "running" {
+                api.ok("once/end", &end(&request, &begun, outcome));
+            }
+            for input in [1, 2] {
+                let opened = api.ok("once/open", &json!({ "name": job["name"], "input": input }));
+                let replays = outcome == "completed" && job["input"] == input;
+                assert_eq!(opened["completed"].is_object(), replays, "{job} {input}");
+                assert_eq!(opened["handle"].is_null(), replays);
+            }
+        }
+    }
+    api.fails("once/open", &json!({ "name": "a//b" }), INVALID);
+}
+
+#[test]
+fn batch_has_a_bounded_size_and_larger_results_replay_alone() {
+    let server = Running::start();
+    let api = Api(&server, "");
+    let (request, result) = (api.attended(&json!({ "name": "a" })), "x".repeat(30_000));
+    let begun = api.ok("once/begin", &request);
+    let body = with(&end(&request, &begun, "completed"), json!({ "result": result }));
+    api.ok("batch", &json!({ "calls": [{ "route": "once/end", "body": body }] }));
+    let call = json!({ "route": "once/open", "body": { "name": "a" } });
+    let response = api.ok("batch", &json!({ "calls": vec![&call; 100] }));
+    let results = response["results"].as_array().unwrap();
+    let count = |status| results.iter().filter(|it| it["status"] == status).count();
+    assert_eq!((count(200), count(413)), (17, 83));
+    assert_eq!(api.ok("once/open", &call["body"])["completed"]["result"], result);
+}
+
+#[test]
+fn observer_waits_until_the_holder_changes() {
+    let server = Running::start();
+    let api = Api(&server, "");
+    let observe = |token: &Value, wait_ms: u64| {
+        let request = json!({ "name": "a", "token": token, "wait_ms": wait_ms });
+        api.ok("observe", &request)["holder"].clone()
+    };
+    assert_eq!(observe(&json!(0), 1), Value::Null);
+    let request = with(&api.request("a"), json!({ "purpose": "host-1" }));
+    let token = std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| observe(&json!(0), HOUR_MS));
+        api.ok("acquire", &api.request("ab"));
+        let token = api.ok("acquire", &request)["token"].clone();
+        let holder = waiting.join().unwrap();
+        assert_eq!((&holder["token"], &holder["purpose"]), (&token, &json!("host-1")));
+        token
+    });
+    assert_eq!(observe(&token, 1)["token"], token);
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| observe(&token, HOUR_MS));
+        api.ok("release", &handle(&request));
+        assert_eq!(waiting.join().unwrap(), Value::Null);
+    });
+}
+
+#[test]
+fn unavailable_server_closes_the_connection() {
+    let server = Members::three().start(1, |_| {});
+    let batch = r#"{"calls": [{"route": "open", "body": {}}]}"#;
+    std::thread::scope(|scope| {
+        for (route, body) in [("open", "{}"), ("batch", batch)] {
+            let server = &server;
+            scope.spawn(move || {
+                let head = format!("Host: localhost\r\nContent-Length: {}", body.len());
+                let response =
+                    http(server, &format!("POST /api/v1/{route} HTTP/1.1\r\n{head}\r\n\r\n{body}"));
+                assert!(response.contains("503") && response.contains("connection: close"));
+            });
+        }
+    });
 }

@@ -24,6 +24,10 @@ impl Failure {
         Error::new(StatusCode::GONE, "LK-LOST", message).advise(advice).into()
     }
 
+    pub(super) fn is_lost(&self) -> bool {
+        self.0.1.error.code == "LK-LOST"
+    }
+
     pub(super) fn revoked() -> Self {
         let error = Error::new(StatusCode::GONE, "LK-REVOKED", "an operator revoked the lock");
         error.advise("Stop the work that the lock protects, and then release it.").into()

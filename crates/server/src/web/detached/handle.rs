@@ -4,11 +4,11 @@ use hyper::StatusCode;
 use lockkeeper_api::DETACHED_LABEL;
 use lockkeeper_api::detached::{self as api, HANDLE_PREFIX};
 use lockkeeper_core::{
-    Command, EndReason, LABELS_MAX, Limit, Number, OldCluster, OwnerRef, Refusal, Reply, Request,
-    Secret, SessionId, SessionView, StateMachine,
+    Command, End, EndReason, FeatureLevel, LABELS_MAX, Limit, Number, OldCluster, OwnerRef,
+    Refusal, Reply, Request, Secret, SessionId, SessionView, StateMachine,
 };
 
-use super::{ACQUIRE, Call, RELEASE, Result, UNDO, WAITER_TTL_MS};
+use super::{ACQUIRE, Call, END, RELEASE, Result, UNDO, WAITER_TTL_MS};
 use crate::auth::Need;
 use crate::inspect::Error;
 
@@ -137,22 +137,39 @@ impl Call<'_> {
         Ok(matches!(self.connection.execute(&undo).await?, Reply::Released { .. }))
     }
 
-    /// Releases a verified handle's lock and ends its session, usually in one commit. Returns
-    /// whether the lock was held.
+    /// Returns the part of the cluster's ID that its handles contain.
+    pub(super) fn cluster(&self) -> String {
+        format!("{:08x}", self.state(cluster_of))
+    }
+
+    /// Returns whether an outcome ends its handle in the same commit.
+    pub(super) fn closes_atomically(&self) -> bool {
+        self.state(StateMachine::feature_level) >= FeatureLevel::RELEASE_AND_CLOSE
+    }
+
+    /// Releases a verified handle's lock and ends its session. Returns whether the lock was held.
     pub(super) async fn close(&self, handle: &Handle) -> Result<bool> {
-        let release = handle.request(RELEASE, Request::Release { acquire: ACQUIRE });
-        let end = Command::EndSession { session: handle.session, reason: EndReason::Closed };
-        let execute = |command| self.connection.execute(command);
-        let ended = async {
-            // In a log entry, no other command follows the ends of sessions. Unless a batch's other
-            // commands go first, each release would need its own entry.
-            if self.is_batch {
-                tokio::task::yield_now().await;
-            }
-            execute(&end).await
+        let (session, acquire) = (handle.session, ACQUIRE);
+        let execute = |command| async move { self.connection.execute(&command).await };
+        let released = if self.closes_atomically() {
+            execute(Command::ReleaseAndClose { session, acquire, end: None }).await?
+        } else {
+            let release = execute(handle.request(RELEASE, Request::Release { acquire }));
+            let end = execute(Command::EndSession { session, reason: EndReason::Closed });
+            let (released, ended) = tokio::join!(biased; release, end);
+            ended.and(released)?
         };
-        let (released, ended) = tokio::join!(biased; execute(&release), ended);
-        Ok(matches!(ended.and(released)?, Reply::Released { .. }))
+        Ok(matches!(released, Reply::Released { .. }))
+    }
+
+    /// Records the outcome of a verified handle's attempt, which may also end the handle.
+    pub(super) async fn record(&self, handle: &Handle, end: End<'_>) -> Result<Reply> {
+        let (session, acquire) = (handle.session, ACQUIRE);
+        let command = match self.closes_atomically() {
+            true => Command::ReleaseAndClose { session, acquire, end: Some(end) },
+            false => handle.request(END, Request::EndOnce { acquire, end }),
+        };
+        Ok(self.connection.execute(&command).await?)
     }
 
     /// Verifies a handle, and returns its session unless it has ended. The view may be stale, but

@@ -33,6 +33,7 @@ mod batch;
 mod failure;
 mod handle;
 mod lease;
+mod observe;
 mod once;
 mod outcome;
 mod queue;
@@ -74,6 +75,8 @@ pub(super) enum Route {
     Renew,
     Release,
     Status,
+    Observe,
+    OpenJob,
     Begin,
     End,
     Batch,
@@ -87,6 +90,8 @@ impl Route {
             "renew" => Self::Renew,
             "release" => Self::Release,
             "status" => Self::Status,
+            "observe" => Self::Observe,
+            "once/open" => Self::OpenJob,
             "once/begin" => Self::Begin,
             "once/end" => Self::End,
             "batch" => Self::Batch,
@@ -96,7 +101,7 @@ impl Route {
 
     pub(super) const fn body_bytes_max(self) -> usize {
         match self {
-            Self::Begin | Self::End | Self::Batch => LONG_BODY_BYTES_MAX,
+            Self::OpenJob | Self::Begin | Self::End | Self::Batch => LONG_BODY_BYTES_MAX,
             _ => BODY_BYTES_MAX,
         }
     }
@@ -156,17 +161,14 @@ impl Call<'_> {
         if request.body.len() > route.body_bytes_max() {
             return Err(too_large(route.body_bytes_max()).into());
         }
-        let body = match route {
-            Route::Begin => json(&self.begin(&api::body(request)?).await?),
-            Route::End => json(&self.end(&api::body(request)?).await?),
-            Route::Batch => json(&self.batch(&api::body(request)?).await?),
-            _ => self.serve_lock(route, &request.body).await?,
-        };
-        Ok(document(StatusCode::OK, &body))
+        match route {
+            Route::Batch => self.batch(&api::body(request)?).await,
+            _ => Ok(document(StatusCode::OK, &self.serve_one(route, &request.body).await?)),
+        }
     }
 
-    /// Serves one of the routes that a batch can contain.
-    async fn serve_lock(&self, route: Route, body: &[u8]) -> Result<Box<RawValue>> {
+    /// Serves a single call, which may be part of a batch.
+    async fn serve_one(&self, route: Route, body: &[u8]) -> Result<Box<RawValue>> {
         Ok(match route {
             Route::Open if body.is_empty() => json(&self.open(Default::default()).await?),
             Route::Open => json(&self.open(api::parse(body)?).await?),
@@ -174,8 +176,18 @@ impl Call<'_> {
             Route::Renew => json(&self.renew(&api::parse(body)?).await?),
             Route::Release => json(&self.release(&api::parse(body)?).await?),
             Route::Status => json(&self.status(&api::parse(body)?).await?),
-            Route::Begin | Route::End | Route::Batch => return Err(batch::other_route()),
+            Route::Observe => json(&self.observe(&api::parse(body)?).await?),
+            Route::OpenJob => json(&self.open_job(api::parse(body)?).await?),
+            // Every call would otherwise be as large as this one.
+            Route::Begin => json(&Box::pin(self.begin(&api::parse(body)?)).await?),
+            Route::End => json(&self.end(&api::parse(body)?).await?),
+            Route::Batch => return Err(batch::other_route()),
         })
+    }
+
+    /// Returns how long the call waits if it asks for `wait_ms`.
+    fn wait(&self, wait_ms: u64) -> Duration {
+        if self.is_batch { Duration::ZERO } else { Duration::from_millis(wait_ms).min(WAIT_MAX) }
     }
 
     /// Reads the local state, which may lag.

@@ -1,12 +1,13 @@
 //! Starts run-once jobs, and replays their results.
 
-use lockkeeper_api::detached::{BeginJob, JobState};
+use lockkeeper_api::detached::{BeginJob, JobState, OpenJob, OpenedJob};
 use lockkeeper_api::text::rfc3339;
 use lockkeeper_core::{
     Again, Begin, Begun, Mode, Number, OnceStatus, OnceView, Refusal, Reply, Request, Right,
-    RunKind, Schedule, Stamp, StateMachine, Token,
+    RunKind, Schedule, Stamp, StateMachine, Token, check_lock_name,
 };
 use lockkeeper_types::once::{digest, millis};
+use serde_json::Value;
 
 use super::handle::{Handle, lock_of};
 use super::outcome::is_running;
@@ -43,14 +44,27 @@ impl Start<'_> {
 }
 
 impl Call<'_> {
+    pub(super) async fn open_job(&self, job: OpenJob) -> Result<OpenedJob> {
+        let (input, now) = (digest_of(job.input.as_ref())?, Stamp(self.server.clock.wall_ms()));
+        let schedule = Schedule { asked: now, now, every_ms: 0 };
+        let begin = Begin { input: &input, schedule, keep_ms: 0, again: Again::Ask };
+        // A denial must not depend on whether the job has completed.
+        check_lock_name(&job.name).map_err(|refusal| self.refused(&refusal, None))?;
+        self.authorize(Need::On(Right::Write, &job.name)).await?;
+        let completed = self.replay(&job.name, &begin).await?;
+        let handle =
+            if completed.is_none() { Some(self.open(job.open).await?.handle) } else { None };
+        Ok(OpenedJob { cluster: self.cluster(), handle, completed })
+    }
+
     pub(super) async fn begin(&self, job: &BeginJob) -> Result<JobState> {
         let BeginJob { ref name, ref purpose, ttl_ms, wait_ms, .. } = *job;
-        let wanted = Wanted { name, mode: Mode::Exclusive, purpose, ttl_ms, wait_ms };
+        let mut wanted =
+            Wanted { name, mode: Mode::Exclusive, purpose, ttl_ms, wait_ms, begin: None };
         let handle = Handle::parse(&job.handle)?;
         self.admit(&wanted).await?;
-        let input = job.input.as_ref().map(digest).transpose();
-        let input = input.map_err(|error| Error::bad_request(error.to_string()))?;
-        let mut begin = self.parameters(job, input.as_deref().unwrap_or_default())?;
+        let input = digest_of(job.input.as_ref())?;
+        let mut begin = self.parameters(job, &input)?;
         let knowledge = Knowledge::of(job)?;
         let Some(session) = self.session(&handle).await? else {
             return self.repeat_replay(job, &begin).await;
@@ -68,11 +82,22 @@ impl Call<'_> {
         // Every repetition of the call must belong to the same scheduled time or interval.
         begin.schedule.asked = job.called_at_ms.map_or(opened, Stamp);
         let schedule = self.schedule(job, begin.schedule.asked).await?;
-        let grant = self.wait_for_grant(&handle, session, &wanted).await?;
+        // If the handle outlived its outcome, a delayed copy of this call could start an attempt.
+        wanted.begin = (schedule.is_none() && self.closes_atomically()).then_some(begin);
+        let mut grant = match self.wait_for_grant(&handle, session, &wanted).await {
+            Err(failure) if failure.is_lost() && self.local_session(&handle).is_err() => {
+                return self.repeat_replay(job, &begin).await;
+            }
+            grant => grant?,
+        };
         grant.require_live_caller()?;
         let prepared = self.prepare(job, schedule, begin.schedule.asked).await?;
+        let begun = grant.begun.take();
         let start = Start { job, handle, grant, begin, kind: prepared.kind, opened };
-        let reply = self.record_start(&start, BEGIN, begin.again).await?;
+        let reply = match begun {
+            Some(begun) => Reply::Begun(begun),
+            None => self.record_start(&start, BEGIN, begin.again).await?,
+        };
         let state = self.conclude(&start, self.resolve(&start, &knowledge, reply).await?).await?;
         let warning = if state.run { prepared.run_warning } else { prepared.replay_warning };
         Ok(JobState { warnings: Vec::from_iter(warning.filter(|_| !state.must_resolve)), ..state })
@@ -190,6 +215,11 @@ impl Call<'_> {
             ..JobState::default()
         })
     }
+}
+
+fn digest_of(input: Option<&Value>) -> Result<Vec<u8>> {
+    let digest = input.map(digest).transpose().map_err(|it| Error::bad_request(it.to_string()))?;
+    Ok(digest.unwrap_or_default())
 }
 
 /// Describes the latest run of a key, unless it is unfinished.

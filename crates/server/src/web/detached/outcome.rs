@@ -2,13 +2,11 @@
 
 use hyper::StatusCode;
 use lockkeeper_api::detached::{EndJob, Outcome, Recorded};
-use lockkeeper_core::{
-    End, ONCE_RESULT_BYTES_MAX, Output, Request, Right, RunOutcome, StateMachine, Token,
-};
+use lockkeeper_core::{End, ONCE_RESULT_BYTES_MAX, Output, Right, RunOutcome, StateMachine, Token};
 use serde_json::value::RawValue;
 
 use super::handle::Handle;
-use super::{ACQUIRE, Call, END, Failure, Result};
+use super::{ACQUIRE, Call, Failure, Result};
 use crate::auth::Need;
 use crate::inspect::Error;
 
@@ -33,8 +31,7 @@ impl Call<'_> {
                 Outcome::Failed => End::Failed { code: -1, output },
                 Outcome::Undone => End::Undone,
             };
-            let end = handle.request(END, Request::EndOnce { acquire: ACQUIRE, end });
-            self.connection.execute(&end).await?;
+            self.record(&handle, end).await?;
         } else {
             self.authorize(Need::On(Right::Write, name)).await?;
         }
@@ -46,7 +43,7 @@ impl Call<'_> {
             // An undone attempt leaves no trace, but it ends its handle.
             None => (hold.is_some() || session.is_none()).then_some(Outcome::Undone),
         };
-        if hold.is_some() && stored == Some(job.outcome) {
+        if hold.is_some() && stored == Some(job.outcome) && self.local_session(&handle).is_ok() {
             self.close(&handle).await?;
         }
         if stored == Some(job.outcome) {

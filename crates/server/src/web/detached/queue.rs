@@ -8,20 +8,20 @@ use hyper::StatusCode;
 use lockkeeper_api::Holder;
 use lockkeeper_api::detached as api;
 use lockkeeper_core::{
-    Limit, Mode, PERMITS_MAX, PURPOSE_BYTES_MAX, Refusal, Reply, Request, Right, SessionView,
-    Stamp, Token, check_lock_name,
+    Begin, Begun, Limit, Mode, PERMITS_MAX, PURPOSE_BYTES_MAX, Refusal, Reply, Request, Right,
+    SessionView, Stamp, Token, check_lock_name,
 };
 use lockkeeper_types::views::HolderInfo;
 use tokio::time::{Instant, sleep_until};
 
 use super::handle::{Handle, is_attended, lock_of};
-use super::{ACQUIRE, Call, Failure, Result, WAIT_MAX, WAITER_TTL_MS};
+use super::{ACQUIRE, Call, Failure, Result, WAITER_TTL_MS};
 use crate::auth::Need;
 use crate::inspect::Error;
 use crate::lock_view::convert;
 
 /// The memory that is counted for a waiting call, besides its connection and its body.
-const WAIT_BYTES: usize = 16 << 10;
+pub(super) const WAIT_BYTES: usize = 16 << 10;
 
 /// How often a waiting call renews a detached handle.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,6 +34,8 @@ pub(super) struct Wanted<'a> {
     pub(super) purpose: &'a str,
     pub(super) ttl_ms: u64,
     pub(super) wait_ms: u64,
+    /// The job to start in the same commit, if the lock is free.
+    pub(super) begin: Option<Begin<'a>>,
 }
 
 /// A lock that has been granted to a handle.
@@ -43,6 +45,8 @@ pub(super) struct Grant {
     pub(super) ttl_ms: u32,
     /// The validity, if a renewal with that TTL was confirmed when the call arrived.
     pub(super) valid_ms: Option<u64>,
+    /// The reply to [`Wanted::begin`], if this call has executed it.
+    pub(super) begun: Option<Begun>,
     may_be_abandoned: bool,
 }
 
@@ -63,7 +67,7 @@ impl Call<'_> {
             _ => return Err(Error::bad_request("omit the mode if permits is set").into()),
         };
         let (handle, wanted) =
-            (Handle::parse(handle)?, Wanted { name, mode, purpose, ttl_ms, wait_ms });
+            (Handle::parse(handle)?, Wanted { name, mode, purpose, ttl_ms, wait_ms, begin: None });
         self.admit(&wanted).await?;
         let session = self.session(&handle).await?.ok_or_else(Failure::lost)?;
         let grant = self.wait_for_grant(&handle, session, &wanted).await?;
@@ -103,24 +107,22 @@ impl Call<'_> {
         let renewal = has_ttl.then(|| self.renew_session(handle, session.ttl_ms));
         let renewal = async { Ok(OptionFuture::from(renewal).await.flatten()) };
         let granted = self.wait_in_queue(handle, session, wanted, is_attended);
-        let ((token, has_waited), valid_ms) = tokio::try_join!(biased; granted, renewal)?;
-        Ok(Grant { token, ttl_ms, valid_ms, may_be_abandoned: is_attended && has_waited })
+        let ((token, begun, has_waited), valid_ms) = tokio::try_join!(biased; granted, renewal)?;
+        Ok(Grant { token, ttl_ms, valid_ms, begun, may_be_abandoned: is_attended && has_waited })
     }
 
-    /// Returns the fencing token, and whether the call had to wait for it.
+    /// Returns the fencing token, the reply to [`Wanted::begin`], and whether the call had to wait for it.
     async fn wait_in_queue(
         &self,
         handle: &Handle,
         mut session: SessionView,
         wanted: &Wanted<'_>,
         is_attended: bool,
-    ) -> Result<(Token, bool)> {
-        let wait = Duration::from_millis(wanted.wait_ms).min(match is_attended {
-            _ if self.is_batch => Duration::ZERO,
-            // The caller needs time to notice a silent server, and to reach another.
-            true => Duration::from_millis((session.ttl_ms / 5).into()),
-            false => WAIT_MAX,
-        });
+    ) -> Result<(Token, Option<Begun>, bool)> {
+        // The caller of an attended handle needs time to notice a silent server, and to reach
+        // another.
+        let limit_ms = if is_attended { (session.ttl_ms / 5).into() } else { u64::MAX };
+        let (wait, mut begun) = (self.wait(wanted.wait_ms.min(limit_ms)), None);
         let reserve = || self.server.memory.reserve_wait(WAIT_BYTES + 8 * self.body_bytes);
         let memory = (!wait.is_zero()).then(reserve);
         let lacks_memory = matches!(memory, Some(None));
@@ -129,15 +131,17 @@ impl Call<'_> {
             if lacks_memory && self.holder(wanted.name).is_some() {
                 return Err(out_of_memory());
             }
-            self.enqueue(handle, wanted).await?;
+            begun = self.enqueue(handle, wanted).await?;
             session = self.local_session(handle)?;
         }
         if let Ok(token) = progress(&session, wanted)? {
-            return Ok((token, false));
+            return Ok((token, begun, false));
         }
         let mut events = self.connection.session_events();
         // Attaching also brings the state up to date, as the commit of a new request has done.
-        if !is_new || Instant::now() < until {
+        if !is_new && wait.is_zero() {
+            self.node.read_index().await?;
+        } else if !is_new || Instant::now() < until {
             let attached = self.connection.attach(handle.session, &handle.secret).await?;
             attached.map_err(|refusal| self.refused(&refusal, None))?;
         }
@@ -146,7 +150,7 @@ impl Call<'_> {
             // The withdrawal of a rule removes the waiter.
             self.authorize(Need::On(Right::Write, wanted.name)).await?;
             let position = match progress(&self.local_session(handle)?, wanted)? {
-                Ok(token) => return Ok((token, true)),
+                Ok(token) => return Ok((token, None, true)),
                 Err(position) => position,
             };
             if !is_attended {
@@ -169,19 +173,25 @@ impl Call<'_> {
         }
     }
 
-    async fn enqueue(&self, handle: &Handle, wanted: &Wanted<'_>) -> Result<()> {
+    async fn enqueue(&self, handle: &Handle, wanted: &Wanted<'_>) -> Result<Option<Begun>> {
         let (Wanted { name: lock, mode, purpose, .. }, wait) = (*wanted, wanted.wait_ms > 0);
         if !wait && let Some(why) = self.node.silence() {
             let status = StatusCode::SERVICE_UNAVAILABLE;
             return Err(Error::new(status, "LK-SILENT", why.to_string()).into());
         }
-        let acquire = handle.request(ACQUIRE, Request::Acquire { lock, mode, wait, purpose });
-        let failure = match self.execute_checked(&acquire).await? {
+        let request = match wanted.begin {
+            Some(begin) => Request::AcquireAndBegin { lock, wait, purpose, begin },
+            None => Request::Acquire { lock, mode, wait, purpose },
+        };
+        let failure = match self.execute_checked(&handle.request(ACQUIRE, request)).await? {
+            Reply::GrantedAndBegun { begun, .. } => return Ok(Some(begun)),
+            // The job has just completed.
+            Reply::Begun(_) => Failure::lost(),
             // A concurrent call has used the handle for another lock, which it may now hold.
             Reply::Refused(Refusal::NumberReused) => return Err(Failure::other_use()),
             Reply::Refused(Refusal::Busy) => Failure::busy(lock, None, self.holder(lock)),
             Reply::Refused(refusal) => self.refused(&refusal, Some(lock)),
-            _ => return Ok(()),
+            _ => return Ok(None),
         };
         // A repeated call would receive the stored rejection, even after the lock became free.
         self.close(handle).await?;
@@ -193,7 +203,7 @@ impl Call<'_> {
         self.state(|state| state.session(handle.session)).ok_or_else(Failure::lost)
     }
 
-    fn holder(&self, name: &str) -> Option<Holder> {
+    pub(super) fn holder(&self, name: &str) -> Option<Holder> {
         let wall = Stamp(self.server.clock.wall_ms());
         let hold = self.node.query(|state, newest| {
             Some(convert::hold(state.lock(name, 1)?.holds.first()?, state, newest.max(wall)))
@@ -222,7 +232,7 @@ pub(super) fn progress(
     (has_mode && &**lock == wanted.name).then_some(progress).ok_or_else(Failure::other_use)
 }
 
-fn out_of_memory() -> Failure {
+pub(super) fn out_of_memory() -> Failure {
     let error = Error::unavailable("this server has no memory for another waiting call");
     error.advise("Repeat the request later or on another server, or raise client_bytes_max.").into()
 }
