@@ -15,8 +15,8 @@
 //!
 //! [Discovered](discovery) servers are tried after those in the URL.
 //!
-//! An address does not identify a server, because it may belong to a load balancer. A session that
-//! needs a new connection therefore repeats a late attempt in parallel: see [`reach_to_resume`].
+//! An address does not identify a server, because it may belong to a load balancer. A late attempt
+//! is therefore repeated in parallel: see [`repeat_if_late`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -201,7 +201,13 @@ type Attempt<'a> = Racer<'a, Result<Reached, ConnectErrors>>;
 /// server. All attempts end by `until`, except that a survey of the servers may finish later.
 pub(crate) async fn reach(settings: &Settings, until: Instant) -> Result<Reached, ConnectErrors> {
     let (url, discovered) = discovery::endpoints(settings);
-    let mut errors = match reach_among(settings, &url, None, until).await {
+    let round = || reach_among(settings, &url, None, until);
+    // With several servers in the URL, a round already has parallel attempts.
+    let reached = match url.len() {
+        1 => repeat_if_late(settings, round).await,
+        _ => round().await,
+    };
+    let mut errors = match reached {
         Ok(reached) => return Ok(reached),
         Err(errors) => errors,
     };
@@ -213,15 +219,24 @@ pub(crate) async fn reach(settings: &Settings, until: Instant) -> Result<Reached
 
 /// Connects to any server, in order to resume a session. Discovered servers do not wait for those
 /// in the URL to fail.
-///
-/// While the first round of attempts is running, further rounds start at intervals of [`stagger`].
-/// They end with the first round, so a refused connection is not repeated.
 pub(crate) async fn reach_to_resume(
     settings: &Settings,
     until: Instant,
 ) -> Result<Reached, ConnectErrors> {
     let (url, discovered) = discovery::endpoints(settings);
-    let round = || reach_among(settings, &url, discovered.as_deref(), until);
+    repeat_if_late(settings, || reach_among(settings, &url, discovered.as_deref(), until)).await
+}
+
+/// While the first round of attempts is running, starts further rounds at intervals of [`stagger`].
+/// They end with the first round, so a refused connection is not repeated.
+async fn repeat_if_late<F>(
+    settings: &Settings,
+    round: impl Fn() -> F + Sync,
+) -> Result<Reached, ConnectErrors>
+where
+    F: Future<Output = Result<Reached, ConnectErrors>> + Send,
+{
+    let round = &round;
     let repeat = |number| -> Racer<'_, _> {
         Box::pin(async move {
             sleep(stagger(settings) * number).await;

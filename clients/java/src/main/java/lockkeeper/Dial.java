@@ -23,8 +23,8 @@ import javax.net.ssl.SSLException;
  * servers, and those that failed recently come last. A slow attempt continues while the next one
  * starts, and the first handshake wins.
  *
- * <p>An address does not identify a server, because it may belong to a load balancer. For an
- * existing session, a late attempt is therefore repeated in parallel.
+ * <p>An address does not identify a server, because it may belong to a load balancer. A late
+ * attempt is therefore repeated in parallel, for an existing session or a URL with one server.
  */
 final class Dial {
     /** The limit on concurrent handshakes with one address, and on concurrent resume requests. */
@@ -190,9 +190,11 @@ final class Dial {
     /** Repeats the late attempts, and returns the time until the next check. */
     private long repeatIfDue(Target target) {
         long next = Waits.FOREVER;
+        boolean repeats = purpose == Purpose.RESUME
+            || target.endpoints().size() == 1 && !target.endpoints().get(0).isUnix();
         for (Server server : running.keySet()) {
             int count = racers.getOrDefault(server, 1);
-            if (purpose == Purpose.RESUME && server.address() != null && count < RACERS_MAX) {
+            if (repeats && server.address() != null && count < RACERS_MAX) {
                 long left = count * stagger(settings) - (System.nanoTime() - running.get(server));
                 if (left <= 0) {
                     racers.put(server, count + 1);
