@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"net/http"
 	"time"
 	"unicode/utf8"
 )
@@ -41,6 +42,12 @@ type acquireBody struct {
 	Replaces      []string        `json:"replaces,omitempty"`
 	CalledAtMs    int64           `json:"called_at_ms,omitempty"`
 	SentAtMs      int64           `json:"sent_at_ms,omitempty"`
+}
+
+type openJobBody struct {
+	Name  string          `json:"name"`
+	Input json.RawMessage `json:"input,omitempty"`
+	Open  json.RawMessage `json:"open"`
 }
 
 // acquisition is one call for a lock or a job, up to the start of its work.
@@ -84,16 +91,15 @@ func (a *acquisition) run(caller context.Context) (*Lease, *response, error) {
 	if err := a.validate(caller); err != nil {
 		return nil, nil, err
 	}
-	ctx, cancel := context.WithCancelCause(caller)
-	defer cancel(nil)
-	defer context.AfterFunc(a.client.open, func() { cancel(errClosed()) })()
+	ctx, finish := a.client.whileOpen(caller)
+	defer finish(nil)
 	for losses := 0; ; losses++ {
 		lease, r, err := a.useNewHandle(ctx)
 		switch {
 		case err == nil || a.resolverErr != nil:
 			return lease, r, err
 		case ctx.Err() != nil:
-			return nil, nil, cmp.Or(caller.Err(), errClosed())
+			return nil, nil, finish(err)
 		case !errors.Is(err, ErrLost):
 			return nil, nil, err
 		case losses >= maxRefreshes && a.isPastLimit():
@@ -114,13 +120,18 @@ func (a *acquisition) validate(ctx context.Context) error {
 	switch {
 	case a.client.open.Err() != nil:
 		return errClosed()
-	case !utf8.ValidString(name):
-		// The JSON encoder would replace the invalid bytes, and thus merge different names.
-		return errorf(ErrBadRequest, "the name %q is not valid UTF-8", name)
 	case isNested && !a.isTry && outer.isHeld() && !(outer.isSemaphore && a.isSemaphore()):
 		return errorf(ErrUsage, "the caller already holds %q, and locks are not reentrant", name)
 	}
-	return cmp.Or(a.invalid, checkInputSize(name, a.body.Input, nil), ctx.Err())
+	return cmp.Or(checkName(name), a.invalid, checkInputSize(name, a.body.Input, nil), ctx.Err())
+}
+
+// checkName rejects bytes that the JSON encoder would replace, which could merge different names.
+func checkName(name string) error {
+	if !utf8.ValidString(name) {
+		return errorf(ErrBadRequest, "the name %q is not valid UTF-8", name)
+	}
+	return nil
 }
 
 func (a *acquisition) useNewHandle(ctx context.Context) (lease *Lease, r *response, err error) {
@@ -128,8 +139,11 @@ func (a *acquisition) useNewHandle(ctx context.Context) (lease *Lease, r *respon
 		return nil, nil, err
 	}
 	defer a.freeSlot()
-	if r = a.client.openHandle(ctx, a.outageLimit(0)); r.err != nil {
+	if r = a.open(ctx); r.err != nil {
 		return nil, r, r.err
+	} else if r.Completed != nil {
+		r.responseBody = *r.Completed
+		return nil, r, nil
 	}
 	a.body.Handle, a.body.Resolution = r.Handle, nil
 	// This also runs if a callback panics.
@@ -149,6 +163,19 @@ func (a *acquisition) useNewHandle(ctx context.Context) (lease *Lease, r *respon
 	}
 	lease, err = a.newLease(ctx, r)
 	return lease, r, err
+}
+
+// open returns a new handle, or the result of a completed one-time job.
+func (a *acquisition) open(ctx context.Context) *response {
+	if a.isJob() && a.body.Schedule == nil && a.body.EveryMs == nil {
+		body := mustMarshal(openJobBody{a.body.Name, a.body.Input, a.client.openBody})
+		r := a.client.transport.call(ctx, request{"once/open", fixed(body), 0, a.outageLimit(0)})
+		// During a rolling upgrade, a server may not know this route.
+		if !errors.Is(r.err, ErrUnsupported) && r.status != http.StatusRequestEntityTooLarge {
+			return r
+		}
+	}
+	return a.client.openHandle(ctx, a.outageLimit(0))
 }
 
 // poll repeats the request until it is granted or fails.
@@ -187,8 +214,8 @@ func (a *acquisition) send(ctx context.Context, wait time.Duration) *response {
 	if a.isTry {
 		wait = 0
 	}
-	a.body.WaitMs = wait.Milliseconds()
-	body := func() []byte {
+	body := func(wait time.Duration) []byte {
+		a.body.WaitMs = wait.Milliseconds()
 		if a.isJob() {
 			a.body.SentAtMs = time.Now().UnixMilli()
 		}

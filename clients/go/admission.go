@@ -10,9 +10,9 @@ import (
 // cannot delay renewals. Queued waiters and running work count toward neither limit.
 const (
 	// maxStarting bounds the calls between `open` and the first response to their acquisition.
-	maxStarting = 128
-	// maxFinishing bounds the `once/end` requests. Releases are batched instead.
-	maxFinishing = 64
+	maxStarting = 512
+	// maxFinishing bounds the `once/end` requests, which can be too large for a batch.
+	maxFinishing = 256
 )
 
 // slots is a semaphore that admits goroutines in their order of arrival.
@@ -56,7 +56,7 @@ func (t *transport) untilOutage(
 			if at := t.answeredAt.Load(); at != nil && time.Since(*at) < min(limit, outageGrace) {
 				sleep(ctx, min(limit, outageGrace)-time.Since(*at))
 			} else {
-				cancel(t.current.Load().unreachable(context.DeadlineExceeded).err)
+				cancel(t.calls.Load().unreachable(context.DeadlineExceeded).err)
 			}
 		}
 	})

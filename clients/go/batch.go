@@ -2,15 +2,16 @@ package lockkeeper
 
 import (
 	"context"
-	"fmt"
-	"strings"
+	"net/http"
+	"runtime"
 	"sync"
 	"time"
 )
 
 const (
-	// maxSenders is the number of requests in flight at which further calls form a batch.
-	maxSenders    = 2
+	// maxSenders bounds the batches in flight. A call that is held back would also delay those that
+	// have been sent, because the leader waits for it before it commits them.
+	maxSenders    = 8
 	maxBatchCalls = 256
 	// maxBatchBytes leaves room for the calls' envelopes within the servers' limit of 64 KiB.
 	maxBatchBytes = 48 << 10
@@ -18,90 +19,109 @@ const (
 )
 
 type attempt struct {
-	ctx     context.Context
-	route   string
-	body    []byte
-	timeout time.Duration
-	done    chan *response
+	ctx           context.Context
+	route         string
+	body          []byte
+	wait, timeout time.Duration
+	done          chan *response
 }
 
-func (a attempt) isBatchable() bool {
-	return !strings.HasPrefix(a.route, "once/") && len(a.body) <= maxCallBytes
-}
-
-// batchQueue collects attempts while all senders are busy. It needs no timer, because a sender
-// takes the next batch as soon as its request ends.
+// batchQueue collects the attempts of concurrent goroutines, without a timer.
 type batchQueue struct {
 	mu      sync.Mutex
 	senders int
-	waiting []attempt
+	// isCollecting means that a sender is about to take the waiting attempts.
+	isCollecting bool
+	waiting      []attempt
 }
 
-// add queues an attempt, or returns true if the caller must start a sender for it.
-func (q *batchQueue) add(a attempt) bool {
+// flush queues attempts, and starts a sender if one is needed and allowed.
+func (t *transport) flush(finishedSenders int, attempts ...attempt) {
+	q := &t.queue
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.senders < maxSenders {
-		q.senders++
-		return true
+	q.senders, q.waiting = q.senders-finishedSenders, append(q.waiting, attempts...)
+	if len(q.waiting) > 0 && !q.isCollecting && q.senders < maxSenders {
+		q.senders, q.isCollecting = q.senders+1, true
+		go func() {
+			batch := q.collect()
+			t.flush(0)
+			t.send(batch)
+			t.flush(1)
+		}()
 	}
-	q.waiting = append(q.waiting, a)
-	return false
 }
 
-// next returns a sender's next batch. If it is empty, the sender must exit.
-func (q *batchQueue) next() (batch []attempt) {
+// collect first yields to the goroutines that the last response has woken, while they add attempts.
+func (q *batchQueue) collect() (batch []attempt) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	for seen := 0; seen < len(q.waiting) && len(q.waiting) < maxBatchCalls; {
+		seen = len(q.waiting)
+		q.mu.Unlock()
+		runtime.Gosched()
+		q.mu.Lock()
+	}
 	for size := 0; len(q.waiting) > 0 && len(batch) < maxBatchCalls && size < maxBatchBytes; {
 		if a := q.waiting[0]; a.ctx.Err() == nil {
 			batch, size = append(batch, a), size+len(a.body)
 		}
 		q.waiting = q.waiting[1:]
 	}
-	if len(batch) == 0 {
-		q.senders--
-		q.waiting = nil
-	}
+	q.isCollecting = false
 	return batch
 }
 
-// drain is a sender. After a failover, it sends the remaining attempts to the new server.
-func (t *transport) drain(s *server, batch []attempt) {
-	for to := s; len(batch) > 0; batch, to = s.queue.next(), t.current.Load() {
-		if a := batch[0]; len(batch) == 1 {
-			a.done <- t.post(to, a.route, a.body, 0, a.timeout)
-			continue
+func (t *transport) send(batch []attempt) {
+	if len(batch) < 2 {
+		for _, a := range batch {
+			a.done <- t.postOne(a)
 		}
-		for i, r := range t.postBatch(to, batch) {
-			batch[i].done <- r
+		return
+	}
+	for i, r := range t.postBatch(&t.calls, batch) {
+		if a := batch[i]; r.failed || !r.isMalformed() {
+			a.done <- r
+		} else {
+			// The cause may be the batch itself, such as the size of its response.
+			go func() {
+				alone := t.postOne(a)
+				alone.repeated = alone.repeated || r.repeated
+				a.done <- alone
+			}()
 		}
 	}
 }
 
+func (r *response) isMalformed() bool {
+	return r.status == http.StatusBadRequest || r.status == http.StatusRequestEntityTooLarge
+}
+
 // postBatch returns one response for each attempt.
-func (t *transport) postBatch(s *server, batch []attempt) []*response {
-	body, timeout := []byte(`{"calls":[`), time.Duration(0)
+func (t *transport) postBatch(l *lane, batch []attempt) []*response {
+	all := attempt{route: "batch", body: []byte(`{"calls":[`)}
 	for _, a := range batch {
-		body = fmt.Appendf(body, `{"route":"%s","body":%s},`, a.route, a.body)
-		timeout = max(timeout, a.timeout)
+		all.body = append(append(all.body, `{"route":"`...), a.route...)
+		all.body = append(append(append(all.body, `","body":`...), a.body...), "},"...)
+		all.timeout = max(all.timeout, a.timeout)
 	}
-	whole := t.post(s, "batch", append(body[:len(body)-1], "]}"...), 0, timeout)
+	all.body = append(all.body[:len(all.body)-1], "]}"...)
+	whole := t.post(l, all)
 	if whole.err == nil && len(whole.Results) != len(batch) {
-		whole = s.classify("batch", whole.status, responseBody{}, whole.sentAt)
-		t.observe(s, whole)
+		whole.responseBody = responseBody{}
+		whole.classify(all.route)
+	}
+	if whole.err != nil {
+		t.judge(l, all, whole)
 	}
 	responses := make([]*response, len(batch))
 	for i, a := range batch {
-		if whole.err != nil {
-			clone := *whole
-			responses[i] = &clone
-			continue
+		r := *whole
+		if responses[i] = &r; whole.err == nil {
+			r.status, r.responseBody = whole.Results[i].Status, whole.Results[i].Body
+			r.classify(a.route)
+			t.judge(l, a, &r)
 		}
-		result := whole.Results[i]
-		responses[i] = s.classify(a.route, result.Status, result.Body, whole.sentAt)
-		t.cluster.check(s, a.route, a.body, responses[i])
-		t.observe(s, responses[i])
 	}
 	return responses
 }

@@ -45,14 +45,47 @@ func Connect(url string, options ...ClientOption) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	probe := c.openHandle(c.open, c.connectTimeout)
-	if probe.err != nil {
+	if err := c.Ping(context.Background()); err != nil {
 		c.Close()
-		return nil, probe.err
+		return nil, err
 	}
-	// The probe counts toward a session quota until it is released.
-	c.release(probe.Handle, false).wait(c.connectTimeout)
 	return c, nil
+}
+
+// Ping is a health check: it returns nil if a quorum accepts new work from this client. It waits
+// until ctx ends, or for the connect timeout.
+func (c *Client) Ping(ctx context.Context) error {
+	defer c.track()()
+	ctx, finish := c.whileOpen(ctx)
+	probe := c.openHandle(ctx, c.connectTimeout)
+	if probe.err == nil {
+		// The probe counts toward a session quota until it is released.
+		select {
+		case <-c.release(probe.Handle, false).done:
+		case <-ctx.Done():
+		case <-time.After(c.connectTimeout):
+		}
+	}
+	return finish(probe.err)
+}
+
+// whileOpen returns a context that also ends with the client. finish must be called with the error
+// of the call, which it replaces if the context has ended.
+func (c *Client) whileOpen(caller context.Context) (_ context.Context, finish func(error) error) {
+	ctx, cancel := context.WithCancelCause(caller)
+	stop := context.AfterFunc(c.open, func() { cancel(errClosed()) })
+	if c.open.Err() != nil {
+		cancel(errClosed())
+	}
+	return ctx, func(err error) error {
+		defer cancel(nil)
+		if stop(); err == nil || ctx.Err() == nil {
+			return err
+		} else if caller.Err() == nil {
+			return errClosed()
+		}
+		return c.transport.explain(caller.Err())
+	}
 }
 
 // ConnectLazy is like [Connect], but sends no request, so a program can start during an outage.
@@ -75,8 +108,8 @@ func ConnectLazy(url string, options ...ClientOption) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	c.transport = &transport{load: load, baseTimeout: max(c.interval(), minAttempt)}
-	c.transport.current.Store(newServer(first, 0))
+	c.transport = &transport{load: load, logger: c.logger, baseTimeout: max(c.interval(), minAttempt)}
+	c.transport.calls.Store(newServer(first, 0))
 	c.starting, c.finishing = make(slots, maxStarting), make(slots, maxFinishing)
 	c.longPolls, c.shortPolls = make(slots, maxLongPolls), make(slots, maxShortPolls)
 	c.openBody = describeProcess(c.ttl)
@@ -116,7 +149,7 @@ func (c *Client) Close() error {
 
 // String describes the client without its credentials.
 func (c *Client) String() string {
-	return "lockkeeper client of " + c.transport.current.Load().address
+	return "lockkeeper client of " + c.transport.calls.Load().address
 }
 
 // GoString keeps the verb %#v from reading fields that other goroutines change.
@@ -133,7 +166,7 @@ func (c *Client) addTasks(count int) {
 func (c *Client) endIfDrained() {
 	if c.tasks == 0 && len(c.leases) == 0 && c.open.Err() != nil {
 		c.markEnd()
-		go c.transport.current.Load().pool.CloseIdleConnections()
+		go c.transport.calls.Load().pool.CloseIdleConnections()
 	}
 }
 

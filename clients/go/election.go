@@ -33,11 +33,16 @@ func (c *Client) KeepRunning(
 			return stopped
 		case stopped != nil:
 			c.logger().Info("lockkeeper: leadership ended; queueing again", "error", stopped)
-		case hasLed || !isTemporary(err):
+		case hasLed || !isTemporary(err) || ctx.Err() != nil && errors.Is(err, ctx.Err()):
 			return err
 		default:
-			c.logger().Warn("lockkeeper: cannot acquire; retrying", "lock", name, "error", err)
-			sleep(ctx, rejoinDelay)
+			// An outage has already been logged.
+			if !errors.Is(err, ErrUnavailable) {
+				c.logger().Warn("lockkeeper: cannot acquire; retrying", "lock", name, "error", err)
+			}
+			if sleep(ctx, rejoinDelay); ctx.Err() != nil {
+				return c.transport.explain(ctx.Err())
+			}
 		}
 	}
 }

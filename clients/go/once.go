@@ -6,7 +6,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"net/http"
 	"time"
 )
 
@@ -145,8 +144,7 @@ func (l *Lease) sendOutcome(end outcome, markSent func()) *response {
 
 func (l *Lease) deliverOutcome(end outcome, markSent func()) *response {
 	r := l.sendOutcome(end, markSent)
-	isRejected := r.status == http.StatusBadRequest || r.status == http.StatusRequestEntityTooLarge
-	if why := r.err; isRejected && end.Result != nil {
+	if why := r.err; r.isMalformed() && end.Result != nil {
 		// The job must complete even if a server or a proxy rejects its result.
 		end.Result = nil
 		if r = l.deliverOutcome(end, markSent); r.err == nil {

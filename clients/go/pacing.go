@@ -41,8 +41,10 @@ func (p *pacer) pace(ctx context.Context, position int, a *acquisition) (time.Du
 		limited, cancel = context.WithDeadline(limited, a.waitUntil)
 		defer cancel()
 	}
-	// This leaves 60% of the handle's TTL for a failover.
-	if sleep(limited, 2*a.client.interval()); limited.Err() != nil {
+	// This leaves 60% of the handle's TTL for a failover. Pauses that end together share a batch.
+	interval := a.client.interval()
+	pause := 2*interval - time.Duration(time.Now().UnixNano())%(interval/8)
+	if sleep(limited, pause); limited.Err() != nil {
 		return a.nextWait(), func() {}
 	}
 	return firstWait, a.client.shortPolls.take(limited)

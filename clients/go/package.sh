@@ -1,5 +1,5 @@
 #!/bin/bash
-# Packs the module and its licences, without tests. The archive has the directory lockkeeper-go.
+# Packs the module and its licences, without tests but with examples. The archive has the directory lockkeeper-go.
 #
 # Usage: package.sh ARCHIVE.tar.gz
 set -eu
@@ -11,4 +11,5 @@ trap 'rm -rf "$staging"' EXIT
 
 mkdir "$staging/lockkeeper-go"
 cp -R "$here"/{go.mod,*.go,internal,lockkeepertest,../../LICENSE-*} "$staging/lockkeeper-go"
-tar -czf "$1" -C "$staging" --exclude '*_test.go' lockkeeper-go
+find "$staging" -name '*_test.go' ! -name example_test.go -delete
+tar -czf "$1" -C "$staging" lockkeeper-go

@@ -61,7 +61,8 @@ func (c *Client) renewAll(failures int) (err error) {
 		c.transport.dropRenewalServer()
 		return nil
 	}
-	s, timeout := c.transport.renewalServer(), c.transport.timeout()
+	t := c.transport
+	s, timeout := t.renewalServer(), t.timeout()
 	if failures > 1 {
 		timeout *= 2
 	}
@@ -70,28 +71,25 @@ func (c *Client) renewAll(failures int) (err error) {
 	for ; len(leases) > 0; batches++ {
 		batch := leases[:min(len(leases), maxBatchCalls)]
 		leases = leases[len(batch):]
-		go func() { results <- c.renew(s, batch, timeout) }()
+		go func() { results <- c.renew(batch, timeout) }()
 	}
 	for range batches {
 		err = cmp.Or(<-results, err)
 	}
 	if err != nil {
 		// Even a rejection may be specific to this server, which could be of another cluster.
-		if current := c.transport.current.Load(); current.address == s.address {
-			c.transport.failOver(current)
-		}
-		c.transport.dropRenewalServer()
+		t.failOver(&t.renewals, s)
 	}
 	return err
 }
 
-func (c *Client) renew(s *server, leases []*Lease, timeout time.Duration) (err error) {
+func (c *Client) renew(leases []*Lease, timeout time.Duration) (err error) {
 	batch := make([]attempt, len(leases))
 	for i, lease := range leases {
 		body := mustMarshal(handleBody{Handle: *lease.handle})
 		batch[i] = attempt{route: "renew", body: body, timeout: timeout}
 	}
-	for i, r := range c.transport.postBatch(s, batch) {
+	for i, r := range c.transport.postBatch(&c.transport.renewals, batch) {
 		switch lease := leases[i]; {
 		case r.err == nil:
 			lease.extend(r.deadline())
@@ -106,17 +104,16 @@ func (c *Client) renew(s *server, leases []*Lease, timeout time.Duration) (err e
 	return err
 }
 
-// renewalServer has its own connections, which other requests can neither occupy nor close.
+// renewalServer starts with the address that has granted the locks.
 func (t *transport) renewalServer() *server {
-	if s := t.current.Load(); t.renewals == nil {
-		t.renewals = newServer(s.target, s.index)
+	if s := t.calls.Load(); t.renewals.Load() == nil {
+		t.renewals.Store(newServer(s.target, s.turn))
 	}
-	return t.renewals
+	return t.renewals.Load()
 }
 
 func (t *transport) dropRenewalServer() {
-	if t.renewals != nil {
-		t.renewals.pool.CloseIdleConnections()
-		t.renewals = nil
+	if s := t.renewals.Swap(nil); s != nil {
+		s.pool.CloseIdleConnections()
 	}
 }

@@ -14,6 +14,9 @@ import (
 // responseBody has the fields of all routes' responses.
 type responseBody struct {
 	Handle      string
+	Cluster     string
+	Completed   *responseBody
+	Holder      *holderBody
 	Token       uint64
 	ValidMs     int64 `json:"valid_ms"`
 	WasHeld     *bool `json:"was_held"`
@@ -36,6 +39,7 @@ type responseBody struct {
 // response is the outcome of one attempt of a request.
 type response struct {
 	responseBody
+	from   *server
 	status int
 	sentAt time.Time
 	err    error
@@ -64,6 +68,10 @@ func (b *responseBody) answers(route string) bool {
 	switch route {
 	case "open":
 		return b.Handle != ""
+	case "once/open":
+		return b.Handle != "" || b.Completed != nil && b.Completed.Run != nil && !*b.Completed.Run
+	case "observe":
+		return b.Cluster != ""
 	case "release":
 		return b.WasHeld != nil
 	case "once/begin":
@@ -77,8 +85,8 @@ func (b *responseBody) answers(route string) bool {
 }
 
 // classify interprets an HTTP response, or one result of a batch.
-func (s *server) classify(route string, status int, body responseBody, sentAt time.Time) *response {
-	r := &response{responseBody: body, status: status, sentAt: sentAt}
+func (r *response) classify(route string) {
+	s, status, body := r.from, r.status, &r.responseBody
 	code, message := Code(body.Error.Code), body.Error.Message
 	switch {
 	case status == 200 && body.answers(route):
@@ -103,7 +111,6 @@ func (s *server) classify(route string, status int, body responseBody, sentAt ti
 		r.failed, r.misconfigured = true, true
 		r.err = errorf(ErrProtocol, "%s sent an invalid response (HTTP %d)", s.address, status)
 	}
-	return r
 }
 
 // statusCodes translates rejections that have no JSON body, such as those of a proxy.
@@ -112,7 +119,7 @@ var statusCodes = map[int]Code{401: ErrDenied, 403: ErrDenied, 413: "LK-LIMIT", 
 // unreachable interprets a failure to get a response. It does not wrap the error, because callers
 // would mistake an attempt's timeout for that of their own context.
 func (s *server) unreachable(err error) *response {
-	r := &response{failed: true, timedOut: errors.Is(err, context.DeadlineExceeded)}
+	r := &response{from: s, failed: true, timedOut: errors.Is(err, context.DeadlineExceeded)}
 	r.misconfigured = errors.As(err, new(*tls.CertificateVerificationError))
 	if r.timedOut {
 		err = errors.New("no response in time")

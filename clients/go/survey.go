@@ -23,7 +23,7 @@ const (
 
 // clusterCheck keeps a client without TLS on one cluster, because two clusters would each grant the
 // same lock. A handle names its cluster, and no other cluster accepts it. So it is enough to check
-// each new handle, and to repeat a request that has reached another cluster.
+// the responses to requests without a handle, and to repeat one that has reached another cluster.
 type clusterCheck struct {
 	// own is the short ID of the client's cluster.
 	own atomic.Value
@@ -47,15 +47,15 @@ type verdict struct {
 }
 
 // check turns a response from the wrong cluster into a failure.
-func (c *clusterCheck) check(s *server, route string, body []byte, r *response) {
-	isOpened := route == "open" && r.err == nil
+func (c *clusterCheck) check(body []byte, r *response) {
+	s, reported := r.from, cmp.Or(r.Cluster, clusterOf(r.Handle))
+	isOpened := reported != "" && r.err == nil
 	isForeign := r.status == 400 && strings.Contains(r.Error.Message, "belongs to another cluster")
 	if s.target.token != "" || s.target.tlsPath != "" || !isOpened && !isForeign {
 		return
 	}
 	var v verdict
 	if isOpened {
-		reported := clusterOf(r.Handle)
 		if c.own.Load() == reported {
 			return
 		}

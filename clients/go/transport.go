@@ -3,6 +3,7 @@ package lockkeeper
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"math/rand/v2"
 	"sync/atomic"
 	"time"
@@ -14,32 +15,41 @@ const (
 	maxAttempt = 8 * time.Second
 )
 
+// outageNotice is how long a request fails before the client logs that. Elections are shorter.
+const outageNotice = time.Second
+
 // transport repeats requests until a server gives a definite answer.
 type transport struct {
 	load        func() (target, error)
+	logger      func() *slog.Logger
 	baseTimeout time.Duration
-	current     atomic.Pointer[server]
-	cluster     clusterCheck
-	// renewals belongs to the goroutine that renews leases.
-	renewals *server
+	// renewals has its own connections, which other requests can neither occupy nor close.
+	calls, renewals lane
+	queue           batchQueue
+	cluster         clusterCheck
 	// latency is the duration of a recent attempt. It raises the timeout on a slow cluster.
 	latency      atomic.Int64
 	hasConnected atomic.Bool
 	// answeredAt is the time of the last definite response, except to renewals and long polls.
 	answeredAt atomic.Pointer[time.Time]
+	// outage is the last failure of a call, unless a definite response has followed it.
+	outage         atomic.Pointer[Error]
+	isOutageLogged atomic.Bool
 }
 
 type request struct {
 	route string
-	// body is called for each attempt.
-	body func() []byte
+	// body is called for each attempt, with that attempt's wait.
+	body func(wait time.Duration) []byte
 	// wait is how long the server may keep the request in a lock's queue.
 	wait time.Duration
 	// limit is how long the request tolerates an outage. Zero means indefinitely.
 	limit time.Duration
 }
 
-func fixed(body []byte) func() []byte { return func() []byte { return body } }
+func fixed(body []byte) func(time.Duration) []byte {
+	return func(time.Duration) []byte { return body }
+}
 
 // call returns the first definite response, the last failure at the limit, or the context's error.
 func (t *transport) call(ctx context.Context, req request) *response {
@@ -55,28 +65,55 @@ func (t *transport) call(ctx context.Context, req request) *response {
 		if now := time.Now(); req.wait <= firstWait {
 			t.answeredAt.Store(&now)
 		}
+		return last
 	case ctx.Err() != nil:
 		return &response{failed: true, err: ctx.Err()}
 	case last == nil:
-		return t.current.Load().unreachable(context.DeadlineExceeded)
+		last = t.calls.Load().unreachable(context.DeadlineExceeded)
 	}
+	t.logOutage(last.err)
 	return last
 }
 
+// explain adds the current outage, if there is one, to the error of a context.
+func (t *transport) explain(err error) error {
+	outage := t.outage.Load()
+	if outage == nil {
+		return err
+	}
+	t.logOutage(outage)
+	return errorf(outage.Code, "%w: %s", err, outage.Message)
+}
+
+func (t *transport) logOutage(err error) {
+	if errors.Is(err, ErrUnavailable) && !t.isOutageLogged.Swap(true) {
+		t.logger().Warn("lockkeeper: the cluster is unavailable", "error", err)
+	}
+}
+
 func (t *transport) retry(ctx context.Context, req request) (last *response) {
-	timeout := t.timeout()
+	timeout, noticeAt := t.timeout(), time.Now().Add(req.wait+outageNotice)
 	// A new client gives up early once every address has its bit in this set.
 	var misconfigured uint64
 	for failures := 0; ctx.Err() == nil; failures++ {
-		s := t.current.Load()
 		select {
-		case last = <-t.start(ctx, s, req, timeout):
+		case last = <-t.start(ctx, req, timeout):
 		case <-ctx.Done():
 			return last
 		}
-		last.repeated = failures > 0
+		s := last.from
+		last.repeated = last.repeated || failures > 0
 		if !last.failed {
 			break
+		}
+		if !noticeAt.IsZero() && time.Now().After(noticeAt) {
+			noticeAt = time.Time{}
+			t.logOutage(last.err)
+		}
+		if req.wait > firstWait {
+			// Only a request that returns at once can find a responsive server quickly.
+			req.wait = firstWait
+			continue
 		}
 		if last.timedOut {
 			timeout = min(2*timeout, maxAttempt)
@@ -97,57 +134,43 @@ func (t *transport) retry(ctx context.Context, req request) (last *response) {
 // start begins an attempt, which outlives ctx. Otherwise, callers with short deadlines would never
 // detect that the server is unresponsive.
 func (t *transport) start(
-	ctx context.Context, s *server, req request, timeout time.Duration,
+	ctx context.Context, req request, timeout time.Duration,
 ) <-chan *response {
-	a := attempt{ctx, req.route, req.body(), timeout, make(chan *response, 1)}
-	if req.wait > firstWait || !a.isBatchable() {
-		go func() { a.done <- t.post(s, a.route, a.body, req.wait, timeout) }()
-	} else if s.queue.add(a) {
-		go t.drain(s, []attempt{a})
+	a := attempt{ctx, req.route, req.body(req.wait), req.wait, timeout, make(chan *response, 1)}
+	if a.wait > firstWait || len(a.body) > maxCallBytes {
+		go func() { a.done <- t.postOne(a) }()
+	} else {
+		t.flush(0, a)
 	}
 	return a.done
 }
 
-// post makes one attempt, and updates the timeout and the choice of server.
-func (t *transport) post(
-	s *server, route string, body []byte, wait, timeout time.Duration,
-) *response {
-	start := time.Now()
-	r := s.post(route, body, wait+timeout)
-	// A long poll that ends early says nothing about the latency.
-	if latency := time.Since(start) - wait; latency > 0 && (r.timedOut || !r.failed) {
-		t.latency.Store(int64(latency))
-	}
-	t.cluster.check(s, route, body, r)
-	t.observe(s, r)
-	return r
+func (t *transport) postOne(a attempt) *response {
+	return t.judge(&t.calls, a, t.post(&t.calls, a))
 }
 
-func (t *transport) observe(s *server, r *response) {
+// judge checks the response to one call, and fails over if the call must be repeated.
+func (t *transport) judge(l *lane, a attempt, r *response) *response {
+	t.cluster.check(a.body, r)
 	if r.err == nil {
 		t.hasConnected.Store(true)
 	} else if errors.Is(r.err, ErrDenied) {
 		// The access token may have been rotated in its file.
 		fresh, err := t.load()
-		r.failed = err == nil && fresh.token != s.target.token
+		r.failed = err == nil && fresh.token != r.from.target.token
 	}
-	if r.failed {
-		t.failOver(s)
+	if !r.failed {
+		r.from.markAnswered()
+	} else if !r.timedOut || a.wait <= firstWait {
+		t.failOver(l, r.from)
 	}
-}
-
-// failOver moves to the next address, unless a concurrent failure has already done so.
-func (t *transport) failOver(from *server) {
-	defer from.pool.CloseIdleConnections()
-	if t.current.Load() != from {
-		return
+	if l == &t.calls && !r.failed {
+		t.outage.Store(nil)
+		t.isOutageLogged.Store(false)
+	} else if l == &t.calls && errors.Is(r.err, ErrUnavailable) {
+		t.outage.Store(r.err.(*Error))
 	}
-	fresh, err := t.load()
-	if err != nil {
-		// A file may be incomplete while it is being replaced.
-		fresh = from.target
-	}
-	t.current.CompareAndSwap(from, newServer(t.cluster.withDetour(fresh), from.index+1))
+	return r
 }
 
 func (t *transport) timeout() time.Duration {

@@ -202,10 +202,10 @@ func (c *command) confirm(err error) error {
 func (c *command) report(err error) {
 	var failure *lockkeeper.Error
 	switch {
+	case errors.Is(err, context.Canceled):
+		c.emit("cancelled", fields{})
 	case errors.As(err, &failure):
 		c.emit("error", fields{"code": failure.Code, "message": failure.Message})
-	case err == context.Canceled:
-		c.emit("cancelled", fields{})
 	case err == errFailed:
 		c.emit("error", fields{"code": "FAILED"})
 	case err != nil:

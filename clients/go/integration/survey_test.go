@@ -59,7 +59,7 @@ func TestNewClientUsesTheMajorityAndRefusesATie(t *testing.T) {
 	own, holder := start(t, longTTL)
 	lock(t, holder, "held")
 	foreign := lockkeepertest.Start(t)
-	foreign.NewClient()
+	once(t, foreign.NewClient(), "held", 1)
 	addresses := map[rune]string{
 		'a': address(own.URL), 'b': startRelay(t, own.URL).address,
 		'c': startRelay(t, own.URL).address, 'F': address(foreign.URL),
@@ -77,6 +77,7 @@ func TestNewClientUsesTheMajorityAndRefusesATie(t *testing.T) {
 				list = append(list, addresses[server])
 			}
 			client := connect(t, "lockkeeper://"+strings.Join(list, ","))
+			is(t, errOf(lk.Once(ctx, client, "held", returns(1, nil), lk.Wait(0))), want)
 			is(t, errOf(client.TryLock(ctx, "held")), want)
 		})
 	}

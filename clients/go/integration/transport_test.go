@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"log/slog"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -84,4 +86,51 @@ func TestJobCompletesIfAProxyRejectsItsResult(t *testing.T) {
 	}))
 	is(t, errOf(lk.Once(ctx, client, "a", returns(1, nil))), lk.ErrNoResult)
 	is(t, errOf(lk.Once(ctx, client, "a", returns(1, errWork))), lk.ErrNoResult)
+}
+
+func TestOutageIsLoggedOnceAndNamedInEveryError(t *testing.T) {
+	t.Parallel()
+	var log bytes.Buffer
+	url := proxy(t, "", func(*exchange) {})
+	client := connect(t, url, lk.Logger(slog.New(slog.NewTextHandler(&log, nil))))
+	for _, call := range []func(context.Context) error{
+		func(ctx context.Context) error { return client.KeepRunning(ctx, "a", nothing) },
+		func(ctx context.Context) error { return errOf(lk.Once(ctx, client, "a", returns(1, nil))) },
+		func(ctx context.Context) error { return client.Observe(ctx, "a", nil) },
+		client.Ping,
+	} {
+		ctx, cancel := context.WithTimeout(ctx, time.Second)
+		err := call(ctx)
+		cancel()
+		is(t, err, context.DeadlineExceeded)
+		is(t, err, lk.ErrUnavailable)
+		equal(t, strings.Contains(err.Error(), address(url)), true)
+	}
+	equal(t, strings.Count(log.String(), address(url)), 1)
+}
+
+func TestBusyLockIsNoOutage(t *testing.T) {
+	_, client := start(t, longTTL)
+	lock(t, client, "a")
+	ctx, cancel := context.WithCancel(ctx)
+	equal(t, client.WithLock(ctx, "a", nothing, lk.OnWait(func(int) { cancel() })), context.Canceled)
+}
+
+func TestConcurrentReplaysOfALargeResultOpenNoHandle(t *testing.T) {
+	server, rival := start(t, longTTL)
+	work, results := returns(strings.Repeat("x", 30_000), nil), []<-chan error{}
+	must(lk.Once(ctx, rival, "a", work))
+	client := connect(t, proxy(t, server.URL, func(e *exchange) {
+		if e.forward(); bytes.Contains(e.reply, []byte("lkh1_")) {
+			t.Error("a replay opened a handle")
+		}
+	}))
+	for range 60 {
+		results = append(results, async(func() error {
+			return errOf(lk.Once(ctx, client, "a", returns("", errWork)))
+		}))
+	}
+	for _, result := range results {
+		is(t, receive(t, result), nil)
+	}
 }
