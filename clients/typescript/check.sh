@@ -21,7 +21,7 @@ output=$(realpath "${CARGO_TARGET_DIR:-$REPOSITORY/target}/typescript")
 copy=$(mktemp -d "$output/check.XXXXXX")
 trap 'rm -rf "$copy"' EXIT
 cd "$copy"
-cp -r ../package/. "$here"/{test,tools/eslint.config.mjs} .
+cp -r ../package/. "$here"/{test,tools/eslint.config.mjs} "$REPOSITORY"/bench/typescript/*.mjs .
 
 when_changed ../.linted . ../.installed -- ../node_modules/.bin/eslint --max-warnings 0 . &
 linter=$!

@@ -2,12 +2,12 @@
 
 import type { Call } from "./call";
 import { now, wallNow } from "./clock";
-import { TimeoutError, UnavailableError } from "./errors";
+import { LockkeeperError, TimeoutError, UnavailableError } from "./errors";
 import type { Hold } from "./hold";
 import type { LeaseState } from "./lease-state";
 import type { Body, Route } from "./responses";
 import { CONNECT_TIMEOUT_MS, duration } from "./settings";
-import { isOutage, type Reply, type Request } from "./transport";
+import type { Reply, Request } from "./transport";
 import { backOff, join, race } from "./waits";
 
 /** Programs often exit right after a failed call, so the call waits this long for its release. */
@@ -22,6 +22,10 @@ const STALE_RETRIES_MAX = 2;
 const LATE_LOSSES_MAX = 2;
 /** After a waiter has sent one long poll, the response to the next one is due in 2 intervals. */
 const POLLED_INTERVALS = 2.25;
+/** The part of each queue in which all waiters use long polls. */
+const FRONT_POSITIONS = 64;
+/** How long a waiter without a long poll pauses. This leaves 60% of the TTL for a failover. */
+const PAUSE_INTERVALS = 2;
 
 export class Acquisition {
   readonly #waitUntil: number;
@@ -32,7 +36,7 @@ export class Acquisition {
   constructor(
     private readonly call: Call,
     private readonly route: "acquire" | "once/begin",
-    private readonly fields: object,
+    private readonly fields: Record<string, unknown>,
   ) {
     this.#waitUntil = now() + (duration("waitMs", call.options.waitMs, 0) ?? Infinity);
   }
@@ -42,14 +46,21 @@ export class Acquisition {
    * the last check of the clock and the signal, so no other code can run in between.
    */
   async run<T>(use: (body: Body, hold: () => Hold) => Promise<T>, resolution?: object): Promise<T> {
-    const { name, signal, settings, renewer } = this.call;
+    const { name, signal, settings, renewer, longPolls, shortPolls } = this.call;
     try {
       for (let losses = 0; ; losses++) {
         // A resolver's hold has ended, but its handle is renewed again for the resolution.
         const previous = this.#state;
-        const state = this.#state = renewer.start(previous?.handle ?? await this.#open());
+        const { handle, completed }: Body = previous ?? await this.#open();
+        if (completed) {
+          this.call.admission.leave(this);
+          signal.throwIfAborted();
+          return use(completed, noHold);
+        }
+        const state = this.#state = renewer.start(String(handle));
         if (previous) renewer.stop(previous);
-        const reply = await this.#poll(state, losses === 0 ? resolution : undefined);
+        const reply = await this.#poll(state, losses === 0 ? resolution : undefined)
+          .finally(() => [longPolls, shortPolls].forEach((slots) => slots.leave(this)));
         signal.throwIfAborted();
         if (!reply.error && remainingMs(reply, state) > 0) {
           if (!hasLease(reply)) renewer.stop(state);
@@ -65,8 +76,9 @@ export class Acquisition {
         await backOff(losses, settings.intervalMs, signal);
       }
     } catch (error) {
+      const explained = error === signal.reason ? this.call.transport.explain(error) : error;
       await this.abandon();
-      throw error;
+      throw explained;
     }
   }
 
@@ -102,26 +114,36 @@ export class Acquisition {
     }
   }
 
-  async #open(): Promise<string> {
+  /** Resolves to a new handle, or to the result of a completed one-time job. */
+  async #open(): Promise<Body> {
     const { renewer, signal } = this.call;
     signal.throwIfAborted();
     await race(renewer.prepare(), Infinity, signal);
     const since = await this.#enter();
     const { owner, ttlMs } = this.call.settings;
-    const { body, error } = await this.#send("open", () => ({ ...owner, ttl_ms: ttlMs }), since);
-    if (error) throw error;
-    return String(body.handle);
+    const [open, { input, schedule, every_ms }] = [{ ...owner, ttl_ms: ttlMs }, this.fields];
+    let reply;
+    if (this.route === "once/begin" && !schedule && !every_ms) {
+      reply = await this.#send("once/open", () => ({ name: this.call.name, input, open }), since);
+    }
+    // During a rolling upgrade, a server may not know that route.
+    if (!reply || reply.status === 405 || reply.status === 413) {
+      reply = await this.#send("open", () => open, since);
+    }
+    if (reply.error) throw reply.error;
+    return reply.body;
   }
 
   /** Repeats the request while it is queued, or its grant is stale. */
   async #poll(state: LeaseState, resolution?: object): Promise<Reply> {
     const [{ options, settings }, { handle }] = [this.call, state];
-    let [position, staleRetries] = [0, 0];
+    let [position, staleRetries, mayWait] = [0, 0, false];
     for (;;) {
-      const reply = await this.#send(this.route, () => this.#body(handle, position, resolution));
+      const reply = await this.#send(this.route, () => this.#body(handle, mayWait, resolution));
       this.call.admission.leave(this);
+      this.call.shortPolls.leave(this);
       const previous = position;
-      position = reply.body.position ?? 0;
+      [position, mayWait] = [reply.body.position ?? 0, false];
       if (!reply.error) {
         if (hasLease(reply)) state.applyGrant(reply);
         // A timeout or a SIGTERM that occurred during a block must be handled before work starts.
@@ -133,34 +155,41 @@ export class Acquisition {
       } else if (position > 0) {
         state.setPolledUntil(reply.sent.monotonic + POLLED_INTERVALS * settings.intervalMs);
         if (position !== previous) options.onWait?.(position);
-        if (now() < this.#waitUntil) continue;
-        const why = reply.body.error?.message;
-        throw new TimeoutError(`timed out after ${options.waitMs} ms: ${why}`);
+        if (now() >= this.#waitUntil) {
+          const why = reply.body.error?.message;
+          throw new TimeoutError(`timed out after ${options.waitMs} ms: ${why}`);
+        }
+        mayWait = position <= FRONT_POSITIONS || await this.#pause(state);
       }
     }
   }
 
-  #body(handle: string, position: number, resolution?: object) {
+  /** Waits for a slot for long polls. Resolves to false if a short poll is due first. */
+  async #pause(state: LeaseState): Promise<boolean> {
+    const { longPolls, shortPolls, signal, settings: { intervalMs } } = this.call;
+    state.setPolledUntil(now() + (PAUSE_INTERVALS + 0.75) * intervalMs);
+    // Pauses that end together share a batch.
+    const dueAt = now() + PAUSE_INTERVALS * intervalMs;
+    const pauseMs = Math.min(dueAt - dueAt % (intervalMs / 8), this.#waitUntil) - now();
+    if (await race(longPolls.enter(this), pauseMs, signal)) return true;
+    await race(shortPolls.enter(this), this.#waitUntil - now(), signal);
+    return false;
+  }
+
+  #body(handle: string, mayWait: boolean, resolution?: object) {
     const { name, options: { purpose, waitMs }, settings: { ttlMs, intervalMs } } = this.call;
     // The first request returns at once, so that `onWait` is called promptly.
-    const pollMs = position > 0 ? Math.min(intervalMs, Math.ceil(this.#waitUntil - now())) : 1;
+    const pollMs = mayWait ? Math.min(intervalMs, Math.ceil(this.#waitUntil - now())) : 1;
     const wait_ms = waitMs === 0 ? 0 : Math.max(1, pollMs);
-    const body = { ...this.fields, handle, name, purpose, ttl_ms: ttlMs, wait_ms };
+    const body = { handle, name, purpose, ttl_ms: ttlMs, wait_ms, ...this.fields };
     if (this.route === "acquire") return body;
     const times = { called_at_ms: this.#calledAt, sent_at_ms: wallNow() };
     return { ...body, ...times, resolution, replaces: this.#replaces };
   }
 
   #send(route: Route, body: Request["body"], start = now()): Promise<Reply> {
-    const { transport, signal, settings } = this.call;
-    const until = start + this.#outageLimitMs(start);
-    const shouldRepeat = (reply: Reply) => {
-      if (until === Infinity && isOutage(reply) && now() - start > OUTAGE_MIN_MS) {
-        settings.warn(`waiting for the cluster: ${reply.error?.message}`, "outage");
-      }
-      return isOutage(reply);
-    };
-    return transport.send({ route, body, signal, until, shouldRepeat });
+    const { transport, signal } = this.call;
+    return transport.send({ route, body, signal, until: start + this.#outageLimitMs(start) });
   }
 
   #outageLimitMs(start: number): number {
@@ -170,6 +199,10 @@ export class Acquisition {
     const limitMs = connectTimeoutMs ?? (transport.openedAt ? Infinity : CONNECT_TIMEOUT_MS);
     return Math.min(limitMs, Math.max(this.#waitUntil - start, OUTAGE_MIN_MS));
   }
+}
+
+function noHold(): never {
+  throw new LockkeeperError("LK-PROTOCOL", "a completed job has no lock");
 }
 
 /** The response for a completed job has no lease, and does not become stale. */

@@ -30,18 +30,30 @@ export class Addresses {
     for (const host of hosts) this.#resolve(host).catch(() => {});
   }
 
-  /** The `lookup` option of a socket. */
-  readonly lookup: LookupFunction = (host, { all }, callback) => {
-    const fresh = this.#resolve(host);
-    race(fresh, LOOKUP_WAIT_MS).then((found) => found ?? this.#known.get(host) ?? fresh).then(
-      (found) => callback(null, all ? found : found[0]!.address, found[0]!.family),
-      (error) => callback(error, []));
-  };
+  /** Returns whether a host has no other address to fail over to. */
+  isAlone(host: string): boolean {
+    return (this.#known.get(host)?.length ?? 1) === 1;
+  }
+
+  /** Returns the `lookup` option of a socket. Each round starts with another address. */
+  lookup(round: number): LookupFunction {
+    return (host, { all }, callback) => {
+      const fresh = this.#resolve(host);
+      race(fresh, LOOKUP_WAIT_MS).then((found) => found ?? this.#known.get(host) ?? fresh).then(
+        (found) => {
+          const rotated = found.map((_, index) => found[(round + index) % found.length]!);
+          callback(null, all ? rotated : rotated[0]!.address, rotated[0]!.family);
+        },
+        (error) => callback(error, []));
+    };
+  }
 
   #resolve(host: string): Promise<LookupAddress[]> {
     const lookup = this.#lookups.get(host) ?? new Promise<LookupAddress[]>((resolve, reject) => {
       dns.lookup(host, { all: true, hints: HINTS }, (error, found) => {
         if (error) return reject(error);
+        // The order of a DNS response can change with every query.
+        found.sort((a, b) => a.family - b.family || a.address.localeCompare(b.address));
         this.#known.set(host, found);
         resolve(found);
       });

@@ -1,14 +1,14 @@
-// Limits the calls that have not yet received their first grant or queue position. In an unlimited
-// burst, requests would time out together, and their repetitions would add to the load.
-
-const STARTING_MAX = 32;
+// A semaphore that admits calls in their order of arrival.
 
 export class Admission {
   readonly #admitted = new Set<object>();
   readonly #waiting = new Map<object, (isAdmitted: true) => void>();
 
-  /** Resolves in the order of the calls. The caller must `leave`, even if it stops waiting. */
+  constructor(private readonly limit: number) {}
+
+  /** A repeated call keeps its place. The caller must `leave`, even if it stops waiting. */
   enter(caller: object): Promise<true> {
+    if (this.#admitted.has(caller)) return Promise.resolve(true);
     return new Promise((resolve) => {
       this.#waiting.set(caller, resolve);
       this.#admit();
@@ -23,7 +23,7 @@ export class Admission {
 
   #admit(): void {
     for (const [caller, resolve] of this.#waiting) {
-      if (this.#admitted.size >= STARTING_MAX) return;
+      if (this.#admitted.size >= this.limit) return;
       this.#waiting.delete(caller);
       this.#admitted.add(caller);
       resolve(true);

@@ -17,7 +17,12 @@ export interface Services {
   transport: Transport;
   renewer: Renewer;
   cleanup: Cleanup;
+  /** The calls that have not yet received their first grant or queue position. */
   admission: Admission;
+  /** The waiters beyond the front of their queues that may wait at the server. */
+  longPolls: Admission;
+  /** The requests with which the other waiters keep their positions. */
+  shortPolls: Admission;
 }
 
 export interface Call extends Services {

@@ -6,17 +6,25 @@ import { Cleanup } from "./cleanup";
 import { keepAlive } from "./clock";
 import { BusyError, ClosedError, ConfigError, LockkeeperError } from "./errors";
 import type { Hold } from "./hold";
+import { sortedNames, withLocks } from "./lock-set";
 import { acquire, keepRunning, withLock } from "./locks";
+import { leader, ping } from "./observe";
 import { once } from "./once";
 import { Renewer } from "./renewer";
 import { checkOptions, makeSettings } from "./settings";
 import { Transport } from "./transport";
 import type {
-  Attempt, ClientOptions, HeldLock, Lease, LockOptions, OnceOptions, Stored, Work,
+  Attempt, ClientOptions, HeldLock, Holder, Lease, Leases, LockOptions, OnceOptions, Stored, Work,
 } from "./types";
 import { join, onAbort } from "./waits";
 
 const CLOSE_WAIT_MS = 3_000;
+/** In an unlimited burst, requests would time out together, and their repetitions add load. */
+const STARTING_MAX = 512;
+/** Thousands of long polls would overload a server, and thus delay renewals. */
+const LONG_POLLS_MAX = 256;
+/** A burst of short polls must not delay a release. */
+const SHORT_POLLS_MAX = 128;
 const COMMON_OPTIONS = ["signal", "onWait", "purpose"];
 const UNTIMED_OPTIONS = [...COMMON_OPTIONS, "mode", "permits"];
 const LOCK_OPTIONS = [...UNTIMED_OPTIONS, "waitMs"];
@@ -25,13 +33,14 @@ const ONCE_OPTIONS = [
 ];
 
 type Untimed = Omit<LockOptions, "waitMs">;
+type Cancellable = Pick<LockOptions, "signal">;
 
 /** Creates a client, which connects on first use. The default URL is `LOCKKEEPER_URL`. */
 export function connect(options?: ClientOptions): Client;
 export function connect(url: string | undefined, options?: ClientOptions): Client;
 export function connect(first?: string | ClientOptions, options: ClientOptions = {}): Client {
   if (typeof first === "object") return connect(undefined, first);
-  return new Client(first ?? process.env.LOCKKEEPER_URL, options);
+  return new Client(first, options);
 }
 
 export class Client implements AsyncDisposable {
@@ -40,13 +49,16 @@ export class Client implements AsyncDisposable {
   readonly #calls = new Set<Promise<unknown>>();
   readonly #unreleased = new Set<Hold>();
 
-  /** @internal */
-  constructor(url: string | undefined, options: ClientOptions) {
-    const settings = makeSettings(url, options);
+  /** The same as `connect`. */
+  constructor(url?: string, options: ClientOptions = {}) {
+    const settings = makeSettings(url ?? process.env.LOCKKEEPER_URL, options);
     const transport = new Transport(settings);
     const renewer = new Renewer(transport, settings);
     const cleanup = new Cleanup(transport);
-    this.#services = { settings, transport, renewer, cleanup, admission: new Admission() };
+    this.#services = {
+      settings, transport, renewer, cleanup, admission: new Admission(STARTING_MAX),
+      longPolls: new Admission(LONG_POLLS_MAX), shortPolls: new Admission(SHORT_POLLS_MAX),
+    };
   }
 
   /** Runs `work` under a lock. Rejects with `LostError` if the lock was lost before it ended. */
@@ -55,6 +67,16 @@ export class Client implements AsyncDisposable {
   async lock<T>(name: string, ...rest: unknown[]): Promise<T> {
     const [options, work] = split<LockOptions, Work<Lease, T>>(rest, LOCK_OPTIONS);
     return await this.#run(name, options, (call) => withLock(call, work));
+  }
+
+  /** Like `lock`, for up to 1,000 locks. `waitMs` covers the whole set. */
+  lockAll<T>(names: readonly string[], work: Work<Leases, T>): Promise<T>;
+  lockAll<T>(names: readonly string[], options: LockOptions, work: Work<Leases, T>): Promise<T>;
+  async lockAll<T>(names: readonly string[], ...rest: unknown[]): Promise<T> {
+    const [options, work] = split<LockOptions, Work<Leases, T>>(rest, LOCK_OPTIONS);
+    const sorted = sortedNames(names);
+    sorted.forEach(checkName);
+    return await this.#run(sorted[0]!, options, (call) => withLocks(call, sorted, work));
   }
 
   /** Waits for a lock, which the caller must release. `options.signal` covers only the wait. */
@@ -83,6 +105,32 @@ export class Client implements AsyncDisposable {
     return await this.#run(name, options, (call) => keepRunning(call, work));
   }
 
+  /** Resolves to the oldest holder of a lock, or to undefined if the lock is free. */
+  async leader(name: string, options: Cancellable = {}): Promise<Holder | undefined> {
+    checkOptions(options, ["signal"]);
+    return await this.#run(name, { ...options, waitMs: 0 }, leader);
+  }
+
+  /**
+   * Yields the result of `leader`, and then each change of it. It can skip a leader whose term is
+   * brief. It continues through outages, and rejects on cancellation or on `close`.
+   */
+  async *observe(name: string, options: Cancellable = {}): AsyncGenerator<Holder | undefined> {
+    checkOptions(options, ["signal"]);
+    const patient = { ...options, waitMs: Infinity };
+    for (let known: number | undefined; ;) {
+      const holder = await this.#run(name, patient, (call) => leader(call, known));
+      known = holder?.token ?? 0;
+      yield holder;
+    }
+  }
+
+  /** A health check, which resolves if a quorum accepts new work from this client. */
+  async ping(options: Cancellable = {}): Promise<void> {
+    checkOptions(options, ["signal"]);
+    await this.#run("", options, ping);
+  }
+
   /** Runs `work` at most once per key. All callers, including the first, get the stored JSON. */
   once<T>(key: string, work: Work<Attempt, T>): Promise<Stored<T>>;
   once<T>(key: string, options: OnceOptions<NoInfer<T>>, work: Work<Attempt, T>):
@@ -108,7 +156,7 @@ export class Client implements AsyncDisposable {
     await join(Promise.allSettled([...this.#calls, ...stopped]), settings.ttlMs);
     this.#abandonUnreleased();
     await join(cleanup.drained(), CLOSE_WAIT_MS);
-    transport.connections.closeIdle();
+    transport.failover.connections.retire();
     await join(renewer.close(), CLOSE_WAIT_MS);
   }
 
@@ -127,14 +175,14 @@ export class Client implements AsyncDisposable {
   }
 
   async #run<T>(name: string, options: LockOptions, start: (call: Call) => Promise<T>): Promise<T> {
-    if (typeof name !== "string" || !name.isWellFormed()) {
-      throw new LockkeeperError("LK-BAD-REQUEST", "a name must be a string of valid Unicode");
-    }
+    checkName(name);
     const controller = new AbortController();
     const call = { ...this.#services, name, options: { ...options }, signal: controller.signal };
     rejectDeadlock(call);
     const subscriptions = [options.signal, this.#closed.signal]
       .map((signal) => onAbort(signal, () => controller.abort(signal?.reason)));
+    // This keeps one listener on the signal for all steps of the call.
+    subscriptions.push(onAbort(call.signal, () => {}));
     const drop = call.renewer.retain();
     const task = keepAlive((async () => await start(call))());
     this.#calls.add(task);
@@ -145,6 +193,12 @@ export class Client implements AsyncDisposable {
       this.#calls.delete(task);
       subscriptions.forEach((unsubscribe) => unsubscribe());
     }
+  }
+}
+
+function checkName(name: string): void {
+  if (typeof name !== "string" || !name.isWellFormed()) {
+    throw new LockkeeperError("LK-BAD-REQUEST", "a name must be a string of valid Unicode");
   }
 }
 

@@ -34,10 +34,6 @@ export function after(ms: number, action: () => void): () => void {
   };
 }
 
-export function nextTurn(action: () => void): void {
-  setImmediate(action);
-}
-
 /** Keeps the process alive until `promise` settles. */
 export function keepAlive<T>(promise: Promise<T>): Promise<T> {
   const timer: NodeJS.Timeout = setTimeout(() => timer.refresh(), DELAY_MAX_MS);

@@ -2,6 +2,7 @@
 
 import http from "node:http";
 import https from "node:https";
+import type { LookupFunction } from "node:net";
 import { Addresses } from "./addresses";
 import { after } from "./clock";
 import type { Endpoint, Target } from "./target";
@@ -16,25 +17,32 @@ export interface HttpRequest {
   body: string;
   timeoutMs: number;
   /** Aborted when the caller stops waiting. A request that has a connection continues. */
-  signal?: AbortSignal;
+  signal?: AbortSignal | undefined;
+  /** Each turn of failovers has its own connections. Those before the current one are closed. */
+  pool: { lane: string; current: number; turn: number; round: number };
 }
 
 export interface HttpResponse {
   status: number;
   text: string;
+  isAlone?: boolean;
 }
 
 export class Connections {
   readonly #addresses = new Addresses();
-  readonly #pools = new Map<string, http.Agent>();
-  readonly #authorities = new Map<string, Promise<string>>();
+  readonly #pools = new Map<string, { turn: number; agent: http.Agent }>();
+  readonly #authorities = new Map<string, string>();
 
   /** Resolves to the status and the body, or to undefined after a timeout. */
-  async post(target: Target, endpoint: Endpoint, { route, body, timeoutMs, signal }: HttpRequest) {
+  async post(
+    target: Target, endpoint: Endpoint, sent: HttpRequest,
+  ): Promise<HttpResponse | undefined> {
+    const { route, body, timeoutMs, signal, pool } = sent;
+    const lookup = this.#addresses.lookup(pool.round);
     let request: http.ClientRequest | undefined;
     let isOver = false;
     this.#addresses.refresh(target);
-    const exchange = this.#tls(target, endpoint).then((tls) => {
+    const exchange = this.#tls(target, endpoint, lookup).then((tls) => {
       if (isOver) return undefined;
       const { host, port } = endpoint;
       const headers = {
@@ -42,8 +50,7 @@ export class Connections {
         "Sec-Lockkeeper-Client": "typescript",
         ...(target.token && { Authorization: `Bearer ${target.token.secret}` }),
       };
-      const agent = this.#pool(route, tls !== undefined);
-      const { lookup } = this.#addresses;
+      const agent = this.#agent(pool, tls !== undefined);
       const options = { host, port, lookup, agent, headers, path: `/api/v1/${route}` };
       request = (tls ? https : http).request({ ...tls, ...options, method: "POST" });
       return readResponse(request.on("socket", (socket) => socket.unref()).end(body));
@@ -57,7 +64,7 @@ export class Connections {
     let response;
     try {
       response = await race(exchange, timeoutMs);
-      return response;
+      return response && { ...response, isAlone: this.#addresses.isAlone(endpoint.host) };
     } finally {
       isOver = true;
       unsubscribe();
@@ -65,30 +72,34 @@ export class Connections {
     }
   }
 
-  /** Closes the connections that have no request in progress. */
-  closeIdle(): void {
-    for (const pool of this.#pools.values()) {
-      Object.values(pool.freeSockets).flat().forEach((socket) => socket?.destroy());
+  /** Closes the connections of earlier turns, as soon as they have no request in progress. */
+  retire(before = Infinity): void {
+    for (const [key, { turn, agent }] of this.#pools) {
+      if (turn >= before) continue;
+      this.#pools.delete(key);
+      agent.maxFreeSockets = 0;
+      Object.values(agent.freeSockets).flat().forEach((socket) => socket?.destroy());
     }
   }
 
-  /** Waiters have their own pool, so that they cannot occupy the connections of renewals. */
-  #pool(route: string, isSecure: boolean): http.Agent {
-    const key = `${isSecure} ${route === "batch" || route === "once/end"}`;
-    const pool = this.#pools.get(key)
+  #agent({ lane, current, turn }: HttpRequest["pool"], isSecure: boolean): http.Agent {
+    this.retire(current);
+    const key = `${isSecure} ${lane} ${turn}`;
+    const agent = this.#pools.get(key)?.agent
       ?? new (isSecure ? https : http).Agent({ keepAlive: true, timeout: 30_000 });
-    this.#pools.set(key, pool);
-    return pool;
+    this.#pools.set(key, { turn, agent });
+    return agent;
   }
 
-  async #tls(target: Target, endpoint: Endpoint) {
+  async #tls(target: Target, endpoint: Endpoint, lookup: LookupFunction) {
     const { host } = endpoint;
     const { token, files } = target;
     if (!token) return files && { ...tlsOptions(host, files), ...files.pem };
     const key = caKey(target, endpoint);
-    const ca = this.#authorities.get(key) ?? fetchCa(endpoint, token, this.#addresses.lookup);
+    // Only a result is shared, because a pending handshake may have reached a silent server.
+    const ca = this.#authorities.get(key) ?? await fetchCa(endpoint, token, lookup);
     this.#authorities.set(key, ca);
-    return { ...tlsOptions(host, token), ca: await ca };
+    return { ...tlsOptions(host, token), ca };
   }
 }
 

@@ -1,5 +1,4 @@
-export { connect } from "./client";
-export type { Client } from "./client";
+export { Client, connect } from "./client";
 export {
   BusyError, ClosedError, ConfigError, InterruptedError, LockkeeperError, LostError, NoResultError,
   RevokedError, TimeoutError, UnavailableError, UnknownOutcomeError,

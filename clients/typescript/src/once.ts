@@ -32,7 +32,7 @@ export function once<T>(call: Call, options: OnceOptions<T>, work: Work<Attempt,
   return acquisition.run(proceed);
 }
 
-function jobFields<T>(name: string, options: OnceOptions<T>): object {
+function jobFields<T>(name: string, options: OnceOptions<T>): Record<string, unknown> {
   const { schedule } = options;
   if (schedule !== undefined && !(schedule?.cron && schedule.timeZone)) {
     throw new ConfigError('schedule must have the form { cron: "0 3 * * *", timeZone: "UTC" }');

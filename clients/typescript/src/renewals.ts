@@ -2,7 +2,7 @@
 
 import { after, now } from "./clock";
 import type { LeaseState } from "./lease-state";
-import type { BatchCall, Transport } from "./transport";
+import type { Reply, Transport } from "./transport";
 
 export class Renewals {
   /** The leases without a renewal in progress. A stalled request does not delay these. */
@@ -31,22 +31,23 @@ export class Renewals {
     const leases = [...this.#idle].filter((lease) => lease.needsRenewal());
     this.#idle.clear();
     this.#dueAt = Infinity;
-    const due = leases.filter((lease) => {
-      const isPolled = lease.isPolled();
-      if (isPolled) this.add(lease, now());
-      return !isPolled;
-    });
-    const calls = due.map((lease): BatchCall => ({
-      body: { handle: lease.handle },
-      shouldRepeat: (reply) => {
-        // A late reply must not revive a lease, even if no check has seen its expiry.
-        if (!lease.needsRenewal()) return false;
-        if (!lease.applyRenewal(reply)) return true;
-        if (reply.error) this.onChange(lease.handle);
-        this.add(lease, reply.sent.monotonic);
-        return false;
-      },
-    }));
-    void this.transport.batch("renew", calls, Infinity);
+    for (const lease of leases) {
+      if (lease.isPolled()) this.add(lease, now());
+      else this.#send(lease);
+    }
+  }
+
+  #send(lease: LeaseState): void {
+    const { handle } = lease;
+    const shouldRepeat = (reply: Reply) => {
+      // A late reply must not revive a lease, even if no check has seen its expiry.
+      if (!lease.needsRenewal()) return false;
+      if (!lease.applyRenewal(reply)) return true;
+      if (reply.error) this.onChange(handle);
+      this.add(lease, reply.sent.monotonic);
+      return false;
+    };
+    const body = () => ({ handle });
+    void this.transport.send({ route: "renew", body, until: Infinity, shouldRepeat });
   }
 }

@@ -82,8 +82,8 @@ export class Renewer {
         if (notice.type === "warning") this.settings.warn(notice.message);
         if (notice.type === "failed") this.#fallBack(notice.why);
       });
-      this.#thread.send({ type: "attach", client: this.#id, seed: this.transport.seed() });
-      this.transport.relay = { post: this.#thread.post.bind(this.#thread, this.#id) };
+      this.#thread.send({ type: "attach", client: this.#id, seed: this.transport.failover.seed() });
+      this.transport.failover.relay = { post: this.#thread.post.bind(this.#thread, this.#id) };
     } catch (error) {
       this.#fallBack(describe(error));
     }
@@ -92,7 +92,7 @@ export class Renewer {
   async #detach(): Promise<void> {
     const thread = this.#thread;
     this.#cancelDetach();
-    this.#thread = this.#fallback = this.transport.relay = undefined;
+    this.#thread = this.#fallback = this.transport.failover.relay = undefined;
     await thread?.detach(this.#id);
   }
 
@@ -100,7 +100,7 @@ export class Renewer {
     this.settings.warn(`the renewal thread failed (${why}); renewing on the event loop, `
       + "where a long synchronous call can lose a lock");
     void this.#thread?.detach(this.#id);
-    this.#thread = this.transport.relay = undefined;
+    this.#thread = this.transport.failover.relay = undefined;
     this.#fallback = new Renewals(this.transport, this.settings.intervalMs, this.#check);
     for (const state of this.#states.keys()) this.#fallback.add(state, -Infinity);
   }

@@ -1,7 +1,7 @@
 // Keeps a client without TLS on one cluster, because two clusters would each grant the same lock.
 //
-// A handle names its cluster, and no other cluster accepts it. So it is enough to check each new
-// handle, and to repeat a request that has reached another cluster.
+// A handle names its cluster, and no other cluster accepts it. So it is enough to check the
+// responses to requests without a handle, and to repeat one that has reached another cluster.
 
 import dns from "node:dns/promises";
 import { isIP } from "node:net";
@@ -26,9 +26,6 @@ interface Verdict {
   conflict?: string;
 }
 
-/** The fields of a single request, or of a batch. */
-type Fields = Record<string, unknown>;
-
 const clusterOf = (handle: unknown) =>
   String(handle).replace("lkh1_", "").slice(0, SHORT_ID_LENGTH);
 const isForeign = (body?: Body) => /belongs to another cluster/.test(body?.error?.message ?? "");
@@ -48,19 +45,17 @@ export class ClusterCheck {
   }
 
   /** Resolves to an error if `body` is a response from the wrong cluster. */
-  async check(target: Target, from: Endpoint, request: Fields, body: Body) {
+  async check(target: Target, from: Endpoint, handle: string | undefined, body: Body) {
     if (target.token || target.files) return undefined;
-    if (body.handle !== undefined) {
-      const reported = clusterOf(body.handle);
+    if ((body.cluster ?? body.handle) !== undefined) {
+      const reported = clusterOf(body.cluster ?? body.handle);
       if (reported === this.#own) return undefined;
       const verdict = await this.#survey(target, this.#own);
       if (verdict.conflict) return new ConfigError(verdict.conflict);
       this.#own = verdict.chosen ?? reported;
       return this.#own === reported ? undefined : this.#reject(target, from, verdict);
     }
-    const index = body.results?.findIndex((result) => isForeign(result.body)) ?? -1;
-    if (index < 0 && !isForeign(body)) return undefined;
-    const { handle } = (request.calls as { body: Fields }[] | undefined)?.[index]?.body ?? request;
+    if (!isForeign(body)) return undefined;
     const verdict = await this.#survey(target, clusterOf(handle));
     // If the handle's cluster is gone, the rejection is final.
     return verdict.chosen === clusterOf(handle) ? this.#reject(target, from, verdict) : undefined;

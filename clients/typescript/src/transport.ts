@@ -1,32 +1,24 @@
-// Repeats requests, and fails over between servers.
+// Repeats requests until a server gives a definite answer.
 
+import { Batches } from "./batches";
 import { type Instant, instant, now } from "./clock";
-import { Connections } from "./connections";
 import { ConfigError, describe, type LockkeeperError, UnavailableError } from "./errors";
-import { type Body, classify, parseBody, type Route } from "./responses";
-import type { Settings } from "./settings";
-import { ClusterCheck } from "./survey";
-import { type Endpoint, loadTarget, type Target } from "./target";
+import { type Exchange, Failover, type FailoverSettings, type Seed } from "./failover";
+import { type Body, classify, type Route } from "./responses";
 import { backOff, race } from "./waits";
 
-const BATCH_MAX = 256;
 const ATTEMPT_MAX_MS = 10_000;
 /** How long the last attempt may outlast its request's time limit. */
 const GRACE_MS = 1_000;
-const RELOAD_INTERVAL_MS = 1_000;
+/** How long a request fails before the client logs that. Elections are shorter. */
+const NOTICE_MS = 1_000;
 /** The error codes of an unknown host, an untrusted certificate, and a server without TLS. */
 const MISCONFIGURED = /ENOTFOUND|CERT|SIGNATURE|EPROTO|WRONG_VERSION|LK-CONFIG/;
-/** The shared cell that selects the current server. Concurrent failures increment it only once. */
-const FAILOVERS = 0;
-const LATENCY_MS = 1;
-
-type TransportSettings = Pick<Settings, "url" | "credentials" | "intervalMs" | "warn">;
-export type TransportSeed = ReturnType<Transport["seed"]>;
 
 export interface Request {
   route: Route;
   /** Called for each attempt. */
-  body: () => { wait_ms?: number; [field: string]: unknown };
+  body: () => { wait_ms?: number; handle?: string; [field: string]: unknown };
   /** When to stop repeating the request, on the monotonic clock. */
   until: number;
   signal?: AbortSignal;
@@ -35,6 +27,7 @@ export interface Request {
 }
 
 export interface Reply {
+  status: number;
   body: Body;
   error?: LockkeeperError;
   /** When the answered attempt was sent. */
@@ -43,135 +36,103 @@ export interface Reply {
   isRepeat: boolean;
 }
 
-export interface BatchCall {
-  body: object;
-  /** Sees the reply to each attempt, and returns whether to repeat the call. */
-  shouldRepeat: (reply: Reply) => boolean;
-}
-
 export const isOutage = (reply: Reply) => reply.error instanceof UnavailableError;
 
 export class Transport {
-  readonly connections = new Connections();
-  /** Sends the requests instead of `connections`. */
-  relay: Pick<Connections, "post"> | undefined;
-  /** When an acquisition last opened a handle, or 0 if no server has been available yet. */
+  readonly failover: Failover;
+  /** When a request without a handle last succeeded, or 0 if no server has been available yet. */
   openedAt = 0;
-  readonly #settings: TransportSettings;
-  readonly #cluster = new ClusterCheck();
+  readonly #batches: Batches;
   readonly #misconfigured = new Set<string>();
-  #target: Target;
-  #loadedAt = now();
-  readonly #shared: Int32Array;
+  /** The last failure of a call, unless a definite response has followed it. */
+  #outage: LockkeeperError | undefined;
+  #isOutageLogged = false;
 
-  constructor(settings: TransportSettings, target?: Target, shared?: Int32Array) {
-    this.#settings = settings;
-    this.#target = target ?? loadTarget(settings.url, settings.credentials);
-    this.#shared = shared ?? new Int32Array(new SharedArrayBuffer(8));
-  }
-
-  /** The arguments for a transport in another thread, which fails over together with this one. */
-  seed() {
-    const { url, credentials, intervalMs } = this.#settings;
-    const settings = { url, credentials, intervalMs };
-    return { settings, target: this.#currentTarget(), shared: this.#shared };
+  constructor(private readonly settings: FailoverSettings, seed?: Seed) {
+    this.failover = new Failover(settings, seed);
+    this.#batches = new Batches(this.failover);
   }
 
   /** Resolves to the last reply, also if that is an error. Rejects only on cancellation. */
-  async send(request: Request): Promise<Reply> {
-    const { signal, until, shouldRepeat = isOutage } = request;
-    const baseMs = Math.max(this.#settings.intervalMs, 500);
-    let timeoutMs = Math.max(baseMs, 2 * Math.min(Atomics.load(this.#shared, LATENCY_MS), baseMs));
+  async send({ route, body: build, signal, until, shouldRepeat = isOutage }: Request) {
+    const [start, baseMs] = [now(), Math.max(this.settings.intervalMs, 500)];
+    let allowanceMs = Math.max(baseMs, 2 * Math.min(this.failover.latencyMs, baseMs));
     for (let failures = 0; ; failures++) {
       signal?.throwIfAborted();
-      const failovers = Atomics.load(this.#shared, FAILOVERS);
+      const fields = build();
+      // Only a request that returns at once can find a responsive server quickly.
+      if (failures > 0 && fields.wait_ms) fields.wait_ms = 1;
+      const [body, waitMs] = [JSON.stringify(fields), fields.wait_ms ?? 0];
+      const leftMs = Math.max(0, until - now()) + GRACE_MS;
+      const timeoutMs = Math.min(allowanceMs, leftMs);
       // The attempt outlives `signal`, or calls with short timeouts would never cause a failover.
-      const attempt = this.#attempt(request, failovers, timeoutMs).then((response) => {
-        const reply = { ...response, isRepeat: failures > 0 };
-        const isFinal = !shouldRepeat(reply);
-        if (!isFinal) Atomics.compareExchange(this.#shared, FAILOVERS, failovers, failovers + 1);
-        return { reply, isFinal };
-      });
-      const { reply, isFinal } = (await race(attempt, Infinity, signal))!;
+      const attempt = this.#batches.post({ route, body, waitMs, timeoutMs, signal })
+        .then(async (exchange) => {
+          const { status, body, sent, isCopied, isTimeout } = exchange;
+          const error = await this.#judge(route, fields.handle, exchange);
+          const isRepeat = failures > 0 || isCopied;
+          const reply: Reply = { status, body, error, sent, isRepeat };
+          if (route !== "renew") this.#track(reply);
+          const isFinal = !shouldRepeat(reply);
+          if (isFinal) this.failover.markAnswered(exchange);
+          else if (!isTimeout || waitMs <= 1) this.failover.move(exchange.turn);
+          if (isTimeout && waitMs <= 1) allowanceMs = Math.min(2 * allowanceMs, ATTEMPT_MAX_MS);
+          return { reply, isFinal };
+        });
+      // The attempt can be queued behind calls that have no time limit.
+      const { reply, isFinal } = await race(attempt, waitMs + leftMs + GRACE_MS, signal)
+        ?? { reply: this.#unanswered(), isFinal: false };
       if (isFinal) return reply;
       // A single failure can result from a stale connection or a blocked event loop.
-      if (failures > 0 && now() >= until) return reply;
-      if (now() - reply.sent.monotonic >= 0.9 * timeoutMs) {
-        timeoutMs = Math.min(2 * timeoutMs, ATTEMPT_MAX_MS);
-      }
-      await backOff(failures, this.#settings.intervalMs / 4, signal);
+      const isOver = failures > 0 && now() >= until;
+      if (isOver || (failures > 0 && now() - start > NOTICE_MS)) this.#logOutage();
+      if (isOver) return reply;
+      await backOff(failures, this.settings.intervalMs / 4, signal);
     }
   }
 
-  /** Sends calls in as few requests as possible. */
-  async batch(route: Route, calls: BatchCall[], until: number): Promise<void> {
-    const requests = [];
-    for (let start = 0; start < calls.length; start += BATCH_MAX) {
-      let pending = calls.slice(start, start + BATCH_MAX);
-      const body = () => ({ calls: pending.map(({ body }) => ({ route, body })) });
-      const shouldRepeat = (reply: Reply) => {
-        pending = pending.filter((call, index) => {
-          const result = reply.body.results?.[index];
-          const body = result?.body ?? {};
-          const error = reply.error ?? classify(route, result?.status ?? 200, body);
-          return call.shouldRepeat({ ...reply, body, error });
-        });
-        return pending.length > 0;
-      };
-      requests.push(this.send({ route: "batch", body, until, shouldRepeat }));
-    }
-    await Promise.all(requests);
+  /** Adds the current outage to the reason of a signal that has timed out. */
+  explain(reason: unknown): unknown {
+    this.#logOutage();
+    const { name, message } = Object(reason) as Partial<Error>;
+    if (!this.#outage || name !== "TimeoutError") return reason;
+    const error = new DOMException(`${message}: ${this.#outage.message}`, name);
+    return Object.assign(error, { cause: this.#outage });
   }
 
-  async #attempt(
-    { route, signal, until, body: build }: Request, failovers: number, allowanceMs: number,
-  ) {
-    const target = this.#currentTarget();
-    const endpoints = this.#cluster.endpoints(target);
-    const endpoint = endpoints[failovers % endpoints.length]!;
-    const [sent, fields] = [instant(), build()];
-    const waitMs = fields.wait_ms ?? 0;
-    const timeoutMs = waitMs + Math.min(allowanceMs, Math.max(0, until - now()) + GRACE_MS);
-    try {
-      const request = { route, body: JSON.stringify(fields), timeoutMs, signal };
-      const response = await (this.relay ?? this.connections).post(target, endpoint, request);
-      if (!response) throw new Error(`no response within ${Math.round(timeoutMs)} ms`);
-      const body = parseBody(response.text);
-      const error = classify(route, response.status, body);
-      // A latency above the timeout results from a blocked event loop, not from a slow server.
-      const latencyMs = now() - sent.monotonic;
-      if (!error && waitMs <= 1 && latencyMs <= timeoutMs) {
-        Atomics.store(this.#shared, LATENCY_MS, latencyMs);
-      }
-      const objection = await this.#cluster.check(target, endpoint, fields, body);
-      if (objection) return { sent, body: {}, error: objection };
-      if (!error && route === "open") this.openedAt = now();
-      return { sent, body, error };
-    } catch (error) {
-      return { sent, body: {}, error: this.#unreachable(endpoint, error) };
-    }
+  async #judge(route: Route, handle: string | undefined, exchange: Exchange) {
+    const { status, body, target, endpoint } = exchange;
+    if (status === 0) return this.#unreachable(exchange);
+    const objection = await this.failover.cluster.check(target, endpoint, handle, body);
+    const error = objection ?? classify(route, status, body);
+    if (!error && handle === undefined) this.openedAt = now();
+    return error;
+  }
+
+  #unanswered(): Reply {
+    const error = this.#outage ??= new UnavailableError("LK-UNREACHABLE", "no server responds");
+    return { status: 0, body: {}, error, sent: instant(), isRepeat: true };
+  }
+
+  #track(reply: Reply): void {
+    this.#outage = isOutage(reply) ? reply.error : undefined;
+    this.#isOutageLogged &&= this.#outage !== undefined;
+  }
+
+  #logOutage(): void {
+    if (!this.#outage || this.#isOutageLogged) return;
+    this.#isOutageLogged = true;
+    this.settings.warn(`waiting for the cluster: ${this.#outage.message}`, "outage");
   }
 
   /** A configuration that has never worked, and fits none of the servers, is a permanent error. */
-  #unreachable({ label }: Endpoint, error: unknown): LockkeeperError {
-    const message = `no server can be reached: ${label}: ${describe(error)}`;
-    if (MISCONFIGURED.test(String((error as NodeJS.ErrnoException).code)) && !this.openedAt) {
+  #unreachable({ target, endpoint: { label }, failure }: Exchange): LockkeeperError {
+    const message = `no server can be reached: ${label}: ${describe(failure)}`;
+    if (MISCONFIGURED.test(String((failure as NodeJS.ErrnoException).code)) && !this.openedAt) {
       this.#misconfigured.add(label);
-      const fitsNone = this.#target.endpoints.every((it) => this.#misconfigured.has(it.label));
+      const fitsNone = target.endpoints.every((it) => this.#misconfigured.has(it.label));
       if (fitsNone) return new ConfigError(message);
     }
     return new UnavailableError("LK-UNREACHABLE", message);
-  }
-
-  /** Rereads credential files, which can be rotated while the client runs. */
-  #currentTarget(): Target {
-    if (now() - this.#loadedAt < RELOAD_INTERVAL_MS) return this.#target;
-    this.#loadedAt = now();
-    try {
-      this.#target = loadTarget(this.#settings.url, this.#settings.credentials);
-    } catch (error) {
-      this.#settings.warn(`keeping the previous configuration: ${describe(error)}`);
-    }
-    return this.#target;
   }
 }

@@ -79,6 +79,24 @@ export interface Lease {
   throwIfLost(): void;
 }
 
+/** Several locks that have been granted. The signal is aborted if any of them is lost. */
+export interface Leases extends Omit<Lease, "name" | "token"> {
+  /** The fencing token of each lock. */
+  readonly tokens: ReadonlyMap<string, number>;
+}
+
+/** The holder of a lock. It may have lost the lock since, so only its token is safe to rely on. */
+export interface Holder {
+  /** The fencing token. */
+  token: number;
+  /** The holder's `purpose` option, such as its address. */
+  purpose: string;
+  host: string;
+  pid: number;
+  user: string;
+  program: string;
+}
+
 /** A lock that the caller must release, with `release` or `await using`. */
 export interface HeldLock extends Lease, AsyncDisposable {
   /** Rejects with `LostError` if the lock was lost. Further calls have the same result. */

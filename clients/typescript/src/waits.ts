@@ -3,7 +3,8 @@
 import { after, keepAlive } from "./clock";
 
 const JOIN_STEP_MS = 250;
-const subscribers = new WeakMap<AbortSignal, Set<() => void>>();
+/** The last subscriber removes its entry. A `WeakMap` would slow down garbage collection. */
+const subscribers = new Map<AbortSignal, Set<() => void>>();
 
 function notify(this: AbortSignal): void {
   subscribers.get(this)?.forEach((action) => action());
@@ -22,19 +23,25 @@ export function onAbort(signal: AbortSignal | undefined, action: () => void): ()
   if (actions.size === 0) signal.addEventListener("abort", notify);
   subscribers.set(signal, actions.add(action));
   return () => {
-    actions.delete(action);
-    if (actions.size === 0) signal.removeEventListener("abort", notify);
+    if (!actions.delete(action) || actions.size > 0) return;
+    subscribers.delete(signal);
+    signal.removeEventListener("abort", notify);
   };
 }
 
 /** Waits for `promise`. Resolves to undefined after `ms`, and rejects if `signal` is aborted. */
 export function race<T>(promise: Promise<T> | undefined, ms: number, signal?: AbortSignal) {
-  const cleanups: (() => void)[] = [];
   return new Promise<T | undefined>((resolve, reject) => {
-    cleanups.push(after(ms, () => resolve(undefined)));
-    cleanups.push(onAbort(signal, () => reject(signal?.reason)));
-    promise?.then(resolve, reject);
-  }).finally(() => cleanups.forEach((cleanup) => cleanup()));
+    let unsubscribe = () => {};
+    const settle = <V>(outcome: (value: V) => void) => (value: V) => {
+      cancel?.();
+      unsubscribe();
+      outcome(value);
+    };
+    const cancel = ms === Infinity ? undefined : after(ms, () => settle(resolve)(undefined));
+    unsubscribe = onAbort(signal, () => settle(reject)(signal?.reason));
+    promise?.then(settle(resolve), settle(reject));
+  });
 }
 
 /** Waits up to `ms` for a background task, and keeps the process alive meanwhile. */

@@ -49,7 +49,7 @@ describe("a lease's signal", { concurrency: true }, () => {
   it("can have a listener that releases the lock", async (t) => {
     let [releases, inner] = [0];
     const client = connect(await startProxy(t, server.url, ({ route, body, forward }) => {
-      if (route === "release") releases += body.calls.length;
+      if (route === "release") releases += body.calls?.length ?? 1;
       return forward();
     }));
     const lease = await client.acquire("listener");

@@ -62,7 +62,7 @@ it("a changed DNS record is used as soon as a lookup returns it", async (t) => {
   const respond = (address) => lookups.shift()(null, [{ address, family: 4 }]);
   const lookUp = (meanwhile) => {
     let result;
-    addresses.lookup("server", {}, (error, address) => (result = error?.message ?? address));
+    addresses.lookup(0)("server", {}, (error, address) => (result = error?.message ?? address));
     meanwhile?.();
     return until(() => result);
   };

@@ -34,9 +34,10 @@ describe("a client", { concurrency: 4 }, () => {
       if (kind === "resolver") await assert.rejects(rival.once(name, assert.fail));
       let [handles, isGranted] = [0, false];
       const url = await startProxy(t, server.url, async ({ route, body, forward }) => {
-        if (route === "open") handles++;
+        if (route.endsWith("open")) handles++;
         const reply = await forward();
-        if (isGranted || !body.name || (kind === "resolver" && !body.resolution)) return reply;
+        const isGrant = body.handle && body.name && (kind !== "resolver" || body.resolution);
+        if (isGranted || !isGrant) return reply;
         isGranted = program.kill("SIGUSR2");
         await until(() => program.output);
         await meanwhile?.();

@@ -88,7 +88,7 @@ describe("the process", () => {
   it("undoes a cancelled job through another server before it ends", async (t) => {
     const url = await startProxy(t, server.url, async ({ route, forward }) => {
       if (route === "once/begin") await forward().then(() => program.kill("SIGTERM"));
-      return route === "open" ? forward() : never();
+      return route === "once/open" ? forward() : never();
     });
     const program = startProgram(t, joinUrls(url, server.url), `const stop = new AbortController();
       process.once("SIGTERM", () => stop.abort());

@@ -8,3 +8,4 @@ declare function fence(value: unknown, token: number): Promise<void>;
 declare function charge(value: unknown, token: number): Promise<{ id: string }>;
 declare function findPayment(id: string): Promise<{ id: string } | undefined>;
 declare function sendMail(token: number): Promise<void>;
+declare function route(address: string | undefined): void;
