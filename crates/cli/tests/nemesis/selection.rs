@@ -57,6 +57,11 @@ impl<'a> Selection<'a> {
 }
 
 fn is_enabled(filter: &str, test: &str) -> bool {
+    // This matrix takes minutes, so only `clients/conformance/run.sh` enables it.
+    if test.starts_with("conformance::addresses") && env::var_os("CONFORMANCE_ALL_PAIRS").is_none()
+    {
+        return false;
+    }
     match OPT_IN.into_iter().find(|prefix| test.starts_with(prefix)) {
         Some("conformance") if env::var_os("CONFORMANCE_PYTHON").is_some() => true,
         prefix => prefix.is_none_or(|prefix| filter.starts_with(prefix)),

@@ -118,11 +118,28 @@ impl Agent {
     /// Starts an agent and makes it a target of the harness's faults. It replaces any earlier agent
     /// of the same language.
     pub(super) async fn start(harness: &Harness, language: Language) -> Arc<Self> {
+        Self::start_with_hosts(harness, language, None).await
+    }
+
+    /// With `hosts`, the agent runs in a mount namespace in which that text is `/etc/hosts`.
+    pub(super) async fn start_with_hosts(
+        harness: &Harness,
+        language: Language,
+        hosts: Option<&str>,
+    ) -> Arc<Self> {
         let endpoint = WORKERS + language as Endpoint;
         let url = harness.url_of(endpoint).await;
         let log = harness.directory.join(format!("agent-{language:?}.log"));
         let log = File::options().create(true).append(true).open(log).expect("cannot open the log");
         let mut command = language.command();
+        if let Some(hosts) = hosts {
+            let file = harness.directory.join(format!("hosts-{language:?}"));
+            std::fs::write(&file, hosts).expect("cannot write the hosts file");
+            let agent = std::mem::replace(&mut command, Command::new("unshare"));
+            let script = r#"mount --bind "$0" /etc/hosts && exec "$@""#;
+            command.args(["--map-root-user", "--mount", "sh", "-c", script]).arg(file);
+            command.arg(agent.get_program()).args(agent.get_args());
+        }
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
         let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
         let mut input = child.stdin.take().expect("stdin is piped");

@@ -4,6 +4,7 @@
 //! commands are specified in `clients/conformance/README.md`. Run the suite with `make
 //! conformance`, which builds the clients.
 
+pub(crate) mod addresses;
 pub(crate) mod agent;
 pub(crate) mod locks;
 pub(crate) mod once;
@@ -31,6 +32,7 @@ use crate::servers::{INITIAL_SERVERS, listener};
 const LONG_TTL: Duration = Duration::from_secs(120);
 
 /// One client under test, with its cluster.
+#[derive(Clone)]
 struct Subject {
     harness: Arc<Harness>,
     agent: Arc<Agent>,
@@ -42,6 +44,11 @@ struct Subject {
 
 /// Starts three servers and one agent for each client.
 async fn start(case: &str) -> Vec<Subject> {
+    start_with_hosts(case, None).await
+}
+
+/// Like [`start`], and gives the agents their own `/etc/hosts`.
+async fn start_with_hosts(case: &str, names: Option<&str>) -> Vec<Subject> {
     let harness = Harness::start(case, &[], &mut TestRng::new(1)).await;
     let hosts = INITIAL_SERVERS.map(|id| listener(id).to_string());
     let rival = format!("{}://{}", crate::backend::scheme(), hosts.join(","));
@@ -49,7 +56,7 @@ async fn start(case: &str) -> Vec<Subject> {
     let rival = rival.connect_timeout(TIMEOUT).connect().await.expect("failed to connect");
     let mut subjects = Vec::new();
     for &language in languages() {
-        let agent = Agent::start(&harness, language).await;
+        let agent = Agent::start_with_hosts(&harness, language, names).await;
         let (harness, lock) = (Arc::clone(&harness), format!("{language:?}/lock"));
         subjects.push(Subject { harness, agent, rival: rival.clone(), lock });
     }
