@@ -23,7 +23,7 @@ def handovers(workers: int, connections: int) -> Measure:
 
 def replays(workers: int, target: Target) -> float:
     if target.generator:
-        return float(target.generate(workers=workers))
+        return float(target.generate(workers=workers, replay=1))
     return float(target.bench("replay", workers=workers, sessions=1)["jobs_per_s"])
 
 
@@ -31,12 +31,12 @@ def rows(targets: dict[str, Target]) -> Iterator[tuple[str, Measure, Target]]:
     def using(system: str, subcommand: str) -> Target:
         return replace(targets[system], generator=[targets[system].generator[0], subcommand])
 
-    etcd, consul = targets["etcd"], using("Consul", "locks")
+    etcd, reader, consul = targets["etcd"], using("etcd", "etcd-client"), using("Consul", "locks")
     for count in 1, 100, 1_000:
         yield f"etcd, {count:,} on one lock, `Mutex`", handovers(count, min(count, 16)), etcd
     for count in 1, 64:
         yield f"etcd, {count} with new jobs, two transactions", partial(once, count), etcd
-        yield f"etcd, {count} replaying, one read", partial(replays, count), using("etcd", "reads")
+        yield f"etcd, {count} replaying, one read", partial(replays, count), reader
     for count in 1, 100:
         yield f"Consul, {count} on one lock, `api.Lock`", handovers(count, count), consul
 

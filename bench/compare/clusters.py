@@ -10,7 +10,7 @@ import tempfile
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, Self
@@ -50,6 +50,16 @@ def exchange(port: int, request: bytes) -> str:
     with socket.create_connection((HOST, port), 5) as connection:
         connection.sendall(request)
         return connection.makefile().read(1 << 16)
+
+
+def cpu_seconds() -> float:
+    """Returns the CPU time of this process's running children."""
+    ticks = 0
+    for file in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError):
+            fields = file.read_text().rpartition(")")[2].split()
+            ticks += int(fields[11]) + int(fields[12]) if int(fields[1]) == os.getpid() else 0
+    return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def find(pattern: str, text: str) -> str:

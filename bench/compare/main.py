@@ -12,6 +12,7 @@ from pathlib import Path
 import availability
 import backends
 import clusters
+import http_clients
 import manual
 import report
 from clusters import ROOT, BenchError
@@ -83,15 +84,16 @@ def main() -> None:
     parser.add_argument("--warm-up", type=int, default=75, help="for ZooKeeper's JVM, in seconds")
     parser.add_argument("--rows", nargs="+", choices=keys, help="leaves the manual unchanged")
     parser.add_argument("--backends", action="store_true", help="our client on the peers instead")
+    parser.add_argument("--http-clients", action="store_true", help="Go and TypeScript instead")
     options = parser.parse_args()
     if min(options.runs, options.seconds, options.warm_up) < 1:
         parser.error("--runs, --seconds and --warm-up must be positive")
 
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    if options.backends:
+    if options.backends or options.http_clients:
         targets = targets_of(options.program, options.work / "bin", options.seconds)
-        print(backends.compare(targets, options.runs))
+        print((backends if options.backends else http_clients).compare(targets, options.runs))
         return
     rows = set(options.rows or keys)
     if rows != {FAULT_TABLE}:

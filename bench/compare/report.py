@@ -47,6 +47,10 @@ def lead(row: Row, samples: dict[str, list[float]], ours: str, peers: Sequence[s
     ]
 
 
+def lead_of(ours: Sequence[float], theirs: Sequence[float]) -> list[float]:
+    return [own / other for own, other in zip(ours, theirs, strict=True)]
+
+
 def markdown(results: Results) -> str:
     native, compatible = [], []
     for row in (row for row in ROWS if row.key in results.samples):

@@ -23,6 +23,11 @@ ln -sf "$PROBE" "$work/bin/zookeeper-load"
 for name in etcd consul redis; do
   go build -C "$ROOT/bench/$name" -o "$work/bin/$name-load"
 done
+"$ROOT/clients/typescript/build.sh"
+mkdir -p "$work/typescript"
+cp "$ROOT"/bench/typescript/* "$work/typescript"
+npm ci --prefix "$work/typescript" --no-audit --no-fund --ignore-scripts --prefer-offline --silent
+ln -sfn "$TARGET_DIR/typescript/package" "$work/typescript/node_modules/lockkeeper"
 python=$(venv bench -r "$here/requirements.txt")/bin/python
 
 # Use default settings, and keep the data out of /tmp, where fsync may do nothing.

@@ -125,15 +125,6 @@ ROWS = [
         partial(pairs, 64, 64, contended=True),
         (NATIVE, "etcd", COMPATIBLE["etcd"], "ZooKeeper", COMPATIBLE["ZooKeeper"]),
     ),
-    *(
-        Row(
-            f"go-client-{count}",
-            f"Go clients, pairs/s, {count}",
-            partial(beside, "etcd-load", "client", count),
-            (NATIVE, "etcd"),
-        )
-        for count in (1, 64)
-    ),
     Row(
         "http-64",
         "HTTP sessions, pairs/s, 64 / 64",

@@ -22,6 +22,8 @@ type Options struct {
 	IsContended bool
 	// IsOnce selects run-once jobs, each with a new name, instead of locks.
 	IsOnce bool
+	// IsReplay selects reads of one completed job.
+	IsReplay bool
 
 	duration time.Duration
 	hold     int
@@ -35,6 +37,13 @@ type Worker struct {
 	Close func() error
 }
 
+// Call returns a worker whose operation is a single call.
+func Call(call func(name string) error) Worker {
+	nothing := func() error { return nil }
+	acquire := func(name string) (func() error, error) { return nothing, call(name) }
+	return Worker{Acquire: acquire, Close: nothing}
+}
+
 // Parse exits if the arguments are invalid.
 func Parse(arguments []string) (o Options) {
 	flags := flag.NewFlagSet("external", flag.ExitOnError)
@@ -43,6 +52,7 @@ func Parse(arguments []string) (o Options) {
 	flags.IntVar(&o.Connections, "connections", 1, "the number of connections, if workers can share them")
 	contended := flags.Int("contended", 0, "1 if all workers use the same lock")
 	once := flags.Int("once", 0, "1 to measure run-once jobs instead of locks")
+	replay := flags.Int("replay", 0, "1 to measure replays of a completed job")
 	seconds := flags.Int("seconds", 3, "the measured time")
 	flags.IntVar(&o.hold, "hold", 0, "only acquire this many locks, and leave them held")
 	Check(flags.Parse(arguments))
@@ -53,7 +63,7 @@ func Parse(arguments []string) (o Options) {
 		o.Endpoints = append(o.Endpoints, "127.0.0.1:"+port)
 	}
 	o.IsContended, o.duration = *contended == 1, time.Duration(*seconds)*time.Second
-	o.IsOnce = *once == 1
+	o.IsOnce, o.IsReplay = *once == 1, *replay == 1
 	return o
 }
 

@@ -61,18 +61,3 @@ func onceWorker(client *clientv3.Client) driver.Worker {
 		Close: func() error { return nil },
 	}
 }
-
-// reads measures linearizable reads of one key.
-func reads(options driver.Options) {
-	config := clientv3.Config{Endpoints: []string{options.Endpoint(0)}, Logger: zap.NewNop()}
-	client := driver.Must(clientv3.New(config))
-	driver.Must(client.Put(ctx, "bench/read", "done"))
-	nothing := func() error { return nil }
-	options.Run(func(int) driver.Worker {
-		read := func(string) (func() error, error) {
-			_, err := client.Get(ctx, "bench/read")
-			return nothing, err
-		}
-		return driver.Worker{Acquire: read, Close: nothing}
-	})
-}

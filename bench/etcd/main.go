@@ -24,13 +24,11 @@ func main() {
 		etcdClient(driver.Parse(flag.Args()[1:]))
 	case "lockkeeper-client":
 		lockkeeperClient(driver.Parse(flag.Args()[1:]))
-	case "reads":
-		reads(driver.Parse(flag.Args()[1:]))
 	case "hold":
 		hold(flag.Arg(1), flag.Arg(2), driver.Must(strconv.Atoi(flag.Arg(3))))
 	case "probe":
 		probe(flag.Arg(1), driver.Must(strconv.Atoi(flag.Arg(2))))
 	default:
-		log.Fatal("expected external, etcd-client, lockkeeper-client, reads, hold or probe")
+		log.Fatal("expected external, etcd-client, lockkeeper-client, hold or probe")
 	}
 }
