@@ -374,3 +374,18 @@ fn unavailable_server_closes_the_connection() {
         }
     });
 }
+
+#[test]
+fn late_or_different_copy_of_a_start_never_ends_its_attempt() {
+    let server = Running::start();
+    let api = Api(&server, "");
+    for job in jobs("a") {
+        let request = api.attended(&job);
+        let begun = api.ok("once/begin", &request);
+        for change in [json!({ "called_at_ms": 1, "sent_at_ms": 1 }), json!({ "input": 2 })] {
+            api.post("once/begin", &with(&request, change));
+            assert_eq!(api.ok("renew", &handle(&request))["token"], begun["token"]);
+        }
+        api.ok("once/end", &end(&request, &begun, "completed"));
+    }
+}

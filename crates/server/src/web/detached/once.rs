@@ -82,8 +82,10 @@ impl Call<'_> {
         // Every repetition of the call must belong to the same scheduled time or interval.
         begin.schedule.asked = job.called_at_ms.map_or(opened, Stamp);
         let schedule = self.schedule(job, begin.schedule.asked).await?;
-        // If the handle outlived its outcome, a delayed copy of this call could start an attempt.
-        wanted.begin = (schedule.is_none() && self.closes_atomically()).then_some(begin);
+        // The reply is not stored, so a delayed copy of this call is executed again. It must
+        // neither be rejected for its clock, nor find a handle that has outlived its outcome.
+        let is_one_time = schedule.is_none() && job.every_ms.is_none();
+        wanted.begin = (is_one_time && self.closes_atomically()).then_some(begin);
         let mut grant = match self.wait_for_grant(&handle, session, &wanted).await {
             Err(failure) if failure.is_lost() && self.local_session(&handle).is_err() => {
                 return self.repeat_replay(job, &begin).await;
@@ -193,6 +195,9 @@ impl Call<'_> {
             }
             // An earlier call may have started a run, which must keep its lock.
             Reply::Refused(Refusal::NumberReused) => return Err(Failure::other_use()),
+            Reply::Refused(_) if self.state(|state| is_running(state, name, start.grant.token)) => {
+                return Err(Failure::other_use());
+            }
             Reply::Refused(refusal) if start.may_be_delayed(&refusal) => Err(Failure::lost()),
             Reply::Refused(refusal) => Err(self.refused(&refusal, Some(name))),
             _ => self.state(|state| completed(state, name)).ok_or_else(Failure::lost),

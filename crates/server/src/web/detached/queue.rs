@@ -111,7 +111,7 @@ impl Call<'_> {
         Ok(Grant { token, ttl_ms, valid_ms, begun, may_be_abandoned: is_attended && has_waited })
     }
 
-    /// Returns the fencing token, the reply to [`Wanted::begin`], and whether the call had to wait for it.
+    /// Returns the fencing token, the reply to [`Wanted::begin`], and whether the call waited.
     async fn wait_in_queue(
         &self,
         handle: &Handle,
