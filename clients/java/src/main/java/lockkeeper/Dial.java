@@ -191,7 +191,7 @@ final class Dial {
     private long repeatIfDue(Target target) {
         long next = Waits.FOREVER;
         boolean repeats = purpose == Purpose.RESUME
-            || target.endpoints().size() == 1 && !target.endpoints().get(0).isUnix();
+            || target.endpoints().size() == 1 && servers.canSwitch();
         for (Server server : running.keySet()) {
             int count = racers.getOrDefault(server, 1);
             if (repeats && server.address() != null && count < RACERS_MAX) {
