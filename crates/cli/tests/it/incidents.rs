@@ -90,11 +90,10 @@ fn server_that_is_low_on_space_is_reported_and_still_serves_its_clients() {
 
 #[test]
 fn servers_stay_behind_their_load_balancer_while_a_majority_is_low_on_space() {
-    let reserve = [("LOCKKEEPER_FREE_SPACE_BYTES_MIN", "1000000000GiB")];
-    let mut servers = start_with_faulty_first_server(&reserve);
-    servers.kill(3);
-    servers.variables.extend(reserve.map(|(name, value)| (name, value.to_owned())));
-    servers.respawn(3);
+    let mut servers = Cluster::new(LOCKKEEPER);
+    servers.start_member(3, &[]);
+    servers.variables.insert("LOCKKEEPER_FREE_SPACE_BYTES_MIN", "1000000000GiB".to_owned());
+    (1..=2).for_each(|id| servers.start_member(id, &[]));
     let is_ready =
         |id| servers.get(id, "/readyz?exclude=disk_space").filter(|it| it.contains("200 OK"));
     for id in 1..=3 {

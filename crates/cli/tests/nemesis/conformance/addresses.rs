@@ -116,7 +116,8 @@ async fn start_balancer(servers: [SocketAddr; 3]) -> SocketAddr {
             let server = servers[rng.below(3) as usize];
             tokio::spawn(async move {
                 let mut far = TcpStream::connect(server).await?;
-                near.set_nodelay(true).and(far.set_nodelay(true))?;
+                near.set_nodelay(true)?;
+                far.set_nodelay(true)?;
                 copy_bidirectional(&mut near, &mut far).await
             });
         }
