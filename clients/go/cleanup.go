@@ -37,7 +37,8 @@ func (c *Client) inBackground(send func() *response) *pending {
 
 // wait returns nil unless a definite response arrives in time.
 func (p *pending) wait(timeout time.Duration) *response {
-	if _, ok := receive(p.done, timeout); !ok || p.response.failed {
+	// A response that has arrived wins against a limit that has passed.
+	if _, ok := receive(p.done, max(timeout, time.Millisecond)); !ok || p.response.failed {
 		return nil
 	}
 	return p.response

@@ -30,9 +30,10 @@ type Lease struct {
 	// stopped is why the work should stop, and ended is why the lock is no longer held.
 	stopped, ended error
 	// inCallback means that only the call that runs the callback may release the lock.
-	inCallback bool
-	cancelWork context.CancelCauseFunc
-	released   *pending
+	inCallback    bool
+	cancelWork    context.CancelCauseFunc
+	released      *pending
+	callbackEnded time.Time
 	// isRecording means that a renewal can find the handle ended by the job's own outcome.
 	isRecording bool
 }

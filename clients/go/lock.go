@@ -101,12 +101,21 @@ func (l *Lease) errInCallback() error {
 	return errorf(ErrUsage, "the lock %q belongs to a callback, whose return releases it", l.name)
 }
 
+// endCallback starts the release after a callback, and returns when it was first called.
+func (l *Lease) endCallback() time.Time {
+	l.mu.Lock()
+	if l.inCallback = false; l.callbackEnded.IsZero() {
+		l.callbackEnded = time.Now()
+	}
+	ended := l.callbackEnded
+	l.mu.Unlock()
+	l.releaseIfIdle()
+	return ended
+}
+
 func (l *Lease) runAndRelease(ctx context.Context, work Work) (err error) {
 	defer func() {
-		l.mu.Lock()
-		l.inCallback = false
-		l.mu.Unlock()
-		if failure := l.release(releaseWait); errors.Is(failure, ErrLost) {
+		if failure := l.release(releaseWait - time.Since(l.endCallback())); errors.Is(failure, ErrLost) {
 			err = lostDuring(failure, err)
 		} else if failure != nil {
 			l.client.logger().Warn("lockkeeper: a lock may still be held", "error", failure)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"maps"
 	"slices"
 )
 
@@ -24,14 +25,20 @@ func (c *Client) WithLocks(
 	first := c.lockAcquisition(names[0], options)
 	sameLimit := option(func(a *acquisition) { a.waitUntil = first.waitUntil })
 	options = append(slices.Clip(options), sameLimit)
-	leases, hasStarted := map[string]*Lease{}, false
+	held, hasStarted := map[string]*Lease{}, false
 	var hold func(ctx context.Context, names []string) error
 	hold = func(ctx context.Context, names []string) error {
 		if hasStarted = len(names) == 0; hasStarted {
-			return work(ctx, leases)
+			// Otherwise, a lock could expire while the call waits for the release of another.
+			defer func() {
+				for _, lease := range held {
+					lease.endCallback()
+				}
+			}()
+			return work(ctx, maps.Clone(held))
 		}
 		return c.WithLock(ctx, names[0], func(ctx context.Context, lease *Lease) error {
-			leases[lease.name] = lease
+			held[lease.name] = lease
 			err := hold(ctx, names[1:])
 			if hasStarted {
 				return err

@@ -4,7 +4,7 @@
 import { type Call, rejectDeadlock } from "./call";
 import { now } from "./clock";
 import { ConfigError, LostError, TimeoutError } from "./errors";
-import { withLock } from "./locks";
+import { withStep } from "./locks";
 import { duration } from "./settings";
 import type { Lease, Leases, Work } from "./types";
 
@@ -24,21 +24,26 @@ export async function withLocks<T>(call: Call, names: string[], work: Work<Lease
   const waitUntil = now() + (limitMs ?? Infinity);
   let hasStarted = false;
   // The signal of each lease is the cancellation of the next call, so the last one covers all.
-  const hold = (held: Lease[], signal: AbortSignal): T | PromiseLike<T> => {
+  const hold = async (held: Lease[], ends: (() => void)[], signal: AbortSignal): Promise<T> => {
     const name = names[held.length];
     if (name === undefined) {
       const leases = combine(held, signal);
       leases.throwIfLost();
       hasStarted = true;
-      return work(leases);
+      try {
+        return await work(leases);
+      } finally {
+        // Otherwise, a lock could expire while the call waits for the release of another.
+        ends.forEach((end) => end());
+      }
     }
     const waitMs = limitMs && Math.max(1, Math.ceil(waitUntil - now()));
     const next = { ...call, name, signal, options: { ...call.options, waitMs } };
-    return withLock(next, (lease) => hold([...held, lease], lease.signal));
+    return withStep(next, (lease, end) => hold([...held, lease], [end, ...ends], lease.signal));
   };
   for (;;) {
     try {
-      return await hold([], call.signal);
+      return await hold([], [], call.signal);
     } catch (error) {
       // A lock can be lost while the call waits for a later one.
       if (hasStarted || !(error instanceof LostError) || call.signal.aborted) throw error;

@@ -12,7 +12,14 @@ const REJOIN_DELAY_MAX_MS = 1_000;
 /** The rejections after which a candidate tries again. */
 const TEMPORARY = ["LK-REVOKED", "LK-MODE-CONFLICT", "LK-SILENT", "LK-PLACE-LOST", "LK-FULL"];
 
-export async function withLock<T>(call: Call, work: Work<Lease, T>): Promise<T> {
+/** Like `Work`. Its second argument starts the release before the callback has returned. */
+type Step<T> = (lease: Lease, end: () => void) => T | PromiseLike<T>;
+
+export function withLock<T>(call: Call, work: Work<Lease, T>): Promise<T> {
+  return withStep(call, (lease) => work(lease));
+}
+
+export async function withStep<T>(call: Call, work: Step<T>): Promise<T> {
   const { hold, outcome } = await runTerm(call, work);
   return unwrap(hold, outcome);
 }
@@ -20,7 +27,7 @@ export async function withLock<T>(call: Call, work: Work<Lease, T>): Promise<T> 
 export async function keepRunning<T>(call: Call, work: Work<Lease, T>): Promise<T> {
   const { name, signal, settings } = call;
   for (let rejoins = 0; ; rejoins++) {
-    const term = await runTerm(call, work).catch((error: unknown) => {
+    const term = await runTerm(call, (lease) => work(lease)).catch((error: unknown) => {
       if (signal.aborted || !(error instanceof LockkeeperError)) throw error;
       if (!TEMPORARY.includes(error.code) && !(error instanceof UnavailableError)) throw error;
       settings.warn(`cannot acquire ${name}; retrying: ${error.message}`, error.code);
@@ -44,12 +51,7 @@ export function acquire(call: Call, unreleased: Set<Hold>): Promise<HeldLock> {
   return withHold(call, async (hold) => {
     unreleased.add(hold);
     void hold.stopped.then(() => unreleased.delete(hold));
-    let released: Promise<boolean> | undefined;
-    const releaseOnce = () => {
-      // An abort listener can call `release` again, so it must run before `released` is read.
-      hold.finish();
-      return released ??= release(call, hold);
-    };
+    const releaseOnce = releaser(call, hold);
     return {
       ...hold.lease(),
       release: async () => {
@@ -75,13 +77,24 @@ function withHold<T>(call: Call, use: (hold: Hold) => Promise<T>): Promise<T> {
   return new Acquisition(call, "acquire", { mode, permits }).run((_, hold) => use(hold()));
 }
 
-function runTerm<T>(call: Call, work: Work<Lease, T>) {
+function runTerm<T>(call: Call, work: Step<T>) {
   return withHold(call, async (hold) => {
-    const outcome = await runCallback(call, hold, () => work(hold.lease()));
+    const releaseOnce = releaser(call, hold);
+    const end = () => void releaseOnce();
+    const outcome = await runCallback(call, hold, () => work(hold.lease(), end));
     // The work ended under the lock, so an unconfirmed release does not fail the call.
-    await release(call, hold);
+    await releaseOnce();
     return { hold, outcome };
   });
+}
+
+function releaser(call: Call, hold: Hold): () => Promise<boolean> {
+  let released: Promise<boolean> | undefined;
+  return () => {
+    // An abort listener can call `release` again, so it must run before `released` is read.
+    hold.finish();
+    return released ??= release(call, hold);
+  };
 }
 
 /** Returns whether a server released the finished hold. Sets `hold.loss` if it was not held. */

@@ -63,6 +63,15 @@ describe("a client", { concurrency: true }, () => {
     assert.equal(runs, 1);
   });
 
+  it("keeps the result of a set whose releases get no response", async (t) => {
+    let isDown = false;
+    const url = await startProxy(t, server.url, ({ forward }) => isDown ? undefined : forward());
+    const isolated = connect(url, { ttlMs: 3_000, connectTimeoutMs: 3_500, onWarning: () => {} });
+    assert.equal(await isolated.lockAll(["down/a", "down/b"], () => isDown = true), true);
+    isDown = false;
+    await isolated.close();
+  });
+
   it("logs an outage once, and names it in every timeout", async (t) => {
     const [url, warnings] = [await startProxy(t, "", () => undefined), []];
     const isolated = connect(url, { onWarning: (warning) => warnings.push(warning) });
