@@ -274,12 +274,27 @@ impl Peer {
         }
     }
 
+    /// Sends a call that openraft does not repeat, and that is safe to repeat. Only its first use
+    /// shows that an idle connection has not survived a restart of the peer's machine.
+    async fn call_or_reconnect(
+        &mut self,
+        call: &Call,
+        option: &RPCOption,
+    ) -> Result<CallResponse, RPCError<Types>> {
+        match self.call_with_timeout(option, |out| put_call(call, out)).await {
+            Err(_) if matches!(self.call_link, CallLink::Down) => {
+                self.call_with_timeout(option, |out| put_call(call, out)).await
+            }
+            response => response,
+        }
+    }
+
     async fn request_vote(
         &mut self,
         call: &Call,
         option: &RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        match self.call_with_timeout(option, |out| put_call(call, out)).await? {
+        match self.call_or_reconnect(call, option).await? {
             CallResponse::Voted(voted) => {
                 let response = voted.into();
                 if let Call::Vote(request) | Call::PreVote(request) = call {
@@ -412,7 +427,7 @@ impl RaftNetworkV2<Types> for Peer {
         }
         let call = Call::TransferLeader(request.into());
         let option = RPCOption::new(option.hard_ttl().max(CONNECT_AND_CALL_TIMEOUT));
-        match self.call_with_timeout(&option, |out| put_call(&call, out)).await? {
+        match self.call_or_reconnect(&call, &option).await? {
             CallResponse::Transfer(None) => Ok(Ok(())),
             CallResponse::Transfer(Some(why)) => Err(unreachable(&io::Error::other(why))),
             _ => Err(unexpected()),

@@ -118,9 +118,18 @@ impl Cluster {
 
     /// Stops a node without a graceful shutdown.
     pub(super) fn kill(&mut self, id: NodeId) {
+        self.halt(id, false);
+    }
+
+    /// Stops a node's machine, so that its peers do not learn that their connections have ended.
+    pub(super) fn power_off(&mut self, id: NodeId) {
+        self.halt(id, true);
+    }
+
+    fn halt(&mut self, id: NodeId, is_silent: bool) {
         self.disk(id).unmount();
         with_simulation(|it| {
-            it.net.halt(machine(id), false);
+            it.net.halt(machine(id), is_silent);
             it.machines[machine(id)].kill(it.now, Nanos::MAX);
         });
         self.nodes.remove(&id).expect("the node runs");

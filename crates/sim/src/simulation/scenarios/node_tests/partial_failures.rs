@@ -6,7 +6,7 @@ use lockkeeper_node::{MembershipError, NodeConfig, Timers};
 
 use super::client::Client;
 use super::cluster::Cluster;
-use super::time::eventually;
+use super::time::{eventually, sleep};
 
 #[test]
 fn leader_that_accepts_no_connections_steps_down() {
@@ -29,6 +29,32 @@ fn leader_that_cannot_send_large_messages_steps_down_and_redirects_clients() {
     let acquiring = large.spawn_large_acquire();
     eventually("the old leader redirects its clients", || cluster.node(leader).is_cut_off());
     client.acquire_free("during the fault");
+    cluster.network.heal();
+    acquiring.join("the lock is granted after the fault");
+}
+
+/// The successor needs the restarted node's vote, and its idle connection to that node is dead.
+#[test]
+fn leader_that_cannot_send_large_messages_is_replaced_in_one_election_after_a_power_loss() {
+    let mut cluster = Cluster::bootstrap(3);
+    let (leader, term) = cluster.leadership();
+    let [restarted, other] = cluster.followers()[..] else { panic!("expected two followers") };
+    let mut large = Client::open(cluster.node(leader));
+    // The followers open their spare connections.
+    sleep(Duration::from_secs(3));
+    cluster.power_off(restarted);
+    let mut client = Client::open(cluster.node(other));
+    client.acquire_free("while one node is off");
+    cluster.network.slow_down(restarted, Duration::from_millis(20));
+    cluster.start(restarted);
+    cluster.leader();
+    cluster.network.lose_large_messages(leader);
+    let acquiring = large.spawn_large_acquire();
+    eventually("another node leads", || {
+        cluster.node(other).leads() || cluster.node(restarted).leads()
+    });
+    assert!(cluster.node(other).leads());
+    assert_eq!(cluster.node(other).status().term, term + 1);
     cluster.network.heal();
     acquiring.join("the lock is granted after the fault");
 }
