@@ -203,6 +203,18 @@ impl Write for Length {
 ///
 /// Returns `InvalidData` or `UnexpectedEof` if the snapshot is corrupted, or an error from `input`.
 pub(crate) fn read_image(input: &mut impl Read) -> io::Result<(Meta, StateMachine)> {
+    let (meta, mut blocks) = open_image(input)?;
+    let state = StateMachine::read_snapshot(&mut blocks)?;
+    blocks.expect_end()?;
+    Ok((meta, state))
+}
+
+/// Verifies the checksums of a snapshot without decoding its state. Fails like [`read_image`].
+pub(crate) fn verify_image(input: &mut impl Read) -> io::Result<()> {
+    io::copy(&mut open_image(input)?.1, &mut io::sink()).map(drop)
+}
+
+fn open_image<R: Read>(input: &mut R) -> io::Result<(Meta, BlockReader<'_, R>)> {
     let mut opening = [0; MAGIC.len() + 1];
     input.read_exact(&mut opening)?;
     let [magic @ .., version] = &opening;
@@ -220,9 +232,7 @@ pub(crate) fn read_image(input: &mut impl Read) -> io::Result<(Meta, StateMachin
         .filter(Meta::is_consistent)
         .ok_or_else(|| invalid("invalid snapshot metadata"))?;
     blocks.read = blocks.block.len();
-    let state = StateMachine::read_snapshot(&mut blocks)?;
-    blocks.expect_end()?;
-    Ok((meta, state))
+    Ok((meta, blocks))
 }
 
 fn invalid(what: &str) -> io::Error {

@@ -98,6 +98,28 @@ fn lagging_node_catches_up_from_a_snapshot_after_the_log_is_purged() {
 }
 
 #[test]
+fn leader_replaces_its_damaged_snapshot_for_a_lagging_node() {
+    let mut cluster = Cluster::bootstrap(3);
+    let late = cluster.followers()[0];
+    cluster.kill(late);
+    let leader = cluster.leader();
+    let mut client = Client::open(cluster.node(leader));
+    client.acquire_free("in-the-snapshot");
+    cluster.nodes[&leader].run(async |node| node.snapshot().await).unwrap();
+    // The leader purges its log asynchronously.
+    cluster.nodes[&leader].run(async |node| node.read_index().await).unwrap();
+    let directory = fs::read_dir(cluster.directory(leader).join("snapshots")).unwrap();
+    let snapshot = directory.map(|entry| entry.unwrap().path()).max().unwrap();
+    corrupt_text_in(&snapshot, b"in-the-snapshot");
+    let damaged = fs::read(&snapshot).unwrap();
+    cluster.start(late);
+    eventually("the late node has caught up", || {
+        cluster.node(late).query(|state, _| state.lock("in-the-snapshot", 1).is_some())
+    });
+    assert!(fs::read(&snapshot).ok() != Some(damaged), "the damaged file is still there");
+}
+
+#[test]
 fn streamed_backup_equals_the_backup_in_memory() {
     let cluster = Cluster::bootstrap(1);
     let mut client = Client::open(cluster.node(1));

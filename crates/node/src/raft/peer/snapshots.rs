@@ -15,7 +15,7 @@ use super::handshake::{self, Caller, Purpose};
 use super::message::{SnapshotHeader, SnapshotResult};
 use crate::raft::consensus::Consensus;
 use crate::raft::{VoteOf, codec};
-use crate::storage::snapshot::{FileReader, SYNC_BYTES, SnapshotFile, read_image};
+use crate::storage::snapshot::{FileReader, SYNC_BYTES, SnapshotFile, read_image, verify_image};
 use crate::storage::snapshots::{SnapshotProgress, install_timeout};
 use crate::{DiskFile, NodeId};
 
@@ -56,7 +56,8 @@ async fn send_chunks(
     let mut out = Vec::new();
     while offset < *len {
         let file = file.clone();
-        let chunk = consensus.context.environment.run(move || read_chunk(&*file, offset)).await?;
+        let chunk = consensus.context.environment.run(move || read_chunk(&*file, offset)).await;
+        let chunk = chunk.inspect_err(|error| replace(consensus, snapshot, error))?;
         offset += chunk.len() as u64;
         out.clear();
         frame::put(&mut out, |out| out.extend_from_slice(&chunk));
@@ -68,8 +69,22 @@ async fn send_chunks(
     consensus.record_contact(peer);
     match codec::decode(&result).ok_or_else(|| invalid("malformed snapshot response"))? {
         SnapshotResult::Vote(vote) => Ok(vote.into()),
-        SnapshotResult::Refused(why) => Err(io::Error::other(why)),
+        SnapshotResult::Refused(why) => {
+            // The refusal is only text, and the fault may be the receiver's.
+            let file = file.clone();
+            let verify = move || verify_image(&mut FileReader::new(&*file));
+            let verified = consensus.context.environment.run(verify).await;
+            verified.inspect_err(|error| replace(consensus, snapshot, error))?;
+            Err(io::Error::other(why))
+        }
     }
+}
+
+/// Requests a snapshot of the state in memory, in place of a file that cannot be read.
+fn replace(consensus: &Consensus, damaged: &SnapshotFile, error: &io::Error) {
+    let path = damaged.path.display();
+    tracing::error!(%path, %error, "this server's snapshot is damaged, so it takes a new one");
+    consensus.storage.snapshots.due.notify_one();
 }
 
 fn read_chunk(file: &dyn DiskFile, offset: u64) -> io::Result<Vec<u8>> {
