@@ -77,6 +77,8 @@ func (c *config) load(url string) (target, error) {
 // interval is the time between renewals, and the longest wait of one request.
 func (c *config) interval() time.Duration { return min(c.ttl/5, 2*time.Second) }
 
+const sessionIDLength = 16
+
 // describeProcess returns the body of `open`, which identifies the client to operators.
 func describeProcess(ttl time.Duration) []byte {
 	fields := map[string]any{"pid": os.Getpid(), "ttl_ms": ttl.Milliseconds()}
@@ -86,6 +88,10 @@ func describeProcess(ttl time.Duration) []byte {
 	}
 	if len(os.Args) > 0 {
 		fields["program"] = filepath.Base(os.Args[0])
+	}
+	// With this label, `lockkeeper explain` finds a wait for the enclosing command's lock.
+	if parent := os.Getenv("LOCKKEEPER_SESSION"); len(parent) == sessionIDLength {
+		fields["labels"] = map[string]string{"parent": parent}
 	}
 	return mustMarshal(fields)
 }

@@ -20,12 +20,15 @@ export function makeSettings(url: string | undefined, options: ClientOptions) {
   const ttlMs = duration("ttlMs", options.ttlMs, 1_000) ?? 10_000;
   const { accessToken, accessTokenFile, tls } = options;
   const program = basename(process.argv[1] ?? "node");
+  // With this label, `lockkeeper explain` finds a wait for the enclosing command's lock.
+  const parent = process.env["LOCKKEEPER_SESSION"];
+  const labels = parent?.length === 16 ? { parent } : {};
   return {
     ttlMs,
     /** The time between renewals, and the length of a long poll. */
     intervalMs: Math.floor(Math.min(ttlMs / 5, 2_000)),
     connectTimeoutMs: duration("connectTimeoutMs", options.connectTimeoutMs, 1),
-    owner: { host: hostname(), pid: process.pid, user: userName(), program },
+    owner: { host: hostname(), pid: process.pid, user: userName(), program, labels },
     url,
     credentials: { accessToken, accessTokenFile, tls },
     warn: warner(options.onWarning),

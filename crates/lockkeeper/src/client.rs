@@ -533,7 +533,7 @@ impl ClientBuilder {
                 "invalid TTL {requested:?}; choose a value from {min:?} to {max} h"
             )));
         }
-        let owner = self.owner.unwrap_or_else(Owner::of_this_process);
+        let owner = self.owner.unwrap_or_else(Owner::of_this_process).with_parent();
         let fields = [&owner.host, &owner.user, &owner.program, &owner.purpose];
         let labels = owner.labels.iter().flat_map(|(key, value)| [key, value]);
         let owner_bytes = fields.into_iter().chain(labels).map(String::len).sum();

@@ -90,6 +90,20 @@ pub struct Owner {
 }
 
 impl Owner {
+    /// Adds the label `parent` if this process runs under `lockkeeper lock` or `once`. With it,
+    /// `explain` finds a process that waits for the lock of its enclosing command.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_parent(mut self) -> Self {
+        const LABELS_MAX: usize = 16;
+        let parent = std::env::var("LOCKKEEPER_SESSION").ok();
+        let parent = parent.and_then(|id| id.parse::<SessionId>().ok());
+        if self.labels.len() < LABELS_MAX && self.labels.iter().all(|(key, _)| key != "parent") {
+            self.labels.extend(parent.map(|id| ("parent".to_owned(), id.to_string())));
+        }
+        self
+    }
+
     /// Describes the current process by its host name, process ID, user and program, where
     /// available.
     #[must_use]

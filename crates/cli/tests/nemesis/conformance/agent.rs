@@ -25,6 +25,9 @@ use crate::workers::signal;
 /// How long to wait for an expected event. These tests do not measure latency.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The agents run as if under a `lockkeeper lock` command with this session.
+pub(super) const ENCLOSING_SESSION: &str = "00000000000000ab";
+
 /// A client library, or one of its APIs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Language {
@@ -140,6 +143,7 @@ impl Agent {
             command.args(["--map-root-user", "--mount", "sh", "-c", script]).arg(file);
             command.arg(agent.get_program()).args(agent.get_args());
         }
+        command.env("LOCKKEEPER_SESSION", ENCLOSING_SESSION);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
         let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
         let mut input = child.stdin.take().expect("stdin is piped");

@@ -6,7 +6,7 @@ use lockkeeper_sim::Nanos;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::agent::Language;
+use super::agent::{ENCLOSING_SESSION, Language};
 use super::{LONG_TTL, Subject, finish, for_each_client, set_flows, start};
 use crate::clock;
 use crate::proxy::Flow;
@@ -28,7 +28,9 @@ pub(crate) async fn modes_and_errors() {
             assert_eq!(inner.expect("held").await.token, token);
             std::mem::replace(&mut hold, inner).release().expect("ok").await;
         }
-        subject.until_lock_has(1, 0).await;
+        let labels = subject.until_lock_has(1, 0).await.unwrap().holds.remove(0).owner.labels;
+        let has_parent = labels.contains(&("parent".to_owned(), ENCLOSING_SESSION.to_owned()));
+        assert!(has_parent || crate::backend::selected().is_some(), "{hold:?} has {labels:?}");
         assert!(hold.deadline().await.is_some(), "{hold:?} was released with the outer hold");
         hold.release().expect("ok").await;
 

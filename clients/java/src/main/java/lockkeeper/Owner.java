@@ -25,6 +25,8 @@ import java.util.TreeMap;
 public record Owner(String host, long pid, String user, String program, String purpose,
         Map<String, String> labels) {
     private static final int PROGRAM_LENGTH_MAX = 60;
+    private static final int SESSION_ID_LENGTH = 16;
+    private static final int LABELS_MAX = 16;
 
     /** Creates a description with a copy of {@code labels}. */
     public Owner {
@@ -35,8 +37,14 @@ public record Owner(String host, long pid, String user, String program, String p
         String command = System.getProperty("sun.java.command", "java").split(" ", 2)[0];
         String program = command.substring(command.lastIndexOf(File.separatorChar) + 1);
         program = program.substring(Math.max(0, program.length() - PROGRAM_LENGTH_MAX));
+        Map<String, String> all = new TreeMap<>(labels);
+        // With this label, `lockkeeper explain` finds a wait for the enclosing command's lock.
+        String parent = System.getenv("LOCKKEEPER_SESSION");
+        if (parent != null && parent.length() == SESSION_ID_LENGTH && all.size() < LABELS_MAX) {
+            all.putIfAbsent("parent", parent);
+        }
         return new Owner(hostName(), ProcessHandle.current().pid(),
-            System.getProperty("user.name", ""), program, purpose, labels);
+            System.getProperty("user.name", ""), program, purpose, all);
     }
 
     private static String hostName() {
