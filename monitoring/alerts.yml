@@ -66,6 +66,16 @@ groups:
             The cluster tolerates fewer failures. Run `lockkeeper explain` to find the server and
             the cause.
 
+      - alert: LockkeeperSlowDisk
+        expr: lockkeeper_problems{cause="slow_disk"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Each log write on {{ $labels.instance }} takes 500 ms or more
+          description: >-
+            Grants wait for the disks of a majority. Run `lockkeeper explain` to see which disks
+            are slow, and check their I/O limits.
+
       - alert: LockkeeperClockSkew
         expr: max by (job) (lockkeeper_problems{cause="clock_skew"}) > 0
         for: 5m

@@ -208,6 +208,7 @@ CASES = [
     *server_cases("CertificateExpired", "certificate_expired"),
     *server_cases("CertificateExpiring", "certificate_expiring"),
     *server_cases("NoMemberList", "no_member_list"),
+    *server_cases("SlowDisk", "slow_disk"),
     fires("ServerUnfit", "while it lasts", metric("problems", "1x20", 'cause="server_unfit"')),
     quiet("ServerUnfit", "otherwise", metric("problems", "0x20", 'cause="server_unfit"')),
     fires("ClockSkew", "while it lasts", metric("problems", "1x20", 'cause="clock_skew"')),

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Holder, Kind, Waiter};
+use crate::{Cause, Holder, Kind, Waiter};
 
 /// The problems of one lock, or of the whole cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -12,7 +12,7 @@ pub struct Explanation {
     pub lock: Option<String>,
     /// The result in one line.
     pub summary: String,
-    /// The most important problems first.
+    /// Up to 50 problems, the most important first. The parameter `skip` selects later ones.
     pub problems: Vec<Problem>,
     /// The number of problems, including those that are not listed.
     pub problem_count: usize,
@@ -34,8 +34,9 @@ pub struct Problem {
     /// `blocked`, `name_collision`, `interrupted`, `overdue`, `unresponsive`, `revoked`,
     /// `writes_stalled`, `store_filling`, `server_down`, `certificate_expired`,
     /// `certificate_expiring`, `no_member_list`, `long_run`, `long_wait`, `server_unfit`,
-    /// `clock_skew` and `unrepaired`.
-    pub cause: String,
+    /// `clock_skew`, `unrepaired` and `slow_disk`.
+    #[cfg_attr(test, schemars(with = "String"))]
+    pub cause: Cause,
     /// False if the problem will end by itself.
     pub needs_action: bool,
     /// The lock or run-once key at the root of the problem. Null for a problem of the cluster.
@@ -75,6 +76,9 @@ pub struct Link {
     /// The median duration of the lock's last 20 released holds, or of the completed runs if the
     /// holder is running a run-once job. Null if it is unknown.
     pub usual_ms: Option<u64>,
+    /// The number of holders.
+    #[serde(default)]
+    pub holder_count: u32,
     /// The first 5 waiters.
     pub waiters: Vec<Waiter>,
     /// The number of waiters.

@@ -112,7 +112,7 @@ pub struct HistoryEntry {
     /// `rebooted`. Otherwise empty.
     pub reason: String,
     /// The operator's identity if the hold was revoked, and otherwise null. It is empty if access
-    /// control is off or the hold has not ended yet.
+    /// control is off.
     pub revoked_by: Option<String>,
     /// The reason that the operator gave, if any.
     pub revocation_reason: String,
@@ -122,6 +122,13 @@ pub struct HistoryEntry {
 }
 
 impl HistoryEntry {
+    /// Returns whether a hold was revoked, or lost without its client's consent.
+    #[must_use]
+    pub fn is_incident(&self) -> bool {
+        self.token.is_some()
+            && (self.revoked_by.is_some() || !matches!(&*self.reason, "" | "closed"))
+    }
+
     /// Describes how the hold or the wait ended.
     #[must_use]
     pub fn outcome(&self) -> String {

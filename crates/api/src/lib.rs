@@ -16,19 +16,25 @@ mod openapi;
 mod restore;
 mod state;
 pub mod text;
+mod words;
 
 pub use action::{EndSession, Error, ErrorDetails, Preview, Unlock};
 pub use explain::{Explanation, Link, Problem};
 pub use history::{Gap, History, HistoryEntry, Time};
-pub use jobs::{RecentTime, recent_times};
+pub use jobs::RecentTime;
+pub use jobs::record::*;
 pub use restore::RestorePeriod;
 pub use state::*;
+pub use words::{Cause, JobProblemKind, RecordState, RunState};
 
 /// The key of the label that marks the session of a detached lock.
 pub const DETACHED_LABEL: &str = "detached";
 
 /// The label of a session that needs only one of the locks for which it waits.
 pub const WAITS_FOR_ANY_LABEL: (&str, &str) = ("waits", "any");
+
+/// The label of a session that releases all its locks when it loses one.
+pub const HOLDS_ALL_LABEL: (&str, &str) = ("holds", "all");
 
 /// The OpenAPI description of `/api/v1`. A test generates it from the types in this crate.
 pub const OPENAPI: &str = include_str!("../openapi.json");

@@ -1,4 +1,4 @@
-//! Locks, sessions, run-once keys and the cluster, as `-o json` and the HTTP API show them.
+//! Locks, sessions and the cluster, as `-o json` and the HTTP API show them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,8 +6,7 @@ use std::time::Duration;
 use lockkeeper_types::views::{self, Mode};
 use serde::{Deserialize, Serialize};
 
-use crate::RecentTime;
-use crate::text::{rfc3339, run_state};
+use crate::text::rfc3339;
 
 /// Converts a duration to whole milliseconds, rounding down.
 pub fn ms(duration: Duration) -> u64 {
@@ -76,7 +75,7 @@ pub struct Holder {
     pub ttl_ms: u64,
     /// The remaining lease time. Null if the leader could not be queried.
     pub lease_left_ms: Option<u64>,
-    /// Whether an operator has revoked the hold.
+    /// Whether an operator has revoked the hold or its session.
     pub is_revoked: bool,
     /// The name of the holder's znode for a ZooKeeper lock, otherwise null.
     pub znode: Option<String>,
@@ -167,6 +166,8 @@ pub struct Lock {
 pub struct Locks {
     /// The locks, in name order.
     pub locks: Vec<Lock>,
+    /// The length of the whole list. It can be null after the first page.
+    pub total: Option<usize>,
     /// Whether the list is truncated.
     pub more: bool,
     /// Whether access rules may hide other locks from this client.
@@ -206,239 +207,10 @@ pub struct Session {
 pub struct Sessions {
     /// The sessions, in ID order.
     pub sessions: Vec<Session>,
+    /// The length of the whole list. It can be null after the first page.
+    pub total: Option<usize>,
     /// Whether the list is truncated.
     pub more: bool,
-}
-
-/// The output of `once show`, and one entry of `once ls`. In `once ls`, the stored output is
-/// omitted.
-#[derive(Clone, Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Once {
-    /// The key, which is also the name of its lock.
-    pub key: String,
-    /// The key's state: `running`, `done`, `interrupted`, which includes a failed run, or
-    /// `registered` if the key has a schedule but no run.
-    pub state: &'static str,
-    /// Whether the next run should already have started.
-    pub is_overdue: bool,
-    /// The time of the request, according to the requesting client's clock.
-    pub asked: String,
-    /// When the attempt started.
-    pub begun: String,
-    /// The completion time. Null if the run has not completed.
-    pub done: Option<String>,
-    /// The fencing tokens of all attempts, oldest first.
-    pub attempts: Vec<u64>,
-    /// The host name.
-    pub host: String,
-    /// The process ID, or 0 if it is unknown.
-    pub pid: u32,
-    /// The interval between runs. Null for a one-time key.
-    pub every_ms: Option<u64>,
-    /// The exit code of the failed attempt.
-    pub exit_code: Option<i32>,
-    /// How much longer the record of the completed run will be retained. Null if it lasts.
-    pub kept_ms: Option<u64>,
-    /// The stored output. Null if there is none, or if it is withheld.
-    pub output: Option<RecordedOutput>,
-    /// Whether the output is withheld, because the client lacks `write` on the key. False in lists.
-    pub is_output_withheld: bool,
-    /// The latest unrepaired time that has failed, if a later run has followed it. Null in lists,
-    /// and without `write` on the key.
-    pub earlier_failure: Option<EarlierFailure>,
-    /// Null if the key has no schedule.
-    pub schedule: Option<Schedule>,
-    /// The last 20 runs, oldest first. Empty in `once ls`.
-    pub runs: Vec<PastRun>,
-    /// What became of the recent scheduled times, oldest first. Empty in `once ls`.
-    pub recent_times: Vec<RecentTime>,
-    /// Set if the state comes from a backup and the job may have run again before the restore.
-    pub doubt: Option<RestoreGap>,
-    /// Why the job needs attention: any of `unknown`, `interrupted`, `overdue`, `hung` and
-    /// `unrepaired`.
-    pub problems: Vec<&'static str>,
-    /// The state and the problems in a few words. The text may change.
-    pub summary: String,
-}
-
-/// A failed run that a later run has followed.
-#[derive(Clone, Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct EarlierFailure {
-    /// The scheduled time.
-    pub scheduled_at: String,
-    /// The output of its last attempt.
-    pub output: RecordedOutput,
-}
-
-/// The schedule of a run-once key.
-#[derive(Clone, Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Schedule {
-    /// The schedule in crontab syntax.
-    pub expression: String,
-    /// The time zone of the expression.
-    pub zone: String,
-    /// The scheduled time of the latest run.
-    pub scheduled_at: String,
-    /// The next scheduled time.
-    pub next: String,
-}
-
-/// One run in the history of a run-once key.
-#[derive(Clone, Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct PastRun {
-    /// The fencing token.
-    pub token: u64,
-    /// One of `running`, `done` and `interrupted`.
-    pub state: &'static str,
-    /// The scheduled time, if the run had one.
-    pub scheduled_at: Option<String>,
-    /// When the attempt started.
-    pub begun: String,
-    /// The completion time, if the run has completed.
-    pub done: Option<String>,
-    /// When the attempt of a recurring job failed, if it did.
-    pub failed: Option<String>,
-    /// The host name.
-    pub host: String,
-    /// The exit code, if the attempt failed.
-    pub exit_code: Option<i32>,
-    /// Whether the run was started with `--force`.
-    pub is_forced: bool,
-    /// Whether the run was made later for a missed time, with `--at`.
-    pub is_catch_up: bool,
-    /// Whether the run was marked as completed, so that `done` is not the end of its work.
-    pub is_marked: bool,
-}
-
-impl Once {
-    /// Converts a job to an entry of a list, which has no history.
-    #[must_use]
-    pub fn listed(health: &crate::jobs::JobHealth) -> Self {
-        Self { runs: Vec::new(), ..health.into() }
-    }
-}
-
-impl PastRun {
-    /// Formats the state of the run.
-    pub fn describe(&self) -> String {
-        run_state(parse_state(self.state), self.exit_code)
-    }
-}
-
-/// A command's recorded output. Invalid UTF-8 is replaced with U+FFFD.
-#[derive(Clone, Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct RecordedOutput {
-    /// The standard output.
-    pub stdout: String,
-    /// The standard error.
-    pub stderr: String,
-}
-
-/// The output of `once ls`.
-#[derive(Clone, Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Onces {
-    /// The keys, in name order.
-    pub onces: Vec<Once>,
-    /// Whether the list is truncated.
-    pub more: bool,
-    /// After a restore, the period for which run records may be missing.
-    pub doubt: Option<RestoreGap>,
-}
-
-/// The period from the last change in a backup until that backup was restored.
-#[derive(Clone, Debug, Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct RestoreGap {
-    /// The time of the last change in the backup.
-    pub since: String,
-    /// When the backup was restored.
-    pub until: String,
-}
-
-impl From<(u64, u64)> for RestoreGap {
-    fn from((since, until): (u64, u64)) -> Self {
-        Self { since: rfc3339(since), until: rfc3339(until) }
-    }
-}
-
-impl From<&views::Once> for Once {
-    fn from(once: &views::Once) -> Self {
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let output = once.output.as_ref();
-        Self {
-            key: once.name.clone(),
-            state: once_state(once.state),
-            is_overdue: once.is_overdue,
-            asked: rfc3339(once.asked_stamp_ms),
-            begun: rfc3339(once.begun_stamp_ms),
-            done: once.done_stamp_ms.map(rfc3339),
-            attempts: once.attempts.clone(),
-            host: once.host.clone(),
-            pid: once.pid,
-            every_ms: once.every.map(ms),
-            exit_code: once.failed,
-            kept_ms: once.kept.map(ms),
-            output: output
-                .map(|it| RecordedOutput { stdout: text(&it.result), stderr: text(&it.errors) }),
-            is_output_withheld: once.is_output_withheld,
-            earlier_failure: once.backlog.failure.as_ref().map(|(at_ms, it)| EarlierFailure {
-                scheduled_at: rfc3339(*at_ms),
-                output: RecordedOutput { stdout: text(&it.result), stderr: text(&it.errors) },
-            }),
-            schedule: once.schedule.as_ref().map(|schedule| Schedule {
-                expression: schedule.expression.clone(),
-                zone: schedule.zone.clone(),
-                scheduled_at: rfc3339(schedule.at_stamp_ms),
-                next: rfc3339(schedule.next_stamp_ms),
-            }),
-            runs: once.history.iter().map(Into::into).collect(),
-            recent_times: Vec::new(),
-            doubt: None,
-            problems: Vec::new(),
-            summary: run_state(once.state, once.failed),
-        }
-    }
-}
-
-impl From<&views::PastRun> for PastRun {
-    fn from(run: &views::PastRun) -> Self {
-        Self {
-            token: run.token,
-            state: once_state(run.state),
-            scheduled_at: run.scheduled_stamp_ms.map(rfc3339),
-            begun: rfc3339(run.begun_stamp_ms),
-            done: run.done_stamp_ms.map(rfc3339),
-            failed: run.failed_stamp_ms.map(rfc3339),
-            host: run.host.clone(),
-            exit_code: run.failed,
-            is_forced: run.is_forced,
-            is_catch_up: run.is_catch_up,
-            is_marked: run.is_marked,
-        }
-    }
-}
-
-const fn once_state(state: views::OnceState) -> &'static str {
-    match state {
-        views::OnceState::Running => "running",
-        views::OnceState::Done => "done",
-        views::OnceState::Registered => "registered",
-        _ => "interrupted",
-    }
-}
-
-fn parse_state(text: &str) -> views::OnceState {
-    use views::OnceState::{Done, Interrupted, Registered, Running};
-    [Running, Done, Registered]
-        .into_iter()
-        .find(|it| once_state(*it) == text)
-        .unwrap_or(Interrupted)
 }
 
 /// One line of `watch` output.

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 pub use lockkeeper_types::printable::{Printable, is_printable};
 use lockkeeper_types::views::OnceState;
 
-use crate::{HistoryEntry, Holder, Owner, Session, Waiter};
+use crate::{HistoryEntry, Holder, LockMode, Owner, RunState, Session, Waiter, ms};
 
 /// Displays a string as one word of a POSIX shell, using only printable characters.
 ///
@@ -57,26 +57,39 @@ pub fn with_name<'a>(subcommand: &[&'a str], name: &'a str, options: &[&'a str])
     }
 }
 
-/// Formats an elapsed time: `0:41`, `3:10`, `1:02:03`, `2d 3:04:05`.
-pub fn clock(duration: Duration) -> String {
-    let all = duration.as_secs();
-    let (seconds, minutes, hours) = (all % 60, all / 60 % 60, all / 3_600 % 24);
-    match (all / 86_400, hours) {
-        (0, 0) => format!("{minutes}:{seconds:02}"),
-        (0, _) => format!("{hours}:{minutes:02}:{seconds:02}"),
-        (days, _) => format!("{days}d {hours}:{minutes:02}:{seconds:02}"),
-    }
+/// Formats a duration in the syntax that command-line options accept: `400d`, `37m2s`, `200ms`.
+pub fn duration(duration: Duration) -> String {
+    let seconds = duration.as_secs();
+    let parts = [
+        (seconds / 86_400, "d"),
+        (seconds / 3_600 % 24, "h"),
+        (seconds / 60 % 60, "m"),
+        (seconds % 60, "s"),
+        (duration.subsec_millis().into(), "ms"),
+    ];
+    let nonzero = parts.iter().filter(|(number, _)| *number > 0);
+    let text: String = nonzero.map(|(number, unit)| format!("{number}{unit}")).collect();
+    if text.is_empty() { "0s".to_owned() } else { text }
 }
 
-/// Formats a short duration: `40 ms`, `0.4 s`, `3 s`, `14 s`.
-pub fn seconds(duration: Duration) -> String {
-    let ms = duration.as_millis();
-    if ms < 100 && ms > 0 {
-        format!("{ms} ms")
-    } else if ms >= 10_000 || ms.is_multiple_of(1_000) {
-        format!("{} s", duration.as_secs())
-    } else {
-        format!("{:.1} s", duration.as_secs_f64())
+/// Like [`duration`], for a measured time. From 1 s, it is rounded down to whole seconds.
+pub fn span(measured: Duration) -> String {
+    span_ms(ms(measured))
+}
+
+/// Like [`span`], for a time in milliseconds.
+pub fn span_ms(ms: u64) -> String {
+    duration(Duration::from_millis(if ms < 1_000 { ms } else { ms - ms % 1_000 }))
+}
+
+/// Describes a lease, such as `8s of 10s left`. A TTL of 0 means that it never expires.
+pub fn lease(ttl_ms: u64, left_ms: Option<u64>, is_revoked: bool) -> String {
+    let ttl = duration(Duration::from_millis(ttl_ms));
+    match (ttl_ms, left_ms, is_revoked) {
+        (0, ..) => "never expires".to_owned(),
+        (_, left, true) => format!("revoked, ends within {}", left.map_or(ttl, span_ms)),
+        (_, None, _) => format!("{ttl} (remaining time unknown)"),
+        (_, Some(left), _) => format!("{} of {ttl} left", span_ms(left)),
     }
 }
 
@@ -96,24 +109,21 @@ pub fn count(number: u64, one: &str) -> String {
     if number == 1 { format!("1 {one}") } else { format!("{number} {one}s") }
 }
 
-/// Returns the word for the state of a run. `exit_code` is negative if the run was stopped.
-pub const fn run_word(state: OnceState, exit_code: Option<i32>) -> &'static str {
-    match (state, exit_code) {
-        (OnceState::Running, _) => "running",
-        (OnceState::Done, _) => "completed",
-        (OnceState::Registered, _) => "registered",
-        (_, Some(0..)) => "failed",
-        _ => "interrupted",
+/// Puts the word for `state` in capitals if the run needs attention.
+pub fn emphasized(text: String, state: RunState) -> String {
+    match state.needs_repair() {
+        true => text.replacen(state.name(), &state.name().to_uppercase(), 1),
+        false => text,
     }
 }
 
 /// Formats the state of a run, such as `completed` or `failed (exit code 3)`.
 pub fn run_state(state: OnceState, exit_code: Option<i32>) -> String {
-    let word = run_word(state, exit_code);
+    let word = RunState::of(state, exit_code);
     match exit_code {
         Some(..0) => format!("{word} (stopped or failed)"),
         Some(code) => format!("{word} (exit code {code})"),
-        None => word.to_owned(),
+        None => word.to_string(),
     }
 }
 
@@ -127,21 +137,26 @@ pub fn usage(bytes: u64, bytes_max: u64) -> String {
     format!("{} of {} ({percent}%)", size(bytes), size(bytes_max))
 }
 
-/// Like [`clock`], for a duration in milliseconds.
-pub fn clock_ms(ms: u64) -> String {
-    clock(Duration::from_millis(ms))
+/// Formats a `lockkeeper` command line that can be pasted into a shell. `servers` has the options
+/// that select the cluster.
+pub fn command(arguments: &[impl AsRef<str>], servers: &[String]) -> String {
+    let words: Vec<_> = arguments.iter().map(AsRef::as_ref).collect();
+    let (before, after) = words.split_at(words.iter().take_while(|it| **it != "--").count());
+    let all = before.iter().copied().chain(servers.iter().map(String::as_str));
+    let all = all.chain(after.iter().copied());
+    all.fold("lockkeeper".to_owned(), |line, word| format!("{line} {}", ShellWord(word)))
 }
 
-/// Formats a duration in milliseconds with [`seconds`] if it is under 10 s, and else with
-/// [`clock`].
-pub fn span_ms(ms: u64) -> String {
-    if ms < 10_000 { seconds(Duration::from_millis(ms)) } else { clock_ms(ms) }
-}
-
-/// Formats a `lockkeeper` command line that can be pasted into a shell.
-pub fn command(arguments: &[String]) -> String {
-    let words = arguments.iter().map(|word| format!(" {}", ShellWord(word)));
-    words.fold("lockkeeper".to_owned(), |line, word| line + &word)
+impl fmt::Display for LockMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Exclusive => f.write_str("exclusive"),
+            Self::Shared => f.write_str("shared"),
+            // Only the clients of a ZooKeeper semaphore know its total number of permits.
+            Self::Permits { take, of: 0 } => f.write_str(&count(take.into(), "permit")),
+            Self::Permits { take, of } => write!(f, "{take} of {of} permits"),
+        }
+    }
 }
 
 impl Owner {
@@ -173,6 +188,11 @@ impl Holder {
     pub fn client(&self) -> String {
         self.owner.describe(&self.purpose, self.proven.as_deref(), self.session.as_deref())
     }
+
+    /// Describes the lease.
+    pub fn lease(&self) -> String {
+        lease(self.ttl_ms, self.lease_left_ms, self.is_revoked)
+    }
 }
 
 impl Waiter {
@@ -186,6 +206,11 @@ impl Session {
     /// Describes the client.
     pub fn client(&self) -> String {
         self.owner.describe("", self.proven.as_deref(), Some(&self.session))
+    }
+
+    /// Describes the lease.
+    pub fn lease(&self) -> String {
+        lease(self.ttl_ms, self.lease_left_ms, self.is_revoked)
     }
 }
 
@@ -207,13 +232,9 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_formatted_in_clock_notation_and_in_seconds() {
-        let text = |s| clock(Duration::from_secs(s));
-        assert_eq!([text(41), text(190), text(3_723)], ["0:41", "3:10", "1:02:03"]);
-        assert_eq!(text(2 * 86_400 + 61), "2d 0:01:01");
-        let text = |ms| seconds(Duration::from_millis(ms));
-        assert_eq!([text(8_940), text(14_400), text(3_000)], ["8.9 s", "14 s", "3 s"]);
-        assert_eq!([text(0), text(7), text(430)], ["0 s", "7 ms", "0.4 s"]);
+    fn measured_times_are_rounded_to_seconds() {
+        let shown = [0, 430, 8_940, 2_222_000, 172_861_000].map(span_ms);
+        assert_eq!(shown, ["0s", "430ms", "8s", "37m2s", "2d1m1s"]);
     }
 
     #[test]
@@ -242,7 +263,7 @@ mod tests {
         let pairs = letters.chars().flat_map(|a| letters.chars().map(move |b| format!("{a}{b}")));
         let longer = ["", "a\n\nb c\n", "\u{200e}';echo injected;#"].map(str::to_owned);
         let words: Vec<_> = pairs.chain(longer).collect();
-        let script = format!(r#"lockkeeper() {{ printf '%s\0' "$@"; }}; {}"#, command(&words));
+        let script = format!(r#"lockkeeper() {{ printf '%s\0' "$@"; }}; {}"#, command(&words, &[]));
         assert!(script.chars().all(is_printable));
         for (shell, locale) in [("dash", "C"), ("bash", "C"), ("bash", "C.UTF-8")] {
             let mut command = std::process::Command::new(shell);

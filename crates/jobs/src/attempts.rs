@@ -129,7 +129,7 @@ impl Record {
             End::Done(output) => self.complete(open.run, token, at, output),
             End::Marked(output) => {
                 self.complete(open.run, token, at, output);
-                self.archive_as_marked();
+                self.archive_as_marked(rules);
             }
             // Removing the entry restores the record to its state before the attempt.
             End::Undone => {}

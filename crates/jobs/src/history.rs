@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::record::tokens_of;
-use crate::{Begun, Calendar, Decision, End, Record, Rules, Run, Stamp, Token};
+use crate::{Begun, Calendar, Decision, DoneRun, End, Record, Rules, Run, Stamp, Token};
 
 /// The number of attempts that are listed for a key.
 const HISTORY_MAX: usize = 20;
@@ -42,11 +42,24 @@ pub enum RunOutcome {
     Done(Stamp),
     /// The attempt failed with this exit code.
     Failed(i32),
-    /// The run of a recurring job was marked as completed at this time, so its duration is unknown.
+    /// The run was marked as completed at this time, so its duration is unknown.
     Marked(Stamp),
-    /// The attempt of a recurring job failed with this exit code at this time. Requires
-    /// [`Rules::Lasting`].
+    /// The attempt failed with this exit code at this time. Requires [`Rules::Lasting`].
     FailedAt(i32, Stamp),
+    /// The attempt failed with this exit code, and was marked as completed at this time. Requires
+    /// [`Rules::Lasting`].
+    MarkedFailure(i32, Stamp),
+}
+
+impl RunOutcome {
+    /// Returns when the run was marked as completed, if it was.
+    #[must_use]
+    pub const fn marked_at(self) -> Option<Stamp> {
+        match self {
+            Self::Marked(at) | Self::MarkedFailure(_, at) => Some(at),
+            _ => None,
+        }
+    }
 }
 
 /// The parts of a record that snapshots store separately, because version 3 has no fields for them.
@@ -96,10 +109,9 @@ impl Record {
     pub(crate) fn latest_attempt(&self) -> Option<PastRun> {
         let Some(open) = self.open.last() else {
             let done = self.done.as_ref()?;
-            let marked = RunOutcome::Marked(done.at);
-            let is_marked = |run: &PastRun| (run.token, run.outcome) == (done.token, marked);
-            let outcome =
-                if self.history.iter().any(is_marked) { marked } else { RunOutcome::Done(done.at) };
+            let own = self.history.iter().filter(|run| run.token == done.token);
+            let marked = own.map(|run| run.outcome).find(|it| it.marked_at() == Some(done.at));
+            let outcome = marked.unwrap_or(RunOutcome::Done(done.at));
             return Some(PastRun::new(&done.run, done.token, outcome));
         };
         let token = *open.attempts.last()?;
@@ -112,9 +124,9 @@ impl Record {
         Some(PastRun::new(&open.run, token, outcome))
     }
 
-    /// Notes when the latest attempt failed. The record of a one-time key stays small.
+    /// Notes when the latest attempt failed.
     pub(crate) fn archive_as_failed(&mut self, at: Stamp, rules: Rules) {
-        if let Some(open) = self.open.last().filter(|it| it.run.every_ms > 0)
+        if let Some(open) = self.open.last()
             && let Some((failure, &token)) = open.failure.as_ref().zip(open.attempts.last())
             && rules >= Rules::Lasting
         {
@@ -130,14 +142,16 @@ impl Record {
         }
     }
 
-    /// Notes that the completed run was only marked as such. A one-time key has no usual duration,
-    /// so its record stays small.
-    pub fn archive_as_marked(&mut self) {
-        if let Some(done) = self.done.as_ref().filter(|done| done.run.every_ms > 0) {
-            self.add_to_history(
-                PastRun::new(&done.run, done.token, RunOutcome::Marked(done.at)),
-                Rules::Repairs,
-            );
+    /// Notes that the completed run was only marked as such.
+    pub fn archive_as_marked(&mut self, rules: Rules) {
+        let is_noted = |done: &&DoneRun| done.run.every_ms > 0 || rules >= Rules::Lasting;
+        if let Some(done) = self.done.as_ref().filter(is_noted) {
+            let own = self.history.iter().find(|run| run.token == done.token && !run.is_extra);
+            let outcome = match own.map(|run| run.outcome) {
+                Some(RunOutcome::FailedAt(code, _)) => RunOutcome::MarkedFailure(code, done.at),
+                _ => RunOutcome::Marked(done.at),
+            };
+            self.add_to_history(PastRun::new(&done.run, done.token, outcome), Rules::Repairs);
         }
     }
 

@@ -26,7 +26,7 @@ mod framing;
 mod generated;
 
 pub use framing::{
-    FrameError, Frames, MAGIC, NotNative, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, TLS_REQUIRED_HINT,
-    UNKNOWN_REQUEST, VERSION, encode, encode_again, greet, take_greeting,
+    FrameError, Frames, MAGIC, NotNative, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, STALE_HEADER,
+    TLS_REQUIRED_HINT, UNKNOWN_REQUEST, VERSION, encode, encode_again, greet, take_greeting,
 };
 pub use generated::*;

@@ -3,15 +3,17 @@
 //! **Invariant.** [`JobHealth::of`] is the only place that decides this. `once check`, `once ls`,
 //! `once retry`, `explain`, the console, the metrics and the log only present its result.
 
+pub(crate) mod record;
 mod report;
 mod times;
 mod unrepaired;
 
 use lockkeeper_types::views::{Once, OnceState, PastRun};
 
-pub use self::times::{RecentTime, recent_times, stored_schedule};
+use self::times::recent_times;
+pub use self::times::{RecentTime, stored_schedule};
 pub use self::unrepaired::Unrepaired;
-use crate::{RestorePeriod, ms};
+use crate::{JobProblemKind, RestorePeriod, RunState, ms};
 
 /// The remedies for a run-once store that is filling.
 pub const STORE_ADVICE: &str = "Delete old keys with `lockkeeper once forget --completed --prefix \
@@ -54,15 +56,15 @@ pub enum JobProblem {
 }
 
 impl JobProblem {
-    /// Returns the name of the problem in JSON and in the log.
+    /// Returns the kind under which JSON and the log report the problem.
     #[must_use]
-    pub const fn name(&self) -> &'static str {
+    pub const fn kind(&self) -> JobProblemKind {
         match self {
-            Self::Unknown(_) => "unknown",
-            Self::Interrupted(_) => "interrupted",
-            Self::Overdue(_) => "overdue",
-            Self::Hung(_) => "hung",
-            Self::Unrepaired(_) => "unrepaired",
+            Self::Unknown(_) => JobProblemKind::Unknown,
+            Self::Interrupted(_) => JobProblemKind::Interrupted,
+            Self::Overdue(_) => JobProblemKind::Overdue,
+            Self::Hung(_) => JobProblemKind::Hung,
+            Self::Unrepaired(_) => JobProblemKind::Unrepaired,
         }
     }
 
@@ -93,24 +95,29 @@ pub struct JobHealth {
     pub problems: Vec<JobProblem>,
     /// The period in which a restore may have lost a later state of this job.
     pub restore: Option<RestorePeriod>,
+    /// What became of the recent times of a recurring job, oldest first.
+    times: Vec<RecentTime>,
 }
 
 impl JobHealth {
-    /// Finds the problems of a job. A recurring job's record must have its history.
+    /// Finds the problems of a job. The record must have its history, unless it is a completed
+    /// one-time key.
     #[must_use]
     pub fn of(job: Once, restore: Option<RestorePeriod>, now_ms: u64) -> Self {
-        let times = match job.schedule {
-            Some(_) => recent_times(&job, restore, now_ms, TIMES_MAX),
-            None => Vec::new(),
+        let times = match job.is_recurring() {
+            true => recent_times(&job, restore, now_ms, TIMES_MAX),
+            false => Vec::new(),
         };
+        let scheduled = if job.schedule.is_some() { &times[..] } else { &[] };
         let restore = restore.filter(|restore| restore.may_hide_run_of(&job));
         let interrupted = (job.state == OnceState::Interrupted).then(|| latest_run(&job));
         let next_ms = next_due_ms(&job);
-        let later = &times[times.partition_point(|time| time.at.0 < next_ms)..];
-        let absent = later.iter().rfind(|time| matches!(time.state, "missed" | "unknown"));
+        let later = &scheduled[scheduled.partition_point(|time| time.at.0 < next_ms)..];
+        let absent =
+            later.iter().rfind(|time| matches!(time.state, RunState::Missed | RunState::Unknown));
         let due = RunId::At(absent.map_or(next_ms, |time| time.at.0));
         let is_caught_up =
-            absent.is_none() && matches!(later, [_, .., last] if last.state == "due");
+            absent.is_none() && matches!(later, [_, .., last] if last.state == RunState::Due);
         let mut problems = Vec::new();
         if restore.is_some() {
             problems.push(JobProblem::Unknown(interrupted.unwrap_or(due)));
@@ -122,8 +129,8 @@ impl JobHealth {
         problems.extend(hung_attempt(&job).map(JobProblem::Hung));
 
         let current: Vec<_> = problems.iter().flat_map(JobProblem::runs).collect();
-        problems.extend(Unrepaired::of(&job, &times, &current).map(JobProblem::Unrepaired));
-        Self { job, problems, restore }
+        problems.extend(Unrepaired::of(&job, scheduled, &current).map(JobProblem::Unrepaired));
+        Self { job, problems, restore, times }
     }
 
     /// Ignores the unrepaired times before `since_ms`.

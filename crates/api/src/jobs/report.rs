@@ -5,8 +5,8 @@ use lockkeeper_types::views::{OnceState, TimeRange};
 use super::{
     JobHealth, JobProblem, RecentTime, RunId, Unrepaired, last_attempt, next_due_ms, usual_ms,
 };
-use crate::text::{Printable, clock, rfc3339, run_state, run_word, span_ms, with_name};
-use crate::{Once, Problem};
+use crate::text::{Printable, duration, emphasized, rfc3339, run_state, span, span_ms, with_name};
+use crate::{Cause, PastRun, Problem, RunState};
 
 /// The number of unrepaired times that are described.
 const TIMES_SHOWN: usize = 5;
@@ -22,9 +22,9 @@ const OVERDUE: &str = "Check the scheduler and its error output on the job's hos
                        run, with the job's command as CMD. If the job is retired, use `once \
                        forget`.";
 
-const OVERDUE_INTERVAL: &str = "Check the scheduler and its error output on the job's hosts. To \
-    run the job now without delaying its next run, call it with --force. If the job is retired, \
-    use `once forget`.";
+const OVERDUE_INTERVAL: &str = "Check the scheduler and its error output on the job's hosts. This \
+    problem ends with the scheduler's next call. To do the work before then, force a run, with the \
+    job's command as CMD. If the job is retired, use `once forget`.";
 
 const STUCK: &str = "Check whether the job is stuck. If it is, stop it with `lockkeeper unlock`.";
 
@@ -44,30 +44,51 @@ impl JobHealth {
     #[must_use]
     pub fn state(&self) -> String {
         let (state, failed) = (self.job.state, self.job.failed);
-        let (word, mut text) = (run_word(state, failed), run_state(state, failed));
-        if state == OnceState::Interrupted {
-            text = text.replacen(word, &word.to_uppercase(), 1);
+        let latest = self.job.history.last().map(|run| PastRun::new(&self.job, run));
+        let is_extra = self.has_later_extra_run();
+        let mut regular = match &latest {
+            Some(run) if run.is_marked && !is_extra => run.summary.clone(),
+            _ => emphasized(run_state(state, failed), RunState::of(state, failed)),
+        };
+        if self.restore.is_some() {
+            regular = format!("UNKNOWN, {regular} in the backup");
         }
-        self.problems.iter().fold(text, |text, problem| match problem {
-            JobProblem::Unknown(_) => format!("UNKNOWN, {text} in the backup"),
-            JobProblem::Interrupted(_) => text,
-            JobProblem::Overdue(_) if state == OnceState::Done => "OVERDUE".to_owned(),
+        // The record's own state describes only regular runs.
+        let extra = latest.filter(|run| is_extra && run.outcome != RunState::Completed);
+        let (text, before) = match extra {
+            Some(run) => (run.summary, format!("; last regular run: {regular}")),
+            None => (regular, String::new()),
+        };
+        let text = self.problems.iter().fold(text, |text, problem| match problem {
+            JobProblem::Unknown(_) | JobProblem::Interrupted(_) => text,
+            JobProblem::Overdue(_) if state == OnceState::Done && before.is_empty() => {
+                "OVERDUE".to_owned()
+            }
             JobProblem::Overdue(_) => format!("{text}, OVERDUE"),
             JobProblem::Hung(_) => format!("{text}, HUNG"),
             JobProblem::Unrepaired(_) => format!("{text}, UNREPAIRED times"),
-        })
+        });
+        text + &before
+    }
+
+    /// Returns whether the latest run is a forced or catch-up run.
+    fn has_later_extra_run(&self) -> bool {
+        self.job.history.last().is_some_and(|run| run.is_forced || run.is_catch_up)
     }
 
     /// Returns the cause under which `explain` and the metrics report a problem.
     #[must_use]
-    pub fn cause(&self, problem: &JobProblem) -> &'static str {
+    pub fn cause(&self, problem: &JobProblem) -> Cause {
         match problem {
-            JobProblem::Unknown(_) if self.job.state == OnceState::Interrupted => "interrupted",
-            JobProblem::Unknown(_) if self.job.is_overdue => "overdue",
+            JobProblem::Unknown(_) if self.job.state == OnceState::Interrupted => {
+                Cause::Interrupted
+            }
+            JobProblem::Unknown(_) if self.job.is_overdue => Cause::Overdue,
             // After a restore, calls treat the next run as interrupted.
-            JobProblem::Unknown(_) => "interrupted",
-            JobProblem::Hung(_) => "long_run",
-            other => other.name(),
+            JobProblem::Unknown(_) | JobProblem::Interrupted(_) => Cause::Interrupted,
+            JobProblem::Overdue(_) => Cause::Overdue,
+            JobProblem::Hung(_) => Cause::LongRun,
+            JobProblem::Unrepaired(_) => Cause::Unrepaired,
         }
     }
 
@@ -76,7 +97,7 @@ impl JobHealth {
     pub fn describe(&self, problem: &JobProblem) -> Problem {
         let (job, started) = (&self.job, self.last_start());
         let (due, is_running) = (time(next_due_ms(job)), job.state == OnceState::Running);
-        let (title, why, advice) = match problem {
+        let (title, mut why, advice) = match problem {
             JobProblem::Unknown(_) => {
                 ("the job's state is unknown after a restore", vec![self.lost_runs(&due)], REPAIR)
             }
@@ -102,8 +123,14 @@ impl JobHealth {
                 ("earlier runs were never completed", self.unrepaired(times), REPAIR_EARLIER)
             }
         };
+        if let JobProblem::Overdue(Some(RunId::At(at))) | JobProblem::Unknown(RunId::At(at)) =
+            problem
+            && *at > next_due_ms(job)
+        {
+            why.push(format!("The latest time without a run is {}.", time(*at)));
+        }
         Problem {
-            cause: self.cause(problem).to_owned(),
+            cause: self.cause(problem),
             needs_action: true,
             lock: Some(job.name.clone()),
             title: title.to_owned(),
@@ -121,6 +148,14 @@ impl JobHealth {
             return vec![self.command(&["unlock"], &RunId::Token(*token).option())];
         }
         let mut commands = Vec::new();
+        if let (JobProblem::Overdue(None), Some(every)) = (problem, job.every)
+            && job.state != OnceState::Running
+            && !job.name.starts_with('-')
+        {
+            // A regular run would start a new interval, and so suppress the scheduler's next run.
+            let options = ["--every", &duration(every), "--force", "--", "CMD"].map(str::to_owned);
+            commands.push(self.command(&["once"], &options));
+        }
         for option in problem.runs().into_iter().take(TIMES_SHOWN).map(RunId::option) {
             // Only the libraries can run a key that looks like an option.
             if !job.name.starts_with('-') {
@@ -147,6 +182,7 @@ impl JobHealth {
         match self.job.state {
             OnceState::Registered => format!("The job was registered {origin}"),
             _ if self.restore.is_some() => format!("The last run in the backup started {origin}"),
+            _ if self.has_later_extra_run() => format!("The last regular run started {origin}"),
             _ => format!("The last run started {origin}"),
         }
     }
@@ -173,7 +209,7 @@ impl JobHealth {
             Some(usual_ms) => format!("It usually takes {}.", span_ms(usual_ms)),
             None => "No earlier duration is recorded.".to_owned(),
         };
-        let running = clock(job.running_for.unwrap_or_default());
+        let running = span(job.running_for.unwrap_or_default());
         format!("A run started {origin}, and has been running for {running}. {usual}")
     }
 
@@ -187,20 +223,20 @@ impl JobHealth {
                     ending(run.failed)
                 )
             }
-            (at, None) if it.state == "missed" => format!("The run for {at} was missed."),
+            (at, None) if it.state == RunState::Missed => format!("The run for {at} was missed."),
             (at, None) => format!("The run for {at} failed, or its outcome is unknown."),
         };
-        let span = |it: &TimeRange| match it.first_stamp_ms == it.last_stamp_ms {
+        let period = |it: &TimeRange| match it.first_stamp_ms == it.last_stamp_ms {
             true => format!("for {}", time(it.last_stamp_ms)),
             false => format!("from {} to {}", time(it.first_stamp_ms), time(it.last_stamp_ms)),
         };
         let summary = summary.iter().map(|(all, count)| {
-            format!("{count} older failures or outages {} were not repaired.", span(all))
+            format!("{count} older failures or outages {} were not repaired.", period(all))
         });
         let ranges = ranges.iter().map(|it| {
             let what =
                 if it.was_started { "are not known to have completed" } else { "were missed" };
-            format!("Runs {} {what}, and cannot be retried here.", span(it))
+            format!("Runs {} {what}, and cannot be retried here.", period(it))
         });
         let all = summary.chain(ranges).chain(times.iter().map(describe));
         let mut lines: Vec<_> = all.take(TIMES_SHOWN + 1).collect();
@@ -208,17 +244,6 @@ impl JobHealth {
             *more = format!("There are more, up to {}.", time(*last_ms));
         }
         lines
-    }
-}
-
-impl From<&JobHealth> for Once {
-    fn from(health: &JobHealth) -> Self {
-        Self {
-            doubt: health.restore.map(|it| (it.since_ms, it.until_ms).into()),
-            problems: health.problems.iter().map(JobProblem::name).collect(),
-            summary: health.state().to_lowercase(),
-            ..(&health.job).into()
-        }
     }
 }
 

@@ -7,8 +7,8 @@ use lockkeeper_types::schedule::{Schedule, last_times};
 use lockkeeper_types::views::{self, OnceSchedule, OnceState, PastRun};
 use serde::Serialize;
 
-use crate::text::run_word;
-use crate::{RestorePeriod, Time, ms};
+use super::record::took_ms;
+use crate::{RestorePeriod, RunState, Time, ms};
 
 /// One scheduled time of a job, or one run of a job with an interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -18,12 +18,14 @@ pub struct RecentTime {
     pub at: Time,
     /// One of `completed`, `running`, `failed`, `interrupted`, `due`, `missed`, `unknown` and
     /// `repaired`. A repaired time has no run, but an operator or a later run has made up for it.
-    pub state: &'static str,
+    #[cfg_attr(test, schemars(with = "String"))]
+    pub state: RunState,
+    /// How long its run took, or has been running. Null if that is unknown.
+    pub took_ms: Option<u64>,
 }
 
 /// Returns up to `count` times of a recurring key, oldest first. `key` must have its history.
-#[must_use]
-pub fn recent_times(
+pub(super) fn recent_times(
     key: &views::Once,
     restore: Option<RestorePeriod>,
     now_ms: u64,
@@ -31,30 +33,34 @@ pub fn recent_times(
 ) -> Vec<RecentTime> {
     let restored_ms = restore.map(|restore| restore.until_ms);
     let state_of = |run: &PastRun| match run.state {
-        OnceState::Interrupted if Some(run.begun_stamp_ms) <= restored_ms => "unknown",
-        state => run_word(state, run.failed),
+        OnceState::Interrupted if Some(run.begun_stamp_ms) <= restored_ms => RunState::Unknown,
+        state => RunState::of(state, run.failed),
     };
     let mut times = BTreeMap::new();
     for run in key.history.iter().filter(|run| !run.is_forced) {
         let at = run.scheduled_stamp_ms.unwrap_or(run.begun_stamp_ms);
-        if times.get(&at) != Some(&"completed") {
-            times.insert(at, state_of(run));
+        if !matches!(times.get(&at), Some((RunState::Completed, _))) {
+            times.insert(at, (state_of(run), took_ms(key, run)));
         }
     }
     let unrecorded = match (&key.schedule, key.every) {
         (Some(schedule), _) => without_run(key, schedule, restored_ms, (now_ms, count)),
         (None, Some(every)) if key.is_overdue => {
             let is_unknown = restore.is_some_and(|restore| restore.may_hide_run_of(key));
-            vec![(key.asked_stamp_ms + ms(every), if is_unknown { "unknown" } else { "missed" })]
+            vec![(
+                key.asked_stamp_ms + ms(every),
+                if is_unknown { RunState::Unknown } else { RunState::Missed },
+            )]
         }
         (None, _) => Vec::new(),
     };
     for (at, state) in unrecorded {
-        let is_repaired = state == "missed" && at <= key.backlog.acknowledged_stamp_ms;
-        times.entry(at).or_insert(if is_repaired { "repaired" } else { state });
+        let is_repaired = state == RunState::Missed && at <= key.backlog.acknowledged_stamp_ms;
+        times.entry(at).or_insert((if is_repaired { RunState::Repaired } else { state }, None));
     }
     let skipped = times.len().saturating_sub(count);
-    times.into_iter().skip(skipped).map(|(at, state)| RecentTime { at: Time(at), state }).collect()
+    let time = |(at, (state, took_ms))| RecentTime { at: Time(at), state, took_ms };
+    times.into_iter().skip(skipped).map(time).collect()
 }
 
 /// Parses a key's schedule. Returns `None` if this host lacks its zone, or has other rules for it.
@@ -83,11 +89,11 @@ fn without_run(
     stored: &OnceSchedule,
     restored_ms: Option<u64>,
     (now_ms, count): (u64, usize),
-) -> Vec<(u64, &'static str)> {
+) -> Vec<(u64, RunState)> {
     let next_ms = stored.next_stamp_ms;
     let Some(schedule) = stored_schedule(stored) else {
         let is_missed = key.is_overdue && restored_ms.is_none();
-        let state = if is_missed { "missed" } else { "unknown" };
+        let state = if is_missed { RunState::Missed } else { RunState::Unknown };
         return Vec::from_iter((next_ms <= now_ms).then_some((next_ms, state)));
     };
     let recorded = || key.history.iter().filter_map(|run| run.scheduled_stamp_ms);
@@ -103,11 +109,11 @@ fn without_run(
         let is_due = at >= next_ms && times.last() == Some(&at) && (is_in_time || !key.is_overdue);
         match restored_ms.is_some_and(|restored_ms| at <= restored_ms + EARLY_MS_MAX) {
             _ if key.state != OnceState::Registered && at == key.asked_stamp_ms => {
-                run_word(key.state, key.failed)
+                RunState::of(key.state, key.failed)
             }
-            false if is_due => "due",
-            false if at >= known_ms => "missed",
-            _ => "unknown",
+            false if is_due => RunState::Due,
+            false if at >= known_ms => RunState::Missed,
+            _ => RunState::Unknown,
         }
     };
     times.iter().map(|at| (*at, state(*at))).collect()

@@ -9,7 +9,7 @@ use lockkeeper_types::schedule::first_times;
 use lockkeeper_types::views::{Once, OnceState, TimeRange};
 
 use super::{RecentTime, RunId, TIMES_MAX, last_attempt, stored_schedule};
-use crate::Time;
+use crate::{RunState, Time};
 
 /// The times of a job that failed or were missed, apart from its current problems.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Unrepaired {
         }
         let known_ms = job.schedule.as_ref().and_then(|it| it.history_start_stamp_ms).unwrap_or(0);
         let is_listed = |time: &&RecentTime| {
-            matches!(time.state, "failed" | "interrupted" | "missed")
+            time.state.needs_repair()
                 && time.at.0 >= known_ms
                 && time.at.0 > job.backlog.acknowledged_stamp_ms
         };
@@ -62,7 +62,7 @@ impl Unrepaired {
             };
             let period = (range.first_stamp_ms.max(since_ms), range.last_stamp_ms);
             let first = first_times(schedule, period, TIMES_MAX.saturating_sub(times.len()));
-            let state = if range.was_started { "failed" } else { "missed" };
+            let state = if range.was_started { RunState::Failed } else { RunState::Missed };
             times.extend(first.into_iter().chain([range.last_stamp_ms]).map(|at| (at, state)));
         }
         times.extend(self.times.iter().map(|time| (time.at.0, time.state)));
@@ -72,7 +72,8 @@ impl Unrepaired {
             at >= since_ms && !is_handled && !self.current.contains(&RunId::At(at))
         };
         let times = times.into_iter().filter(|(at, _)| is_unrepaired(*at));
-        self.times = times.map(|(at, state)| RecentTime { at: Time(at), state }).collect();
+        self.times =
+            times.map(|(at, state)| RecentTime { at: Time(at), state, took_ms: None }).collect();
         self.summary.take_if(|(span, _)| span.last_stamp_ms < since_ms);
 
         let spans = self.ranges.iter().chain(self.summary.iter().map(|(span, _)| span));

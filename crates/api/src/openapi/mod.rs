@@ -11,7 +11,7 @@ use crate::detached::{
     Open, OpenJob, OpenedJob, Recorded, Rejection, Release, Released, Status,
 };
 use crate::{
-    Cluster, EndSession, Error, Explanation, History, Lock, Locks, Onces, Preview, Session,
+    Cluster, EndSession, Error, Explanation, History, Lock, Locks, Once, Onces, Preview, Session,
     Sessions, Unlock,
 };
 
@@ -40,6 +40,7 @@ type Parameter = (&'static str, &'static str, &'static str);
 
 const AFTER: Parameter = ("after", "string", "The `next` field of the previous page.");
 const LIMIT: Parameter = ("limit", "integer", "The page size, from 1 to 1,000. Default: 100.");
+const SKIP: Parameter = ("skip", "integer", "How many entries to omit at the start of each list.");
 const PREFIX: Parameter = ("prefix", "string", "List only names with this prefix.");
 
 fn operation<T: JsonSchema>(
@@ -114,7 +115,7 @@ fn paths(types: &mut SchemaGenerator) -> Value {
     let own = ("scope", "string", "`server` lists only what no other server can report.");
     let locks = [
         PREFIX,
-        ("contains", "string", "Text in the name, or in a holder's description, in any case."),
+        ("contains", "string", "Text in the name, or in a client's description, in any case."),
         AFTER,
         LIMIT,
     ];
@@ -126,15 +127,17 @@ fn paths(types: &mut SchemaGenerator) -> Value {
         AFTER,
         LIMIT,
     ];
-    let lock = [("name!", "string", "The lock name.")];
-    let session = [("id!", "string", "The session ID.")];
+    let lock = [("name!", "string", "The lock name."), SKIP];
+    let key = [("name!", "string", "The run-once key.")];
+    let session = [("id!", "string", "The session ID."), SKIP];
     let jobs = "List run-once jobs that are scheduled, running or interrupted";
     json!({
-        "/explain": get::<Explanation>(types, "Find the root causes of problems", &[name, own]),
+        "/explain": get::<Explanation>(types, "Find the causes of problems", &[name, own, SKIP]),
         "/locks": get::<Locks>(types, "List the locks in use", &locks),
         "/lock": get::<Lock>(types, "Show the holders and waiters of a lock", &lock),
         "/history": get::<History>(types, "List past holds", &history),
         "/jobs": get::<Onces>(types, jobs, &[PREFIX, AFTER, LIMIT]),
+        "/job": get::<Once>(types, "Show a job with its runs", &key),
         "/sessions": get::<Sessions>(types, "List sessions", &[AFTER, LIMIT]),
         "/session": get::<Session>(types, "Show a session and its locks", &session),
         "/cluster": get::<Cluster>(types, "Show the cluster's status", &[]),

@@ -49,6 +49,7 @@ pub(crate) enum ClusterCommand {
         size: u64,
     },
     /// Save a point-in-time backup
+    #[command(visible_alias = "backup")]
     Snapshot {
         /// Output file, which must not exist; `-` writes to stdout
         file: PathBuf,

@@ -63,6 +63,7 @@ pub(super) fn arrange(program: Command) -> Command {
     let _ = write!(template, "\n{heading}Global options:{heading:#}\n{{options}}{{after-help}}");
     program.help_template(template).mut_subcommands(|command| match command.get_name() {
         "once" => group_options(command)
+            .mut_arg("until_signal", |option| option.hide(true))
             .help_template(format!("{once_template}\n{{all-args}}{{after-help}}")),
         _ => command,
     })

@@ -37,6 +37,10 @@ pub(crate) struct Who {
 pub(crate) struct Explain {
     /// Lock name or run-once key. If omitted, all problems are listed
     pub(crate) name: Option<String>,
+
+    /// Omit this many problems, to see the next ones
+    #[arg(long, value_name = "N", conflicts_with = "name")]
+    pub(crate) skip: Option<u32>,
 }
 
 #[derive(Args, Debug)]

@@ -171,6 +171,9 @@ pub(crate) enum Command {
     /// Show the holders and waiters of a lock
     Who(Who),
     /// Find out why a job waits, or list all problems
+    ///
+    /// Without a name, exits with code 65 if something needs action, and otherwise with 77 if this
+    /// client may not inspect the servers. With -q, prints nothing if no action is needed.
     Explain(Explain),
     /// Show who held a lock, and how each hold ended
     History(History),

@@ -25,7 +25,7 @@ use crate::args::{Global, Ui};
 use crate::connect::target::Target;
 use crate::output;
 use crate::output::exit::{Failure, Reason};
-use crate::output::stderr_line;
+use crate::output::{hints, stderr_line};
 use crate::platform;
 use crate::process::signals::Signals;
 
@@ -97,7 +97,7 @@ async fn forward(
     }
     let (_permit, admin) = (it.permits.acquire().await, it.client.admin());
     let forwarded = match method {
-        Method::GET | Method::HEAD => admin.http_get(target).await,
+        Method::GET | Method::HEAD => admin.http_get(&with_servers(target)).await,
         Method::POST => admin.http_post(target, &body).await,
         _ => return StatusCode::METHOD_NOT_ALLOWED.into_response(),
     };
@@ -109,7 +109,20 @@ async fn forward(
             response.unwrap_or_else(|_| StatusCode::BAD_GATEWAY.into_response())
         }
         Err(error) => {
-            (StatusCode::BAD_GATEWAY, format!("{}\n", Failure::from(error))).into_response()
+            let failure = Failure::from(error);
+            let is_denied = failure.reason == Reason::Denied;
+            let status = if is_denied { StatusCode::FORBIDDEN } else { StatusCode::BAD_GATEWAY };
+            (status, format!("{failure}\n")).into_response()
         }
     }
+}
+
+/// Tells a page which options its suggested commands need to reach the same servers.
+fn with_servers(target: &str) -> String {
+    if target.starts_with("/api/") {
+        return target.to_owned();
+    }
+    let mut query = form_urlencoded::Serializer::new(String::new());
+    let query = query.extend_pairs(hints::servers().iter().map(|word| ("servers", word))).finish();
+    format!("{target}{}{query}", if target.contains('?') { '&' } else { '?' })
 }

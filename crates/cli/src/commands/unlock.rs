@@ -10,19 +10,19 @@ use lockkeeper_api::DETACHED_LABEL;
 use tokio::time::timeout;
 
 use crate::args::{Confirmation, Global, Unlock};
-use crate::commands::inspect::who;
+use crate::commands::inspect::{api, who};
 use crate::connect::target::Target;
-use crate::output;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::{line, with_name};
 use crate::output::prompt::confirm;
-use crate::output::text::{Printable, clock, describe_holder, describe_waiter, seconds, session};
+use crate::output::text::{Printable, describe_holder, session, span};
+use crate::output::{self, json};
 
 /// How much longer than the TTL to wait for the lock to be released. The margin is needed because
 /// the cluster expires a session shortly after its lease ends.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(5);
 
-/// The maximum number of holders and waiters fetched for the preview.
+/// The maximum number of holders and waiters fetched to select the hold.
 const PREVIEW_MAX: u32 = 1_000;
 
 pub(crate) async fn run(global: &Global, flags: Unlock) -> Result<u8, Failure> {
@@ -37,7 +37,9 @@ pub(crate) async fn run(global: &Global, flags: Unlock) -> Result<u8, Failure> {
     }
     let lock = client.admin().lock(&flags.name, PREVIEW_MAX).await?;
     let hold = choose(&flags, lock.as_ref())?;
-    preview(lock.as_ref(), hold, flags.consent)?;
+    let (name, if_token, now) = (flags.name.clone(), hold.token, flags.consent.now);
+    let request = json::Unlock { name, if_token, now, reason: String::new(), dry_run: true };
+    api::print_preview(&api::preview(&client, "unlock", &request).await?)?;
     if confirm(flags.consent, "Revoke this lock?")? {
         revoke(&client, hold, &flags).await?;
     }
@@ -91,41 +93,6 @@ fn line_with_token(flags: &Unlock, token: u64) -> String {
     line(&with_name(&["unlock"], &flags.name, &words))
 }
 
-fn preview(lock: Option<&LockInfo>, hold: &Hold, consent: Confirmation) -> Result<(), Failure> {
-    let (name, ttl) = (Printable(&hold.lock), seconds(hold.ttl));
-    let left = hold.lease_left.map_or_else(String::new, |left| format!(", {} left", seconds(left)));
-    output::line(format!(
-        "{name} is held by {} for {}, token {} (lease {ttl}{left})",
-        describe_holder(hold),
-        clock(hold.held),
-        hold.token
-    ))?;
-    output::line(if consent.now {
-        format!(
-            "  The holder will lose the lock immediately. Mutual exclusion is not guaranteed for \
-             up to {ttl}, because the holder may not notice until then."
-        )
-    } else if is_detached(hold) {
-        format!(
-            "  The lock is detached, so its holder learns of this only when a renewal fails. \
-             Unless the holder releases it, it is released in {}.",
-            remaining(hold)
-        )
-    } else {
-        format!(
-            "  The holder will be notified to release the lock. If it does not, the lock is \
-             released after {ttl} at the latest."
-        )
-    })?;
-    let waiters = lock.map_or(&[][..], |lock| &lock.waiters);
-    output::line(match waiters.first() {
-        Some(next) => {
-            format!("  Next waiter: {}, waiting for {}", describe_waiter(next), clock(next.waited))
-        }
-        None => "  There are no waiters, so the lock will be free.".to_owned(),
-    })
-}
-
 /// Revokes a hold and waits until the lock is released.
 async fn revoke(client: &Client, hold: &Hold, flags: &Unlock) -> Result<(), Failure> {
     // Start the watch before the revocation, so that the release event is not missed.
@@ -169,5 +136,5 @@ fn is_detached(hold: &Hold) -> bool {
 }
 
 fn remaining(hold: &Hold) -> String {
-    clock(hold.lease_left.unwrap_or(hold.ttl))
+    span(hold.lease_left.unwrap_or(hold.ttl))
 }

@@ -14,7 +14,7 @@ use crate::output::hints;
 use crate::output::stderr_line;
 use crate::output::text::{
     self, ENCLOSING_COMMAND, Printable, PrintableLines, describe_holder,
-    is_held_by_enclosing_command, rounded,
+    is_held_by_enclosing_command,
 };
 
 /// The category of a failure, which determines the exit code and the stable error code.
@@ -68,7 +68,7 @@ pub(crate) enum Reason {
     NoResult,
     /// The scheduled time to catch up has completed, or may have run.
     NotMissed,
-    /// `once check` found a job that needs attention.
+    /// `once check` or `explain` found something that needs attention.
     CheckFailed,
     /// The session was lost while it was waiting for the lock.
     QueueEntryLost,
@@ -291,7 +291,7 @@ impl From<Error> for Failure {
             Error::TimedOut { lock, waited, place, holder } => {
                 let (who, lock) = (hints::line(&["who", lock]), Printable(lock));
                 let by = by(holder.as_deref());
-                let waited = text::duration(rounded(*waited));
+                let waited = text::span(*waited);
                 let place =
                     place.map_or_else(String::new, |place| format!(" (queue position {place})"));
                 let message =
@@ -329,11 +329,11 @@ impl From<Error> for Failure {
                 let message = format!(
                     "no majority: the responding server can reach only {reached} of {of} servers"
                 );
-                Self::new(reason, message).advise("Nothing was acquired. Check the other servers.")
+                Self::new(reason, message).advise("Check the other servers.")
             }
             Error::Unreachable { .. } => Self::new(reason, error.to_string()).advise(
-                "Nothing was acquired. Check the URL (--url, LOCKKEEPER_URL or \
-                 client.toml) and that a server is running at that address.",
+                "Check the URL (--url, LOCKKEEPER_URL or client.toml) and that a server is running \
+                 at that address.",
             ),
             Error::Unknown { .. } => Self::new(reason, error.to_string())
                 .advise("Check whether the request took effect before you retry."),

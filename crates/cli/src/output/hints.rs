@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use lockkeeper::printable_url;
+use lockkeeper_api::text::command;
 pub(crate) use lockkeeper_api::text::{ShellWord, with_name};
 
 use crate::args::Global;
@@ -38,16 +39,12 @@ fn has_token(url: &str) -> bool {
 
 /// Returns a `lockkeeper` command line that uses the same servers as this process.
 pub(crate) fn line(words: &[&str]) -> String {
-    let servers = SERVERS.get().into_iter().flatten().map(String::as_str);
-    let (before, after) = match words.iter().position(|word| *word == "--") {
-        Some(dashes) => words.split_at(dashes),
-        None => (words, &[][..]),
-    };
-    let mut line = "lockkeeper".to_owned();
-    for word in before.iter().copied().chain(servers).chain(after.iter().copied()) {
-        line.push_str(&format!(" {}", ShellWord(word)));
-    }
-    line
+    command(words, servers())
+}
+
+/// Returns the options that select the same servers as this process.
+pub(crate) fn servers() -> &'static [String] {
+    SERVERS.get().map_or(&[], Vec::as_slice)
 }
 
 /// Returns the arguments for an option. A value with a leading hyphen must be attached to it.

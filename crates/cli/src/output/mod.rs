@@ -11,6 +11,7 @@ pub(crate) mod text;
 use std::fmt::{Display, Write as _};
 use std::io::{self, IsTerminal, Write};
 
+use clap::builder::styling::AnsiColor;
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, ContentArrangement, Table};
 pub(crate) use lockkeeper_api as json;
@@ -24,6 +25,13 @@ use crate::output::text::{PrintableLines, is_printable};
 pub(crate) fn line(what: impl Display) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     writeln!(out, "{}", PrintableLines(&what.to_string()))?;
+    Ok(out.flush()?)
+}
+
+/// Like [`line`], in red if stdout is a terminal that allows colour.
+pub(crate) fn alert(what: impl Display) -> Result<(), Failure> {
+    let (mut out, red) = (anstream::stdout().lock(), AnsiColor::Red.on_default());
+    writeln!(out, "{red}{}{red:#}", PrintableLines(&what.to_string()))?;
     Ok(out.flush()?)
 }
 
@@ -100,6 +108,8 @@ fn printable_json(json: &str) -> String {
 pub(crate) struct Rows {
     table: Table,
     is_right: Vec<bool>,
+    /// Whether each line, including the headings, needs attention.
+    is_alert: Vec<bool>,
 }
 
 impl Rows {
@@ -110,11 +120,17 @@ impl Rows {
             table.set_header(headings.iter().map(|heading| heading.trim_start_matches('>')));
         }
         let is_right = headings.iter().map(|heading| heading.starts_with('>')).collect();
-        Self { table, is_right }
+        Self { table, is_right, is_alert: vec![false; headings.len().min(1)] }
     }
 
     pub(crate) fn add(&mut self, cells: Vec<String>) {
+        self.add_alert_if(false, cells);
+    }
+
+    /// Adds a row, which is highlighted if it needs attention.
+    pub(crate) fn add_alert_if(&mut self, is_alert: bool, cells: Vec<String>) {
         self.table.add_row(cells);
+        self.is_alert.push(is_alert);
     }
 
     /// Prints the table, with `indent` before each row.
@@ -125,8 +141,9 @@ impl Rows {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
-        for row in self.table.lines() {
-            line(format!("{indent}{}", row.trim_end()))?;
+        for (index, row) in self.table.lines().enumerate() {
+            let print = if self.is_alert.get(index) == Some(&true) { alert } else { line };
+            print(format!("{indent}{}", row.trim_end()))?;
         }
         Ok(())
     }

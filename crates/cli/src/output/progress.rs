@@ -16,7 +16,7 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 use crate::args::{Global, ProgressFormat};
 use crate::output::json;
 use crate::output::stderr_line;
-use crate::output::text::{self, Printable, clock, describe_holder};
+use crate::output::text::{self, Printable, describe_holder, span};
 use crate::platform;
 
 /// The elapsed times at which the status is printed again even if it has not changed. After the
@@ -168,7 +168,7 @@ impl Progress {
         if let Some((why, since)) = &self.unserved {
             let time = match now - *since {
                 time if time < Duration::from_secs(1) => String::new(),
-                time => format!(" for {}", clock(time)),
+                time => format!(" for {}", span(time)),
             };
             let line = format!("{}: waiting for a server{time}: {why}", self.lock);
             return self.show_unserved(&line, now);
@@ -228,7 +228,7 @@ impl Progress {
             line.push_str(&format!(" of {waiters}"));
         }
         if waited >= Duration::from_secs(1) {
-            line.push_str(&format!(", waited {}", clock(waited)));
+            line.push_str(&format!(", waited {}", span(waited)));
         }
         if let Some(grace_notice) = &status.grace_notice {
             line.push_str(&format!("; {grace_notice}"));
@@ -236,7 +236,7 @@ impl Progress {
         if let Some(hold) = &status.holder {
             line.push_str(&format!("; held by {}", describe_holder(hold)));
             if hold.since_stamp_ms > 0 {
-                line.push_str(&format!(" for {}", clock(hold.held + since_seen)));
+                line.push_str(&format!(" for {}", span(hold.held + since_seen)));
             }
             if status.hold_count > 1 {
                 line.push_str(&format!(" and {} more", status.hold_count - 1));
@@ -254,7 +254,7 @@ impl Progress {
         let waited = self.started.elapsed();
         let has_waited = self.status.take().is_some() | self.unserved.take().is_some();
         self.due = None;
-        let after = if has_waited { format!(" after {}", clock(waited)) } else { String::new() };
+        let after = if has_waited { format!(" after {}", span(waited)) } else { String::new() };
         let status_text = format!("{}: acquired{after} (token {token})", self.lock);
         match self.form {
             Style::Json => {
@@ -279,7 +279,7 @@ impl Progress {
             event["held_ms"] = json!(json::ms(held));
             stderr_line(&event.to_string());
         } else {
-            self.detail(&format!("{}: released after {}", self.lock, clock(held)));
+            self.detail(&format!("{}: released after {}", self.lock, span(held)));
         }
     }
 

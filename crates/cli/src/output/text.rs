@@ -10,7 +10,7 @@ use jiff::{Timestamp, ZonedDateTime};
 use lockkeeper::views::{Hold, Owner, Waiter};
 use lockkeeper::{Mode, SessionId};
 use lockkeeper_api::text::timestamp;
-pub(crate) use lockkeeper_api::text::{Printable, clock, count, is_printable, rfc3339, seconds};
+pub(crate) use lockkeeper_api::text::{Printable, count, duration, is_printable, rfc3339, span};
 use nix::unistd::{Uid, User};
 
 /// Like [`Printable`], for text that may consist of several lines. Line breaks and tabs are kept.
@@ -75,15 +75,9 @@ pub(crate) fn user_of(process: rustix::process::Pid) -> String {
     user.map_or_else(|_| "another user".to_owned(), user_name)
 }
 
-/// Formats a lock mode as `exclusive`, `shared` or a permit count such as `2 of 5`.
+/// Formats a lock mode as `exclusive`, `shared` or a permit count such as `2 of 5 permits`.
 pub(crate) fn mode(mode: Mode) -> String {
-    match mode {
-        Mode::Exclusive => "exclusive".to_owned(),
-        Mode::Shared => "shared".to_owned(),
-        // Only the clients of a ZooKeeper semaphore know its total number of permits.
-        Mode::Permits { take, of: 0 } => count(take.into(), "permit"),
-        Mode::Permits { take, of } => format!("{take} of {of}"),
-    }
+    lockkeeper_api::LockMode::from(mode).to_string()
 }
 
 /// Formats a session ID. ZooKeeper sessions have a `0x` prefix, as in ZooKeeper's own tools.
@@ -95,31 +89,6 @@ pub(crate) fn session(id: SessionId, znode: Option<&str>) -> String {
 pub(crate) fn time(time: SystemTime) -> String {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     local_time(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
-}
-
-/// Formats a duration in the syntax that command-line options accept: `400d`, `1h30m`, `200ms`.
-pub(crate) fn duration(duration: Duration) -> String {
-    let (seconds, ms) = (duration.as_secs(), u64::from(duration.subsec_millis()));
-    let parts = [
-        (seconds / 86_400, "d"),
-        (seconds / 3_600 % 24, "h"),
-        (seconds / 60 % 60, "m"),
-        (seconds % 60, "s"),
-        (ms, "ms"),
-    ];
-    let nonzero = parts.iter().filter(|(number, _)| *number > 0);
-    let text: String = nonzero.map(|(number, unit)| format!("{number}{unit}")).collect();
-    if text.is_empty() { "0s".to_owned() } else { text }
-}
-
-/// Rounds a duration down to whole seconds, or to whole milliseconds if it is under 1 s.
-pub(crate) fn rounded(duration: Duration) -> Duration {
-    let whole = Duration::from_secs(duration.as_secs());
-    if whole.is_zero() {
-        Duration::from_millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
-    } else {
-        whole
-    }
 }
 
 /// Returns the current system time as RFC 3339 in UTC.

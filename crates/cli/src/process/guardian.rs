@@ -432,7 +432,7 @@ impl Guardian<'_> {
         }
         self.cause = Some(Cause::Revoked);
         if self.job.on_lost == OnLost::Warn {
-            let left = text::seconds(self.guard.remaining());
+            let left = text::span(self.guard.remaining());
             let message = format!(
                 "an operator revoked the lock; it will be released in {left} at the latest"
             );
@@ -583,7 +583,7 @@ impl Guardian<'_> {
         Some(match cause? {
             Cause::Lost(reason) => (Reason::Lost, format!("LOST: {reason} (TTL {ttl})")),
             Cause::Expiring(since) => {
-                let since = text::seconds(since);
+                let since = text::span(since);
                 (Reason::Lost, format!("LOST: no renewal was confirmed for {since} (TTL {ttl})"))
             }
             Cause::Revoked => (Reason::Revoked, "REVOKED: an operator revoked the lock".into()),
@@ -603,7 +603,7 @@ impl Guardian<'_> {
         let Some(stop) = self.stop else { return Ok(code) };
         // The stop was unrelated to the lock, so return the command's own exit code.
         let Some((reason, what)) = self.cause() else { return Ok(code) };
-        let took = text::seconds(now().since(stop.since));
+        let took = text::span(now().since(stop.since));
         let how = if self.has_escaped {
             format!("The command could not be stopped, and exited by itself {took} later")
         } else {

@@ -366,6 +366,7 @@ fn zookeeper_url_keeps_its_lock_when_the_access_token_is_rotated() {
 fn server_that_has_not_joined_does_not_call_a_valid_access_token_invalid() {
     let mut secure = Secure::bootstrap();
     secure.group.start(4, &["--join", "--tls", &secure.file, "--etcd"]);
+    secure.group.wait_for_log(4, "serving clients");
     let token = secure.me.split(['/', '@']).find(|part| part.starts_with("lk1_")).unwrap();
     let status = |token: &str, path: &str, more: &[&str]| {
         let mut curl = Command::new("curl");

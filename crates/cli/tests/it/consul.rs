@@ -44,7 +44,8 @@ fn session_without_a_ttl_is_flagged_and_ends_immediately() {
     assert!(row.trim_end().ends_with('2'), "{row}");
     let ended = run(&group, &format!("session end {} --yes", &session.replace('-', "")[..16]));
     assert!(
-        ended.contains("will lose 2 locks immediately") && ended.ends_with("ended\n"),
+        ["a/1, token", "a/2, token", "ends immediately"].iter().all(|it| ended.contains(it))
+            && ended.ends_with("ended\n"),
         "{ended}"
     );
     assert_eq!(client.get(&format!("session/info/{session}")).text, "[]");

@@ -52,6 +52,27 @@ fn suggested_command_ends_a_deadlock_of_nested_commands() {
 }
 
 #[test]
+fn explain_fails_only_without_a_name_and_is_quiet_unless_action_is_needed() {
+    let home = Home::new();
+    let quiet = home.run(&["explain", "-q"]);
+    quiet.assert(0, &[]);
+    assert_eq!(quiet.stdout, "");
+    for number in 0..52 {
+        run(&home, "embedded:", &format!("once job/{number:02} -- false")).assert(1, &[]);
+    }
+    for (line, code, text) in [
+        ("explain -q", 65, "and 2 more; see `lockkeeper explain --skip 50"),
+        ("explain --skip 50", 65, "job/51: the job failed"),
+        ("explain -o json", 65, r#""action_count": 52"#),
+        ("explain job/00", 0, "job/00: the job failed"),
+    ] {
+        let finished = run(&home, "embedded:", line);
+        finished.assert(code, &[]);
+        assert!(finished.stdout.contains(text), "{line}: {}", finished.stdout);
+    }
+}
+
+#[test]
 fn explain_reports_an_unresponsive_holder_and_interrupted_and_overdue_jobs() {
     let home = Home::new();
     Finished::run(&mut home.command(&["once", "--local", "tick", "--every", "1s", "--", "true"]))

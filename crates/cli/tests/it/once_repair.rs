@@ -75,7 +75,7 @@ fn unrepaired_nights_fail_the_check_until_they_are_repaired() {
     let run = |line| paste(&site, "07 09:00", line);
     for line in ["once check job", "once check --all", "once check --all j", "explain"] {
         let report = run(line);
-        report.assert(if line == "explain" { 0 } else { 65 }, &[]);
+        report.assert(65, &[]);
         for part in ["failed with exit code 3", "2036-01-06T02:00:00Z was missed"] {
             assert!(report.stdout.contains(part), "{line}: {report:?}");
         }
@@ -214,9 +214,10 @@ fn repair_does_not_suppress_the_next_run_of_an_interval() {
     let report = paste(&site, "08 09:00", "once check job").stdout;
     assert!(report.contains("--force") && !report.contains("once retry"), "{report}");
     paste(&site, "08 09:00", "once retry job -- CMD").assert(65, &["would be skipped"]);
+    paste(&site, "08 09:00", &suggestion(&site, "08 09:00", "job")).assert(0, &[]);
     paste(&site, "09 03:00", "once job --every=1d -- false").assert(1, &[]);
     paste(&site, "10 09:00", "once retry job -- CMD").assert(0, &[]);
-    assert_eq!(site.runs(), "repair");
+    assert_eq!(site.runs().matches("repair").count(), 2);
 }
 
 #[test]

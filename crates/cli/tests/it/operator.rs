@@ -23,7 +23,7 @@ fn who_shows_the_holder_and_the_waiters() {
 
     let text = home.run(&["who", "x"]).stdout;
     let token = token.to_string();
-    for part in ["x is held by", "release 8.2", "of 30 s left", &token, "1 waiter", "a look"] {
+    for part in ["x is held by", "release 8.2", "of 30s left", &token, "1 waiter", "a look"] {
         assert!(text.contains(part), "{part:?} is not in {text}");
     }
     let lock = home.who();
@@ -104,7 +104,7 @@ fn unlock_requires_the_fencing_token_and_confirmation() {
     home.run(&["unlock", "x", "--if-token", "1"]).assert(75, &["token 1", "[LK-STALE-TOKEN]"]);
     let dry = home.run(&["unlock", "x", "--if-token", &token, "--dry-run"]);
     dry.assert(0, &[]);
-    for part in ["stuck", "Next waiter: ", "patient", "Nothing was changed"] {
+    for part in ["stuck", "is first in the queue of x", "patient", "Nothing was changed"] {
         assert!(dry.stdout.contains(part), "{part:?} is not in {dry:?}");
     }
     home.run(&["unlock", "x", "--if-token", &token]).assert(64, &["--yes"]);
@@ -124,7 +124,7 @@ fn forced_unlock_warns_that_mutual_exclusion_is_not_guaranteed() {
     let token = home.wait_for_holder().to_string();
     let done = home.run(&["unlock", "x", "--if-token", &token, "--yes", "--now"]);
     done.assert(0, &[]);
-    assert!(done.stdout.contains("exclusion is not guaranteed for up to 20 s"), "{done:?}");
+    assert!(done.stdout.contains("for up to 20s, so two clients may work"), "{done:?}");
     holder.assert(76, &["LOST: an operator force-released the lock", "[LK-LOST]"]);
 }
 

@@ -123,11 +123,11 @@ fn quota_limits_sessions_until_the_sessions_of_the_identity_are_ended() {
     }
     tenant.expect("access ls", &["# quota: ci uses 2 of 2 sessions"]);
     tenant.expect("access log", &["quota ci --sessions 2"]);
-    tenant.expect("session ls", &[" 100000 s", " 9000000000 s", " 89999"]);
+    tenant.expect("session ls", &["of 1d3h46m40s left", "of 104166d16h left", " 104166d15h59m"]);
     lock().assert(69, &["quota of 2 sessions", "LK-FULL"]);
 
     tenant.run("session end --identity ci").assert(64, &["--yes"]);
-    tenant.expect("session end --identity ci --dry-run", &["ci has 2 sessions", "9000000000 s"]);
+    tenant.expect("session end --identity ci --dry-run", &["ci has 2 sessions", "104166d16h"]);
     tenant.expect("session end --identity ci --yes", &["2 sessions asked to end"]);
     tenant.expect("session end --identity ci --yes --now", &["2 sessions ended"]);
     tenant.expect("session end --identity ci --yes", &["ci has no sessions"]);

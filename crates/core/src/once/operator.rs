@@ -61,7 +61,7 @@ impl StateMachine {
         record.complete(run, token, at, output);
         let (name, mut marked) = (name.into(), record.clone());
         if self.feature_level >= FeatureLevel::JOB_REPAIRS {
-            marked.archive_as_marked();
+            marked.archive_as_marked(self.job_rules());
         }
         let ids = ids.filter(|_| self.feature_level >= FeatureLevel::CHARGED_RESOLUTIONS);
         let payer = ids.and_then(|ids| self.payer(ids.iter().copied(), &self.once.charges));

@@ -48,6 +48,12 @@ impl StateMachine {
         self.once.get(name).unwrap_or_default().into_history(self.job_rules(), is_held)
     }
 
+    /// Returns whether a key has an unfinished run or is periodic.
+    #[must_use]
+    pub fn is_monitored(&self, name: &str) -> bool {
+        self.once.monitored.get(name).is_some()
+    }
+
     /// Iterates over the keys that have an unfinished run or are periodic, in name order and
     /// without their output. The iteration starts after the key `after`.
     pub fn monitored_onces(&self, after: Option<&str>) -> impl Iterator<Item = OnceView> {

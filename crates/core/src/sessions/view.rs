@@ -40,6 +40,12 @@ impl StateMachine {
         self.sessions.get(&id).map(|session| &session.owner)
     }
 
+    /// Returns whether an operator has revoked a whole session.
+    #[must_use]
+    pub fn is_session_revoked(&self, id: SessionId) -> bool {
+        self.sessions.get(&id).is_some_and(|session| session.is_revoked)
+    }
+
     /// Returns the fencing token that was granted to request `number` of a session. Returns `None`
     /// unless that request is an acquire or re-entry request whose lock is still held.
     #[must_use]

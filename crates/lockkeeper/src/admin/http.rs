@@ -1,19 +1,11 @@
 //! Requests to the servers' HTTP API, sent over the native protocol. They use the client's
 //! credentials and failover, and also reach the embedded server.
 
-use std::time::Duration;
-
-use lockkeeper_wire::native::{self, request, response};
-use tokio::sync::Notify;
-use tokio::time::Instant;
+use lockkeeper_wire::native::{self, STALE_HEADER, request, response};
 
 use super::{Admin, unexpected};
 use crate::error::Error;
-use crate::transport::control::{ControlConnection, Kind};
-use crate::transport::servers::{Server, connect_and_handshake, look_up};
-
-/// How long [`Admin::http_get_from_all`] waits for one server.
-const SERVER_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::transport::control::Kind;
 
 /// A response of the HTTP API or the console.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,20 +21,17 @@ pub struct HttpResponse {
 
 impl Admin<'_> {
     /// Sends a `GET` request. `target` is a path with its query, such as
-    /// `/api/v1/explain?name=deploy`.
+    /// `/api/v1/explain?name=deploy`. A server without a quorum is used only if no other server in
+    /// the URL has one.
     ///
     /// # Errors
     ///
-    /// The [common errors](Admin#errors), and [`Error::Refused`] if no server has the HTTP API. An
-    /// error status is returned as a response.
+    /// The [common errors](Admin#errors), and [`Error::Refused`] on a backend. An error
+    /// status is returned as a response.
     pub async fn http_get(&self, target: &str) -> Result<HttpResponse, Error> {
-        match self.call(http("GET", target, &[]), Kind::Repeatable).await {
-            // During an upgrade, another server may already have the API.
-            Err(error @ Error::Refused { .. }) => {
-                self.http_get_from_all(target).await.into_iter().next().ok_or(error)
-            }
-            response => convert(response?),
-        }
+        let is_stale = |header: &native::Label| header.key == STALE_HEADER;
+        let is_current = |response: &response::Body| matches!(response, response::Body::Http(it) if !it.headers.iter().any(is_stale));
+        convert(self.query_current(http("GET", target, &[]), is_current).await?)
     }
 
     /// Sends a `POST` request.
@@ -78,28 +67,14 @@ impl Admin<'_> {
     }
 
     /// Sends a `GET` request to each server in the URL, and returns the responses that arrive
-    /// within 3 s each. Skips servers of another cluster.
+    /// within 3 s. Skips servers of another cluster.
     pub async fn http_get_from_all(&self, target: &str) -> Vec<HttpResponse> {
+        let mut queries = self.query_all(&http("GET", target, &[]), None).await;
         let mut responses = Vec::new();
-        for endpoint in self.settings.target.now().into_owned().endpoints {
-            let found = look_up(self.settings, &endpoint, Instant::now() + SERVER_TIMEOUT).await;
-            for address in found.unwrap_or_default() {
-                let server = Server { endpoint: endpoint.clone(), address };
-                responses.extend(self.http_get_from(server, target).await);
-            }
+        while let Some(response) = queries.join_next().await {
+            responses.extend(response.ok().flatten().and_then(|(_, it)| convert(it).ok()));
         }
         responses
-    }
-
-    async fn http_get_from(&self, server: Server, target: &str) -> Option<HttpResponse> {
-        let (until, far) = (Instant::now() + SERVER_TIMEOUT, Notify::new());
-        let reached = connect_and_handshake(self.settings, server, until, &far).await.ok()?;
-        if self.settings.servers.is_foreign(&reached) {
-            return None;
-        }
-        let mut connection = ControlConnection::from(reached);
-        let response = connection.call_once(http("GET", target, &[]), Kind::Repeatable, until);
-        convert(response.await.ok()?).ok()
     }
 }
 

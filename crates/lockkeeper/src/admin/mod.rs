@@ -5,6 +5,7 @@
 
 pub(crate) mod access;
 pub(crate) mod http;
+mod survey;
 
 use std::fmt;
 use std::sync::Arc;
@@ -216,7 +217,7 @@ impl<'a> Admin<'a> {
 
     /// Like [`Admin::cluster`], but the responding server also connects to all other servers, and
     /// reports which of them are [down](crate::views::ServerInfo::is_down). This can take a few
-    /// seconds. Released servers that do not support the check omit the result.
+    /// seconds. A server without a quorum is used only if no other server in the URL has one.
     ///
     /// # Errors
     ///
@@ -227,7 +228,10 @@ impl<'a> Admin<'a> {
 
     async fn query_cluster(&self, probe: bool) -> Result<ClusterInfo, Error> {
         let query = request::Body::ClusterStatus(native::ClusterStatus { probe });
-        match self.call(query, Kind::Repeatable).await? {
+        let is_final = |response: &response::Body| {
+            !probe || matches!(response, response::Body::Cluster(it) if it.is_ready)
+        };
+        match self.query_current(query, is_final).await? {
             response::Body::Cluster(cluster) => Ok(cluster.into()),
             other => Err(unexpected(&other)),
         }

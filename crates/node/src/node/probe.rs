@@ -21,15 +21,15 @@ pub(crate) type LatestProbe = Mutex<Option<(Monotonic, Vec<NodeId>)>>;
 
 impl NodeHandle {
     /// Connects to all other members, and returns those that did not respond within an election
-    /// timeout or 1 s, whichever is longer.
-    pub async fn unreachable_members(&self) -> Vec<NodeId> {
+    /// timeout. That limit is at most `time_max`, but at least 1 s.
+    pub async fn unreachable_members(&self, time_max: Duration) -> Vec<NodeId> {
         let (context, consensus) = (&self.node.context, &self.node.consensus);
         let requested_at = context.now();
         let mut latest = self.node.latest_probe.lock().await;
         if let Some((_, unreachable)) = latest.as_ref().filter(|(at, _)| *at > requested_at) {
             return unreachable.clone();
         }
-        let limit = context.config.timers.election_max.max(TIMEOUT_MIN);
+        let limit = context.config.timers.election_max.min(time_max).max(TIMEOUT_MIN);
         let members = consensus.members().0;
         let others = members.nodes().filter(|(id, _)| **id != context.config.id);
         let mut probes = Vec::new();

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 
@@ -22,16 +23,13 @@ pub(super) fn status(node: &Node) -> Status {
     let (own, node_priority) = (node.context.config.id, node.context.config.leader_priority);
     let voter_ids: BTreeSet<NodeId> = members.voter_ids().collect();
     // Followers don't exchange messages with each other.
-    let leads = leadership.leader == Some(node.context.config.id);
+    let leads = leadership.leader == Some(own);
     let exchanges_heartbeats = |id| leads || leadership.leader == Some(id);
     let round_trips =
         if leads { node.consensus.round_trips.lock().clone() } else { BTreeMap::new() };
     let priorities = if leads { node.admin.priorities.lock().clone() } else { BTreeMap::new() };
-    let load = if leads && node.tracker.is_served() {
-        node.admin.load.lock().clone()
-    } else {
-        Default::default()
-    };
+    let has_load = leads && node.tracker.is_served();
+    let load = if has_load { node.admin.load.lock().clone() } else { Default::default() };
     let members = members.nodes().map(|(&id, node)| MemberStatus {
         leader_priority: match id == own {
             true => Some(node_priority),
@@ -77,6 +75,7 @@ pub(super) fn status(node: &Node) -> Status {
         lease_margins: node.tracker.expiry.margins(),
         leader_changes: node.leader_changes.load(Ordering::Relaxed),
         fsyncs: log.syncs,
+        slow_fsync: log.slow_sync,
         fsync_micros: u64::try_from(log.sync_time.as_micros()).unwrap_or(u64::MAX),
     }
 }
@@ -147,6 +146,8 @@ pub struct Status {
     pub fsyncs: u64,
     /// The total time spent in log fsyncs, in microseconds.
     pub fsync_micros: u64,
+    /// The mean duration of the latest log fsyncs, if they show that the disk is slow.
+    pub slow_fsync: Option<Duration>,
 }
 
 impl Status {

@@ -9,7 +9,8 @@ use lockkeeper_core::{EVERY_NAME, LOCK_NAME_BYTES_MAX, Right};
 use super::Need;
 
 /// The denial for an access token that is unknown or has been invalidated.
-pub(crate) const INVALID_TOKEN: &str = "the client's access token is not valid any more";
+pub(crate) const INVALID_TOKEN: &str =
+    "the client's access token is not valid: it is mistyped, or has been revoked";
 
 /// Replaces a denial on a server whose access tokens and rules may be outdated.
 pub(crate) const UNVERIFIED: &str =
@@ -36,7 +37,7 @@ pub(crate) fn compose(who: Option<&str>, may_not: &str, right: Right, name: &str
     let grant = |subcommand: &str, id: &str| {
         let dashes = (id.starts_with('-') || name.starts_with('-')).then_some("--");
         let words = ["access", subcommand].into_iter().chain(dashes);
-        command(&Vec::from_iter(words.chain([id, right_name(right), name]).map(str::to_owned)))
+        command(&Vec::from_iter(words.chain([id, right_name(right), name]).map(str::to_owned)), &[])
     };
     match who {
         Some(who) => format!(

@@ -88,6 +88,13 @@ impl History {
         self.dropped.load(Ordering::Relaxed)
     }
 
+    /// Returns who has revoked a current hold or its session, and why.
+    pub(crate) fn revocation(&self, session: u64, token: u64) -> Option<(String, String)> {
+        let all = self.revocations.lock();
+        let revoked = all.get(&(session, token)).or_else(|| all.get(&(session, 0)))?;
+        Some((revoked.by.clone(), revoked.reason.clone()))
+    }
+
     /// Opens the files and starts the writer. The state is the one after log entry `index`, at time
     /// `at`. Returns the position of the last stored record of each series.
     fn open(self: &Arc<Self>, index: u64, at: u64) -> [Position; 2] {

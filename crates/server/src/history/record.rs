@@ -97,6 +97,23 @@ pub(super) struct Revoked {
     pub(super) reason: String,
 }
 
+impl Revoked {
+    /// Keeps the reason of an earlier revocation, which an immediate release has followed.
+    pub(super) fn after(self, earlier: Option<&Self>) -> Self {
+        let Some(Self { by, reason }) = earlier.filter(|it| !it.reason.is_empty()) else {
+            return self;
+        };
+        let mut all = reason.clone();
+        if *by != self.by {
+            all += &format!(" ({by})");
+        }
+        if !self.reason.is_empty() && self.reason != *reason {
+            all += &format!("; {}", self.reason);
+        }
+        Self { reason: all, ..self }
+    }
+}
+
 /// The revocations of current holds, by session and fencing token. Token 0 is the whole session.
 pub(super) type Revocations = BTreeMap<(u64, u64), Arc<Revoked>>;
 

@@ -91,8 +91,10 @@ impl Recorder {
             Revocation::Hold { if_token, .. } => if_token.0,
             Revocation::Session { .. } => 0,
         };
-        let revoked = Arc::new(Revoked { by, reason: reason.to_owned() });
-        self.history.revocations.lock().insert((session.0, token), revoked);
+        let mut all = self.history.revocations.lock();
+        let earlier = all.get(&(session.0, token)).or_else(|| all.get(&(session.0, 0)));
+        let revoked = Revoked { by, reason: reason.to_owned() }.after(earlier.map(|it| &**it));
+        all.insert((session.0, token), Arc::new(revoked));
     }
 
     /// Forgets the command, and the session that it ended.

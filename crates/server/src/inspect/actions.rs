@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
-use lockkeeper_api::text::seconds;
-use lockkeeper_api::{DETACHED_LABEL, EndSession, Preview, Session, Unlock};
+use lockkeeper_api::text::duration;
+use lockkeeper_api::{
+    DETACHED_LABEL, EndSession, HOLDS_ALL_LABEL, Holder, Preview, Session, Unlock,
+};
 use lockkeeper_core::{
     Command, PURPOSE_BYTES_MAX, Refusal, Reply, Revocation, Right, SessionId, Token,
 };
@@ -37,8 +39,8 @@ pub(crate) fn revocation<'a>(
 fn stale(name: &str, token: u64) -> Error {
     let message = format!("{name} has no native hold with fencing token {token}");
     Error::new(StatusCode::CONFLICT, "LK-STALE-TOKEN", message).advise(
-        "Nothing was changed. Check the current holder. To release a ZooKeeper, etcd or Consul \
-         lock, end its session.",
+        "This request changed nothing. `lockkeeper history` shows how an earlier hold ended. To \
+         release a ZooKeeper, etcd or Consul lock, end its session.",
     )
 }
 
@@ -114,10 +116,13 @@ impl Scope {
         let session = locks.session(session)?;
         let mut others = session.holds;
         let is_cut = others.len() + session.waits.len() < session.item_count as usize;
-        others.retain(|it| it.token != hold.token && !request.now && self.may_see(&it.lock));
+        others.retain(|it| it.token != hold.token && self.may_see(&it.lock));
         others.dedup_by_key(|it| it.token);
-        let ttl = seconds(Duration::from_millis(hold.ttl_ms.into()));
-        let holder = lockkeeper_api::Holder::from(&HolderInfo::from(hold.clone()));
+        let is_partial = is_cut || others.len() >= LISTED_MAX || !self.may_see_all();
+        others.truncate(LISTED_MAX - 1);
+        let ttl = duration(Duration::from_millis(hold.ttl_ms.into()));
+        let describe = |hold: &wire::Hold| Holder::from(&HolderInfo::from(hold.clone()));
+        let holder = describe(&hold);
         let mut effect = match request.now {
             true => immediate(&ttl),
             false if holder.owner.labels.contains_key(DETACHED_LABEL) => format!(
@@ -132,20 +137,26 @@ impl Scope {
         if all.len() > 1 {
             effect += " The lock's other holders keep it, so waiters may still have to wait.";
         }
+        let (key, value) = HOLDS_ALL_LABEL;
+        let mut ending = vec![hold];
+        if holder.owner.labels.get(key).is_some_and(|it| it == value) {
+            effect += " The holder needs all of its locks, so it also releases the others.";
+            ending.append(&mut others);
+        } else if !others.is_empty() {
+            effect += " Its other locks end too if it holds them as one set, or its session ends.";
+        }
         Some(Preview {
             is_done: false,
             client: holder.client(),
             effect,
-            next_waiters: Vec::from_iter(next_waiter(locks, Kind::Native, &hold)),
-            holds: vec![holder],
+            holds: ending.iter().map(describe).collect(),
             waits: Vec::new(),
-            is_partial: !request.now
-                && (is_cut || others.len() > LISTED_MAX || !self.may_see_all()),
-            at_risk: others
-                .into_iter()
-                .take(LISTED_MAX)
-                .map(|it| (&HolderInfo::from(it)).into())
+            next_waiters: ending
+                .iter()
+                .filter_map(|it| next_waiter(locks, Kind::Native, it))
                 .collect(),
+            at_risk: others.iter().map(describe).collect(),
+            is_partial,
         })
     }
 }
@@ -175,7 +186,7 @@ fn preview_end(locks: Locks<'_>, id: SessionId, now: bool) -> Option<Preview> {
     let next_waiters = session.holds.iter().filter_map(next).collect();
     let Session { owner, proven, ttl_ms, holds, waits, session, .. } =
         (&SessionDetails::from(session)).into();
-    let ttl = seconds(Duration::from_millis(ttl_ms));
+    let ttl = duration(Duration::from_millis(ttl_ms));
     let delay_ms = locks.state.consul().session_by_id(id).map_or(0, |it| it.lock_delay_ms());
     let effect = match (ttl_ms, now) {
         (0, _) => {
@@ -186,7 +197,7 @@ fn preview_end(locks: Locks<'_>, id: SessionId, now: bool) -> Option<Preview> {
         (_, true) if delay_ms > 0 => format!(
             "The session ends immediately. If its client is still running, only the lock-delay of \
              {} keeps two clients from working at the same time.",
-            seconds(Duration::from_millis(delay_ms.into()))
+            duration(Duration::from_millis(delay_ms.into()))
         ),
         (_, true) => immediate(&ttl).replace("The lock is", "The session's locks are"),
         (_, false) => format!(

@@ -5,13 +5,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use lockkeeper_api::text::{Printable, count};
-use lockkeeper_api::{Explanation, Link, Problem};
+use lockkeeper_api::{Cause, Explanation, Link, Problem};
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 
 use super::facts::{Examined, Facts, HOLDERS_MAX};
-use super::graph::{Cause, Finding, Graph};
+use super::graph::{Finding, Graph};
 use super::jobs::{self, JobFinding};
-use super::{Result, Scan, Scope, problems};
+use super::{Result, Scan, Scope, Window, problems};
 use crate::lock_view::same_name::base;
 
 /// The maximum number of problems in a response.
@@ -75,8 +75,7 @@ pub(super) struct Tally {
 
 impl Scope {
     async fn facts(&self) -> Result<Arc<Facts>> {
-        let inspector = &self.inspector;
-        inspector.facts.get(self.age_max, |previous| inspector.collect(previous)).await
+        self.inspector.facts.get(self.age_max, |previous| self.collect(previous)).await
     }
 
     /// Runs `work` on another thread, because the facts may have thousands of locks.
@@ -140,11 +139,16 @@ impl Scope {
         found
     }
 
-    fn explanation(&self, is_truncated: bool, mut found: Vec<Found<'_>>) -> Explanation {
+    fn explanation(
+        &self,
+        is_truncated: bool,
+        mut found: Vec<Found<'_>>,
+        skip: usize,
+    ) -> Explanation {
         found.sort_by_cached_key(Found::rank);
         let action_count = found.iter().filter(|it| it.cause().needs_action()).count();
         let (problem_count, mut bytes) = (found.len(), 0);
-        let mut all = found.into_iter().take(PROBLEMS_MAX).map(Found::describe);
+        let mut all = found.into_iter().skip(skip).take(PROBLEMS_MAX).map(Found::describe);
         let fits = |problem: &Problem| {
             bytes += serde_json::to_vec(problem).map_or(0, |json| json.len());
             bytes <= PROBLEMS_BYTES_MAX
@@ -160,11 +164,11 @@ impl Scope {
         }
     }
 
-    /// Lists all problems.
-    pub(crate) async fn explain_all(&self) -> Result<Explanation> {
+    /// Lists the problems after the first `skip`.
+    pub(crate) async fn explain_all(&self, skip: usize) -> Result<Explanation> {
         let of_servers = self.server_problems(true).await;
-        self.diagnose(|this, facts| {
-            this.explanation(facts.is_truncated, this.all_problems(facts, of_servers))
+        self.diagnose(move |this, facts| {
+            this.explanation(facts.is_truncated, this.all_problems(facts, of_servers), skip)
         })
         .await
     }
@@ -172,7 +176,7 @@ impl Scope {
     /// Lists the problems that only this server can know.
     pub(crate) fn explain_server(&self) -> Explanation {
         let own = self.inspector.own_problems().into_iter().filter(|_| self.may_see_all());
-        self.explanation(false, own.map(Found::from).collect())
+        self.explanation(false, own.map(Found::from).collect(), 0)
     }
 
     /// Counts the problems, without connecting to other servers.
@@ -189,13 +193,13 @@ impl Scope {
         .await
     }
 
-    /// Returns the `count_max` locks with the most waiters.
-    pub(crate) async fn longest_queues(&self, count_max: usize) -> Result<Vec<Link>> {
+    /// Lists and counts the locks that have waiters, with the longest queue first.
+    pub(crate) async fn longest_queues(&self, window: Window) -> Result<(Vec<Link>, usize)> {
         self.diagnose(move |this, facts| {
             let shown = facts.locks.iter().filter(|it| this.may_see(&it.lock.name));
             let mut queues: Vec<_> = shown.collect();
             queues.sort_by_key(|it| Reverse(it.lock.waiter_count));
-            queues.into_iter().filter_map(first_link).take(count_max).collect()
+            (window.of(&queues).filter_map(|it| first_link(it)).collect(), queues.len())
         })
         .await
     }
@@ -203,15 +207,6 @@ impl Scope {
     /// Explains the locks and the job that have this name in any protocol.
     pub(crate) async fn explain(&self, name: &str) -> Result<Explanation> {
         let locks = self.locks_named(name, HOLDERS_MAX).await?;
-        self.explain_locks(name, locks).await
-    }
-
-    /// Like [`Self::explain`], for the result of [`Self::locks_named`].
-    pub(crate) async fn explain_locks(
-        &self,
-        name: &str,
-        locks: Vec<wire::Lock>,
-    ) -> Result<Explanation> {
         let mut own: Vec<_> =
             locks.into_iter().map(|lock| Examined { lock, usual_ms: None }).collect();
         let facts = self.facts().await?;
@@ -249,7 +244,7 @@ impl Scope {
                 None => summary(&name, &own, is_delayed),
             };
             let is_truncated = facts.is_truncated && !own.is_empty();
-            Explanation { summary, lock: Some(name), ..this.explanation(is_truncated, found) }
+            Explanation { summary, lock: Some(name), ..this.explanation(is_truncated, found, 0) }
         };
         let turn = self.inspector.state_scans[Scan::Diagnosis as usize].turn().await;
         Ok(self.inspector.node.run_blocking(move || (explain(), drop(turn)).0).await?)

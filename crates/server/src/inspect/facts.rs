@@ -4,15 +4,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use lockkeeper_api::jobs::LONG_MS_MIN;
-use lockkeeper_api::{RestorePeriod, WAITS_FOR_ANY_LABEL};
+use lockkeeper_api::{Cause, RestorePeriod, WAITS_FOR_ANY_LABEL};
 use lockkeeper_core::{RunOutcome, SessionId, Stamp, StateMachine};
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::graph::Cause;
 use super::jobs::{self, JobFinding};
-use super::{Inspector, LEADER_TIMEOUT, Result, Scan};
+use super::{LEADER_TIMEOUT, Result, Scan, Scope};
 use crate::lock_stream::Queues;
 use crate::lock_view::convert::saturated;
 use crate::lock_view::same_name::{base, candidates};
@@ -33,7 +32,7 @@ pub(super) const WAITERS_SHOWN: usize = 5;
 /// The maximum depth of nested `lockkeeper lock` commands.
 const NESTING_MAX: usize = 16;
 
-/// The label with which a nested `lockkeeper` command names the session of the enclosing one.
+/// The label with which a process names the session of the `lockkeeper` command that encloses it.
 const PARENT_LABEL: &str = "parent";
 
 /// The locks with waiters, and everything else that may be a problem.
@@ -74,13 +73,14 @@ pub(super) struct Wait {
     pub(super) is_nested: bool,
 }
 
-impl Inspector {
-    /// Collects the facts. `previous` saves searches of the history.
-    pub(super) async fn collect(self: &Arc<Self>, previous: Option<Arc<Facts>>) -> Result<Facts> {
-        let this = Arc::clone(self);
+impl Scope {
+    /// Collects the facts, which are the same for every client. `previous` saves searches of the
+    /// history.
+    pub(super) async fn collect(&self, previous: Option<Arc<Facts>>) -> Result<Facts> {
+        let this = Arc::clone(&self.inspector);
         let collect =
             move |locks: Locks<'_>| Facts::of(locks, &this.queues, &this.long_holds_expected);
-        let mut facts = self.scan(Scan::Diagnosis, collect).await?;
+        let mut facts = self.inspector.scan(Scan::Diagnosis, collect).await?;
         self.add_leases(facts.locks.iter_mut().flat_map(|it| &mut it.lock.holds).collect()).await;
         for examined in &mut facts.locks {
             let key = (examined.lock.kind(), examined.lock.name.clone());
@@ -89,7 +89,7 @@ impl Inspector {
             examined.usual_ms =
                 known.filter(|it| token(it) == token(examined)).and_then(|it| it.usual_ms);
         }
-        self.add_usual_durations(facts.locks.iter_mut().collect(), LONG_MS_MIN).await;
+        self.inspector.add_usual_durations(facts.locks.iter_mut().collect(), LONG_MS_MIN).await;
         Ok(facts)
     }
 
@@ -105,10 +105,10 @@ impl Inspector {
 
     pub(super) async fn leases_left(&self, sessions: BTreeSet<u64>) -> BTreeMap<u64, u64> {
         let sessions: Vec<_> = sessions.into_iter().take(ITEMS_MAX).map(SessionId).collect();
-        if sessions.is_empty() || !self.node.readiness().borrow().is_ready {
+        if sessions.is_empty() || !self.is_current {
             return BTreeMap::new();
         }
-        let left = timeout(LEADER_TIMEOUT, self.node.leases_left(&sessions)).await;
+        let left = timeout(LEADER_TIMEOUT, self.inspector.node.leases_left(&sessions)).await;
         let left = sessions.iter().zip(left.unwrap_or_default());
         left.filter_map(|(session, left)| Some((session.0, left?))).collect()
     }

@@ -5,8 +5,8 @@
 //! depends on nothing, because any of them can free a permit. Nothing depends on a lock whose long
 //! holds are expected: a standby of a leader election keeps working while it waits.
 
-use lockkeeper_api::DETACHED_LABEL;
 use lockkeeper_api::jobs::long_ms;
+use lockkeeper_api::{Cause, DETACHED_LABEL};
 use lockkeeper_core::SessionId;
 use lockkeeper_wire::native::{self as wire, lock::Kind, mode};
 
@@ -21,71 +21,6 @@ const LONG_WAIT_MS: u64 = 1_800_000;
 /// A cycle is a deadlock once all its holds and waits have lasted this many milliseconds. A session
 /// that serves several tasks is often part of a brief, harmless cycle.
 pub(super) const DEADLOCK_MS: u64 = 3_000;
-
-/// The kind of a problem, most urgent first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Cause {
-    NoQuorum,
-    RestoreGrace,
-    DiskFull,
-    WritesStalled,
-    CertificateExpired,
-    ServerDown,
-    ServerUnfit,
-    ClockSkew,
-    StoreFilling,
-    CertificateExpiring,
-    NoMemberList,
-    RestoreGap,
-    Deadlock,
-    LongHold,
-    LongWait,
-    Blocked,
-    NameCollision,
-    Interrupted,
-    Overdue,
-    LongRun,
-    Unrepaired,
-    Unresponsive,
-    Revoked,
-}
-
-impl Cause {
-    pub(super) const ALL: [(Self, &str); 23] = [
-        (Self::NoQuorum, "no_quorum"),
-        (Self::RestoreGrace, "restore_grace"),
-        (Self::DiskFull, "disk_full"),
-        (Self::WritesStalled, "writes_stalled"),
-        (Self::CertificateExpired, "certificate_expired"),
-        (Self::ServerDown, "server_down"),
-        (Self::ServerUnfit, "server_unfit"),
-        (Self::ClockSkew, "clock_skew"),
-        (Self::StoreFilling, "store_filling"),
-        (Self::CertificateExpiring, "certificate_expiring"),
-        (Self::NoMemberList, "no_member_list"),
-        (Self::RestoreGap, "restore_gap"),
-        (Self::Deadlock, "deadlock"),
-        (Self::LongHold, "long_hold"),
-        (Self::LongWait, "long_wait"),
-        (Self::Blocked, "blocked"),
-        (Self::NameCollision, "name_collision"),
-        (Self::Interrupted, "interrupted"),
-        (Self::Overdue, "overdue"),
-        (Self::LongRun, "long_run"),
-        (Self::Unrepaired, "unrepaired"),
-        (Self::Unresponsive, "unresponsive"),
-        (Self::Revoked, "revoked"),
-    ];
-
-    pub(super) const fn name(self) -> &'static str {
-        Self::ALL[self as usize].1
-    }
-
-    /// Returns whether the problem requires operator action.
-    pub(super) const fn needs_action(self) -> bool {
-        !matches!(self, Self::Blocked | Self::Unresponsive | Self::Revoked)
-    }
-}
 
 /// The dependency of a lock on another.
 #[derive(Clone, Copy)]

@@ -11,7 +11,7 @@ pub(super) enum Searcher {
     Diagnosis,
     /// A client that may read all locks.
     Unlimited,
-    /// A client that may read only some locks. Its search may parse every file.
+    /// A text search, or a client that may read only some locks. It may parse every file.
     Limited,
 }
 

@@ -67,7 +67,7 @@ fn log_new(locks: Locks<'_>, long_runs_expected: &[String], logged: &Logged) -> 
             let key = &health.job.name;
             let own: Vec<_> = incidents(&health, problem).map(|it| (key.clone(), it)).collect();
             if own.iter().any(|incident| !logged.contains(incident)) {
-                let (text, problem) = (health.describe(problem), problem.name());
+                let (text, problem) = (health.describe(problem), problem.kind().name());
                 let why = text.why.join(" ");
                 tracing::warn!(target: "lockkeeper::job", key, problem, why, "{}", text.title);
             }

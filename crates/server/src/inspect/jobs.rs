@@ -3,21 +3,19 @@
 use std::sync::Arc;
 
 use lockkeeper_api::jobs::JobHealth;
-use lockkeeper_api::text::{Printable, run_state};
-use lockkeeper_api::{self as api, Problem, recent_times};
-use lockkeeper_core::OnceView;
+use lockkeeper_api::text::Printable;
+use lockkeeper_api::{self as api, Cause, Problem};
+use lockkeeper_core::{OnceView, Right, StateMachine};
 use lockkeeper_types::views::OnceState;
 use lockkeeper_wire::native as wire;
 
 use super::facts::restore_period;
-use super::graph::Cause;
 use super::problems::time;
-use super::{Filter, Result, Scan, Scope};
+use super::search::Needle;
+use super::{Result, Scan, Scope, Window};
+use crate::auth::Need;
 use crate::lock_view::Locks;
 use crate::status::jobs;
-
-/// The number of scheduled times that are shown for a job.
-const TIMES_SHOWN: usize = 14;
 
 /// One problem of a job, with the cause by which it is ranked.
 pub(super) struct JobFinding {
@@ -30,10 +28,9 @@ pub(super) struct JobFinding {
 impl JobFinding {
     pub(super) fn all(health: JobHealth) -> impl Iterator<Item = Self> {
         let health = Arc::new(health);
-        (0..health.problems.len()).filter_map(move |index| {
-            let name = health.cause(&health.problems[index]);
-            let (cause, _) = Cause::ALL.into_iter().find(|(_, it)| *it == name)?;
-            Some(Self { health: Arc::clone(&health), index, cause })
+        (0..health.problems.len()).map(move |index| {
+            let cause = health.cause(&health.problems[index]);
+            Self { health: Arc::clone(&health), index, cause }
         })
     }
 
@@ -63,15 +60,18 @@ pub(super) fn health_of(
 }
 
 /// Describes a job whose lock is free, in one line.
-pub(super) fn summary(JobHealth { job, restore, .. }: &JobHealth) -> String {
-    let (name, begun) = (Printable(&job.name), time(job.begun_stamp_ms));
+pub(super) fn summary(health: &JobHealth) -> String {
+    let JobHealth { job, restore, .. } = health;
+    let name = Printable(&job.name);
     let last = match job.state {
         _ if restore.is_some() => {
             return format!("{name}: the job's state is unknown after a restore");
         }
         OnceState::Registered => "the job is registered, and has had no regular run".to_owned(),
-        state => {
-            format!("the job's last run, started at {begun}: {}", run_state(state, job.failed))
+        _ => {
+            let latest = api::Once::from(health).runs.pop().map(|run| run.summary);
+            let begun = time(job.history.last().map_or(job.begun_stamp_ms, |it| it.begun_stamp_ms));
+            format!("the job's last run, started at {begun}: {}", latest.unwrap_or_default())
         }
     };
     let next = match &job.schedule {
@@ -89,17 +89,10 @@ impl Scope {
         Some(health_of(locks, job, &self.inspector.long_holds_expected))
     }
 
-    /// Returns a key's record with its history, its output and its recent times.
-    fn detailed(&self, locks: Locks<'_>, name: &str) -> Option<api::Once> {
-        let (health, restore) = (self.look_up(locks, name)?, restore_period(locks.state));
-        let recent_times = recent_times(&health.job, restore, locks.now.0, TIMES_SHOWN);
-        Some(api::Once { recent_times, ..(&health).into() })
-    }
-
-    /// Returns the record of a run-once key that the client may read.
+    /// Returns the record of a run-once key, with its history, its output and its recent times.
     pub(crate) async fn job(&self, name: &str) -> Result<Option<api::Once>> {
-        let (this, name) = (self.clone(), name.to_owned());
-        self.inspector.scan(Scan::Lookup, move |locks| this.detailed(locks, &name)).await
+        self.require(Need::On(Right::Read, name))?;
+        Ok(self.job_named(name).await?.as_ref().map(Into::into))
     }
 
     /// Looks up one job and its problems, however many other jobs have one.
@@ -108,29 +101,57 @@ impl Scope {
         self.inspector.scan(Scan::Lookup, move |locks| this.look_up(locks, &name)).await
     }
 
-    /// Lists the recurring jobs, or else the one-time keys that are running or interrupted, with
-    /// their recent times. `filter.contains` applies to their names.
-    pub(crate) async fn job_rows(&self, filter: Filter, recurring: bool) -> Result<api::Onces> {
-        let this = self.clone();
-        let list = move |locks @ Locks { state, .. }: Locks<'_>| {
-            let wanted = filter.contains.to_lowercase();
-            let mut found = state.monitored_onces(filter.after()).filter(|job| {
-                (job.every_ms > 0) == recurring
-                    && job.name.to_lowercase().contains(&wanted)
-                    && this.may_see(&job.name)
-            });
-            let page = found.by_ref().take(filter.count_max);
-            let onces = page.filter_map(|job| this.detailed(locks, &job.name));
-            let onces = onces.map(|job| api::Once {
-                output: None,
-                is_output_withheld: false,
-                earlier_failure: None,
-                ..job
-            });
-            let onces = onces.collect();
+    /// Lists the matching jobs of one kind with their recent times, and those with a problem first.
+    /// Completed one-time keys come last. Only a search lists them, and only by their name.
+    pub(crate) async fn job_rows(
+        &self,
+        text: &str,
+        is_recurring: bool,
+        window: Window,
+    ) -> Result<api::Onces> {
+        let (this, is_search, needle) = (self.clone(), !text.is_empty(), Needle::new(text));
+        let list = move |locks @ Locks { state, now }: Locks<'_>| {
+            let expected = &this.inspector.long_holds_expected;
+            let jobs = state.monitored_onces(None).filter(|job| (job.every_ms > 0) == is_recurring);
+            let jobs = jobs.filter(|job| this.may_see(&job.name));
+            let jobs = jobs.map(|job| health(locks, job, expected));
+            let jobs = jobs.filter(|it| !is_search || needle.is_in_job(&it.into()));
+            let mut all: Vec<_> = jobs.map(|it| (it.problems.is_empty(), it.job.name)).collect();
+            all.sort_by_key(|(is_healthy, _)| *is_healthy);
+            let mut names: Vec<_> = window.of(&all).map(|(_, name)| name.clone()).collect();
+            let mut total = all.len();
+            if is_search && !is_recurring {
+                count(state, "", false, |name| {
+                    let is_listed =
+                        needle.is_in(name) && this.may_see(name) && !state.is_monitored(name);
+                    if is_listed && (window.skip..window.end()).contains(&total) {
+                        names.push(name.to_owned());
+                    }
+                    total += usize::from(is_listed);
+                    is_listed
+                });
+            }
+            let jobs = names.iter().filter_map(|name| jobs::one(state, name, now));
+            let onces = jobs.map(|job| (&health_of(locks, job, expected)).into()).collect();
             let doubt = state.once_doubt().map(|(since, until)| (since.0, until.0).into());
-            api::Onces { onces, more: found.next().is_some(), doubt }
+            api::Onces { onces, total: Some(total), more: window.end() < total, doubt }
         };
         self.inspector.scan(Scan::LongList, list).await
     }
+}
+
+/// Counts the keys that `is_counted` selects, in name order and without reading their records.
+pub(super) fn count(
+    state: &StateMachine,
+    prefix: &str,
+    only_monitored: bool,
+    mut is_counted: impl FnMut(&str) -> bool,
+) -> usize {
+    let mut count = 0;
+    let visit = |name: &str| {
+        count += usize::from(is_counted(name));
+        false
+    };
+    drop(state.onces_where(prefix, None, only_monitored, 1, visit));
+    count
 }

@@ -5,13 +5,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockkeeper_api::Cause;
 use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 use tokio::time::Instant;
 
-use super::graph::Cause;
 use super::{Inspector, Scope};
 use crate::telemetry::metrics::{Writer, encode_gauge};
 
@@ -73,7 +73,7 @@ impl fmt::Debug for ProblemMetrics {
 impl Collector for ProblemMetrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let (mut writer, counts) = (Writer(encoder), self.latest.lock().clone());
-        let causes = Cause::ALL.iter().map(|(_, name)| (*name).to_owned());
+        let causes = Cause::ALL.iter().filter(|it| **it != Cause::Other).map(Cause::to_string);
         let help = "Problems that `lockkeeper explain` reports";
         writer.gauges("problems", help, "cause", causes.zip(counts.causes))?;
         let is_partial = counts.complete_at.is_none_or(|at| at.elapsed() > AGE_MAX);

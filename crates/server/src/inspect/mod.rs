@@ -12,15 +12,16 @@ use std::time::Duration;
 use lockkeeper_core::{Access, EVERY_NAME, Right, Stamp};
 use lockkeeper_node::{Clock, NodeHandle, Start};
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 pub(crate) use self::actions::revocation;
 use self::cache::Cache;
 pub(crate) use self::error::{Error, Result};
 use self::facts::Facts;
 use self::history_queues::HistoryQueues;
-pub(crate) use self::lists::Filter;
+pub(crate) use self::lists::{Filter, Window};
 pub(crate) use self::metrics::ProblemMetrics;
+pub(crate) use self::past::Selection;
 use crate::auth::{Caller, Enforcement, Need, Principal, UNVERIFIED};
 use crate::config::ServerConfig;
 use crate::config::etcd::EtcdSettings;
@@ -43,10 +44,14 @@ mod lists;
 mod metrics;
 mod past;
 mod problems;
+mod search;
 mod servers;
 
 /// How long a request waits for the leader before it uses the local state.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// How long a request may wait for other servers in all. Clients abandon a query after 3 s.
+const PEERS_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// Answers operators' questions.
 pub(crate) struct Inspector {
@@ -62,8 +67,6 @@ pub(crate) struct Inspector {
     history_scans: HistoryQueues,
     facts: Cache<Facts>,
     incidents: Cache<Vec<Record>>,
-    /// The members to which this server could not connect.
-    unreachable: Cache<Vec<u64>>,
     tls: Option<Arc<ClusterTls>>,
     /// Whether clients on other machines must use TLS.
     requires_tls: bool,
@@ -98,6 +101,7 @@ pub(crate) struct Scope {
     pub(crate) revision: u64,
     /// How old a shared analysis may be.
     pub(crate) age_max: Duration,
+    started: Instant,
 }
 
 impl Inspector {
@@ -118,7 +122,6 @@ impl Inspector {
             history_scans: HistoryQueues::default(),
             facts: Cache::default(),
             incidents: Cache::default(),
-            unreachable: Cache::default(),
             tls,
             requires_tls: config.enforcement() == Enforcement::On,
             bootstraps_alone: config.node.id == 1 && matches!(config.node.start, Start::Single),
@@ -137,13 +140,14 @@ impl Inspector {
 
     /// Starts a request of a client that has some permission.
     pub(crate) async fn scope(self: &Arc<Self>, caller: Arc<Caller>) -> Result<Scope> {
+        let started = Instant::now();
         let is_current = self.catch_up().await;
         let is_denied = || self.node.query(|state, _| caller.check(state, Need::AnyRight).is_err());
         if !is_current && caller.is_checked() && caller.principal().name().is_some() && is_denied()
         {
             return Err(Error::unavailable(UNVERIFIED));
         }
-        let scope = self.local_scope(caller, is_current);
+        let scope = Scope { started, ..self.local_scope(caller, is_current) };
         scope.require(Need::AnyRight)?;
         Ok(scope)
     }
@@ -154,7 +158,8 @@ impl Inspector {
             (is_limited.then(|| (state.access().clone(), caller.principal())), state.revision().0)
         });
         let inspector = Arc::clone(self);
-        Scope { inspector, caller, filter, is_current, revision, age_max: Duration::ZERO }
+        let (age_max, started) = (Duration::ZERO, Instant::now());
+        Scope { inspector, caller, filter, is_current, revision, age_max, started }
     }
 
     /// Returns the time up to which durations are measured. The log may be idle, and the local
@@ -199,6 +204,16 @@ impl Scope {
         !self.caller.is_checked() || self.inspector.node.query(|state, _| has(state.access()))
     }
 
+    /// Returns how much longer this request may wait for other servers.
+    fn time_left(&self) -> Duration {
+        PEERS_TIMEOUT.saturating_sub(self.started.elapsed())
+    }
+
+    /// Returns the age of the last change that this server knows.
+    pub(crate) fn state_age_ms(&self) -> u64 {
+        self.now_ms().saturating_sub(self.inspector.node.query(|_, newest| newest).0)
+    }
+
     pub(crate) fn now_ms(&self) -> u64 {
         self.inspector.now().0
     }
@@ -224,7 +239,7 @@ mod tests {
             let page = |count_max| scope.locks(Filter { count_max, ..Filter::default() });
             let mut long = Box::pin(page(400));
             assert!(long.as_mut().now_or_never().is_none());
-            scope.explain_all().await.unwrap();
+            scope.explain_all(0).await.unwrap();
             scope.explain("a").await.unwrap();
             page(100).await.unwrap();
             assert!(long.as_mut().now_or_never().is_none());

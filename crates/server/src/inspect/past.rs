@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use lockkeeper_api::jobs::{median, usual_ms};
-use lockkeeper_api::text::run_state;
-use lockkeeper_api::{History, HistoryEntry, Holder, Kind, Lock, Time};
+use lockkeeper_api::{History, HistoryEntry, Holder, Kind, Lock, PastRun, Time};
 use lockkeeper_core::StateMachine;
 use lockkeeper_types::views::{self, LockInfo};
 use lockkeeper_wire::native as wire;
@@ -16,6 +15,8 @@ use tokio::time::timeout;
 
 use super::facts::{Examined, restore_period};
 use super::history_queues::Searcher;
+use super::lists::session_id;
+use super::search::Needle;
 use super::{Error, Inspector, Result, Scan, Scope};
 use crate::history::{self, Query, Record};
 use crate::lock_view::Locks;
@@ -41,6 +42,15 @@ const INCIDENTS_MAX: usize = 200;
 
 /// How long the overview waits for a search of one client's own incidents.
 const OWN_INCIDENTS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Narrows a query of the history.
+#[derive(Clone, Default)]
+pub(crate) struct Selection {
+    /// Text that an entry must show.
+    pub(crate) contains: String,
+    /// Whether to omit waits.
+    pub(crate) only_holds: bool,
+}
 
 impl Inspector {
     /// Runs a search of the history on another thread.
@@ -108,38 +118,56 @@ fn add_runs(Locks { state, now }: Locks<'_>, entries: &mut [HistoryEntry]) {
             Some(oldest) => oldest.token < token,
             None => entry.since > Some(Time(job.begun_stamp_ms)),
         };
-        let state = run.map(|run| run_state(run.state, run.failed));
+        let state = run.map(|run| PastRun::new(&job, run).summary);
         entry.run = state.or_else(|| is_covered.then(|| "no run".to_owned()));
     }
 }
 
 impl Scope {
     /// Finds the records that the client may read.
-    async fn search(&self, query: Query) -> Result<history::Found> {
-        let searcher = if self.may_see_all() { Searcher::Unlimited } else { Searcher::Limited };
-        let this = self.clone();
-        let search = move |it: &history::History| it.search(&query, |it| this.may_see(&it.lock));
-        self.inspector.search(searcher, search).await
+    async fn search(&self, query: Query, selection: Selection) -> Result<history::Found> {
+        let (is_all, needle) = (selection.contains.is_empty(), Needle::new(&selection.contains));
+        let searcher =
+            if self.may_see_all() && is_all { Searcher::Unlimited } else { Searcher::Limited };
+        let (this, now) = (self.clone(), self.inspector.now());
+        let state = (!is_all).then(|| self.inspector.node.query(|state, _| state.clone()));
+        let has_text = move |record: &Record, state: &StateMachine| {
+            let mut entry = [record.clone().into()];
+            add_runs(Locks { state, now }, &mut entry);
+            needle.is_in_entry(&entry[0])
+        };
+        let is_shown = move |it: &Record| {
+            (it.token.is_some() || !selection.only_holds)
+                && this.may_see(&it.lock)
+                && state.as_ref().is_none_or(|state| has_text(it, state))
+        };
+        self.inspector.search(searcher, move |it| it.search(&query, is_shown)).await
     }
 
     /// Lists the holds and waits that overlap a period, for one name in all protocols or for all
     /// locks. The current holds are listed only for a name.
-    pub(crate) async fn history(&self, name: Option<&str>, mut query: Query) -> Result<History> {
+    pub(crate) async fn history(
+        &self,
+        name: Option<&str>,
+        mut query: Query,
+        selection: Selection,
+    ) -> Result<History> {
         let mut entries = Vec::new();
         if let Some(name) = name {
             let locks = self.locks_named(name, query.count_max).await?.into_iter();
             let locks = locks.filter(|_| query.after.is_none()).map(|it| Lock::from(&it.into()));
             for Lock { holders, kind, .. } in locks {
-                entries.extend(holders.into_iter().map(|holder| current(holder, kind)));
+                entries.extend(holders.into_iter().map(|holder| self.current(holder, kind)));
             }
-            entries.retain(|entry| entry.since.is_none_or(|since| since.0 <= query.until));
+            let has_begun = query.since <= self.now_ms();
+            entries.retain(|it| has_begun && it.since.is_none_or(|since| since.0 <= query.until));
             query.names = candidates(name).into_iter().map(|(_, name)| name).collect();
             query.names.sort();
             query.names.dedup();
         }
         let restore = self.inspector.node.query(|state, _| restore_period(state));
         let restore = restore.filter(|restore| restore.until_ms >= query.since);
-        let found = self.search(query).await?;
+        let found = self.search(query, selection).await?;
         let next =
             found.records.last().filter(|_| found.has_more).map(|it| it.position.to_string());
         // A hold may have ended since the state was read.
@@ -172,11 +200,27 @@ impl Scope {
         // The shared list can be full of locks that this client may not read.
         if let Some(last) = all.get(INCIDENTS_MAX - 1).filter(|_| shown.len() < count_max) {
             (older.after, older.count_max) = (Some(last.position), count_max - shown.len());
-            if let Ok(found) = timeout(OWN_INCIDENTS_TIMEOUT, self.search(older)).await {
+            if let Ok(found) =
+                timeout(OWN_INCIDENTS_TIMEOUT, self.search(older, Selection::default())).await
+            {
                 shown.extend(found?.records);
             }
         }
         Ok(shown.into_iter().map(Into::into).collect())
+    }
+
+    /// Describes a hold that has not ended.
+    fn current(&self, holder: Holder, kind: Kind) -> HistoryEntry {
+        let session = holder.session.as_deref().and_then(|id| session_id(id).ok());
+        let history = self.inspector.history.as_ref().filter(|_| holder.is_revoked);
+        match history.zip(session).and_then(|(it, id)| it.revocation(id.0, holder.token)) {
+            Some((by, reason)) => HistoryEntry {
+                revoked_by: Some(by),
+                revocation_reason: reason,
+                ..current(holder, kind)
+            },
+            None => current(holder, kind),
+        }
     }
 }
 

@@ -1,15 +1,13 @@
 //! Describes problems, with their evidence and a suggested command.
 
-use std::time::Duration;
-
-use lockkeeper_api::text::{Printable, clock_ms, count, rfc3339, seconds, usage, with_name};
-use lockkeeper_api::{DETACHED_LABEL, Holder, Kind, Link, Problem, RestorePeriod};
+use lockkeeper_api::text::{Printable, count, rfc3339, span_ms, usage, with_name};
+use lockkeeper_api::{Cause, DETACHED_LABEL, Holder, Kind, Link, Problem, RestorePeriod};
 use lockkeeper_node::{NodeHandle, Unavailable};
 use lockkeeper_types::views::{HolderInfo, LockInfo, WaiterInfo};
 use lockkeeper_wire::native as wire;
 
 use super::facts::{Examined, WAITERS_SHOWN};
-use super::graph::{Cause, DEADLOCK_MS, Finding, has_no_lease, is_semaphore};
+use super::graph::{DEADLOCK_MS, Finding, has_no_lease, is_semaphore};
 use crate::lock_view::same_name::backend_name;
 use crate::status::key_space::KeySpace;
 use crate::status::stores;
@@ -18,21 +16,12 @@ use crate::status::stores;
 const LINKS_MAX: usize = 10;
 
 pub(super) fn problem(cause: Cause, title: impl Into<String>) -> Problem {
-    Problem {
-        cause: cause.name().to_owned(),
-        needs_action: cause.needs_action(),
-        title: title.into(),
-        ..Problem::default()
-    }
+    Problem { cause, needs_action: cause.needs_action(), title: title.into(), ..Problem::default() }
 }
 
 /// Builds a command whose last argument is a name, which may start with a hyphen.
 pub(super) fn command(words: &[&str], name: &str, options: &[&str]) -> Vec<String> {
     with_name(words, name, options).into_iter().map(str::to_owned).collect()
-}
-
-fn duration(ms: impl Into<u64>) -> String {
-    seconds(Duration::from_millis(ms.into()))
 }
 
 pub(super) fn link(lock: &wire::Lock, hold: &wire::Hold, usual_ms: Option<u64>) -> Link {
@@ -41,17 +30,18 @@ pub(super) fn link(lock: &wire::Lock, hold: &wire::Hold, usual_ms: Option<u64>) 
         kind: LockInfo::from(wire::Lock { kind: lock.kind, ..Default::default() }).protocol.into(),
         holder: (&HolderInfo::from(hold.clone())).into(),
         usual_ms,
+        holder_count: lock.hold_count,
         waiters: lock.waiters.iter().take(WAITERS_SHOWN).map(waiter).collect(),
         waiter_count: lock.waiter_count,
     }
 }
 
-/// Describes a hold's duration, such as `held for 41:02, usually 3:40`.
+/// Describes a hold's duration, such as `held for 41m2s, usually 3m40s`.
 pub(super) fn held(link: &Link) -> String {
-    let usual = link.usual_ms.map(|ms| format!(", usually {}", lockkeeper_api::text::span_ms(ms)));
+    let usual = link.usual_ms.map(|ms| format!(", usually {}", span_ms(ms)));
     match link.holder.since {
         Some(_) => {
-            format!("held for {}{}", clock_ms(link.holder.held_ms), usual.unwrap_or_default())
+            format!("held for {}{}", span_ms(link.holder.held_ms), usual.unwrap_or_default())
         }
         None => "held for an unknown time".to_owned(),
     }
@@ -77,7 +67,7 @@ pub(super) fn of_finding(finding: &Finding<'_>) -> Problem {
         };
         let (name, holder) = (Printable(&link.holder.lock), link.holder.client());
         let time =
-            link.holder.since.as_ref().map(|_| format!(" for {}", clock_ms(link.holder.held_ms)));
+            link.holder.since.as_ref().map(|_| format!(" for {}", span_ms(link.holder.held_ms)));
         format!("{holder} has held {name}{}.{waits}", time.unwrap_or_default())
     };
     let why = shown.iter().zip(&chain).map(sentence).collect();
@@ -108,7 +98,7 @@ fn conclude_without_lease(problem: &mut Problem, lock: &str) {
 /// Adds the title, the conclusion and the advice for the root of a chain.
 fn conclude(problem: &mut Problem, finding: &Finding<'_>, root: &Link, cycle_length: usize) {
     let Holder { lock, ttl_ms, lease_left_ms, .. } = &root.holder;
-    let (left, ttl) = (duration(lease_left_ms.unwrap_or(*ttl_ms)), duration(*ttl_ms));
+    let (left, ttl) = (span_ms(lease_left_ms.unwrap_or(*ttl_ms)), span_ms(*ttl_ms));
     let (action, command) = revoke(root);
     let ends_at_semaphore = finding.chain.last().is_some_and(|(it, _)| is_semaphore(&it.lock));
     let semaphore = "The chain ends at this semaphore, because any holder can free a permit.";
@@ -116,7 +106,7 @@ fn conclude(problem: &mut Problem, finding: &Finding<'_>, root: &Link, cycle_len
     let (title, conclusion, advice) = match finding.cause {
         Cause::Deadlock => (
             match cycle_length {
-                1 => "deadlock: a nested command waits for its own lock".to_owned(),
+                1 => "deadlock: a nested command or library waits for its own lock".to_owned(),
                 length => format!("deadlock of {length} locks"),
             },
             "The holders wait for each other. This ends only if one of them gives up, or has \
@@ -152,12 +142,12 @@ fn conclude(problem: &mut Problem, finding: &Finding<'_>, root: &Link, cycle_len
         ),
         Cause::Revoked => (
             "revoked, but not released yet".to_owned(),
-            "An operator has revoked the hold.".to_owned(),
+            "An operator has revoked the hold, or ended its session.".to_owned(),
             format!("No action is needed. The lock is released in {left} at the latest."),
         ),
         _ if finding.cycle_from.is_some() => (
             "the holders have just started to wait for each other".to_owned(),
-            format!("This is reported as a deadlock if it lasts {}.", duration(DEADLOCK_MS)),
+            format!("This is reported as a deadlock if it lasts {}.", span_ms(DEADLOCK_MS)),
             "Check again in a few seconds.".to_owned(),
         ),
         _ if finding.is_cut => (
@@ -233,7 +223,7 @@ pub(super) fn of_collision(locks: &[&wire::Lock]) -> Problem {
 
 /// Describes a queue that is slow although no hold is unusually long.
 pub(super) fn of_long_wait(Examined { lock, usual_ms }: &Examined) -> Problem {
-    let waited = clock_ms(lock.waiters.first().map_or(0, |first| first.waited_ms));
+    let waited = span_ms(lock.waiters.first().map_or(0, |first| first.waited_ms));
     let waiters = count(lock.waiter_count.into(), "waiter");
     let advice = "Check whether the work arrives faster than it is done. If such waits are normal, \
                   add the lock's prefix to the setting long_holds_expected.";
@@ -313,7 +303,8 @@ pub(super) fn of_cluster(node: &NodeHandle, is_current: bool) -> Option<(Cause, 
                     count(voters as u64, "voter")
                 ),
             },
-            "Locks are granted only by a majority. Check the other servers and the network.",
+            "Locks are granted only by a majority. Check the network and the other servers. They \
+             may still have a quorum, so query each before you restart it.",
         ),
         Some(why @ Unavailable::DiskFull { .. }) => (
             Cause::DiskFull,
@@ -332,7 +323,7 @@ pub(super) fn of_cluster(node: &NodeHandle, is_current: bool) -> Option<(Cause, 
             Cause::WritesStalled,
             "Writes are stalled",
             status.waits_for.unwrap_or_else(|| {
-                format!("server {} has waited {stalled_seconds} s for a write to finish", status.id)
+                format!("server {} has waited {stalled_seconds}s for a write to finish", status.id)
             }),
             "Check the disks and the network. Do not restart the leader: it still renews sessions.",
         ),

@@ -1,25 +1,17 @@
 //! The problems of the servers themselves: members that are down or unfit, clocks, certificates
 //! and settings.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use lockkeeper_api::Problem;
-use lockkeeper_api::text::{Printable, span_ms};
+use lockkeeper_api::text::{Printable, span, span_ms};
+use lockkeeper_api::{Cause, Problem};
 use lockkeeper_node::{Defect, ServerHealth, Status};
-use tokio::time::timeout;
 
-use super::graph::Cause;
 use super::problems::problem;
 use super::{Inspector, Scope};
 
 /// Without a probe, the leader reports a member as down after this long without a message.
 const SILENT_MS: u64 = 5_000;
-
-/// How long a request waits for a probe. Clients abandon a query after 3 s.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
-
-/// The same limit for a request that has already waited for a leader without success.
-const PROBE_TIMEOUT_STALE: Duration = Duration::from_millis(750);
 
 /// A clock that differs from the cluster's by this much is a problem.
 const SKEW_MS_MAX: u64 = 2_000;
@@ -48,6 +40,12 @@ impl Inspector {
         } else if let Some(what) = setup.and_then(|setup| setup.expiring(now)) {
             let title = format!("A certificate of server {id} needs renewal");
             add(Cause::CertificateExpiring, title, format!("The {what}."), RENEWAL_ADVICE);
+        }
+        if let Some(mean) = status.slow_fsync {
+            let why = format!("Its latest log writes took {} on average.", span(mean));
+            let advice = "Each grant waits for the disks of a majority. Check the volume's I/O \
+                          limits, and what else uses the disk.";
+            add(Cause::SlowDisk, format!("The disk of server {id} is slow"), why, advice);
         }
         if self.bootstraps_alone && status.members.len() > 1 {
             let members = status.members.iter().map(|it| &it.member);
@@ -79,26 +77,14 @@ impl Scope {
         }
         // With an expired certificate, this server cannot connect to any member.
         let down = match probe && inspector.expired_certificate().is_none() {
-            true => {
-                let connect = |_| async { Ok(inspector.node.unreachable_members().await) };
-                let limit = if self.is_current { PROBE_TIMEOUT } else { PROBE_TIMEOUT_STALE };
-                match timeout(limit, inspector.unreachable.get(self.age_max, connect)).await {
-                    Ok(ids) => Some(ids.unwrap_or_default().to_vec()),
-                    Err(_) => Some(silent_members(&status)).filter(|ids| !ids.is_empty()),
-                }
-            }
-            false => Some(silent_members(&status)),
-        };
-        let Some(down) = down else {
-            found.push((Cause::ServerDown, probe_timeout(status.id)));
-            return found;
+            true => inspector.node.unreachable_members(self.time_left()).await,
+            false => silent_members(&status),
         };
         let members = status.members.iter().map(|it| &it.member).filter(|it| down.contains(&it.id));
         found.extend(members.map(|member| {
             let address = Printable(&member.peer_address);
             let title = format!("Server {} is down or unreachable", member.id);
-            let advice = "The cluster tolerates fewer failures until it is back. Check its \
-                          process, its network and its certificate.";
+            let advice = "Check its process, its network and its certificate.";
             let problem = Problem {
                 why: vec![format!("Server {} cannot reach it at {address}.", status.id)],
                 advice: advice.to_owned(),
@@ -135,16 +121,6 @@ fn of_clock(ServerHealth { id, clock_skew_ms, .. }: ServerHealth) -> Option<(Cau
         ..problem(Cause::ClockSkew, format!("The clock of server {id} is wrong"))
     };
     Some((Cause::ClockSkew, problem))
-}
-
-/// Describes a probe by server `id` that is still waiting for an unknown member.
-fn probe_timeout(id: u64) -> Problem {
-    Problem {
-        why: vec![format!("Server {id} timed out while connecting to the other members.")],
-        advice: "Check the other servers and the network.".to_owned(),
-        command: ["cluster", "status"].map(str::to_owned).into(),
-        ..problem(Cause::ServerDown, "At least one server is not responding")
-    }
 }
 
 fn silent_members(status: &Status) -> Vec<u64> {

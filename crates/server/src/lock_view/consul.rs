@@ -52,6 +52,7 @@ fn hold(state: &StateMachine, name: &str, now: Stamp) -> Option<wire::Hold> {
         since_stamp_ms: holder.since.0,
         held_ms: now.0.saturating_sub(holder.since.0),
         owner: convert::owner_of(state, session),
+        is_revoked: state.is_session_revoked(session),
         ttl_ms: if has_ttl { convert::lease_ms(state, session) } else { 0 },
         proven: state.proved_id(session).unwrap_or_default(),
         ..wire::Hold::default()

@@ -56,7 +56,7 @@ pub(crate) fn hold(hold: &HoldView, state: &StateMachine, now: Stamp) -> wire::H
         since_stamp_ms: hold.since.0,
         held_ms: now.0.saturating_sub(hold.since.0),
         purpose: hold.purpose.clone(),
-        is_revoked: hold.is_revoked,
+        is_revoked: hold.is_revoked || state.is_session_revoked(hold.session),
         owner: owner_of(state, hold.session),
         ttl_ms: lease_ms(state, hold.session),
         lease_left_ms: None,
@@ -144,7 +144,7 @@ fn znode_hold(
         held_ms: now.0.saturating_sub(contender.since.0),
         owner: znode_owner(contender, state),
         ttl_ms: lease_ms(state, contender.session),
-        is_revoked: state.lease(contender.session).is_some_and(|lease| lease.is_revoked),
+        is_revoked: state.is_session_revoked(contender.session),
         znode: contender.name.to_owned(),
         proven: state.proved_id(contender.session).unwrap_or_default(),
         ..wire::Hold::default()
@@ -293,6 +293,10 @@ impl Default for ListSpace {
 }
 
 impl ListSpace {
+    pub(crate) const fn unlimited() -> Self {
+        Self::new(usize::MAX)
+    }
+
     pub(crate) const fn new(bytes: usize) -> Self {
         Self { bytes }
     }

@@ -14,13 +14,17 @@ use super::entries::{Holders, described};
 use crate::net::limits::{LOCK_CHILDREN_SCANNED_MAX, LOCK_PATH_BYTES_MAX};
 
 /// Looks up an etcd lock. Returns `None` if its queue is empty.
-pub(crate) fn lock(state: &StateMachine, name: &str, list_max: usize) -> Option<wire::Lock> {
+pub(crate) fn lock(
+    state: &StateMachine,
+    name: &str,
+    list_max: usize,
+    space: &mut ListSpace,
+) -> Option<wire::Lock> {
     let queue = queue(state, name);
     let (holders, waiters) = queue.split_at(count_holders(&queue));
     holders.first()?;
     let waiters_shown = waiters.iter().zip(1..).take(list_max);
     let waiters_shown = waiters_shown.map(|(key, position)| waiter(state, name, key, position));
-    let space = &mut ListSpace::default();
     let holds = holders.iter().take(list_max.max(1)).map(|key| hold(state, name, key));
     let holds = holds.take_while(|hold| space.fits(hold)).collect();
     Some(wire::Lock {
@@ -144,6 +148,7 @@ fn hold(state: &StateMachine, name: &str, key: &KeyVersion) -> wire::Hold {
         mode: Some(wire_mode(mode(key))),
         owner: owner(state, key),
         ttl_ms: convert::lease_ms(state, key.lease),
+        is_revoked: state.is_session_revoked(key.lease),
         proven: state.proved_id(key.lease).unwrap_or_default(),
         ..wire::Hold::default()
     }

@@ -48,7 +48,18 @@ impl<'a> Locks<'a> {
     /// Returns a lock that is in use, with its first holder and at most `list_max` holders and
     /// waiters.
     pub(crate) fn get(self, kind: Kind, name: &str, list_max: usize) -> Option<wire::Lock> {
-        let (Self { state, now }, space) = (self, &mut ListSpace::default());
+        self.get_within(kind, name, list_max, &mut ListSpace::default())
+    }
+
+    /// Like [`Self::get`], for a caller that sends only a part of the lists.
+    pub(crate) fn get_within(
+        self,
+        kind: Kind,
+        name: &str,
+        list_max: usize,
+        space: &mut ListSpace,
+    ) -> Option<wire::Lock> {
+        let Self { state, now } = self;
         match kind {
             Kind::Native => Some(convert::lock(
                 &state.lock(name, list_max)?,
@@ -61,7 +72,7 @@ impl<'a> Locks<'a> {
                 let lock = znodes::lock(state.tree(), name, list_max)?;
                 Some(convert::znode_lock(&lock, space, state, now))
             }
-            Kind::Etcd => keys::lock(state, name, list_max),
+            Kind::Etcd => keys::lock(state, name, list_max, space),
             Kind::Consul => consul::lock(state, name, now),
         }
     }
@@ -103,7 +114,16 @@ impl<'a> Locks<'a> {
 
     /// Returns a session with the locks of all protocols that it holds or waits for.
     pub(crate) fn session(self, id: SessionId) -> Option<wire::Session> {
-        let (Self { state, now }, space) = (self, &mut ListSpace::default());
+        self.session_within(id, &mut ListSpace::default())
+    }
+
+    /// Like [`Self::session`], for a caller that sends only a part of the lists.
+    pub(crate) fn session_within(
+        self,
+        id: SessionId,
+        space: &mut ListSpace,
+    ) -> Option<wire::Session> {
+        let Self { state, now } = self;
         let mut session = convert::session(&state.session(id)?, space, state, now);
         convert::add_recipe_locks(&mut session, space, state, now);
         keys::add_to(&mut session, space, state);

@@ -1,5 +1,7 @@
 //! The cluster status.
 
+use std::time::Duration;
+
 use lockkeeper_core::FeatureLevel;
 use lockkeeper_node::{NodeHandle, Unavailable};
 use lockkeeper_wire::native as wire;
@@ -12,18 +14,18 @@ use crate::auth::Caller;
 /// quorum, because operators need the status most when the quorum is lost.
 ///
 /// A client without read permission on all names gets only the fields needed to check that its
-/// servers belong to one cluster.
+/// servers belong to one cluster. `probe` is the time for which to try to connect to the members.
 pub(crate) async fn status(
     node: &NodeHandle,
     caller: &Caller,
     (key_bytes_max, expired_certificate): (Option<u64>, Option<String>),
-    probe: bool,
+    probe: Option<Duration>,
 ) -> wire::Cluster {
     let mut cluster = whole_cluster_status(node);
     if node.query(|state, _| caller.may_see_all(state)) {
         // With an expired certificate, this server cannot connect to any member.
-        if probe && expired_certificate.is_none() {
-            let down = node.unreachable_members().await;
+        if let Some(time_max) = probe.filter(|_| expired_certificate.is_none()) {
+            let down = node.unreachable_members(time_max).await;
             cluster.members.iter_mut().for_each(|it| it.is_down = Some(down.contains(&it.node)));
         }
         let measure = |max| node.query(|state, _| KeySpace::of(state.keys(), max).into());

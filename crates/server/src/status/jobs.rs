@@ -72,7 +72,9 @@ pub(crate) fn page(
     let found_count = found.len();
     let mut space = ListSpace::default();
     let listed = found.into_iter().take(count_max).map(|view| match once(view, now) {
-        job if list.history && job.every_ms > 0 => with_history(state, job),
+        job if list.history && (job.every_ms > 0 || job.state() != wire::once::State::Done) => {
+            with_history(state, job)
+        }
         job => job,
     });
     let onces: Vec<_> = listed.take_while(|once| space.fits(once)).collect();

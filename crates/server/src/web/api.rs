@@ -1,15 +1,14 @@
 //! The routes of `/api/v1`, which `docs/reference/openapi.json` describes.
 
 use hyper::StatusCode;
-use lockkeeper_api::{Explanation, Lock, Time};
-use lockkeeper_types::views::LockInfo;
+use lockkeeper_api::{Explanation, Time};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{Fields, Request, Response, wrong_method};
 use crate::history::Query;
-use crate::inspect::{Error, Filter, Result, Scope};
+use crate::inspect::{Error, Filter, Result, Scope, Selection};
 
 pub(super) const PREFIX: &str = "api/v1/";
 
@@ -22,12 +21,15 @@ pub(super) async fn respond(scope: &Scope, route: &str, request: &Request) -> Re
     }
     let fields = |known: &[&str]| Fields::parse(&request.query).only(known);
     let mut body = match route {
-        "explain" => json!(explain(scope, &fields(&["name", "scope"])?).await?),
+        "explain" => json!(explain(scope, &fields(&["name", "scope", "skip"])?).await?),
         "lock" => {
-            let fields = fields(&["name"])?;
-            let name = fields.required("name")?;
-            let locks = scope.locks_named(name, LIMIT_DEFAULT).await?.into_iter();
-            json!(Lock::named(name, &locks.map(LockInfo::from).collect::<Vec<_>>()))
+            let fields = fields(&["name", "skip"])?;
+            let window = fields.window("skip", LIMIT_DEFAULT)?;
+            json!(scope.lock(fields.required("name")?, window, window).await?)
+        }
+        "job" => {
+            let job = scope.job(fields(&["name"])?.required("name")?).await?;
+            json!(job.ok_or_else(|| Error::not_found("no record exists for this key"))?)
         }
         "locks" => {
             let page =
@@ -44,9 +46,15 @@ pub(super) async fn respond(scope: &Scope, route: &str, request: &Request) -> Re
         }
         "history" => {
             let fields = fields(&["name", "at", "since", "until", "after", "limit"])?;
-            json!(scope.history(fields.get("name"), history_query(&fields)?).await?)
+            let query = history_query(&fields)?;
+            json!(scope.history(fields.get("name"), query, Selection::default()).await?)
         }
-        "session" => json!(scope.session(fields(&["id"])?.required("id")?).await?),
+        "session" => {
+            let fields = fields(&["id", "skip"])?;
+            json!(
+                scope.session(fields.required("id")?, fields.window("skip", usize::MAX)?).await?.0
+            )
+        }
         "cluster" => json!(fields(&[]).map(|_| scope.cluster(true))?.await),
         // A parameter such as `dry_run` in the query must not be ignored.
         "unlock" => json!(scope.unlock(&fields(&[]).and_then(|_| body(request))?).await?),
@@ -64,7 +72,7 @@ pub(super) async fn respond(scope: &Scope, route: &str, request: &Request) -> Re
 async fn explain(scope: &Scope, fields: &Fields) -> Result<Explanation> {
     match (fields.get("name"), fields.get("scope")) {
         (Some(name), None) => scope.explain(name).await,
-        (None, None) => scope.explain_all().await,
+        (None, None) => scope.explain_all(fields.window("skip", 0)?.skip).await,
         (None, Some("server")) => Ok(scope.explain_server()),
         _ => Err(Error::bad_request("the parameter scope must be server, without a name")),
     }
@@ -108,7 +116,7 @@ fn limit(fields: &Fields) -> Result<usize> {
 
 fn filter(fields: &Fields) -> Result<Filter> {
     let [prefix, contains, after] = ["prefix", "contains", "after"].map(|name| fields.text(name));
-    Ok(Filter { prefix, contains, after, count_max: limit(fields)? })
+    Ok(Filter { prefix, contains, after, count_max: limit(fields)?, is_always_counted: false })
 }
 
 fn history_query(fields: &Fields) -> Result<Query> {

@@ -2,9 +2,10 @@
 
 use std::fmt;
 
-use askama::filters::{Escaper, Html};
-use lockkeeper_api::text::{Printable, seconds, span_ms, timestamp};
-use lockkeeper_api::{Gap, Holder, Kind, LockMode, RecentTime, Time};
+use anstream::adapter::strip_str;
+use askama::filters::{Escaper, Html, Safe};
+use lockkeeper_api::text::{Printable, rfc3339, span_ms, timestamp};
+use lockkeeper_api::{Gap, Holder, Kind, RunState, Time};
 
 /// The escaper for every value in a template (see `askama.toml`). It also spells out control and
 /// bidirectional characters, which could disguise a name.
@@ -28,8 +29,8 @@ pub(super) fn lock_link(name: &str) -> String {
     link("lock", &[("name", name)])
 }
 
-pub(super) fn jobs_link(search: &str) -> String {
-    link("jobs", &[("q", search)])
+pub(super) fn search_link(text: &str) -> String {
+    link("locks", &[("q", text)])
 }
 
 pub(super) fn session_link(id: &str) -> String {
@@ -46,44 +47,50 @@ pub(super) fn revoke_link(kind: &Kind, holder: &Holder, is_immediate: bool) -> S
     }
 }
 
-/// Formats a time in UTC, such as `Jan 31 03:00:05`.
-pub(super) fn time_ms(ms: u64) -> String {
-    timestamp(ms).strftime("%b %-d %H:%M:%S").to_string()
+/// Returns a `time` element in UTC. `console.js` knows the same formats, to show local time.
+fn element(time: Time, format: &str, pattern: &str) -> Safe<String> {
+    let text = timestamp(time.0).strftime(pattern);
+    Safe(format!("<time datetime=\"{time}\" data-format=\"{format}\">{text}</time>"))
 }
 
-pub(super) fn time(time: &Option<Time>) -> String {
-    time.map_or_else(|| "unknown".to_owned(), |time| time_ms(time.0))
+/// Shows a time such as `Jan 31 03:00:05`.
+pub(super) fn time(time: &Time) -> Safe<String> {
+    element(*time, "full", "%b %-d %H:%M:%S")
+}
+
+pub(super) fn day(time: &Time) -> Safe<String> {
+    element(*time, "day", "%b %-d")
+}
+
+pub(super) fn minute(time: &Time) -> Safe<String> {
+    element(*time, "minute", "%H:%M")
 }
 
 /// Like [`time`], for a time in RFC 3339.
-pub(super) fn time_text(text: &str) -> String {
-    time(&text.parse().ok())
-}
-
-/// Describes a scheduled time, such as `Jan 31 03:00: missed`.
-pub(super) fn recent_time(time: &RecentTime) -> String {
-    format!("{}: {}", timestamp(time.at.0).strftime("%b %-d %H:%M"), time.state)
+pub(super) fn time_text(text: &str) -> Safe<String> {
+    text.parse().map_or_else(|_| Safe("unknown".to_owned()), |it| time(&it))
 }
 
 /// Returns a symbol for the state of a scheduled time, so that colour is not the only sign.
-pub(super) fn symbol(time: &RecentTime) -> &'static str {
-    match time.state {
-        "completed" | "repaired" => "✓",
-        "failed" => "✕",
-        "interrupted" => "!",
-        "missed" => "–",
-        "running" | "due" => "…",
-        _ => "?",
+pub(super) const fn symbol(state: &RunState) -> &'static str {
+    match state {
+        RunState::Completed | RunState::Repaired => "✓",
+        RunState::Failed => "✕",
+        RunState::Interrupted => "!",
+        RunState::Missed => "–",
+        RunState::Running => "▶",
+        RunState::Due | RunState::Registered => "…",
+        RunState::Unknown => "?",
     }
 }
 
-/// Splits stored output into lines, because the escaper spells out line breaks and tabs.
+/// Splits stored output into lines without colour codes. The escaper would spell both out.
 pub(super) fn lines(output: &str) -> Vec<String> {
-    output.lines().map(|line| line.replace('\t', "    ")).collect()
+    output.lines().map(|line| strip_str(line).to_string().replace('\t', "    ")).collect()
 }
 
 pub(super) fn gap(gap: &Gap) -> String {
-    gap.describe(time_ms)
+    gap.describe(|ms| rfc3339(ms - ms % 1_000))
 }
 
 pub(super) fn span(ms: &Option<u64>) -> String {
@@ -92,25 +99,7 @@ pub(super) fn span(ms: &Option<u64>) -> String {
 
 /// Formats the duration of a hold or a wait, unless its start is unknown.
 pub(super) fn elapsed(since: &Option<String>, ms: &u64) -> String {
-    since.as_ref().map_or_else(|| "unknown".to_owned(), |_| lockkeeper_api::text::clock_ms(*ms))
-}
-
-pub(super) fn lease(ttl_ms: &u64, left_ms: &Option<u64>) -> String {
-    let text = |ms| seconds(std::time::Duration::from_millis(ms));
-    match (*ttl_ms, *left_ms) {
-        (0, _) => "never expires".to_owned(),
-        (ttl, None) => text(ttl),
-        (ttl, Some(left)) => format!("{} of {} left", text(left), text(ttl)),
-    }
-}
-
-pub(super) fn mode(mode: &LockMode) -> String {
-    match *mode {
-        LockMode::Exclusive => "exclusive".to_owned(),
-        LockMode::Shared => "shared".to_owned(),
-        LockMode::Permits { take, of: 0 } => format!("{take} of an unknown number of permits"),
-        LockMode::Permits { take, of } => format!("{take} of {of} permits"),
-    }
+    since.as_ref().map_or_else(|| "unknown".to_owned(), |_| span_ms(*ms))
 }
 
 /// Formats a count with thousands separators.

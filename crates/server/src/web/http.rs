@@ -59,9 +59,18 @@ async fn serve(
     Extension(client): Extension<Client>,
     request: axum::extract::Request,
 ) -> Response {
+    let is_http2 = request.version() == Version::HTTP_2;
+    let mut response = respond(&site, client, request).await;
+    // RFC 9113, section 8.2.2: a client must reject a response with this header.
+    response.headers.retain(|(name, _)| !is_http2 || *name != "connection");
+    response
+}
+
+async fn respond(site: &Site, client: Client, request: axum::extract::Request) -> Response {
     let (head, body) = request.into_parts();
     let target = head.uri.path_and_query().map_or("/", |target| target.as_str());
-    let mut request = Request::new(head.method.as_str(), target, Vec::new());
+    let request = Request::new(head.method.as_str(), target, Vec::new());
+    let mut request = Request { is_native: false, ..request };
     // RFC 9112, section 3.2.
     if head.version == Version::HTTP_11 && head.headers.get_all(header::HOST).iter().count() != 1 {
         return request.failure(Error::bad_request("HTTP/1.1 requires exactly one Host header"));

@@ -21,15 +21,13 @@ use tokio::task::JoinSet;
 
 use self::detached::{Detached, Route};
 use crate::auth::Caller;
-use crate::inspect::{Error, Inspector, Result};
+use crate::inspect::{Error, Inspector, Result, Window};
 
 mod api;
 mod console;
 pub(crate) mod detached;
-mod durations;
 pub(crate) mod html;
 pub(crate) mod http;
-mod timeline;
 
 /// The maximum size of a request body, in bytes.
 const BODY_BYTES_MAX: usize = 16 << 10;
@@ -57,6 +55,8 @@ pub(crate) struct Request {
     body: Vec<u8>,
     /// Whether the client authenticated with the console's cookie.
     has_cookie: bool,
+    /// Whether the request came over the native protocol, and so not from a link on another site.
+    is_native: bool,
 }
 
 /// A response, independent of its transport.
@@ -97,15 +97,21 @@ impl Web {
             if let Some(route) = request.lock_route() {
                 return detached.respond(caller, route, &request).await;
             }
+            let mut is_current = true;
             let responded = async {
                 let scope = inspector.scope(caller).await?;
                 request.check_encoding()?;
+                is_current = scope.is_current;
                 match request.path.strip_prefix(api::PREFIX) {
                     Some(route) => api::respond(&scope, route, &request).await,
                     None => console::respond(scope, &request).await,
                 }
             };
-            responded.await.unwrap_or_else(|error| request.failure(error))
+            let response = responded.await.unwrap_or_else(|error| request.failure(error));
+            match is_current && response.status != StatusCode::SERVICE_UNAVAILABLE {
+                true => response,
+                false => response.with(wire::STALE_HEADER, "true"),
+            }
         };
         let mut task = JoinSet::new();
         let runtime = self.runtime.get().cloned().unwrap_or_else(Handle::current);
@@ -137,7 +143,7 @@ impl Request {
     pub(crate) fn new(method: &str, target: &str, body: Vec<u8>) -> Self {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let (path, query) = (path.strip_prefix('/').unwrap_or(path).to_owned(), query.to_owned());
-        Self { method: method.parse().ok(), path, query, body, has_cookie: false }
+        Self { method: method.parse().ok(), path, query, body, has_cookie: false, is_native: true }
     }
 
     fn lock_route(&self) -> Option<Route> {
@@ -273,6 +279,12 @@ impl Fields {
 
     fn required(&self, name: &str) -> Result<&str> {
         self.get(name).ok_or_else(|| Error::bad_request(format!("the parameter {name} is missing")))
+    }
+
+    /// Selects `size` entries of a list. The field `name` has the number of entries to skip.
+    fn window(&self, name: &str, size: usize) -> Result<Window> {
+        let skip: u32 = self.value(name, "a number")?.unwrap_or(0);
+        Ok(Window { skip: skip as usize, size })
     }
 
     /// Parses an optional field. `expected` describes its format.

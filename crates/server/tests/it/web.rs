@@ -43,6 +43,9 @@ fn every_route_of_the_openapi_description_is_served_with_its_fields() {
     let server = Running::start();
     let (_holder, token, _waiter) = contend(&server, "a");
     let id = get(&server, "lock?name=a")["holders"][0]["session"].clone();
+    let handle = call(&server, "POST", "open", &json!({})).1["handle"].clone();
+    let begin = json!({ "handle": handle, "name": "job", "ttl_ms": 60_000 });
+    assert_eq!(call(&server, "POST", "once/begin", &begin).0, 200);
     let description = get(&server, "openapi.json");
     for (path, item) in description["paths"].as_object().unwrap() {
         let (method, operation) = item.as_object().unwrap().iter().next().unwrap();
@@ -51,6 +54,7 @@ fn every_route_of_the_openapi_description_is_served_with_its_fields() {
             continue;
         }
         let (query, body) = match &**path {
+            "/job" => ("?name=job".to_owned(), Value::Null),
             "/lock" => ("?name=a".to_owned(), Value::Null),
             "/session" => (format!("?id={}", id.as_str().unwrap()), Value::Null),
             "/unlock" => {

@@ -186,6 +186,7 @@ fn past_run(run: PastRun) -> wire::PastRun {
         RunOutcome::Unknown => (once::State::Interrupted, Stamp(0), None),
         RunOutcome::Running => (once::State::Running, Stamp(0), None),
         RunOutcome::Done(at) | RunOutcome::Marked(at) => (once::State::Done, at, None),
+        RunOutcome::MarkedFailure(code, at) => (once::State::Done, at, Some(code)),
         RunOutcome::Failed(code) => (once::State::Interrupted, Stamp(0), Some(code)),
         RunOutcome::FailedAt(code, at) => (once::State::Interrupted, at, Some(code)),
     };
@@ -198,6 +199,6 @@ fn past_run(run: PastRun) -> wire::PastRun {
         host: run.host.into(),
         failed,
         extra: run.is_extra,
-        marked: matches!(run.outcome, RunOutcome::Marked(_)),
+        marked: run.outcome.marked_at().is_some(),
     }
 }

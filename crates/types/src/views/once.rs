@@ -100,7 +100,7 @@ pub struct PastRun {
     pub begun_stamp_ms: u64,
     /// When the attempt was recorded as completed.
     pub done_stamp_ms: Option<u64>,
-    /// When the attempt of a recurring job was recorded as failed.
+    /// When the attempt was recorded as failed.
     pub failed_stamp_ms: Option<u64>,
     /// The name of the host that ran the attempt, or an empty string if unknown.
     pub host: String,
@@ -110,7 +110,7 @@ pub struct PastRun {
     pub is_forced: bool,
     /// Whether the run was made later for a missed time, with `OnceRequest::catch_up`.
     pub is_catch_up: bool,
-    /// Whether this run of a recurring job was marked as completed, so its duration is unknown.
+    /// Whether this run was marked as completed, so its duration is unknown.
     pub is_marked: bool,
 }
 
@@ -198,7 +198,10 @@ impl From<native::PastRun> for PastRun {
             scheduled_stamp_ms: Some(run.scheduled_stamp_ms).filter(|at| *at > 0),
             begun_stamp_ms: run.begun_stamp_ms,
             done_stamp_ms: (state == OnceState::Done).then_some(run.done_stamp_ms),
-            failed_stamp_ms: run.failed.map(|_| run.done_stamp_ms).filter(|at| *at > 0),
+            failed_stamp_ms: run
+                .failed
+                .map(|_| run.done_stamp_ms)
+                .filter(|at| *at > 0 && !run.marked),
             host: run.host,
             failed: run.failed,
             is_forced: run.extra && run.scheduled_stamp_ms == 0,

@@ -32,6 +32,9 @@ pub const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// list or a backup chunk.
 pub const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
+/// The header of an HTTP response that comes from a server without a quorum.
+pub const STALE_HEADER: &str = "lockkeeper-stale";
+
 const LENGTH_BYTES: usize = size_of::<u32>();
 const HANDSHAKE_BYTES: usize = MAGIC.len() + size_of::<u32>();
 

@@ -1075,7 +1075,7 @@ pub struct ListOnces {
     /// List only keys that have an incomplete run, an interval or a schedule.
     #[prost(bool, tag = "4")]
     pub noted: bool,
-    /// Adds the history of each recurring key. Releases up to 0.3.0 ignore this field.
+    /// Adds the history of each recurring or unfinished key.
     #[prost(bool, tag = "5")]
     pub history: bool,
 }

@@ -14,7 +14,7 @@ use crate::args::{AccessCommand, Global, Output, Permission, Quota, Quotas, Righ
 use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::{ShellWord, line, option};
-use crate::output::text::{Printable, clock, count, local_time};
+use crate::output::text::{Printable, count, local_time, span};
 use crate::output::{self, Rows, stderr_line};
 
 mod file;
@@ -280,7 +280,7 @@ fn show_held(held: &[HolderInfo]) -> Result<(), Failure> {
         rows.add(vec![
             Printable(&hold.lock).to_string(),
             hold.token.to_string(),
-            clock(hold.held),
+            span(hold.held),
             hold.session.to_string(),
         ]);
     }

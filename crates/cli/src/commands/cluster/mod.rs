@@ -19,7 +19,7 @@ use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
 use crate::output::json;
 use crate::output::restore_grace;
-use crate::output::text::{Printable, count, seconds};
+use crate::output::text::{Printable, count, span};
 use crate::output::{self, Rows, stderr_line};
 
 pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Result<u8, Failure> {
@@ -250,14 +250,14 @@ fn require_complete(cluster: ClusterInfo) -> Result<ClusterInfo, Failure> {
         return Ok(cluster);
     }
     let what = "permission denied: this client may not see the whole cluster";
-    let advice = "`health`, `explain` and `once check --all` work with any permission. For this \
-                  command, an administrator can run: lockkeeper access allow NAME read '*'.";
+    let advice = "`health`, `explain NAME` and `once check --all` work with any permission. For \
+                  this command, an administrator can run: lockkeeper access allow NAME read '*'.";
     Err(Failure::new(Reason::Denied, what).advise(advice))
 }
 
 fn summary(cluster: &ClusterInfo) -> Result<(), Failure> {
     let waits = cluster.waits_for.as_ref().filter(|_| cluster.leader.is_none());
-    let waits = waits.map_or_else(String::new, |what| format!("; waiting: {}", Printable(what)));
+    let waits = waits.map_or_else(String::new, |what| format!("; {}", Printable(what)));
     if cluster.cluster_id.is_empty() {
         return output::line(format!(
             "server {} has not joined a cluster yet{waits}",
@@ -271,14 +271,20 @@ fn summary(cluster: &ClusterInfo) -> Result<(), Failure> {
     );
     let servers = count(voters as u64, "voting server");
     output::line(format!("cluster {}: {servers}; {leader}", cluster.cluster_id))?;
+    if cluster.leader.is_none() {
+        output::alert(
+            "WARNING: this server grants no locks, and its counts may be old; see `lockkeeper \
+             explain`",
+        )?;
+    }
     if let Some(what) = &cluster.expired_certificate {
         let (node, what) = (cluster.node, Printable(what));
-        output::line(format!(
+        output::alert(format!(
             "WARNING: new TLS connections to server {node} fail, because {what}"
         ))?;
     }
     for server in cluster.servers.iter().filter(|server| server.is_down == Some(true)) {
-        output::line(format!(
+        output::alert(format!(
             "WARNING: server {} is down, or server {} cannot reach it at {}",
             server.member.node,
             cluster.node,
@@ -338,7 +344,7 @@ fn members(cluster: &ClusterInfo) -> Result<(), Failure> {
         };
         let last_contact = match member.heard_ago {
             _ if member.node == cluster.node => "answers".to_owned(),
-            Some(ago) => format!("{} ago", seconds(ago)),
+            Some(ago) => format!("{} ago", span(ago)),
             None if is_leading => "never".to_owned(),
             None => String::new(),
         };
@@ -347,7 +353,8 @@ fn members(cluster: &ClusterInfo) -> Result<(), Failure> {
         let unknown = if is_leading { "unknown" } else { "" };
         let log = log_of(cluster, member).unwrap_or_else(|| unknown.to_owned());
         let round_trip = server.round_trip.map_or_else(String::new, milliseconds);
-        rows.add(vec![member.node.to_string(), role, address, last_contact, round_trip, log]);
+        let cells = vec![member.node.to_string(), role, address, last_contact, round_trip, log];
+        rows.add_alert_if(server.is_down == Some(true), cells);
     }
     rows.print("  ")?;
     if let Some(preference) = preference(cluster) {
@@ -460,6 +467,10 @@ fn not_saved(path: &Path, error: &io::Error) -> Failure {
         }
         _ => "No file was created.",
     };
-    let what = format!("cannot write the backup to {}: {error}", path.display());
+    let why = match error.kind() {
+        io::ErrorKind::AlreadyExists => "the file already exists".to_owned(),
+        _ => error.to_string(),
+    };
+    let what = format!("cannot write the backup to {}: {why}", path.display());
     Failure::new(Reason::Io, what).advise(advice)
 }

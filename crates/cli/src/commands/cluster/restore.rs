@@ -122,7 +122,11 @@ fn print_grace_period(
     let grace_period = lease.unwrap_or(ttl_max);
     let until = now_ms() + u64::try_from(grace_period.as_millis()).unwrap_or(u64::MAX);
     let length = duration(grace_period);
-    let (until, known) = (local_time(until), duration(known));
+    let until = local_time(until);
+    let known = match known.is_zero() {
+        true => "The backup has no session with a TTL.".to_owned(),
+        false => format!("The longest TTL in the backup is {}.", duration(known)),
+    };
     let (qualifier, shorter) = match lease {
         Some(_) => (
             "",
@@ -138,7 +142,7 @@ fn print_grace_period(
     output::line(format!(
         "The new cluster grants no locks for {length} after it starts{qualifier}. If you start it \
          now, that is until {until}. Clients of the old cluster may still hold locks during this \
-         restore grace period. The longest TTL in the backup is {known}.{shorter} When all old \
+         restore grace period. {known}{shorter} When all old \
          clients are stopped, end the period with {END_GRACE_COMMAND}."
     ))
 }

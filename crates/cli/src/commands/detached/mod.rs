@@ -217,10 +217,11 @@ impl Waiter<'_> {
 
     /// Opens a handle, and stores it before it can hold a lock.
     async fn open(&mut self) -> Result<Handle, Failure> {
-        let Owner { host, .. } = Owner::of_this_process();
+        let Owner { host, labels, .. } = Owner::of_this_process().with_parent();
         let user = text::user_name(rustix::process::geteuid().as_raw());
         let program = "lockkeeper acquire".to_owned();
-        let owner = Open { host, user, program, ..Open::default() };
+        let owner =
+            Open { host, user, program, labels: labels.into_iter().collect(), ..Open::default() };
         let handle: Handle = self.servers.call("open", &owner, self.deadline()).await?;
         self.handle = Some(handle.clone());
         self.file.write_waiting(&handle).map(|()| handle)
@@ -251,7 +252,7 @@ impl Waiter<'_> {
     }
 
     fn timed_out(&self, holder: &str, position: u32) -> Failure {
-        let waited = text::duration(text::rounded(self.begun.elapsed()));
+        let waited = text::span(self.begun.elapsed());
         let what = format!("not acquired after {waited} (queue position {position}): {holder}");
         Failure::new(Reason::Timeout, what).advise("Use a longer --wait.")
     }

@@ -15,31 +15,44 @@ use crate::output::{self, hints};
 pub(crate) async fn run(global: &Global, flags: Explain) -> Result<u8, Failure> {
     flags.name.iter().try_for_each(|name| who::check_name(name))?;
     let client = Target::of(global)?.connect_for_query(global).await?;
-    let mut document: Value =
-        api::get(&client, &api::target("explain", &[("name", flags.name)])).await?;
+    let fields = [("name", flags.name), ("skip", flags.skip.map(|skip| skip.to_string()))];
+    let mut document: Value = api::get(&client, &api::target("explain", &fields)).await?;
     let mut explanation = Explanation::deserialize(&document)
         .map_err(|error| Failure::new(Reason::Protocol, format!("invalid response: {error}")))?;
-    if explanation.lock.is_none() && add_other_servers(&client, &document, &mut explanation).await {
+    let skip = flags.skip.unwrap_or(0) as usize;
+    let (is_whole, end) = (explanation.lock.is_none(), skip + explanation.problems.len());
+    let omitted = explanation.problem_count.saturating_sub(end);
+    if is_whole && skip == 0 && add_other_servers(&client, &document, &mut explanation).await {
         let Explanation { summary, problems, problem_count, action_count, .. } = &explanation;
         [document["summary"], document["problems"]] = [json!(summary), json!(problems)];
         [document["problem_count"], document["action_count"]] =
             [json!(problem_count), json!(action_count)];
     }
+    let needs_action = explanation.action_count > 0;
     if global.output == Output::Json {
-        return output::document(&document).map(|()| 0);
+        output::document(&document)?;
+    } else if needs_action || !is_whole || !global.quiet {
+        output::line(&explanation.summary)?;
+        explanation.problems.iter().try_for_each(print)?;
+        if omitted > 0 {
+            let rest = hints::line(&["explain", "--skip", &end.to_string()]);
+            output::line(format!("\n… and {omitted} more; see `{rest}`"))?;
+        }
+        if explanation.is_truncated {
+            output::line("\nThe analysis is partial, because too many locks or jobs need it.")?;
+        }
     }
-    output::line(&explanation.summary)?;
-    explanation.problems.iter().try_for_each(print)?;
-    let omitted = explanation.problem_count.saturating_sub(explanation.problems.len());
-    if omitted > 0 {
-        output::line(format!("\n… and {omitted} more"))?;
+    if !is_whole {
+        return Ok(0);
     }
-    if explanation.is_truncated {
-        output::line("\nThe analysis is partial, because too many locks or jobs need it.")?;
-    } else if explanation.is_partial && explanation.lock.is_none() && !global.quiet {
-        output::line("\nAccess rules or the number of locks may hide other problems.")?;
+    if explanation.is_partial && client.admin().cluster().await?.is_partial {
+        let what = "the servers and some names were not inspected: this client may not read `*`";
+        let denial = Failure::new(Reason::Denied, what)
+            .advise("An administrator can run: lockkeeper access allow NAME read '*'.");
+        let reason = if needs_action { Reason::CheckFailed } else { Reason::Denied };
+        return Err(denial.with_exit_code(reason.exit_code()));
     }
-    Ok(0)
+    Ok(if needs_action { Reason::CheckFailed.exit_code() } else { 0 })
 }
 
 /// Prints how many problems need attention, if there are any and the server reports them quickly.
@@ -77,7 +90,8 @@ pub(crate) fn print(problem: &Problem) -> Result<(), Failure> {
         0 => String::new(),
         waiters => format!("; blocks {}", count(waiters.into(), "waiter")),
     };
-    output::line(format!("\n{}{}{blocked}", lock.unwrap_or_default(), problem.title))?;
+    let heading = if problem.needs_action { output::alert } else { output::line };
+    heading(format!("\n{}{}{blocked}", lock.unwrap_or_default(), problem.title))?;
     let also = problem.blocked.iter().map(|link| Printable(&link.holder.lock).to_string());
     let also = also.reduce(|all, name| format!("{all}, {name}"));
     let also = also.map(|names| format!("It also blocks the holders of {names}."));

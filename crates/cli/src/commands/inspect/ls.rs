@@ -3,7 +3,7 @@
 use lockkeeper::views::{LockInfo, Protocol};
 
 use crate::args::{Global, Ls, Output};
-use crate::commands::inspect::who::clock_since;
+use crate::commands::inspect::who::span_since;
 use crate::connect::target::Target;
 use crate::output::exit::Failure;
 use crate::output::json;
@@ -29,8 +29,9 @@ pub(crate) async fn run(global: &Global, flags: Ls) -> Result<u8, Failure> {
     let is_partial = client.admin().cluster().await?.is_partial;
     match global.output {
         Output::Json => {
+            let total = (!more).then_some(locks.len());
             let locks = locks.iter().map(Into::into).collect();
-            output::document(&json::Locks { locks, more, is_partial })?;
+            output::document(&json::Locks { locks, total, more, is_partial })?;
         }
         Output::Table if locks.is_empty() => {
             if !global.quiet {
@@ -93,8 +94,9 @@ fn table(locks: &[LockInfo]) -> Result<(), Failure> {
             0 | 1 => String::new(),
             holds => format!(" and {}", count(u64::from(holds) - 1, "other")),
         };
-        let holder = format!("{}{others}", describe_holder(hold));
-        let (token, held) = (hold.token.to_string(), clock_since(hold.since_stamp_ms, hold.held));
+        let revoked = if hold.is_revoked { ", revoked" } else { "" };
+        let holder = format!("{}{others}{revoked}", describe_holder(hold));
+        let (token, held) = (hold.token.to_string(), span_since(hold.since_stamp_ms, hold.held));
         add(vec![name, mode(hold.mode), holder, token, held, waiting], lock.protocol);
     }
     rows.print("")

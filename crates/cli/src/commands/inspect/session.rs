@@ -3,13 +3,14 @@
 use lockkeeper::views::SessionDetails;
 use lockkeeper::{Client, SessionId};
 
+use super::api;
 use crate::args::{Confirmation, Global, Output, SessionCommand};
 use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::line;
 use crate::output::json;
 use crate::output::prompt::confirm;
-use crate::output::text::{Printable, clock, count, local_time, mode, seconds};
+use crate::output::text::{Printable, count, local_time, mode, span};
 use crate::output::{self, Rows};
 
 /// The number of sessions fetched per request.
@@ -42,26 +43,29 @@ async fn list(global: &Global, client: &Client, max: usize) -> Result<(), Failur
     more |= sessions.len() > max;
     sessions.truncate(max);
     if global.output == Output::Json {
+        let total = (!more).then_some(sessions.len());
         let sessions = sessions.iter().map(Into::into).collect();
-        return output::document(&json::Sessions { sessions, more });
+        return output::document(&json::Sessions { sessions, total, more });
     }
     if sessions.is_empty() {
         return if global.quiet { Ok(()) } else { output::line("there are no sessions") };
     }
-    let mut rows = Rows::new(&["SESSION", "WHO", "PROGRAM", "SINCE", ">LEASE", ">LEFT", ">ITEMS"]);
+    let mut rows = Rows::new(&["SESSION", "WHO", "PROGRAM", "SINCE", "LEASE", ">ITEMS"]);
     for session in &sessions {
-        rows.add(vec![
-            session.id.to_string(),
-            match &session.proven {
-                Some(id) => format!("{}: {}", Printable(id), session.owner),
-                None => session.owner.to_string(),
-            },
-            Printable(&session.owner.program).to_string(),
-            local_time(session.opened_stamp_ms),
-            if session.ttl.is_zero() { "NEVER EXPIRES".to_owned() } else { seconds(session.ttl) },
-            session.lease_left.map_or_else(|| "?".to_owned(), seconds),
-            session.item_count.to_string(),
-        ]);
+        rows.add_alert_if(
+            session.is_revoked,
+            vec![
+                session.id.to_string(),
+                match &session.proven {
+                    Some(id) => format!("{}: {}", Printable(id), session.owner),
+                    None => session.owner.to_string(),
+                },
+                Printable(&session.owner.program).to_string(),
+                local_time(session.opened_stamp_ms),
+                json::Session::from(session).lease().replace("never expires", "NEVER EXPIRES"),
+                session.item_count.to_string(),
+            ],
+        );
     }
     rows.print("")?;
     if more {
@@ -98,17 +102,13 @@ fn print_text(session: &SessionDetails) -> Result<(), Failure> {
         add("program", Printable(&session.owner.program).to_string());
     }
     add("since", local_time(session.opened_stamp_ms));
-    let left = session.lease_left.map_or_else(|| "?".to_owned(), seconds);
     add(
         "lease",
         match session.ttl.is_zero() {
             true => "never expires; only its client or an operator can end it".to_owned(),
-            false => format!("{left} of {} left", seconds(session.ttl)),
+            false => json::Session::from(session).lease(),
         },
     );
-    if session.is_revoked {
-        add("revoked", "an operator has revoked this session".to_owned());
-    }
     rows.print("  ")?;
     items(session)
 }
@@ -122,12 +122,12 @@ fn items(session: &SessionDetails) -> Result<(), Failure> {
     for hold in &session.holds {
         let state = format!("held, token {}", hold.token);
         let lock = Printable(&hold.lock).to_string();
-        rows.add(vec![lock, mode(hold.mode), state, clock(hold.held)]);
+        rows.add(vec![lock, mode(hold.mode), state, span(hold.held)]);
     }
     for wait in &session.waits {
         let state = format!("waiting, place {}", wait.place);
         let lock = Printable(&wait.lock).to_string();
-        rows.add(vec![lock, mode(wait.mode), state, clock(wait.waited)]);
+        rows.add(vec![lock, mode(wait.mode), state, span(wait.waited)]);
     }
     rows.print("  ")?;
     let shown = session.holds.len() + session.waits.len();
@@ -141,31 +141,16 @@ async fn end(
     consent: Confirmation,
     reason: &str,
 ) -> Result<(), Failure> {
-    let session = find(client, id).await?;
-    print_text(&session)?;
-    let (held, ttl) = (count(session.holds.len() as u64, "lock"), seconds(session.ttl));
-    let is_immediate = consent.now || session.ttl.is_zero();
-    output::line(if session.ttl.is_zero() {
-        format!(
-            "The session has no TTL, so it will lose {held} immediately. If its client is still \
-             running, only the lock-delay preserves mutual exclusion."
-        )
-    } else if consent.now {
-        format!(
-            "The session will lose {held} immediately. Mutual exclusion is not guaranteed for up \
-             to {ttl}, because the client may not notice until then."
-        )
-    } else {
-        format!(
-            "The client will be notified to end its session. Its {held} will be released when it \
-             does, or after {ttl} at the latest. A Consul client may not notice until then."
-        )
-    })?;
+    let (now, dry_run) = (consent.now, true);
+    let request = json::EndSession { id: id.to_string(), now, reason: String::new(), dry_run };
+    api::print_preview(&api::preview(client, "end-session", &request).await?)?;
     if !confirm(consent, "End this session?")? {
         return Ok(());
     }
     client.admin().revoke_session_with_reason(id, consent.now, reason).await?;
-    output::line(if is_immediate { "ended" } else { "asked to end" })
+    // The session has been revoked, whether or not this query succeeds.
+    let has_ended = now || matches!(client.admin().session(id).await, Ok(None));
+    output::line(if has_ended { "ended" } else { "asked to end" })
 }
 
 async fn end_all(client: &Client, identity: &str, consent: Confirmation) -> Result<(), Failure> {
@@ -175,7 +160,7 @@ async fn end_all(client: &Client, identity: &str, consent: Confirmation) -> Resu
         return output::line(format!("{shown} has no sessions"));
     }
     output::line(format!("{shown} has {}", count(found.count, "session")))?;
-    let ttl = seconds(found.longest_ttl);
+    let ttl = span(found.longest_ttl);
     output::line(if consent.now {
         format!(
             "The sessions will lose their locks immediately. Mutual exclusion is not guaranteed \

@@ -12,7 +12,7 @@ use crate::output;
 use crate::output::exit::Failure;
 use crate::output::json;
 use crate::output::stderr_line;
-use crate::output::text::{Printable, clock, local_time, now_ms};
+use crate::output::text::{Printable, local_time, now_ms, span};
 use crate::process::signals::Signals;
 
 /// The delay between attempts to re-establish the watch.
@@ -85,10 +85,10 @@ fn format_event(change: &LockChange) -> String {
         "queued" => format!("place {}", event.place),
         // etcd keys have no timestamps, so the wait and hold times are unknown.
         _ if is_etcd => format!("{}{token}", event.reason).trim_start_matches(", ").to_owned(),
-        "granted" => format!("after {}{token}", clock(event.waited)),
-        "released" => format!("held for {}{token}", clock(event.held)),
-        "lost" => format!("{}; held for {}{token}", event.reason, clock(event.held)),
-        "cancelled" => format!("waited for {}", clock(event.waited)),
+        "granted" => format!("after {}{token}", span(event.waited)),
+        "released" => format!("held for {}{token}", span(event.held)),
+        "lost" => format!("{}; held for {}{token}", event.reason, span(event.held)),
+        "cancelled" => format!("waited for {}", span(event.waited)),
         _ => token.trim_start_matches(", ").to_owned(),
     };
     if !details.is_empty() {

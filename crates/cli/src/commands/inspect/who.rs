@@ -11,7 +11,7 @@ use crate::output::exit::{Failure, Reason};
 use crate::output::json;
 use crate::output::restore_grace;
 use crate::output::text::{
-    Printable, clock, count, describe_holder, describe_waiter, local_time, mode, seconds, session,
+    Printable, count, describe_holder, describe_waiter, local_time, mode, session, span,
 };
 use crate::output::{self, Rows};
 
@@ -112,7 +112,7 @@ fn print_text(lock: &LockInfo) -> Result<(), Failure> {
             waiter.place.to_string(),
             with_identity(waiter.proven.as_deref(), describe_waiter(waiter)),
             mode(waiter.mode),
-            clock_since(waiter.since_stamp_ms, waiter.waited),
+            span_since(waiter.since_stamp_ms, waiter.waited),
             session_cell(waiter.session, waiter.znode.as_deref()),
         ];
         cells.extend(waiter.znode.as_ref().map(|znode| Printable(znode).to_string()));
@@ -143,7 +143,7 @@ fn details(hold: &HolderInfo) -> Result<(), Failure> {
     let since = if hold.znode.is_some() { "queued since" } else { "since" };
     // The grant time is unknown for locks that other programs hold on an etcd backend.
     if hold.since_stamp_ms > 0 {
-        add(since, format!("{} ({})", local_time(hold.since_stamp_ms), clock(hold.held)));
+        add(since, format!("{} ({})", local_time(hold.since_stamp_ms), span(hold.held)));
     }
     add("token", token(hold));
     add("mode", mode(hold.mode));
@@ -162,9 +162,6 @@ fn details(hold: &HolderInfo) -> Result<(), Failure> {
     if let Some(znode) = &hold.znode {
         add("znode", Printable(znode).to_string());
     }
-    if hold.is_revoked {
-        add("revoked", "an operator has revoked this hold".to_owned());
-    }
     rows.print("  ")
 }
 
@@ -177,7 +174,7 @@ fn holders(holds: &[HolderInfo]) -> Result<(), Failure> {
             token(hold),
             with_identity(hold.proven.as_deref(), describe_holder(hold)),
             mode(hold.mode),
-            clock_since(hold.since_stamp_ms, hold.held),
+            span_since(hold.since_stamp_ms, hold.held),
             if hold.ttl.is_zero() { "?".to_owned() } else { lease(hold) },
             session_cell(hold.session, hold.znode.as_deref()),
         ];
@@ -201,8 +198,8 @@ fn token(hold: &Hold) -> String {
     if hold.token == 0 { "?".to_owned() } else { hold.token.to_string() }
 }
 
-pub(crate) fn clock_since(since_stamp_ms: u64, passed: Duration) -> String {
-    if since_stamp_ms == 0 { "?".to_owned() } else { clock(passed) }
+pub(crate) fn span_since(since_stamp_ms: u64, passed: Duration) -> String {
+    if since_stamp_ms == 0 { "?".to_owned() } else { span(passed) }
 }
 
 fn session_cell(id: SessionId, znode: Option<&str>) -> String {
@@ -210,11 +207,7 @@ fn session_cell(id: SessionId, znode: Option<&str>) -> String {
 }
 
 fn lease(hold: &Hold) -> String {
-    let ttl = seconds(hold.ttl);
-    match hold.lease_left {
-        Some(left) => format!("{} of {ttl} left", seconds(left)),
-        None => format!("{ttl} (remaining time unknown)"),
-    }
+    json::Holder::from(hold).lease()
 }
 
 fn print_omitted(all: u32, shown: usize) -> Result<(), Failure> {

@@ -4,10 +4,9 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use lockkeeper::views::Owner;
-use lockkeeper_api::WAITS_FOR_ANY_LABEL;
+use lockkeeper_api::{HOLDS_ALL_LABEL, WAITS_FOR_ANY_LABEL};
 
 use super::request::LockRequest;
-use super::set::LockSet;
 use crate::output::text;
 
 /// The maximum length, in bytes, that the cluster accepts for a program name or a purpose.
@@ -28,12 +27,9 @@ pub(super) fn owner(LockRequest { holding, set, .. }: &LockRequest) -> Owner {
         Some(program) => program_name(program),
         None => "lockkeeper".to_owned(),
     };
-    // `explain` uses this label to find deadlocks between nested commands.
-    owner.labels.extend(text::enclosing_session().map(|id| ("parent".to_owned(), id.to_string())));
-    if set.as_ref().is_some_and(LockSet::has_alternatives) {
-        let (key, value) = WAITS_FOR_ANY_LABEL;
-        owner.labels.push((key.to_owned(), value.to_owned()));
-    }
+    let waits = set.as_ref().filter(|set| set.has_alternatives()).map(|_| WAITS_FOR_ANY_LABEL);
+    let holds = set.as_ref().filter(|set| set.needs_all).map(|_| HOLDS_ALL_LABEL);
+    owner.labels.extend(waits.or(holds).map(|(key, value)| (key.to_owned(), value.to_owned())));
     owner
 }
 

@@ -10,7 +10,7 @@ use crate::connect::target::Target;
 use crate::output::exit::{Failure, Reason};
 use crate::output::hints::{line, with_name};
 use crate::output::prompt::confirm;
-use crate::output::text::{Printable, clock, duration, local_time};
+use crate::output::text::{Printable, duration, local_time, span};
 use crate::output::{self, Rows, json, stderr_line};
 
 pub(crate) async fn run(global: &Global, command: OnceCommand) -> Result<u8, Failure> {
@@ -103,7 +103,12 @@ fn ls(global: &Global, filter: &Filter<'_>, listed: Listed) -> Result<(), Failur
     if global.output == Output::Json {
         let onces = keys.iter().map(json::Once::listed).collect();
         let doubt = restore.map(|it| (it.since_ms, it.until_ms).into());
-        return output::document(&json::Onces { onces, more, doubt });
+        return output::document(&json::Onces {
+            onces,
+            total: (!more).then_some(keys.len()),
+            more,
+            doubt,
+        });
     }
     if let Some(restore) = restore
         && !global.quiet
@@ -129,15 +134,24 @@ fn ls(global: &Global, filter: &Filter<'_>, listed: Listed) -> Result<(), Failur
     let mut rows = Rows::new(&["KEY", "STATE", "BEGUN", "BY", "EVERY", "SCHEDULE"]);
     for health in &keys {
         let key = &health.job;
+        let latest = key.history.last().map(|run| (run.begun_stamp_ms, &run.host));
+        let (begun_ms, host) = latest.unwrap_or((key.begun_stamp_ms, &key.host));
         let every = key.every.map_or_else(String::new, duration);
-        rows.add(vec![
-            Printable(&key.name).to_string(),
-            health.state(),
-            if key.attempts.is_empty() { String::new() } else { local_time(key.begun_stamp_ms) },
-            Printable(&key.host).to_string(),
-            every,
-            key.schedule.as_ref().map_or_else(String::new, show::schedule),
-        ]);
+        rows.add_alert_if(
+            !health.problems.is_empty(),
+            vec![
+                Printable(&key.name).to_string(),
+                health.state(),
+                if key.attempts.is_empty() && latest.is_none() {
+                    String::new()
+                } else {
+                    local_time(begun_ms)
+                },
+                Printable(host).to_string(),
+                every,
+                key.schedule.as_ref().map_or_else(String::new, show::schedule),
+            ],
+        );
     }
     rows.print("")?;
     if more { output::line(truncation_notice(keys.len())) } else { Ok(()) }
@@ -153,7 +167,7 @@ async fn forget(global: &Global, name: &str, bulk: &Bulk) -> Result<(), Failure>
             if let Some(running) = key.running_for {
                 let what = format!(
                     "{shown}: cannot forget the key: its command has been running for {}",
-                    clock(running)
+                    span(running)
                 );
                 let token = key
                     .history

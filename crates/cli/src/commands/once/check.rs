@@ -32,7 +32,7 @@ pub(super) async fn run(global: &Global, flags: &Check) -> Result<(), Failure> {
         false => (named(&client, flags, restore).await?, Vec::new()),
     };
     let failure = |(_, health): &Checked| match health {
-        Some(health) => health.problems.first().map(JobProblem::name),
+        Some(health) => health.problems.first().map(|it| it.kind().name()),
         None => Some("missing"),
     };
     let can_revoke = client.promises().engine == "lockkeeper";
@@ -161,7 +161,8 @@ fn print(jobs: &[Checked], can_revoke: bool) -> Result<(), Failure> {
     let mut rows = Rows::new(&[]);
     for (name, health) in jobs {
         let state = health.as_ref().map_or_else(|| "MISSING".to_owned(), JobHealth::state);
-        rows.add(vec![Printable(name).to_string(), state]);
+        let is_alert = health.as_ref().is_none_or(|health| !health.problems.is_empty());
+        rows.add_alert_if(is_alert, vec![Printable(name).to_string(), state]);
     }
     rows.print("")?;
     let jobs = jobs.iter().filter_map(|(_, health)| health.as_ref());

@@ -217,7 +217,7 @@ impl OnceOptions {
         let mut retry = vec!["once", "retry", name, &option, &value];
         retry.extend((!self.stores_output).then_some("--no-store-output"));
         format!(
-            "If its work was completed, record that with `{}`. Otherwise, retry with `{}`.",
+            "If its work was completed, record that with `{}`.\n  Otherwise, retry with `{}`.",
             mark_run_command(name, run),
             line(&[&retry[..], &["--", "CMD"]].concat())
         )

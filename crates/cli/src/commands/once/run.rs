@@ -169,8 +169,8 @@ fn interrupted(
         };
         Some(record.asked_stamp_ms.saturating_add(spacing_ms(millis(every))))
     });
-    let next =
-        due.map_or_else(String::new, |at| format!(" The next run is due at {}.", local_time(at)));
+    let next = due
+        .map_or_else(String::new, |at| format!("\n  The next run is due at {}.", local_time(at)));
     let check = match restore.filter(|restore| record.is_some_and(|it| restore.may_hide_run_of(it)))
     {
         Some(restore) => format!(
@@ -180,7 +180,7 @@ fn interrupted(
         None => format!("Inspect the run with `{}`.", line(&["once", "show", name])),
     };
     let run = record.map_or_else(|| run_id(plan.at, token), latest_run);
-    let advice = format!("{check} {}{next}", plan.repair_advice(name, run));
+    let advice = format!("{check}\n  {}{next}", plan.repair_advice(name, run));
     Failure::new(Reason::OnceInterrupted, what).advise(advice)
 }
 

@@ -1,33 +1,18 @@
 //! `once show`, which prints the record, the history and the output of a job.
 
 use std::io;
-use std::time::Duration;
 
-use lockkeeper::Client;
-use lockkeeper::views::{Once, OnceSchedule, OnceState, PastRun};
+use lockkeeper::views::{Once, OnceSchedule, OnceState};
 use lockkeeper_api::jobs::JobHealth;
 
 use super::listing;
 use crate::args::{Global, Output};
-use crate::commands::inspect::api;
 use crate::connect::target::Target;
 use crate::output::exit::Failure;
-use crate::output::json::{self, History, Kind};
-use crate::output::text::{Printable, duration, local_time, now_ms, rounded};
+use crate::output::json::text::{emphasized, span_ms};
+use crate::output::json::{self, RunState};
+use crate::output::text::{Printable, duration, local_time, now_ms, span};
 use crate::output::{self, Rows};
-
-/// The number of recent scheduled times that `once show` examines.
-const TIMES_SHOWN: usize = 20;
-
-/// Formats the state of a run. The word is in capitals if the run needs attention.
-fn run_state(state: OnceState, failed: Option<i32>) -> String {
-    let (word, text) = (json::text::run_word(state, failed), json::text::run_state(state, failed));
-    if state == OnceState::Interrupted {
-        text.replacen(word, &word.to_uppercase(), 1)
-    } else {
-        text
-    }
-}
 
 pub(super) fn schedule(schedule: &OnceSchedule) -> String {
     format!("{} ({})", Printable(&schedule.expression), Printable(&schedule.zone))
@@ -40,43 +25,20 @@ fn scheduled_time(at_ms: u64, schedule: Option<&OnceSchedule>) -> String {
 }
 
 /// Prints a key's recent runs, newest first.
-async fn print_history(client: &Client, key: &Once) -> Result<(), Failure> {
-    let (runs, schedule) = (&key.history, key.schedule.as_ref());
-    // Only the lock history has the end of an attempt without a recorded end.
-    let fields = [("name", Some(key.name.clone())), ("limit", Some("200".to_owned()))];
-    let holds = match runs
-        .iter()
-        .any(|run| run.state == OnceState::Interrupted && run.failed_stamp_ms.is_none())
-    {
-        true => api::get_optional::<History>(client, &api::target("history", &fields)).await,
-        false => None,
-    };
-    let took_ms = |run: &PastRun| match run.done_stamp_ms.or(run.failed_stamp_ms) {
-        Some(done) => (!run.is_marked).then(|| done.saturating_sub(run.begun_stamp_ms)),
-        None => {
-            let mut holds = holds.as_ref()?.entries.iter();
-            holds.find(|it| (it.kind, it.token) == (Kind::Native, Some(run.token)))?.held_ms
-        }
-    };
+fn print_history(key: &Once, shown: &json::Once) -> Result<(), Failure> {
     output::line("runs:")?;
     let mut rows = Rows::new(&["SCHEDULED", "BEGUN", ">TOOK", "STATE", "BY", ">TOKEN"]);
-    for run in runs.iter().rev() {
-        rows.add(vec![
-            match run.is_forced {
-                true => "forced".to_owned(),
-                false => {
-                    let late = if run.is_catch_up { ", caught up" } else { "" };
-                    run.scheduled_stamp_ms
-                        .map_or_else(String::new, |at| scheduled_time(at, schedule) + late)
-                }
-            },
+    for (run, shown) in key.history.iter().zip(&shown.runs).rev() {
+        let at = run.scheduled_stamp_ms.map(|at| scheduled_time(at, key.schedule.as_ref()));
+        let cells = vec![
+            at.unwrap_or_default(),
             local_time(run.begun_stamp_ms),
-            took_ms(run)
-                .map_or_else(String::new, |ms| duration(rounded(Duration::from_millis(ms)))),
-            run_state(run.state, run.failed) + if run.is_marked { ", marked" } else { "" },
+            shown.took_ms.map(span_ms).unwrap_or_default(),
+            emphasized(shown.summary.clone(), shown.outcome),
             Printable(&run.host).to_string(),
             run.token.to_string(),
-        ]);
+        ];
+        rows.add_alert_if(shown.outcome.needs_repair(), cells);
     }
     rows.print("  ")
 }
@@ -85,23 +47,23 @@ pub(super) async fn run(global: &Global, name: &str) -> Result<(), Failure> {
     let client = Target::of(global)?.connect_for_query(global).await?;
     let (health, restore) = listing::get(global, &client, name).await?;
     let key = &health.job;
-    let recent_times = json::recent_times(key, restore, now_ms(), TIMES_SHOWN);
+    let shown = json::Once::from(&health);
     if global.output == Output::Json {
-        return output::document(&json::Once { recent_times, ..(&health).into() });
+        return output::document(&shown);
     }
     print_record(&health)?;
     if let Some(restore) = restore {
         output::line(restore.describe(local_time))?;
     }
-    for state in ["missed", "unknown"] {
-        let times = recent_times.iter().filter(|time| time.state == state);
+    for state in [RunState::Missed, RunState::Unknown] {
+        let times = shown.recent_times.iter().filter(|time| time.state == state);
         let times: Vec<_> = times.map(|time| time.at.to_string()).collect();
         if key.schedule.is_some() && !times.is_empty() {
             output::line(format!("{state} times: {}", times.join(" ")))?;
         }
     }
-    if key.history.len() > 1 || key.history.iter().any(|run| run.is_catch_up) {
-        print_history(&client, key).await?;
+    if key.history.len() > 1 || key.history.iter().any(|run| run.is_catch_up || run.is_forced) {
+        print_history(key, &shown)?;
     }
     if let Some((at_ms, output)) = &key.backlog.failure {
         let at = scheduled_time(*at_ms, key.schedule.as_ref());
@@ -114,14 +76,17 @@ pub(super) async fn run(global: &Global, name: &str) -> Result<(), Failure> {
         );
     }
     let Some(output) = key.output.clone().filter(|_| key.output_len > 0) else { return Ok(()) };
-    output::line("output:")?;
+    output::line(format!("{}:", shown.output_title()))?;
     Ok(output::stored(io::stdout().lock(), &[output.result, output.errors].concat())?)
 }
 
 fn print_record(health: &JobHealth) -> Result<(), Failure> {
     let key = &health.job;
     let (mut rows, has_run) = (Rows::new(&[]), key.state != OnceState::Registered);
-    let mut row = |what: &str, value: String| rows.add(vec![what.to_owned(), value]);
+    let mut row = |what: &str, value: String| {
+        let is_alert = what == "state" && !health.problems.is_empty();
+        rows.add_alert_if(is_alert, vec![what.to_owned(), value]);
+    };
     row("key", Printable(&key.name).to_string());
     row("state", health.state());
     match &key.schedule {
@@ -156,7 +121,7 @@ fn print_record(health: &JobHealth) -> Result<(), Failure> {
         row("every", duration(every));
     }
     if let Some(kept) = key.kept {
-        row("kept for", duration(rounded(kept)));
+        row("kept for", span(kept));
     }
     rows.print("")
 }

@@ -95,13 +95,18 @@ pub(super) fn scripts() -> Vec<Script> {
         open(),
         ("POST /acquire", acquire),
         ("POST /renew", json!({ "handle": "$handle" })),
+        ("POST /observe", json!({ "name": "$name" })),
+        ("GET /lock", json!({ "name": "$name" })),
+        ("GET /session", json!({ "id": "$session" })),
         ("POST /unlock", json!({ "name": "$name", "if_token": "$token" })),
     ];
-    let lists = ["GET /locks", "GET /jobs", "GET /sessions", "GET /history"];
+    let lists = ["GET /locks", "GET /jobs", "GET /sessions", "GET /history", "GET /explain"];
     let mut scripts = vec![Script::new(lock), Script::new(job(json!({})))];
     scripts.push(Script::new(job(json!({ "every_ms": 3_600_000 }))));
     scripts.extend(Script::scheduled(&job(json!({ "schedule": "$schedule", "tz": "$zone" }))));
     scripts.extend(lists.map(|route| Script::new([(route, json!({}))])));
+    let open_job = json!({ "name": "$name", "open": { "ttl_ms": 600_000 } });
+    scripts.push(Script::new([("POST /once/open", open_job)]));
     scripts
 }
 
@@ -123,8 +128,8 @@ impl Client for Http {
         let (method, route) = request.split_once(' ').expect("a method and a route");
         let (query, body) = match body.as_object().filter(|_| method == "GET") {
             Some(fields) => {
-                let pairs: Vec<_> =
-                    fields.iter().map(|(name, it)| format!("{name}={it}")).collect();
+                let pairs = fields.iter().map(|(name, it)| format!("{name}={it}").replace('"', ""));
+                let pairs: Vec<_> = pairs.collect();
                 (pairs.join("&"), String::new())
             }
             None => (String::new(), body.to_string()),
@@ -148,6 +153,8 @@ impl Client for Http {
         for name in ["handle", "token"] {
             variables.extend(body.get(name).map(|value| (format!("${name}"), value.clone())));
         }
+        let session = body.pointer("/holders/0/session").cloned();
+        variables.extend(session.map(|id| ("$session".to_owned(), id)));
         Ok(())
     }
 }

@@ -174,7 +174,9 @@ fn options_of_the_latest_release_still_exist() {
         help.assert(0, &[]);
         let not_in_a_name = |c: char| !c.is_ascii_alphanumeric() && c != '-';
         let known: Vec<_> = help.stdout.split(not_in_a_name).collect();
-        for option in options {
+        // `once` requires a command, with which this option has always conflicted.
+        let is_usable = |it: &&str| (command.get(1), *it) != (Some(&"once"), "--until-signal");
+        for option in options.into_iter().filter(is_usable) {
             assert!(known.contains(&option), "{} no longer has {option}", command.join(" "));
         }
     }

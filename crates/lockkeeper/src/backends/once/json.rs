@@ -279,6 +279,9 @@ impl From<OpenRun> for jobs::OpenRun {
 impl From<PastRun> for jobs::PastRun {
     fn from(run: PastRun) -> Self {
         let outcome = match (run.done_ms, run.failed) {
+            (Some(at_ms), Some(code)) if run.is_marked => {
+                RunOutcome::MarkedFailure(code, Stamp(at_ms))
+            }
             (Some(at_ms), _) if run.is_marked => RunOutcome::Marked(Stamp(at_ms)),
             (Some(at_ms), _) => RunOutcome::Done(Stamp(at_ms)),
             (None, Some(code)) => run
@@ -302,6 +305,7 @@ impl From<jobs::PastRun> for PastRun {
         let (done_ms, failed) = match run.outcome {
             RunOutcome::Done(at) | RunOutcome::Marked(at) => (Some(at.0), None),
             RunOutcome::Failed(code) | RunOutcome::FailedAt(code, _) => (None, Some(code)),
+            RunOutcome::MarkedFailure(code, at) => (Some(at.0), Some(code)),
             RunOutcome::Unknown | RunOutcome::Running => (None, None),
         };
         Self {
@@ -318,7 +322,7 @@ impl From<jobs::PastRun> for PastRun {
             } else {
                 None
             },
-            is_marked: matches!(run.outcome, RunOutcome::Marked(_)),
+            is_marked: run.outcome.marked_at().is_some(),
         }
     }
 }

@@ -173,7 +173,7 @@ impl Record {
         };
         End::Done(output).check(STORE.rules).map_err(rejection)?;
         self.state.complete(run, Token(if_token), Stamp(now_ms), output);
-        self.state.archive_as_marked();
+        self.state.archive_as_marked(STORE.rules);
         Ok(self.write(()))
     }
 

@@ -54,7 +54,7 @@ use self::persisted::Location;
 use self::segment::{Name, Segment, SegmentAllocator, SegmentAllocatorHandle, disk_fault};
 use self::shared::{Change, Done, Shared};
 use self::writer::{Tail, Writer};
-use crate::{Clock, Disk, Environment, Fault};
+use crate::{Clock, Disk, Environment, Fault, Monotonic};
 
 /// A log entry with an opaque body.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,6 +120,8 @@ impl LogState {
 pub(crate) struct LogStats {
     /// The number of batches written and synced since the log was opened.
     pub syncs: u64,
+    /// The mean duration of the latest fsyncs, if they were all slow.
+    pub slow_sync: Option<Duration>,
     /// The total time spent writing and syncing batches.
     pub sync_time: Duration,
     /// How long the log thread has been waiting for the disk; `None` if it isn't waiting.
@@ -306,6 +308,7 @@ impl Log {
         let now_ns = self.inner.clock.monotonic().0;
         LogStats {
             syncs: syncs.count.load(Ordering::Relaxed),
+            slow_sync: syncs.slow_mean(Monotonic(now_ns)),
             sync_time: Duration::from_nanos(syncs.total_ns.load(Ordering::Relaxed)),
             sync_age: (began_ns > 0).then(|| Duration::from_nanos(now_ns.saturating_sub(began_ns))),
             fault: self.inner.shared.lock().fault.clone(),

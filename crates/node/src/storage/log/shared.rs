@@ -15,6 +15,7 @@ use std::mem;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -60,6 +61,13 @@ pub(super) struct Shared {
     pub syncs: SyncCounters,
 }
 
+/// A disk is slow once this many consecutive fsyncs have each taken this long.
+const SLOW_DISK_COUNT: u32 = 3;
+const SLOW_DISK_SYNC: Duration = Duration::from_millis(500);
+
+/// An idle disk counts as slow for this long, because only a write can show that it has recovered.
+const SLOW_DISK_MEMORY: Duration = Duration::from_secs(600);
+
 /// Statistics on fsyncs and on the current wait for the disk. Any thread may read them.
 #[derive(Default)]
 pub(super) struct SyncCounters {
@@ -67,6 +75,8 @@ pub(super) struct SyncCounters {
     pub total_ns: AtomicU64,
     /// The monotonic time in nanoseconds at which the current disk wait began, or 0 if idle.
     pub began_ns: AtomicU64,
+    /// The number and the total time of the slow fsyncs since the last fast one, and their end.
+    slow: Mutex<(u32, Duration, Monotonic)>,
 }
 
 /// The mutex-protected part of [`Shared`].
@@ -374,6 +384,17 @@ impl SyncCounters {
         if is_sync {
             self.count.fetch_add(1, Ordering::Relaxed);
             self.total_ns.fetch_add(now.0.saturating_sub(began_ns), Ordering::Relaxed);
+            let (took, slow) = (now.since(Monotonic(began_ns)), &mut *self.slow.lock());
+            *slow = match took >= SLOW_DISK_SYNC {
+                true => (slow.0 + 1, slow.1 + took, now),
+                false => Default::default(),
+            };
         }
+    }
+
+    /// Returns the mean duration of the latest fsyncs if they show that the disk is slow.
+    pub(super) fn slow_mean(&self, now: Monotonic) -> Option<Duration> {
+        let (count, total, ended) = *self.slow.lock();
+        (count >= SLOW_DISK_COUNT && now.since(ended) < SLOW_DISK_MEMORY).then(|| total / count)
     }
 }

@@ -269,7 +269,8 @@ fn held(
     let own_keys = state.keys().leased().filter(|(lease, _)| state.has_proved(*lease, id));
     let names = own_keys.filter_map(|(lease, key)| keys::lock_of(key, lease));
     let names: BTreeSet<_> = names.filter(|name| is_below(name)).collect();
-    let key_locks = names.into_iter().filter_map(|name| keys::lock(state, name, 0));
+    let key_locks =
+        names.into_iter().filter_map(|name| keys::lock(state, name, 0, &mut Default::default()));
     let key_holds = key_locks.flat_map(|lock| lock.holds);
     let key_holds = key_holds.filter(|hold| state.has_proved(SessionId(hold.session), id));
     let mut space = ListSpace::default();

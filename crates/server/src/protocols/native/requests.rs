@@ -227,6 +227,7 @@ impl Requests {
             RequestBody::ClusterStatus(wire::ClusterStatus { probe }) => {
                 let caller = Arc::clone(self.outbox.caller());
                 let local = (self.key_bytes_max, self.queries.expired_certificate());
+                let probe = probe.then_some(std::time::Duration::MAX);
                 self.spawn_query(id, move |node| async move {
                     Ok(Body::Cluster(cluster::status(&node, &caller, local, probe).await))
                 })

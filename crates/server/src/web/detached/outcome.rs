@@ -37,7 +37,9 @@ impl Call<'_> {
         }
         // Only the record shows what an earlier call has stored.
         let stored = match self.state(|state| outcome_of(state, name, token)) {
-            Some(RunOutcome::Done(_) | RunOutcome::Marked(_)) => Some(Outcome::Completed),
+            Some(RunOutcome::Done(_) | RunOutcome::Marked(_) | RunOutcome::MarkedFailure(..)) => {
+                Some(Outcome::Completed)
+            }
             Some(RunOutcome::Failed(_) | RunOutcome::FailedAt(..)) => Some(Outcome::Failed),
             Some(RunOutcome::Running | RunOutcome::Unknown) => None,
             // An undone attempt leaves no trace, but it ends its handle.

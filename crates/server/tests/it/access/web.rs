@@ -7,7 +7,7 @@ use crate::detached::{Api, handle};
 use crate::harness::{acquire, fresh_id, http};
 use crate::web::send;
 
-const REQUESTS: [&str; 19] = [
+const REQUESTS: [&str; 21] = [
     "explain",
     "explain?name=a/b",
     "locks",
@@ -15,6 +15,7 @@ const REQUESTS: [&str; 19] = [
     "history",
     "history?name=a/b",
     "jobs",
+    "job?name=a/b",
     "sessions",
     "session?id=1",
     "cluster",
@@ -25,6 +26,7 @@ const REQUESTS: [&str; 19] = [
     "/locks",
     "/lock?name=a/b",
     "/sessions",
+    "/history",
     "/revoke?name=a/b",
     "/revoke?id=1",
 ];
@@ -66,7 +68,7 @@ fn no_view_shows_a_lock_that_the_client_may_not_read() {
     let views = |secured: &SecuredServer| {
         let api = ["explain?name=a/b", "locks", "locks?contains=e", "history"]
             .map(|it| format!("api/v1/{it}"));
-        let pages = ["", "locks", "locks?q=t", "lock?name=a/b"].map(str::to_owned);
+        let pages = ["", "locks", "locks?q=t", "lock?name=a/b", "history"].map(str::to_owned);
         let all = api.into_iter().chain(pages).chain([format!("revoke?name=a/b&token={token}")]);
         let all = all.map(|page| send(&secured.server, &format!("GET /{page}"), &header, ""));
         all.inspect(|(status, text)| assert_eq!(*status, 200, "{text}"))

@@ -310,3 +310,19 @@ fn rejected_by_full_disk(client: &mut Client, lock: &str) -> Option<NodeId> {
         other => panic!("{other:?}"),
     }
 }
+
+#[test]
+fn disks_that_are_all_slow_are_reported_until_they_recover() {
+    let cluster = Cluster::bootstrap(3);
+    let mut client = Client::open(cluster.node(cluster.leader()));
+    let slow_count =
+        || (1..=3).filter(|id| cluster.node(*id).status().slow_fsync.is_some()).count();
+    let mut names = (0..).map(|number| format!("lock-{number}"));
+    for (latency_ms, expected) in [(100, 0), (800, 3), (0, 0)] {
+        cluster.set_sync_latency(&[1, 2, 3], Duration::from_millis(latency_ms));
+        for name in names.by_ref().take(4) {
+            client.acquire_free(&name);
+        }
+        eventually("the disks are reported as they are", || slow_count() == expected);
+    }
+}
