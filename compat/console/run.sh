@@ -8,11 +8,11 @@
 set -euo pipefail
 # shellcheck source=compat/console/lib.sh
 . "$(dirname "$0")/lib.sh"
-supervise "$([ -n "${2:-}" ] && echo 1 || echo 16)" 600 "$@"
+supervise "$([ -n "${2:-}" ] && echo 1 || echo 29)" 600 "$@"
 
 usage() { echo "usage: $0 PROGRAM [--scale | --image]" >&2; exit 2; }
 program=$(command -v "${1:-}") || usage
-for tool in node npm ip unshare faketime "${CHROMIUM:=chromium}"; do
+for tool in node npm ip unshare nsenter faketime "${CHROMIUM:=chromium}"; do
   command -v "$tool" > /dev/null || { echo "$tool is missing: install it" >&2; exit 1; }
 done
 CHROMIUM=$(command -v "$CHROMIUM")
@@ -36,7 +36,7 @@ trap 'rm -rf "$home"' EXIT
 isolated unshare --pid --fork --kill-child --mount-proc \
   env -i HOME="$home" TMPDIR="$home" PATH="$work/bin:$PATH" LANG=C.UTF-8 CHROMIUM="$CHROMIUM" \
   SCREENSHOTS="${SCREENSHOTS:-}" README_IMAGE="$README_IMAGE" \
-  node --test-reporter=spec "${entry[@]}" 2>&1 | tee results.log || status=$?
+  support/network.sh node --test-reporter=spec "${entry[@]}" 2>&1 | tee results.log || status=$?
 awk '
   NF == 3 && $2 ~ /^(pass|fail|cancelled|skipped)$/ { n[$2] = $3 }
   END {

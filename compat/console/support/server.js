@@ -14,20 +14,26 @@ export class Server {
   /** Starts a server that stops, with all its clients, when the test `t` ends. */
   static async start(t, flags = [], env = {}) {
     const server = new Server();
-    await server.#start(t, flags, env);
+    await server.prepare(t, env);
+    server.process = server.spawn(["lockkeeper", "server", "--data-dir", server.directory + "/data",
+      "--listen", "127.0.0.1:0", "--listen-peer", "127.0.0.1:0", "--tls", "cluster.pem", ...flags]);
+    const [, address] = await server.process.printed(/serving clients.*addresses=([\d.:]+)/);
+    await server.addUsers([address], "data");
     return server;
   }
 
-  async #start(t, flags, env) {
+  async prepare(t, env) {
     this.directory = await mkdtemp(`${tmpdir()}/server-`);
     this.env = { ...process.env, ...env };
     t.after(() => this.#stop());
     await this.run("cert", "new", "cluster.pem");
-    this.process = this.spawn(["lockkeeper", "server", "--data-dir", this.directory + "/data",
-      "--listen", "127.0.0.1:0", "--listen-peer", "127.0.0.1:0", "--tls", "cluster.pem", ...flags]);
-    const [, address] = await this.process.printed(/serving clients.*addresses=([\d.:]+)/);
-    this.url = `https://${address}/`;
-    const admin = ["--url", `unix:${this.directory}/data/admin.sock`, "access", "token"];
+  }
+
+  /** Creates the users through the socket in the directory `data`. */
+  async addUsers(addresses, data) {
+    this.addresses = addresses;
+    this.url = `https://${addresses[0]}/`;
+    const admin = ["--url", `unix:${this.directory}/${data}/admin.sock`, "access", "token"];
     for (const [user, right] of Object.entries({ alice: "operate", ci: "write", viewer: "read" })) {
       [this.tokens[user]] = (await this.run(...admin, user, right, "*")).match(/lk1_[\w-]+/);
     }
@@ -47,13 +53,28 @@ export class Server {
   }
 
   clientUrl(user) {
-    return `lockkeeper://${this.tokens[user]}@${new URL(this.url).host}`;
+    return `lockkeeper://${this.tokens[user]}@${this.addresses.join()}`;
   }
 
   /** Runs a program to its end, and returns its output. */
   async execute([program, ...words], env = {}) {
     const options = { cwd: this.directory, env: { ...this.env, ...env }, timeout: 20_000 };
     return (await promisify(execFile)(program, words, options)).stdout;
+  }
+
+  /** Runs `lockkeeper` as a user, and returns its exit code and its output. */
+  runAs(user, ...words) {
+    const env = { LOCKKEEPER_URL: this.clientUrl(user) };
+    return this.execute(["lockkeeper", ...words], env).then(
+      (stdout) => ({ code: 0, stdout }),
+      ({ code, stdout, stderr }) => ({ code, stdout, stderr }));
+  }
+
+  /** Starts `lockkeeper ui`, and returns its link. */
+  async ui(user, ...words) {
+    const variable = `LOCKKEEPER_URL=${this.clientUrl(user)}`;
+    const ui = this.spawn(["env", variable, "lockkeeper", "ui", "--no-open", ...words]);
+    return (await ui.printed(/http:\S+\/(?=\n)/))[0];
   }
 
   run(...words) {

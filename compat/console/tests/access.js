@@ -60,8 +60,7 @@ test("signing out removes the cookie, which scripts cannot read", async (t) => {
 
 test("`lockkeeper ui` serves the console with the user's permissions", async (t) => {
   const { server } = await heldLock(t);
-  server.env.LOCKKEEPER_URL = server.clientUrl("alice");
-  const [url] = await server.spawn(["lockkeeper", "ui", "--no-open"]).printed(/http:\S+\/(?=\n)/);
+  const url = await server.ui("alice");
   const page = await newPage(t, url);
   assert.equal((await page.goto("/")).status(), 403);
   await page.goto(url);

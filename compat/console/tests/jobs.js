@@ -1,55 +1,132 @@
-// The Jobs page shows what became of each night, and a job's page shows its runs and its output.
+// The console, the command line and the JSON API agree on several days of runs.
 import assert from "node:assert/strict";
-import { rename, writeFile } from "node:fs/promises";
 import { test } from "node:test";
-import { PHONE, checkPage, follow, sees, signedIn } from "../support/browser.js";
-import { Server } from "../support/server.js";
+import { DESKTOP, PHONE, checkPage, follow, newPage, sees, signedIn } from "../support/browser.js";
+import { fakeClock } from "../support/clock.js";
+import { Cluster } from "../support/cluster.js";
+import { lockPage } from "../support/scenes.js";
+import { waitFor } from "../support/wait.js";
 
-/** Returns the variables that give processes a shared wall clock, and a function that sets it. */
-async function fakeClock() {
-  const file = `${process.env.TMPDIR}/clock`;
-  const set = async (time) => {
-    const offset = Math.round((Date.parse(`2036-01-${time}Z`) - Date.now()) / 1000);
-    await writeFile(`${file}.new`, `+${offset}\n`);
-    await rename(`${file}.new`, file);
-  };
-  await set("01T12:00");
-  const env = { LD_PRELOAD: "/usr/$LIB/faketime/libfaketimeMT.so.1", FAKETIME_NO_CACHE: "1",
-    FAKETIME_TIMESTAMP_FILE: file, DONT_FAKE_MONOTONIC: "1" };
-  return { env, set };
-}
+const NIGHTLY = ["--schedule", "0 3 * * *", "--tz", "UTC"];
 
-test("each night of a job is completed, failed or missed", async (t) => {
-  const clock = await fakeClock();
-  const server = await Server.start(t, [], clock.env);
-  const nightly = ["--schedule", "0 3 * * *", "--tz", "UTC"];
-  const run = (key, script) => server.run("once", key, ...nightly, "--", "sh", "-c", script);
-  await server.run("once", "set-schedule", "never-starts", ...nightly);
-  const nights = [["02", "sleep 0.1"], ["03", "exit 3"], ["05", "sleep 0.2; seq 17"]];
-  for (const [day, script] of nights) {
+/** Gives each job another kind of run. Returns the catch-up run that is still in progress. */
+async function runNights(cluster, clock) {
+  // Cluster time follows a step of the clocks within 2 s.
+  const once = (key, script, ...options) => waitFor(`a run of ${key}`, async () => {
+    const { stderr } = await cluster.runAs("ci", "once", key, ...options, "--", "sh", "-c", script);
+    return !stderr?.includes("LK-CLOCKS-DIFFER");
+  });
+  await cluster.run("once", "set-schedule", "never-starts", ...NIGHTLY);
+  const colour = String.raw`printf '\033[31m17\033[0m\n'`;
+  for (const [day, script] of [["02", "sleep 0.1"], ["03", "sleep 1.2; exit 3"], ["05", colour]]) {
     await clock.set(`${day}T03:00`);
-    await run("billing", script).catch(() => {});
-    await run("backup", "true");
+    const others = ["backup", "forced", "retried"].map((key) => once(key, "true", ...NIGHTLY));
+    await Promise.all([once("billing", script, ...NIGHTLY), ...others]);
   }
   await clock.set("05T09:00");
-  await server.run("once", "backup", ...nightly, "--at", "2036-01-04 03:00", "--", "true");
+  await once("backup", "true", ...NIGHTLY, "--at", "2036-01-04 03:00");
+  await once("forced", "exit 7", ...NIGHTLY, "--force");
+  await once("order/marked", "exit 1");
+  await cluster.runAs("alice", "once", "mark-completed", "order/marked", "--yes");
+  // The command kills the process that would record its outcome.
+  await once("order/interrupted", "kill -KILL $PPID", "--ttl", "2s");
+  const retry = cluster.spawn(["lockkeeper", "once", "retry", "retried", "--at", "2036-01-04 03:00",
+    "--", "sh", "-c", "echo started; read -r _"]);
+  await retry.printed(/started\n/);
+  const isFree = async () => (await cluster.who("order/interrupted")).holder_count === 0;
+  await waitFor("the end of the interrupted run", isFree);
+  return retry;
+}
 
-  const page = await signedIn(t, server, "jobs", { user: "viewer" });
-  const states = (key) => page.locator("#jobs tr", { hasText: key }).locator("td .times li")
-    .evaluateAll((cells) => cells.map((cell) => cell.className).join(" "));
-  assert.equal(await states("billing"), "completed failed missed completed");
-  assert.equal(await states("backup"), "completed completed completed completed");
-  assert.equal(await states("never-starts"), "missed missed missed missed");
-  await sees(page, "#jobs", "registered, overdue");
-  await checkPage(page, "nights");
-  await checkPage(await signedIn(t, server, "jobs", PHONE), "nights");
+const SUMMARIES = {
+  backup: "completed",
+  billing: "completed, unrepaired times",
+  forced: "failed (exit code 7), forced run, unrepaired times; last regular run: completed",
+  retried: "running, catch-up run; last regular run: completed",
+  "never-starts": "registered, overdue, unrepaired times",
+  "order/marked": "completed, marked after exit code 1",
+  "order/interrupted": "interrupted",
+};
 
-  await follow(page, "link", "billing");
-  await sees(page, "#runs", "failed (exit code 3)");
-  assert.equal(await page.locator("#durations rect:not(.ground)").count(), 3);
-  await sees(page, "main", "The output is withheld");
+test("several days of runs", async (t) => {
+  const clock = await fakeClock();
+  const cluster = await Cluster.start(t, 1, clock.env);
+  await runNights(cluster, clock);
+  const page = await signedIn(t, cluster, "jobs", { timezoneId: "Asia/Tokyo" });
+  const card = (key) => page.locator(".job", { has: page.getByRole("link", { name: key }) });
 
-  const operator = await signedIn(t, server, "lock?name=billing");
-  assert.equal(await operator.locator("#output div").last().textContent(), "17");
-  await checkPage(operator, "nights-of-one-job");
+  await t.test("all three views have the same states and durations", async () => {
+    for (const [key, summary] of Object.entries(SUMMARIES)) {
+      const api = await (await page.request.get(`api/v1/job?name=${key}`)).json();
+      const json = JSON.parse(await cluster.run("once", "show", key, "-o", "json"));
+      const text = (await cluster.run("once", "show", key)).toLowerCase();
+      const runs = (job) =>
+        job.runs.map((it) => [it.summary, it.outcome === "running" || it.took_ms]);
+      assert.deepEqual([api.summary, json.summary, runs(api)], [summary, summary, runs(json)]);
+      assert.ok(text.includes(`  ${summary}\n`), text);
+      await page.goto(lockPage(key));
+      assert.equal(await page.locator("dd .summary").innerText(), summary);
+      const rows = await page.locator("#runs tbody tr").all();
+      assert.equal(rows.length, api.runs.length);
+      for (const [index, run] of api.runs.toReversed().entries()) {
+        const [state, took] = await rows[index].locator(".summary, .num").allInnerTexts();
+        assert.deepEqual([state, took === "–"], [run.summary, run.took_ms === null]);
+        const isPrinted = rows.length > 1 && run.took_ms !== null && run.outcome !== "running";
+        assert.ok(!isPrinted || text.includes(` ${took}  ${state}`), `${took}: ${text}`);
+      }
+    }
+    await page.goto(lockPage("order/marked"));
+    assert.equal(await page.locator("#runs tbody .num").innerText(), "–");
+  });
+
+  await t.test("the grid has a dated column for each time, and problems come first", async () => {
+    await page.goto("jobs");
+    const cells = (key, read) => card(key).locator("[data-state]").evaluateAll(read);
+    const states = (key) => cells(key, (all) => all.map((it) => it.dataset.state).join(" "));
+    assert.equal(await states("billing"), "completed failed missed completed");
+    assert.equal(await states("backup"), "completed completed completed completed");
+    assert.equal(await states("retried"), "completed completed running completed");
+    assert.equal(await states("never-starts"), "missed missed missed missed");
+    const bars = await cells("billing", (all) =>
+      all.map((it) => it.querySelector("rect").getBBox().height));
+    assert.ok(bars[1] === Math.max(...bars) && bars[2] === 0, `the bars are ${bars}`);
+    assert.deepEqual(await page.locator(".job h3").allInnerTexts(),
+      ["billing", "forced", "never-starts", "backup", "retried"]);
+    await checkPage(page, "nights");
+
+    const phone = await newPage(t, await cluster.ui("viewer"), PHONE);
+    await phone.goto("jobs");
+    await phone.locator("[data-state=failed]:visible", { hasText: /Jan 3\s+03:00/ }).waitFor();
+    await checkPage(phone, "nights");
+    await follow(phone, "link", "billing");
+    await sees(phone, "main", "The output is withheld");
+    await checkPage(phone, "nights-of-one-job");
+  });
+
+  await t.test("the history has earlier days, in UTC or in local time", async () => {
+    await page.goto(lockPage("billing"));
+    assert.equal(await page.locator("#output").innerText(), "17");
+    await sees(page, "#history tr", /Jan 2 03:00.*fencing token/s);
+    await checkPage(page, "nights-of-one-job");
+    await page.getByLabel("Time zone").selectOption("local");
+    await sees(page, "#history tr", "Jan 2 12:00");
+    await sees(page, ".times", /Jan 3\s+12:00/);
+    for (const [minute, text] of [["01-03T12:00", "exit code 3"], ["02-01T00:00", "future"]]) {
+      await page.getByLabel("Who held it at").fill(`2036-${minute}`);
+      await follow(page, "button", "Show");
+      await sees(page, "#history", text);
+    }
+  });
+
+  await t.test("each job has one card of problems, whose commands stay open", async () => {
+    const overview = await newPage(t, await cluster.ui("viewer"), DESKTOP);
+    await overview.goto("./");
+    const problem = overview.locator(".problem", { hasText: "never-starts" });
+    assert.equal(await problem.count(), 1);
+    await problem.getByText("Commands").first().click();
+    await overview.waitForResponse(/live=1/);
+    await overview.waitForResponse(/live=1/);
+    assert.match(await problem.innerText(), /time without a run is (\S+)\..*--at \1 -- CMD/s);
+    await checkPage(overview, "problems-of-jobs");
+  });
 });

@@ -37,6 +37,7 @@ test("every page is complete and accessible", async (t) => {
     ["idle-job-search", "locks?q=BILL", "nightly/billing"],
     ["sessions", "sessions", shown(purpose)],
     ["session", `session?id=${session}`, `Holds ${name}`],
+    ["history", "history", "nightly/billing"],
     ["cluster", "cluster", "leader"],
     ["error", "session?id=1", "LK-NOT-FOUND"],
   ];

@@ -26,7 +26,7 @@ test("a notice appears above the last state when the server stops", async (t) =>
   const page = await signedIn(t, server, "");
   assert.ok(await page.locator("#offline").isHidden());
   server.process.kill("SIGTERM");
-  await sees(page, "#offline", "The server is not responding");
+  await sees(page, "#offline", /The server is not responding.*It is \d+s old/);
   assert.equal(await page.locator("h1").innerText(), "Nothing needs attention");
   await checkPage(page, "offline");
 });
