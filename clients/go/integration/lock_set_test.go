@@ -50,15 +50,3 @@ func TestSetStartsAgainAfterALossUntilItsWorkHasStarted(t *testing.T) {
 	is(t, receive(t, result), lk.ErrLost)
 	equal(t, runs, 1)
 }
-
-func TestSetKeepsItsResultIfItsReleasesGetNoResponse(t *testing.T) {
-	server, _ := start(t, longTTL)
-	url, isSilent := blackHole(t, server.URL)
-	client := connect(t, url, lk.TTL(shortTTL))
-	work := func(context.Context, map[string]*lk.Lease) error {
-		isSilent.Store(true)
-		return nil
-	}
-	is(t, client.WithLocks(ctx, []string{"a", "b", "c", "d", "e"}, work), nil)
-	isSilent.Store(false)
-}

@@ -181,3 +181,15 @@ func TestConnectLeavesNoSession(t *testing.T) {
 	defer client.Close()
 	equal(t, isReleased.Load(), true)
 }
+
+func TestSetKeepsItsResultIfItsReleasesGetNoResponse(t *testing.T) {
+	server, _ := start(t, longTTL)
+	url, isSilent := blackHole(t, server.URL)
+	client := connect(t, url, lk.TTL(shortTTL))
+	work := func(context.Context, map[string]*lk.Lease) error {
+		isSilent.Store(true)
+		return nil
+	}
+	is(t, client.WithLocks(ctx, []string{"a", "b", "c", "d", "e"}, work), nil)
+	isSilent.Store(false)
+}

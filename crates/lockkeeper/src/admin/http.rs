@@ -30,7 +30,10 @@ impl Admin<'_> {
     /// status is returned as a response.
     pub async fn http_get(&self, target: &str) -> Result<HttpResponse, Error> {
         let is_stale = |header: &native::Label| header.key == STALE_HEADER;
-        let is_current = |response: &response::Body| matches!(response, response::Body::Http(it) if !it.headers.iter().any(is_stale));
+        let is_current = |response: &response::Body| match response {
+            response::Body::Http(http) => !http.headers.iter().any(is_stale),
+            _ => false,
+        };
         convert(self.query_current(http("GET", target, &[]), is_current).await?)
     }
 
