@@ -15,7 +15,8 @@ export class Cluster extends Server {
     cluster.host = (id) => `10.77.${subnet}.${id}`;
     await Promise.all(IDS.map((id) => cluster.#startServer(id)));
     for (const id of IDS) {
-      const health = () => cluster.run("health", "--url", `unix:${id}/admin.sock`);
+      const url = `unix:${cluster.directory}/${id}/admin.sock`;
+      const health = () => cluster.run("health", "--url", url);
       await waitFor(`server ${id}`, () => health().then(() => true, () => false));
     }
     await cluster.addUsers(IDS.map((id) => `${cluster.host(id)}:2379`), "1");

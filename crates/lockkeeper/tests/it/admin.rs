@@ -135,31 +135,28 @@ async fn extensible_admin_view_types_return_the_same_data_as_the_older_types() {
 }
 
 #[tokio::test]
-async fn http_query_falls_back_to_an_upgraded_server() {
+async fn http_query_prefers_a_server_with_a_quorum() {
     let peers = [Peer::listen().await, Peer::listen().await];
     let both = [&peers[0], &peers[1]];
     let client = Peer::client(&both, Peer::builder(&both)).await;
-    // The server that the client asks first is the old one.
+    // The server that the client queries first has no quorum.
     let old = std::cell::Cell::new(None);
     let serve = async |index: usize| {
         loop {
             let mut link = peers[index].accept().await;
             let Some(request) = link.try_next().await else { continue };
             old.set(old.get().or(Some(index)));
-            let response = if old.get() == Some(index) {
-                let (code, message) = (refused::Code::BadRequest, native::UNKNOWN_REQUEST.into());
-                let code = code.into();
-                response::Body::Refused(native::Refused { code, message, ..Default::default() })
-            } else {
-                response::Body::Http(native::HttpResponse { status: 200, ..Default::default() })
-            };
+            let stale = native::Label { key: native::STALE_HEADER.into(), value: "true".into() };
+            let headers = Vec::from_iter((old.get() == Some(index)).then_some(stale));
+            let http = native::HttpResponse { status: 200, headers, body: Vec::new() };
+            let response = response::Body::Http(http);
             link.send(request.id, response).await;
         }
     };
     let admin = client.admin();
     tokio::select! {
         response = soon("the response", admin.http_get("/api/v1/explain")) => {
-            assert_eq!(response.unwrap().status, 200);
+            assert_eq!(response.unwrap().headers, []);
         }
         ((), ()) = async { tokio::join!(serve(0), serve(1)) } => {}
     }
