@@ -99,22 +99,29 @@ async fn wait_together(load: &Load, count: usize) -> Result<usize> {
     Ok(rejected.get())
 }
 
-struct Client(SendRequest<Full<Bytes>>);
+struct Client {
+    address: String,
+    sender: SendRequest<Full<Bytes>>,
+}
 
 impl Client {
     async fn connect(address: &str) -> Result<Self> {
         let socket = TokioIo::new(sockets::connect(address).await?);
         let (sender, connection) = http1::handshake(socket).await?;
         tokio::spawn(connection);
-        Ok(Self(sender))
+        Ok(Self { address: address.to_owned(), sender })
     }
 
     async fn call(&mut self, method: &str, route: &str, body: &Value) -> Result<(u16, Value)> {
         let request = Request::builder().method(method).uri(format!("/api/v1/{route}"));
         let request = request.header("host", "localhost").body(Full::from(body.to_string()))?;
-        self.0.ready().await?;
-        let response = self.0.send_request(request).await?;
+        self.sender.ready().await?;
+        let response = self.sender.send_request(request).await?;
+        let is_closed = response.headers().get("connection").is_some_and(|it| it == "close");
         let (status, body) = (response.status(), response.collect().await?.to_bytes());
+        if is_closed {
+            *self = Self::connect(&self.address).await?;
+        }
         Ok((status.as_u16(), serde_json::from_slice(&body)?))
     }
 
