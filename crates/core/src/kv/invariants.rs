@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{KeyPlace, Keys, at, size};
+use super::{KeyPlace, Keys, at, directory, size};
 use crate::SessionId;
 
 impl Keys {
@@ -37,6 +37,9 @@ impl Keys {
             *leases.entry(version.lease).or_default() += 1;
             leased.push((version.lease, key));
         }
+        leased.sort_by_key(|(_, key)| directory(key));
+        let own = self.by_directory.iter().map(|(key, lease)| (*lease, key));
+        ensure(own.eq(leased.iter().copied()), "the directory index does not match the etcd keys")?;
         leased.sort();
         let own = self.leased.iter().map(|((lease, key), ())| (*lease, key));
         ensure(own.eq(leased), "the lease index does not match the etcd keys")?;

@@ -67,6 +67,8 @@ pub struct Keys {
     history: Pages<KeyPlace, Arc<KeyVersion>>,
     /// The keys attached to each lease.
     leased: Pages<(SessionId, Arc<[u8]>), ()>,
+    /// The lease of each key in `leased`, ordered by the key's directory first.
+    by_directory: Pages<Arc<[u8]>, SessionId>,
     /// The number of keys attached to each lease. Leases without keys are omitted.
     leases: Pages<SessionId, usize>,
     /// The total size of all versions in bytes.
@@ -91,6 +93,7 @@ impl Default for Keys {
             deleted: Pages::default(),
             history: Pages::default(),
             leased: Pages::default(),
+            by_directory: Pages::default(),
             leases: Pages::default(),
             bytes: 0,
             charges: Charges::default(),
@@ -180,6 +183,16 @@ impl Keys {
     /// Iterates over all keys that are attached to a lease.
     pub fn leased(&self) -> impl Iterator<Item = (SessionId, &Arc<[u8]>)> {
         self.leased.iter().map(|((lease, key), ())| (*lease, key))
+    }
+
+    /// Like [`Self::leased`], in the order of the keys' directories, from the directory `start`.
+    /// A directory is the part of a key before its last `/`.
+    pub fn leased_by_directory<'a>(
+        &'a self,
+        start: &[u8],
+    ) -> impl Iterator<Item = (SessionId, &'a [u8], &'a Arc<[u8]>)> + use<'a> {
+        let keys = self.by_directory.iter_from(|key| directory(key).cmp(start));
+        keys.map(|(key, lease)| (*lease, directory(key), key))
     }
 
     /// Iterates over the leases that have keys.
@@ -275,6 +288,7 @@ impl Keys {
             return;
         }
         self.leased.insert((lease, Arc::clone(key)), (), lease_order(lease, key));
+        self.by_directory.insert(Arc::clone(key), lease, directory_order(key));
         match self.leases.get_mut(|of| of.cmp(&lease)) {
             Some(count) => *count += 1,
             None => drop(self.leases.insert(lease, 1, |of| of.cmp(&lease))),
@@ -285,6 +299,7 @@ impl Keys {
         if self.leased.remove(lease_order(lease, key)).is_none() {
             return;
         }
+        self.by_directory.remove(directory_order(key));
         let is_last = self.leases.get_mut(|of| of.cmp(&lease)).is_some_and(|count| {
             *count -= 1;
             *count == 0
@@ -316,6 +331,15 @@ fn size(version: &KeyVersion) -> u64 {
 /// Returns a function that compares a stored key with `sought`.
 fn key_order(sought: &[u8]) -> impl Fn(&Arc<[u8]>) -> Ordering {
     move |key| (**key).cmp(sought)
+}
+
+fn directory(key: &[u8]) -> &[u8] {
+    &key[..key.iter().rposition(|byte| *byte == b'/').unwrap_or(0)]
+}
+
+fn directory_order(sought: &[u8]) -> impl Fn(&Arc<[u8]>) -> Ordering {
+    let sought = (directory(sought), sought);
+    move |key| (directory(key), &**key).cmp(&sought)
 }
 
 fn at(sought: KeyPlace) -> impl Fn(&KeyPlace) -> Ordering {

@@ -125,7 +125,35 @@ impl<'a> Admin<'a> {
         count_max: u32,
     ) -> Result<Page<LockInfo>, Error> {
         let (prefix, after) = (prefix.to_owned(), after.unwrap_or_default().to_owned());
-        let query = native::ListLocks { prefix, after, count_max };
+        self.lock_page(native::ListLocks { prefix, after, count_max, only_awaited: false }).await
+    }
+
+    /// Like [`Admin::locks`], but lists only the locks that have waiters.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Admin#errors).
+    pub async fn awaited_locks(
+        &self,
+        prefix: &str,
+        after: Option<&str>,
+        count_max: u32,
+    ) -> Result<Page<LockInfo>, Error> {
+        let (prefix, after) = (prefix.to_owned(), after.unwrap_or_default().to_owned());
+        let mut query = native::ListLocks { prefix, after, count_max, only_awaited: true };
+        loop {
+            let mut page = self.lock_page(query.clone()).await?;
+            let Some(last) = page.items.last() else { return Ok(page) };
+            query.after.clone_from(&last.name);
+            // Servers of 0.4.0 do not filter.
+            page.items.retain(|lock| lock.waiter_count > 0);
+            if !page.items.is_empty() || !page.more {
+                return Ok(page);
+            }
+        }
+    }
+
+    async fn lock_page(&self, query: native::ListLocks) -> Result<Page<LockInfo>, Error> {
         match self.call(request::Body::ListLocks(query), Kind::Repeatable).await? {
             response::Body::Locks(locks) => Ok(Page::new(locks.locks, locks.more)),
             other => Err(unexpected(&other)),

@@ -116,7 +116,8 @@ impl Scope {
                 let (page, total) = search::locks(locks, &filter, is_shown);
                 (page, Some(total))
             } else {
-                (locks.page((&filter.prefix, filter.after()), filter.count_max, is_shown), None)
+                let range = (&*filter.prefix, filter.after());
+                (locks.page(range, (filter.count_max, false), is_shown), None)
             };
             (this.with_times(locks, page.locks), page.more, total)
         };

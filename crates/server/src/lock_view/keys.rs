@@ -1,7 +1,6 @@
 //! Presents etcd locks as Lockkeeper locks. Each contender has a key that starts with the lock name
 //! and ends with the contender's lease ID. The contender with the oldest key holds the lock.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use lockkeeper_core::{
@@ -38,14 +37,17 @@ pub(crate) fn lock(
     })
 }
 
-/// Returns the names of the etcd locks that start with `prefix` and sort after `after`.
+/// Iterates in order over the etcd locks that start with `prefix` and sort after `after`.
 pub(crate) fn names<'a>(
     state: &'a StateMachine,
-    prefix: &str,
-    after: Option<&str>,
-) -> BTreeSet<&'a str> {
-    let names = state.keys().leased().filter_map(|(lease, key)| lock_of(key, lease));
-    names.filter(|name| name.starts_with(prefix) && after.is_none_or(|it| *name > it)).collect()
+    prefix: &'a str,
+    after: Option<&'a str>,
+) -> impl Iterator<Item = &'a str> {
+    let keys = state.keys().leased_by_directory(prefix.max(after.unwrap_or_default()).as_bytes());
+    let keys = keys.take_while(move |(_, directory, _)| directory.starts_with(prefix.as_bytes()));
+    let mut last = after;
+    let names = keys.filter_map(|(lease, _, key)| lock_of(key, lease));
+    names.filter(move |name| last.replace(name) != Some(name))
 }
 
 /// Adds to `session` the etcd locks that it holds or waits for. Stops when `space` is exhausted.

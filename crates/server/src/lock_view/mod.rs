@@ -40,7 +40,7 @@ impl<'a> Locks<'a> {
         match kind {
             Kind::Native => Box::new(state.lock_names(prefix, after)),
             Kind::Zookeeper => Box::new(znodes::paths(state.tree(), prefix, after).map(|it| &**it)),
-            Kind::Etcd => Box::new(keys::names(state, prefix, after).into_iter()),
+            Kind::Etcd => Box::new(keys::names(state, prefix, after)),
             Kind::Consul => Box::new(consul::names(state, prefix, after)),
         }
     }
@@ -132,11 +132,11 @@ impl<'a> Locks<'a> {
     }
 
     /// Lists up to `count_max` locks in name order, each with its first holder. Locks with the same
-    /// name are always on the same page.
+    /// name are always on the same page. `only_awaited` omits the locks without waiters.
     pub(crate) fn page(
         self,
         (prefix, after): (&'a str, Option<&'a str>),
-        count_max: usize,
+        (count_max, only_awaited): (usize, bool),
         is_shown: impl Fn(&str) -> bool,
     ) -> wire::Locks {
         let mut names = KINDS.map(|kind| (kind, self.names(kind, prefix, after).peekable()));
@@ -146,6 +146,11 @@ impl<'a> Locks<'a> {
             let kinds = names.each_mut().map(|(kind, it)| it.next_if_eq(&name).map(|_| *kind));
             if !is_shown(name) {
                 page.hidden = true;
+                continue;
+            }
+            let is_wanted = |kind: &Kind| !only_awaited || !self.waiters(*kind, name).is_empty();
+            let kinds = kinds.map(|kind| kind.filter(is_wanted));
+            if kinds.iter().all(Option::is_none) {
                 continue;
             }
             page.more = page.locks.len() >= count_max || steps == 0;

@@ -1545,6 +1545,9 @@ pub struct ListLocks {
     /// The page size. Defaults to 1,000 and is at most 10,000.
     #[prost(uint32, tag = "3")]
     pub count_max: u32,
+    /// Omits the locks without waiters. Servers of 0.4.0 ignore this field.
+    #[prost(bool, tag = "4")]
+    pub only_awaited: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Locks {

@@ -10,19 +10,22 @@ use crate::output::json;
 use crate::output::text::{Printable, count, describe_holder, mode};
 use crate::output::{self, Rows};
 
-/// The number of locks fetched per request.
-const PAGE: usize = 1_000;
+/// The largest page that a server returns. Each page costs a search of the whole lock table.
+const PAGE_MAX: usize = 10_000;
 
 pub(crate) async fn run(global: &Global, flags: Ls) -> Result<u8, Failure> {
     let client = Target::of(global)?.connect_for_query(global).await?;
     let (mut locks, mut more) = (Vec::new(), true);
     let mut after: Option<String> = None;
     while more && locks.len() < flags.max {
-        let page = client.admin().locks(&flags.prefix, after.as_deref(), PAGE as u32).await?;
+        let count = (flags.max - locks.len()).clamp(PAGE_MAX / 10, PAGE_MAX) as u32;
+        let page = match flags.waiting {
+            true => client.admin().awaited_locks(&flags.prefix, after.as_deref(), count).await?,
+            false => client.admin().locks(&flags.prefix, after.as_deref(), count).await?,
+        };
         after = page.items.last().map(|lock| lock.name.clone());
         more = page.more && after.is_some();
-        let wanted = |lock: &LockInfo| !flags.waiting || lock.waiter_count > 0;
-        locks.extend(page.items.into_iter().filter(wanted));
+        locks.extend(page.items);
     }
     more |= locks.len() > flags.max;
     locks.truncate(flags.max);

@@ -183,11 +183,13 @@ impl Queries {
         list: wire::ListLocks,
     ) -> Result<(), ErrorBody> {
         let count_max = clamp_count(list.count_max, PAGE_DEFAULT, PAGE_MAX);
-        self.select_queue(count_max);
+        // Even a short page of awaited locks may need a scan of all locks.
+        self.select_queue(if list.only_awaited { PAGE_MAX } else { count_max });
         let caller = Arc::clone(self.outbox.caller());
         let query = move |state: &StateMachine, now| {
             let range = (&*list.prefix, Some(&*list.after).filter(|after| !after.is_empty()));
-            let page = Locks { state, now }.page(range, count_max, |it| caller.may_see(state, it));
+            let is_shown = |name: &str| caller.may_see(state, name);
+            let page = Locks { state, now }.page(range, (count_max, list.only_awaited), is_shown);
             let holds = page.locks.iter().flat_map(|lock| &lock.holds);
             let holders = holds.map(|hold| hold.session).collect();
             (page, holders)

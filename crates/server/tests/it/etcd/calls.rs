@@ -257,6 +257,39 @@ async fn http_endpoints_are_also_served_over_http2() {
 }
 
 #[tokio::test]
+async fn etcd_locks_are_listed_in_name_order_across_pages() {
+    let server = start();
+    let mut client = client(&server).await;
+    let leases = [grant(&mut client, 600).await, grant(&mut client, 600).await];
+    // The order of these names differs from the order of their keys.
+    let names = ["a", "a-b", "a/0", "a/z", "ab", "b"];
+    let entries = names.map(|name| (name, leases[0]));
+    for (name, lease) in entries.into_iter().chain([("a-b", leases[1]), ("b", leases[1])]) {
+        for key in [format!("{name}/{lease:x}"), format!("{name}/other/data")] {
+            put(&mut client, key.leak(), lease).await;
+        }
+    }
+    let listed = tokio::task::spawn_blocking(move || {
+        let (mut native, mut ids) = (server.connect(), 1..);
+        let mut list = |prefix: &str, only_awaited| {
+            let mut names = Vec::<String>::new();
+            loop {
+                let (id, after) = (ids.next().unwrap(), names.last().cloned().unwrap_or_default());
+                let query = ListLocks { prefix: prefix.into(), after, count_max: 1, only_awaited };
+                native.request(id, request::Body::ListLocks(query));
+                let response::Body::Locks(page) = native.response(id) else { panic!("no locks") };
+                names.extend(page.locks.into_iter().map(|lock| lock.name));
+                if !page.more {
+                    return names.join(" ");
+                }
+            }
+        };
+        [list("", false), list("a/", false), list("", true), list("a", true)]
+    });
+    assert_eq!(listed.await.unwrap(), [&names.join(" "), "a/0 a/z", "a-b b", "a-b"]);
+}
+
+#[tokio::test]
 async fn native_queries_show_the_queue_of_an_etcd_lock() {
     let server = start();
     let mut client = client(&server).await;
