@@ -24,8 +24,13 @@ use crate::output::text::{PrintableLines, is_printable};
 /// Prints a line to stdout and flushes it. Characters that could control a terminal are escaped.
 pub(crate) fn line(what: impl Display) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
-    writeln!(out, "{}", PrintableLines(&what.to_string()))?;
+    // Stdout is line-buffered, so formatting into it would make a system call for each line.
+    out.write_all(format!("{}\n", PrintableLines(&what.to_string())).as_bytes())?;
     Ok(out.flush()?)
+}
+
+fn lines(rows: &[String]) -> Result<(), Failure> {
+    if rows.is_empty() { Ok(()) } else { line(rows.join("\n")) }
 }
 
 /// Like [`line`], in red if stdout is a terminal that allows colour.
@@ -141,11 +146,17 @@ impl Rows {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
-        for (index, row) in self.table.lines().enumerate() {
-            let print = if self.is_alert.get(index) == Some(&true) { alert } else { line };
-            print(format!("{indent}{}", row.trim_end()))?;
+        let rows = self.table.lines().map(|row| format!("{indent}{}", row.trim_end()));
+        let mut plain = Vec::new();
+        for (index, row) in rows.enumerate() {
+            if self.is_alert.get(index) == Some(&true) {
+                lines(&std::mem::take(&mut plain))?;
+                alert(row)?;
+            } else {
+                plain.push(row);
+            }
         }
-        Ok(())
+        lines(&plain)
     }
 }
 
