@@ -88,11 +88,16 @@ struct Tail {
 
 impl Tail {
     fn add(&mut self, chunk: &[u8]) {
-        // A secret may span two chunks. Mask it before truncating, which could split it.
-        let before = self.bytes.len();
+        // Retain the start of a secret that the limit would split, so that it can be recognized.
+        let margin = self.secrets.iter().map(String::len).max().unwrap_or(0);
         self.bytes.extend(chunk);
+        self.drop_first(self.bytes.len().saturating_sub(RECORD_BYTES_MAX + margin));
+    }
+
+    /// Returns the bytes to record.
+    fn masked(mut self) -> Self {
         for secret in self.secrets.iter().map(String::as_bytes) {
-            let mut rest = &mut self.bytes.make_contiguous()[before.saturating_sub(secret.len())..];
+            let mut rest = self.bytes.make_contiguous();
             while let Some(at) = rest.windows(secret.len()).position(|it| it == secret) {
                 rest = &mut rest[at..];
                 rest[..secret.len()].fill(b'*');
@@ -100,6 +105,7 @@ impl Tail {
             }
         }
         self.drop_first(self.bytes.len().saturating_sub(RECORD_BYTES_MAX));
+        self
     }
 
     fn drop_first(&mut self, count: usize) {
@@ -224,7 +230,7 @@ impl Stream {
         if let Some(pipe) = self.pipe.upgrade() {
             captured.tail.is_truncated |= captured.drain(&pipe).is_err();
         }
-        captured.tail.clone()
+        captured.tail.clone().masked()
     }
 
     async fn end(self) -> io::Result<()> {
@@ -322,11 +328,15 @@ mod tests {
         for size in 1..30 {
             let mut tail = masking();
             b"a=lk1_secret b=lk1_secret@".chunks(size).for_each(|chunk| tail.add(chunk));
-            assert_eq!(tail.into_lines(), b"a=********** b=**********@");
+            assert_eq!(tail.masked().into_lines(), b"a=********** b=**********@");
         }
-        let mut tail = masking();
-        tail.add(&[&b"lk1_secret"[..], &vec![b'.'; RECORD_BYTES_MAX - 6]].concat());
-        assert!(tail.into_lines().starts_with(b"******."));
+        for retained in 0..=10 {
+            let mut tail = masking();
+            tail.add(b"................lk1_secret");
+            tail.add(&vec![b'.'; RECORD_BYTES_MAX - retained]);
+            let expected = [vec![b'*'; retained], vec![b'.'; RECORD_BYTES_MAX - retained]];
+            assert_eq!(tail.masked().into_lines(), expected.concat());
+        }
     }
 
     fn keep(bytes: &[u8]) -> Tail {
