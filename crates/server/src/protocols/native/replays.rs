@@ -23,6 +23,9 @@ const WAITING_MAX: usize = 4_096;
 /// heartbeats do not wait behind their responses.
 const RECORD_BYTES_MAX: usize = 2 << 10;
 
+/// If no more replays than this share a read, their records may have any size.
+const FEW_REPLAYS: usize = 4;
+
 /// The replays of one connection. All requests that arrive during a read share the next one.
 #[derive(Default)]
 pub(super) struct Replays {
@@ -86,12 +89,13 @@ impl Requests {
                 return;
             }
             let read = self.node.read_index().await;
+            let are_few = batch.len() <= FEW_REPLAYS;
             for replay in batch {
                 if !self.outbox.has_capacity(RESPONSE_BACKLOG_BYTES_MAX).await {
                     return;
                 }
                 let read = read.as_ref().map_err(error::unavailable);
-                if let Err(error) = read.and_then(|_| self.replay(&replay)) {
+                if let Err(error) = read.and_then(|_| self.replay(&replay, are_few)) {
                     self.outbox.respond(replay.id, *error);
                 }
             }
@@ -99,7 +103,8 @@ impl Requests {
     }
 
     /// Responds to a request after a linearizable read, or proposes it.
-    fn replay(&self, Replay { id, floor, acquire, .. }: &Replay) -> Result<(), ErrorBody> {
+    fn replay(&self, replay: &Replay, are_few: bool) -> Result<(), ErrorBody> {
+        let Replay { id, floor, acquire, .. } = replay;
         let (caller, name) = (self.outbox.caller(), &acquire.lock);
         let record = self.node.query(|state, newest| {
             let is_allowed = caller.check(state, Need::On(Right::Write, name)).is_ok();
@@ -108,7 +113,9 @@ impl Requests {
                 .then(|| jobs::with_output(state, name, self.queries.now(newest), caller))?
         });
         let Some(record) = record else { return self.propose_acquire(*id, *floor, acquire) };
-        let body = Some(Body::Once(record)).filter(|body| body.encoded_len() <= RECORD_BYTES_MAX);
+        let may_be_large = are_few && self.outbox.has_shared_capacity();
+        let fits = |body: &Body| may_be_large || body.encoded_len() <= RECORD_BYTES_MAX;
+        let body = Some(Body::Once(record)).filter(fits);
         self.outbox
             .respond(*id, body.unwrap_or_else(|| Body::Begun(conversions::begun(&Begun::Done))));
         Ok(())
