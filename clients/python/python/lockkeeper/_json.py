@@ -19,20 +19,31 @@ from ._errors import InvalidArgument, NoResult
 _DEPTH_MAX = 100
 # The native check of this limit ends the attempt, so a smaller result could no longer be stored.
 _RESULT_BYTES_MAX = 32 << 10
+# `_plain` rejects cycles.
+_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), check_circular=False)
+_INPUT_INTEGERS = range(-(2**63), 2**64)
+
+
+class _InvalidValue(Exception):
+    """The path grows while the exception propagates, so valid values do not pay for it."""
+
+    def __init__(self, template: str) -> None:
+        self.template = template
+        self.path = ""
 
 
 def plain_input(value: object) -> object:
     """Returns a copy of the input that consists only of JSON types."""
     try:
-        return _plain(value, "input", 0, is_input=True)
+        return _plain_root("input", value, is_input=True)
     except ValueError as error:
         raise InvalidArgument(str(error)) from None
 
 
 def encode_result(key: str, value: object) -> str:
     try:
-        plain = _plain(value, "result", 0, is_input=False)
-        encoded = json.dumps(plain, ensure_ascii=False, separators=(",", ":"))
+        plain = _plain_root("result", value, is_input=False)
+        encoded = _ENCODER.encode(plain)
         if (size := len(encoded.encode())) > _RESULT_BYTES_MAX:
             raise ValueError(f"it has {size} bytes as JSON, and the limit is {_RESULT_BYTES_MAX}")
         return encoded
@@ -57,26 +68,44 @@ def _reject_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not a JSON value")
 
 
-def _plain(value: object, path: str, depth: int, is_input: bool) -> object:
-    if isinstance(value, enum.Enum):
-        return _plain(value.value, path, depth, is_input)
-    if value is None or isinstance(value, (bool, int, float, str)):
-        _check_scalar(value, path, is_input)
-        return value
-    # An input's hash depends on its text, and equal values of these types can have different texts.
-    if not is_input and (converted := _converted(value)) is not value:
-        return _plain(converted, path, depth, is_input)
+def _plain_root(name: str, value: object, is_input: bool) -> object:
+    try:
+        return _plain(value, 0, is_input)
+    except _InvalidValue as error:
+        path = name + error.path
+        path = path if error.path.count("[") < _DEPTH_MAX else f"{path:.40}…"
+        raise ValueError(error.template.replace("PATH", path, 1)) from None
+
+
+def _plain(value: Any, depth: int, is_input: bool) -> object:
+    kind = type(value)
+    if kind is not dict and kind is not list:
+        if isinstance(value, enum.Enum):
+            return _plain(value.value, depth, is_input)
+        if value is None or isinstance(value, (bool, int, float, str)):
+            _check_scalar(value, "PATH", is_input)
+            return value
+        # An input's hash depends on its text, and equal values of these types can differ in text.
+        if not is_input and (converted := _converted(value)) is not value:
+            return _plain(converted, depth, is_input)
+        value = value if isinstance(value, (list, tuple)) else _members(value)
     if depth == _DEPTH_MAX:
-        raise ValueError(f"{path:.40}… contains itself or has more than {_DEPTH_MAX} levels")
-    if isinstance(value, (list, tuple)):
-        return [
-            _plain(item, f"{path}[{index}]", depth + 1, is_input)
-            for index, item in enumerate(value)
-        ]
-    return {
-        _key(name, path): _plain(item, f"{path}[{name!r}]", depth + 1, is_input)
-        for name, item in _members(value, path).items()
-    }
+        raise _InvalidValue(f"PATH contains itself or has more than {_DEPTH_MAX} levels")
+    is_array = isinstance(value, (list, tuple))
+    copy: Any = list(value) if is_array else dict(value)
+    for key, item in enumerate(copy) if is_array else copy.items():
+        if not is_array and not (type(key) is str and key.isascii()):
+            _check_key(key)
+        # A call for each of the most common values would take most of the time.
+        kind = type(item)
+        if item.isascii() if kind is str else kind is int and item in _INPUT_INTEGERS:
+            continue
+        try:
+            copy[key] = _plain(item, depth + 1, is_input)
+        except _InvalidValue as error:
+            error.path = f"[{key!r}]{error.path}"
+            raise
+    return copy
 
 
 def is_model(kind: type) -> bool:
@@ -99,31 +128,30 @@ def _converted(value: Any) -> object:
     return value
 
 
-def _members(value: object, path: str) -> Mapping[object, object]:
+def _members(value: object) -> Mapping[object, object]:
     if isinstance(value, Mapping):
         return value
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    raise ValueError(
-        f"{path} has the type {type(value).__name__}, which has no JSON form; "
+    raise _InvalidValue(
+        f"PATH has the type {type(value).__name__}, which has no JSON form; "
         "convert it to a str, int, float, bool, list, dict or dataclass"
     )
 
 
-def _key(name: object, path: str) -> str:
+def _check_key(name: object) -> None:
     if not isinstance(name, str):
-        raise ValueError(f"{path} has a key of the type {type(name).__name__}; keys must be str")
-    _check_scalar(name, f"a key of {path}", False)
-    return name
+        raise _InvalidValue(f"PATH has a key of the type {type(name).__name__}; keys must be str")
+    _check_scalar(name, "a key of PATH", False)
 
 
-def _check_scalar(value: object, path: str, is_input: bool) -> None:
+def _check_scalar(value: object, subject: str, is_input: bool) -> None:
     if isinstance(value, str):
         try:
             value.encode()
         except UnicodeEncodeError:
-            raise ValueError(f"{path} contains an unpaired surrogate") from None
+            raise _InvalidValue(f"{subject} contains an unpaired surrogate") from None
     elif isinstance(value, float) and not math.isfinite(value):
-        raise ValueError(f"{path} is {value}, which JSON cannot represent")
+        raise _InvalidValue(f"{subject} is {value}, which JSON cannot represent")
     elif isinstance(value, int) and is_input and not -(2**63) <= value < 2**64:
-        raise ValueError(f"{path} is outside the range -2^63 to 2^64-1; pass it as a str")
+        raise _InvalidValue(f"{subject} is outside the range -2^63 to 2^64-1; pass it as a str")
