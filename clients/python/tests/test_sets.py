@@ -61,11 +61,20 @@ def test_pool_gives_each_caller_another_lock(client, other, names, pool):
             assert third.name == second.name
 
 
+def test_sets_of_the_largest_size(client, other, name):
+    names = [f"{name}/{number}" for number in range(1_000)]
+    with client.lock_all(names[1:]) as locks:
+        assert len(locks) == 999
+        with other.lock_any(names, timeout=0) as lock:
+            assert lock.name == names[0]
+            assert other.lock_any(names).try_acquire() is None
+
+
 @pytest.mark.parametrize("method", ["lock_all", "lock_any"])
 def test_invalid_sets_are_rejected(client, method):
     with pytest.raises(TypeError, match="single string"):
         getattr(client, method)("ab")
-    for count in (0, 65):
+    for count in (0, 1_001):
         with pytest.raises(lockkeeper.InvalidArgument):
             getattr(client, method)(map(str, range(count)))
 

@@ -174,7 +174,7 @@ impl Client {
         LockAllRequest::new(self.clone(), names.into_iter().map(Into::into).collect())
     }
 
-    /// Creates a request for any one of 1 to 64 locks, such as the resources of a pool.
+    /// Creates a request for any one of 1 to 1,000 locks, such as the resources of a pool.
     pub fn lock_any<N: Into<String>>(&self, names: impl IntoIterator<Item = N>) -> LockAnyRequest {
         LockAnyRequest::new(self.clone(), names.into_iter().map(Into::into).collect())
     }

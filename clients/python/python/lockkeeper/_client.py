@@ -66,7 +66,7 @@ class Client(BaseClient):
         cancel: Cancellation | None = None,
         warn_in_transaction: bool = True,
     ) -> LockAllRequest:
-        """Creates a request for all of 1 to 64 exclusive locks. Such requests cannot deadlock."""
+        """Creates a request for all of 1 to 1,000 exclusive locks. Sets cannot deadlock."""
         return LockAllRequest(
             self,
             set_options(names, timeout, purpose, max_hold),
@@ -86,7 +86,7 @@ class Client(BaseClient):
         cancel: Cancellation | None = None,
         warn_in_transaction: bool = True,
     ) -> LockRequest:
-        """Creates a request for one of 1 to 64 exclusive locks. `Lock.name` identifies it."""
+        """Creates a request for one of 1 to 1,000 exclusive locks. `Lock.name` identifies it."""
         return LockRequest(
             self,
             set_options(names, timeout, purpose, max_hold),

@@ -16,7 +16,7 @@ from ._types import Duration
 
 T = TypeVar("T")
 
-_SET_MAX = 64
+_SET_MAX = 1_000
 
 
 class _NoInput:

@@ -109,7 +109,7 @@ impl WaitOptions {
 /// The locks of `lock` and `try`.
 #[derive(Args, Debug)]
 pub(crate) struct Names {
-    /// Lock name, such as deploy/prod. Up to 64 names with --all or --any
+    /// Lock name, such as deploy/prod. Up to 1,000 names with --all or --any
     #[arg(required = true, value_name = "NAME")]
     pub(crate) names: Vec<String>,
 

@@ -14,6 +14,13 @@ fn start(home: &Home, arguments: &[&str], script: &str) -> Running {
     home.spawn(&[&["--local"], arguments, &["--", "sh", "-c", script]].concat())
 }
 
+/// Starts a command under `count` locks whose names have `width` digits.
+fn start_large(home: &Home, kind: &str, (count, width): (usize, usize), script: &str) -> Running {
+    let names: Vec<_> = (0..count).map(|number| format!("{number:0width$}")).collect();
+    let names = names.iter().map(String::as_str);
+    start(home, &["lock", kind].into_iter().chain(names).collect::<Vec<_>>(), script)
+}
+
 fn who(home: &Home, name: &str) -> Value {
     serde_json::from_str(&home.run(&["who", name, "-o", "json"]).stdout).unwrap()
 }
@@ -85,12 +92,29 @@ fn mistakes_in_a_set_are_not_reported_as_busy() {
     start(&home, &["lock", "a", "b"], "true").assert(64, &["--all or --any"]);
     start(&home, &["try", "--any", "a", "b//c"], "true").assert(64, &["invalid lock name"]);
     start(&home, &["lock", "--all", "B", "Z//c"], "true").assert(64, &["invalid lock name"]);
-    let names: Vec<_> = (0..65).map(|n| n.to_string()).collect();
-    let many: Vec<_> = ["lock", "--any"].into_iter().chain(names.iter().map(|it| &**it)).collect();
-    start(&home, &many, "true").assert(64, &["at most 64"]);
+    start_large(&home, "--any", (1_001, 4), "true").assert(64, &["at most 1000"]);
+    start_large(&home, "--all", (1_000, 107), "true").assert(64, &["LOCKKEEPER_TOKENS"]);
     start(&home, &["try", "--all", "B", "a"], "true").assert(75, &["a is held"]);
     start(&home, &["lock", "--any", "a", "--wait", "1s"], "true").assert(75, &["[LK-TIMEOUT]"]);
     assert_eq!(who(&home, "B")["holder_count"], 0);
+}
+
+#[test]
+fn pool_of_the_largest_size_waits_for_a_set_of_the_largest_size() {
+    let (home, size) = (Home::new(), (1_000, 105));
+    let script = format!("printenv LOCKKEEPER_TOKENS > tokens; {UNTIL_GO}");
+    let mut all = start_large(&home, "--all", size, &script);
+    let last = format!("{:0105}", 999);
+    wait_for_counts(&home, &last, (1, 0));
+    let mut any = start_large(&home, "--any", size, "true");
+    wait_for_counts(&home, &last, (1, 1));
+    home.touch("go");
+    all.assert(0, &[]);
+    any.assert(0, &[]);
+    let tokens: Value = serde_json::from_str(&home.read("tokens")).unwrap();
+    assert_eq!(tokens.as_object().unwrap().len(), 1_000);
+    home.run(&["ls"]).assert(0, &[]);
+    wait_for_counts(&home, &last, (0, 0));
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -58,8 +59,8 @@ impl LockAllRequest {
         self
     }
 
-    /// Acquires the locks one at a time, in name order. No deadlock can occur if every program uses
-    /// this order.
+    /// Acquires the locks in name order. No deadlock can occur if every program uses this order.
+    /// Later locks that are free may be held briefly, but never during a wait for an earlier one.
     ///
     /// Returns one guard per name, in the same order. The locks belong to one session, so they are
     /// lost together. If the session expires during the wait, the call starts again with the first
@@ -89,17 +90,27 @@ impl LockAllRequest {
     }
 
     async fn acquire_in_one_session(&self, begun: Instant) -> Result<Vec<Guard>, Error> {
-        let mut names = self.names.iter();
-        let Some(first) = names.next() else { return Ok(Vec::new()) };
+        let names: Vec<_> = self.names.iter().collect();
+        let Some((first, mut rest)) = names.split_first() else { return Ok(Vec::new()) };
         let first = self.acquire_one(first, self.remaining(begun)).await?;
         let (lease, guards) = (first.lease(), Mutex::new(vec![first]));
         let acquire_others = async {
-            for name in names {
-                let enough =
-                    |left: Duration| if left.is_zero() { left } else { left.max(WAIT_MIN) };
-                let guard = self.acquire_one(name, self.remaining(begun).map(enough)).await?;
-                check(&guard)?;
-                guards.lock().push(guard);
+            let mut count = rest.len();
+            while !rest.is_empty() {
+                let batch = &rest[..count.min(rest.len())];
+                let mut granted = self.try_batch(batch, begun).await;
+                // Small batches after a busy lock keep the number of requests linear.
+                count = if granted.len() == batch.len() { count.saturating_mul(2) } else { 1 };
+                if granted.is_empty() {
+                    let enough =
+                        |left: Duration| if left.is_zero() { left } else { left.max(WAIT_MIN) };
+                    let limit = self.remaining(begun).map(enough);
+                    granted.push(self.acquire_one(rest[0], limit).await?);
+                    count = 2;
+                }
+                granted.iter().try_for_each(check)?;
+                rest = &rest[granted.len()..];
+                guards.lock().extend(granted);
             }
             Ok::<_, Error>(())
         };
@@ -113,6 +124,22 @@ impl LockAllRequest {
         let guards = guards.into_inner();
         guards.iter().try_for_each(check)?;
         Ok(guards)
+    }
+
+    /// Tries several locks concurrently. Keeps those before the first failure, and releases the
+    /// others. Errors are ignored, because the caller then requests that lock again.
+    async fn try_batch(&self, names: &[&String], begun: Instant) -> Vec<Guard> {
+        let (background, remaining) = (self.options.client().background(), self.remaining(begun));
+        // Two callers that do not wait could each make the other fail.
+        if names.len() == 1 || remaining == Some(Duration::ZERO) {
+            return Vec::new();
+        }
+        let tries = join_all(names.iter().map(|name| self.options.for_name(name).try_acquire()));
+        let outcomes = match remaining.and_then(|left| background.now().checked_add(left / 2)) {
+            Some(until) => background.timeout_at(until, tries).await.unwrap_or_default(),
+            None => tries.await,
+        };
+        outcomes.into_iter().map_while(Result::ok).collect()
     }
 
     async fn acquire_one(&self, name: &str, limit: Option<Duration>) -> Result<Guard, Error> {

@@ -5,15 +5,22 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use lockkeeper_wire::native::{self, request, response};
+
 use crate::client::Client;
 use crate::error::{Error, RefusedCode, is_outage};
-use crate::lock::acquire::Notice;
+use crate::lock::acquire::{Limit, Listeners, Notice};
 use crate::lock::guard::Guard;
 use crate::lock::request::LockRequest;
 use crate::views::QueueView;
 
 /// A waiter has one queue entry for each name.
-const NAMES_MAX: usize = 64;
+const NAMES_MAX: usize = 1_000;
+/// The number of locks that are queried concurrently.
+const QUERY_BATCH: usize = 64;
+/// A lock whose query takes longer is tried instead.
+const QUERY_MAX: Duration = Duration::from_secs(1);
 
 /// A request for one of several exclusive locks, created by [`Client::lock_any`]. Call
 /// [`LockAnyRequest::acquire`] to send it.
@@ -62,7 +69,7 @@ impl LockAnyRequest {
     ///
     /// # Errors
     ///
-    /// - [`Error::Config`] unless there are 1 to 64 different names.
+    /// - [`Error::Config`] unless there are 1 to 1,000 different names.
     /// - The first error of [`LockRequest::acquire`] for one of the locks. With a zero timeout, the
     ///   error is [`Error::Busy`] only if every lock was busy.
     pub async fn acquire(self) -> Result<Guard, Error> {
@@ -97,15 +104,43 @@ impl LockAnyRequest {
     /// locks, so that other callers could find a pool with free locks busy.
     async fn try_each(&self) -> Result<Guard, Error> {
         let first = self.options.client().settings().random()? % self.names.len() as u64;
-        let names = self.names.iter().cycle().skip(first as usize).take(self.names.len());
-        let mut outcome = Err(Error::Closed);
-        for name in names {
-            outcome = self.options.for_name(name).try_acquire().await;
+        let mut names: Vec<_> = self.names.iter().collect();
+        names.rotate_left(first as usize);
+        let mut outcome = self.options.for_name(names[0]).try_acquire().await;
+        for batch in names[1..].chunks(QUERY_BATCH) {
             if !matches!(outcome, Err(Error::Busy { .. })) {
                 break;
             }
+            let are_held = join_all(batch.iter().map(|name| self.is_known_to_be_held(name))).await;
+            for (name, is_held) in batch.iter().zip(are_held) {
+                if !is_held && matches!(outcome, Err(Error::Busy { .. })) {
+                    outcome = self.options.for_name(name).try_acquire().await;
+                }
+            }
         }
         outcome
+    }
+
+    /// Queries a lock, which needs no commit. The preceding try has committed after this client's
+    /// earlier releases, so the response reflects them. A backend does not promise that order.
+    async fn is_known_to_be_held(&self, name: &str) -> bool {
+        let (client, lock) = (self.options.client(), name.to_owned());
+        if client.settings().sessions.is_some() {
+            return false;
+        }
+        let begun = client.background().now();
+        let query = async {
+            let limit = Limit { begun, until: None };
+            let session = client.session_for(limit, &Listeners::default()).await?;
+            let query = native::GetLock { lock, list_max: 1, with_same_name: false };
+            session.call(request::Body::GetLock(query)).await
+        };
+        match client.background().timeout_at(begun + QUERY_MAX, query).await {
+            Ok(Ok(response::Body::Lock(lock))) => {
+                lock.kind() == native::lock::Kind::Native && lock.hold_count > 0
+            }
+            _ => false,
+        }
     }
 
     /// Queues for all locks. Dropping the other requests cancels them, or releases their locks.

@@ -90,6 +90,54 @@ async fn lock_all_acquires_in_sorted_order_and_releases_all_on_timeout() {
 }
 
 #[tokio::test]
+async fn waiting_set_holds_exactly_the_earlier_locks() {
+    let node = Node::start().await;
+    let (client, other) = (node.client().await, node.client().await);
+    let names: Vec<_> = (10..30).map(|number| number.to_string()).collect();
+    let mut busy = Vec::new();
+    for index in [1, 2, 9, 19] {
+        busy.push((index, granted(acquire(&other, &names[index])).await));
+    }
+    let all = tokio::spawn(client.lock_all(&names).acquire());
+    let session = async || loop {
+        match client.session() {
+            Some(session) => break session.id,
+            None => tokio::task::yield_now().await,
+        }
+    };
+    let id = soon("a session", session()).await;
+    for (index, guard) in busy {
+        let is_waiting = async || {
+            let details = other.admin().get_session(id).await.unwrap().unwrap();
+            let mut held: Vec<_> = details.holds.into_iter().map(|hold| hold.lock).collect();
+            held.sort();
+            held == names[..index] && details.waits.iter().map(|it| &it.lock).eq([&names[index]])
+        };
+        soon("the wait", async { while !is_waiting().await {} }).await;
+        drop(guard);
+    }
+    let guards = soon("all locks", all).await.unwrap().unwrap();
+    assert!(guards.iter().map(|guard| guard.name()).eq(&names));
+}
+
+#[tokio::test]
+async fn busy_pool_is_searched_without_commands() {
+    let node = Node::start().await;
+    let (client, other) = (node.client().await, node.client().await);
+    let names: Vec<_> = (0..200).map(|number| number.to_string()).collect();
+    let busy = soon("all locks", other.lock_all(&names[1..]).acquire()).await.unwrap();
+    let mut token = busy.iter().map(|guard| guard.token()).max().unwrap();
+    for _ in 0..5 {
+        // The previous round's release is still in flight.
+        let pool = client.lock_any(&names).wait_at_most(Duration::ZERO);
+        let guard = soon("the free lock", pool.acquire()).await.unwrap();
+        // Each command advances the token.
+        assert!(guard.name() == "0" && guard.token() < token + 10, "{guard:?} after {token}");
+        token = guard.token();
+    }
+}
+
+#[tokio::test]
 async fn close_when_idle_waits_for_held_locks() {
     let node = Node::start().await;
     let client = Arc::new(node.client().await);

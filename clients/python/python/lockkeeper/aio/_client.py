@@ -48,7 +48,7 @@ class Client(BaseClient):
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
     ) -> LockAllRequest:
-        """Creates a request for all of 1 to 64 exclusive locks. Such requests cannot deadlock."""
+        """Creates a request for all of 1 to 1,000 exclusive locks. Sets cannot deadlock."""
         return LockAllRequest(self, set_options(names, timeout, purpose, max_hold), on_wait)
 
     def lock_any(
@@ -60,7 +60,7 @@ class Client(BaseClient):
         purpose: str = "",
         on_wait: Callable[[QueuePosition], object] | None = None,
     ) -> LockRequest:
-        """Creates a request for one of 1 to 64 exclusive locks. `Lock.name` identifies it."""
+        """Creates a request for one of 1 to 1,000 exclusive locks. `Lock.name` identifies it."""
         return LockRequest(self, set_options(names, timeout, purpose, max_hold), on_wait)
 
     def semaphore(

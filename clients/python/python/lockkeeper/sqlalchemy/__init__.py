@@ -103,7 +103,7 @@ def lock_all(
     fence: bool = True,
     **options: Unpack[RequestOptions],
 ) -> Any:
-    """Like `lock`, for 1 to 64 exclusive locks. Such requests cannot deadlock with each other."""
+    """Like `lock`, for 1 to 1,000 exclusive locks. Sets cannot deadlock with each other."""
     unique = set_options(names, None, "", None)["names"]
 
     def acquire(scope: SessionScope) -> object:

@@ -10,7 +10,10 @@ use serde_json::json;
 use crate::args::{HoldOptions, Names};
 use crate::output::exit::{Failure, Reason};
 
-const NAMES_MAX: usize = 64;
+const NAMES_MAX: usize = 1_000;
+
+/// Linux limits an environment variable to 128 KiB, including its name.
+const TOKENS_BYTES_MAX: usize = 127 << 10;
 
 /// The number of names that messages list.
 const NAMES_SHOWN: usize = 3;
@@ -30,12 +33,9 @@ impl LockSet {
             false if flags.names.len() == 1 => return Ok(None),
             false => "several lock names require --all or --any",
             true if holding.command.is_empty() => "--all and --any require a command",
-            true if names.len() <= NAMES_MAX => {
-                return Ok(Some(Self { names, needs_all: flags.all }));
-            }
             true => {
-                let what = format!("a set can have at most {NAMES_MAX} locks, not {}", names.len());
-                return Err(Failure::new(Reason::Limit, what));
+                check_size(&names, flags.all).map_err(|what| Failure::new(Reason::Limit, what))?;
+                return Ok(Some(Self { names, needs_all: flags.all }));
             }
         };
         let advice = "Put the command to run after two dashes: lockkeeper lock NAME -- CMD.";
@@ -70,6 +70,20 @@ impl LockSet {
                 }
             });
         Ok(vec![any.on_notice(on_notice).acquire().await?])
+    }
+}
+
+fn check_size(names: &BTreeSet<String>, needs_all: bool) -> Result<(), String> {
+    if names.len() > NAMES_MAX {
+        return Err(format!("a set can have at most {NAMES_MAX} locks, not {}", names.len()));
+    }
+    let largest: BTreeMap<_, _> = names.iter().map(|name| (name, u64::MAX)).collect();
+    match json!(largest).to_string().len() {
+        bytes if needs_all && bytes > TOKENS_BYTES_MAX => Err(format!(
+            "the names need {bytes} bytes in LOCKKEEPER_TOKENS, but the limit is \
+             {TOKENS_BYTES_MAX}; use fewer or shorter names"
+        )),
+        _ => Ok(()),
     }
 }
 
