@@ -388,19 +388,25 @@ overload: server-bin
 
 # --- Benchmarks for the figures in the manual -----------------------------------------------------
 
-BENCHMARKS := bench bench-faults once-capacity clients-load zookeeper-load
+BENCHMARKS := bench bench-services bench-faults once-capacity zookeeper-load
 .PHONY: $(BENCHMARKS)
 # Measure the build that the packages contain.
 $(BENCHMARKS): PROFILE := dist
 
-## Compares Lockkeeper with etcd, ZooKeeper, Consul and Redis, and updates the tables and the chart
-## in docs/reference/performance.md unless --rows is given. Requires an idle machine. The row
-## `failover` is the table of `bench-faults`. --backends measures our client on etcd and Consul.
-## Usage: make bench [LOAD="--runs 6 --seconds 5 --rows pairs-64-64 failover"] [DATA=DIR]
+## Measures every feature through every interface, beside its fastest replicated alternative, and
+## updates docs/reference/performance.md unless a part is selected. Requires an idle machine.
+## --backends measures our clients on other systems, and --queues long queues over HTTP.
+## Usage: make bench [LOAD="--seed 7 --features sets jobs --columns rust go"] [DATA=DIR]
 bench: server-bin ## Benchmarks Lockkeeper beside its peers
 	bench/compare/run.sh $(SERVER_BIN) $(LOAD)
 
-## Measures only the fault table of `make bench`, and updates it unless --rows or --services omits a
+## Compares the servers with etcd, ZooKeeper, Consul and Redis, and updates the tables and the chart
+## unless --rows is given. The row `failover` is the table of `bench-faults`.
+## Usage: make bench-services [LOAD="--runs 6 --seconds 5 --rows pairs-64-64 failover"] [DATA=DIR]
+bench-services: server-bin
+	bench/compare/run.sh $(SERVER_BIN) --services $(LOAD)
+
+## Measures only the fault table, and updates it unless --rows or --services omits a
 ## part. Builds etcd unless ETCD names a binary. Requires root or unprivileged user namespaces.
 ## Usage: make bench-faults [ETCD=PROGRAM] [LOAD="--rows disks-6 --jobs 1 --logs DIR"] [DATA=DIR]
 bench-faults: server-bin
@@ -414,11 +420,6 @@ bench-faults: server-bin
 ## Usage: make once-capacity [LOAD="--records 10000000"] [DATA=DIR]
 once-capacity: server-bin
 	TMPDIR=$(or $(DATA),$(TARGET_DIR)) python3 -B bench/compare/once_capacity.py $(SERVER_BIN) $(LOAD)
-
-## Benchmarks the Python and Java clients against kazoo and Curator on Apache ZooKeeper.
-## Usage: make clients-load [RUNS=5] [DURATION=3]
-clients-load: server-bin
-	bench/clients/run.sh $(SERVER_BIN)
 
 ## Benchmarks the ZooKeeper lock recipe on Apache ZooKeeper (after a 75 s warm-up) and Lockkeeper,
 ## each on 3 durable servers.

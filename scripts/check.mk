@@ -24,7 +24,7 @@ $(TARGET_DIR)/lint/tidy: $(wildcard crates/tidy/src/*.rs)
 LINTED_SCRIPTS = $(shell find scripts packaging -name '*.sh' -o -name '*preinst' \
 		-o -name '*postinst' -o -name '*prerm' -o -name '*postrm') \
 	.ci/run .ci/shellcheck .ci/tools packaging/helm/tests/bin/* clients/*/*.sh \
-	bench/clients/run.sh bench/compare/*.sh \
+	bench/compare/*.sh \
 	compat/console/*.sh compat/consul/*.sh compat/consul/*/run.sh compat/cron/run.sh \
 	compat/engines/clients.sh compat/etcd/*.sh compat/etcd/*/run.sh compat/kubernetes/*.sh \
 	compat/monitoring/*.sh compat/released/add-*.sh compat/released/build.sh \

@@ -1,4 +1,4 @@
-"""Compares the Rust client on etcd and Consul with those systems' own Go recipes."""
+"""Compares the Rust and Java clients on etcd, Consul and ZooKeeper with those systems' recipes."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -6,6 +6,8 @@ from dataclasses import replace
 from functools import partial
 
 import manual
+from columns import CURATOR, FEATURES, JAVA
+from generators import Generators
 from report import spread
 from workloads import Target, once, pairs
 
@@ -27,18 +29,32 @@ def replays(workers: int, target: Target) -> float:
     return float(target.bench("replay", workers=workers, sessions=1)["jobs_per_s"])
 
 
+def java(key: str, size: int) -> Measure:
+    [feature] = [it for it in FEATURES if it.key == key]
+
+    def measure(target: Target) -> float:
+        client = CURATOR if target.generator else replace(JAVA, target=CURATOR.target)
+        with Generators({client.target: target}, target.run) as generators:
+            return generators.measure(client, feature, size, target.seconds).rate
+
+    return measure
+
+
 def rows(targets: dict[str, Target]) -> Iterator[tuple[str, Measure, Target]]:
     def using(system: str, subcommand: str) -> Target:
         return replace(targets[system], generator=[targets[system].generator[0], subcommand])
 
-    etcd, reader, consul = targets["etcd"], using("etcd", "etcd-client"), using("Consul", "locks")
+    etcd, zookeeper, consul = targets["etcd"], targets["ZooKeeper"], using("Consul", "locks")
     for count in 1, 100, 1_000:
         yield f"etcd, {count:,} on one lock, `Mutex`", handovers(count, min(count, 16)), etcd
     for count in 1, 64:
         yield f"etcd, {count} with new jobs, two transactions", partial(once, count), etcd
-        yield f"etcd, {count} replaying, one read", partial(replays, count), reader
+        yield f"etcd, {count} replaying, one read", partial(replays, count), etcd
     for count in 1, 100:
         yield f"Consul, {count} on one lock, `api.Lock`", handovers(count, count), consul
+    for count in 1, 100, 1_000:
+        yield f"Java, {count:,} on one lock, Curator", java("handovers", count), zookeeper
+    yield "Java, replaying, one read", java("replays", 10), zookeeper
 
 
 def compare(targets: dict[str, Target], runs: int) -> str:

@@ -87,6 +87,13 @@ class Cluster(ABC):
     def is_leader(self, server: int) -> bool:
         """Raises an error unless the server is ready."""
 
+    def commits(self) -> int:
+        """Returns the number of entries that the servers have replicated."""
+        return max(map(self.log_index, range(self.size)))
+
+    def log_index(self, server: int) -> int:
+        raise NotImplementedError
+
     def version(self) -> str:
         return find(r"(\d+\.\d+\.\d+)", output(self.program, "--version"))
 
@@ -170,6 +177,10 @@ class Lockkeeper(Cluster):
         status = json.loads(output(self.program, "cluster", "status", "--url", url, "-o", "json"))
         return bool(status["leader"] == server + 1)
 
+    def log_index(self, server: int) -> int:
+        metrics = http(self.address("lockkeeper", server), "GET", "/metrics")
+        return int(find(r"\nlockkeeper_raft_applied_index (\d+)", metrics))
+
 
 class CompatibleLockkeeper(Lockkeeper):
     """Also serves the etcd, ZooKeeper and Consul protocols."""
@@ -210,6 +221,10 @@ class Etcd(Cluster):
         status = http(self.address("etcd", server), "POST", "/v3/maintenance/status", "{}")
         return bool(status.get("leader") == status["header"]["member_id"])
 
+    def log_index(self, server: int) -> int:
+        status = http(self.address("etcd", server), "POST", "/v3/maintenance/status", "{}")
+        return int(status["raftIndex"])
+
 
 class ZooKeeper(Cluster):
     listeners = ("zookeeper", "peer", "election")
@@ -233,6 +248,10 @@ class ZooKeeper(Cluster):
 
     def is_leader(self, server: int) -> bool:
         return find(r"Mode: (\w+)", exchange(self.ports["zookeeper"][server], b"srvr")) == "leader"
+
+    def log_index(self, server: int) -> int:
+        status = exchange(self.ports["zookeeper"][server], b"srvr")
+        return int(find(r"Zxid: (\w+)", status), 16)
 
     def version(self) -> str:
         return find(r"version: ([\d.]+)", exchange(self.ports["zookeeper"][0], b"srvr"))
@@ -271,6 +290,10 @@ class Consul(Cluster):
         if sum(member["Voter"] for member in members) < self.size or not is_registered:
             raise BenchError("a server has not joined yet")
         return bool(http(address, "GET", "/v1/status/leader") == self.address("peer", server))
+
+    def log_index(self, server: int) -> int:
+        agent = http(self.address("consul", server), "GET", "/v1/agent/self")
+        return int(agent["Stats"]["raft"]["commit_index"])
 
 
 class Redis(Cluster):

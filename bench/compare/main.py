@@ -1,7 +1,8 @@
-"""Compares Lockkeeper with etcd, ZooKeeper, Consul and Redis in interleaved runs."""
+"""Compares Lockkeeper with other services in interleaved runs."""
 
 import argparse
 import json
+import random
 import resource
 import signal
 import sys
@@ -12,14 +13,17 @@ from pathlib import Path
 import availability
 import backends
 import clusters
-import http_clients
 import manual
+import matrix
+import queues
 import report
 from clusters import ROOT, BenchError
+from columns import COLUMNS, FEATURES
 from workloads import COMPATIBLE, NATIVE, REFERENCE, ROWS, Row, Target, pairs
 
 # The name that selects the whole fault table in --rows.
 FAULT_TABLE = "failover"
+SERVICE_ROWS = [*(row.key for row in ROWS), FAULT_TABLE]
 
 
 def targets_of(program: str, tools: Path, seconds: int) -> dict[str, Target]:
@@ -55,7 +59,7 @@ def measure(row: Row, targets: dict[str, Target], runs: int) -> dict[str, list[f
     return samples
 
 
-def compare(options: argparse.Namespace) -> None:
+def compare_services(options: argparse.Namespace) -> None:
     targets = targets_of(options.program, options.work / "bin", options.seconds)
     machine = manual.machine()
     results = report.Results(machine, options.runs, options.seconds, options.warm_up, {}, {})
@@ -74,36 +78,72 @@ def compare(options: argparse.Namespace) -> None:
         report.publish(results, ROOT / "docs")
 
 
-def main() -> None:
-    keys = [*(row.key for row in ROWS), FAULT_TABLE]
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("work", type=Path, help="has the tools in bin/, and receives the results")
-    parser.add_argument("program", help="the lockkeeper binary")
-    parser.add_argument("--runs", type=int, default=3)
-    parser.add_argument("--seconds", type=int, default=3, help="the measured time of each run")
-    parser.add_argument("--warm-up", type=int, default=75, help="for ZooKeeper's JVM, in seconds")
-    parser.add_argument("--rows", nargs="+", choices=keys, help="leaves the manual unchanged")
-    parser.add_argument("--backends", action="store_true", help="our client on the peers instead")
-    parser.add_argument("--http-clients", action="store_true", help="Go and TypeScript instead")
-    options = parser.parse_args()
-    if min(options.runs, options.seconds, options.warm_up) < 1:
-        parser.error("--runs, --seconds and --warm-up must be positive")
-
-    files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    if options.backends or options.http_clients:
-        targets = targets_of(options.program, options.work / "bin", options.seconds)
-        print((backends if options.backends else http_clients).compare(targets, options.runs))
-        return
-    rows = set(options.rows or keys)
+def run_services(options: argparse.Namespace) -> None:
+    rows = set(options.rows or SERVICE_ROWS)
     if rows != {FAULT_TABLE}:
-        compare(options)
+        compare_services(options)
     if FAULT_TABLE in rows:
         tools = options.work / "bin"
         programs = clusters.flags(
             lockkeeper=options.program, etcd=tools / "etcd", etcd_client=tools / "etcd-load"
         )
         availability.main(programs if options.rows else [*programs, "--publish"])
+
+
+def run_matrix(options: argparse.Namespace) -> None:
+    targets = targets_of(options.program, options.work / "bin", options.seconds)
+    features = [it for it in FEATURES if it.key in (options.features or [it.key])]
+    columns = [it for it in COLUMNS if it.key in (options.columns or [it.key])]
+    seed, runs = options.seed, options.runs
+    results = matrix.measure(targets, (features, columns), runs, seed, options.warm_up)
+    text = (
+        f"Measured on {manual.machine()}, with Lockkeeper {targets[NATIVE].cluster.version()} "
+        f"(`{Path(options.program).parent.name}` build) and `--seed {seed} --runs {runs} "
+        f"--seconds {options.seconds} --warm-up {options.warm_up}`.\n\n"
+        f"{matrix.table(results, seed)}"
+    )
+    print(f"{matrix.ranking(results)}\n{text}")
+    if not options.features and not options.columns:
+        manual.publish(ROOT / "docs", matrix.BEGIN, text)
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("work", type=Path, help="has the tools in bin/, and receives the results")
+    parser.add_argument("program", help="the lockkeeper binary")
+    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--seconds", type=int, help="the measured time of each run")
+    parser.add_argument("--warm-up", type=int, default=75, help="for ZooKeeper's JVM, in seconds")
+    parser.add_argument("--seed", type=int, default=random.randrange(10_000), help="for the sizes")
+    part = parser.add_argument_group("parts, which leave the manual unchanged")
+    part.add_argument("--features", nargs="+", choices=[it.key for it in FEATURES])
+    part.add_argument("--columns", nargs="+", choices=[it.key for it in COLUMNS])
+    part.add_argument("--rows", nargs="+", choices=SERVICE_ROWS, help="of --services")
+    other = parser.add_mutually_exclusive_group()
+    other.add_argument("--services", action="store_true", help="compares the servers instead")
+    other.add_argument("--backends", action="store_true", help="our clients on the peers instead")
+    other.add_argument("--queues", action="store_true", help="long queues over HTTP instead")
+    options = parser.parse_args()
+    if options.seconds is None:
+        options.seconds = 3 if options.services or options.backends else 1
+    if min(options.runs, options.seconds, options.warm_up) < 1:
+        parser.error("--runs, --seconds and --warm-up must be positive")
+    if options.rows and not options.services:
+        parser.error("--rows needs --services")
+    return options
+
+
+def main() -> None:
+    options = parse_arguments()
+    files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    if options.backends or options.queues:
+        targets = targets_of(options.program, options.work / "bin", options.seconds)
+        print((backends if options.backends else queues).compare(targets, options.runs))
+    elif options.services:
+        run_services(options)
+    else:
+        run_matrix(options)
 
 
 if __name__ == "__main__":

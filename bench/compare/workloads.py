@@ -4,7 +4,7 @@ import json
 import statistics
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -42,8 +42,11 @@ class Target:
         first = (self.cluster.wait_for_leader() + self.run) % len(ports)
         return ports[first:] + ports[:first]
 
+    def url(self, ports: Sequence[int] = ()) -> str:
+        return f"{self.scheme}://" + ",".join(f"{HOST}:{port}" for port in ports or self.ports())
+
     def bench(self, workload: str, ports: Sequence[int] = (), **options: object) -> dict[str, Any]:
-        url = f"{self.scheme}://" + ",".join(f"{HOST}:{port}" for port in ports or self.ports())
+        url = self.url(ports)
         options = {"url": url, "warm_up": "1s", "duration": f"{self.seconds}s"} | options
         printed = output(*self.lockkeeper, "bench", workload, "-o", "json", *flags(**options))
         report: dict[str, Any] = json.loads(printed)
@@ -63,12 +66,6 @@ def pairs(workers: int, connections: int, target: Target, contended: bool = Fals
         return float(rate)
     workload = "contended" if contended else "uncontended"
     return float(target.bench(workload, workers=workers, sessions=connections)["pairs_per_s"])
-
-
-def beside(program: str, workload: str, workers: int, target: Target) -> float:
-    """Runs a generator that has a subcommand for Lockkeeper, and one for the other service."""
-    generator = [str(target.tools / program), f"{target.scheme}-{workload}"]
-    return float(replace(target, generator=generator).generate(workers=workers))
 
 
 def once(workers: int, target: Target) -> float:
@@ -124,12 +121,6 @@ ROWS = [
         "Handovers/s, 64 / 64",
         partial(pairs, 64, 64, contended=True),
         (NATIVE, "etcd", COMPATIBLE["etcd"], "ZooKeeper", COMPATIBLE["ZooKeeper"]),
-    ),
-    Row(
-        "http-64",
-        "HTTP sessions, pairs/s, 64 / 64",
-        partial(beside, "consul-load", "sessions", 64),
-        (NATIVE, "Consul"),
     ),
     Row("p99", f"Acquire p99 at {RATE}/s (ms) †", latency, (NATIVE, *PEERS), is_lower_better=True),
     *(

@@ -8,7 +8,7 @@ import (
 	"lockkeeper/bench/driver"
 )
 
-// external measures KV.Acquire and KV.Release, Consul's fastest way to lock, for `make bench`.
+// external measures KV.Acquire and KV.Release, Consul's fastest way to lock, for the service comparison.
 // HTTP/1.1 has no multiplexing, so each worker has its own connection.
 func external(options driver.Options) {
 	options.Run(func(worker int) driver.Worker {

@@ -1,4 +1,4 @@
-// The load generators that bench/compare runs against Consul's API and Lockkeeper's HTTP API.
+// The load generators that bench/compare runs against Consul's API.
 package main
 
 import (
@@ -21,12 +21,10 @@ func main() {
 		external(driver.Parse(flag.Args()[1:]))
 	case "locks":
 		locks(driver.Parse(flag.Args()[1:]))
-	case "consul-sessions":
-		consulSessions(driver.Parse(flag.Args()[1:]))
-	case "lockkeeper-sessions":
-		lockkeeperSessions(driver.Parse(flag.Args()[1:]))
+	case "consul":
+		serveRecipes(flag.Arg(1))
 	default:
-		log.Fatal("expected external, locks, consul-sessions or lockkeeper-sessions")
+		log.Fatal("expected external, locks or consul")
 	}
 }
 

@@ -1,4 +1,4 @@
-// Package driver runs one measurement of `make bench` against servers that are already running.
+// Package driver runs one measurement against servers that are already running.
 // The etcd, Consul and Redis load generators share it, so that they count in the same way.
 package driver
 

@@ -10,7 +10,7 @@ import (
 	"lockkeeper/bench/driver"
 )
 
-// external measures concurrency.Mutex or run-once jobs for `make bench`.
+// external measures concurrency.Mutex or run-once jobs for the service comparison.
 func external(options driver.Options) {
 	clients := make([]*clientv3.Client, options.Connections)
 	for i := range clients {
@@ -18,6 +18,9 @@ func external(options driver.Options) {
 		clients[i] = driver.Must(clientv3.New(config))
 	}
 	options.Run(func(worker int) driver.Worker {
+		if options.IsReplay {
+			return replayWorker(clients[worker%len(clients)])
+		}
 		if options.IsOnce {
 			return onceWorker(clients[worker%len(clients)])
 		}
@@ -34,6 +37,15 @@ func mutexWorker(client *clientv3.Client) driver.Worker {
 		},
 		Close: session.Close,
 	}
+}
+
+func replayWorker(client *clientv3.Client) driver.Worker {
+	const key = "bench/replay"
+	driver.Must(client.Put(ctx, key, "done"))
+	return driver.Call(func(string) error {
+		_, err := client.Get(ctx, key)
+		return err
+	})
 }
 
 // onceWorker runs a job with the two transactions that a user would write: one claims the key, and

@@ -20,15 +20,15 @@ func main() {
 	switch flag.Arg(0) {
 	case "external":
 		external(driver.Parse(flag.Args()[1:]))
-	case "etcd-client":
-		etcdClient(driver.Parse(flag.Args()[1:]))
-	case "lockkeeper-client":
-		lockkeeperClient(driver.Parse(flag.Args()[1:]))
+	case "etcd":
+		serveRecipes(flag.Arg(1))
+	case "lockkeeper":
+		serveLockkeeper(flag.Arg(1))
 	case "hold":
 		hold(flag.Arg(1), flag.Arg(2), driver.Must(strconv.Atoi(flag.Arg(3))))
 	case "probe":
 		probe(flag.Arg(1), driver.Must(strconv.Atoi(flag.Arg(2))))
 	default:
-		log.Fatal("expected external, etcd-client, lockkeeper-client, hold or probe")
+		log.Fatal("expected external, etcd, lockkeeper, hold or probe")
 	}
 }

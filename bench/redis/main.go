@@ -1,4 +1,4 @@
-// Measures the usual single-server Redis lock for `make bench`: SET NX with an expiry, and a script
+// Measures the usual single-server Redis lock for the service comparison: SET NX with an expiry, and a script
 // that deletes the key if the caller owns it. Each worker has its own connection.
 package main
 

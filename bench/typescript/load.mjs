@@ -1,54 +1,65 @@
-// The load generator for Lockkeeper's TypeScript client and for the npm package etcd3. It has the
-// options and the output of bench/driver. All workers share one client that lists all servers.
+// The matrix generator for Lockkeeper's TypeScript client and for the npm package etcd3.
+// See bench/README.md.
 
-import { parseArgs } from "node:util";
+import { createInterface } from "node:readline";
 
-const WARM_UP_MS = 2_000;
-const REPLAY_KEY = "bench/replay";
-const NAMES = ["ports", "seconds", "workers", "contended", "once", "replay"];
-const { values, positionals: [service] } = parseArgs({
-  allowPositionals: true,
-  options: Object.fromEntries(NAMES.map((name) => [name, { type: "string" }])),
-});
-const hosts = values.ports.split(",").map((port) => `127.0.0.1:${port}`);
+const PERMITS = 4;
+const idle = () => {};
 
-const SERVICES = {
-  async "lockkeeper-client"() {
+const CLIENTS = {
+  async lockkeeper(url) {
     const { connect } = await import("lockkeeper");
-    const client = connect(`lockkeeper://${hosts.join()}`);
-    const once = (key) => client.once(key, () => "done");
-    return { client, lock: (name) => client.lock(name, () => {}), once, replay: once };
+    const client = connect(url);
+    const prepare = async ({ feature, size, prefix }, worker) => {
+      const names = Array.from({ length: size }, (_, number) => `${prefix}/${number}`);
+      const result = "x".repeat(size);
+      return {
+        locks: () => client.lock(`${prefix}/${worker}`, idle),
+        handovers: () => client.lock(prefix, idle),
+        readers: () => client.lock(prefix, { mode: "shared" }, idle),
+        semaphores: () => client.lock(prefix, { permits: PERMITS }, idle),
+        sets: () => client.lockAll(names, idle),
+        jobs: () => client.once(`${prefix}/${crypto.randomUUID()}`, () => "done"),
+        replays: () => client.once(prefix, () => result),
+      }[feature];
+    };
+    return { client, prepare };
   },
-  async "etcd-client"() {
+
+  async etcd3(url) {
     const { Etcd3 } = await import("etcd3");
-    const client = new Etcd3({ hosts });
-    await client.put(REPLAY_KEY).value("done");
+    const client = new Etcd3({ hosts: url.split("://")[1].split(",") });
     const putIf = async (key, value, revision) => {
       const put = client.put(key).value(value);
       const response = await client.if(key, "Mod", "==", revision).then(put).commit();
       if (!response.succeeded) throw new Error(`another worker has changed ${key}`);
       return response.header.revision;
     };
-    return {
-      client,
-      lock: (name) => client.lock(name).do(() => {}),
-      once: async (key) => putIf(key, "done", await putIf(key, "running", 0)),
-      replay: (key) => client.get(key).string(),
+    const job = async (key) => putIf(key, "done", await putIf(key, "running", 0));
+    const prepare = async ({ feature, size, prefix }, worker) => {
+      if (feature === "replays") await client.put(prefix).value("x".repeat(size));
+      return {
+        locks: () => client.lock(`${prefix}/${worker}`).do(idle),
+        jobs: () => job(`${prefix}/${crypto.randomUUID()}`),
+        replays: () => client.get(prefix).string(),
+      }[feature];
     };
+    return { client, prepare };
   },
 };
 
-const { client, lock, once, replay } = await SERVICES[service]();
-const [run, begin] = [crypto.randomUUID(), performance.now() + WARM_UP_MS];
-const end = begin + 1_000 * values.seconds;
-let count = 0;
-await Promise.all(Array.from({ length: Number(values.workers) }, async (_, worker) => {
-  for (let job = 0; performance.now() < end; job++) {
-    if (values.once === "1") await once(`bench/once/${run}/${worker}/${job}`);
-    else if (values.replay === "1") await replay(REPLAY_KEY);
-    else await lock(values.contended === "1" ? "bench/shared" : `bench/pair/${worker}`);
-    if (begin <= performance.now() && performance.now() < end) count++;
-  }
-}));
-console.log(count / values.seconds);
+const { client, prepare } = await CLIENTS[process.argv[2]](process.argv[3]);
+for await (const line of createInterface({ input: process.stdin })) {
+  const [, feature, workers, size, prefix, seconds] = line.split(" ");
+  const request = { feature, size: Number(size), prefix };
+  const prepared = Array.from({ length: Number(workers) }, (_, worker) => prepare(request, worker));
+  const operations = await Promise.all(prepared);
+  const start = performance.now();
+  const elapsed = () => (performance.now() - start) / 1_000;
+  let count = 0;
+  await Promise.all(operations.map(async (operation) => {
+    for (; elapsed() < Number(seconds); count++) await operation();
+  }));
+  console.log(`${count} ${elapsed()}`);
+}
 await client.close();

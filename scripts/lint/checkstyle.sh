@@ -8,4 +8,4 @@ export COMPAT_WORK=${CARGO_TARGET_DIR:-target}/lint
 jars scripts/lint/checkstyle-jars.txt
 quietly java "${QUICK_JVM[@]}" -cp "$JARS/*" com.puppycrawl.tools.checkstyle.Main \
   -c clients/java/checkstyle.xml clients/java/{,*/}src clients/conformance/*.java \
-  bench/clients/*.java examples/spring-batch/src compat/spring/src
+  bench/java/src examples/spring-batch/src compat/spring/src

@@ -14,7 +14,8 @@ lint clients/python examples/python-payments compat/consul/clients/python
 lint --config compat/monitoring/ruff.toml compat/monitoring
 
 settings=(--config clients/python/pyproject.toml)
-lint "${settings[@]}" --target-version py310 clients/conformance bench/clients compat/portable
+lint "${settings[@]}" --target-version py310 clients/conformance compat/portable
+lint "${settings[@]}" --target-version py310 --config "src = ['$PWD/bench/clients']" bench/clients
 for directory in bench/compare compat/{http,spring} packaging/{helm/tests,image,licences,tests}; do
   lint "${settings[@]}" --target-version py311 --config "src = ['$PWD/$directory']" "$directory"
 done

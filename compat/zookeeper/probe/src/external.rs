@@ -1,4 +1,4 @@
-//! Runs one measurement of `make bench` against servers that are already running. It has the same
+//! Runs one measurement against servers that are already running. It has the same
 //! flags and output as `bench/driver`.
 
 use std::time::Duration;

@@ -1,0 +1,28 @@
+"""The operations of `lockkeeper`, which must be on the PATH."""
+
+import subprocess
+
+from request import PERMITS, Operation, Prepare, Request
+
+
+def connect(url: str) -> Prepare:
+    def run(command: str, *arguments: object) -> None:
+        words = ["lockkeeper", command, "--quiet", "--url", url, *map(str, arguments)]
+        subprocess.run(words, check=True, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+
+    def prepare(request: Request, worker: int) -> Operation:
+        prefix, size = request.prefix, request.size
+        operations: dict[str, Operation] = {
+            "locks": lambda: run("lock", request.name(worker), "--", "true"),
+            "handovers": lambda: run("lock", prefix, "--", "true"),
+            "readers": lambda: run("lock", "--shared", prefix, "--", "true"),
+            "semaphores": lambda: run("sem", prefix, "--permits", PERMITS, "--", "true"),
+            "sets": lambda: run("lock", "--all", *request.names(), "--", "true"),
+            "jobs": lambda: run("once", request.new_key(), "--", "true"),
+            "replays": lambda: run("once", prefix, "--", "head", "-c", size, "/dev/zero"),
+            "listings": lambda: run("ls", prefix, "--max", size),
+            "history": lambda: run("history", prefix, "--max", size),
+        }
+        return operations[request.feature]
+
+    return prepare

@@ -1,0 +1,8 @@
+<!-- The standard output is reserved for responses. -->
+<configuration>
+  <appender name="stderr" class="ch.qos.logback.core.ConsoleAppender">
+    <target>System.err</target>
+    <encoder><pattern>%level %logger %msg%n</pattern></encoder>
+  </appender>
+  <root level="error"><appender-ref ref="stderr"/></root>
+</configuration>
