@@ -21,7 +21,7 @@ _DEPTH_MAX = 100
 _RESULT_BYTES_MAX = 32 << 10
 # `_plain` rejects cycles.
 _ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), check_circular=False)
-_INPUT_INTEGERS = range(-(2**63), 2**64)
+_SMALL_INTEGER = 2**63
 
 
 class _InvalidValue(Exception):
@@ -91,14 +91,20 @@ def _plain(value: Any, depth: int, is_input: bool) -> object:
         value = value if isinstance(value, (list, tuple)) else _members(value)
     if depth == _DEPTH_MAX:
         raise _InvalidValue(f"PATH contains itself or has more than {_DEPTH_MAX} levels")
-    is_array = isinstance(value, (list, tuple))
+    is_array = kind is not dict and isinstance(value, (list, tuple))
     copy: Any = list(value) if is_array else dict(value)
     for key, item in enumerate(copy) if is_array else copy.items():
         if not is_array and not (type(key) is str and key.isascii()):
             _check_key(key)
         # A call for each of the most common values would take most of the time.
         kind = type(item)
-        if item.isascii() if kind is str else kind is int and item in _INPUT_INTEGERS:
+        if (
+            (kind is str and item.isascii())
+            or (kind is int and -_SMALL_INTEGER < item < _SMALL_INTEGER)
+            or (kind is float and math.isfinite(item))
+            or kind is bool
+            or item is None
+        ):
             continue
         try:
             copy[key] = _plain(item, depth + 1, is_input)
