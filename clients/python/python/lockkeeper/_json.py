@@ -134,9 +134,10 @@ def _converted(value: Any) -> object:
     return value
 
 
-def _members(value: object) -> Mapping[object, object]:
+def _members(value: object) -> dict[object, object]:
     if isinstance(value, Mapping):
-        return value
+        # A subclass of `dict` can override its items.
+        return dict(value.items())
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     raise _InvalidValue(
