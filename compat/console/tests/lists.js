@@ -26,7 +26,14 @@ test("every list has its total and all its pages", async (t) => {
   const call = async (route, data) => (await page.request.post(`api/v1/${route}`, { data })).json();
   const acquire = async (name, host, options) => {
     const { handle } = await call("open", { host, user: "ci" });
-    return call("acquire", { handle, name, ttl_ms: 600_000, wait_ms: 1, ...options });
+    const request = { handle, name, ttl_ms: 600_000, ...options };
+    const response = await call("acquire", { ...request, wait_ms: 1 });
+    // A waiter loses its place unless it repeats its request. The end of the test stops it.
+    const stayQueued = async () => {
+      while ((await call("acquire", { ...request, wait_ms: 5_000 })).position);
+    };
+    if (response.position) stayQueued().catch(() => {});
+    return response;
   };
   const pool = (host) => acquire("pool", host, { permits: { take: 1, of: 60 } });
   await Promise.all(numbers(60).map((it) => pool(`holder-${it}`)));
