@@ -22,7 +22,7 @@ public final class Check {
     assert token > 1L << 32 && API.renew(handle).getToken() == token;
     Batch batch = new Batch().addCallsItem(new BatchCall().route("renew").body(handle));
     assert API.batch(batch).getResults().get(0).getStatus() == 200;
-    Holder holder = new DefaultApi(CLIENT).getLock("java").getHolders().get(0);
+    Holder holder = new DefaultApi(CLIENT).getLock("java", null).getHolders().get(0);
     assert holder.getMode().getKind().getValue().equals(kind);
     assert API.release(new Release().handle(handle.getHandle())).getWasHeld();
   }
