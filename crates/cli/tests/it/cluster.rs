@@ -374,4 +374,6 @@ fn demo_runs_successfully() {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{printed}\n{errors}");
     assert!(printed.contains("rejects the stale write"), "{printed}");
+    assert_eq!(printed.matches("runs the batch").count(), 4, "{printed}");
+    assert_eq!(printed.matches("receives the stored result").count(), 2, "{printed}");
 }

@@ -13,27 +13,27 @@ pub(crate) struct Trucks {
 #[derive(Default)]
 struct Rows {
     newest_token: u64,
-    written_by: Vec<(String, u64)>,
+    nights: Vec<u8>,
 }
 
 impl Trucks {
-    /// Records a truck assignment. `who` is the name of the site that makes it.
+    /// Records the truck assignment of a night.
     ///
     /// # Errors
     ///
     /// Fails if an earlier write had a higher fencing token.
-    pub(crate) fn assign(&self, who: &str, token: u64) -> Result<()> {
+    pub(crate) fn assign(&self, night: u8, token: u64) -> Result<()> {
         let mut rows = self.rows.lock();
         if token < rows.newest_token {
             bail!("token {token} is older than {}", rows.newest_token);
         }
         rows.newest_token = token;
-        rows.written_by.push((who.to_owned(), token));
+        rows.nights.push(night);
         Ok(())
     }
 
-    /// Returns the sites that have written an assignment, in order.
-    pub(crate) fn written_by(&self) -> Vec<String> {
-        self.rows.lock().written_by.iter().map(|(who, _)| who.clone()).collect()
+    /// Returns the night of each assignment, in order.
+    pub(crate) fn nights(&self) -> Vec<u8> {
+        self.rows.lock().nights.clone()
     }
 }

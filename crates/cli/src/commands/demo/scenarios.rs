@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use lockkeeper::{Client, Error, State};
+use lockkeeper::{Begun, Client, Error, OnceRequest, State};
 use lockkeeper_node::{Environment, Member, Start, Timers};
 use lockkeeper_server::{Server, ServerConfig};
 use tokio::sync::{oneshot, watch};
@@ -16,9 +16,6 @@ use super::batch::Trucks;
 use super::freezable::FreezableNetwork;
 use super::network::Network;
 use super::printer::Printer;
-
-/// The lock that both data centres compete for.
-const LOCK: &str = "nightly-batch";
 
 /// The session TTL. It is short to keep the demo fast.
 const TTL: Duration = Duration::from_secs(2);
@@ -52,18 +49,20 @@ async fn run_scenarios(printer: &Printer, cluster: &Cluster) -> Result<()> {
         "servers",
         "west-1, west-2 (west data centre) and east-1 (east data centre) are running",
     )?;
-    let scenarios = Scenarios { printer: *printer, cluster, trucks: Arc::new(Trucks::default()) };
+    let scenarios = Scenarios { printer: *printer, cluster, trucks: Trucks::default() };
     scenarios.concurrent_start().await?;
     scenarios.network_partition().await?;
     scenarios.holder_killed().await?;
-    scenarios.holder_paused().await
+    scenarios.holder_paused().await?;
+    ensure!(scenarios.trucks.nights() == [1, 2, 3, 4], "a night was skipped or repeated");
+    Ok(())
 }
 
 /// The state shared by all scenarios.
 struct Scenarios<'a> {
     printer: Printer,
     cluster: &'a Cluster,
-    trucks: Arc<Trucks>,
+    trucks: Trucks,
 }
 
 impl Scenarios<'_> {
@@ -71,31 +70,8 @@ impl Scenarios<'_> {
         self.printer.heading("1. At 3:00 both data centres start the same nightly batch.")?;
         let west = connect(&self.cluster.west()).await?;
         let east = connect(&self.cluster.east()).await?;
-        let (first, second) =
-            tokio::join!(west.lock(LOCK).try_acquire(), east.lock(LOCK).try_acquire());
-        let (winner, guard, loser, rejection) = match (first, second) {
-            (Ok(guard), Err(rejection)) => ("west", guard, "east", rejection),
-            (Err(rejection), Ok(guard)) => ("east", guard, "west", rejection),
-            (Ok(_), Ok(_)) => bail!("both data centres acquired the lock"),
-            (Err(west), Err(east)) => {
-                bail!("neither data centre acquired the lock: {west}; {east}")
-            }
-        };
-        self.printer.event(
-            winner,
-            &format!("acquires the lock with token {} and runs its batch", guard.token()),
-        )?;
-        ensure!(
-            matches!(rejection, Error::Busy { .. }),
-            "expected a busy lock, but the second request failed with: {rejection}"
-        );
-        self.printer.event(loser, "finds the lock busy and skips its batch")?;
-        self.trucks.assign(winner, guard.token())?;
-        guard.release().await?;
-        ensure!(self.trucks.written_by() == [winner], "the trucks were assigned more than once");
-        self.printer.event(winner, "finishes and releases the lock")?;
-        west.close().await;
-        east.close().await;
+        tokio::try_join!(self.start_batch("west", &west, 1), self.start_batch("east", &east, 1))?;
+        tokio::join!(west.close(), east.close());
         Ok(())
     }
 
@@ -106,126 +82,96 @@ impl Scenarios<'_> {
         self.printer
             .event("network", "east-1 is isolated; the west still has two of the three servers")?;
         let west = connect(&self.cluster.west()).await?;
-        let east = Client::builder()
-            .url(self.cluster.east())
-            .ttl(TTL)
-            .connect_timeout(Duration::from_secs(3))
-            .connect()
-            .await?;
-        let guard = timeout(STEP_TIMEOUT, west.lock(LOCK).try_acquire()).await?;
-        let guard =
-            guard.context("the west data centre has a majority but failed to acquire the lock")?;
-        self.printer.event("west", &format!("acquires the lock with token {}", guard.token()))?;
-        match timeout(STEP_TIMEOUT, east.lock(LOCK).try_acquire()).await? {
-            Ok(_) => bail!("the side without a majority granted the lock"),
+        self.start_batch("west", &west, 2).await?;
+        let east = Client::builder().url(self.cluster.east()).ttl(TTL);
+        let east = east.connect_timeout(Duration::from_secs(3)).connect().await?;
+        let begun = batch(&east, 2).wait_at_most(Duration::ZERO).begin::<String>();
+        match timeout(STEP_TIMEOUT, begun).await? {
             Err(error @ Error::NoQuorum { .. }) => {
-                self.printer.event("east", &format!("cannot acquire the lock: {error}"))?;
+                self.printer.event("east", &format!("cannot start its batch: {error}"))?;
             }
-            Err(error) => {
-                bail!("expected a no-quorum error in the east data centre, but got: {error}")
-            }
+            other => bail!("expected a no-quorum error in the east data centre, but got {other:?}"),
         }
-        self.trucks.assign("west", guard.token())?;
-        guard.release().await?;
         self.cluster.network.heal();
-        self.printer.event("network", "the partition heals")?;
-        west.close().await;
-        east.close().await;
+        self.printer.event("network", "the partition heals, and the east tries again")?;
+        let retry = connect(&self.cluster.east()).await?;
+        self.start_batch("east", &retry, 2).await?;
+        tokio::join!(west.close(), east.close(), retry.close());
         Ok(())
     }
 
     async fn holder_killed(&self) -> Result<()> {
-        self.printer.heading("3. The holder is killed before it can release the lock.")?;
-        let victim = Holder::start(&self.cluster.west())?;
-        let token = victim.acquired.await.context("the first holder failed to acquire the lock")?;
-        self.printer.event("west", &format!("acquires the lock with token {token}"))?;
-        let east = connect(&self.cluster.east()).await?;
-        let (sender, position) = oneshot::channel();
-        let sender = std::sync::Mutex::new(Some(sender));
-        let request = east.lock(LOCK).on_wait(move |queue| {
-            if let Some(sender) = sender.lock().ok().and_then(|mut sender| sender.take()) {
-                let _ = sender.send(queue.place);
-            }
-        });
-        let next = tokio::spawn(request.acquire());
-        let position = timeout(STEP_TIMEOUT, position).await??;
-        self.printer.event("east", &format!("waits at queue position {position}"))?;
+        self.printer.heading("3. The batch is killed before it assigns the trucks.")?;
+        let victim = Holder::start(&self.cluster.west(), 3)?;
+        let token = victim.started.await.context("the first batch failed to start")?;
+        self.printer.event("west", &format!("starts the batch with token {token}"))?;
         let _ = victim.order.send(Fault::Die);
-        self.printer.event("west", "is killed")?;
-        let killed = Instant::now();
-        let guard = timeout(STEP_TIMEOUT, next).await???;
-        let seconds = killed.elapsed().as_secs_f64();
-        ensure!(guard.token() > token, "the fencing token did not increase");
-        self.printer.event(
-            "east",
-            &format!(
-                "acquires the lock after {seconds:.1} s (the TTL is {} s) with token {}",
-                TTL.as_secs(),
-                guard.token()
-            ),
-        )?;
-        self.trucks.assign("east", guard.token())?;
-        guard.release().await?;
+        let ttl = TTL.as_secs();
+        self.printer.event("west", &format!("is killed; its lock has a TTL of {ttl} s"))?;
+        let east = connect(&self.cluster.east()).await?;
+        self.start_batch("east", &east, 3).await?;
         east.close().await;
         Ok(())
     }
 
     async fn holder_paused(&self) -> Result<()> {
         self.printer.heading(
-            "4. The holder pauses for longer than its TTL, as in a long garbage collection.",
+            "4. The batch pauses for longer than its TTL, as in a long garbage collection.",
         )?;
-        let paused = Holder::start(&self.cluster.west())?;
-        let old = paused
-            .acquired
-            .await
-            .context("the holder failed to acquire the lock before its pause")?;
-        self.printer.event("west", &format!("acquires the lock with token {old}, then pauses"))?;
-        let east = connect(&self.cluster.east()).await?;
-        let next = tokio::spawn(east.lock(LOCK).acquire());
+        let paused = Holder::start(&self.cluster.west(), 4)?;
+        let old = paused.started.await.context("the first batch failed to start")?;
+        self.printer.event("west", &format!("starts the batch with token {old}, then pauses"))?;
         let (wake, woken) = mpsc::channel();
-        paused
-            .order
-            .send(Fault::Pause(woken))
-            .ok()
-            .context("the holder exited before its pause")?;
-        let guard = timeout(STEP_TIMEOUT, next).await???;
-        ensure!(guard.token() > old, "the fencing token did not increase");
-        self.printer.event(
-            "east",
-            &format!("acquires the lock with token {} and runs its batch", guard.token()),
-        )?;
-        self.trucks.assign("east", guard.token())?;
+        paused.order.send(Fault::Pause(woken)).ok().context("the batch exited before its pause")?;
+        let east = connect(&self.cluster.east()).await?;
+        self.start_batch("east", &east, 4).await?;
+        east.close().await;
 
-        wake.send(()).ok().context("the paused holder exited")?;
+        wake.send(()).ok().context("the paused batch exited")?;
         let state = timeout(STEP_TIMEOUT, paused.awake).await??;
         self.printer.event("west", "resumes and writes, unaware that it has lost the lock")?;
-        match self.trucks.assign("west", old) {
-            Ok(()) => bail!("the paused holder's stale write was accepted"),
-            Err(refused) => self
-                .printer
-                .event("trucks", &format!("the table rejects the stale write: {refused}"))?,
-        }
-        let State::Lost(reason) = state else {
-            bail!("expected the paused holder to have lost the lock, but its state is {state:?}")
+        let Err(refused) = self.trucks.assign(4, old) else {
+            bail!("the paused batch's stale write was accepted")
         };
-        self.printer.event(
-            "west",
-            &format!("checks its guard and finds that the lock is lost: {reason}"),
-        )?;
-        guard.release().await?;
-        east.close().await;
-        Ok(())
+        self.printer.event("trucks", &format!("the table rejects the stale write: {refused}"))?;
+        let State::Lost(reason) = state else {
+            bail!("expected the paused batch to have lost the lock, but its state is {state:?}")
+        };
+        self.printer.event("west", &format!("finds that its lock is lost: {reason}"))
     }
+
+    /// Runs the batch of `night` in the data centre `site`, unless it has already completed.
+    async fn start_batch(&self, site: &str, client: &Client, night: u8) -> Result<()> {
+        let event = |what: String| self.printer.event(site, &what);
+        let attempt = match timeout(STEP_TIMEOUT, batch(client, night).begin::<String>()).await?? {
+            Begun::Done(result) => return event(format!("receives the stored result: {result}")),
+            Begun::Now(attempt) => attempt,
+            Begun::Interrupted { attempt, .. } => {
+                ensure!(!self.trucks.nights().contains(&night), "the interrupted run has written");
+                event("learns that a run was interrupted, and finds no trucks assigned".into())?;
+                attempt.again().await?
+            }
+        };
+        let token = attempt.lease().token();
+        event(format!("runs the batch with token {token}"))?;
+        self.trucks.assign(night, token)?;
+        Ok(attempt.done(&format!("the {site} assigned the trucks")).await?)
+    }
+}
+
+/// Returns the run-once job of a night.
+fn batch(client: &Client, night: u8) -> OnceRequest {
+    client.once(format!("batch/night-{night}"))
 }
 
 async fn connect(url: &str) -> Result<Client> {
     Ok(Client::builder().url(url).ttl(TTL).connect().await?)
 }
 
-/// A lock holder with a dedicated thread and runtime, so that the demo can simulate a crash or a
+/// A running batch with a dedicated thread and runtime, so that the demo can simulate a crash or a
 /// pause.
 struct Holder {
-    acquired: oneshot::Receiver<u64>,
+    started: oneshot::Receiver<u64>,
     order: oneshot::Sender<Fault>,
     awake: oneshot::Receiver<State>,
 }
@@ -238,8 +184,8 @@ enum Fault {
 }
 
 impl Holder {
-    fn start(url: &str) -> Result<Self> {
-        let (acquired_sender, acquired) = oneshot::channel();
+    fn start(url: &str, night: u8) -> Result<Self> {
+        let (started_sender, started) = oneshot::channel();
         let (order, order_receiver) = oneshot::channel();
         let (awake_sender, awake) = oneshot::channel();
         let url = url.to_owned();
@@ -247,24 +193,26 @@ impl Holder {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let freezable = FreezableNetwork::new();
             let network = Arc::new(freezable.clone());
-            let (guard, order) = runtime.block_on(async {
+            let (attempt, order) = runtime.block_on(async {
                 let client = Client::builder().url(&url).ttl(TTL).network(network);
                 let client = client.connect().await?;
-                let guard = client.lock(LOCK).acquire().await?;
-                let _ = acquired_sender.send(guard.token());
-                anyhow::Ok((guard, order_receiver.await?))
+                let Begun::Now(attempt) = batch(&client, night).begin::<String>().await? else {
+                    bail!("the batch has already run")
+                };
+                let _ = started_sender.send(attempt.lease().token());
+                anyhow::Ok((attempt, order_receiver.await?))
             })?;
             freezable.freeze();
             match order {
                 Fault::Die => runtime.shutdown_background(),
                 Fault::Pause(woken) => {
                     woken.recv()?;
-                    let _ = awake_sender.send(guard.state());
+                    let _ = awake_sender.send(attempt.lease().state());
                 }
             }
             Ok(())
         })?;
-        Ok(Self { acquired, order, awake })
+        Ok(Self { started, order, awake })
     }
 }
 
