@@ -315,8 +315,7 @@ impl From<Error> for Failure {
             Error::Refused(refused) if refused.code == RefusedCode::OtherSchedule => {
                 Self::new(reason, error.to_string()).advise(
                     "The command did not run. Use the same --schedule and --tz on all hosts, or \
-                     replace the key's schedule with `once set-schedule` (--change-schedule on \
-                     etcd and ZooKeeper).",
+                     replace the key's schedule with `once set-schedule`.",
                 )
             }
             Error::Refused(refused) if refused.code == RefusedCode::NotMissed => {
