@@ -26,9 +26,8 @@ mod output;
 mod platform;
 mod process;
 
-use std::path::Path;
+use std::env;
 use std::process::ExitCode;
-use std::{env, fs};
 
 use clap::CommandFactory;
 use clap::error::{ContextKind, ErrorKind};
@@ -147,7 +146,7 @@ fn run(cli: Cli) -> Result<u8, Failure> {
             Command::Server(flags) => server::run(&global, flags).await,
             Command::Dev(flags) => server::run_dev(&global, flags).await,
             Command::Completion { shell } => completion(shell),
-            Command::Man { directory } => man_pages(&directory),
+            Command::Man { directory } => commands::man::run(&directory),
             Command::EmbeddedNode => embedded::run().await,
             Command::StartEmbedded => embedded::start(),
         }
@@ -158,13 +157,6 @@ fn completion(shell: clap_complete::Shell) -> Result<u8, Failure> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "lockkeeper", &mut script);
     output::line(String::from_utf8_lossy(&script).trim_end()).map(|()| 0)
-}
-
-fn man_pages(directory: &Path) -> Result<u8, Failure> {
-    fs::create_dir_all(directory)
-        .and_then(|()| clap_mangen::generate_to(Cli::with_help(), directory))
-        .map_err(|error| Failure::new(Reason::Io, format!("{}: {error}", directory.display())))?;
-    Ok(0)
 }
 
 /// Prints either a command-line error with a hint, or the help text that the user requested.

@@ -13,6 +13,7 @@ pub(crate) mod health;
 pub(crate) mod import;
 pub(crate) mod inspect;
 pub(crate) mod lock;
+pub(crate) mod man;
 pub(crate) mod once;
 pub(crate) mod server;
 pub(crate) mod ui;

@@ -116,5 +116,6 @@ fn man_writes_a_page_for_each_visible_command() {
     home.run(&["man", &home.path("man").display().to_string()]).assert(0, &[]);
     assert!(home.read("man/lockkeeper-server.1").contains("listen\\-peer"));
     assert!(home.read("man/lockkeeper-cluster-add.1").contains("learner"));
+    assert!(home.read("man/lockkeeper-once-retry.1").contains(".SH EXAMPLES\n.TP\n"));
     assert!(!home.path("man/lockkeeper-embedded-node.1").exists());
 }
