@@ -1,5 +1,6 @@
 #!/bin/bash
-# Builds the jars of the Java client and its integrations. Each contains its POM.
+# Builds the jars of the Java client and its integrations. Each contains its POM. The libraries also
+# have Javadoc and sources jars.
 #
 #   jars.sh STAGE OUTPUT     STAGE/bin/lockkeeper goes into lockkeeper-binary
 set -euo pipefail
@@ -9,8 +10,7 @@ stage=$(realpath "${1:?usage: jars.sh STAGE OUTPUT}")
 output=${2:?usage: jars.sh STAGE OUTPUT}
 
 rm -rf "$work/java"
-mvn --batch-mode --quiet --file "$repository/clients/java/reactor.xml" -Dmaven.test.skip \
-  "-Dtarget.directory=$work/java" package
+"$repository/packaging/library-jars.sh" "$work/java"
 mvn --batch-mode --quiet --file "$repository/clients/java/binary/pom.xml" \
   "-Dtarget.directory=$work/java" "-Dprogram.directory=$stage/bin" package
 find "$work/java" -name 'lockkeeper-*.jar' -exec cp -t "$output" {} +
