@@ -431,6 +431,12 @@ zookeeper-load: server-bin
 
 include packaging/dist.mk
 
+## Builds the manual and the clients' API documentation into target/site, and checks the links.
+## Requires Rust, Python, Maven, Go and Node.js.
+.PHONY: site
+site: ## Builds the manual as a searchable site
+	@scripts/site/build.sh
+
 ## Builds target/pgo/lockkeeper with profile-guided optimization, which increases lock throughput by
 ## about 20%. Takes 10 minutes and requires the rustup component llvm-tools.
 .PHONY: pgo

@@ -8,7 +8,7 @@
 unused_paths() {
   # These rules affect a key only through the files that they select.
   echo scripts/step-inputs.sh
-  echo .github/ docs/images/ scripts/tests/ crates/tidy/src/ compat/{console,sites}/ \
+  echo .github/ docs/images/ scripts/{site,tests}/ crates/tidy/src/ compat/{console,sites}/ \
     bench/{clients,compare,consul,driver,etcd,redis}/
   [ "$1" = consul-suites ] || echo compat/consul/
   [ "$1" = etcd-suites ] || echo compat/etcd/{e2e,go,kubernetes-storage}/
@@ -61,8 +61,8 @@ page_references() {
 # `page_references`. A reference may be relative to any directory, so it selects every page whose
 # path ends with it.
 select_inputs() {
-  # The linters read every file.
-  if [ "$1" = test-ci ]; then cat; return; fi
+  # The linters read every file, and the site contains any file that a page links to.
+  if [[ $1 =~ ^(test-ci|site)$ ]]; then cat; return; fi
   UNUSED=$(unused_paths "$1") REFERENCES=$2 awk -F '\t' '
     function is_used(path,  i) {
       # Cargo and make load these files for every target.

@@ -16,7 +16,8 @@ lint --config compat/monitoring/ruff.toml compat/monitoring
 settings=(--config clients/python/pyproject.toml)
 lint "${settings[@]}" --target-version py310 clients/conformance compat/portable
 lint "${settings[@]}" --target-version py310 --config "src = ['$PWD/bench/clients']" bench/clients
-for directory in bench/compare compat/{http,spring} packaging/{helm/tests,image,licences,tests}; do
+for directory in bench/compare compat/{http,spring} packaging/{helm/tests,image,licences,tests} \
+  scripts/site; do
   lint "${settings[@]}" --target-version py311 --config "src = ['$PWD/$directory']" "$directory"
 done
 exit "$status"

@@ -72,6 +72,12 @@ expect_reruns kubernetes compat/kubernetes/run.sh
 expect_reruns '' scripts/step-inputs.sh
 for path in compat/{etcd,zookeeper}/lib.sh; do expect_reruns "${sample[*]}" "$path"; done
 
+# The site's scripts name all pages, which must not make them inputs of the other steps.
+sample=(sim site)
+expect success ': 2 of 2 ' "${qualify[@]}" "$script" "${sample[@]}"
+expect_reruns site scripts/site/build.sh 'cp docs/*.md .'
+expect_reruns site docs/prose.md
+
 # Only changes to a step's inputs block it or discard its result.
 expect success ' chaos passed' "${qualify[@]}" THEN='commit docs/prose.md' "$script" chaos
 expect success ' core passed' "${qualify[@]}" THEN='edit docs/prose.md' "$script" core
