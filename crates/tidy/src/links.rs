@@ -7,11 +7,16 @@ use crate::files;
 const TOP_LEVEL_PAGES: [&str; 5] =
     ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"];
 
-pub(crate) fn check(violations: &mut Vec<String>) {
+/// Returns the pages of the manual.
+pub(crate) fn pages() -> Vec<PathBuf> {
     let mut pages = files::find(Path::new("docs"), "md");
     pages.extend(TOP_LEVEL_PAGES.map(PathBuf::from));
+    pages
+}
+
+pub(crate) fn check(violations: &mut Vec<String>) {
     let mut count = 0;
-    for page in pages {
+    for page in pages() {
         let text = files::read(&page);
         let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
         for link in links.filter(|link| !link.contains("://")) {

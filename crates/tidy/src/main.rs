@@ -3,6 +3,7 @@
 //! **Invariant.** This package uses only the standard library, so it runs before any other package
 //! is compiled.
 
+mod contents;
 mod files;
 mod imports;
 mod layering;
@@ -15,7 +16,7 @@ use std::process::ExitCode;
 #[expect(clippy::print_stderr, reason = "the violations are the program's output")]
 fn main() -> ExitCode {
     let mut violations = Vec::new();
-    for check in [style::check, packages::check, layering::check, links::check] {
+    for check in [style::check, packages::check, layering::check, links::check, contents::check] {
         check(&mut violations);
     }
     for violation in &violations {
