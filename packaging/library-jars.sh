@@ -7,7 +7,8 @@ directory=${1:?usage: library-jars.sh DIRECTORY}
 
 # The starter's subpackages are not an API.
 javadoc=(org.apache.maven.plugins:maven-javadoc-plugin:3.12.0:jar "-Ddoclint=all,-missing"
-  "-DexcludePackageNames=lockkeeper.spring.*" -DdetectOfflineLinks=false -Dnotimestamp)
+  "-DexcludePackageNames=lockkeeper.spring.*" -DdetectOfflineLinks=false -DlegacyMode -Dnotimestamp
+  "-Dbottom=Licensed under MIT or Apache-2.0.")
 # The starter's src/boot3 needs its own class path, so it is added after Javadoc has run.
 sources=(org.codehaus.mojo:build-helper-maven-plugin:3.6.0:add-source -Dsources=src/boot3/java
   org.apache.maven.plugins:maven-source-plugin:3.3.1:jar-no-fork)
