@@ -15,7 +15,9 @@ MODULES = ["django", "fastapi", "pytest_plugin", "sqlalchemy", "testing"]
 
 def client_members(cls: pdoc.doc.Class) -> list[pdoc.doc.Doc]:
     """Includes the members of private base classes, such as `Lock.token`, which pdoc omits."""
-    return [it for it in cls.members.values() if it.taken_from[0].startswith("lockkeeper")]
+    members = (it for it in cls.members.values() if it.taken_from[0].startswith("lockkeeper"))
+    # Only the client calls the constructors that take a native object.
+    return [it for it in members if "MagicMock" not in str(getattr(it, "signature", ""))]
 
 
 def main() -> None:
