@@ -3,6 +3,7 @@
 #
 #   --scale   Instead of the tests, times the list and the search with 100,000 locks.
 #   --image   Instead of the tests, writes docs/images/console.png.
+#   --jobs    Instead of the tests, writes docs/images/jobs.png.
 #
 # SCREENSHOTS=DIR saves a screenshot of each page. CHROMIUM overrides the browser found on PATH.
 set -euo pipefail
@@ -10,7 +11,7 @@ set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 supervise "$([ -n "${2:-}" ] && echo 1 || echo 29)" 600 "$@"
 
-usage() { echo "usage: $0 PROGRAM [--scale | --image]" >&2; exit 2; }
+usage() { echo "usage: $0 PROGRAM [--scale | --image | --jobs]" >&2; exit 2; }
 program=$(command -v "${1:-}") || usage
 for tool in node npm ip unshare nsenter faketime "${CHROMIUM:=chromium}"; do
   command -v "$tool" > /dev/null || { echo "$tool is missing: install it" >&2; exit 1; }
@@ -27,6 +28,7 @@ case ${2:-} in
   '') entry=(--test --test-concurrency=3 tests/*.js) ;;
   --scale) entry=(tools/scale.js) ;;
   --image) entry=(tools/readme-image.js) ;;
+  --jobs) entry=(tools/jobs-image.js) ;;
   *) usage ;;
 esac
 
