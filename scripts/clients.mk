@@ -4,7 +4,7 @@
 # can run concurrently with each other and with the conformance tests.
 
 # Longest first.
-CLIENT_SUITES := zookeeper-short java-client python-client spring-example python-versions console \
+CLIENT_SUITES := zookeeper-short java-client python-client spring-example console \
 	go-client typescript-client etcd-examples java-quick-start released-clients kubernetes-schedules
 CLIENT_BUILDS := python-build java-build etcd-examples-build zookeeper-build
 .PHONY: client-builds $(CLIENT_BUILDS) $(CLIENT_SUITES)
@@ -20,10 +20,9 @@ client-builds: $(CLIENT_BUILDS)
 	@clients/conformance/env.sh true
 
 python-build:
-	@clients/python/other-versions.sh --build-only
+	@clients/python/build.sh
 
 java-build:
-	@clients/java/java21.sh > /dev/null
 	@clients/java/build.sh
 	@clients/java/integrations.sh -DskipTests package
 	@compat/spring/run.sh --build-only
@@ -50,9 +49,6 @@ go-client typescript-client: %-client:
 
 spring-example:
 	@compat/spring/run.sh $(CLIENT_SERVER) --short
-
-python-versions:
-	@LOCKKEEPER_BIN=$(CLIENT_SERVER) clients/python/other-versions.sh
 
 # Tests the console in headless Chromium.
 console:

@@ -1,6 +1,5 @@
 #!/bin/bash
 # Tests the Java client and its integrations. The tests start servers from SERVER_BIN.
-# They run on the default JVM and on Java 21, from JAVA21_HOME or else from conda-forge.
 set -eu
 
 if [ $# -ne 1 ] || [ ! -x "$1" ]; then
@@ -13,11 +12,10 @@ here=$(cd "$(dirname "$0")" && pwd)
 
 # shellcheck source=scripts/builds.sh
 . "$here/../../scripts/builds.sh"
-java21=$("$here/java21.sh")
 "$here/build.sh"
 output=$(cd "${CARGO_TARGET_DIR:-$here/../../target}/java" && pwd)
 
 # Unlike a lifecycle phase, these goals do not rewrite the jar, which other suites may be using.
 quietly mvn --batch-mode --quiet --file "$here/pom.xml" "-Dtarget.directory=$output" \
-    "-Djava21=$java21" -DfailIfNoTests surefire:test@default-test surefire:test@java21
-"$here/integrations.sh" "-Djvm=$java21" test
+    -DfailIfNoTests surefire:test@default-test
+"$here/integrations.sh" test

@@ -39,9 +39,5 @@
     <module name="UnusedLocalVariable"/>
     <module name="UpperEll"/>
     <module name="WhitespaceAfter"/>
-    <!-- A monitor pins a virtual thread to its carrier before Java 24. -->
-    <module name="IllegalToken">
-      <property name="tokens" value="LITERAL_SYNCHRONIZED"/>
-    </module>
   </module>
 </module>

@@ -18,7 +18,7 @@
 
   <properties>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <!-- Override with -Dtarget.directory=DIR to run several builds at once. -->
     <target.directory>${project.basedir}/target</target.directory>
   </properties>
@@ -83,7 +83,7 @@
         <executions>
           <execution>
             <id>default-test</id>
-            <configuration><excludedGroups>virtual-threads,backends</excludedGroups></configuration>
+            <configuration><excludedGroups>backends</excludedGroups></configuration>
           </execution>
           <execution>
             <id>backends</id>
@@ -113,30 +113,4 @@
       </plugin>
     </plugins>
   </build>
-
-  <profiles>
-    <!-- With -Djava21=EXECUTABLE, the tests also run on that JVM, where they use virtual threads. -->
-    <profile>
-      <id>java21</id>
-      <activation><property><name>java21</name></property></activation>
-      <build>
-        <plugins>
-          <plugin>
-            <artifactId>maven-surefire-plugin</artifactId>
-            <executions>
-              <execution>
-                <id>java21</id>
-                <goals><goal>test</goal></goals>
-                <configuration>
-                  <jvm>${java21}</jvm>
-                  <excludedGroups>backends</excludedGroups>
-                  <reportNameSuffix>java21</reportNameSuffix>
-                </configuration>
-              </execution>
-            </executions>
-          </plugin>
-        </plugins>
-      </build>
-    </profile>
-  </profiles>
 </project>

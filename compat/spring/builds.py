@@ -15,9 +15,9 @@ ROOT = HERE.parent.parent
 EXAMPLE = ROOT / "examples/spring-batch"
 OUTPUT = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve() / "spring"
 QUICK_JVM = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
-JAVA = [os.environ["JAVA"], *QUICK_JVM]
+JAVA = ["java", *QUICK_JVM]
 
-VERSIONS = ["3.2.2", "3.5.16", "4.0.10", "4.2.0"]
+VERSIONS = ["3.4.4", "3.5.16", "4.0.10", "4.2.0"]
 OLDEST, NEWEST = VERSIONS[0], VERSIONS[-1]
 RELEASE = "24d416c"
 

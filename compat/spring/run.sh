@@ -15,4 +15,4 @@ if [ "${1:-}" != --build-only ]; then
 fi
 unset "${!LOCKKEEPER_@}"
 "$here/../../examples/spring-batch/build.sh"
-JAVA=$("$here/../../clients/java/java21.sh") python3 -B -u "$here/suite.py" "$@"
+python3 -B -u "$here/suite.py" "$@"

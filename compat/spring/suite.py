@@ -75,7 +75,7 @@ def unsupported(services: Services, boot: str) -> None:
     path = [str(builds.compile_for(boot, "main", [main], builds.jars(boot))), *builds.jars(boot)]
     command = [*builds.JAVA, "-cp", ":".join(path), "trucks.TrucksApplication"]
     assert services.spawn("old", command).wait(120) != 0
-    assert "requires Spring Boot 3.2" in services.log("old")
+    assert "requires Spring Boot 3.4.4" in services.log("old")
 
 
 def all_cases() -> Iterator[tuple[Any, ...]]:
@@ -97,7 +97,7 @@ def all_cases() -> Iterator[tuple[Any, ...]]:
     yield from [(resume_window, "run"), (resume_window, "outage"), (restore,), (beside_shedlock,)]
     yield from [(skewed_clocks, OLDEST, 3.4, -0.3), (skewed_clocks, NEWEST, -3.4, 20)]
     yield from itertools.product([deposits, undeclared, starter_tests], VERSIONS)
-    yield from itertools.product([unsupported], ["2.7.18", "3.1.12"])
+    yield from itertools.product([unsupported], ["2.7.18", "3.4.3"])
 
 
 def main(server: str, *patterns: str) -> None:

@@ -15,7 +15,7 @@
 
   <properties>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <target.directory>${project.basedir}/target</target.directory>
     <boot3>${project.build.directory}/boot3</boot3>
   </properties>
@@ -132,17 +132,17 @@
                 <artifactItem>
                   <groupId>org.springframework.batch</groupId>
                   <artifactId>spring-batch-core</artifactId>
-                  <version>5.1.0</version>
+                  <version>5.2.2</version>
                 </artifactItem>
                 <artifactItem>
                   <groupId>org.springframework.batch</groupId>
                   <artifactId>spring-batch-infrastructure</artifactId>
-                  <version>5.1.0</version>
+                  <version>5.2.2</version>
                 </artifactItem>
                 <artifactItem>
                   <groupId>org.springframework.boot</groupId>
                   <artifactId>spring-boot-actuator</artifactId>
-                  <version>3.2.2</version>
+                  <version>3.4.4</version>
                 </artifactItem>
               </artifactItems>
             </configuration>

@@ -1,6 +1,5 @@
 package lockkeeper;
 
-import java.lang.reflect.Method;
 import java.util.Queue;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.Executor;
@@ -21,8 +20,6 @@ final class Background {
     private static final WorkerPool INTERNAL =
         new WorkerPool(task -> clientThread("internal", task));
     private static final ScheduledThreadPoolExecutor TIMER = timer();
-    /** {@code Thread.isVirtual}, or null on a JVM without virtual threads. */
-    private static final Method IS_VIRTUAL = findIsVirtual();
 
     private static final class ClientThread extends Thread {
         ClientThread(String role, Runnable task) {
@@ -53,14 +50,6 @@ final class Background {
 
     static boolean isClientThread() {
         return Thread.currentThread() instanceof ClientThread;
-    }
-
-    static boolean isVirtualThread() {
-        try {
-            return IS_VIRTUAL != null && (Boolean) IS_VIRTUAL.invoke(Thread.currentThread());
-        } catch (ReflectiveOperationException unknown) {
-            return true;
-        }
     }
 
     /** Runs a task that may block or call user code. */
@@ -163,14 +152,6 @@ final class Background {
             });
         } catch (Error unlogged) {
             // The heap is still full.
-        }
-    }
-
-    private static Method findIsVirtual() {
-        try {
-            return Thread.class.getMethod("isVirtual");
-        } catch (NoSuchMethodException absent) {
-            return null;
         }
     }
 

@@ -2,14 +2,12 @@ package lockkeeper;
 
 import java.io.Closeable;
 import java.io.IOException;
-import java.io.InputStream;
 import java.io.OutputStream;
 import java.net.InetSocketAddress;
 import java.net.Proxy;
 import java.net.Socket;
 import java.net.StandardProtocolFamily;
 import java.net.UnixDomainSocketAddress;
-import java.nio.ByteBuffer;
 import java.nio.channels.Channels;
 import java.nio.channels.SocketChannel;
 import java.util.concurrent.Future;
@@ -159,7 +157,7 @@ final class Connection {
 
     private void openStreams(Target target) throws IOException {
         if (transport instanceof SocketChannel channel) {
-            reader = new FrameReader(new ChannelInput(channel));
+            reader = new FrameReader(Channels.newInputStream(channel));
             output = Channels.newOutputStream(channel);
             return;
         }
@@ -203,26 +201,6 @@ final class Connection {
             if (frame.id() == id) {
                 return frame.body();
             }
-        }
-    }
-
-    /** On Java 17, a read from {@code Channels.newInputStream} would block all writes. */
-    private static final class ChannelInput extends InputStream {
-        private final SocketChannel channel;
-
-        ChannelInput(SocketChannel channel) {
-            this.channel = channel;
-        }
-
-        @Override
-        public int read() throws IOException {
-            byte[] one = new byte[1];
-            return read(one, 0, 1) < 0 ? -1 : one[0] & 0xff;
-        }
-
-        @Override
-        public int read(byte[] bytes, int offset, int length) throws IOException {
-            return channel.read(ByteBuffer.wrap(bytes, offset, length));
         }
     }
 }

@@ -137,8 +137,8 @@ final class Session {
         }
         InterruptScope.notePendingInterrupt();
         try {
-            if (StackProbe.hasSpace() && !Background.isVirtualThread() && !lock.hasQueuedThreads()
-                    && lock.tryLock()) {
+            if (StackProbe.hasSpace() && !Thread.currentThread().isVirtual()
+                    && !lock.hasQueuedThreads() && lock.tryLock()) {
                 try {
                     return apply(action);
                 } finally {

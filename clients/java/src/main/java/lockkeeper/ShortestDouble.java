@@ -1,6 +1,5 @@
 package lockkeeper;
 
-import com.fasterxml.jackson.core.io.NumberOutput;
 import java.math.BigDecimal;
 import java.math.MathContext;
 
@@ -25,10 +24,9 @@ final class ShortestDouble {
     }
 
     private static BigDecimal shortest(double value) {
-        // Double.toString returns too many digits for some values before JDK 19.
-        BigDecimal decimal = new BigDecimal(NumberOutput.toString(value, true));
+        BigDecimal decimal = new BigDecimal(Double.toString(value));
         if (Math.abs(value) < Double.MIN_NORMAL) {
-            // Jackson's writer uses at least two digits, so it writes 5e-324 as 4.9E-324.
+            // Double.toString uses at least two digits, so it writes 5e-324 as 4.9E-324.
             BigDecimal oneDigit = decimal.round(new MathContext(1));
             if (Double.parseDouble(oneDigit.toString()) == value) {
                 return oneDigit;

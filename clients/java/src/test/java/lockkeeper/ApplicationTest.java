@@ -14,7 +14,6 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 import java.util.regex.Pattern;
 import org.junit.jupiter.api.AfterEach;
-import org.junit.jupiter.api.Tag;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
 
@@ -101,11 +100,9 @@ class ApplicationTest extends ServerFixture {
     }
 
     @Test
-    @Tag("virtual-threads")
     void starvedVirtualThreadsStopNeitherRenewalsNorTheDeadline() throws Exception {
         try (var proxy = new FaultProxy(server)) {
             start("carriers", "lockkeeper://" + proxy.address(), TTL);
-            assertTrue(Task.hasVirtualThreads());
             expect("working");
             CompletableFuture<HeldLock> rival = enqueue(other.lock(name));
             proxy.cut();

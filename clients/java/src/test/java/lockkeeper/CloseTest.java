@@ -83,7 +83,7 @@ class CloseTest extends ServerFixture {
         CyclicBarrier acquired = new CyclicBarrier(3);
         List<Task<Boolean>> closers = new ArrayList<>();
         for (String own : List.of(name + "/a", name + "/b")) {
-            closers.add(new Task<>(() -> {
+            closers.add(Task.mixed(closers.size(), () -> {
                 client.lock(own).acquireAsync().orTimeout(1, TimeUnit.MINUTES).get().reenter();
                 acquired.await();
                 Thread.currentThread().interrupt();
@@ -142,7 +142,7 @@ class CloseTest extends ServerFixture {
             List<Task<Void>> callers = new ArrayList<>();
             for (int caller = 0; caller < 20; caller++) {
                 String prefix = name + "/" + round + "/" + caller + "/";
-                callers.add(new Task<>(() -> {
+                callers.add(Task.mixed(caller, () -> {
                     for (int index = 0;; index++) {
                         unstarted.add(prefix + index);
                         closing.once(prefix + index).run(Boolean.class, lease -> {

@@ -218,7 +218,7 @@ class FaultTest extends ServerFixture {
             List<Task<String>> callers = new ArrayList<>();
             for (int index = 0; index < 100; index++) {
                 OnceRequest request = slow.once(name + "/" + index);
-                callers.add(new Task<>(() -> request.run(String.class, lease -> "again")));
+                callers.add(Task.mixed(index, () -> request.run(String.class, lease -> "again")));
             }
             for (Task<String> caller : callers) {
                 assertEquals(result, caller.get());

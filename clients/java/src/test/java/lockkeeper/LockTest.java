@@ -136,7 +136,7 @@ class LockTest extends ServerFixture {
         for (int round = 0; round < 200; round++) {
             HeldLock lock = client.lock(name).acquire(PATIENT);
             CompletableFuture<HeldLock> future = other.lock(name).acquireAsync();
-            Task<Boolean> task = new Task<>(() -> {
+            Task<Boolean> task = Task.mixed(round, () -> {
                 try (HeldLock granted = other.lock(name).acquire()) {
                     return granted.isHeld();
                 } catch (InterruptedException interrupt) {
@@ -159,9 +159,9 @@ class LockTest extends ServerFixture {
         AtomicInteger inside = new AtomicInteger();
         AtomicLong lastToken = new AtomicLong();
         List<Task<Boolean>> tasks = new ArrayList<>();
-        for (int index = 0; index < (Task.hasVirtualThreads() ? 1_000 : 200); index++) {
+        for (int index = 0; index < 1_000; index++) {
             LockRequest request = (index % 2 == 0 ? client : other).lock(name);
-            tasks.add(new Task<>(() -> {
+            tasks.add(Task.mixed(index, () -> {
                 try (HeldLock lock = request.acquire()) {
                     return lock.call(lease -> {
                         boolean isAlone = inside.incrementAndGet() == 1;

@@ -65,7 +65,7 @@ class OnceTest extends ServerFixture {
         List<Task<Receipt>> callers = new ArrayList<>();
         for (int index = 0; index < 20; index++) {
             OnceRequest request = (index % 2 == 0 ? client : other).once(name).input(List.of(1));
-            callers.add(new Task<>(() -> request.run(Receipt.class,
+            callers.add(Task.mixed(index, () -> request.run(Receipt.class,
                 lease -> new Receipt("r" + runs.incrementAndGet(), 995))));
         }
         for (Task<Receipt> caller : callers) {

@@ -2,23 +2,30 @@ package lockkeeper;
 
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
-import java.lang.reflect.Method;
 import java.util.concurrent.Callable;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
 
-/** A call on its own thread, which is virtual if the JVM has virtual threads. */
+/** A call on its own thread, which is virtual by default. */
 final class Task<T> {
     private final FutureTask<T> future;
     private final Thread thread;
 
     Task(Callable<T> call) {
-        future = new FutureTask<>(call);
-        thread = start(future);
+        this(Thread.ofVirtual(), call);
     }
 
-    static boolean hasVirtualThreads() {
-        return Runtime.version().feature() >= 21;
+    private Task(Thread.Builder builder, Callable<T> call) {
+        future = new FutureTask<>(call);
+        thread = builder.start(future);
+    }
+
+    /**
+     * Uses a platform thread for every third index. A platform thread tries to acquire a session's
+     * lock, whereas a virtual thread always uses the mailbox.
+     */
+    static <T> Task<T> mixed(int index, Callable<T> call) {
+        return new Task<>(index % 3 == 0 ? Thread.ofPlatform().daemon() : Thread.ofVirtual(), call);
     }
 
     void interrupt() {
@@ -31,19 +38,5 @@ final class Task<T> {
 
     Throwable failure() {
         return assertThrows(ExecutionException.class, future::get).getCause();
-    }
-
-    private static Thread start(Runnable task) {
-        if (!hasVirtualThreads()) {
-            Thread platform = Background.thread("test", task);
-            platform.start();
-            return platform;
-        }
-        try {
-            Method start = Thread.class.getMethod("startVirtualThread", Runnable.class);
-            return (Thread) start.invoke(null, task);
-        } catch (ReflectiveOperationException error) {
-            throw new IllegalStateException(error);
-        }
     }
 }

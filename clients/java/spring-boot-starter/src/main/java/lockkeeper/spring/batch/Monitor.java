@@ -4,7 +4,7 @@ import java.util.concurrent.locks.Condition;
 import java.util.concurrent.locks.ReentrantLock;
 import java.util.function.Supplier;
 
-/** A lock with one condition, which does not pin virtual threads. */
+/** A lock with one condition, which every update signals. */
 @SuppressWarnings("serial")
 final class Monitor extends ReentrantLock {
     final Condition changed = newCondition();
