@@ -63,12 +63,11 @@ async def threads(count: int) -> None:
 async def task_group(count: int) -> None:
     """The producer is faster than its tasks."""
     backlog = asyncio.Event()
-    if sys.version_info >= (3, 11):
-        async with asyncio.TaskGroup() as group:
-            for _ in range(count):
-                group.create_task(backlog.wait())
-                await step()
-            backlog.set()
+    async with asyncio.TaskGroup() as group:
+        for _ in range(count):
+            group.create_task(backlog.wait())
+            await step()
+        backlog.set()
 
 
 async def cpu_time(work: Callable[[int], Awaitable[None]], count: int) -> float:
@@ -81,7 +80,7 @@ async def cpu_time(work: Callable[[int], Awaitable[None]], count: int) -> float:
 
 async def main(counts: list[int]) -> None:
     works = [suspensions, awaited_tasks, one_gather, small_gathers, nested_gathers, as_completed]
-    works += [timeouts, shields, threads, *([task_group] * (sys.version_info >= (3, 11)))]
+    works += [timeouts, shields, threads, task_group]
     print(f"{'inside / outside':18}", *(f"{count:>7}" for count in counts))
     async with lockkeeper.aio.connect(ttl=60) as client:
         for work in works:

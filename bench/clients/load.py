@@ -14,7 +14,7 @@ from request import Operation, Prepare, Request
 WORKERS_MAX = 256
 
 
-def requests() -> "map[Request]":
+def requests() -> map[Request]:
     return map(Request.parse, sys.stdin)
 
 

@@ -17,7 +17,7 @@ class Request:
     seconds: float
 
     @staticmethod
-    def parse(line: str) -> "Request":
+    def parse(line: str) -> Request:
         _, feature, workers, size, prefix, seconds = line.split()
         return Request(feature, int(workers), int(size), prefix, float(seconds))
 

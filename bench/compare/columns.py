@@ -43,10 +43,10 @@ class Client:
     target: str
     features: frozenset[str] = field(compare=False)
 
-    def on_lockkeeper(self) -> "Client":
+    def on_lockkeeper(self) -> Client:
         return replace(self, target=COMPATIBLE[self.target])
 
-    def without(self, feature: str) -> "Client":
+    def without(self, feature: str) -> Client:
         return replace(self, features=self.features - {feature})
 
 

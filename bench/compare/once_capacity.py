@@ -39,7 +39,7 @@ class Growing(Lockkeeper):
             raise BenchError(f"a server has exited: {self.log(server).read_text()[-2000:]}")
         try:
             http(self.address("lockkeeper", server), "GET", "/readyz")
-        except (OSError, HTTPException, BenchError):
+        except OSError, HTTPException, BenchError:
             return False
         return True
 

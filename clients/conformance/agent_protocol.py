@@ -8,22 +8,21 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import lockkeeper
 
 Command = dict[str, Any]
-Request_co = TypeVar("Request_co", covariant=True)
 
 _output = threading.Lock()
 
 
-class Client(Protocol[Request_co]):
+class Client[Request](Protocol):
     @property
-    def lock(self) -> Callable[..., Request_co]: ...
+    def lock(self) -> Callable[..., Request]: ...
 
     @property
-    def semaphore(self) -> Callable[..., Request_co]: ...
+    def semaphore(self) -> Callable[..., Request]: ...
 
 
 class WorkFailed(Exception):
@@ -52,7 +51,7 @@ def reporting_errors(command: Command) -> Iterator[None]:
         os._exit(1)
 
 
-def lock_request(client: Client[Request_co], command: Command, **options: object) -> Request_co:
+def lock_request[Request](client: Client[Request], command: Command, **options: object) -> Request:
     options["on_wait"] = lambda _: emit(command, "queued")
     if not command["wait"]:
         options["timeout"] = 0

@@ -1,7 +1,5 @@
 """An idempotent payment endpoint: `POST /payments` charges once per `Idempotency-Key`."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable
@@ -76,7 +74,7 @@ def handle(environ: dict[str, Any]) -> tuple[HTTPStatus, object]:
         return HTTPStatus.BAD_REQUEST, {"error": str(error)}
     except lockkeeper.InputMismatch:
         return HTTPStatus.UNPROCESSABLE_ENTITY, {"error": "the key belongs to another payment"}
-    except (lockkeeper.NotAcquired, provider.Voided):
+    except lockkeeper.NotAcquired, provider.Voided:
         return HTTPStatus.CONFLICT, {"error": "another request is processing this payment"}
     except lockkeeper.NoResult:
         return HTTPStatus.GONE, {"error": "the payment was made, and its receipt has expired"}

@@ -3,8 +3,6 @@
 It does not deduplicate payments: every call to `charge` with a new reference moves money.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterator, Sequence

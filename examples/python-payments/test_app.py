@@ -72,7 +72,7 @@ def test_concurrent_duplicates_are_charged_once(service):
     keys = [f"order-{index // 6}" for index in range(120)]
     with ThreadPoolExecutor(8) as pool:
         responses = list(pool.map(service.pay, keys))
-    for key, (status, receipt) in zip(keys, responses):
+    for key, (status, receipt) in zip(keys, responses, strict=True):
         assert (status, service.charges(key)) == (200, [(receipt["id"],)])
 
 

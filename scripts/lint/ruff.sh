@@ -13,11 +13,11 @@ lint() {
 lint clients/python examples/python-payments compat/consul/clients/python
 lint --config compat/monitoring/ruff.toml compat/monitoring
 
-settings=(--config clients/python/pyproject.toml)
-lint "${settings[@]}" --target-version py310 clients/conformance compat/portable
-lint "${settings[@]}" --target-version py310 --config "src = ['$PWD/bench/clients']" bench/clients
+settings=(--config clients/python/pyproject.toml --target-version py315)
+lint "${settings[@]}" clients/conformance compat/portable
+lint "${settings[@]}" --config "src = ['$PWD/bench/clients']" bench/clients
 for directory in bench/compare compat/{http,spring} packaging/{helm/tests,image,licences,tests} \
   scripts/site; do
-  lint "${settings[@]}" --target-version py311 --config "src = ['$PWD/$directory']" "$directory"
+  lint "${settings[@]}" --config "src = ['$PWD/$directory']" "$directory"
 done
 exit "$status"

@@ -1,7 +1,5 @@
 """Real servers, a faulty network and child processes for the tests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -47,7 +45,7 @@ def combinations(*dimensions):
     """Returns a sample that contains each value, or all combinations under matrix.sh."""
     if os.environ.get("FULL_MATRIX"):
         return list(itertools.product(*dimensions))
-    cycles = zip(*map(itertools.cycle, dimensions))
+    cycles = zip(*map(itertools.cycle, dimensions), strict=False)
     return list(itertools.islice(cycles, max(map(len, dimensions))))
 
 

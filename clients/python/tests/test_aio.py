@@ -2,7 +2,6 @@ import asyncio
 import contextlib
 import gc
 import random
-import sys
 
 import lockkeeper
 import pytest
@@ -98,7 +97,7 @@ async def test_loss_cancels_nested_blocks_and_raises_lock_lost(proxy, name):
     assert (error.value.reason, error.value.outcome_unknown) == ("expired", True)
     await listeners[0]
     assert events[-2:] == [Event.SUSPENDED, Event.LOST]
-    assert sys.version_info < (3, 11) or asyncio.current_task().cancelling() == 0
+    assert asyncio.current_task().cancelling() == 0
 
 
 @in_event_loop

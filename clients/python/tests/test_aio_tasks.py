@@ -1,8 +1,7 @@
-"""Cancellation and ownership, where asyncio differs between Python versions."""
+"""The cancellation of asyncio tasks, and their ownership of locks."""
 
 import asyncio
 import contextlib
-import sys
 from unittest import mock
 
 import lockkeeper
@@ -14,9 +13,8 @@ WORKS = [
     "await stubborn()",
     "await asyncio.gather(asyncio.sleep(3600), stubborn())",
     "await asyncio.wait_for(stubborn(), 3600)",
+    "async with asyncio.TaskGroup() as group: group.create_task(stubborn())",
 ]
-if sys.version_info >= (3, 11):
-    WORKS.append("async with asyncio.TaskGroup() as group: group.create_task(stubborn())")
 
 
 @pytest.fixture
@@ -58,11 +56,8 @@ async def handle_a_failed_child():
         raise OSError
 
     with contextlib.suppress(Exception):
-        if sys.version_info < (3, 11):
-            await asyncio.gather(fail())
-        else:
-            async with asyncio.TaskGroup() as group:
-                group.create_task(fail())
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail())
 
 
 @in_event_loop
@@ -95,9 +90,8 @@ async def test_loss_during_the_cleanup_of_a_cancelled_block_keeps_it_cancelled(s
                 server.force_release(lock)
                 await forever()
 
-    expected = asyncio.CancelledError if sys.version_info >= (3, 11) else lockkeeper.LockLost
     async with aio.connect(server.url) as client:
-        with pytest.raises(expected):
+        with pytest.raises(asyncio.CancelledError):
             await asyncio.create_task(work(client))
 
 
@@ -119,7 +113,7 @@ async def test_repeated_cancellation_spares_shielded_cleanup_and_later_code(serv
             await client.once(name).run(work)
     asyncio.get_running_loop().call_later(0.1, finish.set)
     assert await cleanup
-    assert sys.version_info < (3, 11) or asyncio.current_task().cancelling() == 0
+    assert asyncio.current_task().cancelling() == 0
 
 
 @in_event_loop

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import contextvars
-import sys
 import threading
 import time
 from asyncio import gather, shield
@@ -134,10 +133,9 @@ WORKS = {
     "as_completed_task": lambda it: in_completion_order(it.run()),
     "as_completed_executor": lambda it: in_completion_order(in_executor(it.block)),
     "as_completed_thread": lambda it: in_completion_order(asyncio.to_thread(it.block)),
+    "task_group": lambda it: in_task_group(it, lambda: asyncio.sleep(0)),
+    "task_group_body": lambda it: in_task_group(it, lambda: eventually(it.gate.is_set)),
 }
-if sys.version_info >= (3, 11):
-    WORKS["task_group"] = lambda it: in_task_group(it, lambda: asyncio.sleep(0))
-    WORKS["task_group_body"] = lambda it: in_task_group(it, lambda: eventually(it.gate.is_set))
 
 # The error with which each way of leaving reaches the caller.
 EXITS = {
@@ -308,7 +306,7 @@ PARENTS = {
     "gather": lambda work: asyncio.gather(work, forever()),
     "gather_all": lambda work: asyncio.gather(work, return_exceptions=True),
     "wait_for": lambda work: asyncio.wait_for(work, LIMIT),
-    **({"task_group": in_group} if sys.version_info >= (3, 11) else {}),
+    "task_group": in_group,
 }
 
 
@@ -350,7 +348,7 @@ async def test_loss_stops_the_work_but_not_its_cleanup(server, name, parent, abs
 @in_event_loop
 async def test_eager_tasks_keep_their_threads(server, name, work):
     section, loop = Section(), asyncio.get_running_loop()
-    loop.set_task_factory(getattr(asyncio, "eager_task_factory", None))
+    loop.set_task_factory(asyncio.eager_task_factory)
     async with aio.connect(server.url) as client:
         with contextlib.suppress(asyncio.TimeoutError):
             async with client.lock(name):
@@ -406,8 +404,7 @@ async def test_gather_that_fails_at_once_keeps_its_siblings(
     server, name, work, parent, is_eager, is_caught
 ):
     section, loop = Section(), asyncio.get_running_loop()
-    # Before Python 3.12, there are no eager tasks and `gather` always suspends.
-    loop.set_task_factory(getattr(asyncio, "eager_task_factory", None) if is_eager else None)
+    loop.set_task_factory(asyncio.eager_task_factory if is_eager else None)
 
     async def fail():
         raise KeyError

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import functools
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
@@ -121,7 +121,7 @@ def test_equal_times_name_the_same_lock_through_stacked_decorators(lockkeeper_se
 @pytest.mark.parametrize("zone", ["UTC", "Europe/London", "America/New_York"])
 def test_local_datetime_is_rejected_only_as_a_day(lockkeeper_server, time, zone):
     at = datetime.fromisoformat(time).replace(tzinfo=ZoneInfo(zone))
-    utc = at.astimezone(timezone.utc)
+    utc = at.astimezone(UTC)
 
     def name(template):
         return lockkeeper.locked(template)(lambda at, to: lockkeeper.current_lock().name)(at, utc)

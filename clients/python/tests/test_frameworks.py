@@ -3,7 +3,7 @@
 import signal
 import subprocess
 import sys
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from decimal import Decimal
 from unittest import mock
 
@@ -30,7 +30,7 @@ def test_pydantic_model_round_trips(client, name):
         total: Decimal = pydantic.Field(serialization_alias="sum", validation_alias="amount")
         at: datetime
 
-    receipts = [Receipt(amount=Decimal("1.10"), at=datetime.now(timezone.utc))]
+    receipts = [Receipt(amount=Decimal("1.10"), at=datetime.now(UTC))]
     for work in (lambda _: receipts, never):
         assert client.once(name).run(work, result_type=list[Receipt]) == receipts
 

@@ -14,7 +14,11 @@ def blocks(text, language):
 def sections(page):
     """Returns the text of each section that has an example, by its heading."""
     parts = re.split(r"\n##+ (.*)\n", (REPOSITORY / "docs" / page).read_text("utf-8"))
-    return {title: text for title, text in zip(parts[1::2], parts[2::2]) if blocks(text, "python")}
+    return {
+        title: text
+        for title, text in zip(parts[1::2], parts[2::2], strict=True)
+        if blocks(text, "python")
+    }
 
 
 GUIDE = sections("guides/python.md")

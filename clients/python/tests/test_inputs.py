@@ -73,7 +73,7 @@ def test_random_floats_are_hashed_without_loss(recording, name):
     assert hashlib.sha256(canonical.encode()).digest() in sent
 
 
-class Currency(str, enum.Enum):
+class Currency(str, enum.Enum):  # noqa: UP042 - Unlike a `StrEnum`, it is formatted by name.
     EUR = "eur"
 
 

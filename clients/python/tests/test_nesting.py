@@ -156,7 +156,7 @@ def lose(server, name):
     ids=lambda it: "+".join(it) if isinstance(it, tuple) else None,
 )
 def test_records_match_the_data(server, other, name, framework, nesting, ending):
-    db, kinds = framework(), dict(zip(["outer", "inner"], nesting))
+    db, kinds = framework(), dict(zip(["outer", "inner"], nesting, strict=False))
     names = {"outer": name, "inner": name if "reentry" in nesting else f"{name}/inner"}
     committed, error = ENDINGS[ending]
     lost = names[ending[:5]] if ending.endswith("loss") else None

@@ -3,7 +3,7 @@ import json
 import pickle
 import subprocess
 import time
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import lockkeeper
 import pytest
@@ -178,7 +178,7 @@ def test_keep_sets_the_retention(server, client, name):
 def test_schedule_runs_once_per_time_and_can_be_changed(client, name):
     yearly = {"schedule": "0 0 1 1 *", "tz": "Asia/Tokyo"}
     stamp = client.once(name, **yearly).run(lambda attempt: attempt.scheduled_at.timestamp())
-    assert datetime.fromtimestamp(stamp, timezone.utc).strftime("%m-%d %H") == "12-31 15"
+    assert datetime.fromtimestamp(stamp, UTC).strftime("%m-%d %H") == "12-31 15"
     assert client.once(name, **yearly).run(never) == stamp
     minutely = {"schedule": "* * * * *", "tz": "UTC"}
     with pytest.raises(lockkeeper.Refused) as error:

@@ -2,9 +2,9 @@
 
 import enum
 from dataclasses import dataclass, field
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from typing import Literal, NamedTuple, Optional, TypedDict, Union
+from typing import Literal, NamedTuple, TypedDict
 from uuid import UUID
 
 import lockkeeper
@@ -46,7 +46,7 @@ class Receipt:
     lines: list[Line]
     extra: dict[str, Extra]
     kind: Literal["card", "cash"] = "card"
-    refund: Optional["Receipt"] = None
+    refund: Receipt | None = None
     derived: int = field(default=3, init=False)
 
 
@@ -65,7 +65,7 @@ LINES = [Line(Decimal("0.100000000000000000000000000000001"), NOW.date())]
         (Decimal, Decimal("10.00")),
         (tuple[int, float], (1, 2.0)),
         (tuple[UUID, ...], (UUID(int=3),)),
-        (Union[int, str, None], "1"),
+        (int | str | None, "1"),
         (Gross, Gross(1000, Rate.FULL)),
         (None, None),
     ],
@@ -83,10 +83,10 @@ def test_values_of_other_clients_and_versions_are_accepted(client, name):
     stored = {"at": "03:04:05.123456789Z", "added": 1}
     client.once(name).run(lambda _: [19.99, stored])
     result = client.once(name).run(never, result_type=tuple[Decimal, Extra])
-    assert result == (Decimal("19.99"), {"at": time(3, 4, 5, 123456, timezone.utc)})
+    assert result == (Decimal("19.99"), {"at": time(3, 4, 5, 123456, UTC)})
 
 
-@pytest.mark.parametrize("kind", [set[int], dict[int, str], Union[str, UUID], bytes, "Receipt"])
+@pytest.mark.parametrize("kind", [set[int], dict[int, str], str | UUID, bytes, "Receipt"])
 def test_unsupported_type_is_rejected_before_the_work(client, name, kind):
     with pytest.raises(TypeError):
         client.once(name).run(never, result_type=kind)

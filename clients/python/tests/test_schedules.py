@@ -1,9 +1,7 @@
 """Checks the warnings of scheduled calls in programs that do not configure logging."""
 
-from __future__ import annotations
-
-from datetime import datetime, timedelta, timezone
-from typing import Callable
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
 
 import lockkeeper
 import pytest
@@ -61,7 +59,7 @@ def test_start_that_does_not_fit_the_schedule_is_reported_once(
     runs: int,
     message: str | None,
 ) -> None:
-    at = datetime.now(timezone.utc) - timedelta(hours=hours_late)
+    at = datetime.now(UTC) - timedelta(hours=hours_late)
     options = {"schedule": at.strftime(pattern), "start_delay": delay}
     setup = f"    os.environ.update(LOCKKEEPER_URL=URL, TZ='UTC', CRON_TZ={cron_tz!r})"
     source = setup + PROGRAM.replace("OPTIONS", repr(options)).replace("STYLE", style)

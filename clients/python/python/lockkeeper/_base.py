@@ -1,15 +1,13 @@
 """The parts of the blocking and asyncio APIs that perform no I/O."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading
 import warnings
 import weakref
 from collections.abc import Mapping
-from datetime import datetime, timezone
-from typing import Any, Generic, TypeVar
+from datetime import UTC, datetime
+from typing import Any
 
 from ._binary import embedded_starter
 from ._errors import (
@@ -157,7 +155,7 @@ class BaseLockAll:
             raise RuntimeError(f"{self!r} is already used in a block; call lock_all() for each one")
         self._exit_calls = []
 
-    def _adopt(self, lock: L) -> L:
+    def _adopt[L: BaseLock](self, lock: L) -> L:
         lock._exit_calls = self._exit_calls
         return lock
 
@@ -287,10 +285,7 @@ class BaseLock(Owner, BaseLease):
         logger.warning("the release of %s was not confirmed: %s", self.name, failure)
 
 
-L = TypeVar("L", bound=BaseLock)
-
-
-class Acquisitions(Generic[L]):
+class Acquisitions[L: BaseLock]:
     """The locks that `acquire` has returned for one request, with their threads or tasks."""
 
     def __init__(self) -> None:
@@ -454,4 +449,4 @@ def is_temporary(error: LockkeeperError) -> bool:
 
 
 def _time(timestamp: float | None) -> datetime | None:
-    return None if timestamp is None else datetime.fromtimestamp(timestamp, timezone.utc)
+    return None if timestamp is None else datetime.fromtimestamp(timestamp, UTC)

@@ -1,7 +1,5 @@
 """Locates the `lockkeeper` binary, which starts the embedded server and test servers."""
 
-from __future__ import annotations
-
 import os
 import shutil
 

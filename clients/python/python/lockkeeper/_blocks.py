@@ -8,18 +8,15 @@ result until the block ends. `BlockExit` returns a new object for each lookup, w
 `ExitStack` and direct calls do not follow that order. Their blocks are matched by thread or task.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import weakref
+from collections.abc import Callable
 from functools import partial
 from types import FrameType
-from typing import Any, Callable, Generic, TypeVar
+from typing import Any
 
 from ._base import BaseLock
-
-L = TypeVar("L", bound=BaseLock)
 
 # `block` is the result of the thread's latest lookup, until `__enter__` claims it.
 _latest = threading.local()
@@ -29,7 +26,7 @@ def _site(request: object, frame: FrameType | None) -> tuple[int, int, int | Non
     return id(request), id(frame), None if frame is None else frame.f_lineno
 
 
-class Block(Generic[L]):
+class Block[L: BaseLock]:
     """One execution of a `with` statement."""
 
     def __init__(self, site: object) -> None:
@@ -61,7 +58,7 @@ class BlockExit:
         return bound
 
 
-class Blocks(Generic[L]):
+class Blocks[L: BaseLock]:
     """The locks of the `with` blocks that use one request."""
 
     def __init__(self) -> None:

@@ -1,11 +1,8 @@
 """The client for blocking code."""
 
-from __future__ import annotations
-
 import threading
 import time
-from collections.abc import Iterable, Mapping
-from typing import Callable
+from collections.abc import Callable, Iterable, Mapping
 from zoneinfo import ZoneInfo
 
 from ._base import SLOW_CLOSE, BaseClient

@@ -1,13 +1,11 @@
 """Decorators that run a function under a lock, or once per key."""
 
-from __future__ import annotations
-
 import functools
 import inspect
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Callable, TypedDict, TypeVar, cast
+from typing import Any, TypedDict, Unpack, cast
 from zoneinfo import ZoneInfo
 
 from . import aio
@@ -20,12 +18,6 @@ from ._open_transactions import CheckedCall
 from ._options import NO_INPUT, check_finished
 from ._results import converter
 from ._types import Duration
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
-F = TypeVar("F", bound=Callable[..., Any])
-C = TypeVar("C", bound=BaseClient)
 
 # The option of blocking requests whose caller deals with transactions itself.
 QUIET: dict[str, Any] = {"warn_in_transaction": False}
@@ -113,7 +105,7 @@ def current_attempt() -> Attempt | aio.Attempt:
     raise RuntimeError("current_attempt() was called outside a function with @once")
 
 
-def locked(
+def locked[F: Callable[..., Any]](
     name: Name, *, warn_in_transaction: bool = True, **options: Unpack[LockOptions]
 ) -> Callable[[F], F]:
     """Makes each call of a function or a coroutine function hold a lock.
@@ -147,7 +139,7 @@ def locked(
     return decorate
 
 
-def once(
+def once[F: Callable[..., Any]](
     key: Name,
     *,
     resolve: Callable[..., object] | None = None,
@@ -197,7 +189,7 @@ def _checker(name: str, is_enabled: bool) -> Callable[[Any, Any], CheckedCall]:
     return lambda args, kwargs: CheckedCall(name, (*args, *kwargs.values()), is_enabled=is_enabled)
 
 
-def wraps(function: F, wrapper: Callable[..., Any]) -> F:
+def wraps[F: Callable[..., Any]](function: F, wrapper: Callable[..., Any]) -> F:
     """Like `functools.wraps`, for a wrapper that passes its arguments on unchanged."""
     transparent.add(functools.update_wrapper(wrapper, function))
     return cast(F, wrapper)
@@ -229,7 +221,7 @@ def as_current(lease: BaseLease) -> Iterator[None]:
         _leases.set(outer)
 
 
-def view(kind: type[C], client: BaseClient | None) -> C:
+def view[C: BaseClient](kind: type[C], client: BaseClient | None) -> C:
     """Returns the blocking or the asyncio API of a client. Both use the same session."""
     api = kind.__new__(kind)
     api._own_native = (client or default_client())._native

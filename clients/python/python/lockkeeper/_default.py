@@ -1,7 +1,5 @@
 """The client that the decorators use unless they are given one."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import Any

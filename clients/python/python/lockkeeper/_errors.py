@@ -1,7 +1,5 @@
 """The exception hierarchy."""
 
-from __future__ import annotations
-
 import pickle
 from datetime import datetime
 from typing import Any, Literal

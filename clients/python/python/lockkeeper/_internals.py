@@ -4,8 +4,6 @@ No public interface shows which tasks or threads a task waits for, or whether a 
 handling an exception. `install` tries the interfaces, and fails if one is missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools
@@ -18,15 +16,14 @@ import os
 import socket
 import sys
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextvars import Context, ContextVar, copy_context
-from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, GeneratorType
-from typing import Any, Callable, TypeVar
+from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
+from typing import Any
 
 from ._errors import ConfigError
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 # Receives a future or job that the current task has started inside a block, and how it did so.
 Recorder = Callable[[Any, str], None]
 
@@ -72,38 +69,27 @@ def _install_hooks(report: Recorder) -> None:
 
 def _hook_tasks(report: Recorder) -> None:
     tasks: Any = asyncio.tasks
-    gathering = tasks._GatheringFuture.__init__
-    iterator = getattr(tasks, "_AsCompletedIterator", None)
+    gathering, ensure = tasks._GatheringFuture.__init__, tasks.ensure_future
     starters = {
         "shield": tasks.shield,
-        "as_completed": tasks.as_completed if iterator is None else iterator.__init__,
+        "as_completed": tasks._AsCompletedIterator.__init__,
         "await": tasks.wait_for,
     }
-    kinds = {id(code): kind for kind, it in starters.items() for code in _code_in(it)}
+    kinds = {id(inspect.unwrap(it).__code__): kind for kind, it in starters.items()}
 
     def gather(self: object, *args: Any, **kwargs: Any) -> None:
         gathering(self, *args, **kwargs)
         if async_blocks.get():
             report(self, "gather")
 
-    def hook(original: Callable[..., Any]) -> Callable[..., Any]:
-        def ensure_future(awaitable: object, *, loop: object = None) -> Any:
-            future = original(awaitable, loop=loop)
-            if async_blocks.get() and (kind := kinds.get(id(sys._getframe(1).f_code))):
-                report(future, kind)
-            return future
-
-        return functools.wraps(original)(ensure_future)
+    def ensure_future(awaitable: object, *, loop: object = None) -> Any:
+        future = ensure(awaitable, loop=loop)
+        if async_blocks.get() and (kind := kinds.get(id(sys._getframe(1).f_code))):
+            report(future, kind)
+        return future
 
     tasks._GatheringFuture.__init__ = gather
-    for name in {"ensure_future", "_ensure_future"} & vars(tasks).keys():
-        setattr(tasks, name, hook(getattr(tasks, name)))
-
-
-def _code_in(function: Callable[..., object]) -> list[CodeType]:
-    """Before Python 3.12, a comprehension has its own code."""
-    code = inspect.unwrap(function).__code__
-    return [code, *(it for it in code.co_consts if isinstance(it, CodeType))]
+    tasks.ensure_future = functools.wraps(ensure)(ensure_future)
 
 
 def _hook_executors(report: Recorder) -> None:
@@ -197,9 +183,10 @@ def _probe(recorded: Callable[[], set[object]]) -> dict[str, bool]:
     asyncio.shield(gathers[1])
     steps: Any = asyncio.as_completed(gathers[2:])
     next(steps).close()
-    works = zip([job, *gathers], ["job", "gather", "shield", "as_completed"])
-    attributes = ["_fut_waiter", "_must_cancel", "_exception", "_callbacks"]
+    works = zip([job, *gathers], ["job", "gather", "shield", "as_completed"], strict=True)
+    attributes = ["_fut_waiter", "_exception", "_callbacks"]
     attributes += ["_log_destroy_pending", "_log_traceback"]
+    group_attributes = ["_on_task_done", "_parent_task", "_exiting"]
     results = {
         **{kind: (work, kind) in recorded() for work, kind in works},
         **{f"{type(task).__name__}.{name}": hasattr(task, name) for name in attributes},
@@ -207,10 +194,8 @@ def _probe(recorded: Callable[[], set[object]]) -> dict[str, bool]:
         "the context of a task": context_of(task) is not None,
         "the task that awaits a future": _detects_waiter(future),
         "the exception that a coroutine handles": _detects_cleanup(),
+        "TaskGroup": all(hasattr(asyncio.TaskGroup(), it) for it in group_attributes),
     }
-    if sys.version_info >= (3, 11):
-        names = ("_on_task_done", "_parent_task", "_exiting")
-        results["TaskGroup"] = all(hasattr(asyncio.TaskGroup(), it) for it in names)
     job.set_result(None)
     return results
 
@@ -219,11 +204,8 @@ def _detects_waiter(future: asyncio.Future[None]) -> bool:
     async def wait() -> None:
         await future
 
-    # Older versions no longer change, and cannot start a task at once.
-    if sys.version_info >= (3, 12):
-        waiter = asyncio.Task(wait(), loop=future.get_loop(), eager_start=True)
-        return (waiter, "await") in parents_of(future)
-    return True
+    waiter = asyncio.Task(wait(), loop=future.get_loop(), eager_start=True)
+    return (waiter, "await") in parents_of(future)
 
 
 def _detects_cleanup() -> bool:
@@ -287,7 +269,7 @@ def parents_of(task: Any) -> Iterator[tuple[asyncio.Future[Any], object]]:
         owner = getattr(callback, "__self__", None)
         if is_task(owner) and owner is not task:
             yield owner, "await"  # type: ignore[misc]
-        elif sys.version_info >= (3, 11) and isinstance(owner, asyncio.TaskGroup):
+        elif isinstance(owner, asyncio.TaskGroup):
             yield vars(owner)["_parent_task"], owner
     if (anyio := sys.modules.get(_ANYIO)) is not None and task in anyio._task_states:
         scope = anyio._task_states[task].cancel_scope
@@ -302,16 +284,9 @@ def is_joined(group: Any) -> bool:
     return bool(group._exiting if hasattr(group, "_exiting") else not group._active)
 
 
-def has_undelivered_cancellation(task: asyncio.Future[Any]) -> bool:
-    return getattr(task, "_must_cancel", False)
-
-
 def context_of(task: Any) -> Context | None:
-    if hasattr(task, "get_context"):
-        candidates = [task.get_context()]
-    else:
-        candidates = [getattr(task, "_context", None), *gc.get_referents(task)]
-    return next((it for it in candidates if isinstance(it, Context)), None)
+    """Returns None for a task of another implementation that hides its context."""
+    return task.get_context() if hasattr(task, "get_context") else None
 
 
 def is_cleaning_up(task: Any) -> bool:
@@ -328,8 +303,8 @@ def is_cleaning_up(task: Any) -> bool:
 
 
 def _handles_cancellation(coroutine: object) -> bool:
-    # The exception state follows the local variables. It had 3 parts before Python 3.11.
-    error = gc.get_referents(coroutine)[-1 if sys.version_info >= (3, 11) else -2]
+    # The exception state follows the local variables.
+    error = gc.get_referents(coroutine)[-1]
     seen = set()
     # A timeout has consumed the cancellation that caused it.
     while isinstance(error, BaseException) and not isinstance(error, asyncio.TimeoutError):
@@ -354,11 +329,8 @@ def current_job() -> Future[Any] | asyncio.Future[Any] | None:
     while frame is not None:
         module = frame.f_globals.get("__name__")
         if frame.f_code.co_name in ("run", "_run_job") and module in _POOLS:
-            values = frame.f_locals.copy()
+            values = frame.f_locals
             future = getattr(values.get("self"), "future", values.get("future"))
-            if sys.version_info < (3, 13):
-                # The frame caches its own copy, which would keep the job's objects alive.
-                frame.f_locals.clear()
             if isinstance(future, (Future, asyncio.Future)):
                 return future
         frame = frame.f_back
@@ -389,19 +361,11 @@ def has_failed(future: Future[Any] | asyncio.Future[Any]) -> bool:
 def _captured(callbacks: Iterable[Any], function: str, name: str) -> asyncio.Future[Any] | None:
     """Returns a variable of the asyncio function that defined one of the callbacks."""
     for callback in filter(inspect.isfunction, callbacks):
-        # In Python 3.9, `gather` delegates to `_gather`.
-        if callback.__qualname__.lstrip("_").startswith(f"{function}.<locals>."):
-            cells = dict(zip(callback.__code__.co_freevars, callback.__closure__ or ()))
+        if callback.__qualname__.startswith(f"{function}.<locals>."):
+            cells = dict(
+                zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True)
+            )
             if name in cells:
                 value: asyncio.Future[Any] | None = cells[name].cell_contents
                 return value
     return None
-
-
-def returns_coroutine(function: Function) -> Function:
-    """Makes a plain function count as a coroutine function, for mocks and adapters."""
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(function)
-    else:
-        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
-    return function

@@ -1,7 +1,5 @@
 """The JSON encoding of the inputs and results of run-once jobs."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import json

@@ -1,11 +1,9 @@
 """Locks and leader election for blocking code."""
 
-from __future__ import annotations
-
 import sys
 import threading
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Callable, Literal, TypeVar, overload
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 from . import _native
 from ._base import (
@@ -26,8 +24,6 @@ from ._self_wait import guarded
 from ._types import Duration, Event, QueuePosition
 from ._users import current_user
 from ._wait import Cancellation, background_wait, wait
-
-T = TypeVar("T")
 
 
 class Lease(BaseLease):
@@ -180,7 +176,7 @@ class LockRequest:
         """
         self._acquisitions.pop(current_user(), self._options["name"]).release()
 
-    def keep_running(
+    def keep_running[T](
         self, work: Callable[[Leader], T], *, stop: Cancellation | None = None
     ) -> T | None:
         """Runs `work` whenever this process holds the lock. This implements leader election.

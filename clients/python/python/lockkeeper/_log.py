@@ -1,12 +1,11 @@
 """Passes the native library's log events to the `lockkeeper` logger."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import logging
 import threading
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from ._errors import Cancelled
 from ._native import Call, Failure, Log

@@ -1,17 +1,16 @@
 """Derives a lock name or a job's key from the arguments of a decorated function."""
 
-from __future__ import annotations
-
 import enum
 import inspect
 import re
 import string
 import weakref
-from datetime import date, datetime, timedelta, timezone
-from typing import Any, Callable, Union
+from collections.abc import Callable
+from datetime import UTC, date, datetime, timedelta
+from typing import Any
 from uuid import UUID
 
-Name = Union[str, Callable[..., str]]
+Name = str | Callable[..., str]
 """A format string over the function's parameters, or a function with the same parameters."""
 
 # This package's wrappers that pass their arguments on unchanged.
@@ -34,7 +33,7 @@ class _Formatter(string.Formatter):
         if isinstance(value, datetime) and value.tzinfo is not None:
             if value.tzinfo.utcoffset(None) != timedelta(0):
                 self.local_times.append(value)
-            value = self._replaced.get(id(value)) or value.astimezone(timezone.utc)
+            value = self._replaced.get(id(value)) or value.astimezone(UTC)
         return super().convert_field(value, conversion)
 
 
@@ -42,7 +41,7 @@ def _format(name: str, values: dict[str, Any]) -> str:
     formatter = _Formatter()
     text = formatter.vformat(name, (), values)
     for value in formatter.local_times:
-        utc = value.astimezone(timezone.utc)
+        utc = value.astimezone(UTC)
         other_hour, other_day = (
             _Formatter({id(value): it}).vformat(name, (), values)
             for it in (utc.replace(hour=utc.hour ^ 1), utc - timedelta(days=400))

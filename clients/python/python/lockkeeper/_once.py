@@ -1,10 +1,9 @@
 """Run-once jobs for blocking code."""
 
-from __future__ import annotations
-
 import contextlib
 import json
-from typing import Any, Callable, TypeVar, overload
+from collections.abc import Callable
+from typing import Any, overload
 
 from . import _native
 from ._advice import check_interval_replay
@@ -19,8 +18,6 @@ from ._self_wait import guarded
 from ._types import Done, QueuePosition, Resolution
 from ._users import current_user
 from ._wait import Cancellation, wait
-
-T = TypeVar("T")
 
 
 def _store(hold: _native.Hold, result: object) -> Any:
@@ -135,7 +132,7 @@ class OnceRequest:
         self._warns = warn_in_transaction
 
     @overload
-    def run(
+    def run[T](
         self,
         work: Callable[[Attempt], object],
         *,

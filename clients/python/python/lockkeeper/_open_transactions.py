@@ -1,7 +1,5 @@
 """Rejects uses of the plain API that would end before their transaction. Imports no framework."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

@@ -1,20 +1,16 @@
 """Validates the arguments of requests before anything is sent."""
 
-from __future__ import annotations
-
 import inspect
 from asyncio import isfuture
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from datetime import timedelta
-from typing import Any, Callable, Final, TypeVar
+from typing import Any, Final
 from zoneinfo import ZoneInfo
 
 from ._errors import InvalidArgument
 from ._json import plain_input
 from ._types import Duration
-
-T = TypeVar("T")
 
 _SET_MAX = 1_000
 
@@ -150,7 +146,7 @@ def check_callback(name: str, function: Callable[..., object], *, allow_async: b
         pass  # Some built-in functions have no signature.
 
 
-def check_finished(name: str, result: T) -> T:
+def check_finished[T](name: str, result: T) -> T:
     """Rejects the result of a callback that has deferred its work, as a lambda or decorator can."""
     if inspect.isawaitable(result):
         if inspect.iscoroutine(result):

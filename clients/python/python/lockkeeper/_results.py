@@ -1,18 +1,15 @@
 """Converts the decoded JSON of a job's result to the type that the caller has named."""
 
-from __future__ import annotations
-
 import collections.abc as abc
 import dataclasses
 import enum
 import json
-import re
 import sys
-import types
 import typing
+from collections.abc import Callable
 from datetime import date, datetime, time
 from decimal import Decimal
-from typing import Annotated, Any, Callable, Literal, Union
+from typing import Annotated, Any, Literal, Union
 from uuid import UUID
 
 from ._errors import NoResult
@@ -20,7 +17,6 @@ from ._json import dump_model, encode_result, is_model
 
 Converter = Callable[[Any], Any]
 
-_UNIONS = (Union, getattr(types, "UnionType", Union))
 _SCALARS = (type(None), bool, int, float, str)
 
 
@@ -50,7 +46,7 @@ class _Compiler:
             return lambda value: value
         if origin is Annotated or hasattr(hint, "__supertype__"):
             return self.compile(arguments[0] if arguments else hint.__supertype__)
-        if origin in _UNIONS:
+        if origin is Union:
             return self._union(hint, arguments)
         if origin is Literal:
             choices = {getattr(choice, "value", choice): choice for choice in arguments}
@@ -173,7 +169,7 @@ def _scalar(kind: Any) -> Converter | None:
     if kind is UUID:
         return lambda value: UUID(_expect(value, str))
     if kind in (datetime, date, time):
-        return lambda value: kind.fromisoformat(_portable_time(_expect(value, str)))
+        return lambda value: kind.fromisoformat(_expect(value, str))
     return _member(kind) if issubclass(kind, enum.Enum) else None
 
 
@@ -181,7 +177,7 @@ def _fixed(items: list[Converter]) -> Converter:
     def convert(value: Any) -> tuple[Any, ...]:
         if len(_expect(value, list)) != len(items):
             raise ValueError(f"expected {len(items)} elements, not {len(value)}")
-        return tuple(item(it) for item, it in zip(items, value))
+        return tuple(item(it) for item, it in zip(items, value, strict=True))
 
     return convert
 
@@ -191,12 +187,6 @@ def _decimal(value: Any) -> Decimal:
     if isinstance(value, float) and len(number.as_tuple().digits) > sys.float_info.dig:
         raise ValueError(f"the JSON number {value} may have been rounded; store it as a string")
     return number
-
-
-def _portable_time(text: str) -> str:
-    """Rewrites the forms that other clients store, and that Python before 3.11 cannot parse."""
-    text = re.sub(r"\.(\d+)", lambda fraction: f".{fraction[1]:0<6.6}", text)
-    return re.sub(r"Z$", "+00:00", text)
 
 
 def _expect(value: Any, *kinds: type) -> Any:

@@ -4,8 +4,6 @@ A lock is released after the transaction has ended. A job completes only if all 
 committed. The Django and SQLAlchemy modules observe the transaction, and report how it ended.
 """
 
-from __future__ import annotations
-
 import abc
 import enum
 import hashlib

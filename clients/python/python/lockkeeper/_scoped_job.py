@@ -1,11 +1,10 @@
 """Runs the function of a `once` decorator in a transaction's scope."""
 
-from __future__ import annotations
-
 import json
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Callable
+from typing import Any
 
 from ._advice import check_interval_replay
 from ._base import BaseAttempt, BaseInterrupted, check_resolution

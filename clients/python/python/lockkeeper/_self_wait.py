@@ -1,11 +1,10 @@
 """Rejects a request that would wait forever for a block that encloses it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys
-from typing import TYPE_CHECKING, Any, Callable
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from . import _native
 from ._internals import enclosing_blocks

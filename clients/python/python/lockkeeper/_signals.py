@@ -1,7 +1,5 @@
 """Detects calls from signal handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

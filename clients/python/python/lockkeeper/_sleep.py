@@ -5,8 +5,6 @@ that wait get a descriptor each, which is fastest. Further threads share one, an
 thread wakes them. Otherwise, waiters could use up the descriptors that a reconnection needs.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import itertools
@@ -149,7 +147,7 @@ def borrow() -> Sleeper:
 
 def on_main_thread() -> bool:
     """Whether the caller runs on the native main thread, as all of that thread's greenlets do."""
-    # Some Python versions do not update `native_id` after a fork. On Linux, it equals the PID.
+    # `native_id` is stale after a fork that bypasses Python's hooks. On Linux, it equals the PID.
     return threading.get_native_id() in (threading.main_thread().native_id, os.getpid())
 
 

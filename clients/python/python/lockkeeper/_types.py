@@ -1,17 +1,15 @@
 """Value types that the blocking and asyncio APIs share."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, Final, Union
+from typing import Any, Final
 
-Duration = Union[float, timedelta]
+Duration = float | timedelta
 """A number of seconds, or a `timedelta`."""
 
 
-class State(str, enum.Enum):
+class State(str, enum.Enum):  # noqa: UP042 - `StrEnum` would change the result of `str`.
     """The state of a lock from the holder's point of view."""
 
     HELD = "held"
@@ -21,7 +19,7 @@ class State(str, enum.Enum):
     RELEASED = "released"
 
 
-class Event(str, enum.Enum):
+class Event(str, enum.Enum):  # noqa: UP042 - `StrEnum` would change the result of `str`.
     """A notification about a held lock."""
 
     SUSPENDED = "suspended"
@@ -91,5 +89,5 @@ class Again(enum.Enum):
 AGAIN: Final = Again.AGAIN
 """A resolver returns this to report that the interrupted attempts had no effect."""
 
-Resolution = Union[Done, Again]
+Resolution = Done | Again
 """The return type of a resolver."""

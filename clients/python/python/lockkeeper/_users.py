@@ -4,8 +4,6 @@ The user of a hold is the thread, task or thread pool job that acquired it, or t
 block on it. This module takes no locks, because signal handlers and finalizers call it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

@@ -1,10 +1,9 @@
 """Blocks a thread until a native call finishes."""
 
-from __future__ import annotations
-
 import threading
 import time
-from typing import Any, Callable
+from collections.abc import Callable
+from typing import Any
 
 from ._errors import Cancelled, from_failure
 from ._native import Call, Failure

@@ -1,13 +1,11 @@
 """A FastAPI dependency that runs a request's SQLAlchemy transaction under a lock."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Callable, TypeVar
+from typing import Any, Unpack
 
 import anyio
 import anyio.to_thread
@@ -24,12 +22,8 @@ from .aio._supervisor import supervised
 from .sqlalchemy._session import connections_of
 from .sqlalchemy._transactions import SessionScope, scope_of
 
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
 __all__ = ["locked_session"]
 
-T = TypeVar("T")
 
 # Limits the threads in which holders wait for a connection from the pool.
 _CONNECTING_MAX = 40
@@ -138,7 +132,7 @@ def _blocking(session: object) -> Session:
     return blocking
 
 
-async def _run(session: Any, action: Callable[[], T]) -> T:
+async def _run[T](session: Any, action: Callable[[], T]) -> T:
     """Runs a database operation to its end, even if the request is cancelled meanwhile."""
     if not isinstance(session, Session):
         operation = session.run_sync(lambda _: action())

@@ -1,7 +1,5 @@
 """Fixtures that pytest loads automatically. They need the `lockkeeper` binary."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A real, isolated server for tests. `lockkeeper.pytest_plugin` provides it as a fixture."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

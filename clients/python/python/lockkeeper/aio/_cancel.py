@@ -1,11 +1,9 @@
 """Cancels the tasks of a block until they have stopped.
 
-`Task.cancel` is only a request. Application code can absorb it, and so can `asyncio.wait_for`
-before Python 3.12. The cancellation is therefore repeated, except during the cleanup that it
-started. While the lock is held, siblings whose cancellation would harm other work keep running.
+`Task.cancel` is only a request, which application code can absorb. The cancellation is therefore
+repeated, except during the cleanup that it started. While the lock is held, siblings whose
+cancellation would harm other work keep running.
 """
-
-from __future__ import annotations
 
 import asyncio
 import math
@@ -16,7 +14,7 @@ from .._internals import is_cleaning_up
 from .._users import runs_job
 from ._work import Work, tasks_below
 
-MESSAGE = "the work must stop, because its lock is ending"
+_MESSAGE = "the work must stop, because its lock is ending"
 # The seconds for which a task can handle its cancellation.
 CLEANUP_MAX = 5.0
 # The seconds before the first repetition. At the default TTL, the client reports a loss about twice
@@ -72,7 +70,7 @@ class Canceller:
             for reached in {task} | (below[task] & tasks):
                 cancelled_at.setdefault(reached, self._loop.time())
             self.root_cancellations += task is self.root
-            task.cancel(MESSAGE)
+            task.cancel(_MESSAGE)
 
     def _spared(
         self, below: dict[asyncio.Future[Any], set[asyncio.Future[Any]]]

@@ -1,14 +1,12 @@
 """The client for asyncio."""
 
-from __future__ import annotations
-
 import asyncio
-from collections.abc import Coroutine, Iterable, Mapping
-from typing import Any, Callable
+import inspect
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from typing import Any
 from zoneinfo import ZoneInfo
 
 from .._base import SLOW_CLOSE, BaseClient, can_wait
-from .._internals import returns_coroutine
 from .._options import NO_INPUT, lock_options, once_options, set_options
 from .._signals import in_signal_handler
 from .._types import Duration, QueuePosition
@@ -104,7 +102,7 @@ class Client(BaseClient):
         )  # fmt: skip
         return OnceRequest(self, options, on_wait)
 
-    @returns_coroutine
+    @inspect.markcoroutinefunction
     def close(self, *, drain: Duration | None = None) -> Coroutine[Any, Any, bool]:
         """Ends the session. See `lockkeeper.Client.close`."""
         # `wait_for` and `shield` can run the coroutine in another task.

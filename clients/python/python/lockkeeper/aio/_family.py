@@ -4,11 +4,8 @@ After a timeout or a failed `gather`, asyncio no longer links a task to what it 
 record costs constant time, and a task that starts nothing costs nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
-import sys
 import weakref
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -194,7 +191,7 @@ def _recorded() -> set[object]:
 
 def _register_current(task: asyncio.Task[Any]) -> Family:
     family = register(task)
-    if sys.version_info >= (3, 12) and not is_gathered(task):
+    if not is_gathered(task):
         # An eager task joins its group only after its first step. If it finishes in that step,
         # nothing can await it, so it counts as part of the block.
         task.get_loop().call_soon(_link, task)

@@ -1,11 +1,10 @@
 """Locks and leader election for asyncio."""
 
-from __future__ import annotations
-
 import asyncio
+import inspect
 import sys
-from collections.abc import AsyncIterator, Awaitable, Coroutine
-from typing import TYPE_CHECKING, Any, Callable, Literal, TypeVar, overload
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 from .. import _native
 from .._base import (
@@ -19,7 +18,7 @@ from .._base import (
 )
 from .._blocks import Block, BlockExit, Blocks
 from .._errors import LockBusy, LockkeeperError, LockLost
-from .._internals import current_gather, has_failed, returns_coroutine
+from .._internals import current_gather, has_failed
 from .._log import logger
 from .._options import acquire_options, check_callback, check_finished
 from .._self_wait import guarded
@@ -28,8 +27,6 @@ from .._users import User, current_user
 from ._family import install
 from ._supervisor import Supervisor
 from ._wait import Opening, resolved, wait
-
-T = TypeVar("T")
 
 
 class Lease(BaseLease):
@@ -169,7 +166,7 @@ class LockRequest:
     @overload
     def acquire(self, blocking: bool) -> Coroutine[Any, Any, Lock | None]: ...
 
-    @returns_coroutine
+    @inspect.markcoroutinefunction
     def acquire(self, blocking: bool = True) -> Coroutine[Any, Any, Lock | None]:
         """Waits for the lock. It stays held until `release` is called here or on the result.
 
@@ -177,12 +174,12 @@ class LockRequest:
         """
         return self._acquire_unscoped(blocking, current_user())
 
-    @returns_coroutine
+    @inspect.markcoroutinefunction
     def try_acquire(self) -> Coroutine[Any, Any, Lock | None]:
         """Acquires the lock without queueing. Returns None if the lock is busy."""
         return self._acquire_unscoped(False, current_user())
 
-    @returns_coroutine
+    @inspect.markcoroutinefunction
     def release(self) -> Coroutine[Any, Any, None]:
         """Releases the current task's latest `acquire` or `try_acquire`, like `Lock.release`.
 
@@ -190,7 +187,7 @@ class LockRequest:
         """
         return self._release(current_user())
 
-    async def keep_running(self, work: Callable[[Lease], Awaitable[T]]) -> T:
+    async def keep_running[T](self, work: Callable[[Lease], Awaitable[T]]) -> T:
         """Runs `work` whenever this process holds the lock. This implements leader election.
 
         If the lock is lost or revoked, the work is cancelled and the request rejoins the queue.
@@ -261,7 +258,7 @@ class LockRequest:
     async def _release(self, user: User) -> None:
         await self._acquisitions.pop(user, self._options["name"]).release()
 
-    async def _lead(self, work: Callable[[Lease], Awaitable[T]]) -> tuple[T] | None:
+    async def _lead[T](self, work: Callable[[Lease], Awaitable[T]]) -> tuple[T] | None:
         """Runs the work once. Returns None if the lock was lost or revoked."""
         lock = await self._campaign()
         lock._is_leader = True

@@ -1,9 +1,8 @@
 """Requests for several locks, for asyncio."""
 
-from __future__ import annotations
-
+from collections.abc import Callable
 from contextlib import AsyncExitStack
-from typing import Any, Callable
+from typing import Any
 
 from .._base import BaseClient, BaseLockAll
 from .._errors import LockkeeperError

@@ -1,11 +1,9 @@
 """Run-once jobs for asyncio."""
 
-from __future__ import annotations
-
 import contextlib
 import json
-from collections.abc import AsyncIterator, Awaitable
-from typing import Any, Callable, TypeVar, Union, overload
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any, overload
 
 from .. import _native
 from .._advice import check_interval_replay
@@ -21,8 +19,6 @@ from ._family import install
 from ._lock import Lease
 from ._supervisor import Supervisor, supervised
 from ._wait import resolved, wait
-
-T = TypeVar("T")
 
 
 async def _store(hold: _native.Hold, result: object) -> Any:
@@ -136,7 +132,7 @@ class Interrupted(BaseInterrupted):
             await wait(self._hold.flush())
 
 
-Resolver = Callable[[Interrupted], Union[Awaitable[Resolution], Resolution]]
+Resolver = Callable[[Interrupted], Awaitable[Resolution] | Resolution]
 
 
 class OnceRequest:
@@ -155,7 +151,7 @@ class OnceRequest:
         self._on_wait = on_wait
 
     @overload
-    async def run(
+    async def run[T](
         self,
         work: Callable[[Attempt], object],
         *,

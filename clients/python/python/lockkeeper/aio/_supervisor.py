@@ -4,24 +4,21 @@ While the lock is held, leaving the block waits for the work that the block has 
 loss, that work is cancelled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
-import sys
 import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
 from .._base import BaseLease
-from .._internals import anyio_shield, has_undelivered_cancellation
+from .._internals import anyio_shield
 from .._log import logger
 from .._users import Use
 from .._wait import result_of
-from ._cancel import CLEANUP_MAX, MESSAGE, Canceller, cancelled_at
+from ._cancel import CLEANUP_MAX, Canceller, cancelled_at
 from ._wait import dispatcher_of, keys
-from ._work import Pending, Work, tasks_below
+from ._work import Pending, Work
 
 # All of these are seconds. The wait polls, because it also watches the lease.
 _POLL_MIN, _POLL_MAX = 0.001, 0.02
@@ -46,7 +43,7 @@ class Supervisor:
             raise RuntimeError("a lock must be used inside a task")
         self._hold, self._task, self._is_leader = use.hold, task, is_leader
         self._outer_blocks = _cancelled_blocks.get(task, 0)
-        self._count_at_entry = self._count_at_loss = _cancelling(task)
+        self._count_at_entry = task.cancelling()
         self._is_cancelling = False
         self._work = Work(task, use)
         self._canceller = Canceller(self._work)
@@ -67,13 +64,12 @@ class Supervisor:
         _cancelled_blocks[self._task] -= 1
         if not _cancelled_blocks[self._task]:
             cancelled_at.pop(self._task, None)
-        if sys.version_info >= (3, 11):
-            for _ in range(self._canceller.root_cancellations):
-                self._task.uncancel()
+        for _ in range(self._canceller.root_cancellations):
+            self._task.uncancel()
         if not isinstance(error, asyncio.CancelledError):
             return False
         # A leader has its own task, and the task that awaits it sees any other cancellation.
-        return self._is_leader or not self._has_other_cause(error)
+        return self._is_leader or not self._has_other_cause()
 
     async def join(self, *, abandons_threads: bool = True) -> asyncio.CancelledError | None:
         """Waits for the block's work. Returns a cancellation that the caller must raise."""
@@ -123,13 +119,10 @@ class Supervisor:
             # The garbage collector is closing a coroutine of a closed event loop.
             return False
 
-    def _has_other_cause(self, error: BaseException) -> bool:
+    def _has_other_cause(self) -> bool:
         if _cancelled_blocks[self._task] > self._outer_blocks:
             return True
-        # Before Python 3.13, a `TaskGroup` with a failed child can leave the count incremented.
-        if sys.version_info < (3, 13) and _is_only_from_loss(error):
-            return _cancelling(self._task) > self._count_at_loss
-        return _cancelling(self._task) > self._count_at_entry
+        return self._task.cancelling() > self._count_at_entry
 
     def _poll(self) -> None:
         if not self._call.poll(self._dispatcher.wakeup, self._key):
@@ -141,8 +134,6 @@ class Supervisor:
                 # A leader that steps down can clean up until its lease ends.
                 self._canceller.delay_while_held = math.inf
             self._work.find_group_members()
-            if not _is_cancellation_in_transit(self._task):
-                self._count_at_loss = _cancelling(self._task)
             _cancelled_blocks[self._task] = _cancelled_blocks.get(self._task, 0) + 1
             self._is_cancelling, self._canceller.root = True, self._task
             self._canceller.run()
@@ -166,21 +157,3 @@ async def supervised(use: Use) -> AsyncIterator[None]:
             raise cancellation
         if is_interrupted:
             BaseLease(use.hold).check()
-
-
-def _cancelling(task: Any) -> int:
-    return task.cancelling() if hasattr(task, "cancelling") else 0
-
-
-def _is_only_from_loss(error: BaseException | None) -> bool:
-    """Whether this package made every cancellation in the chain of exceptions."""
-    while error is not None:
-        if isinstance(error, asyncio.CancelledError) and error.args != (MESSAGE,):
-            return False
-        error = error.__context__
-    return True
-
-
-def _is_cancellation_in_transit(task: asyncio.Task[Any]) -> bool:
-    """Whether an earlier cancellation is undelivered, or is waiting for child tasks to stop."""
-    return has_undelivered_cancellation(task) or any(map(_cancelling, tasks_below(task)))

@@ -1,23 +1,18 @@
 """Drives native calls from an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect
 import itertools
 import weakref
-from collections.abc import Awaitable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import AbstractAsyncContextManager
 from functools import partial
-from typing import Any, Callable, Generic, TypeVar
+from typing import Any
 
 from .._native import Call, Wakeup
 from .._types import QueuePosition
 from .._wait import position_of, result_of
-
-T = TypeVar("T")
-Resource = TypeVar("Resource", bound=AbstractAsyncContextManager[Any])
 
 keys = itertools.count(1)
 
@@ -78,7 +73,7 @@ async def wait(call: Call, on_wait: Callable[[QueuePosition], object] | None = N
         dispatcher.callbacks.pop(key, None)
 
 
-async def resolved(value: Awaitable[T] | T) -> T:
+async def resolved[T](value: Awaitable[T] | T) -> T:
     """Returns the result of a callback, which may be a coroutine function."""
     if inspect.isawaitable(value):
         result: T = await value
@@ -86,7 +81,7 @@ async def resolved(value: Awaitable[T] | T) -> T:
     return value
 
 
-class Opening(Generic[Resource]):
+class Opening[Resource: AbstractAsyncContextManager[Any]]:
     """A result that can be used with either `await` or `async with`."""
 
     def __init__(self, start: Callable[[], Awaitable[Resource]]) -> None:

@@ -1,7 +1,5 @@
 """Decides which tasks and threads belong to an asyncio block."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import weakref

@@ -5,11 +5,9 @@ commits before it releases the lock. A nested call uses a savepoint, and its loc
 the outermost transaction. Add `"lockkeeper.django"` to `INSTALLED_APPS`.
 """
 
-from __future__ import annotations
-
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, Callable, Generic, TypeVar
+from typing import Any, Unpack
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.transaction import TransactionManagementError
@@ -18,7 +16,7 @@ from django.http.response import HttpResponseBase
 from .. import _decorators
 from .._base import BaseAttempt, BaseClient
 from .._client import Client
-from .._decorators import F, JobDefinition, as_current, is_async, split_lock_options, wraps
+from .._decorators import JobDefinition, as_current, is_async, split_lock_options, wraps
 from .._default import default_client
 from .._lock import Lock
 from .._names import Name, namer
@@ -29,12 +27,8 @@ from .._types import Duration
 from ._transactions import current_scope
 from ._views import outside_request_transactions, routed_view
 
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
 __all__ = ["lock", "lock_all", "locked", "once"]
 
-T = TypeVar("T")
 
 _VIEW_ERROR = (
     "once cannot store an HTTP response; move the work into a function that returns data, decorate "
@@ -42,7 +36,7 @@ _VIEW_ERROR = (
 )
 
 
-class _Block(Generic[T]):
+class _Block[T]:
     """A context manager that, unlike those of `contextlib`, cannot be used as a decorator."""
 
     def __init__(self, manager: AbstractContextManager[T]) -> None:
@@ -96,7 +90,7 @@ def lock_all(
     return _Block(contextmanager(block)())
 
 
-def locked(
+def locked[F: Callable[..., Any]](
     name: Name,
     *,
     using: str = DEFAULT_DB_ALIAS,
@@ -121,7 +115,7 @@ def locked(
     return decorate
 
 
-def once(
+def once[F: Callable[..., Any]](
     key: Name,
     *,
     using: str = DEFAULT_DB_ALIAS,
@@ -176,7 +170,7 @@ def _holding(
         owners = [scope.find(client, name) for name in names]
         current = as_current(owners[0]) if is_function else nullcontext()
         with current, scope.block(owners, using, fence, is_function=is_function):
-            yield dict(zip(names, owners))
+            yield dict(zip(names, owners, strict=True))
 
 
 def _namer(name: Name, function: Callable[..., object]) -> Callable[..., str]:
@@ -185,7 +179,7 @@ def _namer(name: Name, function: Callable[..., object]) -> Callable[..., str]:
     return namer(name, function)
 
 
-def _exempt(view: F) -> F:
+def _exempt[F: Callable[..., Any]](view: F) -> F:
     for alias in connections:
         view = transaction.non_atomic_requests(alias)(view)
     return view

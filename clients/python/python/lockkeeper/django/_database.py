@@ -1,12 +1,10 @@
 """A transaction that this package has opened on one database, and the jobs whose data it has."""
 
-from __future__ import annotations
-
 import itertools
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Callable
+from typing import Any
 
 from django.db import IntegrityError, connections, transaction
 

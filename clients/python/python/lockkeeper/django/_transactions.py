@@ -1,7 +1,5 @@
 """Nested blocks that share their transactions, and hold their locks until those have ended."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any

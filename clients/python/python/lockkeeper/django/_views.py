@@ -1,12 +1,10 @@
 """Recognizes a decorated function that Django or REST framework is calling as the view."""
 
-from __future__ import annotations
-
 import inspect
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any, Callable
+from typing import Any
 
 from django.db import connections
 from django.http import HttpRequest

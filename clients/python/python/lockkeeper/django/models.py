@@ -1,7 +1,5 @@
 """The table that stores the newest fencing token of each lock."""
 
-from __future__ import annotations
-
 from django.db import models
 
 

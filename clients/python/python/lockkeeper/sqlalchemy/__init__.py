@@ -7,10 +7,8 @@ objects. The application commits as usual. Create the table of `fence_table` fir
 `timeout` defaults to 30 s.
 """
 
-from __future__ import annotations
-
-from collections.abc import Coroutine, Iterable
-from typing import TYPE_CHECKING, Any, Callable, overload
+from collections.abc import Callable, Coroutine, Iterable
+from typing import TYPE_CHECKING, Any, Unpack, overload
 
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.util import greenlet_spawn
@@ -18,7 +16,6 @@ from sqlalchemy.util import greenlet_spawn
 from .. import aio
 from .._base import Owner
 from .._decorators import (
-    F,
     JobDefinition,
     LockOptions,
     OnceOptions,
@@ -41,7 +38,6 @@ from ._transactions import SessionScope, scope_of
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
-    from typing_extensions import Unpack
 
 __all__ = ["fence_table", "lock", "lock_all", "locked", "once"]
 
@@ -113,7 +109,7 @@ def lock_all(
     return _call(session, acquire)
 
 
-def locked(
+def locked[F: Callable[..., Any]](
     name: Name, *, using: type | None = None, fence: bool = True, **options: Unpack[LockOptions]
 ) -> Callable[[F], F]:
     """Like `lockkeeper.locked`, for a function that receives a session.
@@ -134,7 +130,7 @@ def locked(
     return lambda function: _decorate(function, name, run)
 
 
-def once(
+def once[F: Callable[..., Any]](
     key: Name,
     *,
     using: type | None = None,
@@ -187,7 +183,7 @@ def _scope_in(arguments: Iterable[object]) -> SessionScope:
     return scope_of(sessions[0])
 
 
-def _decorate(function: F, name: Name, run: Callable[..., object]) -> F:
+def _decorate[F: Callable[..., Any]](function: F, name: Name, run: Callable[..., object]) -> F:
     is_coroutine, name_of = is_async(function), namer(name, function)
 
     def call(*args: Any, **kwargs: Any) -> Any:

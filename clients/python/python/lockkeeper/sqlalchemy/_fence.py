@@ -1,7 +1,5 @@
 """The table that stores the newest fencing token of each lock."""
 
-from __future__ import annotations
-
 from sqlalchemy import BLANK_SCHEMA, BigInteger, Column, Connection, MetaData, String, Table, Text
 from sqlalchemy.exc import IntegrityError
 

@@ -1,7 +1,5 @@
 """Operations on a SQLAlchemy session that depend on its driver or on asyncio."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from typing import Any
@@ -86,5 +84,5 @@ def _is_autocommit(connection: Connection) -> bool:
     driver: Any = connection.connection.dbapi_connection
     try:
         return connection.dialect.detect_autocommit_setting(driver)
-    except (AttributeError, NotImplementedError):
+    except AttributeError, NotImplementedError:
         return getattr(driver, "autocommit", False) is True

@@ -4,8 +4,6 @@ A lock whose function or request is still running outlasts a commit or a rollbac
 session's next transaction too.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections import Counter
 from collections.abc import Iterator
