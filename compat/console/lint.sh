@@ -7,5 +7,5 @@ enter_copy lint
 status=0
 ../node_modules/.bin/eslint --max-warnings 0 ./*.js support tests tools || status=1
 ../node_modules/.bin/tsc --allowJs --checkJs --strict --noEmit --skipLibCheck --target es2022 \
-  --lib es2022,dom,dom.iterable --typeRoots none console.js || status=1
+  --lib es2022,dom console.js || status=1
 exit "$status"
