@@ -1,8 +1,11 @@
 module lockkeeper/bench/consul
 
-go 1.26.7
+go 1.27
 
-require github.com/hashicorp/consul/api v1.34.5
+require (
+	github.com/hashicorp/consul/api v1.35.0
+	lockkeeper/bench/driver v0.0.0
+)
 
 require (
 	github.com/armon/go-metrics v0.4.1 // indirect
@@ -22,7 +25,6 @@ require (
 	github.com/mitchellh/go-homedir v1.1.0 // indirect
 	golang.org/x/exp v0.0.0-20260218203240-3dfff04db8fa // indirect
 	golang.org/x/sys v0.48.0 // indirect
-	lockkeeper/bench/driver v0.0.0
 )
 
 replace lockkeeper/bench/driver => ../driver

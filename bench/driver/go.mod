@@ -1,3 +1,3 @@
 module lockkeeper/bench/driver
 
-go 1.26.0
+go 1.27
