@@ -51,9 +51,9 @@ impl Recorder {
         let reply = state.apply(at, command, &mut events);
         let is_new = self.kinds.insert(type_names(&format!("{command:?} {reply:?} {events:?}")));
         if is_new || self.examined <= ALWAYS_RECORDED {
-            let reply = postcard::to_extend(&reply, Vec::new()).ok();
+            let reply = postcard::to_vec(&reply).ok();
             let transition = (before, at, encoded, reply, snapshot(&state)?);
-            append(&postcard::to_extend(&transition, Vec::new()).unwrap());
+            append(&postcard::to_vec(&transition).unwrap());
         }
         Some(())
     }

@@ -71,7 +71,7 @@ fn assert_transitions_match(release: &str, level: u32, snapshot_version: u8) {
         assert_eq!(encoded_again, encoded, "the encoding of {command:?} has changed");
 
         let actual = state.apply(at, &command, &mut Vec::new());
-        let actual = (postcard::to_extend(&actual, Vec::new()).ok(), snapshot(&state));
+        let actual = (postcard::to_vec(&actual).ok(), snapshot(&state));
         assert_eq!(actual, (reply, after.to_vec()), "{command:?} has changed; add a feature level");
     }
 }

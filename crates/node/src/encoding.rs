@@ -18,6 +18,5 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
 
 /// Deserializes a value. Returns `None` if `bytes` is malformed or has trailing data.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
-    rest.is_empty().then_some(value)
+    postcard::from_bytes_exact(bytes).ok()
 }

@@ -26,8 +26,9 @@ use std::path::PathBuf;
 /// Returns the output directory of the current Cargo profile, such as `target/debug`.
 ///
 /// Cargo passes its paths to integration tests at compile time, but not to libraries. The directory
-/// is therefore derived from the path of the test binary, `target/debug/deps/NAME`.
+/// is therefore derived from the path of the test binary,
+/// `target/debug/build/PACKAGE/HASH/out/NAME`.
 fn profile_dir() -> PathBuf {
     let test = std::env::current_exe().expect("the path of the test binary");
-    test.ancestors().nth(2).expect("the test binary is in a target directory").to_owned()
+    test.ancestors().nth(5).expect("the test binary is in a target directory").to_owned()
 }

@@ -209,13 +209,12 @@ impl ShardKey for LockName {
     /// Names that are chosen to collide end up in the same shard. A shard is an ordered map, so
     /// lookups still take logarithmic time.
     fn shard_hash(name: &str) -> u64 {
-        let mut chunks = name.as_bytes().chunks_exact(8);
+        let (chunks, remainder) = name.as_bytes().as_chunks();
         let mut hash = FNV_OFFSET ^ name.len() as u64;
-        for chunk in &mut chunks {
-            let word = u64::from_le_bytes(chunk.try_into().expect("chunks of eight bytes"));
-            hash = mix(hash ^ word);
+        for &chunk in chunks {
+            hash = mix(hash ^ u64::from_le_bytes(chunk));
         }
-        for &byte in chunks.remainder() {
+        for &byte in remainder {
             hash = (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME);
         }
         mix(hash)

@@ -238,7 +238,7 @@ impl KeyUsers {
 
     /// Encodes the users and roles for a snapshot.
     pub(crate) fn write(&self) -> Vec<u8> {
-        postcard::to_stdvec(&*self.0).expect("encoding etcd users cannot fail")
+        postcard::to_vec(&*self.0).expect("encoding etcd users cannot fail")
     }
 
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
@@ -262,7 +262,7 @@ impl KeyUsers {
                 | UserOp::GrantRole { .. }
                 | UserOp::Allow { .. }
         );
-        if adds && postcard::to_stdvec(&table).map_or(0, |bytes| bytes.len()) > BYTES_MAX {
+        if adds && postcard::to_vec(&table).map_or(0, |bytes| bytes.len()) > BYTES_MAX {
             return Err(UserError::TooMany);
         }
         self.0 = Arc::new(table);

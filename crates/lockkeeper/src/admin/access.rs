@@ -288,8 +288,8 @@ impl Admin<'_> {
             ));
         };
         let mut secret = [0; 16];
-        for half in secret.chunks_exact_mut(8) {
-            half.copy_from_slice(&self.random()?.to_be_bytes());
+        for half in secret.as_chunks_mut().0 {
+            *half = self.random()?.to_be_bytes();
         }
         let token = Token::new(Pin(pin), invitation.check_host, secret);
         let hash = token.secret_sum().to_vec();

@@ -98,7 +98,7 @@ async fn report_disk_space(node: &Node) -> Infallible {
         let free_bytes = own.borrow_and_update().map(|shortage| shortage.free_bytes);
         node.proposer.link.send(&ToLeader::Space { free_bytes });
         if own.changed().await.is_err() {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
     }
 }

@@ -124,7 +124,7 @@ async fn send_disk_shortage(node: &Node, follower: &FollowerOutput) -> Infallibl
         let shortage = *reason.borrow_and_update();
         follower.send(&FromLeader::Space(shortage));
         if reason.changed().await.is_err() {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
     }
 }

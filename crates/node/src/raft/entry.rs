@@ -63,8 +63,8 @@ pub(crate) fn begin() -> Vec<u8> {
 pub(crate) fn seal(mut batch: Vec<u8>, id: BatchId) -> Bytes {
     batch[0] = VERSION;
     let numbers = [id.origin, id.incarnation, id.number];
-    for (field, number) in batch[9..HEADER_BYTES].chunks_exact_mut(8).zip(numbers) {
-        field.copy_from_slice(&number.to_le_bytes());
+    for (field, number) in batch[9..HEADER_BYTES].as_chunks_mut().0.iter_mut().zip(numbers) {
+        *field = number.to_le_bytes();
     }
     batch.into()
 }
@@ -80,9 +80,7 @@ pub(crate) fn set_timestamp(bytes: Bytes, timestamp: Stamp) -> Bytes {
 pub(crate) fn decode(bytes: &[u8]) -> Option<View<'_>> {
     let (header, commands) = bytes.split_at_checked(HEADER_BYTES)?;
     let (&version, numbers) = header.split_first()?;
-    let mut numbers = numbers
-        .chunks_exact(8)
-        .map(|number| u64::from_le_bytes(number.try_into().expect("each chunk has 8 bytes")));
+    let mut numbers = numbers.as_chunks().0.iter().copied().map(u64::from_le_bytes);
     let mut next = || numbers.next().expect("the header has four numbers");
     let (timestamp, origin, incarnation, number) = (next(), next(), next(), next());
     let is_known = version == VERSION && bytes.len() <= ENTRY_BYTES_MAX;

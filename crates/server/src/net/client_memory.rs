@@ -164,7 +164,7 @@ impl ClientMemory {
     pub(crate) fn reserve_query(self: &Arc<Self>, bytes: usize) -> Option<QueryReservation> {
         let fits = |before: usize| before == 0 || before + bytes <= self.bytes_max / 8;
         let add = |before: usize| fits(before).then_some(before + bytes);
-        self.query_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        self.query_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         self.take(bytes);
         Some(QueryReservation { memory: Arc::clone(self), bytes })
     }

@@ -131,7 +131,7 @@ impl Connections {
     /// down.
     pub(crate) fn admit_health_check(self: &Arc<Self>) -> Option<Admission> {
         let one_more = |count| (count < HEALTH_CONNECTIONS_MAX).then_some(count + 1);
-        let taken = self.health_checks.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more);
+        let taken = self.health_checks.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more);
         taken.is_ok().then(|| self.admission(true))
     }
 

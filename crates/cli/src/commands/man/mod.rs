@@ -30,7 +30,7 @@ fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
 
 /// Returns the command lines and the descriptions of the examples of a command and its subcommands.
 fn examples(command: &Command) -> impl Iterator<Item = (&'static str, &'static str)> {
-    let name = format!("{} ", command.get_bin_name().unwrap_or(command.get_name()));
+    let name = format!("{} ", command.get_bin_name().unwrap_or_else(|| command.get_name()));
     let mut lines = include_str!("examples.txt").lines().map(str::trim);
     std::iter::from_fn(move || lines.next().zip(lines.next()))
         .filter(move |(line, _)| format!("{line} ").starts_with(&name))

@@ -634,7 +634,7 @@ mod tests {
         let bytes = snapshot_bytes(&state);
         let znodes = state.tree.iter().map(|(path, node)| {
             let record = Record::Znode(node.record(path));
-            2 + postcard::to_extend(&record, Vec::new()).unwrap().len()
+            2 + postcard::serialized_size(&record).unwrap()
         });
         let mut first = bytes[..bytes.len() - 3 - znodes.sum::<usize>()].to_vec();
         first.extend_from_slice(&bytes[bytes.len() - 3..]);

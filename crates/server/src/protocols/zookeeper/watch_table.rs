@@ -547,7 +547,7 @@ impl Sink for WatchTable {
         self.children_cache.forget();
         // Advance to the next even number, which means unsubscribed.
         let next = |seen: u64| Some((seen | 1).wrapping_add(1));
-        let _ = self.subscription.fetch_update(Ordering::AcqRel, Ordering::Relaxed, next);
+        let _ = self.subscription.try_update(Ordering::AcqRel, Ordering::Relaxed, next);
         for outbox in self.connections() {
             outbox.close(reason);
         }

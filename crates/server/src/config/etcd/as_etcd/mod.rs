@@ -163,7 +163,7 @@ fn configure(
         data_dir: Some(data_dir),
         listen: Some(bound(as_etcd.client_urls.first().ok_or("--listen-client-urls has no URL")?)),
         listen_peer: Some(bound_for_peers(&listen_peer)),
-        advertise_peer: Some(advertise_peer.address.clone()).filter(|_| !advertise_peer.is_any()),
+        advertise_peer: (!advertise_peer.is_any()).then(|| advertise_peer.address.clone()),
         heartbeat_interval: millis("heartbeat-interval")?,
         election_timeout: millis("election-timeout")?.map(|shortest| (shortest, 2 * shortest)),
         // The URL schemes determine which listeners use TLS.

@@ -151,7 +151,7 @@ pub(crate) async fn alarm(
             let (server, is_on) = (request.member_id, action == AlarmAction::Activate);
             call.execute(&Command::SetKeyAlarm { server, is_on }).await?;
             let is_reported = is_on || before.contains(&server);
-            Some(server).filter(|_| is_reported).into_iter().collect()
+            is_reported.then_some(server).into_iter().collect()
         }
     };
     let nospace = wire::AlarmType::Nospace.into();
