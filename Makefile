@@ -261,7 +261,7 @@ monitoring: server-bin
 
 ## Tests the etcd, ZooKeeper and Consul backends against real clusters, with TLS, accounts, faults,
 ## other lock clients and large queues. Also runs the payment test on the backends that support
-## `once`. The first run builds the servers (Go 1.26, 10 minutes). Run after changing a backend.
+## `once`. The first run builds the servers (10 minutes). Run after changing a backend.
 ENGINES := $(TARGET_DIR)/engines
 engines: tools ## Tests the backends against real clusters
 	compat/engines/build.sh $(ENGINES)

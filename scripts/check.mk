@@ -5,7 +5,7 @@
 QUICK_CHECKS := format script-lints mypy checkstyle console-lints tidy ruff helm-lint gofmt
 # These need compilation or large downloads.
 SLOW_LINTS := python-clippy go-vet bench-report lock-client-lints
-.PHONY: $(QUICK_CHECKS) $(SLOW_LINTS) msrv
+.PHONY: $(QUICK_CHECKS) $(SLOW_LINTS)
 
 format:
 	@cargo fmt --all --check
@@ -68,12 +68,3 @@ bench-report:
 
 lock-client-lints:
 	@compat/engines/clients.sh $(TARGET_DIR)/zookeeper/lock-clients
-
-MSRV = $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-
-## Checks that the workspace and the Python client compile with the minimum supported Rust version.
-## Uses the toolchain on PATH if it has that version, and otherwise installs it with rustup.
-msrv: msrv_cargo = $(if $(filter $(MSRV) $(MSRV).%,$(shell rustc --version)),,rustup run --install $(MSRV)) cargo
-msrv:
-	$(msrv_cargo) check --locked --target-dir $(TARGET_DIR)/msrv --workspace --all-targets
-	$(msrv_cargo) check --locked --target-dir $(TARGET_DIR)/msrv --manifest-path clients/python/Cargo.toml

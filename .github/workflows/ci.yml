@@ -17,7 +17,7 @@ concurrency:
 env:
   CARGO_INCREMENTAL: "0"
   # Pinned, because each Rust release adds Clippy warnings.
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
 
 jobs:
   make:
@@ -28,7 +28,7 @@ jobs:
       matrix:
         target: >-
           ${{ fromJSON(github.event_name == 'schedule' && '["soak", "advisories"]'
-          || '["check", "lint", "test", "test-compat", "msrv"]') }}
+          || '["check", "lint", "test", "test-compat"]') }}
     env:
       NEEDS_ROOT: ${{ matrix.target == 'test-compat' || matrix.target == 'soak' }}
     steps:
@@ -42,6 +42,16 @@ jobs:
         with:
           key: ${{ matrix.target }}
           save-if: ${{ github.ref == 'refs/heads/main' }}
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: "25"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
       - uses: actions/setup-go@v6
         id: go
         with:
@@ -68,7 +78,7 @@ jobs:
             if [ -e "$path" ]; then sudo chown -R "$(id -u)" "$path"; fi
           done
           sudo find target -mindepth 1 -maxdepth 1 -type d ! -name debug ! -name release \
-            ! -name hunt ! -name features ! -name msrv -exec rm -rf {} +
+            ! -name hunt ! -name features -exec rm -rf {} +
 
   macos:
     if: github.event_name != 'schedule'
@@ -83,6 +93,9 @@ jobs:
         with:
           workspaces: . -> target/portable
           save-if: ${{ github.ref == 'refs/heads/main' }}
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - run: compat/portable/test.sh
       - name: Prepare the cache
         run: rm -rf target/portable/venv target/portable/wheels

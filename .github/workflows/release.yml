@@ -11,7 +11,7 @@ permissions:
 
 env:
   # The version that ci.yml tests.
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
 
 jobs:
   dist:
@@ -29,6 +29,13 @@ jobs:
             exit 1
           fi
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: "25"
       # The runner has Maven and Helm, and `make dist` installs the other tools. mmdebstrap needs
       # Debian's keys to create the base image on Ubuntu.
       - name: Install the prerequisites

@@ -8,13 +8,15 @@ cd "$repository"
 
 targets=(aarch64-apple-darwin x86_64-apple-darwin)
 libraries=("${targets[@]/#/rust-std-}")
-rust=$(conda_prefix rust 1.94.0 "${libraries[@]}")
+# conda-forge lags behind the Rust version that the manifests require.
+rust=$(conda_prefix rust 1.96.0 "${libraries[@]}")
 # Zig compiles the C code of the dependencies.
 tools=$(python_tools zig "$zigbuild" "$zig")
 export PATH=$tools:$rust/bin:$PATH CARGO_TARGET_DIR=$work/macos RUSTFLAGS="-D warnings"
 
 for target in "${targets[@]}"; do
-  cargo-zigbuild check --locked --target "$target" \
+  cargo-zigbuild check --locked --ignore-rust-version --target "$target" \
     --package lockkeeper-cli --package lockkeeper --package lockkeeper-testing
-  cargo-zigbuild check --locked --target "$target" --manifest-path clients/python/Cargo.toml
+  cargo-zigbuild check --locked --ignore-rust-version --target "$target" \
+    --manifest-path clients/python/Cargo.toml
 done
