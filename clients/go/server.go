@@ -86,7 +86,7 @@ func (s *server) dial(ctx context.Context, round int) (conn net.Conn, err error)
 	}
 	for i := range ips {
 		conn, err = dial(ctx, "tcp", net.JoinHostPort(ips[(round+i)%len(ips)], port))
-		if failure := new(*net.OpError); !errors.As(err, failure) || (*failure).Op != "dial" {
+		if failure, ok := errors.AsType[*net.OpError](err); !ok || failure.Op != "dial" {
 			break
 		}
 	}

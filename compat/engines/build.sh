@@ -4,7 +4,7 @@
 #   build.sh DIRECTORY      leaves etcd, etcdctl, etcdutl and consul in DIRECTORY/bin
 #   build.sh DIRECTORY etcd the same without consul
 #
-# Five to fifteen minutes on two cores, then at once. Needs Go 1.26.
+# Five to fifteen minutes on two cores, then at once. Needs Go 1.27.
 set -euo pipefail
 etcd=3.6.17
 # The last line of Consul under a licence for open source.

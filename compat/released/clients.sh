@@ -57,13 +57,16 @@ for program in "${programs[@]}"; do
       ;;
     *.go)
       # With -race, the build shares the compiled packages of the client's own tests.
-      go build -C "$(dirname "$program")" -race -buildvcs=false -o "$work/go-program"
+      # The go command raises the module's Go version to the client's, so it gets a copy of go.mod.
+      cp "$(dirname "$program")/go.mod" "$work"
+      go build -C "$(dirname "$program")" -modfile "$work/go.mod" -mod=mod -race -buildvcs=false \
+        -o "$work/go-program"
       GORACE=atexit_sleep_ms=0 run_with_server "$work/go-program"
       ;;
     *.mts)
       cp "$program" "$work"
       (cd "$work" && "$target/typescript/node_modules/.bin/tsc" --strict --skipLibCheck \
-        --module node16 --target es2022 --lib es2023,esnext.disposable --types node main.mts)
+        --module nodenext --target esnext --lib esnext --types node main.mts)
       run_with_server node "$work/main.mjs"
       ;;
   esac
