@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"encoding"
 	"encoding/json"
+	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
 	"reflect"
@@ -126,6 +127,9 @@ func checkFields(v reflect.Value, depth int) error {
 }
 
 func encodesItself(v reflect.Value) bool {
-	return v.Type().Implements(reflect.TypeFor[json.Marshaler]()) ||
-		v.Type().Implements(reflect.TypeFor[encoding.TextMarshaler]())
+	t := v.Type()
+	return t.Implements(reflect.TypeFor[json.Marshaler]()) ||
+		t.Implements(reflect.TypeFor[jsonv2.MarshalerTo]()) ||
+		t.Implements(reflect.TypeFor[encoding.TextMarshaler]()) ||
+		t.Implements(reflect.TypeFor[encoding.TextAppender]())
 }
