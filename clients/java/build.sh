@@ -11,7 +11,7 @@ mkdir -p "$target/java"
 output=$(cd "$target/java" && pwd)
 
 # `install:help` downloads the plugin that quickstart.sh needs. That script runs concurrently with
-# the tests, and Maven 3.8 does not support concurrent downloads into one repository.
+# the tests, and shares the local repository's files, but not Maven's locks on them.
 cd "$here"
 [ -n "$(compgen -G "$output/*.jar")" ] || : >"$output/.built"
 when_changed "$output/.built" build.sh pom.xml src -- \

@@ -90,8 +90,8 @@ class Snippets {
     }
 }
 EOF
-mvn org.apache.maven.plugins:maven-compiler-plugin:3.13.0:compile \
-  org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath -Dmdep.outputFile=classpath
+mvn org.apache.maven.plugins:maven-compiler-plugin:3.16.0:compile \
+  org.apache.maven.plugins:maven-dependency-plugin:3.11.0:build-classpath -Dmdep.outputFile=classpath
 passed "the guide's $snippets Java snippets compile against the installed jar"
 
 : > server.log

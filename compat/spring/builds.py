@@ -50,7 +50,7 @@ def jars(boot: str, is_full: bool = False) -> list[str]:
     if not listing.exists():
         batch = "batch-jdbc" if boot >= "4" else "batch" if boot in VERSIONS else "jdbc"
         command = ["mvn", "-B", "-q", "-f", str(pom), f"-Dboot={boot}", f"-Dbatch={batch}"]
-        command += ["org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath"]
+        command += ["org.apache.maven.plugins:maven-dependency-plugin:3.11.0:build-classpath"]
         subprocess.run(
             [*command, f"-Dmdep.outputFile={listing}", *["-Pfull"] * is_full], check=True
         )
