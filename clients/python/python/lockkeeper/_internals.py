@@ -354,7 +354,7 @@ def has_failed(future: Future[Any] | asyncio.Future[Any]) -> bool:
     """Whether a finished future delivers no result. Its exception is not marked as retrieved."""
     if future.cancelled() or getattr(future, "_exception", None) is not None:
         return True
-    waiter = _captured(getattr(future, "_done_callbacks", ()), "chain_future", "destination")
+    waiter = _captured(getattr(future, "_done_callbacks", ()), "_chain_future", "destination")
     return waiter is not None and waiter.cancelled()
 
 
