@@ -5,11 +5,15 @@ import contextlib
 import functools
 from datetime import UTC, datetime
 from types import SimpleNamespace
+from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
 
 import lockkeeper
 import pytest
 from support import forever, is_free
+
+if TYPE_CHECKING:
+    from lockkeeper import Attempt
 
 
 @lockkeeper.locked("account/{account.id}/{kind}", timeout=30)
@@ -154,3 +158,15 @@ def test_default_client_is_configurable_and_replaced_after_close(lockkeeper_serv
     lockkeeper.configure_default_client(ttl=300)
     lockkeeper.default_client().close()
     assert remaining() > 200
+
+
+def test_annotations_may_use_names_that_exist_only_for_type_checkers(lockkeeper_client):
+    def work(attempt: Attempt) -> int:
+        return 1
+
+    @lockkeeper.locked("order/{order}")
+    @lockkeeper.once("ship/{order}")
+    def ship(order: int, carrier: Attempt | None = None) -> int:
+        return lockkeeper_client.once("label").run(work)
+
+    assert ship(7) == 1

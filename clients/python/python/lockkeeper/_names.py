@@ -10,6 +10,8 @@ from datetime import UTC, date, datetime, timedelta
 from typing import Any
 from uuid import UUID
 
+from ._options import signature_of
+
 Name = str | Callable[..., str]
 """A format string over the function's parameters, or a function with the same parameters."""
 
@@ -58,7 +60,7 @@ def namer(name: Name, function: Callable[..., object]) -> Callable[..., str]:
     """Returns a function that also rejects arguments with which `function` cannot be called."""
     while inspect.isfunction(function) and function in transparent:
         function = vars(function)["__wrapped__"]
-    outer, inner = inspect.signature(function, follow_wrapped=False), inspect.signature(function)
+    outer, inner = signature_of(function, follow_wrapped=False), signature_of(function)
     fields = set(_fields(name) if isinstance(name, str) else ())
     if not any(it.kind is it.VAR_KEYWORD for it in inner.parameters.values()):
         for field in fields - {*outer.parameters, *inner.parameters}:

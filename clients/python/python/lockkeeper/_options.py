@@ -1,6 +1,7 @@
 """Validates the arguments of requests before anything is sent."""
 
 import inspect
+from annotationlib import Format
 from asyncio import isfuture
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
@@ -129,6 +130,15 @@ def once_options(
     }
 
 
+def signature_of(
+    function: Callable[..., object], *, follow_wrapped: bool = True
+) -> inspect.Signature:
+    """Accepts annotations whose names are defined later, or only for type checkers."""
+    return inspect.signature(
+        function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
+    )
+
+
 def check_callback(name: str, function: Callable[..., object], *, allow_async: bool) -> None:
     """Rejects a function that cannot be called. Calling it would leave a key interrupted."""
     if not callable(function):
@@ -139,7 +149,7 @@ def check_callback(name: str, function: Callable[..., object], *, allow_async: b
         if not allow_async and inspect.iscoroutinefunction(code):
             raise TypeError(f"{name} is a coroutine function; use lockkeeper.aio")
     try:
-        inspect.signature(function, follow_wrapped=False).bind(None)
+        signature_of(function, follow_wrapped=False).bind(None)
     except TypeError as error:
         raise TypeError(f"{name} must accept one argument: {error}") from None
     except ValueError:

@@ -1,7 +1,6 @@
 """A FastAPI dependency that runs a request's SQLAlchemy transaction under a lock."""
 
 import asyncio
-import inspect
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -16,7 +15,7 @@ from sqlalchemy.orm import Session
 
 from ._decorators import RequestOptions, as_current, split_lock_options
 from ._default import default_client
-from ._options import set_options
+from ._options import set_options, signature_of
 from .aio import Lease
 from .aio._supervisor import supervised
 from .sqlalchemy._session import connections_of
@@ -76,7 +75,7 @@ def locked_session(
 
 
 def _check_name(name: object) -> None:
-    parameters = inspect.signature(name).parameters.values() if callable(name) else None
+    parameters = signature_of(name).parameters.values() if callable(name) else None
     if parameters is None or any(it.annotation is it.empty is it.default for it in parameters):
         raise TypeError(
             "name must be a function with annotated parameters, such as `account_id: int`; "
