@@ -4,6 +4,7 @@ import atexit
 import contextlib
 import logging
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -15,6 +16,7 @@ logger = logging.getLogger("lockkeeper")
 
 # How long an exiting process waits for the remaining events to be logged, in seconds.
 _FLUSH_MAX = 1.0
+_FLUSH_POLL = 0.001
 
 _thread: threading.Thread | None = None
 
@@ -43,5 +45,7 @@ def _forward(log: Log, wait: Callable[[Call], Any]) -> None:
 @atexit.register
 def _stop_forwarding() -> None:
     Log.close()
-    if _thread is not None:
-        _thread.join(_FLUSH_MAX)
+    deadline = time.monotonic() + _FLUSH_MAX
+    # Under gevent, `join` fails if another native thread has started the greenlet.
+    while _thread is not None and _thread.is_alive() and time.monotonic() < deadline:
+        time.sleep(_FLUSH_POLL)
