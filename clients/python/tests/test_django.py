@@ -243,7 +243,7 @@ def test_manual_savepoint_reverts_a_job_completely_or_partly():
     whole = locks.once("whole", retry_after_rollback=True)(add)
     part = locks.once("part", retry_after_rollback=True)(lambda: [add(), add("sqlite")])
     with locks.lock("a"), locks.lock("b", using="sqlite"):
-        savepoint = transaction.savepoint()
+        savepoint = transaction.savepoint_create()
         whole(), part()
         transaction.savepoint_rollback(savepoint)
     whole()
