@@ -23,7 +23,9 @@ trap 'rm -rf "$copy"' EXIT
 cd "$copy"
 cp -r ../package/. "$here"/{test,tools/eslint.config.mjs} "$REPOSITORY"/bench/typescript/*.mjs .
 
-when_changed ../.linted . ../.installed -- ../node_modules/.bin/eslint --max-warnings 0 . &
+# Without --config, ESLint would also load the package's own copy of the configuration.
+when_changed ../.linted . ../.installed -- \
+  ../node_modules/.bin/eslint --config eslint.config.mjs --max-warnings 0 . &
 linter=$!
 tests=(test/quick/*.mjs)
 [ $# = 1 ] || tests+=(test/slow/*.mjs)

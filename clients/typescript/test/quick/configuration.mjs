@@ -19,9 +19,12 @@ test("the package has the server's version, and is built with the tested tools",
   const { version, devDependencies } = require("lockkeeper/package.json");
   const manifest = require("node:fs").readFileSync(`${process.env.REPOSITORY}/Cargo.toml`, "utf8");
   assert.equal(version, /^version = "(.*)"/m.exec(manifest)[1]);
-  for (const [name, pinned] of Object.entries(devDependencies)) {
-    assert.equal(require(`${name}/package.json`).version, pinned);
-  }
+  // Two packages among the tools have a `tsc`, so this checks the one that the build runs.
+  const banner = require("node:child_process").execFileSync("../node_modules/.bin/tsc", ["-v"]);
+  assert.deepEqual(devDependencies, {
+    "@types/node": require("@types/node/package.json").version,
+    typescript: /^Version (.*)/.exec(banner)[1],
+  });
 });
 
 test("invalid URLs are rejected without quoting secrets", () => {

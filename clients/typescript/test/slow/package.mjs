@@ -52,7 +52,7 @@ test("the package installs from an archive, and has types for import and require
   const { cwd, node } = await installAndRun(t, `${source}/${archive}`);
   cpSync("test/types", cwd, { recursive: true });
   examples.forEach((example, index) => writeFileSync(`${cwd}/example${index}.mts`, example));
-  await node(`${TOOLS}/typescript/bin/tsc`, "--typeRoots", `${TOOLS}/@types`);
+  await node(`${TOOLS}/.bin/tsc`, "--typeRoots", `${TOOLS}/@types`);
   assert.equal(await node("usage.cjs"), "true\n");
   await node(`example${examples.findIndex((it) => it.includes("lockkeeper/testing"))}.mjs`);
 });
