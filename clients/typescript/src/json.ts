@@ -6,6 +6,9 @@ const RESULT_BYTES_MAX = 32 * 1024;
 /** A request has at most 64 KiB, including the name and up to 64 replaced handles. */
 const INPUT_BYTES_MAX = 56 * 1024;
 
+// TypeDoc compiles this file with TypeScript 6, which does not declare the function.
+const { isRawJSON } = JSON as JSON & { isRawJSON(value: unknown): value is { rawJSON: string } };
+
 export function encodeInput(name: string, input: unknown): unknown {
   try {
     if (input === undefined) throw new Error("it is undefined; omit the option, or pass null");
@@ -48,6 +51,12 @@ function unsupported(value: unknown): string | undefined {
     default: return `a ${typeof value}`;
   }
   if (value === null || Array.isArray(value)) return undefined;
+  if (isRawJSON(value)) {
+    // `encode` parses the text again, which would round the integer.
+    const parsed: unknown = JSON.parse(value.rawJSON);
+    const isRounded = /^-?\d+$/.test(value.rawJSON) && !Number.isSafeInteger(parsed);
+    return isRounded ? "an unsafe integer" : unsupported(parsed);
+  }
   if (tag(value) !== "Object") return `the type ${tag(value)}`;
   const prototype: unknown = Object.getPrototypeOf(value);
   const isPlain = prototype === null || Object.getPrototypeOf(prototype) === null;

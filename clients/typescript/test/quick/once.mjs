@@ -14,7 +14,7 @@ const cycle = {};
 cycle.self = cycle;
 const UNSTORABLE = [
   1n, NaN, new Map([[1, 2]]), { nested: new Set() }, [Promise.resolve()], new Date(NaN), "\ud800",
-  new (class {})(), fail, cycle,
+  new (class {})(), fail, cycle, JSON.rawJSON("9007199254740993"), JSON.rawJSON("1e999"),
 ];
 
 describe("jobs", { concurrency: true }, () => {
