@@ -66,10 +66,10 @@ venv() {
   echo "$dir"
 }
 
-# The environment for kazoo's own tests, which need setuptools for pkg_resources; prints its path.
+# The environment for kazoo's own tests; prints its path.
 kazoo_venv() {
-  venv kazoo kazoo==2.11.0 pytest==8.4.2 pytest-timeout==2.4.0 gevent==25.9.1 eventlet==0.40.3 \
-    pure-sasl==0.6.2 objgraph==3.6.2 'setuptools<80'
+  venv kazoo kazoo==2.11.0 pytest==9.2.0 pytest-timeout==2.4.0 gevent==26.9.0 eventlet==0.41.4 \
+    pure-sasl==0.6.2 objgraph==3.7.0
 }
 
 # probe [FEATURES]: builds the program that measures (probe/); sets PROBE.
