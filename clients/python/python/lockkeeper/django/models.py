@@ -1,5 +1,8 @@
 """The table that stores the newest fencing token of each lock."""
 
+# The fields are generic only for type checkers, so their annotations must stay strings.
+from __future__ import annotations
+
 from django.db import models
 
 
