@@ -34,8 +34,8 @@ build_go() {
 build_typescript() {
   generate typescript-fetch
   cp "$here/clients/check.ts" .
-  quietly npm install --prefix . typescript@5.9.3 @types/node@20.19.0
-  node_modules/.bin/tsc --strict --skipLibCheck --target es2022 --module commonjs check.ts
+  quietly npm install --prefix . typescript@7.1.2 @types/node@26.6.13
+  node_modules/.bin/tsc --strict --skipLibCheck --types node --module commonjs check.ts
 }
 
 build_python() {
