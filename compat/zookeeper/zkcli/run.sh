@@ -11,8 +11,9 @@ jars; server_command
 start_server zkcli -Dzookeeper.enforceQuota=true
 # Without JLine the client reads its standard input line by line and prints no prompts.
 CLASSES=$(ls "$JARS"/*.jar | grep -v jline | tr '\n' :)
+# The JVM would print a warning into the transcript if Netty used sun.misc.Unsafe.
 cli() { java -Xmx128m -XX:TieredStopAtLevel=1 -cp "$CLASSES" -Dorg.slf4j.simpleLogger.defaultLogLevel=off \
-  org.apache.zookeeper.ZooKeeperMain -server "127.0.0.1:$PORT" "$@"; }
+  -Dio.netty.noUnsafe=true org.apache.zookeeper.ZooKeeperMain -server "127.0.0.1:$PORT" "$@"; }
 OUT=$COMPAT_WORK/zkcli-$SERVER.txt
 COMMANDS=$(grep -v -e '^#' -e '^$' "$COMPAT/zkcli/session.txt")
 # `quit` ends the JVM even if its event thread has not printed all events. The last one is "Closed".
