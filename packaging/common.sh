@@ -21,9 +21,9 @@ version_of() {
 }
 
 # shellcheck disable=SC2034 # The scripts that build for other systems use it.
-zig=ziglang==0.15.2
+zig=ziglang==0.17.1
 # shellcheck disable=SC2034
-zigbuild=cargo-zigbuild==0.24.0
+zigbuild=cargo-zigbuild==0.25.1
 
 # python_tools NAME REQUIREMENT...: installs programs from PyPI, and prints their directory.
 python_tools() {

@@ -28,4 +28,4 @@ Generator: lockkeeper
 Root-Is-Purelib: false
 Tag: py3-none-manylinux_2_${glibc}_$(uname -m)
 END
-"$(python_tools wheel wheel==0.45.1)/wheel" pack --dest-dir "$output" "$root"
+"$(python_tools wheel wheel==0.48.0)/wheel" pack --dest-dir "$output" "$root"
