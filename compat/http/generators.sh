@@ -10,7 +10,7 @@ PATH=$work/venv/bin:$PATH
 
 install_generators() {
   python3 -m venv "$work/venv"
-  pip install --quiet --no-compile openapi-generator-cli==7.26.0 openapi-python-client==0.29.1 \
+  pip install --quiet --no-compile openapi-generator-cli==7.29.0 openapi-python-client==0.29.1 \
     urllib3==2.8.1 python-dateutil==4.0.0
 }
 

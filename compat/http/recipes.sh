@@ -7,7 +7,7 @@ supervise 90 600 "$@"
 
 install_yaml() {
   python3 -m venv "$work/yaml"
-  "$work/yaml/bin/pip" install --quiet PyYAML==6.0.2
+  "$work/yaml/bin/pip" install --quiet PyYAML==6.0.5
 }
 
 when_changed "$work/yaml/.installed" "$0" -- install_yaml
