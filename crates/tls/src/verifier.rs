@@ -13,7 +13,6 @@ use std::sync::{Arc, OnceLock};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::{self, kx_group};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
@@ -33,14 +32,9 @@ pub const CLUSTER_SUBJECT: &str = "Lockkeeper cluster ";
 
 /// Returns the crypto provider for all TLS connections.
 #[must_use]
-#[expect(deprecated, reason = "ring lacks post-quantum key exchange; see decisions.md")]
 pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
-    Arc::clone(PROVIDER.get_or_init(|| {
-        // The default prefers P-384, which adds a round trip for a client that offers X25519 first.
-        let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
-        Arc::new(CryptoProvider { kx_groups, ..ring::default_provider() })
-    }))
+    Arc::clone(PROVIDER.get_or_init(|| Arc::new(rustls::crypto::ring::default_provider())))
 }
 
 /// The CAs that are trusted to issue server certificates.

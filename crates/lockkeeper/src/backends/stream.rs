@@ -68,7 +68,6 @@ impl Tls {
         identity: Option<ClientIdentity>,
         hint: &'static str,
     ) -> Result<Self, String> {
-        #[expect(deprecated, reason = "ring lacks post-quantum key exchange; see decisions.md")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
