@@ -108,7 +108,8 @@ async fn waiting_set_holds_exactly_the_earlier_locks() {
     let id = soon("a session", session()).await;
     for (index, guard) in busy {
         let is_waiting = async || {
-            let details = other.admin().get_session(id).await.unwrap().unwrap();
+            // The client knows its session's ID before the cluster has opened the session.
+            let Some(details) = other.admin().get_session(id).await.unwrap() else { return false };
             let mut held: Vec<_> = details.holds.into_iter().map(|hold| hold.lock).collect();
             held.sort();
             held == names[..index] && details.waits.iter().map(|it| &it.lock).eq([&names[index]])
