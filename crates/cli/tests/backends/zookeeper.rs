@@ -10,7 +10,7 @@ use crate::service::{ACCOUNTS, Servers, Service, command, hosts, repository, run
 
 /// Builds a command that runs `kazoo_client.py`.
 pub(crate) fn kazoo(ports: &[u16], line: &str) -> Command {
-    let venv = Path::new(env!("CARGO_TARGET_TMPDIR")).join("../zookeeper/venv-kazoo-client");
+    let venv = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("zookeeper/venv-kazoo-client");
     let mut kazoo = Command::new(venv.join("bin/python"));
     kazoo.arg(repository("crates/lockkeeper/tests/common/kazoo_client.py")).arg(hosts(ports));
     kazoo.args(line.split_whitespace());
