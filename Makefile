@@ -49,13 +49,13 @@ root:
 nextest:
 	@.ci/tools $(TOOLS) cargo-nextest
 
-## Installs cargo-nextest, PostgreSQL, etcd, ZooKeeper, iproute2, libfaketime, OpenSSL, Chromium and
-## Maven if they are missing.
+## Installs cargo-nextest, PostgreSQL, etcd, ZooKeeper, iproute2, libfaketime, OpenSSL and Chromium
+## if they are missing.
 tools: nextest
 	@.ci/postgres
 	@.ci/etcd $(TOOLS)
 	@.ci/zookeeper
-	@$(MAKE) --no-print-directory packages PACKAGES="ip:iproute2 faketime:faketime openssl:openssl chromium:chromium mvn:maven"
+	@$(MAKE) --no-print-directory packages PACKAGES="ip:iproute2 faketime:faketime openssl:openssl chromium:chromium"
 
 ## Checks that the test runner scripts fail on a timeout, a non-zero exit status or missing tests.
 script-tests:

@@ -41,7 +41,7 @@ jobs:
       - name: Install the prerequisites
         run: |
           sudo apt-get update
-          sudo apt-get install --yes --no-install-recommends build-essential debian-archive-keyring python3-venv
+          sudo apt-get install --yes --no-install-recommends build-essential debian-archive-keyring
       - name: Build the artifacts
         run: |
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make dist
