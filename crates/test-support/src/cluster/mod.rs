@@ -77,7 +77,7 @@ impl Cluster {
     pub fn of_three(program: impl AsRef<Path>) -> Self {
         let mut cluster = Self::new(program);
         (1..=3).for_each(|id| cluster.start_member(id, &[]));
-        cluster.leader();
+        (1..=3).for_each(|id| _ = cluster.wait_for_leader(id));
         cluster
     }
 
