@@ -88,14 +88,19 @@ fn invalid_log_level_is_rejected_from_file_flag_and_environment() {
 }
 
 #[test]
-fn unknown_environment_variable_is_reported() {
+fn unknown_environment_variable_is_rejected() {
     let home = Home::new();
-    let check = |variable: &str, value: &str| {
-        Finished::run(home.command(&["server", "--data-dir=data", "--check"]).env(variable, value))
+    let server = |options: &[&str], variable: &str, value: &str| {
+        let mut command = home.command(&["server", "--data-dir=data", "--listen=127.0.0.1:0"]);
+        Finished::run(command.args(options).env(variable, value))
     };
-    let text = ["LOCKKEEPER_DATA_DRI is not a known setting", "did you mean LOCKKEEPER_DATA_DIR?"];
-    check("LOCKKEEPER_DATA_DRI", "/x").assert(78, &text);
-    check("LOCKKEEPER_PORT", "tcp://10.0.0.1:2379").assert(0, &[]);
+    let text = ["LOCKKEEPER_CLUSTR is not a known setting", "did you mean LOCKKEEPER_CLUSTER?"];
+    for options in [&["--check"][..], &[]] {
+        server(options, "LOCKKEEPER_CLUSTR", "1=a:1,2=b:1,3=c:1").assert(78, &text);
+    }
+    assert!(!home.path("data").exists());
+    server(&["--check"], "LOCKKEEPER_PORT", "tcp://10.0.0.1:2379").assert(0, &[]);
+    server(&["--check"], "LOCKKEEPER_HANDLE_FILE", "deploy.handle").assert(0, &[]);
 }
 
 #[test]

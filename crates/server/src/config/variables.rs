@@ -4,7 +4,7 @@ use super::Settings;
 use super::settings::nearest_key;
 
 /// Environment variables used by other subcommands or by tests.
-const OTHERS: [&str; 20] = [
+const OTHERS: [&str; 24] = [
     "ACQUIRED_AT",
     "BIN",
     "CLIENT_CONFIG",
@@ -12,22 +12,26 @@ const OTHERS: [&str; 20] = [
     "CONFIG",
     "CROWD",
     "EMBEDDED_IDLE",
+    "HANDLE",
+    "HANDLE_FILE",
     "INTERRUPTED",
     "LOCK",
     "LOG",
     "OWNER",
     "PID",
+    "PROFILE",
     "PROGRESS",
     "SCHEDULED_AT",
     "SERVER",
     "SESSION",
     "TOKEN",
+    "TOKENS",
     "TTL_MS",
     "URL",
     "WAITED_MS",
 ];
 
-/// Returns a warning if `variable` starts with `LOCKKEEPER_` but is not a known variable.
+/// Returns an error message if `variable` starts with `LOCKKEEPER_` but is not a known variable.
 #[must_use]
 pub fn misspelt_variable(variable: &str, value: &str) -> Option<String> {
     let name = variable.strip_prefix("LOCKKEEPER_")?;
@@ -40,7 +44,7 @@ pub fn misspelt_variable(variable: &str, value: &str) -> Option<String> {
         Some(nearest) => format!("did you mean LOCKKEEPER_{}?", nearest.to_ascii_uppercase()),
         None => "unset it, or see the settings in docs/lockkeeper.example.toml".to_owned(),
     };
-    Some(format!("{variable} is not a known setting and is ignored; {advice}"))
+    Some(format!("{variable} is not a known setting; {advice}"))
 }
 
 /// Whether Kubernetes injected the variable. Kubernetes sets such variables in every container for

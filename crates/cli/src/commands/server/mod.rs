@@ -24,20 +24,16 @@ pub(crate) async fn run(global: &Global, flags: args::Server) -> Result<u8, Fail
     let check = flags.check;
     let file = flags.config.clone();
     let config = ServerConfig::load(file.as_deref(), std::env::vars_os(), settings(global, flags))?;
-    let misspelt: Vec<_> = std::env::vars_os().filter_map(misspelt).collect();
+    if let Some(what) = std::env::vars_os().find_map(misspelt) {
+        return Err(Failure::new(Reason::Config, what));
+    }
     if check {
         logs::parse(&config.log_level)?;
-        if let Some(first) = misspelt.first() {
-            return Err(Failure::new(Reason::Config, first.clone()));
-        }
         output::line("the configuration is valid")?;
         return Ok(0);
     }
     require_linux()?;
     let _logs = logs::start(&config.log_level, config.log_format == LogFormat::Json)?;
-    for variable in misspelt {
-        tracing::warn!("{variable}");
-    }
     let served = serve(config, async |server| {
         tokio::spawn(systemd::report(server.node().clone()));
         Ok(())
