@@ -62,6 +62,12 @@ pub(crate) fn hide_token() -> io::Result<()> {
     Err(command.exec())
 }
 
+/// Returns the URL from the environment or the configuration files.
+fn configured() -> Result<Option<String>, Failure> {
+    let variable = env::var("LOCKKEEPER_URL").ok().filter(|url| !url.is_empty());
+    variable.map_or_else(config::url, |url| Ok(Some(url)))
+}
+
 /// The servers that a command connects to.
 pub(crate) struct Target {
     url: String,
@@ -74,7 +80,6 @@ impl Target {
     ///
     /// Fails with [`Reason::NoUrl`] if no URL is set.
     pub(crate) fn of(global: &Global) -> Result<Self, Failure> {
-        let variable = env::var("LOCKKEEPER_URL").ok().filter(|url| !url.is_empty());
         let explicit = |url: String| match url.split_once(",lockkeeper://") {
             Some(_) => {
                 let shown = printable_url(&url);
@@ -88,10 +93,7 @@ impl Target {
             }
             None => Ok(Self { url }),
         };
-        let configured = match (&global.url, global.local, variable) {
-            (None, false, None) => config::url()?,
-            (_, _, variable) => variable,
-        };
+        let configured = if global.url.is_none() && !global.local { configured()? } else { None };
         match (&global.url, global.local, configured) {
             (Some(url), _, _) => explicit(url.clone()),
             (None, true, _) => explicit(EMBEDDED.to_owned()),
@@ -108,6 +110,17 @@ impl Target {
     /// Returns the URL, including any access token.
     pub(crate) fn url(&self) -> String {
         self.url.clone()
+    }
+
+    /// Returns the URL that a command receives. `--local` applies to one lock, so it must not move
+    /// the command's own locks away from the configured servers.
+    pub(crate) fn url_for_command(&self, global: &Global) -> String {
+        match global.local.then(configured) {
+            None | Some(Ok(None)) => self.url(),
+            Some(Ok(Some(url))) => url,
+            // A nested call reads the file again, and reports the error.
+            Some(Err(_)) => String::new(),
+        }
     }
 
     /// Returns a client builder for this target. Starts the embedded server if the URL selects it.

@@ -22,6 +22,24 @@ fn unattended_job_requires_a_url_or_the_local_flag() {
 }
 
 #[test]
+fn local_lock_does_not_move_the_locks_of_its_command_to_the_embedded_server() {
+    let home = Home::new();
+    fs::write(home.path("set"), "url = \"lockkeeper://a\"").unwrap();
+    fs::write(home.path("invalid"), "url =").unwrap();
+    for (variable, value, expected) in [
+        ("LOCKKEEPER_URL", "", "embedded:"),
+        ("LOCKKEEPER_URL", "lockkeeper://b", "lockkeeper://b"),
+        ("LOCKKEEPER_URL", "lockkeeper://lk1_secret@b", "file:"),
+        ("LOCKKEEPER_CLIENT_CONFIG", "set", "lockkeeper://a"),
+        ("LOCKKEEPER_CLIENT_CONFIG", "invalid", "\n"),
+    ] {
+        let mut lock = home.command(&["--local", "lock", "x", "--", "printenv", "LOCKKEEPER_URL"]);
+        let finished = Finished::run(lock.env(variable, value));
+        assert!(finished.stdout.starts_with(expected), "{value}: {finished:?}");
+    }
+}
+
+#[test]
 fn embedded_node_directory_is_private_to_the_user() {
     let home = Home::new();
     home.lock(&[], &["true"]).assert(0, &[]);

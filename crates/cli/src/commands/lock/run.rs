@@ -55,7 +55,7 @@ pub(crate) async fn run(
     let mut progress = Progress::new(options.progress, global, &request.name);
     let (start, mut client, reporter) = (Instant::now(), None, rx.reporter());
     let builder = target.client()?.owner(owner.clone());
-    let url = CommandUrl::new(target.url())?;
+    let url = CommandUrl::new(target.url_for_command(global))?;
     if let Some(warning) = request.once.as_ref().and_then(OnceOptions::zone_warning) {
         progress.warn(&warning);
     }
