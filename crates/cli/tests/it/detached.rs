@@ -74,12 +74,44 @@ fn handle_file_is_written_before_the_grant_and_never_replaced_while_in_use() {
 
     let mut killed = start("killed");
     killed.signal(Signal::STOP);
+    fs::remove_file(home.path("first.shared")).unwrap();
     with_handle(&home, "release", "first").assert(0, &[]);
     killed.signal(Signal::KILL);
     killed.wait();
     with_handle(&home, "release", "killed").assert(0, &[]);
     with_handle(&home, "release", "killed").assert(0, &["was not held"]);
     home.lock(&["-n"], &["true"]).assert(0, &[]);
+}
+
+#[test]
+fn rejected_run_cannot_release_the_lock_of_a_run_with_the_same_handle_file() {
+    let home = Home::new();
+    let second_run = |file: &str| {
+        let script = format!(
+            "set -e; trap '\"$0\" release --local --handle-file {file}' EXIT
+             \"$0\" --local {} {file}",
+            ACQUIRE.join(" ")
+        );
+        let finished = Finished::run(home.shell().args(["-c", &script, LOCKKEEPER]));
+        finished.assert(64, &["was used by two runs at once", &format!("delete {file}.shared")]);
+    };
+    let token = acquire(&home, &["holder"]).stdout;
+    let mut waiter = home.spawn(&[&ACQUIRE[..], &["waiter", "--local"]].concat());
+    home.wait_for_waiters(1);
+    second_run("holder");
+    second_run("waiter");
+    assert_eq!(home.who()["waiter_count"], 1);
+    with_handle(&home, "renew", "holder").assert(0, &[]);
+
+    home.run(&["unlock", "x", "--yes", "--now", "--if-token", token.trim()]).assert(0, &[]);
+    waiter.assert(0, &[]);
+    with_handle(&home, "release", "holder").assert(76, &["[LK-LOST]"]);
+    with_handle(&home, "release", "waiter").assert(64, &["its lock was not released"]);
+    fs::remove_file(home.path("waiter.shared")).unwrap();
+    with_handle(&home, "release", "waiter").assert(0, &[]);
+    // The marker ends with its handle.
+    acquire(&home, &["holder", "-n"]).assert(0, &[]);
+    with_handle(&home, "release", "holder").assert(0, &[]);
 }
 
 #[test]

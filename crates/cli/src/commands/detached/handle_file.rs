@@ -2,8 +2,11 @@
 //!
 //! The servers forget an ended handle, so only its file shows whether a lock was lost. A file with
 //! just a handle means that the lock was granted and has not been released.
+//!
+//! If `acquire` finds the file in use, two runs share it, and either may call `release` next. A
+//! marker file beside it then keeps one run from releasing the other's lock.
 
-use std::fs::{File, Permissions, TryLockError};
+use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -12,6 +15,7 @@ use lockkeeper_api::detached::{HANDLE_PREFIX, Handle};
 
 use crate::args::HandleSource;
 use crate::output::exit::{Failure, Reason};
+use crate::output::hints;
 
 const VARIABLE: &str = "LOCKKEEPER_HANDLE";
 
@@ -32,23 +36,32 @@ pub(super) struct Stored {
 pub(super) struct HandleFile {
     file: File,
     path: PathBuf,
+    /// Whether the marker existed before the file was opened, and so concerns an earlier handle.
+    was_shared: bool,
 }
 
 impl HandleFile {
-    /// Opens or creates the file, and keeps its contents.
-    pub(super) fn open(path: &Path) -> Result<Self, Failure> {
-        let mut options = File::options();
+    /// Opens or creates the file, and keeps its contents. Returns `None` if `acquire` is using it.
+    pub(super) fn open(path: &Path) -> Result<Option<Self>, Failure> {
+        let (mut options, was_shared) = (File::options(), marker(path).exists());
         let file = options.read(true).write(true).create(true).mode(0o600).open(path);
         let file = file.map_err(|error| failure(path, &error))?;
-        let usage = |what| Failure::new(Reason::Usage, format!("{} {what}", path.display()));
         if !file.metadata()?.is_file() {
-            return Err(usage("is not a regular file"));
+            let what = format!("{} is not a regular file", path.display());
+            return Err(Failure::new(Reason::Usage, what));
         }
         // Some network file systems have no locks.
-        if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
-            return Err(usage("is in use by another `lockkeeper acquire`"));
+        let is_busy = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+        Ok((!is_busy).then(|| Self { file, path: path.to_owned(), was_shared }))
+    }
+
+    /// Removes all traces of an earlier handle, which has ended.
+    pub(super) fn reset(&self) -> Result<(), Failure> {
+        if self.was_shared {
+            // If the marker remains, `release` reports it.
+            let _ = fs::remove_file(marker(&self.path));
         }
-        Ok(Self { file, path: path.to_owned() })
+        self.clear()
     }
 
     /// Returns the stored handle. Fails if the file has other contents, which must not be replaced.
@@ -84,11 +97,44 @@ impl HandleFile {
 /// Empties the file of a released handle, unless a later `acquire` has stored another one.
 pub(super) fn forget(source: &HandleSource, released: &Handle) -> Result<(), Failure> {
     let Some(path) = path_of(source).filter(|path| path.is_file()) else { return Ok(()) };
-    let file = HandleFile::open(path)?;
+    let Some(file) = HandleFile::open(path)? else { return Ok(()) };
     match file.handle()? {
         Some(stored) if stored.handle == released.handle => file.clear(),
         _ => Ok(()),
     }
+}
+
+/// Records that another run is using the file, and returns the error for `acquire`.
+pub(super) fn mark_shared(path: &Path, usage: &str) -> Failure {
+    let marker = marker(path);
+    match File::create_new(&marker) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+            let what =
+                format!("{} {usage}, and cannot be marked as shared: {error}", path.display());
+            Failure::new(Reason::Usage, what).advise("Give each run its own handle file.")
+        }
+        _ => shared(path, usage),
+    }
+}
+
+/// Fails if the handle in the file may belong to another run than the caller.
+pub(super) fn require_unshared(source: &HandleSource) -> Result<(), Failure> {
+    let Some(path) = path_of(source).filter(|path| marker(path).exists()) else { return Ok(()) };
+    Err(shared(path, "was used by two runs at once, so its lock was not released"))
+}
+
+fn shared(path: &Path, what: &str) -> Failure {
+    let (marker, path) = (marker(path), path.to_string_lossy());
+    let release = hints::line(&["release", "--handle-file", &path]);
+    Failure::new(Reason::Usage, format!("{path} {what}")).advise(format!(
+        "Give each run its own handle file. If no run needs that lock any more, delete {}, and \
+         run `{release}`.",
+        marker.display()
+    ))
+}
+
+fn marker(path: &Path) -> PathBuf {
+    path.with_added_extension("shared")
 }
 
 fn path_of(source: &HandleSource) -> Option<&Path> {

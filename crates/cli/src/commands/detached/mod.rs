@@ -11,12 +11,12 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use self::calls::{Rejected, Servers};
-use self::handle_file::{HandleFile, Stored};
+use self::handle_file::{HandleFile, Stored, mark_shared};
 use crate::args::{Acquire, Global, HandleSource, Output, ProgressFormat};
 use crate::commands::lock::truncate;
 use crate::output::exit::{Failure, Reason};
 use crate::output::progress::Progress;
-use crate::output::{self, hints, text};
+use crate::output::{self, text};
 use crate::process::signals::Signals;
 
 /// How long one call waits in the queue. A short call detects a silent server while the waiter's
@@ -37,7 +37,8 @@ const WAITER_TTL: Duration = Duration::from_secs(9);
 
 pub(crate) async fn acquire(global: &Global, flags: &Acquire) -> Result<u8, Failure> {
     let (servers, mut signals) = (Servers::of(global)?, Signals::for_viewer()?);
-    let file = HandleFile::open(&flags.handle_file)?;
+    let busy = || mark_shared(&flags.handle_file, "is in use by another `lockkeeper acquire`");
+    let file = HandleFile::open(&flags.handle_file)?.ok_or_else(busy)?;
     let mut waiter = Waiter { servers: &servers, flags, file, handle: None, begun: Instant::now() };
     let mut progress = Progress::new(ProgressFormat::Plain, global, &flags.name);
     let granted = tokio::select! {
@@ -80,7 +81,7 @@ pub(crate) async fn renew(global: &Global, source: &HandleSource) -> Result<u8, 
 pub(crate) async fn release(global: &Global, source: &HandleSource) -> Result<u8, Failure> {
     let stored = handle_file::read(source)?;
     let ending = match &stored {
-        Some(stored) => end_handle(global, stored).await?,
+        Some(stored) => end_handle(global, source, stored).await?,
         None => Ending::NotHeld,
     };
     let mut progress = Progress::new(ProgressFormat::Plain, global, "release");
@@ -114,10 +115,17 @@ enum Ending {
     Lost,
 }
 
-async fn end_handle(global: &Global, stored: &Stored) -> Result<Ending, Failure> {
+async fn end_handle(
+    global: &Global,
+    source: &HandleSource,
+    stored: &Stored,
+) -> Result<Ending, Failure> {
     let (servers, until) = (Servers::of(global)?, Some(Instant::now() + OUTAGE_MAX));
     // A release that is repeated after a lost response cannot tell whether the lock was held.
     let before: Status = servers.call("status", &stored.handle, until).await?;
+    if before.name.is_some() || before.is_live && !stored.is_granted {
+        handle_file::require_unshared(source)?;
+    }
     let released: Released = servers.call("release", &stored.handle, until).await?;
     Ok(if before.token.is_some() || released.was_held {
         Ending::Released
@@ -199,20 +207,17 @@ impl Waiter<'_> {
     /// Fails if the file has a handle that is still in use, because its lock could then not be
     /// released. Otherwise, empties the file, so that `release` reports no earlier run's loss.
     async fn check_earlier_handle(&self) -> Result<(), Failure> {
-        let Some(earlier) = self.file.handle()? else { return Ok(()) };
+        let Some(earlier) = self.file.handle()? else { return self.file.reset() };
         let status: Status = self.servers.call("status", &earlier, self.deadline()).await?;
         let Some(lock) = status.name else {
             if status.is_live {
                 // A delayed request could still use the handle.
                 self.servers.call::<Released>("release", &earlier, self.deadline()).await?;
             }
-            return self.file.clear();
+            return self.file.reset();
         };
-        let (path, lock) = (self.flags.handle_file.to_string_lossy(), text::Printable(&lock));
-        let what = format!("{path} has a handle that is still in use for {lock}");
-        let release = hints::line(&["release", "--handle-file", &path]);
-        let advice = format!("Use another file, or release that lock with `{release}`.");
-        Err(Failure::new(Reason::Usage, what).advise(advice))
+        let usage = format!("has a handle that is still in use for {}", text::Printable(&lock));
+        Err(mark_shared(&self.flags.handle_file, &usage))
     }
 
     /// Opens a handle, and stores it before it can hold a lock.
