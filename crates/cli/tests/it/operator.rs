@@ -85,6 +85,14 @@ fn ls_lists_locks_in_use() {
     let table = home.run(&["ls"]).stdout;
     assert_eq!(table.lines().count(), 4, "{table}");
     assert!(table.starts_with("LOCK"), "{table}");
+
+    let _waiters = ["b/1", "a/2", "a/2"].map(|name| {
+        let waiter = home.spawn(&["lock", name, "--local"]);
+        wait_for("the request is queued", || waiter.output_text().find("queue"));
+        waiter
+    });
+    assert_eq!(names(&home.run(&["ls", "--waiting", "-o", "json"])), ["a/2", "b/1"]);
+    assert_eq!(names(&home.run(&["ls", "b", "--waiting", "-o", "json"])), ["b/1"]);
 }
 
 #[test]

@@ -151,11 +151,11 @@ async fn diagnose_timeout(settings: &Settings) -> Option<Error> {
     let response = connection.call_once(query, Kind::Repeatable, until).await;
     let Ok(response::Body::Cluster(cluster)) = response else { return None };
     if cluster.leader != cluster.node {
-        let why =
-            if cluster.leader == 0 { "it has no leader" } else { "its leader is not responding" };
-        let server = connection.server();
-        let message =
-            format!("{server} is reachable, but {why}: a majority of the servers is needed");
+        let why = match cluster.leader {
+            0 => "it has no leader: a majority of the servers is needed",
+            _ => "it is overloaded, or its leader is not responding",
+        };
+        let message = format!("{} is reachable, but {why}", connection.server());
         return Some(Error::Unavailable { message });
     }
     let voters = cluster.members.iter().filter(|member| member.is_voter);

@@ -3,6 +3,8 @@
 //! A lock is identified by its protocol and its name. For each protocol, the view needs the lock
 //! names in order, the contenders of one lock, and the entries of one session.
 
+use std::collections::BTreeSet;
+
 use lockkeeper_core::{SessionId, Stamp, StateMachine};
 use lockkeeper_wire::native::{self as wire, lock::Kind};
 
@@ -139,7 +141,15 @@ impl<'a> Locks<'a> {
         (count_max, only_awaited): (usize, bool),
         is_shown: impl Fn(&str) -> bool,
     ) -> wire::Locks {
-        let mut names = KINDS.map(|kind| (kind, self.names(kind, prefix, after).peekable()));
+        let names = |kind| match kind {
+            Kind::Native if only_awaited => {
+                let names = self.state.awaited_locks().map(|name| &**name);
+                let names = names.filter(|name| name.starts_with(prefix) && Some(*name) > after);
+                Box::new(names.collect::<BTreeSet<_>>().into_iter())
+            }
+            _ => self.names(kind, prefix, after),
+        };
+        let mut names = KINDS.map(|kind| (kind, names(kind).peekable()));
         let (mut page, mut space) = (wire::Locks::default(), ListSpace::default());
         let mut steps = LOCK_CHILDREN_SCANNED_MAX;
         while let Some(name) = names.iter_mut().filter_map(|(_, it)| it.peek().copied()).min() {

@@ -183,7 +183,7 @@ impl Queries {
         list: wire::ListLocks,
     ) -> Result<(), ErrorBody> {
         let count_max = clamp_count(list.count_max, PAGE_DEFAULT, PAGE_MAX);
-        // Even a short page of awaited locks may need a scan of all locks.
+        // Even a short page of awaited locks may need a scan of all waiters.
         self.select_queue(if list.only_awaited { PAGE_MAX } else { count_max });
         let caller = Arc::clone(self.outbox.caller());
         let query = move |state: &StateMachine, now| {
