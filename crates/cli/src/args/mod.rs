@@ -102,7 +102,7 @@ pub(crate) struct Global {
     #[arg(hide_possible_values = true)]
     pub(crate) output: Output,
 
-    /// Print only errors. A busy lock is not an error
+    /// Print only results and errors. A busy lock is not an error
     #[arg(short, long, global = true, conflicts_with = "verbose")]
     pub(crate) quiet: bool,
 

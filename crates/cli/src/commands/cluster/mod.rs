@@ -70,8 +70,9 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Result<u8, 
             }
             let backup = admin.backup().await?;
             save(&file, &backup).map_err(|error| not_saved(&file, &error))?;
-            let (file, size) = (file.display(), backup.len());
-            output::line(format!("wrote {size} bytes to {file}"))?;
+            if !global.quiet {
+                output::line(format!("wrote {} bytes to {}", backup.len(), file.display()))?;
+            }
         }
         ClusterCommand::EndSilence { .. } => {
             admin.end_silence().await?;
