@@ -70,7 +70,7 @@ impl Record {
             return if is_other { Err(Error::OtherInput) } else { Ok(Decision::unchanged(begun)) };
         }
 
-        let is_due = self.is_due(&run, options.check, &begin.schedule)?;
+        let is_due = self.is_due(&run, call, store.rules)?;
         let gap = store.gap.filter(|gap| match &run.calendar {
             Some(calendar) => calendar.times.may_have_run_during(gap),
             None => begin.schedule.may_have_run_during(gap, self.newest()),
@@ -170,16 +170,21 @@ impl Record {
         let run = Run::new(call, &Holder { token: Token(0), host: "", pid: 0, at: now });
         self.open.is_empty()
             && call.check_clock(now).is_ok()
-            && self.is_due(&run, call.options.check, &call.begin.schedule) == Ok(false)
+            && self.is_due(&run, call, Rules::LATEST) == Ok(false)
             && self.newest().is_some_and(|run| !run.conflicts_with_input(call.begin.input))
     }
 
-    /// Returns whether `call` starts a new run. `clock` has the times on the caller's clock.
-    fn is_due(&self, call: &Run, check: ScheduleCheck, clock: &Schedule) -> Result<bool, Error> {
-        let Some(calendar) = &call.calendar else {
-            // A registered job would become a one-time key, which never runs again.
-            let is_registered = !self.has_runs() && self.calendar().is_some();
-            return match is_registered && call.every_ms == 0 {
+    /// Returns whether `call`, which describes `run`, starts a new run.
+    fn is_due(&self, run: &Run, call: &Call<'_>, rules: Rules) -> Result<bool, Error> {
+        let (check, clock) = (call.options.check, &call.begin.schedule);
+        let Some(calendar) = &run.calendar else {
+            // A one-time call may retry an interrupted run of a recurring job. Otherwise, it would
+            // replay the last run forever, or turn a registered job into a one-time key.
+            let is_recurring = match self.newest() {
+                None => self.calendar().is_some(),
+                Some(last) => rules >= Rules::Lasting && self.open.is_empty() && last.every_ms > 0,
+            };
+            return match is_recurring && run.every_ms == 0 {
                 true => Err(Error::OtherSchedule),
                 false => clock.is_due(self.newest()),
             };

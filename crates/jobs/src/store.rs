@@ -18,7 +18,7 @@ pub enum Rules {
     /// Marked runs. A schedule change keeps the record's retention.
     Repairs,
     /// Only a one-time key with an explicit retention expires. Failed and missed times stay in a
-    /// backlog, and a failed run has a duration.
+    /// backlog, and a failed run has a duration. A one-time call cannot replay a recurring job.
     Lasting,
 }
 

@@ -138,7 +138,9 @@ pub(crate) fn code_and_text(refusal: &Refusal) -> (Code, String) {
             "the schedule needs four increasing times and an expression, which may have at most \
              512 bytes together with the zone",
         ),
-        Refusal::OtherSchedule => (Code::OtherSchedule, "the key has a different schedule"),
+        Refusal::OtherSchedule => {
+            (Code::OtherSchedule, "the key has a different schedule or interval than this call")
+        }
         Refusal::Superseded => {
             (Code::Superseded, "the key already has a run for a later scheduled time")
         }
@@ -148,7 +150,7 @@ pub(crate) fn code_and_text(refusal: &Refusal) -> (Code, String) {
         Refusal::TimeObscured => (
             Code::NotMissed,
             "that scheduled time is not known to be unrepaired, and precedes the key's record, a \
-             restore, a schedule change or the last 20 runs",
+             restore or a schedule change",
         ),
         Refusal::NotInterrupted => (
             Code::StaleToken,

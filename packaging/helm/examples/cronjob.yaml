@@ -53,6 +53,7 @@ spec:
                 - --tz=UTC
                 - --dialect=kubernetes
                 - --wait=1h
+                - --truncated-exit-code=0 # No program reads the output of a replay.
                 - --
                 - /bin/sh
                 - -c

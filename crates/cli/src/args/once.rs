@@ -71,7 +71,7 @@ pub(crate) struct Once {
     pub(crate) replayed_exit_code: Option<u8>,
 
     /// Exit code if the replayed output is truncated, missing, or mixed with stderr [default: fail
-    /// if the stdout of a one-time key goes to a file or pipe, and otherwise as for any replay]
+    /// if stdout goes to a file or pipe, and otherwise as for any replay]
     #[arg(long, value_name = "N")]
     pub(crate) truncated_exit_code: Option<u8>,
 

@@ -255,6 +255,7 @@ fn check_of_all_jobs_fails_for_a_blind_token_and_a_filling_quota() {
             .then_some(())
     });
     run(&own, "once a/job --every 1h -- true").assert(0, &[]);
+    run(&other, "once b/job --every 1h -- true").assert(0, &[]);
     run(&other, "once check --all a/").assert(77, &["nothing was checked"]);
     run(&other, "once check --all b/").assert(0, &[]);
     for key in 0..6 {

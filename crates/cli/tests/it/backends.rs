@@ -182,7 +182,7 @@ fn check_operator_commands(url: &str) {
     }
     run("once mark-completed --prefix paid/ --yes").assert(0, &[]);
     run("once forget --prefix unpaid/ --yes").assert(0, &[]);
-    run("once paid/2 --keep 1d -- false").assert(0, &[]);
+    run("once paid/2 --keep 1d -- false").assert(65, &["marked as completed without a result"]);
     run("once unpaid/2 --keep 1d -- false").assert(1, &[]);
     run("once check job").assert(65, &["[LK-CHECK-FAILED]"]);
     run("once job --schedule @yearly -- false").assert(1, &[]);

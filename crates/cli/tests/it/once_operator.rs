@@ -126,7 +126,7 @@ fn named_key_is_marked_only_for_its_latest_attempt() {
     assert!(partial.stdout.contains("marked as completed: 1 of 1"), "{partial:?}");
     assert!(partial.stdout.contains("typo: not changed: it has no record"), "{partial:?}");
     store.expect("once mark-completed x --yes", &["x: already completed"]);
-    assert_eq!(store.expect("once x -- echo again", &[]), "");
+    assert_eq!(store.expect("once x --truncated-exit-code 0 -- echo again", &[]), "");
 }
 
 #[test]

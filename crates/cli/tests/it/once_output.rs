@@ -28,7 +28,7 @@ fn scripts_can_tell_a_run_from_a_complete_or_truncated_replay() {
 }
 
 #[test]
-fn replay_gives_the_stdout_of_a_one_time_key_or_fails() {
+fn replay_gives_the_stdout_of_the_job_or_fails() {
     let home = Home::new();
     let both = "echo out; echo err >&2";
     for (key, first, script, reported, loss) in [
@@ -36,9 +36,15 @@ fn replay_gives_the_stdout_of_a_one_time_key_or_fails() {
         ("merged", "2>&1", both, "merged", Some("together with its stderr")),
         ("missing", "--no-store-output", both, "missing", Some("was not stored")),
         ("noisy", "", "echo out; seq 20000 >&2", "truncated", None),
-        ("recurring", "--every 1d", "seq 20000", "truncated", None),
+        ("recurring --every 1d", "", "seq 20000", "truncated", Some("only the end of its output")),
+        ("marked", "", "false", "missing", Some("marked as completed without a result")),
     ] {
-        once(&home, key, first, script).assert(0, &[]);
+        if key == "marked" {
+            once(&home, key, first, script).assert(1, &[]);
+            home.run(&["once", "mark-completed", key, "--yes"]).assert(0, &[]);
+        } else {
+            once(&home, key, first, script).assert(0, &[]);
+        }
         for options in ["", "> file"] {
             let replayed = once(&home, key, options, "false");
             match loss {
@@ -57,9 +63,6 @@ fn replay_gives_the_stdout_of_a_one_time_key_or_fails() {
         let mut events = replayed.stderr.lines().filter_map(|it| it.parse::<Value>().ok());
         assert_eq!(events.find(|it| it["event"] == "replayed").unwrap()["output"], reported);
     }
-    once(&home, "marked", "", "false").assert(1, &[]);
-    home.run(&["once", "mark-completed", "marked", "--yes"]).assert(0, &[]);
-    once(&home, "marked", "", "false").assert(0, &[]);
 }
 
 #[test]

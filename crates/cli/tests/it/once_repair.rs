@@ -86,7 +86,7 @@ fn unrepaired_nights_fail_the_check_until_they_are_repaired() {
         .assert(0, &["00Z was missed"]);
     run("once check job --since 2d").assert(65, &[]);
     run("once check job --since 1d").assert(0, &[]);
-    run("once check --all --prefix other --since 7d").assert(0, &[]);
+    run("once check --all --prefix other --since 7d").assert(65, &["no key starts with other"]);
     run("once retry job -- CMD").assert(64, &["--at 2036-01-05T02:00:00Z, or --at 2036-01-06"]);
     (8..31).for_each(|day| site.succeed(&[&format!("{day:02} 03:00")]));
     let run = |line| paste(&site, "30 09:00", line);
@@ -230,9 +230,11 @@ fn time_that_is_not_late_yet_is_never_suggested() {
 
 #[test]
 fn two_operators_who_paste_one_retry_start_one_attempt() {
-    for (end, code) in [("true", 0), ("false", 1)] {
+    for (options, end, code) in
+        [(&[][..], "true", 0), (&[], "false", 1), (&["--every=1d"], "true", 0)]
+    {
         let home = Home::new();
-        home.start_as("once", &[], "false").assert(1, &[]);
+        home.start_as("once", options, "false").assert(1, &[]);
         let _holder = home.start(&[], "touch held; until [ -e go ]; do sleep 0.02; done");
         wait_for("the lock is held", || home.path("held").exists().then_some(()));
         let script = format!("echo ran >> log; {end}");
@@ -246,6 +248,15 @@ fn two_operators_who_paste_one_retry_start_one_attempt() {
         second.assert(75, &["in the meantime"]);
         assert_eq!(home.read("log"), "ran\n");
     }
+}
+
+#[test]
+fn check_fails_if_there_is_nothing_to_check() {
+    let home = Home::new();
+    home.run(&["once", "check", "--all"]).assert(65, &["there are no jobs", "[LK-CHECK-FAILED]"]);
+    home.start_as("once", &[], "true").assert(0, &[]);
+    home.run(&["once", "check", "--all"]).assert(0, &[]);
+    home.run(&["once", "check", "--all", "x"]).assert(0, &[]);
 }
 
 #[test]

@@ -90,7 +90,7 @@ fn suggested_command_records_a_scheduled_run_that_the_backup_lacks() {
         let mark = mark.replace("--at", option);
         let words = Vec::from_iter(mark.split(' ').skip(1).chain(["--yes"]));
         Finished::run(&mut home.command(&words)).assert(0, &[]);
-        call().assert(0, &[]);
+        call().assert(65, &["marked as completed without a result"]);
     }
     server.run(&home, &["once", "check", "--all"]).assert(65, &["once trust"]);
     server.stop();
@@ -119,7 +119,7 @@ fn completed_keys_can_be_imported_during_the_grace_period() {
     assert!(run("once mark-completed pay/3 --yes").stdout.contains("it has no record"));
     run("cluster end-silence --clients-are-stopped").assert(0, &[]);
     for (key, code) in [("pay/1", 0), ("pay/2", 0), ("failed", 0), ("pay/3", 1)] {
-        run(&format!("once {key} -- false")).assert(code, &[]);
+        run(&format!("once {key} --truncated-exit-code 0 -- false")).assert(code, &[]);
     }
     server.stop();
 }

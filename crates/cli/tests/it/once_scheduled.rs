@@ -160,7 +160,10 @@ fn calls_that_suggest_a_wrong_crontab_warn_even_when_quiet() {
     let mut site = Site::new("0 3 * * *");
     site.call("08 02:00", &[], "")
         .assert(0, &["for the scheduled time 2036-01-07 03:00 CET, not yet"]);
-    site.run("08 03:00", &["once", "job", "-q", "--", "true"]).assert(0, &["has no --schedule"]);
+    for options in [&["-q"][..], &["--again"]] {
+        site.run("08 03:00", &[&["once", "job"], options, &["--", "true"]].concat())
+            .assert(65, &["add its --schedule or --every", "[LK-OTHER-SCHEDULE]"]);
+    }
     site.succeed(&["08 03:00"]);
     site.schedule = "0 5 * * *";
     let changed = ["is now '0 5 * * *'", "next run is at 2036-01-09 05:00 CET"];
@@ -208,7 +211,7 @@ fn late_retry_keeps_its_scheduled_time() {
     let retried = site.run("08 09:00", &retry);
     assert_eq!(retried.stdout, "2036-01-07T02:00:00Z\n");
     retried.assert(0, &["for the scheduled time 2036-01-07 03:00 CET"]);
-    site.run("08 09:00", &retry).assert(0, &["2036-01-07 03:00 CET is already completed"]);
+    site.run("08 09:00", &retry).assert(65, &["`once retry`", "[LK-OTHER-SCHEDULE]"]);
     site.succeed(&["08 09:00"]);
     assert_eq!(site.runs(), "07T02:00, 08T02:00");
 }
@@ -234,7 +237,7 @@ fn schedule_can_be_changed_after_the_suggested_repair() {
     let advice = ["was interrupted", "`lockkeeper once check job"];
     site.call("07 04:00", &["--change-schedule"], "").assert(65, &advice);
     site.set_schedule("07 04:00", &[]).assert(65, &advice);
-    site.run("07 04:00", &["once", "mark-completed", "job", "--yes"]).assert(0, &[]);
+    site.run("07 04:00", &["once", "mark-completed", "job", "--result=ok", "--yes"]).assert(0, &[]);
     site.call("07 04:00", &["--change-schedule"], "").assert(0, &["is now '0 5 * * *'"]);
 }
 

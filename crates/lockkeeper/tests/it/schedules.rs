@@ -65,6 +65,17 @@ async fn check_schedules(url: &str) {
     schedule.history_start_stamp_ms = None;
     assert_eq!((&listed[0].schedule, listed[0].every), (&Some(schedule), None));
 
+    // A call that has lost its schedule or interval would replay the last run forever.
+    let hourly = client.once("hourly").every(Duration::from_hours(1));
+    let Ok(Begun::Now(attempt)) = hourly.begin::<u64>().await else { panic!() };
+    attempt.done(&0).await.unwrap();
+    for name in ["job", "hourly"] {
+        let call = || client.once(name).keep(Duration::MAX);
+        for call in [call(), call().repeat_interrupted()] {
+            assert_eq!(code(call.begin::<u64>().await), RefusedCode::OtherSchedule, "{name}");
+        }
+    }
+
     let Ok(Begun::Now(extra)) = client.once("new").force().begin::<u64>().await else { panic!() };
     extra.done(&0).await.unwrap();
     assert_eq!(client.admin().get_once("new").await.unwrap(), None);

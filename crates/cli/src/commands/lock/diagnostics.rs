@@ -41,9 +41,9 @@ fn not_acquired(error: Error, request: &LockRequest) -> Failure {
         return Failure::new(Reason::QueueEntryLost, what);
     }
     if matches!(&error, Error::Refused(refused) if refused.code == RefusedCode::OtherSchedule)
-        && let Some(advice) = request.once.as_ref().and_then(|it| it.change_advice(&request.name))
+        && let Some(plan) = &request.once
     {
-        return Failure::from(error).advise(advice);
+        return plan.other_schedule(&request.name, error);
     }
     // The cluster's error message already names the lock.
     let is_named = matches!(error, Error::Refused(_));

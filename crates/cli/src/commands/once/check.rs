@@ -28,7 +28,7 @@ pub(super) async fn run(global: &Global, flags: &Check) -> Result<(), Failure> {
     let client = Target::of(global)?.connect_for_query(global).await?;
     let restore = restore_period(global, &client, "").await?;
     let (jobs, filling) = match flags.all {
-        true => with_problems(&client, flags).await?,
+        true => with_problems(&client, flags, restore).await?,
         false => (named(&client, flags, restore).await?, Vec::new()),
     };
     let failure = |(_, health): &Checked| match health {
@@ -95,6 +95,7 @@ fn shortage(space: &FillingSpace) -> String {
 async fn with_problems(
     client: &Client,
     flags: &Check,
+    restore: Option<RestorePeriod>,
 ) -> Result<(Vec<Checked>, Vec<FillingSpace>), Failure> {
     let prefix = match (&flags.prefix, &flags.names[..]) {
         (None, []) => "",
@@ -104,8 +105,8 @@ async fn with_problems(
     let filter =
         Filter { prefix, with_problems: true, since_ms: since_ms(flags), ..Filter::default() };
     let Listed { mut jobs, filling, .. } = listing::list(client, &filter, KEYS_MAX).await?;
-    if jobs.is_empty() {
-        require_readable(client, prefix).await?;
+    if jobs.is_empty() && filling.is_empty() && restore.is_none() {
+        require_keys(client, prefix).await?;
     }
     jobs.sort_by_key(|JobHealth { job, problems, .. }| {
         (!problems.iter().any(JobProblem::is_current), !job.is_recurring())
@@ -114,15 +115,24 @@ async fn with_problems(
     Ok((checked.collect(), filling))
 }
 
-/// Fails if there are jobs to check under `prefix`, but the client may read no key there.
-async fn require_readable(client: &Client, prefix: &str) -> Result<(), Failure> {
+/// Fails if the client sees no key under `prefix`, so that a typo or a wrong cluster cannot pass.
+async fn require_keys(client: &Client, prefix: &str) -> Result<(), Failure> {
     let admin = client.admin();
     let monitored = admin.list_onces(prefix, None, true, 1).await?;
-    if !monitored.has_hidden
-        || !monitored.items.is_empty()
+    if !monitored.items.is_empty()
         || !admin.list_onces(prefix, None, false, 1).await?.items.is_empty()
     {
         return Ok(());
+    }
+    if !monitored.has_hidden {
+        let what = match prefix {
+            "" => "nothing was checked: there are no jobs".to_owned(),
+            _ => format!("nothing was checked: no key starts with {}", Printable(prefix)),
+        };
+        return Err(Failure::new(Reason::CheckFailed, what).advise(
+            "Check the prefix and the URL. To register a job that has not run yet, use `once \
+             set-schedule`.",
+        ));
     }
     Err(Failure::new(Reason::Denied, "nothing was checked: this client may read none of the jobs")
         .advise("Use an access token that may read them, or check only your own prefix."))

@@ -3,7 +3,7 @@
 use std::env;
 use std::time::{Duration, SystemTime};
 
-use lockkeeper::{Client, OnceRequest, Schedule};
+use lockkeeper::{Client, Error, OnceRequest, Schedule};
 use lockkeeper_api::jobs::RunId;
 use lockkeeper_types::schedule::cron_tz_conflict;
 
@@ -223,10 +223,23 @@ impl OnceOptions {
         )
     }
 
-    /// Returns the advice for a rejected `--change-schedule`, if this call has that option. Only an
-    /// interrupted run prevents the change.
-    pub(crate) fn change_advice(&self, name: &str) -> Option<String> {
-        self.changes_schedule.then(|| check_advice(name))
+    /// Explains why this call was rejected for its schedule.
+    pub(crate) fn other_schedule(&self, name: &str, error: Error) -> Failure {
+        if self.repair.as_ref().is_some_and(|repair| repair.is_outdated(&error)) {
+            return repair::changed(name);
+        }
+        let failure = Failure::from(error);
+        if self.changes_schedule {
+            // Only an interrupted run prevents the change.
+            failure.advise(check_advice(name))
+        } else if self.schedule.is_none() && self.repair.is_none() {
+            failure.advise(
+                "The command did not run. The job is recurring, so add its --schedule or --every. \
+                 To repair a run, use `once retry`. For an extra run, use --force.",
+            )
+        } else {
+            failure
+        }
     }
 
     pub(crate) fn zone_warning(&self) -> Option<String> {

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use lockkeeper::views::{Once, OnceState, Output};
-use lockkeeper::{Attempt, Begun, Client, Error, OnceRequest, Schedule};
+use lockkeeper::{Attempt, Begun, Client, Error, OnceRequest, RefusedCode, Schedule};
 use lockkeeper_api::jobs::{
     JobHealth, JobProblem, RunId, last_attempt, latest_run, next_due_ms, stored_schedule,
 };
@@ -93,6 +93,12 @@ impl Repair {
         }
     }
 
+    /// Returns whether `error` shows that the selected run of a recurring job has been resolved.
+    pub(super) fn is_outdated(&self, error: &Error) -> bool {
+        matches!(self.call, Call::Latest(_))
+            && matches!(error, Error::Refused(it) if it.code == RefusedCode::OtherSchedule)
+    }
+
     /// Returns the attempt if it belongs to the selected run. Any other attempt is undone.
     pub(super) async fn admit(&self, begun: Begun<Once>) -> Result<Option<Attempt>, Error> {
         let Begun::Now(attempt) = begun else { return Ok(None) };
@@ -112,7 +118,11 @@ impl Repair {
         output: Output,
     ) -> Result<bool, Error> {
         let request = self.request(client, name).purpose("mark-completed");
-        match self.admit(request.wait_at_most(Duration::ZERO).begin_record().await?).await? {
+        let begun = match request.wait_at_most(Duration::ZERO).begin_record().await {
+            Err(error) if self.is_outdated(&error) => return Ok(false),
+            begun => begun?,
+        };
+        match self.admit(begun).await? {
             Some(attempt) => attempt.mark_completed(output).await.map(|()| true),
             None => Ok(false),
         }

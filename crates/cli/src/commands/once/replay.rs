@@ -30,6 +30,8 @@ enum Completeness {
     /// The streams were stored together, but this call separates them.
     Merged,
     NotStored,
+    /// The run was marked as completed without a result.
+    Marked,
     Expired,
 }
 
@@ -40,7 +42,7 @@ impl Completeness {
             Self::Complete => "complete",
             Self::StderrTruncated | Self::Truncated => "truncated",
             Self::Merged => "merged",
-            Self::NotStored | Self::Expired => "missing",
+            Self::NotStored | Self::Marked | Self::Expired => "missing",
         }
     }
 
@@ -51,6 +53,7 @@ impl Completeness {
             Self::Truncated => Some("only the end of its output was stored"),
             Self::Merged => Some("its stdout was stored together with its stderr"),
             Self::NotStored => Some("its output was not stored"),
+            Self::Marked => Some("it was marked as completed without a result"),
             Self::Expired => Some("its output has expired"),
         }
     }
@@ -70,9 +73,14 @@ pub(super) fn replay(
         Some(_) => (true, &errors[..]),
         None => (false, &errors[..]),
     };
+    let is_marked = record
+        .history
+        .iter()
+        .any(|run| run.is_marked && record.attempts.last() == Some(&run.token));
     let completeness = match &record.output {
         None => Completeness::Expired,
         Some(output) if *output == Output::not_stored() => Completeness::NotStored,
+        Some(_) if is_marked && result.is_empty() => Completeness::Marked,
         Some(_) if errors.starts_with(TRUNCATION_NOTICE) => Completeness::Truncated,
         Some(_) if errors.starts_with(STDERR_TRUNCATION_NOTICE) => Completeness::StderrTruncated,
         Some(_) if is_merged => Completeness::Merged,
@@ -82,7 +90,6 @@ pub(super) fn replay(
     let completed = format!("completed at {}{}", local_time(done_ms), by(&record.host));
     let accepts_loss = !plan.stores_output || plan.truncated_exit_code.is_some();
     if let Some(loss) = completeness.loss()
-        && !record.is_recurring()
         && !accepts_loss
         && is_stdout_captured()
     {
@@ -115,7 +122,7 @@ pub(super) fn replay(
     Ok(truncated.or(plan.replayed_exit_code).unwrap_or(0))
 }
 
-/// Rejects a call that suggests a skipped run, and explains any other call that does not fit.
+/// Rejects a call that suggests a skipped run, and explains a change of the schedule.
 fn check_call(plan: &OnceOptions, record: &Once, progress: &mut Progress) -> Result<(), Failure> {
     let start = plan.start().filter(|_| !plan.changes_schedule);
     if let Some(cause) = start.and_then(Start::other_dialect) {
@@ -136,27 +143,13 @@ fn check_call(plan: &OnceOptions, record: &Once, progress: &mut Progress) -> Res
         }
         progress.warn(&what);
     }
-    let Some(stored) = &record.schedule else { return Ok(()) };
-    let time = |at_ms| text::scheduled_time(text::system_time(at_ms), &stored.zone);
-    if plan.changes_schedule {
+    if let Some(stored) = record.schedule.as_ref().filter(|_| plan.changes_schedule) {
         progress.warn(&format!(
             "the schedule is now '{}' ({}); nothing ran, and the next run is at {}",
             Printable(&stored.expression),
             Printable(&stored.zone),
-            time(stored.next_stamp_ms)
+            text::scheduled_time(text::system_time(stored.next_stamp_ms), &stored.zone)
         ));
-    } else if plan.schedule.is_none() && plan.every.is_none() {
-        progress.warn(&match plan.again {
-            true => format!(
-                "not run: the run for {} is already completed; to repair another run, use `once \
-                 retry`",
-                time(stored.at_stamp_ms)
-            ),
-            false => format!(
-                "not run: the key has the schedule '{}', but this call has no --schedule",
-                Printable(&stored.expression)
-            ),
-        });
     }
     Ok(())
 }

@@ -282,7 +282,9 @@ fn rejection(error: Error) -> Rejection {
             "the key was already started with another input; use a separate key for each job",
         ),
         Error::BadSchedule => (Code::BadRequest, "the schedule is invalid or too long"),
-        Error::OtherSchedule => (Code::OtherSchedule, "the key has a different schedule"),
+        Error::OtherSchedule => {
+            (Code::OtherSchedule, "the key has a different schedule or interval than this call")
+        }
         Error::Superseded => {
             (Code::Superseded, "the key already has a run for a later scheduled time")
         }
@@ -436,7 +438,7 @@ mod tests {
             let read: Record =
                 serde_json::from_slice(&serde_json::to_vec(&record).unwrap()).unwrap();
             assert_eq!(read.kept_ms(), expected);
-            assert_eq!(begin(read, &call(0, 0), 2).1, begun::State::Done);
+            assert_eq!(begin(read, &call(every_ms, 0), 2).1, begun::State::Done);
         }
     }
 
