@@ -6,6 +6,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"reflect"
 	"time"
 )
 
@@ -25,6 +26,12 @@ type outcome struct {
 // with [ErrInterrupted]. See [OnInterrupted] and [Undone]. If the result is not JSON of at most
 // 32 KiB, the job still completes, and all calls fail with [ErrNoResult].
 //
+// If work stops early because its context has ended, it must return an error such as ctx.Err().
+// Without an error, the job is completed.
+//
+// If T contains a channel, a function, or a field that JSON would omit without the tag `json:"-"`,
+// Once fails with [ErrUsage] before work runs.
+//
 // If work has run, Once returns its value, even together with an error.
 func Once[T any](
 	ctx context.Context, c *Client, key string,
@@ -38,6 +45,9 @@ func Once[T any](
 	}
 	if _, isSame := a.resolvedType.(*T); a.resolver != nil && !isSame {
 		return result, errorf(ErrUsage, "the resolver and the work have different result types")
+	}
+	if err := checkResultType(reflect.TypeFor[T](), map[reflect.Type]bool{}); err != nil {
+		return result, errorf(ErrUsage, "the result type of %q cannot be stored: %w", key, err)
 	}
 	lease, r, err := a.run(ctx)
 	if err != nil {
@@ -85,8 +95,11 @@ func (l *Lease) runJob(ctx context.Context, result any, work Work) (err error) {
 	if isUndone {
 		end.Outcome = "undone"
 	} else if err == nil {
+		// The job is also completed if the result's own encoder panics.
 		end.Outcome = "completed"
-		end.Result, err = encodeResult(l.name, result)
+		if end.Result, err = encodeResult(l.name, result); errors.Is(err, ErrUsage) {
+			end.Outcome = "failed"
+		}
 	}
 	return err
 }
