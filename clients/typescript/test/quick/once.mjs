@@ -42,6 +42,39 @@ describe("jobs", { concurrency: true }, () => {
     }
   });
 
+  it("reject class instances whose private state would be lost", async () => {
+    class Payment {
+      currency = "EUR";
+      #cents = 1999;
+      amount() { return this.#cents; }
+    }
+    class Receipt extends Payment {
+      get cents() { return this.amount(); }
+    }
+    for (const input of [new Payment(), { nested: [new (class extends Receipt {})()] }]) {
+      await assert.rejects(client.once("private", { input }, mustNotRun),
+        { code: "LK-CONFIG", message: /without toJSON/ });
+    }
+    await assert.rejects(client.once("private", () => new Receipt()),
+      { code: "LK-NO-RESULT", message: /getter cents/ });
+    await assert.rejects(client.once("private", mustNotRun), NoResultError);
+    assert.deepEqual(await client.once("methods", () => new Payment()), { currency: "EUR" });
+  });
+
+  it("accept classes that have toJSON or only fields", async () => {
+    class Money {
+      #cents = 1999;
+      get cents() { return this.#cents; }
+      toJSON() { return { cents: this.cents }; }
+    }
+    class Order {
+      total = new Money();
+    }
+    const stored = { total: { cents: 1999 } };
+    assert.deepEqual(await client.once("class", { input: new Order() }, () => new Order()), stored);
+    assert.deepEqual(await client.once("class", { input: stored }, mustNotRun), stored);
+  });
+
   it("accept an input of at most 56 KiB", async () => {
     const input = "é".repeat(28 * 1024 - 1);
     assert.equal(await client.once("big", { input }, () => 7), 7);
