@@ -30,6 +30,9 @@ export interface Call extends Services {
   options: LockOptions;
   /** Aborted when the caller cancels, or the client is closed. */
   signal: AbortSignal;
+  cancel(reason: unknown): void;
+  /** The calls from this call's callback that wait for its lock without a limit. */
+  reentrantCalls: Call[];
 }
 
 export type Outcome<T> = { value: T } | { error: unknown };
@@ -49,10 +52,21 @@ function enclosingCalls({ transport }: Services): Call[] {
 export function rejectDeadlock(call: Call): void {
   const { name, options: { permits, waitMs } } = call;
   const conflicts = (outer: Call) => outer.name === name && !(outer.options.permits && permits);
-  if (waitMs === undefined && enclosingCalls(call).some(conflicts)) {
+  const holders = enclosingCalls(call).filter(conflicts);
+  if (waitMs === Infinity) holders.forEach((outer) => outer.reentrantCalls.push(call));
+  if (waitMs === undefined && holders.length > 0) {
     throw new LockkeeperError("LK-USAGE", `${name} was requested inside a callback that holds it; `
       + "locks are not reentrant, so pass the lease to the inner code; if the callback does not "
       + "wait for this call, set waitMs to queue it, or make the call outside the callback");
+  }
+}
+
+/** The current callback has returned promises, which would deadlock if they await these calls. */
+export function failReentrantCalls(): void {
+  for (const { name, cancel } of runningScopes().at(-1)?.call.reentrantCalls.splice(0) ?? []) {
+    cancel(new LockkeeperError("LK-USAGE", `${name} was requested inside a callback that holds it `
+      + "until the promises in its result have settled; assign the promise to a variable instead "
+      + "of returning it"));
   }
 }
 

@@ -17,6 +17,7 @@ import type {
   Attempt, ClientOptions, HeldLock, Holder, Lease, Leases, LockOptions, OnceOptions, Stored, Work,
 } from "./types";
 import { join, onAbort } from "./waits";
+import { toCompletion } from "./work";
 
 const CLOSE_WAIT_MS = 3_000;
 /** In an unlimited burst, requests would time out together, and their repetitions add load. */
@@ -117,9 +118,9 @@ export class Client implements AsyncDisposable {
    */
   async *observe(name: string, options: Cancellable = {}): AsyncGenerator<Holder | undefined> {
     checkOptions(options, ["signal"]);
-    const patient = { ...options, waitMs: Infinity };
+    const unqueued = { ...options, waitMs: 0 };
     for (let known: number | undefined; ;) {
-      const holder = await this.#run(name, patient, (call) => leader(call, known));
+      const holder = await this.#run(name, unqueued, (call) => leader(call, known, true));
       known = holder?.token ?? 0;
       yield holder;
     }
@@ -177,10 +178,13 @@ export class Client implements AsyncDisposable {
   async #run<T>(name: string, options: LockOptions, start: (call: Call) => Promise<T>): Promise<T> {
     checkName(name);
     const controller = new AbortController();
-    const call = { ...this.#services, name, options: { ...options }, signal: controller.signal };
+    const call: Call = {
+      ...this.#services, name, options: { ...options }, signal: controller.signal,
+      cancel: (reason) => controller.abort(reason), reentrantCalls: [],
+    };
     rejectDeadlock(call);
     const subscriptions = [options.signal, this.#closed.signal]
-      .map((signal) => onAbort(signal, () => controller.abort(signal?.reason)));
+      .map((signal) => onAbort(signal, () => call.cancel(signal?.reason)));
     // This keeps one listener on the signal for all steps of the call.
     subscriptions.push(onAbort(call.signal, () => {}));
     const drop = call.renewer.retain();
@@ -206,5 +210,5 @@ function split<O extends object, W>(rest: unknown[], known: string[]): [O, W] {
   const [options = {}, work] = rest.length > 1 ? rest : [{}, rest[0]];
   if (typeof work !== "function") throw new ConfigError("the last argument must be a function");
   checkOptions(options as O, known);
-  return [options as O, work as W];
+  return [options as O, toCompletion(work as Work<unknown, unknown>) as W];
 }

@@ -16,11 +16,13 @@ export async function ping(call: Call): Promise<void> {
 }
 
 /** With `known`, waits until the leader's fencing token differs from it. No leader counts as 0. */
-export async function leader(call: Call, known?: number): Promise<Holder | undefined> {
+export async function leader(
+  call: Call, known?: number, isObserving = false,
+): Promise<Holder | undefined> {
   const { name, settings: { intervalMs }, transport } = call;
   const body = () => ({ name, token: known, wait_ms: known === undefined ? 0 : intervalMs });
   for (;;) {
-    const isPatient = call.options.waitMs === Infinity && transport.openedAt > 0;
+    const isPatient = isObserving && transport.openedAt > 0;
     const { holder } = await send(call, "observe", body, isPatient ? Infinity : limitMs(call));
     if ((holder?.token ?? 0) === known) continue;
     if (!holder) return undefined;

@@ -12,10 +12,11 @@ import { CONNECT_TIMEOUT_MS, duration } from "./settings";
 import { isOutage } from "./transport";
 import type { Attempt, JobLease, OnceOptions, Resolution, Work } from "./types";
 import { join } from "./waits";
+import { toCompletion } from "./work";
 
 export function once<T>(call: Call, options: OnceOptions<T>, work: Work<Attempt, T>) {
   const acquisition = new Acquisition(call, "once/begin", jobFields(call.name, options));
-  const { onInterrupted } = options;
+  const onInterrupted = options.onInterrupted && toCompletion(options.onInterrupted);
   const proceed = async (state: Body, hold: () => Hold): Promise<unknown> => {
     state.warnings?.forEach((warning) => call.settings.warn(warning));
     if (state.run) return runAttempt(call, hold(), state, work);

@@ -62,8 +62,13 @@ describe("locks", { concurrency: true }, () => {
       await assert.rejects(nest(...pair), { code: "LK-USAGE", message: /set waitMs/ });
     }
     assert.equal(await nest(pool, pool), 7);
-    const [queued] = await client.lock("n", () => [client.acquire("n", { waitMs: Infinity })]);
+    let queued;
+    const queue = () => (queued = client.acquire("n", { waitMs: Infinity }));
+    await client.lock("n", () => void queue());
     await (await queued).release();
+    for (const call of [client.lock, (name, work) => client.lockAll([name, "o"], work)]) {
+      await assert.rejects(call.call(client, "n", () => [queue()]), /instead of returning it/);
+    }
   });
 
   it("report a loss, whether or not a renewal has noticed it", async () => {
