@@ -14,7 +14,8 @@ import { Renewer } from "./renewer";
 import { checkOptions, makeSettings } from "./settings";
 import { Transport } from "./transport";
 import type {
-  Attempt, ClientOptions, HeldLock, Holder, Lease, Leases, LockOptions, OnceOptions, Stored, Work,
+  Attempt, Cancellable, ClientOptions, HeldLock, Holder, Lease, Leases, LockOptions, OnceOptions,
+  Stored, Untimed, Work,
 } from "./types";
 import { join, onAbort } from "./waits";
 import { toCompletion } from "./work";
@@ -32,9 +33,6 @@ const LOCK_OPTIONS = [...UNTIMED_OPTIONS, "waitMs"];
 const ONCE_OPTIONS = [
   ...COMMON_OPTIONS, "waitMs", "input", "schedule", "everyMs", "keepMs", "again", "onInterrupted",
 ];
-
-type Untimed = Omit<LockOptions, "waitMs">;
-type Cancellable = Pick<LockOptions, "signal">;
 
 /** Creates a client, which connects on first use. The default URL is `LOCKKEEPER_URL`. */
 export function connect(options?: ClientOptions): Client;

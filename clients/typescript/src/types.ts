@@ -37,6 +37,12 @@ export interface LockOptions extends CallOptions {
   permits?: number | { take: number; of: number } | undefined;
 }
 
+/** The options of `tryAcquire` and `keepRunning`, which have no wait limit to set. */
+export type Untimed = Omit<LockOptions, "waitMs">;
+
+/** The options of `leader`, `observe` and `ping`. */
+export type Cancellable = Pick<LockOptions, "signal">;
+
 export interface OnceOptions<T> extends CallOptions {
   /** JSON of at most 56 KiB. A later call with a different input fails with `LK-OTHER-INPUT`. */
   input?: unknown;
@@ -119,7 +125,8 @@ export interface Attempt extends JobLease {
 /** The type of a result after it has been stored as JSON. */
 export type Stored<T> = unknown extends T ? T : T extends void ? null : Decoded<T>;
 
-type Decoded<T> = unknown extends T ? T
+/** Like `Stored`, for a property, which stays absent if it is `undefined`. */
+export type Decoded<T> = unknown extends T ? T
   : T extends string | number | boolean | null | undefined ? T
   : T extends { toJSON(): infer J } ? J
   : T extends bigint | symbol | Method | ReadonlyMap<unknown, unknown> | ReadonlySet<unknown>
@@ -127,4 +134,5 @@ type Decoded<T> = unknown extends T ? T
   : T extends readonly unknown[] ? { [K in keyof T]: Stored<T[K]> }
   : { [K in keyof T as unknown extends T[K] ? K : T[K] extends Method ? never : K]: Decoded<T[K]> };
 
-type Method = (...parameters: never[]) => unknown;
+/** Any function. A stored result has none. */
+export type Method = (...parameters: never[]) => unknown;

@@ -1,6 +1,6 @@
 // Checks the types of results, and `await using`, in a CommonJS module.
 
-import { connect } from "lockkeeper";
+import { type Cancellable, connect, type Decoded, type Untimed } from "lockkeeper";
 
 async function main() {
   await using client = connect();
@@ -15,7 +15,9 @@ async function main() {
     await using lease = await client.acquire("using");
     lease.throwIfLost();
   }
-  await using again = await client.tryAcquire("using");
+  dated satisfies Decoded<{ at: Date[] }>;
+  await client.ping({} satisfies Cancellable);
+  await using again = await client.tryAcquire("using", {} satisfies Untimed);
   console.log(again !== undefined);
 }
 
