@@ -59,8 +59,7 @@ export function acquire(call: Call, unreleased: Set<Hold>): Promise<HeldLock> {
         hold.isLossReported = true;
         if (hold.loss) throw hold.loss;
         if (isConfirmed) return;
-        throw new UnknownOutcomeError(`no server confirmed the release of ${hold.name}; `
-          + "the lock may stay held until it expires");
+        throw new UnknownOutcomeError(unconfirmed(hold));
       },
       [Symbol.asyncDispose]: async () => {
         await releaseOnce();
@@ -97,13 +96,20 @@ function releaser(call: Call, hold: Hold): () => Promise<boolean> {
   };
 }
 
+function unconfirmed({ name }: Hold): string {
+  return `no server confirmed the release of ${name}; the lock may stay held until it expires`;
+}
+
 /** Returns whether a server released the finished hold. Sets `hold.loss` if it was not held. */
 async function release({ cleanup, settings }: Call, hold: Hold): Promise<boolean> {
   hold.stopRenewals();
   const task = cleanup.release(hold.handle);
   if (hold.loss) return false;
   const reply = await join(task, settings.connectTimeoutMs ?? CONNECT_TIMEOUT_MS);
-  if (!reply || reply.error) return false;
+  if (!reply || reply.error) {
+    settings.warn(unconfirmed(hold), "release");
+    return false;
+  }
   // Another callback can delay the release past the deadline, although the work ended in time.
   const mustBeHeld = !reply.isRepeat && hold.state.remainingMs() > 0;
   if (mustBeHeld && !reply.body.was_held) hold.lose("it was no longer held at its release");

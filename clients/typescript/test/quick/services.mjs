@@ -63,11 +63,14 @@ describe("a client", { concurrency: true }, () => {
     assert.equal(runs, 1);
   });
 
-  it("keeps the result of a set whose releases get no response", async (t) => {
+  it("keeps the result of a set whose releases get no response, and warns", async (t) => {
     let isDown = false;
     const url = await startProxy(t, server.url, ({ forward }) => isDown ? undefined : forward());
-    const isolated = connect(url, { ttlMs: 3_000, connectTimeoutMs: 3_500, onWarning: () => {} });
+    const warnings = [];
+    const onWarning = (warning) => warnings.push(warning);
+    const isolated = connect(url, { ttlMs: 3_000, connectTimeoutMs: 3_500, onWarning });
     assert.equal(await isolated.lockAll(["down/a", "down/b"], () => isDown = true), true);
+    assert.match(warnings.join(), /no server confirmed the release of down/);
     isDown = false;
     await isolated.close();
   });
