@@ -190,7 +190,8 @@ fn check_operator_commands(url: &str) {
     run("once mark-completed job --yes --if-token 1").assert(75, &[]);
     run("once mark-completed job --yes").assert(0, &[]);
     run("once check job").assert(0, &[]);
-    run("once job --schedule @yearly --replayed-exit-code 0 -- false").assert(0, &["completed at"]);
+    run("once job --schedule @yearly --replayed-exit-code 0 --no-store-output -- false")
+        .assert(0, &["completed at"]);
     run("once set-schedule job --schedule @daily").assert(0, &[]);
     assert!(run("once show job").stdout.contains("@daily"));
 }
