@@ -29,8 +29,8 @@ type outcome struct {
 // If work stops early because its context has ended, it must return an error such as ctx.Err().
 // Without an error, the job is completed.
 //
-// If T contains a channel, a function, or a field that JSON would omit without the tag `json:"-"`,
-// Once fails with [ErrUsage] before work runs.
+// If T is a channel or an iterator, Once fails with [ErrUsage] before work runs. A result that
+// contains one interrupts the job.
 //
 // If work has run, Once returns its value, even together with an error.
 func Once[T any](
@@ -46,8 +46,8 @@ func Once[T any](
 	if _, isSame := a.resolvedType.(*T); a.resolver != nil && !isSame {
 		return result, errorf(ErrUsage, "the resolver and the work have different result types")
 	}
-	if err := checkResultType(reflect.TypeFor[T](), map[reflect.Type]bool{}); err != nil {
-		return result, errorf(ErrUsage, "the result type of %q cannot be stored: %w", key, err)
+	if t := reflect.TypeFor[T](); isLazy(t) {
+		return result, errorf(ErrUsage, "the job %q cannot run: %w", key, errLazy(t))
 	}
 	lease, r, err := a.run(ctx)
 	if err != nil {

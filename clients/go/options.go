@@ -53,7 +53,6 @@ func Permits(take, total int) LockOption {
 
 // Input binds the job's key to a JSON value. A call with another input fails with [ErrOtherInput].
 // The limit is 56 KiB, including any result of a resolver. Pass a hash of a larger value.
-// A value with data that JSON would omit, as in an unexported field, fails with [ErrBadRequest].
 func Input(value any) JobOption {
 	return option(func(a *acquisition) {
 		var err error
