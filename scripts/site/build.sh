@@ -63,7 +63,7 @@ typescript_api() (
     quietly npm ci --no-audit --no-fund --ignore-scripts
   rm -rf src
   cp -r "$repository"/clients/typescript/{src,tsconfig.json} .
-  node_modules/.bin/typedoc --logLevel Warn --validation.notExported false --treatWarningsAsErrors \
+  node_modules/.bin/typedoc --logLevel Warn --treatWarningsAsErrors \
     --name "Lockkeeper TypeScript API" --readme none \
     --disableSources --excludeInternal --out "$api/typescript" src/{index,testing}.ts
 )
