@@ -25,7 +25,7 @@ fn suggested_commands_pass_the_exact_key() {
             let hints = call().stderr;
             let mark_done = hints.split('`').find(|part| part.contains("mark-completed")).unwrap();
             paste(&home, shell, &format!("{mark_done} --yes")).assert(0, &[]);
-            call().assert(0, &["completed at"]);
+            call().assert(65, &["marked as completed without a result"]);
         }
     }
 }
