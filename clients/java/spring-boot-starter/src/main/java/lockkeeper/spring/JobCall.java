@@ -240,6 +240,10 @@ final class JobCall {
         boolean isUnfinished = hasRun() && record.state() != OnceRecord.State.COMPLETED;
         boolean followsFailure = isUnfinished && tick.kind != Tick.Kind.DIRECT
             && record.state() == OnceRecord.State.FAILED;
+        if (isUnfinished && job.cadence() != null) {
+            LOG.warn((time.equals(record.time()) ? "Taking over " : "Starting a later run of ")
+                + job.name() + ", whose run for " + record.time() + " did not complete");
+        }
         try {
             Instant unfinished = isUnfinished ? record.time() : null;
             new JobRun(new Run(job.name(), job.timeout(), lease, time, unfinished, followsFailure))

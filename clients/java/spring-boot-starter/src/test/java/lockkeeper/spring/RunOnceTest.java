@@ -4,6 +4,10 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import ch.qos.logback.classic.Level;
+import ch.qos.logback.classic.Logger;
+import ch.qos.logback.classic.spi.ILoggingEvent;
+import ch.qos.logback.core.read.ListAppender;
 import io.micrometer.core.instrument.MeterRegistry;
 import io.micrometer.core.instrument.simple.SimpleMeterRegistry;
 import java.time.Duration;
@@ -23,6 +27,7 @@ import lockkeeper.Lockkeeper;
 import lockkeeper.OnceInterruptedException;
 import lockkeeper.Schedule;
 import org.junit.jupiter.api.Test;
+import org.slf4j.LoggerFactory;
 import org.springframework.context.annotation.Scope;
 import org.springframework.context.annotation.ScopedProxyMode;
 import org.springframework.scheduling.annotation.EnableScheduling;
@@ -161,9 +166,20 @@ class RunOnceTest extends Applications {
         await(() -> server.run("-o", "json", "who", "nightly").contains("\"waiter_count\": 1"));
         leaving.close();
         await(cancelled::isCompletedExceptionally);
-        var resumed = CompletableFuture.runAsync(standby::run);
-        server.loseLock("nightly");
-        resumed.get();
+        var log = new ListAppender<ILoggingEvent>();
+        log.start();
+        var logger = (Logger) LoggerFactory.getLogger(RunOnce.class);
+        logger.addAppender(log);
+        logger.setLevel(Level.WARN);
+        try {
+            var resumed = CompletableFuture.runAsync(standby::run);
+            server.loseLock("nightly");
+            resumed.get();
+        } finally {
+            logger.detachAppender(log);
+            logger.setLevel(null);
+        }
+        assertTrue(log.list.toString().contains("[WARN] Taking over nightly"), log.list::toString);
         assertEquals(2, events.all.stream().filter("run"::equals).count());
     }
 
