@@ -251,6 +251,21 @@ fn two_operators_who_paste_one_retry_start_one_attempt() {
 }
 
 #[test]
+fn marking_a_run_names_the_job_whose_lock_is_busy() {
+    let home = Home::new();
+    home.start_as("once", &["--schedule=@yearly", "--tz=UTC"], "false").assert(1, &[]);
+    let _holder = home.start(&[], "sleep 600");
+    home.wait_for_holder();
+    let job: Value = home.run(&["once", "check", "x", "-o", "json"]).stdout.parse().unwrap();
+    let repairs = job["jobs"][0]["details"][0]["repairs"].as_array().unwrap();
+    let time = repairs.last().unwrap().as_array().unwrap().last().unwrap().as_str().unwrap();
+    for option in ["--at", "--until"] {
+        home.run(&["once", "mark-completed", "x", option, time, "--yes"])
+            .assert(75, &["x: not changed", "Try again after that run"]);
+    }
+}
+
+#[test]
 fn check_fails_if_there_is_nothing_to_check() {
     let home = Home::new();
     home.run(&["once", "check", "--all"]).assert(65, &["there are no jobs", "[LK-CHECK-FAILED]"]);

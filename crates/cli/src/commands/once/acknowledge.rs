@@ -55,7 +55,7 @@ pub(super) async fn run(
         let changed = changed.await;
         // The session expires if this fails.
         let _ = timeout(CLOSE_TIMEOUT, client.close()).await;
-        changed?;
+        changed.map_err(|failure| repair::unless_running(name, failure))?;
         note(global, format!("{shown}: marked as completed"))?;
     }
     if is_json {

@@ -37,10 +37,7 @@ pub(super) async fn run(
             match is_marked.map_err(Failure::from) {
                 Ok(true) => changed.push(name),
                 Ok(false) => return Err(repair::changed(name)),
-                Err(busy) if busy.is_conflict() => {
-                    return Err(busy.advise("Nothing was changed. Try again after that run."));
-                }
-                Err(failure) => return Err(failure),
+                Err(failure) => return Err(repair::unless_running(name, failure)),
             }
             note(global, format!("{shown}: marked as completed"))?;
         }

@@ -135,6 +135,15 @@ pub(super) fn changed(name: &str) -> Failure {
     Failure::new(Reason::StaleToken, what).about(name).advise(show_advice(name))
 }
 
+/// Replaces the error for a busy lock, whose advice is meant for `try`.
+pub(super) fn unless_running(name: &str, failure: Failure) -> Failure {
+    if !failure.is_conflict() {
+        return failure;
+    }
+    let busy = Failure::new(failure.reason, "not changed: a client holds the job's lock");
+    busy.about(name).advise("Try again after that run.")
+}
+
 pub(super) fn failure(job: &Once, reason: Reason, what: &str) -> Failure {
     Failure::new(reason, what).about(&job.name).advise(show_advice(&job.name))
 }
@@ -172,8 +181,12 @@ fn schedule_of(job: &Once) -> Result<Schedule, Failure> {
         None => failure(job, Reason::Usage, "the key has no schedule, so omit --at"),
     })?;
     stored_schedule(stored).ok_or_else(|| {
-        let what = format!("this host lacks the job's time zone ({})", Printable(&stored.zone));
-        Failure::new(Reason::Config, what).about(&job.name).advise("Use one of the job's hosts.")
+        let (expression, zone) = (Printable(&stored.expression), Printable(&stored.zone));
+        let what = format!("this host cannot evaluate the schedule '{expression}' ({zone})");
+        Failure::new(Reason::Config, what).about(&job.name).advise(
+            "If it lacks that time zone, use one of the job's hosts. If only Spring understands \
+             the expression, use `once mark-completed --until`.",
+        )
     })
 }
 
