@@ -438,7 +438,7 @@ site: ## Builds the manual as a searchable site
 	@scripts/site/build.sh
 
 ## Builds target/pgo/lockkeeper with profile-guided optimization, which increases lock throughput by
-## about 20%. Takes 10 minutes and requires the rustup component llvm-tools.
+## about 20%. Takes 25 minutes and requires the rustup component llvm-tools.
 .PHONY: pgo
 pgo:
 	bench/pgo.sh

@@ -18,11 +18,11 @@ fi
 
 rm -rf "$work/counts"
 mkdir -p "$work/counts"
-# Zig, which links the portable binary, rejects the linker flag for the profiler's runtime. The
-# target and the Cargo profile must match that build, because they determine the symbol names.
-RUSTFLAGS="${RUSTFLAGS:-} -Cprofile-generate=$work/counts" cargo build --locked --profile dist \
-  --package lockkeeper-cli --target "$host" --target-dir "$work/build" --manifest-path "$root/Cargo.toml"
-install "$work/build/$host/dist/lockkeeper" "$work/lockkeeper-counting"
+# The profile matches functions by symbol name, and the names depend on Cargo's whole configuration.
+# Both builds must therefore use the same script. Zig rejects the linker flag for the profiler's
+# runtime, so the C compiler links this one.
+RUSTFLAGS="${RUSTFLAGS:-} -Cprofile-generate=$work/counts -Clinker=cc" \
+  "$root/packaging/binary.sh" "$work/lockkeeper-counting"
 
 LOCKKEEPER_BIN=$work/lockkeeper-counting SERVER=lockkeeper \
   LOAD="--workers 64,1024 --runs 2 --seconds 5" "$root/compat/zookeeper/probe/load.sh"
