@@ -137,14 +137,17 @@ final class JobCall {
             if (hasStarted.get()) {
                 throw busy;
             }
-            busy.holder().ifPresent(holder -> instance.checkOwner(job.name(), holder.purpose()));
             handle(busy);
         }
     }
 
     /** A busy lock alone proves nothing, because its holder may never start this time's run. */
     private void handle(LockBusyException busy) throws Exception {
-        record = key.record().orElse(null);
+        accept(key.record());
+        // Another application also holds the lock while it finds out that the key is not its own.
+        if (isRunning()) {
+            busy.holder().ifPresent(holder -> instance.checkOwner(job.name(), holder.purpose()));
+        }
         Instant time = time();
         boolean hasBegun = hasRun() && !time.isAfter(record.time());
         if (job.takesOver() && (isStrict || isRunning() && hasBegun && mayRepeat())) {
@@ -155,9 +158,14 @@ final class JobCall {
         }
     }
 
-    private Optional<OnceRequest> plan(Optional<OnceRecord> current) throws InterruptedException {
+    /** Keeps a record that was just read, and throws if its result is another application's. */
+    private void accept(Optional<OnceRecord> current) {
         record = current.orElse(null);
         current.ifPresent(it -> instance.checkOwner(job.name(), it.result()));
+    }
+
+    private Optional<OnceRequest> plan(Optional<OnceRecord> current) throws InterruptedException {
+        accept(current);
         Instant time = time();
         if (tick.kind == Tick.Kind.STANDBY) {
             // Without a schedule, the request repeats the run under the one that it started with.

@@ -147,6 +147,24 @@ class DeploymentTest extends Applications {
         assertEquals(2, Collections.frequency(events.all, "run"));
     }
 
+    /** Each call holds the lock while it reads the record, even if it is then refused. */
+    @ParameterizedTest
+    @ValueSource(strings = {"billing", "shipping"})
+    void aHolderWithoutARunDoesNotOwnTheKey(String holder) throws Exception {
+        List<Class<?>> job = List.of(RunOnceTest.Job.class);
+        RunOnceTest.Job billing =
+            start(job, cron, "spring.application.name=billing").getBean(RunOnceTest.Job.class);
+        RunOnceTest.Job shipping =
+            start(job, cron, "spring.application.name=shipping").getBean(RunOnceTest.Job.class);
+        billing.run();
+        var request = server.newClient().lock("nightly").purpose("@RunOnce in " + holder);
+        try (var _ = request.acquire()) {
+            billing.run();
+            assertMessage("lockkeeper.key-prefix", shipping::run);
+        }
+        assertEquals(1, Collections.frequency(events.all, "run"));
+    }
+
     @Test
     void tasksThatCannotBeToldApartFailAtStartup() {
         assertStartFails("cannot identify the scheduled task",
