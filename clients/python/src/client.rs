@@ -32,8 +32,8 @@ impl State {
 }
 
 /// The fields of `lockkeeper.Stats`.
-#[derive(IntoPyObject)]
-struct Counters {
+#[derive(Default, IntoPyObject)]
+pub(crate) struct Counters {
     held: usize,
     waiting: usize,
     granted: u64,

@@ -20,7 +20,7 @@ pub(crate) struct Details {
 }
 
 /// The fields of `lockkeeper.Holder`.
-#[derive(Clone, IntoPyObject)]
+#[derive(Clone, Default, IntoPyObject)]
 pub(crate) struct Holder {
     token: u64,
     session_id: String,

@@ -16,6 +16,7 @@ mod client;
 mod connection;
 mod embedded;
 mod error;
+mod field_names;
 mod hold;
 mod input;
 mod limit;
@@ -32,7 +33,7 @@ use pyo3::prelude::*;
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     process::install_hooks()?;
     log::install_subscriber();
-    request::intern_field_names(module.py())?;
+    field_names::intern(module.py())?;
     module.add("VERSION", env!("CARGO_PKG_VERSION"))?;
     module.add("Failure", module.py().get_type::<error::Failure>())?;
     module.add_class::<call::Call>()?;

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use lockkeeper::{Client, Error, Guard, LockRequest, OnceRequest, QueueView, Schedule};
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyList};
 use serde_json::Value;
 
 use crate::call::Position;
@@ -14,34 +13,6 @@ use crate::lock;
 /// Converts a non-negative number of seconds. A number that is too large means "forever".
 pub(crate) fn duration(seconds: f64) -> Duration {
     Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
-}
-
-/// Extracts each type of options once, which interns its field names. `PyO3` releases the GIL while
-/// it interns a name, and a child that was forked at that moment would wait for the name forever.
-pub(crate) fn intern_field_names(py: Python<'_>) -> PyResult<()> {
-    let options = PyDict::new(py);
-    for text in ["name", "key", "purpose"] {
-        options.set_item(text, "")?;
-    }
-    for flag in ["shared", "self_repairing", "change_schedule", "force", "repeat_interrupted"] {
-        options.set_item(flag, false)?;
-    }
-    for optional in [
-        "permits",
-        "timeout",
-        "max_hold",
-        "input",
-        "every",
-        "keep",
-        "schedule",
-        "tz",
-        "start_delay",
-    ] {
-        options.set_item(optional, py.None())?;
-    }
-    options.set_item("names", PyList::empty(py))?;
-    options.extract::<LockOptions>()?;
-    options.extract::<OnceOptions>().map(drop)
 }
 
 #[derive(FromPyObject)]

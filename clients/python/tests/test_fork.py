@@ -119,6 +119,47 @@ def test_fork_waits_for_the_first_asyncio_request(script):
     assert script(source).finish() == "0"
 
 
+def test_first_native_calls_give_no_other_thread_a_chance_to_fork(script, client, name):
+    source = """
+        import operator
+        from functools import partial
+        from lockkeeper import _native
+
+        ticks = [0]
+
+        def tick():
+            while True:
+                ticks[0] += 1
+
+        def releases_gil(function):
+            # No bytecode runs between these steps. During the first, the thread requests the GIL.
+            read = partial(operator.getitem, ticks, 0)
+            steps = map(operator.call, [partial(sum, range(2_000_000)), read, function, read])
+            results = []
+            try:
+                results += steps
+            except _native.Failure:
+                results += [None, ticks[0]]
+            return results[1] != results[3]
+
+        client = lockkeeper.connect(URL)
+        native, wakeup = client._native, _native.Wakeup()
+        options = client.lock(NAME, timeout=0)._options
+        sys.setswitchinterval(0.0001)
+        threading.Thread(target=tick, daemon=True).start()
+        say(any(releases_gil(partial(time.sleep, 0.01)) for _ in range(100)))
+        say(releases_gil(native.stats))
+        say(releases_gil(partial(native.acquire, options, False)))
+        say(releases_gil(partial(native.begin, client.once(NAME + "/job")._options, False)))
+        busy = native.acquire(options, False)
+        while not busy.poll(wakeup, 0):
+            time.sleep(0.01)
+        say(releases_gil(busy.result))
+    """
+    with client.lock(name):
+        assert script(source).finish().split() == ["True"] + 4 * ["False"]
+
+
 def test_forks_under_load(script, server):
     source = """
         client, async_client = lockkeeper.connect(URL), lockkeeper.aio.Client(URL)
