@@ -7,9 +7,10 @@ set -euo pipefail
 cd "$repository"
 
 targets=(aarch64-apple-darwin x86_64-apple-darwin)
-libraries=("${targets[@]/#/rust-std-}")
-# conda-forge lags behind the Rust version that the manifests require.
-rust=$(conda_prefix rust 1.96.0 "${libraries[@]}")
+# conda-forge lags behind the Rust version that the manifests require. It lacks that version's
+# standard library for x86-64 macOS, so Cargo builds the library from source.
+rust=$(conda_prefix rust 1.96.0 rust-src=1.96.0)
+export RUSTC_BOOTSTRAP=1 CARGO_UNSTABLE_BUILD_STD=std,panic_abort
 # Zig compiles the C code of the dependencies.
 tools=$(python_tools zig "$zigbuild" "$zig")
 export PATH=$tools:$rust/bin:$PATH CARGO_TARGET_DIR=$work/macos RUSTFLAGS="-D warnings"
