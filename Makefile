@@ -163,7 +163,7 @@ all-status:
 	@scripts/qualify.sh --status $(STEPS)
 
 ## Runs new seeds in every simulator mode, short chaos, payment, load, backend and differential
-## tests, and rolling upgrades from the latest release. scripts/soak.sh lists the variables.
+## tests, and rolling upgrades from 0.4.0. scripts/soak.sh lists the variables.
 ## Usage: make soak [SOAK_STAGES="sim upgrades"] [SOAK_SIM_SEEDS=2000] [SOAK_FROM=…]
 soak: tools packages ## Runs the randomized tests with new seeds, and rolling upgrades
 	@scripts/soak.sh
@@ -438,7 +438,7 @@ site: ## Builds the manual as a searchable site
 	@scripts/site/build.sh
 
 ## Builds target/pgo/lockkeeper with profile-guided optimization, which increases lock throughput by
-## about 20%. Takes 25 minutes and requires the rustup component llvm-tools.
+## about 13%. Takes 25 minutes and requires the rustup component llvm-tools.
 .PHONY: pgo
 pgo:
 	bench/pgo.sh

@@ -8,6 +8,8 @@
 need etcdctl etcd-client; need curl curl
 VENV=$(venv kazoo-client kazoo==2.11.0) || exit 2
 set -e
+# `once` stores both streams as one if they share a file, which would change the fixtures.
+exec > >(cat)
 commit=$(git -C "$ROOT" rev-parse --short=7 "${1:-HEAD}")
 out=$ROOT/compat/released/$commit
 work=$(mktemp -d) pids=()
@@ -85,11 +87,12 @@ for who in (b"a", b"b", b"c"):
 subprocess.run([lockkeeper, "cluster", "snapshot", backup], check=True)
 P
 kill -9 $server; wait $server 2>/dev/null || true
-cp "$work/backup" "$out/backup"
+install -m 644 "$work/backup" "$out/backup"
 tar -C "$work" -czSf "$out/data.tar.gz" data
 "$ROOT/compat/released/add-records.sh" "$lockkeeper" "$out"
 "$ROOT/compat/released/add-level1.sh" "$lockkeeper" "$out"
 "$ROOT/compat/released/add-level2.sh" "$lockkeeper" "$out"
 "$ROOT/compat/released/add-level3.sh" "$lockkeeper" "$out"
+"$ROOT/compat/released/add-level4.sh" "$lockkeeper" "$out"
 ls -l "$out"
-echo "now its program: compat/released/README.md"
+echo "the next steps are in compat/released/README.md"

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use lockkeeper_core::{
     Again, Begin, Calendar, ClusterId, Command, ConsulCommand, ConsulOp, ConsulSession, ConsulVerb,
-    End, FeatureLevel, KeyServer, Mode, Number, Output, OwnerRef, Reply, Request, Resolution,
-    Revocation, RunKind, Schedule, ScheduleCheck, ScheduledTimes, Secret, SessionId, Stamp,
-    StateMachine, Token,
+    End, FeatureLevel, KeyServer, Mode, Number, ONCE_FOREVER_MS, Output, OwnerRef, Reply, Request,
+    Resolution, Revocation, RunKind, Schedule, ScheduleCheck, ScheduledTimes, Secret, SessionId,
+    Stamp, StateMachine, Token,
 };
 
 const DAY_MS: u64 = 86_400_000;
@@ -17,11 +17,13 @@ struct Script {
     state: StateMachine,
     now: Stamp,
     requests: u64,
+    keep_ms: u64,
 }
 
 impl Script {
     fn new() -> Self {
-        let mut script = Self { state: StateMachine::default(), now: Stamp(1), requests: 0 };
+        let state = StateMachine::default();
+        let mut script = Self { state, now: Stamp(1), requests: 0, keep_ms: 0 };
         script.apply(Command::RaiseFeatureLevel { to: FeatureLevel::SUPPORTED });
         let owner = OwnerRef::default();
         script.apply(Command::OpenSession {
@@ -50,7 +52,7 @@ impl Script {
         let request = Request::Acquire { lock: "job", mode, wait: true, purpose: "" };
         let (acquire, Reply::Granted { token }) = self.request(request) else { panic!("busy") };
         let schedule = Schedule { asked: self.now, now: self.now, every_ms: 0 };
-        let begin = Begin { input: b"input", schedule, keep_ms: 0, again };
+        let begin = Begin { input: b"input", schedule, keep_ms: self.keep_ms, again };
         self.request(Request::BeginRun { acquire, begin, kind });
         self.request(Request::EndOnce { acquire, end });
         self.request(Request::Release { acquire });
@@ -186,6 +188,36 @@ fn resolutions_before_and_after_a_restore() {
     script.state = script.state.restored(ClusterId(9), None, script.now);
     script.apply(Command::ResolveOnce { name: "lost", if_token: Token(0), resolution: completed });
     script.apply(Command::TrustOnce);
+}
+
+#[test]
+fn acknowledged_and_self_repaired_times() {
+    let (mut script, check) = (Script::new(), ScheduleCheck::Same);
+    for (day, end) in [(10, FAILED), (13, FAILED), (15, End::Done(OUTPUT))] {
+        script.run(day, daily(day, "UTC", check), Again::Repeat, end);
+    }
+    for (name, day) in [("other", 11), ("job", 9), ("job", 11), ("job", 13), ("job", 99)] {
+        let resolution = Resolution::Acknowledged(Stamp(day * DAY_MS));
+        script.apply(Command::ResolveOnce { name, if_token: Token(0), resolution });
+    }
+    for (day, end) in [(18, FAILED), (20, End::Done(OUTPUT))] {
+        let calendar = calendar(day, "UTC");
+        let kind = RunKind::SelfRepairing { calendar, check, start_delay_ms: 0 };
+        script.run(day, kind, Again::Repeat, end);
+    }
+    script.run(23, daily(23, "UTC", check), Again::Ask, End::Done(OUTPUT));
+    script.run(23, RunKind::CatchUp(calendar(19, "UTC"), check), Again::Ask, FAILED);
+}
+
+#[test]
+fn retention_of_a_scheduled_result() {
+    for keep_ms in [0, 5 * DAY_MS, ONCE_FOREVER_MS] {
+        let mut script = Script { keep_ms, ..Script::new() };
+        script.run(10, daily(10, "UTC", ScheduleCheck::Same), Again::Ask, End::Done(OUTPUT));
+        for days in [1, 3, 20, 4000] {
+            script.apply(Command::PassTime { passed_ms: days * DAY_MS });
+        }
+    }
 }
 
 #[test]

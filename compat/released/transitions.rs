@@ -24,11 +24,16 @@ fn feature_level_3_and_snapshot_version_7_match_24d416c() {
     assert_transitions_match("24d416c", 3, 7);
 }
 
+#[test]
+fn feature_level_4_and_snapshot_version_8_match_a791733() {
+    assert_transitions_match("a791733", 4, 8);
+}
+
 /// A release cannot decode a command that was added later, so its level must reject that command.
 /// All fields of the commands are zero, so a command must check the level before its fields.
 #[test]
 fn new_command_requires_a_new_feature_level() {
-    for (level, command_count) in [(2, 35), (3, 36)] {
+    for (level, command_count) in [(2, 35), (3, 36), (4, 37)] {
         let encoded = |tag: u8| [&[tag][..], &[0; 256]].concat();
         assert!(Command::decode(&encoded(command_count - 1)).is_some());
         let to = FeatureLevel::try_from(level).expect("a supported level");

@@ -5,6 +5,7 @@ mod data;
 mod level1;
 mod level2;
 mod level3;
+mod level4;
 mod records;
 mod replicas;
 mod rolling_upgrade;
@@ -33,16 +34,18 @@ const CLOCK_REVISION_MIN: u64 = 1 << 40;
 #[derive(Clone, Copy)]
 struct Release(&'static str);
 
-const RELEASES: [Release; 5] = [
+const RELEASES: [Release; 6] = [
     Release("d30e6e2"),
     Release("51a58a4"),
     Release("d56ea9f"),
     Release("9ad02a4"),
     Release("24d416c"),
+    Release("a791733"),
 ];
 
-/// The release whose programs, options and settings must keep working.
-const LATEST: Release = RELEASES[RELEASES.len() - 1];
+/// The release before the workspace's version. Its programs, options and settings must keep
+/// working, and its clusters are upgraded one server at a time.
+const PREVIOUS: Release = Release("24d416c");
 
 impl Release {
     /// Returns whether this release supports etcd keys, `once` records, access rules and
@@ -58,6 +61,7 @@ impl Release {
             "d56ea9f" => 1,
             "9ad02a4" => 2,
             "24d416c" => 3,
+            "a791733" => 4,
             other => panic!("add the feature level of {other}"),
         }
     }
@@ -89,18 +93,18 @@ impl Release {
         let server = prepare(program);
         let mut restore = Command::new(program);
         restore.args(["cluster", "restore", "--clients-are-stopped"]);
-        // The released binaries have no such option.
-        restore.args((program == Path::new(LOCKKEEPER)).then_some("--drill")).arg("--data-dir");
+        let has_drill = program == Path::new(LOCKKEEPER) || self.feature_level() >= 4;
+        restore.args(has_drill.then_some("--drill")).arg("--data-dir");
         Finished::run(restore.arg(server.data_dir(1)).arg(self.file(backup))).assert(0, &[]);
         server
     }
 
     /// Calls `describe` with the current binary, and asserts that the result matches the contents
-    /// of `file`. With `UPDATE=1`, the file is recorded using the released binary, never the binary
-    /// under test.
+    /// of `file`. With `UPDATE=1`, a missing file is recorded using the released binary, never the
+    /// binary under test.
     fn assert_recorded(self, file: &str, describe: impl Fn(&Path) -> Vec<String>) {
         let path = self.file(file);
-        if std::env::var_os("UPDATE").is_some() {
+        if std::env::var_os("UPDATE").is_some() && !path.exists() {
             fs::write(&path, describe(&self.binary()).join("\n") + "\n").expect("record output");
         }
         let expected = fs::read_to_string(&path).expect("read the recorded output");
@@ -163,10 +167,17 @@ fn every_fixture_directory_belongs_to_a_tested_release() {
     assert_eq!(entries.filter(|entry| entry.path().is_dir()).count(), RELEASES.len());
 }
 
+/// Returns the file `name` of the previous release and of each later one.
+fn supported_files(name: &str) -> impl Iterator<Item = PathBuf> {
+    let supported = RELEASES.into_iter().skip_while(|release| release.0 != PREVIOUS.0);
+    supported.map(|release| release.file(name))
+}
+
 #[test]
-fn options_of_the_latest_release_still_exist() {
+fn options_of_supported_releases_still_exist() {
     let home = Home::new();
-    let lines = fs::read_to_string(LATEST.file("flags.txt")).expect("read the released options");
+    let read = |path| fs::read_to_string(path).expect("read the released options");
+    let lines: String = supported_files("flags.txt").map(read).collect();
     for line in lines.lines() {
         let is_option = |word: &&str| word.starts_with("--");
         let (options, command): (Vec<_>, Vec<_>) = line.split(' ').partition(is_option);
@@ -183,8 +194,10 @@ fn options_of_the_latest_release_still_exist() {
 }
 
 #[test]
-fn configuration_file_of_the_latest_release_is_still_accepted() {
+fn configuration_files_of_supported_releases_are_still_accepted() {
     let home = Home::new();
-    let mut check = home.command(&["server", "--check", "--config"]);
-    Finished::run(check.arg(LATEST.file("lockkeeper.example.toml"))).assert(0, &[]);
+    for file in supported_files("lockkeeper.example.toml") {
+        let mut check = home.command(&["server", "--check", "--config"]);
+        Finished::run(check.arg(file)).assert(0, &[]);
+    }
 }

@@ -1,4 +1,4 @@
-//! Rolling upgrades from the latest release, including a partial rollback under load. These tests
+//! Rolling upgrades from the previous release, including a partial rollback under load. These tests
 //! need the released binary, so `make soak` runs them and `make test` does not.
 
 use std::path::Path;
@@ -12,14 +12,14 @@ use serde_json::{Value, json};
 use super::workloads::{ROLE, Workloads, distant_schedule};
 use super::znodes::ZnodeLock;
 use super::{
-    LATEST, cli, enable_records, etcdctl, prepare, replicas, runtime, stdout, zookeeper_address,
+    PREVIOUS, cli, enable_records, etcdctl, prepare, replicas, runtime, stdout, zookeeper_address,
 };
 use crate::cluster::{holder_token, start_program};
 use crate::home::{Finished, Home, LOCKKEEPER, wait_for};
 
 #[test]
 fn from_a_cluster_that_a_dead_learner_holds_at_level_0() {
-    let mut servers = prepare(&LATEST.binary());
+    let mut servers = prepare(&PREVIOUS.binary());
     base_level::create(&[1, 2, 3].map(|id| (servers.peer(id), servers.data_dir(id))));
     (1..=3).for_each(|id| servers.start_member(id, &[]));
     let (url, leader) = (servers.url(), servers.leader());
@@ -34,7 +34,7 @@ fn from_a_cluster_that_a_dead_learner_holds_at_level_0() {
         servers.start_member(id, &[]);
         let job = format!("once scheduled/{id} {} -- echo ran", distant_schedule());
         assert_eq!(stdout(&cli(LOCKKEEPER, &servers.url_of(&[id]), &job)), "ran");
-        assert_eq!(leader_status(&servers, "feature_level"), LATEST.feature_level());
+        assert_eq!(leader_status(&servers, "feature_level"), PREVIOUS.feature_level());
         assert_eq!(holder_token(&url, "kept"), Some(token));
     }
     assert!(!holder.has_exited(), "the holder's command was stopped");
@@ -62,7 +62,7 @@ fn use_upgraded_embedded_server(old: &Path) {
 /// restarted server becomes the leader, so each version replicates to the other.
 #[test]
 fn from_a_cluster_under_load() {
-    let released = LATEST.binary();
+    let released = PREVIOUS.binary();
     let (old, new) = (released.as_path(), Path::new(LOCKKEEPER));
     use_upgraded_embedded_server(old);
     let mut servers = start_cluster(old);
@@ -81,7 +81,7 @@ fn from_a_cluster_under_load() {
         servers.stop(id);
         workloads.wait_for_progress();
         // The last old member still counts while it is down.
-        assert_eq!(leader_status(&servers, "feature_level"), LATEST.feature_level());
+        assert_eq!(leader_status(&servers, "feature_level"), PREVIOUS.feature_level());
         program.clone_into(&mut servers.program);
         servers.start_member(id, &[]);
         wait_for("the restarted server is the leader", || {
@@ -131,7 +131,7 @@ fn start_cluster(program: &Path) -> Cluster {
         etcdctl(&servers.client_address(1), command).assert(0, &[]);
     }
     wait_for("the release's feature level", || {
-        (leader_status(&servers, "feature_level") == LATEST.feature_level()).then_some(())
+        (leader_status(&servers, "feature_level") == PREVIOUS.feature_level()).then_some(())
     });
     servers
 }

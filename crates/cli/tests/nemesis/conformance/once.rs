@@ -83,7 +83,7 @@ pub(crate) async fn inputs_and_results_match_across_languages() {
 
 pub(crate) async fn records_of_the_released_client_match() {
     let subjects = start("released").await;
-    for release in ["51a58a4", "d56ea9f", "9ad02a4", "24d416c"] {
+    for release in ["51a58a4", "d56ea9f", "9ad02a4", "24d416c", "a791733"] {
         replay_release(&subjects, release).await;
     }
     finish(&subjects).await;

@@ -1,0 +1,42 @@
+#!/bin/bash
+# Creates level4.tar.gz and level4.backup: a cluster with records that never expire, and three jobs
+# that failed at one time, missed the next, and completed the third. Takes up to three minutes.
+#
+#   add-level4.sh BINARY RELEASE_DIRECTORY
+set -euo pipefail
+lockkeeper=$1 release=$2 work=$(mktemp -d)
+trap 'jobs -p | xargs -r kill; wait; rm -rf "$work"' EXIT
+
+read -r client peer < <(python3 "$(dirname "$0")/../../bench/ports.py" 2)
+"$lockkeeper" server --id 1 --data-dir "$work/data" \
+  --listen "127.0.0.1:$client" --listen-peer "127.0.0.1:$peer" &
+export LOCKKEEPER_URL=lockkeeper://127.0.0.1:$client
+
+# The command fails until the server has started and raised its feature level.
+for retries in {59..0}; do
+  "$lockkeeper" once forever --keep forever -- echo receipt && break
+  [ "$retries" != 0 ]
+  sleep 1
+done
+"$lockkeeper" once default -- echo receipt
+
+# run_jobs TIME STATUS: at the given Unix time, runs each job with a command that exits with STATUS.
+run_jobs() {
+  local job
+  sleep $(($1 - EPOCHSECONDS))
+  for job in unrepaired acknowledged 'repaired --self-repairing'; do
+    # shellcheck disable=SC2086 # The job may have an option.
+    "$lockkeeper" once $job --schedule '* * * * *' --tz UTC --again -- \
+      sh -c "echo output; echo errors >&2; exit $2" || [ $? = "$2" ]
+  done
+}
+failed=$((EPOCHSECONDS / 60 * 60 + 60))
+run_jobs $((failed + 1)) 3
+run_jobs $((failed + 121)) 0
+"$lockkeeper" once mark-completed acknowledged --until "$(date -u -d @$failed +%FT%TZ)" --yes
+
+"$lockkeeper" cluster snapshot "$work/backup"
+kill $!
+wait $!
+install -m 644 "$work/backup" "$release/level4.backup"
+tar -C "$work" --exclude admin.sock -czSf "$release/level4.tar.gz" data
