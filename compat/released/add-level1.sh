@@ -3,14 +3,11 @@
 # was retried, and history files.
 #
 #   add-level1.sh BINARY RELEASE_DIRECTORY
-set -euo pipefail
-lockkeeper=$1 release=$2 work=$(mktemp -d)
-trap 'jobs -p | xargs -r kill; wait; rm -rf "$work"' EXIT
+# shellcheck source=compat/released/add-common.sh
+. "$(dirname "$0")/add-common.sh"
 
-read -r client peer consul < <(python3 "$(dirname "$0")/../../bench/ports.py" 3)
-"$lockkeeper" server --id 1 --data-dir "$work/data" --consul "127.0.0.1:$consul" \
-  --listen "127.0.0.1:$client" --listen-peer "127.0.0.1:$peer" &
-export LOCKKEEPER_URL=lockkeeper://127.0.0.1:$client
+read -r client peer consul < <(free_ports 3)
+start_server "$client" "$peer" --consul "127.0.0.1:$consul"
 
 # store PATH BODY: retries until the server has started and raised its feature level.
 store() {
@@ -29,4 +26,4 @@ job=("$lockkeeper" once yearly --schedule @yearly --tz Europe/Berlin --keep 3000
 
 kill $!
 wait $!
-tar -C "$work" --exclude admin.sock -czSf "$release/level1.tar.gz" data
+archive data level1.tar.gz

@@ -3,21 +3,13 @@
 # registered job, resolved jobs and a detached lock, and the handle file of that lock.
 #
 #   add-level2.sh BINARY RELEASE_DIRECTORY
-set -euo pipefail
-lockkeeper=$1 release=$2 work=$(mktemp -d)
-trap 'jobs -p | xargs -r kill; wait; rm -rf "$work"' EXIT
+# shellcheck source=compat/released/add-common.sh
+. "$(dirname "$0")/add-common.sh"
 
-read -r client peer < <(python3 "$(dirname "$0")/../../bench/ports.py" 2)
-"$lockkeeper" server --id 1 --data-dir "$work/data" \
-  --listen "127.0.0.1:$client" --listen-peer "127.0.0.1:$peer" &
-export LOCKKEEPER_URL=lockkeeper://127.0.0.1:$client
+read -r client peer < <(free_ports 2)
+start_server "$client" "$peer"
 
-# The command fails until the server has started and raised its feature level.
-for retries in {59..0}; do
-  "$lockkeeper" cluster once-limit 2GiB && break
-  [ "$retries" != 0 ]
-  sleep 1
-done
+retry "$lockkeeper" cluster once-limit 2GiB
 "$lockkeeper" once set-schedule registered --schedule '0 3 */2 * mon' --dialect kubernetes \
   --tz Asia/Tokyo --start-delay 30m
 "$lockkeeper" once completed --input 1999 --keep 3000d -- echo receipt
@@ -31,4 +23,4 @@ kill $!
 wait $!
 install -m 644 "$work/backup" "$release/level2.backup"
 install -m 644 "$work/handle" "$release/level2.handle"
-tar -C "$work" --exclude admin.sock -czSf "$release/level2.tar.gz" data
+archive data level2.tar.gz

@@ -8,25 +8,15 @@
 #   level3-retired.tar.gz          the old cluster afterwards
 #
 #   add-level3.sh BINARY RELEASE_DIRECTORY
-set -euo pipefail
-lockkeeper=$1 release=$2 work=$(mktemp -d)
-trap 'jobs -p | xargs -r kill; wait; rm -rf "$work"' EXIT
+# shellcheck source=compat/released/add-common.sh
+. "$(dirname "$0")/add-common.sh"
 
-read -r client peer old_client old_peer < <(python3 "$(dirname "$0")/../../bench/ports.py" 4)
+read -r client peer old_client old_peer < <(free_ports 4)
 old=("$lockkeeper" server --id 1 --data-dir "$work/old"
   --listen "127.0.0.1:$old_client" --listen-peer "127.0.0.1:$old_peer")
 
-# retry COMMAND...: repeats a command that fails until the server is ready for it.
-retry() {
-  for _ in {1..60}; do
-    if "$@"; then return; fi
-    sleep 1
-  done
-  return 1
-}
 has_level_3() { "$lockkeeper" cluster status | grep -E 'feature level ([3-9]|[1-9][0-9])'; }
 post() { curl --silent --show-error --fail "http://127.0.0.1:$client/api/v1/$1" --data "$2"; }
-archive() { tar -C "$work" --exclude admin.sock -czSf "$release/$2" "$1"; }
 
 "${old[@]}" &
 export LOCKKEEPER_URL=lockkeeper://127.0.0.1:$old_client
@@ -40,9 +30,7 @@ archive old level3-old.tar.gz
 
 "$lockkeeper" cluster restore "$work/old.backup" --data-dir "$work/data" --retire "$id" \
   --clients-are-stopped
-"$lockkeeper" server --id 1 --data-dir "$work/data" \
-  --listen "127.0.0.1:$client" --listen-peer "127.0.0.1:$peer" &
-export LOCKKEEPER_URL=lockkeeper://127.0.0.1:$client
+start_server "$client" "$peer"
 retry has_level_3
 "$lockkeeper" once mark-completed imported --result '"by hand"' --yes
 "$lockkeeper" once trust --yes

@@ -3,21 +3,13 @@
 # that failed at one time, missed the next, and completed the third. Takes up to three minutes.
 #
 #   add-level4.sh BINARY RELEASE_DIRECTORY
-set -euo pipefail
-lockkeeper=$1 release=$2 work=$(mktemp -d)
-trap 'jobs -p | xargs -r kill; wait; rm -rf "$work"' EXIT
+# shellcheck source=compat/released/add-common.sh
+. "$(dirname "$0")/add-common.sh"
 
-read -r client peer < <(python3 "$(dirname "$0")/../../bench/ports.py" 2)
-"$lockkeeper" server --id 1 --data-dir "$work/data" \
-  --listen "127.0.0.1:$client" --listen-peer "127.0.0.1:$peer" &
-export LOCKKEEPER_URL=lockkeeper://127.0.0.1:$client
+read -r client peer < <(free_ports 2)
+start_server "$client" "$peer"
 
-# The command fails until the server has started and raised its feature level.
-for retries in {59..0}; do
-  "$lockkeeper" once forever --keep forever -- echo receipt && break
-  [ "$retries" != 0 ]
-  sleep 1
-done
+retry "$lockkeeper" once forever --keep forever -- echo receipt
 "$lockkeeper" once default -- echo receipt
 
 # run_jobs TIME STATUS: at the given Unix time, runs each job with a command that exits with STATUS.
@@ -39,4 +31,4 @@ run_jobs $((failed + 121)) 0
 kill $!
 wait $!
 install -m 644 "$work/backup" "$release/level4.backup"
-tar -C "$work" --exclude admin.sock -czSf "$release/level4.tar.gz" data
+archive data level4.tar.gz
