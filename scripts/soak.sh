@@ -32,7 +32,7 @@ all_stages="$simulations chaos payments client-chaos client-payments stress back
 read -ra stages <<< "${SOAK_STAGES:-$all_stages}"
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 cargo_test=(cargo test --workspace --locked)
-latest_release=24d416c
+previous_release=24d416c
 
 usage_error() { echo "soak: $*" >&2; exit 2; }
 
@@ -76,7 +76,7 @@ build() {
       return
   fi
   if is_selected upgrades; then
-    compat/released/build.sh "$latest_release" || return
+    compat/released/build.sh "$previous_release" || return
   fi
 }
 
