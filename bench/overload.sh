@@ -63,7 +63,7 @@ done
 url=${url%,}
 for id in $(seq "$SERVERS"); do
   LOCKKEEPER_LOG=warn "${on_servers[@]}" chrt -r 10 "$lockkeeper" server --data-dir "$scratch/$id" --id "$id" --cluster "$cluster" \
-    --listen "127.0.0.1:${ports[id - 1]}" --listen-peer "127.0.0.1:${ports[SERVERS + id - 1]}" >"$scratch/$id.log" 2>&1 &
+    --insecure --listen "127.0.0.1:${ports[id - 1]}" --listen-peer "127.0.0.1:${ports[SERVERS + id - 1]}" >"$scratch/$id.log" 2>&1 &
   servers+=($!)
 done
 "$lockkeeper" lock --quiet --url "$url" --wait 30s is-it-up -- true

@@ -36,7 +36,7 @@ finish() {
 trap finish EXIT
 url=unix:$scratch/socket
 start() {
-  LOCKKEEPER_LISTEN_UNIX=$scratch/socket "$work/lockkeeper-counting" server \
+  LOCKKEEPER_LISTEN_UNIX=$scratch/socket "$work/lockkeeper-counting" server --insecure \
     --data-dir "$scratch/data" --listen 127.0.0.1:0 >"$scratch/log" 2>&1 &
   server=$!
   "$work/lockkeeper-counting" lock --quiet --url "$url" --wait 5m is-it-up -- true ||

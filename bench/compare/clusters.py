@@ -169,7 +169,7 @@ class Lockkeeper(Cluster):
             listen_peer=self.address("peer", server),
             cluster=",".join(f"{it + 1}={self.address('peer', it)}" for it in range(self.size)),
         )
-        return [*self.wrapper, self.program, "server", *settings]
+        return [*self.wrapper, self.program, "server", "--insecure", *settings]
 
     def is_leader(self, server: int) -> bool:
         http(self.address("lockkeeper", server), "GET", "/readyz")

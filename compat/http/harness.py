@@ -40,7 +40,7 @@ def start_single_server() -> None:
     os.environ["LOCKKEEPER_URL"] = "lockkeeper://127.0.0.1:2379"
     os.environ["API"] = "http://127.0.0.1:2379/api/v1"
     os.makedirs("data", exist_ok=True)
-    start("server", "lockkeeper server --id 1 --listen 127.0.0.1:2379 --data-dir data")
+    start("server", "lockkeeper server --insecure --id 1 --listen 127.0.0.1:2379 --data-dir data")
     run("lockkeeper acquire ready --ttl 10s --wait 40s --handle-file ready")
 
 

@@ -124,7 +124,7 @@ def start_server(server: int) -> None:
     cluster = ",".join(f"{peer}=127.0.0.1:710{peer}" for peer in ADDRESSES)
     options = (
         f"--id {server} --data-dir data-{server} --cluster {cluster} --listen {ADDRESSES[server]} "
-        f"--listen-peer 127.0.0.1:710{server} --zookeeper 127.0.0.1:720{server} --etcd"
+        f"--listen-peer 127.0.0.1:710{server} --zookeeper 127.0.0.1:720{server} --etcd --insecure"
     )
     servers[server] = start(f"server-{server}", PROGRAM, "server", *options.split())
 

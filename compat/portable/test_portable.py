@@ -143,7 +143,7 @@ def test_console_is_served_until_sigterm(lockkeeper_server):
         "rw plan --read -- touch ran",
         "once plan --keep 1d -- touch ran",
         "once retry plan -- touch ran",
-        "server --data-dir /data --listen 127.0.0.1:0 --listen-peer 127.0.0.1:0",
+        "server --insecure --data-dir /data --listen 127.0.0.1:0 --listen-peer 127.0.0.1:0",
         "--as etcd --listen-client-urls http://127.0.0.1:0 --listen-peer-urls http://127.0.0.1:0"
         " --advertise-client-urls http://127.0.0.1:0 --data-dir /data",
     ],

@@ -12,7 +12,7 @@
 . "$(dirname "$0")/add-common.sh"
 
 read -r client peer old_client old_peer < <(free_ports 4)
-old=("$lockkeeper" server --id 1 --data-dir "$work/old"
+old=("$lockkeeper" server --insecure --id 1 --data-dir "$work/old"
   --listen "127.0.0.1:$old_client" --listen-peer "127.0.0.1:$old_peer")
 
 has_level_3() { "$lockkeeper" cluster status | grep -E 'feature level ([3-9]|[1-9][0-9])'; }
@@ -48,7 +48,7 @@ kill $!
 wait $!
 archive data level3.tar.gz
 
-"$lockkeeper" server --id 1 --data-dir "$work/data" \
+"$lockkeeper" server --insecure --id 1 --data-dir "$work/data" \
   --listen "127.0.0.1:$client" --listen-peer "127.0.0.1:$peer" &
 status=0
 timeout 60 "${old[@]}" || status=$?

@@ -38,7 +38,7 @@ walk([])
 P
 
 client=$(free_port) zookeeper=$(free_port) peer=$(free_port)
-"$lockkeeper" server --id 1 --data-dir "$work/data" --listen "127.0.0.1:$client" --listen-peer "127.0.0.1:$peer" \
+"$lockkeeper" server --insecure --id 1 --data-dir "$work/data" --listen "127.0.0.1:$client" --listen-peer "127.0.0.1:$peer" \
   --zookeeper "127.0.0.1:$zookeeper" > "$work/log" 2>&1 &
 server=$! pids+=($!)
 until curl -fsS "http://127.0.0.1:$client/readyz" > /dev/null 2>&1; do

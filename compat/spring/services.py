@@ -120,7 +120,7 @@ class Services(contextlib.ExitStack):
         for at in range(size):
             command = [self.server, "server", f"--id={at + 1}", f"--cluster={members}"]
             command += [f"--data-dir={self.directory.absolute() / f'{data}-{at}'}"]
-            command += [f"--listen=127.0.0.1:{self.ports[at]}"]
+            command += [f"--listen=127.0.0.1:{self.ports[at]}", "--insecure"]
             command += [f"--listen-peer=127.0.0.1:{self.ports[at + 3]}"]
             servers.append(self.spawn(f"server-{at}", command, **options))
         self.await_cluster()

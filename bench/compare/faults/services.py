@@ -79,7 +79,7 @@ class Service(clusters.Cluster):
 class Lockkeeper(Service, clusters.Lockkeeper):
     def command(self, server: int) -> list[str]:
         wan = ["env", "LOCKKEEPER_NETWORK=wan", f"LOCKKEEPER_LEADER_PRIORITY={(10, 5, 0)[server]}"]
-        return [*(wan if self.is_wan else []), *super().command(server), "--insecure"]
+        return [*(wan if self.is_wan else []), *super().command(server)]
 
     def url(self, first: int) -> str:
         return f"--url=lockkeeper://{self.endpoints(first)}"

@@ -111,7 +111,7 @@ func startCluster(t *testing.T) (url string, leader *process.Process) {
 	members := fmt.Sprintf("1=%s,2=%s,3=%s", peers[0], peers[1], peers[2])
 	var servers []*process.Process
 	for i := range clients {
-		servers = append(servers, process.Start(t, process.Lockkeeper("server",
+		servers = append(servers, process.Start(t, process.Lockkeeper("server", "--insecure",
 			"--id", fmt.Sprint(i+1), "--data-dir", t.TempDir(), "--cluster", members,
 			"--listen", clients[i], "--listen-peer", peers[i])))
 	}

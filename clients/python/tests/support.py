@@ -103,6 +103,8 @@ class Server:
         log = directory / "log"
         self._socket_url = f"unix:{directory}/data/admin.sock" if "--tls" in args else None
         command = [BINARY, "server", "--data-dir", directory / "data", *args]
+        if "--tls" not in args:
+            command.append("--insecure")
         addresses = ["--listen", "127.0.0.1:0", "--listen-peer", "127.0.0.1:0"]
         with log.open("w") as output:
             self._process = subprocess.Popen(command + addresses, stderr=output)

@@ -89,4 +89,4 @@ fi
 if [ "$(asked readonlymode.enabled)" = true ]; then
   exec > >(exec sed -u 's/no majority: read-only service/Read-only server started: &/') 2>&1
 fi
-exec "$LOCKKEEPER_BIN" server
+exec "$LOCKKEEPER_BIN" server --insecure

@@ -28,11 +28,12 @@ export async function startCluster(t, size, args = [], variables = {}) {
   const addresses = await freeAddresses(2 * size);
   const peers = addresses.splice(size);
   const members = peers.map((peer, index) => `${index + 1}=${peer}`).join(",");
+  const insecure = args.includes("--tls") ? [] : ["--insecure"];
   const servers = addresses.map((address, index) => {
     const directory = temporaryDirectory();
     const child = start(t, process.env.LOCKKEEPER_BIN, [
       "server", "--id", index + 1, "--data-dir", directory, "--listen", address,
-      "--listen-peer", peers[index], "--cluster", members, ...args,
+      "--listen-peer", peers[index], "--cluster", members, ...insecure, ...args,
     ], { env: { ...process.env, ...variables } });
     const admin = `unix:${directory}/admin.sock`;
     return Object.assign(child, { address, admin, url: `lockkeeper://${address}` });

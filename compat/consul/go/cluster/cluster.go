@@ -98,7 +98,7 @@ func (c *Cluster) lockkeeperArguments(id int, s *Server) ([]string, error) {
 	return []string{
 		"server", "--id", strconv.Itoa(id), "--cluster", strings.Join(members, ","),
 		"--listen", loopback(s.extraPort), "--listen-peer", loopback(s.raftPort),
-		"--consul", s.Address, "--data-dir", s.directory,
+		"--consul", s.Address, "--data-dir", s.directory, "--insecure",
 	}, nil
 }
 

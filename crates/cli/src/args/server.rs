@@ -67,8 +67,8 @@ pub(crate) struct Server {
     #[arg(long, value_name = "FILE|DIR")]
     pub(crate) tls: Option<PathBuf>,
 
-    /// Allow listening on non-loopback addresses without TLS or authentication. With --tls, also
-    /// accept plaintext connections
+    /// Allow listening without TLS or authentication, even on loopback addresses. With --tls, also
+    /// accept plaintext connections, and do not enforce access rules
     #[arg(long)]
     pub(crate) insecure: bool,
 

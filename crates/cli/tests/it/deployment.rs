@@ -28,9 +28,9 @@ fn systemd_learns_of_startup_before_the_quorum_and_of_shutdown() {
         let length = systemd.recv(&mut buffer).expect("a notification");
         String::from_utf8_lossy(&buffer[..length]).into_owned()
     };
-    let mut first = start(&home, &group, 1, &[]);
+    let mut first = start(&home, &group, 1, &["--insecure"]);
     assert_eq!([next(), next()], ["READY=1", "STATUS=waiting for a quorum"]);
-    let _second = start(&home, &group, 2, &[]);
+    let _second = start(&home, &group, 2, &["--insecure"]);
     while next() != "STATUS=serving" {}
     first.signal(Signal::TERM);
     while next() != "STOPPING=1" {}
@@ -71,7 +71,8 @@ fn server_with_data_keeps_its_id_if_no_entry_matches() {
     group.kill(1);
     let list = format!("{},{}", group.member(1), group.member(2));
     let data = group.data_dir(1).display().to_string();
-    home.run(&["server", "--check", "--data-dir", &data, "--cluster", &list]).assert(0, &[]);
+    home.run(&["server", "--check", "--insecure", "--data-dir", &data, "--cluster", &list])
+        .assert(0, &[]);
 }
 
 #[test]

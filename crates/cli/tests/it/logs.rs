@@ -20,7 +20,7 @@ async fn server_drops_log_lines_instead_of_blocking() {
     let socket = home.path("socket").display().to_string();
     let mut command = home.command(&["server", "--listen", "127.0.0.1:0", "--data-dir", "."]);
     command.env("LOCKKEEPER_LISTEN_PEER", "127.0.0.1:0").env("LOCKKEEPER_LISTEN_UNIX", &socket);
-    command.env("LOCKKEEPER_LOG_LEVEL", "info,lockkeeper::lock=debug");
+    command.arg("--insecure").env("LOCKKEEPER_LOG_LEVEL", "info,lockkeeper::lock=debug");
     let mut server = home.spawn_with_stderr(&mut command, Some(stderr.into()));
 
     let client = Client::connect_lazy(format!("unix:{socket}")).unwrap();

@@ -20,7 +20,7 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn start(home: &Home, directory: &str) -> Self {
-        let mut command = home.command(&["server", "--data-dir"]);
+        let mut command = home.command(&["server", "--insecure", "--data-dir"]);
         command.arg(home.path(directory));
         command.args(["--listen", "127.0.0.1:0", "--listen-peer", "127.0.0.1:0"]);
         command.args(["--zookeeper", "127.0.0.1:0"]);

@@ -19,7 +19,8 @@ fn check_flag_validates_the_configuration_without_starting_a_server() {
         let line = ["server", "--config", "lockkeeper.toml", "--data-dir=.", "--check"];
         Finished::run(&mut home.command(&line))
     };
-    let right = check("listen = \"127.0.0.1:4001\"\n");
+    check("listen = \"127.0.0.1:4001\"\n").assert(78, &["--tls", "--insecure", "[LK-CONFIG]"]);
+    let right = check("listen = \"127.0.0.1:4001\"\ninsecure = true\n");
     right.assert(0, &[]);
     assert_eq!(right.stdout, "the configuration is valid\n");
     check("lisen = \"127.0.0.1:4001\"\n").assert(78, &["lockkeeper.toml:1", "`listen`"]);
@@ -31,7 +32,7 @@ fn check_flag_validates_the_configuration_without_starting_a_server() {
 #[test]
 fn server_without_a_data_directory_opens_only_existing_data() {
     let [clients, peers] = free_addresses();
-    let native = format!("server --listen {clients} --listen-peer {peers}");
+    let native = format!("server --insecure --listen {clients} --listen-peer {peers}");
     let etcd = format!(
         "--as etcd --listen-client-urls http://{clients} --listen-peer-urls http://{peers} \
          --initial-advertise-peer-urls http://{peers}"
@@ -41,7 +42,7 @@ fn server_without_a_data_directory_opens_only_existing_data() {
         let start = |more: &[&str]| {
             home.spawn_command(home.command(&Vec::from_iter(line.split(' '))).args(more))
         };
-        let check = || Finished::run(&mut home.command(&["server", "--check"]));
+        let check = || Finished::run(&mut home.command(&["server", "--insecure", "--check"]));
         let refusal = ["--data-dir DIR", default, "[LK-CONFIG]"];
         start(&[]).assert(78, &refusal);
         check().assert(78, &["--data-dir DIR"]);
@@ -74,7 +75,7 @@ fn server_without_a_data_directory_opens_only_existing_data() {
 #[test]
 fn single_server_creates_its_data_directory_only_in_an_existing_absolute_path() {
     let [clients, peers] = free_addresses();
-    let native = format!("server --listen {clients} --listen-peer {peers}");
+    let native = format!("server --insecure --listen {clients} --listen-peer {peers}");
     let listed = format!("{native} --id 1 --cluster 1={peers}");
     let etcd = format!(
         "--as etcd --listen-client-urls http://{clients} --listen-peer-urls http://{peers} \
@@ -115,7 +116,8 @@ fn invalid_log_level_is_rejected_from_file_flag_and_environment() {
     fs::write(home.path("loud.toml"), "log_level = \"loud\"\n").unwrap();
     fs::write(home.path("quiet.toml"), "log_level = \"warning\"\n").unwrap();
     let server = |flags: &[&str], variable: &str, value: &str| {
-        let mut command = home.command(&[&["server", "--data-dir=."], flags].concat());
+        let mut command =
+            home.command(&[&["server", "--insecure", "--data-dir=."], flags].concat());
         Finished::run(command.env(variable, value).env("OWNER", OsStr::from_bytes(b"M\xfcller")))
     };
     for check in [&[][..], &["--check"]] {
@@ -140,7 +142,7 @@ fn unknown_environment_variable_is_rejected() {
     let home = Home::new();
     let server = |options: &[&str], variable: &str, value: &str| {
         let mut command = home.command(&["server", "--listen=127.0.0.1:0", "--data-dir"]);
-        command.arg(home.path("data"));
+        command.arg(home.path("data")).arg("--insecure");
         Finished::run(command.args(options).env(variable, value))
     };
     let text = ["LOCKKEEPER_CLUSTR is not a known setting", "did you mean LOCKKEEPER_CLUSTER?"];
@@ -155,7 +157,8 @@ fn unknown_environment_variable_is_rejected() {
 #[test]
 fn default_ttl_is_capped_at_the_maximum_and_reported_hold_time_increases() {
     let home = Home::new();
-    let mut server = home.command(&["server", "--listen", "127.0.0.1:0", "--listen-peer"]);
+    let mut server =
+        home.command(&["server", "--insecure", "--listen=127.0.0.1:0", "--listen-peer"]);
     server.arg("127.0.0.1:0").args(["--data-dir", "."]).env("LOCKKEEPER_TTL_MAX", "5s");
     let mut server = home.spawn_command(&mut server);
     let address = wait_for("the server prints its address", || {

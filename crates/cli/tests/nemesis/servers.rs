@@ -107,8 +107,7 @@ impl Servers {
             let server = std::mem::replace(&mut command, Command::new("nsenter"));
             command.arg(format!("--net=/run/netns/{}", sites::namespace(id)));
             command.arg(server.get_program()).args(server.get_args());
-            // The virtual links are private to this test, so TLS is not needed.
-            command.env("LOCKKEEPER_INSECURE", "true").env("LOCKKEEPER_NETWORK", "wan");
+            command.env("LOCKKEEPER_NETWORK", "wan");
         }
         if self.is_wan {
             let priority = match id {

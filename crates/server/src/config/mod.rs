@@ -41,7 +41,6 @@ use crate::net::limits::{
     CLIENT_BYTES_MAX, CONNECTIONS_MAX, ELECTION_TIMEOUT_MAX, FRAME_TIMEOUT, HANDSHAKE_TIMEOUT,
     HEARTBEAT_INTERVAL_MIN, IDLE_TIMEOUT,
 };
-use crate::net::listeners::Tls;
 use crate::net::tls::{ClusterTls, ClusterTlsSettings};
 
 const LISTEN: &str = "127.0.0.1:2379";
@@ -62,9 +61,12 @@ pub struct ServerConfig {
     pub advertise: Option<String>,
     /// The path of an optional Unix socket for native protocol clients.
     pub listen_unix: Option<PathBuf>,
-    /// Allows non-loopback listeners without client authentication. Plaintext connections are
+    /// Allows TCP listeners without TLS or client authentication. Plaintext connections are
     /// accepted even if certificates are configured.
     pub insecure: bool,
+    /// Allows listeners without TLS on loopback addresses, for development and test servers. Unlike
+    /// `insecure`, it opens no other address and does not weaken `tls`.
+    pub trusts_local_users: bool,
     /// The certificates for all listeners: a file created by `lockkeeper cert new`, or a directory
     /// containing `tls.crt`, `tls.key` and `ca.crt`. `None` disables TLS.
     pub tls: Option<PathBuf>,
@@ -125,6 +127,7 @@ impl ServerConfig {
             advertise: None,
             listen_unix: None,
             insecure: false,
+            trusts_local_users: true,
             tls: None,
             tls_peer_name: None,
             tls_names: Vec::new(),
@@ -175,9 +178,7 @@ impl ServerConfig {
     ) -> Result<Self, ConfigError> {
         let of_file = file.map(Settings::from_file).transpose()?.unwrap_or_default();
         let of_environment = Settings::from_environment(environment)?;
-        let flags =
-            Settings { log_level: flags.log_level.map(log_filter_of_flag).transpose()?, ..flags };
-        let overrides = flags.or(of_environment);
+        let overrides = with_log_filter(flags)?.or(of_environment);
         // The file outlasts the working directory that it was written for.
         if let Some(path) = of_file.data_dir.as_ref().filter(|_| overrides.data_dir.is_none())
             && path.is_relative()
@@ -186,6 +187,19 @@ impl ServerConfig {
             return Err(ConfigError::RelativeDataDir { path: path.clone() });
         }
         let config = Self::from_settings(overrides.or(of_file))?;
+        config.check()?;
+        Ok(config)
+    }
+
+    /// Returns the configuration of a development server. It ignores configuration files and
+    /// environment variables, which are meant for other servers.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`ConfigError`] if a flag is invalid.
+    pub fn development(flags: Settings) -> Result<Self, ConfigError> {
+        let config = Self::from_settings(with_log_filter(flags)?)?;
+        let config = Self { trusts_local_users: true, ..config };
         config.check()?;
         Ok(config)
     }
@@ -235,6 +249,7 @@ impl ServerConfig {
             advertise: settings.advertise,
             listen_unix: settings.listen_unix,
             insecure: settings.insecure.unwrap_or(false),
+            trusts_local_users: false,
             tls: settings.tls,
             tls_peer_name: settings.tls_peer_name,
             tls_names: settings.tls_names.unwrap_or_default(),
@@ -271,19 +286,15 @@ impl ServerConfig {
         // Validate these first, because the listener specs depend on them.
         self.zookeeper.tls()?;
         for (_, listener) in listeners::specs(self) {
-            match (listener.host_port(), &listener.tls) {
-                (None, _) => {}
-                (Some(address), Some(Tls::Own(_))) => {
-                    check_address(listener.setting, address)?;
-                }
-                (Some(address), _) => self.check_listener(listener.setting, address)?,
+            if let Some(address) = listener.host_port() {
+                check_address(listener.setting, address)?;
             }
         }
         self.zookeeper.check()?;
         self.consul.check(self.node.ttl_max)?;
         self.etcd.iter().try_for_each(EtcdSettings::check)?;
-        if let Some(address) = &self.node.listen_peer {
-            self.check_peer_listener(address)?;
+        if let Some(address) = self.tcp_peer_listener() {
+            check_address("listen_peer", address)?;
         }
         if let Some(address) = self.node.advertise_peer.clone().filter(|it| !is_specific(it)) {
             return Err(ConfigError::Advertised { address });
@@ -324,20 +335,32 @@ impl ServerConfig {
                 return Err(ConfigError::Zero { key });
             }
         }
-        paths::check_single_server(self)
+        paths::check_single_server(self)?;
+        self.check_plaintext_listeners()
     }
 
-    fn check_listener(&self, key: &'static str, address: &str) -> Result<(), ConfigError> {
-        let host = check_address(key, address)?;
-        if self.allows_remote_clients() || is_loopback(host) {
+    /// Rejects a TCP listener without TLS, unless the configuration allows it.
+    fn check_plaintext_listeners(&self) -> Result<(), ConfigError> {
+        if self.insecure || self.tls.is_some() {
             return Ok(());
         }
-        Err(ConfigError::Insecure { key, address: address.to_owned() })
-    }
 
-    /// Whether non-loopback listeners are allowed.
-    fn allows_remote_clients(&self) -> bool {
-        self.insecure || self.tls.is_some()
+        let specs = listeners::specs(self);
+        let clients = specs
+            .iter()
+            .filter(|(_, spec)| spec.tls.is_none() || spec.allows_plaintext)
+            .filter_map(|(_, spec)| Some((spec.setting, spec.host_port()?)));
+        let has_peer_tls = self.as_etcd.as_ref().is_some_and(|it| it.peer_tls.is_some());
+        let peers = self.tcp_peer_listener().filter(|_| !has_peer_tls);
+        let (local, remote): (Vec<_>, Vec<_>) = clients
+            .chain(peers.map(|address| ("listen_peer", address)))
+            .partition(|(_, it)| HostPort::parse(it).is_some_and(|it| is_loopback(it.host)));
+
+        let Some(&(key, address)) = remote.first().or_else(|| local.first()) else { return Ok(()) };
+        if remote.is_empty() && self.trusts_local_users {
+            return Ok(());
+        }
+        Err(ConfigError::Insecure { key, address: address.to_owned(), is_local: remote.is_empty() })
     }
 
     /// Returns the enforcement mode for the access rules.
@@ -425,13 +448,9 @@ impl ServerConfig {
         Some(ClusterTlsSettings { path, peer_name, names, has_http2 })
     }
 
-    /// Validates the peer listener's address like `check_listener`, but also accepts addresses on
-    /// the demo's simulated network.
-    fn check_peer_listener(&self, address: &str) -> Result<(), ConfigError> {
-        if !address.contains(':') {
-            return Ok(());
-        }
-        self.check_listener("listen_peer", address)
+    /// Returns the peer listener's address, unless it is on the demo's simulated network.
+    fn tcp_peer_listener(&self) -> Option<&str> {
+        self.node.listen_peer.as_deref().filter(|address| address.contains(':'))
     }
 }
 
@@ -455,11 +474,14 @@ fn has_data(data_dir: &Path) -> bool {
 
 /// Parses the `--log` flag. The flag is passed to the server as raw text because other subcommands
 /// also use it.
-fn log_filter_of_flag(value: String) -> Result<String, ConfigError> {
-    log_filter(&value).map_err(|reason| {
-        let location = "--log or LOCKKEEPER_LOG".to_owned();
-        ConfigError::Value { place: location, key: "log_level", value, reason }
-    })
+fn with_log_filter(flags: Settings) -> Result<Settings, ConfigError> {
+    let parse = |value: String| {
+        log_filter(&value).map_err(|reason| {
+            let location = "--log or LOCKKEEPER_LOG".to_owned();
+            ConfigError::Value { place: location, key: "log_level", value, reason }
+        })
+    };
+    Ok(Settings { log_level: flags.log_level.map(parse).transpose()?, ..flags })
 }
 
 impl Network {
@@ -471,10 +493,10 @@ impl Network {
     }
 }
 
-/// Checks that a listener's address is `host:port`. Returns the host.
-fn check_address<'a>(key: &'static str, address: &'a str) -> Result<&'a str, ConfigError> {
+/// Checks that a listener's address is `host:port`.
+fn check_address(key: &'static str, address: &str) -> Result<(), ConfigError> {
     match HostPort::parse(address) {
-        Some(HostPort { host, .. }) => Ok(host),
+        Some(_) => Ok(()),
         None => Err(ConfigError::Address { key, address: address.to_owned() }),
     }
 }
@@ -609,19 +631,22 @@ pub enum ConfigError {
         /// The invalid address.
         address: String,
     },
-    /// A listener without TLS would be reachable from other machines.
+    /// A TCP listener has no TLS, and `insecure` is not set.
     #[error(
-        "{key} = {address:?} can be reached from other machines, but has no encryption or \
-             authentication, so anyone who connects can acquire and release any lock. To enable \
-             TLS, run `lockkeeper cert new cluster.pem` once and start each server with `--tls \
-             cluster.pem`. On a trusted network, you can instead pass --insecure \
-             (LOCKKEEPER_INSECURE=true, `insecure = true`). Otherwise, listen on 127.0.0.1"
+        "{key} = {address:?} has no encryption or authentication, so {} can acquire and release \
+             any lock, and read and delete job records. To enable TLS, run `lockkeeper cert new \
+             cluster.pem` once and start each server with `--tls cluster.pem`. If you trust all \
+             of them, you can instead pass --insecure (LOCKKEEPER_INSECURE=true, `insecure = \
+             true`). For development, run `lockkeeper dev` on a loopback address",
+        if *is_local { "all users of this machine" } else { "all machines that reach it" }
     )]
     Insecure {
         /// The name of the setting.
         key: &'static str,
-        /// The non-loopback address.
+        /// The listener's address.
         address: String,
+        /// Whether the address is a loopback address.
+        is_local: bool,
     },
     /// The certificates can't be used.
     #[error("tls: {0}")]

@@ -11,8 +11,11 @@ use lockkeeper_server::{ConfigError, LogFormat, Network, ServerConfig, Settings}
 #[test]
 fn example_configuration_matches_the_defaults() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/lockkeeper.example.toml");
-    let example = ServerConfig::load(Some(&path), no_variables(), Settings::default()).unwrap();
-    let flags = Settings { data_dir: Some("/var/lib/lockkeeper".into()), ..Settings::default() };
+    let refused = ServerConfig::load(Some(&path), no_variables(), Settings::default());
+    assert!(matches!(refused, Err(ConfigError::Insecure { .. })), "{refused:?}");
+
+    let example = ServerConfig::load(Some(&path), no_variables(), insecure()).unwrap();
+    let flags = Settings { data_dir: Some("/var/lib/lockkeeper".into()), ..insecure() };
     let default = load(None, no_variables(), flags).unwrap();
     assert_eq!(format!("{example:?}"), format!("{default:?}"));
 }
@@ -200,16 +203,30 @@ fn non_utf8_environment_variable_is_an_error_only_for_server_settings() {
 }
 
 #[test]
-fn non_loopback_listener_is_allowed_with_the_insecure_setting() {
-    let insecure = Settings {
-        listen: Some("0.0.0.0:2379".to_owned()),
-        insecure: Some(true),
-        ..Settings::default()
-    };
-    load(None, no_variables(), insecure).unwrap();
-    for loopback in ["localhost:1", "[::1]:1", "127.8.8.8:1"] {
-        let settings = Settings { listen: Some(loopback.to_owned()), ..Settings::default() };
-        load(None, no_variables(), settings).unwrap();
+fn plaintext_listener_needs_the_insecure_setting_on_every_address() {
+    for (address, exposed_to) in [
+        ("localhost:1", "all users of this machine"),
+        ("[::1]:1", "all users of this machine"),
+        ("127.8.8.8:1", "all users of this machine"),
+        ("0.0.0.0:1", "all machines"),
+    ] {
+        let settings = || Settings { listen: Some(address.to_owned()), ..Settings::default() };
+        let error = ServerConfig::load(None, no_variables(), settings().or(data_dir()));
+        let error = error.unwrap_err().to_string();
+        assert!([address, exposed_to, "--insecure"].iter().all(|it| error.contains(it)), "{error}");
+
+        ServerConfig::load(None, no_variables(), settings().or(data_dir()).or(insecure())).unwrap();
+    }
+}
+
+#[test]
+fn development_server_allows_plaintext_only_on_loopback_addresses() {
+    assert!(!ServerConfig::development(data_dir()).unwrap().insecure);
+
+    for key in ["listen", "listen_peer", "zookeeper_listen", "consul_listen"] {
+        let settings = Settings::from_toml(&format!("{key} = \"0.0.0.0:1\""), "flags").unwrap();
+        let error = ServerConfig::development(settings.or(data_dir())).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("{key} = ")) && error.contains("--tls"), "{error}");
     }
 }
 
@@ -219,7 +236,7 @@ fn relative_data_directory_in_a_file_does_not_create_a_cluster() {
     std::fs::write(&file, "data_dir = \"lk-data\"").unwrap();
     let error = ServerConfig::load(Some(file.path()), no_variables(), Settings::default());
     assert!(matches!(error, Err(ConfigError::RelativeDataDir { .. })), "{error:?}");
-    let flags = Settings { data_dir: Some("/lk-data".into()), ..Settings::default() };
+    let flags = Settings { data_dir: Some("/lk-data".into()), ..insecure() };
     ServerConfig::load(Some(file.path()), no_variables(), flags).unwrap();
 }
 
@@ -243,14 +260,21 @@ fn configuration_layers_are_merged_per_setting() {
     assert_eq!(both.ttl_max, Some(Duration::from_secs(60)));
 }
 
-/// Loads a configuration, with a data directory unless `flags` has one.
+fn insecure() -> Settings {
+    Settings { insecure: Some(true), ..Settings::default() }
+}
+
+fn data_dir() -> Settings {
+    Settings { data_dir: Some("/data".into()), ..Settings::default() }
+}
+
+/// Loads a configuration, with a data directory unless `flags` has one, and with `insecure`.
 fn load(
     file: Option<&Path>,
     variables: impl IntoIterator<Item = (String, String)>,
     flags: Settings,
 ) -> Result<ServerConfig, ConfigError> {
-    let data_dir = Settings { data_dir: Some("/data".into()), ..Settings::default() };
-    ServerConfig::load(file, variables, flags.or(data_dir))
+    ServerConfig::load(file, variables, flags.or(data_dir()).or(insecure()))
 }
 
 fn error_for(text: &str) -> String {
@@ -258,7 +282,7 @@ fn error_for(text: &str) -> String {
         Ok(settings) => settings,
         Err(error) => return error.to_string(),
     };
-    match load(None, no_variables(), settings) {
+    match ServerConfig::load(None, no_variables(), settings.or(data_dir())) {
         Ok(config) => panic!("{text:?} was accepted: {config:?}"),
         Err(error) => error.to_string(),
     }

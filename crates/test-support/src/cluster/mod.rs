@@ -114,9 +114,14 @@ impl Cluster {
     }
 
     /// Builds a server's command. `flags` can override `--id`, `--listen` and `--listen-peer`.
+    /// A server without TLS gets `--insecure`.
     pub fn command(&self, id: u64, flags: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.args(["server", "--data-dir"]).arg(self.data_dir(id)).args(flags);
+        let has_tls = flags.contains(&"--tls") || self.variables.contains_key("LOCKKEEPER_TLS");
+        if !has_tls && !flags.contains(&"--insecure") {
+            command.arg("--insecure");
+        }
         for (flag, default) in [
             ("--id", id.to_string()),
             ("--listen", self.client_address(id)),

@@ -70,9 +70,7 @@ pub(crate) async fn run_dev(global: &Global, flags: args::Dev) -> Result<u8, Fai
         listen_peer: Some("127.0.0.1:0".to_owned()),
         ..args::Server::default()
     };
-    // Ignore configuration files and environment variables, which are meant for other servers.
-    const NO_VARIABLES: [(OsString, OsString); 0] = [];
-    let config = ServerConfig::load(None, NO_VARIABLES, settings(global, flags))?;
+    let config = ServerConfig::development(settings(global, flags))?;
     let _logs = logs::start(&config.log_level, config.log_format == LogFormat::Json)?;
     let served = serve(config, async |server| {
         let url = server.addresses().join(",");

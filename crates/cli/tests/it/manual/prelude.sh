@@ -40,6 +40,7 @@ job() {
 # serve DIRECTORY [OPTION...]: starts a server, and waits until it grants locks.
 serve() {
   mkdir -p "$1"
+  [[ " $* " = *' --tls '* ]] || set -- "$@" --insecure
   lockkeeper server --data-dir "$@" >> server.log 2>&1 &
   server=$!
   echo 'url = "lockkeeper://127.0.0.1"' > client.toml
@@ -53,7 +54,7 @@ start_joining() {
   local id
   for id; do
     lockkeeper server --id "$id" --join --data-dir "data-$id" --listen "127.0.0.1:$((id + 1))379" \
-      --listen-peer "127.0.0.1:$((id + 1))380" >> server.log 2>&1 &
+      --listen-peer "127.0.0.1:$((id + 1))380" --insecure >> server.log 2>&1 &
     eventually prints ":$((id + 1))380" ss -ltn
   done
 }

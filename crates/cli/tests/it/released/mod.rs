@@ -197,7 +197,8 @@ fn options_of_supported_releases_still_exist() {
 fn configuration_files_of_supported_releases_are_still_accepted() {
     let home = Home::new();
     for file in supported_files("lockkeeper.example.toml") {
-        let mut check = home.command(&["server", "--check", "--config"]);
+        // The example has no TLS.
+        let mut check = home.command(&["server", "--check", "--insecure", "--config"]);
         Finished::run(check.arg(file)).assert(0, &[]);
     }
 }

@@ -184,6 +184,9 @@ final class TestServer implements AutoCloseable {
             directory.resolve("data").toString(), "--listen", address(),
             "--listen-peer", "127.0.0.1:" + peerPort));
         command.addAll(options);
+        if (!options.contains("--tls")) {
+            command.add("--insecure");
+        }
         ProcessBuilder builder = builder(command);
         builder.environment().put("LOCKKEEPER_LISTEN_UNIX", directory.resolve("sock").toString());
         process = builder.redirectErrorStream(true)

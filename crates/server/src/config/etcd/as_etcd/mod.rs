@@ -13,7 +13,7 @@ use super::url::Url;
 use super::{ETCD_VERSION, EtcdKeys, REQUEST_BYTES_MAX};
 use crate::config::data_dir_or;
 use crate::config::parse::{duration, number};
-use crate::config::{LogFormat, ServerConfig, Settings};
+use crate::config::{ConfigError, LogFormat, ServerConfig, Settings};
 use crate::net::tls::{ClientAuth, TlsSettings};
 
 mod config_file;
@@ -99,13 +99,44 @@ impl EtcdCommand {
     fn serve(flags: &Flags, own: Settings, mut warnings: Vec<String>) -> Result<Self, String> {
         flags.check_refused()?;
         let config = configure(flags, own, &mut warnings)?;
-        config.check().map_err(|error| error.to_string())?;
+        config.check().map_err(describe)?;
         let ignored = flags.ignored();
         if !ignored.is_empty() {
             warnings.push(format!("these flags have no effect here: --{}", ignored.join(", --")));
         }
         Ok(Self::Serve { config: Box::new(config), warnings })
     }
+}
+
+/// Describes an invalid configuration, with remedies that exist among etcd's flags.
+fn describe(error: ConfigError) -> String {
+    let ConfigError::Insecure { key, address, .. } = error else { return error.to_string() };
+    let remedy = match key {
+        "listen" => "Set --listen-client-urls to an https:// URL, or to an http:// URL",
+        "listen_peer" => "Set --listen-peer-urls to an https:// URL, or to an http:// URL",
+        _ => "Remove that listener, or set LOCKKEEPER_INSECURE=true",
+    };
+    format!(
+        "{key} = {address:?} has no encryption or authentication, so anyone who connects has full \
+         access. {remedy} if you trust everyone who can connect"
+    )
+}
+
+/// Whether a flag asks for plaintext, which implies `insecure`. The default URLs do not.
+fn has_explicit_http_url(flags: &Flags) -> Result<bool, String> {
+    for name in [
+        "listen-client-urls",
+        "listen-client-http-urls",
+        "listen-metrics-urls",
+        "listen-peer-urls",
+        "advertise-client-urls",
+        "initial-advertise-peer-urls",
+    ] {
+        if urls(flags, name, "")?.iter().any(|url| !url.has_tls) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn data_dir(flags: &Flags, name: &str) -> Result<PathBuf, String> {
@@ -166,8 +197,7 @@ fn configure(
         advertise_peer: (!advertise_peer.is_any()).then(|| advertise_peer.address.clone()),
         heartbeat_interval: millis("heartbeat-interval")?,
         election_timeout: millis("election-timeout")?.map(|shortest| (shortest, 2 * shortest)),
-        // The URL schemes determine which listeners use TLS.
-        insecure: Some(true),
+        insecure: has_explicit_http_url(flags)?.then_some(true),
         log_level: flags.get("log-level", log_level)?,
         log_format: flags.text("log-format").filter(|it| *it == "json").map(|_| LogFormat::Json),
         etcd: Some(true),

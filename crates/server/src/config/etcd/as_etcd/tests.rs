@@ -5,7 +5,9 @@ use super::*;
 fn read(line: &str, variables: &[(&str, &str)]) -> Result<(ServerConfig, Vec<String>), String> {
     let arguments: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
     let data_dir = (!line.contains("--data-dir")).then_some(&("ETCD_DATA_DIR", "/data"));
-    let variables = variables.iter().chain(data_dir);
+    let has_insecure = variables.iter().any(|(name, _)| *name == "LOCKKEEPER_INSECURE");
+    let insecure = (!has_insecure).then_some(&("LOCKKEEPER_INSECURE", "true"));
+    let variables = variables.iter().chain(data_dir).chain(insecure);
     let variables: Vec<_> = variables.map(|&(name, it)| (name.into(), it.into())).collect();
     match EtcdCommand::read(&arguments, &variables)? {
         EtcdCommand::Serve { config, warnings } => Ok((*config, warnings)),
@@ -21,6 +23,25 @@ fn defaults_match_etcd() {
     assert_eq!(config.listen.as_deref(), Some("127.0.0.1:2379"));
     assert_eq!(config.node.timers.election_min, Duration::from_secs(1));
     assert!(warnings.is_empty(), "{warnings:?}");
+}
+
+#[test]
+fn plaintext_listener_needs_an_explicit_http_url() {
+    let secure = ("LOCKKEEPER_INSECURE", "false");
+    let clients = "--listen-client-urls https://localhost:1 --auto-tls";
+    let peers = "--listen-peer-urls https://localhost:2 --peer-auto-tls";
+    let both = format!("{clients} {peers}");
+    for line in ["--listen-client-urls http://localhost:1", "--listen-peer-urls http://[::1]:2"] {
+        read(line, &[secure]).unwrap();
+    }
+    read(&both, &[secure]).unwrap();
+
+    for (line, flag) in [("", "client"), (peers, "client"), (clients, "peer")] {
+        let error = read(line, &[secure]).unwrap_err();
+        assert!(error.contains(&format!("Set --listen-{flag}-urls")), "{line}: {error}");
+    }
+    let error = read(&both, &[secure, ("LOCKKEEPER_CONSUL_LISTEN", "127.0.0.1:3")]).unwrap_err();
+    assert!(error.contains("consul_listen") && error.contains("LOCKKEEPER_INSECURE"), "{error}");
 }
 
 #[test]
