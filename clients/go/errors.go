@@ -24,6 +24,7 @@ const (
 	ErrInterrupted    Code = "LK-ONCE-INTERRUPTED" // A run may be partly done.
 	ErrOtherInput     Code = "LK-OTHER-INPUT"      // The key was used with a different input.
 	ErrOtherSchedule  Code = "LK-OTHER-SCHEDULE"   // The key has a different schedule.
+	ErrLateCall       Code = "LK-LATE-CALL"        // The call is nearer to the next scheduled time.
 	ErrNoResult       Code = "LK-NO-RESULT"        // The job has no usable result.
 	ErrFull           Code = "LK-FULL"             // A quota or capacity limit is reached.
 	ErrDenied         Code = "LK-DENIED"           // The credentials do not allow the call.

@@ -114,6 +114,8 @@ done < output > printed
 wait $! || fail "a snippet failed after this output: $(cat printed)"
 
 for n in $(seq "$(grep -c '^```text$' "$guide")"); do block text "$n"; done > shown
-normalize() { sed -E 's/[0-9]{16}/TOKEN/g; s/[0-9]{4}-[0-9]{2}-[0-9]{2}/DATE/g' "$1"; }
+normalize() {
+  sed -E 's/[0-9]{16}/TOKEN/g; s/[0-9]{4}-[0-9]{2}-[0-9]{2}(T[0-9]{2}:[0-9][05])?/TIME/g' "$1"
+}
 diff -u <(normalize shown) <(normalize printed) || fail "the output (+) differs from the guide (-)"
 passed "the snippets print the output that the guide shows"

@@ -18,7 +18,8 @@ for value in one two; do store kv/app/config $value; done
 id=$(store session/create '{"Name":"leader","TTL":"1h","LockDelay":"3s"}' | cut -d'"' -f4)
 store "kv/app/leader?flags=42&acquire=$id" node-a
 
-job=("$lockkeeper" once yearly --schedule @yearly --tz Europe/Berlin --keep 3000d)
+job=("$lockkeeper" once yearly --schedule @yearly --tz Europe/Berlin --keep 3000d
+  --replayed-exit-code 0)
 "${job[@]}" -- false || [ $? = 1 ]
 "${job[@]}" --again -- echo report
 # Holds of 1 s or more are stored in a separate history file.

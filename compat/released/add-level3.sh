@@ -34,7 +34,8 @@ start_server "$client" "$peer"
 retry has_level_3
 "$lockkeeper" once mark-completed imported --result '"by hand"' --yes
 "$lockkeeper" once trust --yes
-"$lockkeeper" once marked --schedule @yearly --tz UTC --keep 3000d -- false || [ $? = 1 ]
+"$lockkeeper" once marked --schedule @yearly --tz UTC --keep 3000d --replayed-exit-code 0 \
+  -- false || [ $? = 1 ]
 "$lockkeeper" once mark-completed marked --yes
 
 handle=$(post open '{"host":"app1","ttl_ms":3600000}' | grep -oE 'lkh1_[^"]+')

@@ -15,8 +15,8 @@ FAULTS = ["none", "kill", "freeze", "freeze-checkpoint", "partition", "forced", 
 BACKEND_FAULTS = ["kill", "kill-gateway", "freeze", "kill-leader", "partition", "sigterm"]
 # Whether the second site starts before the scheduled time, during the run, or after the fault.
 ARRIVALS = ["before", "during", "after"]
-# The nearest times are 12 hours away, so all direct calls belong to the same one.
-DISTANT_CRON = f"0 0 {(time.gmtime().tm_hour + 12) % 24} * * *"
+# All direct calls belong to one time, which is much nearer than the next.
+DISTANT_CRON = f"0 0 {(time.gmtime().tm_hour - 3) % 24} * * *"
 
 
 class Night:

@@ -94,7 +94,8 @@ func TestScheduledJobReceivesItsTime(t *testing.T) {
 
 func TestSelfRepairIsStored(t *testing.T) {
 	server, client := start(t, longTTL)
-	equal(t, once(t, client, "a", 1, lk.Schedule("0 3 L * *", "UTC"), lk.SelfRepairing()), 1)
+	monthly, delay := lk.Schedule("0 3 L * *", "UTC"), lk.StartDelay(31*24*time.Hour)
+	equal(t, once(t, client, "a", 1, monthly, delay, lk.SelfRepairing()), 1)
 	equal(t, strings.Contains(server.Run("once", "show", "a"), "self-repairing"), true)
 }
 

@@ -61,7 +61,7 @@ def test_each_test_runs_a_job_once(lockkeeper_server, cents):
 
 
 def test_new_server_accepts_a_schedule_at_once(lockkeeper_client):
-    assert lockkeeper_client.once("a", schedule="@daily", tz="UTC").run(lambda _: 1) == 1
+    assert lockkeeper_client.once("a", schedule="* * * * *", tz="UTC").run(lambda _: 1) == 1
 
 
 def test_coroutine_functions_hold_the_lock_while_they_run(lockkeeper_server, lockkeeper_client):

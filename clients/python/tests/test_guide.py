@@ -26,8 +26,9 @@ GUIDE = sections("guides/python.md")
 
 
 def normalize(outputs):
-    """Hides dates, and replaces each fencing token with its rank, which preserves their order."""
-    text = re.sub(r"\d{4}-\d\d-\d\d", "DATE", "\n\n".join(it.strip() for it in outputs))
+    """Hides times, and replaces each fencing token with its rank, which preserves their order."""
+    text = "\n\n".join(it.strip() for it in outputs)
+    text = re.sub(r"\d{4}-\d\d-\d\d( \d\d:\d[05])?", "TIME", text)
     tokens = sorted(set(re.findall(r"\d{16}", text)))
     return re.sub(r"\d{16}", lambda it: f"TOKEN-{tokens.index(it[0])}", text)
 
@@ -49,7 +50,7 @@ def test_example_prints_the_shown_output(title, script, server, monkeypatch):
         code = CONNECT + code
 
     def run():
-        # Warnings depend on the load and the time of day. The empty namespace tests the imports.
+        # Warnings depend on the load. The empty namespace tests the imports.
         example = script(f"logging.disable(logging.WARNING); exec({code!r}, {{}})")
         if title != "Leader election":
             return example.finish()

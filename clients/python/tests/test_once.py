@@ -176,7 +176,7 @@ def test_keep_sets_the_retention(server, client, name):
 
 
 def test_schedule_runs_once_per_time_and_can_be_changed(client, name):
-    yearly = {"schedule": "0 0 1 1 *", "tz": "Asia/Tokyo"}
+    yearly = {"schedule": "0 0 1 1 *", "tz": "Asia/Tokyo", "start_delay": 366 * 86_400}
     stamp = client.once(name, **yearly).run(lambda attempt: attempt.scheduled_at.timestamp())
     assert datetime.fromtimestamp(stamp, UTC).strftime("%m-%d %H") == "12-31 15"
     assert client.once(name, **yearly).run(never) == stamp

@@ -1,4 +1,4 @@
-"""Checks the warnings of scheduled calls in programs that do not configure logging."""
+"""Checks the warnings and errors of scheduled calls in programs that do not configure logging."""
 
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -28,7 +28,7 @@ PROGRAM = """
     try:
         for _ in range(3):
             STYLE()
-    except lockkeeper.ConfigError as error:
+    except (lockkeeper.ConfigError, lockkeeper.Refused) as error:
         print(error, file=sys.stderr)
     say(len(runs))
 """
@@ -44,7 +44,9 @@ AMBIGUOUS = "* * */2,2-30/2 * %w"
         (DAILY, 0, None, "", 1, None),
         (DAILY, 2, None, "", 1, "started late"),
         (DAILY, 2, 3 * 3600, "", 1, None),
-        (AMBIGUOUS, 72, None, "", 1, "kubernetes dialect"),
+        (DAILY, 15, None, "", 0, "once retry"),
+        (DAILY, 15, 16 * 3600, "", 1, None),
+        (AMBIGUOUS, 48, None, "", 1, "kubernetes dialect"),
         (DAILY, 0, None, "Asia/Tokyo", 1, "CRON_TZ"),
         (DAILY, 15, None, "Asia/Tokyo", 0, "CRON_TZ"),
     ],
@@ -80,6 +82,7 @@ def test_start_delay_requires_a_schedule(client: lockkeeper.Client, name: str) -
 
 @pytest.mark.parametrize("is_declared", [False, True])
 def test_self_repair_is_stored_only_if_declared(server, client, name, is_declared):
-    job = client.once(name, schedule="0 3 L * *", tz="UTC", self_repairing=is_declared)
+    monthly = {"schedule": "0 3 L * *", "tz": "UTC", "start_delay": 31 * 86_400}
+    job = client.once(name, self_repairing=is_declared, **monthly)
     job.run(lambda _: None)
     assert ("self-repairing" in server.cli("once", "show", name)) == is_declared

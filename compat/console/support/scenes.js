@@ -53,7 +53,7 @@ export async function interruptJob(server, name, host) {
 /** Creates recurring jobs: one with completed and failed runs, and one that has never run. */
 export async function nightlyJobs(server, output) {
   const job = ["once", "nightly/billing", "--schedule", "0 3 * * *", "--tz", "UTC"];
-  await server.run(...job, "--", "false").catch(() => {});
+  await server.run(...job, "--replayed-exit-code=0", "--", "false").catch(() => {});
   await server.run(...job, "--force", "--", "sleep", "0.2");
   await server.run(...job, "--again", "--", "printf", "17 trucks\n%s\n", output);
   const yearly = ["--schedule", "@yearly", "--tz", "UTC"];

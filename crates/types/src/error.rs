@@ -270,6 +270,7 @@ impl Refused {
             Code::ClocksDiffer => "LK-CLOCKS-DIFFER",
             Code::OtherSchedule => "LK-OTHER-SCHEDULE",
             Code::Superseded => "LK-SUPERSEDED",
+            Code::LateCall => "LK-LATE-CALL",
             Code::NotMissed => "LK-NOT-MISSED",
             Code::Damaged => "LK-DAMAGED",
             Code::Other => "LK-INTERNAL",
@@ -345,6 +346,8 @@ pub enum RefusedCode {
     NotMissed,
     /// The key's record on an external backend is unreadable, so the job's state is unknown.
     Damaged,
+    /// A scheduled call started late, and nearer to the next scheduled time than to its own.
+    LateCall,
 }
 
 impl RefusedCode {

@@ -14,8 +14,8 @@ spec:
   jobTemplate:
     spec:
       # A retry helps if the servers were unreachable. Exit code 65 means that the run for this
-      # scheduled time failed or was interrupted, or that the stored schedule differs. Retrying
-      # would not help.
+      # scheduled time failed or was interrupted, that the stored schedule differs, or that the pod
+      # started nearer to the next time. Retrying would not help.
       backoffLimit: 3
       podFailurePolicy:
         rules:

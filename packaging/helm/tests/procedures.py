@@ -186,6 +186,8 @@ class Procedures:
 
     def cron_job_runs_once_per_scheduled_time(self) -> None:
         example = (REPOSITORY / "packaging/helm/examples/cronjob.yaml").read_text()
+        # The test starts the jobs by hand, at any hour.
+        example = re.sub(r"( +- )--wait=1h", r"\g<0>\n\1--start-delay=1d", example)
         (self.plane.directory / "home/cronjob.yaml").write_text(example)
         self.run_section("Scheduled jobs")
         outputs = []

@@ -120,7 +120,8 @@ describe("jobs", { concurrency: true }, () => {
   });
 
   it("declare that a later run repairs earlier times", async () => {
-    const schedule = { cron: "30 0 3 L * *", timeZone: "UTC", selfRepairing: true };
+    const startDelayMs = 31 * 86_400_000;
+    const schedule = { cron: "30 0 3 L * *", timeZone: "UTC", startDelayMs, selfRepairing: true };
     assert.match(await client.once("refresh", { schedule }, (run) => run.scheduledAt), /03:00:30/);
     assert.match(await server.run("once", "show", "refresh"), /self-repairing/);
   });

@@ -329,6 +329,12 @@ impl From<Error> for Failure {
                      a failed run, use `once retry`.",
                 )
             }
+            Error::Refused(refused) if refused.code == RefusedCode::LateCall => {
+                Self::new(reason, error.to_string()).advise(
+                    "The command did not run. To accept a call at any time, add \
+                     --replayed-exit-code 0. For an extra run, use --force.",
+                )
+            }
             Error::Refused(refused) if refused.code == RefusedCode::NotMissed => {
                 Self::new(reason, error.to_string()).advise(
                     "Nothing ran. If the job's own records show that the work is missing, use \
@@ -374,6 +380,7 @@ const LIBRARY_REASONS: &[Reason] = &[
     Reason::OtherInput,
     Reason::OtherSchedule,
     Reason::Superseded,
+    Reason::LateCall,
     Reason::NotMissed,
     Reason::Damaged,
     Reason::ClocksDiffer,

@@ -163,7 +163,7 @@ fn check_operator_commands(url: &str) {
     run("once paid/2 --keep 1d -- false").assert(65, &["marked as completed without a result"]);
     run("once unpaid/2 --keep 1d -- false").assert(1, &[]);
     run("once check job").assert(65, &["[LK-CHECK-FAILED]"]);
-    run("once job --input a --schedule @yearly -- false").assert(1, &[]);
+    run("once job --input a --schedule @yearly --replayed-exit-code 0 -- false").assert(1, &[]);
     run("once check job").assert(65, &["[LK-CHECK-FAILED]"]);
     run("once mark-completed job --yes --if-token 1").assert(75, &[]);
     run("once mark-completed job --yes").assert(0, &[]);

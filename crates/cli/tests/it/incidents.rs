@@ -222,7 +222,7 @@ fn faketime_hung_job_is_reported_by_name_without_a_waiter() {
     let servers = start_with_fake_clock(&home);
     let (url, key) = (servers.url(), "night \"ly\" \\");
     let job = ["once", key, "--url", &url, "--schedule", "@yearly", "--tz", "UTC"];
-    servers.run(&[&job[..], &["--", "true"]].concat()).assert(0, &[]);
+    servers.run(&[&job[..], &["--replayed-exit-code=0", "--", "true"]].concat()).assert(0, &[]);
     servers.run(&["once", "tick", "--every", "1s", "--", "true"]).assert(0, &[]);
     let hang = ["once", "tick", "--url", &url, "--every", "1s", "--", "false"];
     wait_for("a failed run", || (servers.run(&hang).code == Some(1)).then_some(()));

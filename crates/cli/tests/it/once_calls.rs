@@ -25,7 +25,7 @@ fn conflicting_cron_tz_warns_at_a_scheduled_time_and_fails_otherwise() {
             (0, "--force", true),
             (1, "--start-delay=2h", true),
             (15, "-q", false),
-            (15, "--tz=UTC", false),
+            (9, "--tz=UTC", false),
         ] {
             let ((schedule, at), key) = (daily(hours), format!("{value}/{hours}{option}"));
             let job = ["once", &key, "--schedule", &schedule, option];
@@ -43,7 +43,7 @@ fn conflicting_cron_tz_warns_at_a_scheduled_time_and_fails_otherwise() {
 #[test]
 fn conflicting_tz_warns_at_a_scheduled_time_and_fails_otherwise() {
     let (home, zone) = (Home::new(), "Pacific/Marquesas");
-    for (hours, option, code) in [(0, "-q", 0), (15, "-q", 64), (15, "--tz=Pacific/Marquesas", 0)] {
+    for (hours, option, code) in [(0, "-q", 0), (15, "-q", 64), (9, "--tz=Pacific/Marquesas", 0)] {
         let at = (Timestamp::now() - SignedDuration::from_hours(hours)).in_tz(zone).unwrap();
         let (schedule, key) = (at.strftime("%M %H * * *").to_string(), format!("{hours}/{code}"));
         let line = ["once", &key, "--local", "--schedule", &schedule, option, "--", "true"];

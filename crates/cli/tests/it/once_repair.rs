@@ -253,7 +253,8 @@ fn two_operators_who_paste_one_retry_start_one_attempt() {
 #[test]
 fn marking_a_run_names_the_job_whose_lock_is_busy() {
     let home = Home::new();
-    home.start_as("once", &["--schedule=@yearly", "--tz=UTC"], "false").assert(1, &[]);
+    let yearly = ["--schedule=@yearly", "--tz=UTC", "--replayed-exit-code=0"];
+    home.start_as("once", &yearly, "false").assert(1, &[]);
     let _holder = home.start(&[], "sleep 600");
     home.wait_for_holder();
     let job: Value = home.run(&["once", "check", "x", "-o", "json"]).stdout.parse().unwrap();

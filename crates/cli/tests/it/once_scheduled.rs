@@ -91,10 +91,10 @@ impl Site {
 #[test]
 fn trial_and_extra_runs_do_not_skip_a_night() {
     let site = Site::new("0 3 * * *");
-    site.succeed(&["07 15:00", "08 03:00"]);
+    site.succeed(&["07 14:00", "08 03:00"]);
     let second_site = site.call("08 03:04", &[], "");
     assert_eq!((second_site.code, &*second_site.stderr), (Some(0), ""));
-    site.call("08 15:00", &[], "").assert(65, &["12h after its scheduled time", "--force"]);
+    site.call("08 14:00", &[], "").assert(65, &["11h after its scheduled time", "--force"]);
     site.call("08 15:00", &["--force"], "exit 3").assert(3, &[]);
     site.repeat("08 15:01").assert(0, &[]);
     site.succeed(&["09 03:00"]);
@@ -156,10 +156,9 @@ fn other_zone_is_rejected_unless_equivalent_or_changed() {
 }
 
 #[test]
-fn calls_that_suggest_a_wrong_crontab_warn_even_when_quiet() {
+fn calls_that_suggest_a_wrong_crontab_are_reported_even_when_quiet() {
     let mut site = Site::new("0 3 * * *");
-    site.call("08 02:00", &[], "")
-        .assert(0, &["for the scheduled time 2036-01-07 03:00 CET, not yet"]);
+    site.succeed(&["07 03:00"]);
     for options in [&["-q"][..], &["--again"]] {
         site.run("08 03:00", &[&["once", "job", "--keep=1d"], options, &["--", "true"]].concat())
             .assert(65, &["add its --schedule or --every", "[LK-OTHER-SCHEDULE]"]);
@@ -176,22 +175,42 @@ fn late_call_that_would_only_replay_fails_unless_that_is_declared() {
     let site = Site::new("0 3 * * *");
     site.succeed(&["08 03:00", "08 03:04"]);
     let remedies = ["--start-delay", "--replayed-exit-code", "[LK-LATE-CALL]"];
-    site.call("08 15:00", &[], "").assert(65, &remedies);
-    site.call("08 15:00", &["--again"], "").assert(65, &remedies);
-    site.call("08 15:00", &["--replayed-exit-code", "0"], "").assert(0, &[]);
-    site.call("08 15:00", &["--start-delay", "13h"], "").assert(0, &[]);
-    site.call("08 15:00", &["--dialect", "kubernetes"], "").assert(0, &["has already run"]);
+    site.call("08 14:00", &[], "").assert(65, &remedies);
+    site.call("08 14:00", &["--again"], "").assert(65, &remedies);
+    site.call("08 14:00", &["--replayed-exit-code", "0"], "").assert(0, &[]);
+    site.call("08 14:00", &["--start-delay", "13h"], "").assert(0, &[]);
+    site.call("08 14:00", &["--dialect", "kubernetes"], "").assert(0, &["has already run"]);
     assert_eq!(site.runs(), "08T02:00");
 }
 
 #[test]
-fn warnings_show_times_in_the_zone_of_the_schedule() {
+fn call_that_is_nearer_to_the_next_time_is_refused_unless_it_is_exempt() {
+    let parts = ["(Europe/Berlin)", "--start-delay", "once retry", "[LK-LATE-CALL]"];
+    let site = Site::new("0 3 * * *");
+    for options in [&[][..], &["--again"], &["--dialect=kubernetes"], &["--start-delay=1h"]] {
+        site.call("07 02:00", options, "").assert(65, &parts);
+    }
+    assert_eq!(site.check("07 02:00"), "missing");
+
+    site.repeat("07 02:00").assert(0, &[]);
+    site.call("07 02:00", &[], "").assert(65, &parts);
+    site.call("08 02:00", &["--start-delay=1d"], "").assert(0, &[]);
+    site.call("09 02:00", &["--force"], "").assert(0, &[]);
+    let retry = ["once", "retry", "job", "--at=2036-01-08T03:00", "--", "true"];
+    site.run("09 02:00", &retry).assert(0, &[]);
+    assert_eq!(site.runs(), "06T02:00, 07T02:00, 08T02:00");
+    assert_eq!(site.check("09 02:00"), Value::Null);
+}
+
+#[test]
+fn errors_show_times_in_the_zone_of_the_schedule() {
     let site = Site::new("0 3 * * *");
     let tokyo = ["--tz", "Asia/Tokyo"];
-    let times = "time 2036-01-07 03:00 JST, not yet for 2036-01-08 03:00 JST";
-    site.call("07 18:00", &tokyo, "").assert(0, &[times]);
-    site.call("07 18:30", &tokyo, "")
-        .assert(65, &["after its scheduled time 2036-01-07 03:00 JST"]);
+    let times = "time 2036-01-08 03:00 JST than to its own time 2036-01-07 03:00 JST";
+    site.call("07 18:00", &tokyo, "").assert(65, &[times]);
+    site.call("07 19:00", &tokyo, "").assert(0, &[]);
+    site.call("07 19:30", &tokyo, "")
+        .assert(65, &["after its scheduled time 2036-01-08 03:00 JST"]);
 }
 
 #[test]
@@ -223,7 +242,7 @@ fn explicit_zone_overrides_cron_tz() {
     let home = Home::new();
     let call = |key, cron_tz, options: &[&str]| {
         let mut command = home.command(&["once", key, "--local", "--schedule", "0 3 * * *"]);
-        command.envs([("TZ", "UTC"), ("CRON_TZ", cron_tz)]).args(options);
+        command.envs([("TZ", "UTC"), ("CRON_TZ", cron_tz)]).args(options).arg("--start-delay=1d");
         Finished::run(command.args(["--", "printenv", "LOCKKEEPER_SCHEDULED_AT"]))
     };
     assert!(call("a", "Asia/Tokyo", &["--tz=Asia/Tokyo"]).stdout.ends_with("T18:00:00Z\n"));
@@ -411,7 +430,7 @@ fn host_with_other_zone_rules_is_told_to_check_tzdata() {
     fs::copy("/usr/share/zoneinfo/Asia/Kolkata", home.path("zones/Europe/Berlin")).unwrap();
     let call = |schedule| {
         let job = ["once", "job", "--local", "--tz", "Europe/Berlin", "--schedule", schedule];
-        home.command(&[&job[..], &["--", "true"]].concat())
+        home.command(&[&job[..], &["--replayed-exit-code=0", "--", "true"]].concat())
     };
     Finished::run(&mut call("0 3 * * *")).assert(0, &[]);
     Finished::run(call("0 3 * * *").env("TZDIR", home.path("zones")))

@@ -255,6 +255,8 @@ impl OnceRequest {
                 if let Some(earlier) = job.sent.filter(|sent| *sent != request) {
                     own.extend(attempt_of(&guard, earlier, until).await?);
                 }
+                #[cfg(feature = "schedule")]
+                begin.refuse_late_call(&guard, until).await?;
                 let begun = begin.under(guard, begun, requested_at, &own, until).await?;
                 #[cfg(feature = "schedule")]
                 begin.warn(self.lock.name(), &begun);

@@ -7,6 +7,7 @@ use lockkeeper_types::responses;
 use lockkeeper_types::schedule::{Call, is_equivalent, require_certain_zone, times_around, utc};
 use lockkeeper_wire::native::begin_once::{Again, ScheduleCheck};
 use lockkeeper_wire::native::{self, request};
+use tokio::time::Instant;
 
 use super::{Begin, OnceRequest, Schedule, by_deadline, millis, read, record};
 use crate::error::{Error, Refused, RefusedCode};
@@ -25,11 +26,13 @@ impl OnceRequest {
     /// it starts, and keeps that time while it waits. If that time has already run, the call
     /// returns its result. An interrupted run blocks only its own scheduled time.
     ///
-    /// If the start suggests that the scheduler uses another schedule, zone or dialect, the call
-    /// logs a `tracing` warning and continues.
+    /// A call is late if it starts more than 5 minutes, plus the start delay, after its time. If it
+    /// then only replays, or fits another dialect, it logs a `tracing` warning.
     ///
     /// [`OnceRequest::begin`] fails with
     ///
+    /// - [`RefusedCode::LateCall`] if a late call starts nearer to the next time than to its own,
+    ///   unless its own time has an interrupted run;
     /// - [`RefusedCode::OtherSchedule`] if the key's schedule has different times;
     /// - [`RefusedCode::Superseded`] if a later scheduled time has already run;
     /// - [`RefusedCode::ClocksDiffer`] if the caller's clock differs from the leader's by more than
@@ -48,7 +51,8 @@ impl OnceRequest {
     }
 
     /// Sets the moment that determines the call's scheduled time. The default is the moment at
-    /// which [`OnceRequest::begin`] is called.
+    /// which [`OnceRequest::begin`] is called. A call that passes the scheduled time itself is
+    /// never late.
     pub fn started_at(mut self, time: SystemTime) -> Self {
         let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         self.begin.started_ms = Some(millis(since_epoch));
@@ -236,6 +240,30 @@ impl Begin {
         self.times = Some(times.clone());
         self.prepared = Some(Box::new(call));
         Ok(())
+    }
+
+    /// Returns the call, unless its start says nothing about the scheduler.
+    pub(super) fn regular_call(&self) -> Option<&Call> {
+        let is_manual = self.is_extra || self.is_catch_up || self.check == ScheduleCheck::Replace;
+        self.prepared.as_deref().filter(|_| !is_manual)
+    }
+
+    /// Refuses a call that probably means another time. `guard` must hold the key's lock.
+    pub(super) async fn refuse_late_call(
+        &self,
+        guard: &Guard,
+        until: Option<Instant>,
+    ) -> Result<(), Error> {
+        let Some(call) = self.regular_call() else { return Ok(()) };
+        let Some(refusal) = call.refusal() else { return Ok(()) };
+
+        let record = match read(guard.shared_session(), guard.name(), until).await {
+            Err(Error::Refused(it)) if it.code == RefusedCode::NotFound => return Err(refusal),
+            record => Once::from(record?),
+        };
+        let is_takeover = matches!(record.state, OnceState::Running | OnceState::Interrupted)
+            && record.asked_stamp_ms == call.times().at_stamp_ms;
+        if is_takeover { Ok(()) } else { Err(refusal) }
     }
 
     /// Handles the rejection of a scheduled call. Returns `Ok` if the key's schedule is only

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use lockkeeper_types::schedule::cron_tz_conflict;
-use lockkeeper_wire::native::begin_once::ScheduleCheck;
 use parking_lot::Mutex;
 
 use super::{Begin, Begun};
@@ -19,8 +18,7 @@ impl Begin {
         if let Some(conflict) = self.schedule.as_ref().and_then(cron_tz_conflict) {
             log(name, conflict);
         }
-        let is_manual = self.is_extra || self.is_catch_up || self.check == ScheduleCheck::Replace;
-        let Some(call) = self.prepared.as_ref().filter(|_| !is_manual) else { return };
+        let Some(call) = self.regular_call() else { return };
         let warning = match begun {
             Begun::Now(_) => call.run_warning(),
             Begun::Done(_) => call.replay_warning(),

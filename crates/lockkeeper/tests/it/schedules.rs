@@ -24,8 +24,9 @@ fn code<T: Debug>(result: Result<T, Error>) -> RefusedCode {
 
 async fn check_schedules(url: &str) {
     let clients: Vec<_> = join_all((0..8).map(async |_| Client::connect(url).await.unwrap())).await;
-    let (now, daily) = (SystemTime::now(), Schedule::in_zone("@daily", "UTC").unwrap());
-    let ago = |days: u64| now - Duration::from_secs(days * 86_400);
+    let daily = Schedule::in_zone("@daily", "UTC").unwrap();
+    let midnight = daily.time_of(SystemTime::now()).unwrap();
+    let ago = |days: u64| midnight - Duration::from_secs(days * 86_400);
     let call =
         |client: &Client, days| client.once("job").schedule(daily.clone()).started_at(ago(days));
     let client = &clients[0];
@@ -90,6 +91,15 @@ async fn check_schedules(url: &str) {
     drop(attempt);
     let Ok(Begun::Interrupted { attempt, .. }) = retry().begin::<u64>().await else { panic!() };
     assert_eq!(attempt.again().await.unwrap().scheduled_at(), daily.time_of(ago(3)).ok());
+
+    // A call in the evening can only take over the interrupted run of its own day.
+    let evening = |name, days| {
+        let request = client.once(name).schedule(daily.clone()).repeat_interrupted();
+        request.started_at(ago(days) + Duration::from_hours(20)).begin::<u64>()
+    };
+    assert_eq!(code(evening("new", 3).await), RefusedCode::LateCall);
+    assert_eq!(code(evening("retried", 2).await), RefusedCode::LateCall);
+    assert!(matches!(evening("retried", 3).await, Ok(Begun::Now(_))));
 }
 
 #[tokio::test]
@@ -135,7 +145,7 @@ impl Subscriber for WarningRecorder {
 
 /// The Java client has its own implementation, and is tested with the same file.
 #[tokio::test]
-async fn warnings_match_the_shared_test_vectors() {
+async fn warnings_and_refusals_match_the_shared_test_vectors() {
     tracing::subscriber::set_global_default(WarningRecorder).unwrap();
     let node = Node::start().await;
     let client = Client::connect(&node.url()).await.unwrap();
@@ -165,6 +175,22 @@ async fn warnings_match_the_shared_test_vectors() {
         run(call("forced", start).force()).await;
         run(call("replay", start).change_schedule()).await;
         expect("-");
+
+        if on_run == "refused" {
+            for key in ["run", "replay"] {
+                let error = call(key, start).repeat_interrupted().begin::<u8>().await.unwrap_err();
+                assert_eq!(error.code(), "LK-LATE-CALL", "{line}");
+                assert!(error.to_string().contains(on_replay), "{line}: {error}");
+            }
+            let record = client.admin().get_once(&format!("vector/{index}/run")).await;
+            assert_eq!(record.unwrap(), None, "{line}");
+
+            drop(call("takeover", at).begin::<u8>().await.unwrap());
+            run(call("takeover", start).repeat_interrupted()).await;
+            WARNINGS.lock().clear();
+            continue;
+        }
+
         run(call("run", start)).await;
         expect(on_run);
         for part in [on_replay, "-"] {

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::detached::{Api, BUSY, HOUR_MS, INVALID, LOST, end, handle, with};
+use crate::detached::{Api, BUSY, HOUR_MS, INVALID, LOST, end, handle, on_time, with};
 use crate::harness::{Members, Running, eventually, http};
 
 const INTERRUPTED: (u16, &str) = (409, "LK-ONCE-INTERRUPTED");
@@ -39,7 +39,7 @@ fn jobs(prefix: &str) -> [Value; 3] {
     [
         json!({ "name": format!("{prefix}/single"), "input": 1 }),
         json!({ "name": format!("{prefix}/interval"), "every_ms": HOUR_MS }),
-        json!({ "name": format!("{prefix}/scheduled"), "schedule": "0 0 29 2 *", "tz": "UTC" }),
+        with(&on_time("0 0 29 2 *"), json!({ "name": format!("{prefix}/scheduled") })),
     ]
 }
 
@@ -190,7 +190,7 @@ fn callers_clock_selects_the_run_unless_it_is_wrong() {
     let server = Running::start();
     let api = Api(&server, "");
     let now = u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap();
-    let daily = json!({ "name": "a", "schedule": "@daily", "tz": "UTC" });
+    let daily = with(&on_time("@daily"), json!({ "name": "a" }));
     for job in [daily, json!({ "name": "b", "every_ms": DAY_MS })] {
         let times = |called: u64, sent: u64| json!({ "called_at_ms": called, "sent_at_ms": sent });
         let call = |called, sent| api.attended(&with(&job, times(called, sent)));

@@ -297,12 +297,41 @@ fn unfinished_job_runs_again_only_on_request() {
     assert_eq!(api.ok("once/begin", &api.request("job"))["has_result"], false);
 }
 
+/// Returns the fields of a schedule whose start delay of four years lets no call be late.
+pub(crate) fn on_time(schedule: &str) -> Value {
+    json!({ "schedule": schedule, "tz": "UTC", "start_delay_ms": 1_461 * 24 * HOUR_MS })
+}
+
+#[test]
+fn call_that_is_nearer_to_the_next_time_can_only_take_over() {
+    const LATE: (u16, &str) = (409, "LK-LATE-CALL");
+    let server = Running::start();
+    let api = Api(&server, "");
+    let at = jiff::Timestamp::now() - Duration::from_millis(20 * HOUR_MS);
+    let job = json!({ "schedule": at.strftime("%M %H * * *").to_string(), "tz": "UTC" });
+    let request = |delay_ms: u64| {
+        let options = json!({ "start_delay_ms": delay_ms, "again": true });
+        with(&with(&api.request("job"), job.clone()), options)
+    };
+
+    // The repetition stands for a lost response.
+    let refused = request(0);
+    api.fails("once/begin", &refused, LATE);
+    api.fails("once/begin", &refused, LATE);
+
+    let (delayed, takeover) = (request(21 * HOUR_MS), request(0));
+    api.ok("once/end", &end(&delayed, &api.ok("once/begin", &delayed), "failed"));
+    let begun = api.ok("once/begin", &takeover);
+    assert_eq!(api.ok("once/begin", &takeover)["token"], begun["token"]);
+    api.ok("once/end", &end(&takeover, &begun, "completed"));
+    api.fails("once/begin", &request(0), LATE);
+}
+
 #[test]
 fn scheduled_job_runs_once_for_equivalent_schedules() {
     let server = Running::start();
     let api = Api(&server, "");
-    let request =
-        |schedule| with(&api.request("job"), json!({ "schedule": schedule, "tz": "UTC" }));
+    let request = |schedule| with(&api.request("job"), on_time(schedule));
     api.fails("once/begin", &request("61 * * * *"), INVALID);
     api.fails("once/begin", &with(&request("@daily"), json!({ "keep_ms": 0 })), INVALID);
     api.fails("once/end", &end(&request("@daily"), &json!({ "token": 5 }), "undone"), LOST);
@@ -320,8 +349,8 @@ fn scheduled_job_runs_once_for_equivalent_schedules() {
 fn call_that_fits_only_the_other_dialect_warns_and_is_replayed() {
     let server = Running::start();
     let api = Api(&server, "");
-    // Kubernetes matches every day, and cron only a weekday that is 3 days away.
-    let day = jiff::Timestamp::now() + Duration::from_millis(72 * HOUR_MS);
+    // Kubernetes matches every day, and cron only the weekday of 2 days ago.
+    let day = jiff::Timestamp::now() - Duration::from_millis(48 * HOUR_MS);
     let schedule = day.strftime("* * */2,2-30/2 * %w").to_string();
     for runs in [true, false] {
         let request = with(&api.request("job"), json!({ "schedule": schedule, "tz": "UTC" }));

@@ -1,15 +1,14 @@
 //! Prepares a scheduled call, and checks that its start fits its schedule.
 //!
 //! The command line, the Rust and Python clients and the HTTP API all use this module. The Java
-//! client has the same checks, and both are tested with `testdata/schedule-calls.txt`. A warning is
-//! only a suspicion, because a person may have started the call.
+//! client has the same checks, and both are tested with `testdata/schedule-calls.txt`. A call that
+//! probably means another time is refused. A weaker suspicion causes a warning.
 
 use jiff::Timestamp;
 use lockkeeper_wire::native;
 
 use super::{Dialect, Schedule, is_equivalent, require_certain_zone, times_around};
-use crate::error::Error;
-use crate::once::earliest_ms;
+use crate::error::{Error, RefusedCode, rejection};
 
 /// A call that starts this long after its scheduled time and its start delay was probably not
 /// started by the scheduler, or the scheduler uses another zone.
@@ -35,8 +34,6 @@ pub enum Warning {
         /// The call's scheduled time in that dialect.
         at_ms: u64,
     },
-    /// The call runs the job in the last 10% before the next scheduled time.
-    BeforeNextTime,
     /// The call is late, and runs nothing.
     LateReplay,
 }
@@ -66,8 +63,7 @@ impl Call {
     pub fn catch_up(schedule: &Schedule, at_ms: u64, now_ms: u64) -> Result<Self, Error> {
         require_certain_zone(schedule)?;
         let call = Self::new(schedule, at_ms)?;
-        let local =
-            |ms| utc(ms).to_zoned_datetime(schedule.zone.clone()).strftime("%Y-%m-%d %H:%M %Z");
+        let local = |ms| call.local_time(ms);
         if at_ms != call.times.at_stamp_ms {
             return Err(Error::Config(format!(
                 "{} is not a time of the schedule {schedule}; the nearest are {} and {}",
@@ -101,6 +97,31 @@ impl Call {
         self.late_ms() > LATE_MS.saturating_add(self.times.start_delay_ms)
     }
 
+    /// Returns the error for a late call that starts nearer to the next scheduled time than to its
+    /// own. The caller ignores it if the call's own time has an unfinished run to take over.
+    #[must_use]
+    pub fn refusal(&self) -> Option<Error> {
+        let native::Schedule { at_stamp_ms, next_stamp_ms, .. } = self.times;
+        if !self.is_late() || self.late_ms() <= next_stamp_ms.saturating_sub(self.started_ms) {
+            return None;
+        }
+
+        let check = match self.other_dialect() {
+            Some(Warning::OtherDialect { dialect, .. }) => format!("the {dialect} dialect, or "),
+            _ => String::new(),
+        };
+        let message = format!(
+            "this call started nearer to the next scheduled time {} than to its own time {}. Check \
+             whether the scheduler uses {check}another schedule or zone than {}. If it delays its \
+             calls, declare the start delay (--start-delay). To run a missed time, use `lockkeeper \
+             once retry`",
+            self.local_time(next_stamp_ms),
+            self.local_time(at_stamp_ms),
+            self.schedule
+        );
+        Some(rejection(RefusedCode::LateCall, message))
+    }
+
     /// Returns the warning that applies if the call runs the job.
     #[must_use]
     pub fn run_warning(&self) -> Option<Warning> {
@@ -108,13 +129,7 @@ impl Call {
         if start_delay_ms > next_stamp_ms - at_stamp_ms {
             return Some(Warning::DelayTooLong);
         }
-        if !self.is_late() {
-            return None;
-        }
-        // A scheduler in a zone that is ahead starts every call shortly before the next time.
-        let is_near =
-            self.started_ms + self.late_ms() / 9 >= earliest_ms(at_stamp_ms, next_stamp_ms);
-        self.other_dialect().or_else(|| is_near.then_some(Warning::BeforeNextTime))
+        if self.is_late() { self.other_dialect() } else { None }
     }
 
     /// Returns the warning that applies if the call only replays an earlier run.
@@ -128,8 +143,6 @@ impl Call {
     #[must_use]
     pub fn describe(&self, warning: Warning) -> String {
         let (at, next) = (utc(self.times.at_stamp_ms), utc(self.times.next_stamp_ms));
-        let advice = "check that the scheduler uses this schedule and zone, or declare its start \
-                      delay";
         let problem = match warning {
             Warning::DelayTooLong => format!(
                 "its start delay ends after the next time {next}, so runs can be skipped; shorten \
@@ -141,12 +154,17 @@ impl Call {
                  with `lockkeeper once set-schedule`",
                 utc(at_ms)
             ),
-            Warning::BeforeNextTime => {
-                format!("it started shortly before the next time {next}; {advice}")
-            }
-            Warning::LateReplay => format!("it started late and ran nothing; {advice}"),
+            Warning::LateReplay => String::from(
+                "it started late and ran nothing; check that the scheduler uses this schedule and \
+                 zone, or declare its start delay",
+            ),
         };
         format!("this call belongs to the time {at} of {}, but {problem}", self.schedule)
+    }
+
+    fn local_time(&self, stamp_ms: u64) -> String {
+        let time = utc(stamp_ms).to_zoned_datetime(self.schedule.zone.clone());
+        time.strftime("%Y-%m-%d %H:%M %Z").to_string()
     }
 
     const fn late_ms(&self) -> u64 {

@@ -181,7 +181,9 @@ impl OnceOptions {
             request = request.every(interval);
         }
         if let Some(schedule) = &self.schedule {
-            request = request.schedule(schedule.clone()).started_at(self.started);
+            // A call that accepts a replay is valid at any time, so it names its scheduled time.
+            let named = self.replayed_exit_code.and_then(|_| self.scheduled_time());
+            request = request.schedule(schedule.clone()).started_at(named.unwrap_or(self.started));
         }
         if let Some(time) = self.at {
             request = request.catch_up(time);

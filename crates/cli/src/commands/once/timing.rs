@@ -10,7 +10,7 @@ use lockkeeper_types::schedule::{Call, Warning, require_certain_zone, with_tz_co
 
 use crate::args::{self, ScheduleOptions};
 use crate::output::exit::{Failure, Reason};
-use crate::output::text::{self, Printable};
+use crate::output::text;
 
 /// Parses the schedule of a call that starts now.
 pub(super) fn schedule(options: &ScheduleOptions) -> Result<Option<Schedule>, Failure> {
@@ -134,12 +134,6 @@ impl Start<'_> {
             Warning::OtherDialect { .. } => {
                 format!("this run is for the scheduled time {at}: {}", self.other_dialect()?)
             }
-            Warning::BeforeNextTime => format!(
-                "this run is for the scheduled time {at}, not yet for {}; check that the scheduler \
-                 uses this schedule and the zone {}",
-                self.show(call.times().next_stamp_ms),
-                Printable(self.schedule.zone())
-            ),
             Warning::LateReplay => return None,
         })
     }

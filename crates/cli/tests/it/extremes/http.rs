@@ -103,7 +103,9 @@ pub(super) fn scripts() -> Vec<Script> {
     let lists = ["GET /locks", "GET /jobs", "GET /sessions", "GET /history", "GET /explain"];
     let mut scripts = vec![Script::new(lock), Script::new(job(json!({})))];
     scripts.push(Script::new(job(json!({ "every_ms": 3_600_000 }))));
-    scripts.extend(Script::scheduled(&job(json!({ "schedule": "$schedule", "tz": "$zone" }))));
+    let year_ms: u64 = 366 * 86_400_000;
+    let scheduled = json!({ "schedule": "$schedule", "tz": "$zone", "start_delay_ms": year_ms });
+    scripts.extend(Script::scheduled(&job(scheduled)));
     scripts.extend(lists.map(|route| Script::new([(route, json!({}))])));
     let open_job = json!({ "name": "$name", "open": { "ttl_ms": 600_000 } });
     scripts.push(Script::new([("POST /once/open", open_job)]));

@@ -206,7 +206,8 @@ fn assert_level_rises(servers: &Cluster) {
         (leader_status(servers, "feature_level") == supported).then_some(())
     });
     cli(LOCKKEEPER, &servers.url(), "once x --keep 30d -- true").assert(0, &[]);
-    cli(LOCKKEEPER, &servers.url(), "once scheduled --schedule @daily -- true").assert(0, &[]);
+    let job = format!("once scheduled {} -- true", distant_schedule());
+    cli(LOCKKEEPER, &servers.url(), &job).assert(0, &[]);
 }
 
 fn leader_status(servers: &Cluster, field: &str) -> u64 {

@@ -176,6 +176,13 @@ pub(crate) async fn scheduled_job_runs_once_across_languages() {
             let other = job(format!("{minute} {} * * *", (hour + 23) % 24));
             client.then("once", other).expect_error("LK-OTHER-SCHEDULE").await;
         }
+
+        // This schedule is next due in two hours. Its refusal leaves the key free for another one.
+        let key = format!("late/{index}");
+        let daily = |hour: i8| format!("{minute} {hour} * * *");
+        let job = |hour| json!({ "key": key, "schedule": daily(hour), "zone": ZONE });
+        first.then("once", job((hour + 5) % 24)).expect_error("LK-LATE-CALL").await;
+        store(first, job(hour), &json!(index)).await;
     }
     finish(&subjects).await;
 }

@@ -94,6 +94,13 @@ impl Call<'_> {
         };
         grant.require_live_caller()?;
         let prepared = self.prepare(job, schedule, begin.schedule.asked).await?;
+        if let Some(refusal) = prepared.refusal {
+            // An earlier call may have started a run, which must keep its lock.
+            if self.state(|state| is_running(state, name, grant.token)) {
+                return Err(Failure::other_use());
+            }
+            return self.close(&handle).await.and(Err(refusal.into()));
+        }
         let begun = grant.begun.take();
         let start = Start { job, handle, grant, begin, kind: prepared.kind, opened };
         let reply = match begun {
@@ -153,6 +160,9 @@ impl Call<'_> {
         let (name, asked) = (&*job.name, begin.schedule.asked);
         let prepared = self.prepare(job, self.schedule(job, asked).await?, asked).await?;
         self.authorize(Need::On(Right::Write, name)).await?;
+        if let Some(refusal) = prepared.refusal {
+            return Err(refusal.into());
+        }
         let (call, now) = ((begin, prepared.kind.as_ref()), Stamp(self.server.clock.wall_ms()));
         let replay = self
             .state(|state| completed(state, name).filter(|_| state.has_completed(name, call, now)));

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use hyper::StatusCode;
 use lockkeeper_api::detached::BeginJob;
-use lockkeeper_core::{Calendar, RunKind, ScheduleCheck, Stamp};
+use lockkeeper_core::{Calendar, OnceStatus, RunKind, ScheduleCheck, Stamp};
 use lockkeeper_types::once::conversions;
 use lockkeeper_types::schedule::{self, Schedule};
 
@@ -14,6 +15,8 @@ use crate::inspect::Error;
 #[derive(Default)]
 pub(super) struct Prepared {
     pub(super) kind: Option<RunKind>,
+    /// The error for a call that probably means another time.
+    pub(super) refusal: Option<Error>,
     pub(super) run_warning: Option<String>,
     pub(super) replay_warning: Option<String>,
 }
@@ -41,6 +44,10 @@ impl Call<'_> {
     ) -> Result<Prepared> {
         let Some(schedule) = schedule else { return Ok(Prepared::default()) };
         let record = self.state(|state| state.once(&job.name));
+        let unfinished = record
+            .as_ref()
+            .filter(|it| !matches!(it.status, OnceStatus::Done | OnceStatus::Registered))
+            .map(|it| it.asked.0);
         let (stored, stored_ms) =
             record.and_then(|it| Some((it.calendar?, it.start_delay_ms))).unzip();
         let delay = Duration::from_millis(job.start_delay_ms.or(stored_ms).unwrap_or(0));
@@ -48,6 +55,10 @@ impl Call<'_> {
         let prepared = self.node.run_blocking(move || {
             schedule::Call::new(&schedule, called.0).map(|call| Prepared {
                 kind: Some(run_kind(&call, stored.as_ref())),
+                refusal: call
+                    .refusal()
+                    .filter(|_| unfinished != Some(call.times().at_stamp_ms))
+                    .map(|it| Error::new(StatusCode::CONFLICT, it.code(), it.to_string())),
                 run_warning: call.run_warning().map(|it| call.describe(it)),
                 replay_warning: call.replay_warning().map(|it| call.describe(it)),
             })

@@ -1,6 +1,7 @@
 package lockkeeper;
 
 import java.time.Instant;
+import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 
 /**
@@ -43,9 +44,25 @@ record OnceJob(byte[] input, long everyMs, long keepMs, boolean isExtra, Schedul
 
     /** Logs a warning if the call should come from a scheduler, but does not fit its schedule. */
     void warn(String name, boolean isReplay) {
-        if (scheduled != null && !isExtra && !isRegistration && check != ScheduleCheck.REPLACE) {
-            scheduled.warn(name, isReplay);
-        }
+        regularCall().ifPresent(call -> call.warn(name, isReplay));
+    }
+
+    /** Returns the error for a call that probably means another time. A takeover ignores it. */
+    Optional<RefusedException> refusal() {
+        return regularCall().flatMap(ScheduledCall::refusal);
+    }
+
+    /** Returns whether the key's latest run is for this call's time, and has not completed. */
+    boolean takesOver(OnceRecord record) {
+        return record.state() != OnceRecord.State.COMPLETED
+            && record.state() != OnceRecord.State.REGISTERED
+            && record.time().toEpochMilli() == times().atMs();
+    }
+
+    /** Returns the call, unless its start says nothing about the scheduler. */
+    private Optional<ScheduledCall> regularCall() {
+        boolean isManual = isExtra || isRegistration || check == ScheduleCheck.REPLACE;
+        return isManual ? Optional.empty() : Optional.ofNullable(scheduled);
     }
 
     /** Returns the start that the acquire request carries, which only a one-time job has. */

@@ -105,8 +105,11 @@ public final class OnceRequest {
     /**
      * Runs the job once for each time of {@code schedule}. A call belongs to the latest scheduled
      * time at its start. It fails with {@code LK-OTHER-SCHEDULE} if the key's schedule has other
-     * times, and with {@code LK-SUPERSEDED} if a later scheduled time has already started. It logs
-     * a warning if its start suggests that the scheduler uses another schedule, zone or dialect.
+     * times, and with {@code LK-SUPERSEDED} if a later scheduled time has already started.
+     *
+     * <p>A call is late if it starts more than 5 minutes, plus the start delay, after its time. It
+     * then fails with {@code LK-LATE-CALL} if the next time is nearer than its own, unless its own
+     * time has an interrupted run. Any other late call logs a warning if it only replays.
      */
     public OnceRequest schedule(Schedule schedule) {
         return new OnceRequest(this, next -> next.schedule = Objects.requireNonNull(schedule));
@@ -247,6 +250,9 @@ public final class OnceRequest {
         Begun<Void> begun = new SkippingStart(options.lock, job.times().atMs(),
             options.timeout, () -> once.start(Void.class)).await();
         if (begun instanceof Begun.Done) {
+            job.refusal().ifPresent(refusal -> {
+                throw refusal;
+            });
             job.warn(options.lock.name(), true);
         }
         return finish(begun, work);
@@ -370,6 +376,8 @@ public final class OnceRequest {
 
     private <T> Begun<T> under(Hold hold, OnceJob job, Type type, Set<Long> own,
             long start) throws InterruptedException {
+        refuseLateCall(job);
+
         Response.Begun begun = hold.begun;
         if (begun == null) {
             begun = job.begin(hold, again(), stepTime(start));
@@ -400,6 +408,13 @@ public final class OnceRequest {
                     Instant.ofEpochMilli(begun.sinceMs()))));
             default -> throw Failure.of(begun).exception();
         };
+    }
+
+    private void refuseLateCall(OnceJob job) throws InterruptedException {
+        Optional<RefusedException> refusal = job.refusal();
+        if (refusal.isPresent() && key().record().filter(job::takesOver).isEmpty()) {
+            throw refusal.get();
+        }
     }
 
     private OnceJob.Again again() {

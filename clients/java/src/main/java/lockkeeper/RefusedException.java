@@ -15,6 +15,14 @@ public final class RefusedException extends LockkeeperException {
         super(codeOf(refused), "refused: " + refused.message());
     }
 
+    private RefusedException(String code, String message) {
+        super(code, "refused: " + message);
+    }
+
+    static RefusedException lateCall(String message) {
+        return new RefusedException("LK-LATE-CALL", message);
+    }
+
     @Override
     public boolean isRetryable() {
         return code().equals("LK-MODE-CONFLICT") || code().equals("LK-SILENT");

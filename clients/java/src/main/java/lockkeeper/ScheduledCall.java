@@ -2,6 +2,8 @@ package lockkeeper;
 
 import java.time.Duration;
 import java.time.Instant;
+import java.time.format.DateTimeFormatter;
+import java.util.Locale;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
@@ -13,8 +15,8 @@ import java.util.concurrent.ConcurrentHashMap;
 record ScheduledCall(Schedule schedule, long startedMs, Schedule.Times times) {
     /** A call that starts this long after its start delay was probably not started on schedule. */
     private static final long LATE_MS = 300_000;
-    private static final String ADVICE =
-        "check that the scheduler uses this schedule and zone, or declare its start delay";
+    private static final DateTimeFormatter LOCAL_TIME =
+        DateTimeFormatter.ofPattern("uuuu-MM-dd HH:mm z", Locale.ROOT);
 
     private static final int LOGGED_MAX = 1_024;
     /** The recent warnings. A program that polls a job must not flood its log. */
@@ -28,6 +30,22 @@ record ScheduledCall(Schedule schedule, long startedMs, Schedule.Times times) {
     boolean isOtherSpellingOf(String expression, String zone) {
         return !(expression.equals(schedule.expression()) && zone.equals(schedule.zoneName()))
             && schedule.isEquivalentTo(expression, zone, times.atMs());
+    }
+
+    /** Returns the error for a late call that starts nearer to the next time than to its own. */
+    Optional<RefusedException> refusal() {
+        if (schedule.cron() == null || !isLate()
+                || startedMs - times.atMs() <= times.nextMs() - startedMs) {
+            return Optional.empty();
+        }
+
+        String check = otherDialect().isEmpty() ? ""
+            : "the " + schedule.cron().otherDialect() + " dialect, or ";
+        return Optional.of(RefusedException.lateCall("this call started nearer to the next "
+            + "scheduled time " + localTime(times.nextMs()) + " than to its own time "
+            + localTime(times.atMs()) + ". Check whether the scheduler uses " + check
+            + "another schedule or zone than " + schedule + ". If it delays its calls, declare the "
+            + "start delay (--start-delay). To run a missed time, use `lockkeeper once retry`"));
     }
 
     /** Logs the call's warning, if any. A time that the caller has chosen is not checked. */
@@ -53,20 +71,18 @@ record ScheduledCall(Schedule schedule, long startedMs, Schedule.Times times) {
             return Optional.of("its start delay ends after the next time " + next
                 + ", so runs can be skipped; shorten the delay");
         }
-        if (!isLate()) {
-            return Optional.empty();
-        }
-        // A scheduler in a zone that is ahead starts every call shortly before the next time.
-        boolean isNear = startedMs + (startedMs - times.atMs()) / 9
-            >= Schedule.earliestMs(times.atMs(), times.nextMs());
-        String near = "it started shortly before the next time " + next + "; " + ADVICE;
-        return otherDialect().or(() -> isNear ? Optional.of(near) : Optional.empty());
+        return isLate() ? otherDialect() : Optional.empty();
     }
 
     private Optional<String> replayWarning() {
         return isLate()
-            ? Optional.of(otherDialect().orElse("it started late and ran nothing; " + ADVICE))
+            ? Optional.of(otherDialect().orElse("it started late and ran nothing; check that the "
+                + "scheduler uses this schedule and zone, or declare its start delay"))
             : Optional.empty();
+    }
+
+    private String localTime(long ms) {
+        return LOCAL_TIME.format(Instant.ofEpochMilli(ms).atZone(schedule.zone()));
     }
 
     private boolean isLate() {

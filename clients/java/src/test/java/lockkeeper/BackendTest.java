@@ -137,7 +137,8 @@ class BackendTest {
     void schedulerQueriesWork() throws Exception {
         for (Processes.Service server : List.of(processes.zookeeper(""), processes.etcd())) {
             OnceRequest job = processes.client(server.url(), TTL).once("job")
-                .schedule(Schedule.parse("0 3 * * *", ZoneOffset.UTC));
+                .schedule(Schedule.parse("0 3 * * *", ZoneOffset.UTC)
+                    .withStartDelay(Duration.ofDays(1)));
             assertTrue(job.key().measureClockOffset().abs().compareTo(TTL) < 0);
             job.register();
             assertEquals(OnceRecord.State.REGISTERED, job.key().record().orElseThrow().state());

@@ -158,12 +158,16 @@ class OnceTest extends ServerFixture {
             "once", name, "--keep=1d", "--again", "--no-store-output", "--", "echo", "repeated"));
     }
 
+    /** Returns a schedule whose start delay lets no call be late. */
+    private static Schedule onTime(String expression, String zone) {
+        return Schedule.parse(expression, ZoneId.of(zone)).withStartDelay(Duration.ofDays(366));
+    }
+
     @Test
     void aRetryWithoutAScheduleKeepsTheScheduledTime() throws Exception {
         OnceRequest job = client.once(name);
         Optional<Instant> time;
-        try (var first = job.schedule(Schedule.parse("0 0 1 1 *", ZoneId.of("UTC")))
-                .begin(String.class)) {
+        try (var first = job.schedule(onTime("0 0 1 1 *", "UTC")).begin(String.class)) {
             time = ((Begun.Now<String>) first).attempt().scheduledAt();
         }
         try (var repeat = job.repeatInterrupted().begin(String.class)) {
@@ -230,7 +234,7 @@ class OnceTest extends ServerFixture {
         long token = interrupt();
         assertEquals("[" + token + "]", client.once(name).repeatInterrupted()
             .run(String.class, lease -> lease.earlierAttempts().toString()));
-        Schedule yearly = Schedule.parse("0 0 1 1 *", ZoneId.of("UTC"));
+        Schedule yearly = onTime("0 0 1 1 *", "UTC");
         assertTrue(client.once(name + "/yearly").schedule(yearly)
             .run(String.class, lease -> lease.scheduledAt().orElseThrow().toString())
             .endsWith("-01-01T00:00:00Z"));
@@ -288,14 +292,14 @@ class OnceTest extends ServerFixture {
     @Test
     void schedulesAreComparedByTheirTimes() throws Exception {
         OnceRequest job = client.once(name).startedAt(Instant.now());
-        Schedule yearly = Schedule.parse("0 0 1 1 *", ZoneId.of("UTC"));
+        Schedule yearly = onTime("0 0 1 1 *", "UTC");
         Attempt<String> attempt =
             ((Begun.Now<String>) job.schedule(yearly).begin(String.class)).attempt();
         assertTrue(attempt.scheduledAt().orElseThrow().toString().endsWith("-01-01T00:00:00Z"));
         attempt.done("a");
-        assertEquals("a", job.schedule(Schedule.parse("0 0 1 jan *", ZoneId.of("Etc/GMT")))
+        assertEquals("a", job.schedule(onTime("0 0 1 jan *", "Etc/GMT"))
             .run(String.class, OnceTest::unexpected));
-        OnceRequest changed = job.schedule(Schedule.parse("7 * * * *", ZoneId.of("UTC")));
+        OnceRequest changed = job.schedule(onTime("7 * * * *", "UTC"));
         assertEquals("LK-OTHER-SCHEDULE",
             assertThrows(RefusedException.class, () -> changed.begin(String.class)).code());
         String result = changed.changeSchedule().run(String.class, lease -> "b");

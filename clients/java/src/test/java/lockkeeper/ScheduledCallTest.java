@@ -2,6 +2,7 @@ package lockkeeper;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.nio.file.Files;
@@ -10,6 +11,7 @@ import java.time.Duration;
 import java.time.Instant;
 import java.time.ZoneId;
 import java.util.List;
+import java.util.Optional;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.logging.Handler;
 import java.util.logging.Level;
@@ -57,7 +59,7 @@ class ScheduledCallTest extends ServerFixture {
     }
 
     @Test
-    void warningsMatchTheRustClient() throws Exception {
+    void warningsAndRefusalsMatchTheRustClient() throws Exception {
         List<String> lines =
             Files.readAllLines(VECTORS).stream().filter(it -> !it.startsWith("#")).toList();
         assertTrue(lines.size() > 20);
@@ -71,6 +73,11 @@ class ScheduledCallTest extends ServerFixture {
             assertTrue(replay.force().run(work));
             assertTrue(replay.changeSchedule().run(work));
             expect("-", line);
+            if ("refused".equals(columns[5])) {
+                expectRefusals(key, columns, work);
+                continue;
+            }
+
             assertTrue(call(client, key + "/run", columns).run(work));
             expect(columns[5], line);
             for (String part : List.of(columns[6], "-")) {
@@ -81,6 +88,26 @@ class ScheduledCallTest extends ServerFixture {
                 lease -> assertFalse(call(other, key + "/skip", columns).runOrSkip(work)));
             expect(columns[6], line);
         }
+    }
+
+    private void expectRefusals(String key, String[] columns, OnceRunnable<RuntimeException> work)
+            throws InterruptedException {
+        for (String suffix : List.of("/run", "/replay", "/registered")) {
+            OnceRequest late = call(client, key + suffix, columns).repeatInterrupted();
+            RefusedException error = assertThrows(RefusedException.class, () -> late.run(work));
+            assertEquals("LK-LATE-CALL", error.code());
+            assertTrue(error.getMessage().contains(columns[6]), error.getMessage());
+        }
+        assertEquals(Optional.empty(), client.once(name + key + "/run").key().record());
+
+        OnceRequest takeover = call(client, key + "/takeover", columns);
+        try (var _ = takeover.startedAt(Instant.parse(columns[4])).begin(Void.class)) {
+            OnceRequest skipping = call(other, key + "/takeover", columns);
+            assertEquals("LK-LATE-CALL",
+                assertThrows(RefusedException.class, () -> skipping.runOrSkip(work)).code());
+        }
+        assertTrue(takeover.repeatInterrupted().run(work));
+        warnings.clear();
     }
 
     @Test

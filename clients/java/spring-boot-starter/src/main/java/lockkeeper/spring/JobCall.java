@@ -184,7 +184,10 @@ final class JobCall {
                 return Optional.empty();
             }
         }
-        OnceRequest run = request.schedule(schedule).startedAt(time).clockOffset(clock.offset());
+        // A planned time is never late, but a direct call may mean the next time.
+        Instant start = tick.kind == Tick.Kind.DIRECT && job.cadence() instanceof SpringCron cron
+            ? cron.startOf(tick.moment(clock)) : time;
+        OnceRequest run = request.schedule(schedule).startedAt(start).clockOffset(clock.offset());
         run = changesSchedule ? run.changeSchedule() : run;
         boolean isNew = !hasRun() || time.isAfter(record.time());
         if (isNew) {

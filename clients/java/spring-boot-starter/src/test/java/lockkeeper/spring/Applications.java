@@ -3,6 +3,7 @@ package lockkeeper.spring;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import java.time.Instant;
 import java.time.ZoneOffset;
 import java.time.ZonedDateTime;
 import java.util.ArrayList;
@@ -40,9 +41,8 @@ abstract class Applications {
     final LockkeeperServer server = new LockkeeperServer();
     /** The events of all instances, in order. */
     final Events events = new Events();
-    /** The nearest times of this hour are far away, so all calls belong to the same one. */
-    final String cron =
-        "cron=0 0 " + ZonedDateTime.now(ZoneOffset.UTC).plusHours(12).getHour() + " * * *";
+    /** All calls belong to one time, which is much nearer than the next. */
+    final String cron = cronOfHoursAgo(3);
 
     private final List<ConfigurableApplicationContext> instances = new ArrayList<>();
 
@@ -89,6 +89,17 @@ abstract class Applications {
         public void destroy() {
             events.all.add("database closed");
         }
+    }
+
+    /** Returns the property for a daily schedule in UTC. */
+    static String cronOfHoursAgo(int hours) {
+        int hour = ZonedDateTime.now(ZoneOffset.UTC).minusHours(hours).getHour();
+        return "cron=0 0 " + hour + " * * *";
+    }
+
+    /** Calls a job as its scheduler does, so that the call is never late. */
+    static void runPlanned(Runnable job) {
+        new Tick(Tick.Kind.DUE, Instant.now()).run(job);
     }
 
     @AfterEach

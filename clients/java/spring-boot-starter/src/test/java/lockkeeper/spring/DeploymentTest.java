@@ -196,9 +196,9 @@ class DeploymentTest extends Applications {
         }
         var job = start(List.of(RunOnceTest.Job.class), "cron=" + text)
             .getBean(RunOnceTest.Job.class);
-        job.run();
+        runPlanned(job::run);
         callOld.call();
-        job.run();
+        runPlanned(job::run);
         assertEquals(List.of(time), times);
         assertTrue(record("nightly").orElseThrow().expression().startsWith("kubernetes: "));
         assertEquals("nightly  completed", server.run("once", "check", "nightly").strip());

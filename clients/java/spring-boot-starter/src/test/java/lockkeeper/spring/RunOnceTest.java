@@ -149,6 +149,17 @@ class RunOnceTest extends Applications {
     }
 
     @Test
+    void aDirectCallNearTheNextTimeIsRefusedButAPlannedOneRuns() {
+        Job job = start(JOB, cronOfHoursAgo(20)).getBean(Job.class);
+        assertMessage("once retry", job::run);
+        assertEquals(List.of(), events.all);
+
+        runPlanned(job::run);
+        assertMessage("once retry", job::run);
+        assertEquals(List.of("run", COMMIT), events.all);
+    }
+
+    @Test
     void aFailedRunIsNotRepeated() {
         Job job = start(JOB, cron).getBean(Job.class);
         events.work = () -> Integer.parseInt("x");
@@ -185,9 +196,9 @@ class RunOnceTest extends Applications {
 
     @Test
     void aNewExpressionReplacesTheScheduleButADefaultZoneDoesNot() throws Exception {
-        start(JOB, cron, "zone=Pacific/Chatham").getBean(Job.class).run();
+        runPlanned(start(JOB, cron, "zone=Pacific/Chatham").getBean(Job.class)::run);
         var error = assertThrows(IllegalStateException.class,
-            start(JOB, cron, "zone=").getBean(Job.class)::run);
+            () -> runPlanned(start(JOB, cron, "zone=").getBean(Job.class)::run));
         assertTrue(error.getMessage().contains("different default time zones"));
         start(JOB, "cron=0 * * * * *").getBean(Job.class).run();
         assertEquals("kubernetes: * * * * *",
@@ -219,8 +230,8 @@ class RunOnceTest extends Applications {
     void aScopedJobCanTakeItsScheduleFromALaterBean() {
         var instance = start(List.of(Scoped.class, Settings.class, Scheduling.class),
             "cron=#{@settings.cron}");
-        instance.getBean(Job.class).run();
-        instance.getBean(Job.class).run();
+        runPlanned(instance.getBean(Job.class)::run);
+        runPlanned(instance.getBean(Job.class)::run);
         assertEquals(List.of("run", COMMIT), events.all);
         assertEquals("@yearly", instance.getBean(Settings.class).lockName());
     }
