@@ -99,7 +99,8 @@ impl Call<'_> {
             if self.state(|state| is_running(state, name, grant.token)) {
                 return Err(Failure::other_use());
             }
-            return self.close(&handle).await.and(Err(refusal.into()));
+            self.close(&handle).await?;
+            return Err(refusal.into());
         }
         let begun = grant.begun.take();
         let start = Start { job, handle, grant, begin, kind: prepared.kind, opened };
