@@ -151,6 +151,9 @@ final class Agent implements Runnable {
         if (command.has("keep_ms")) {
             request = request.keep(time("keep_ms"));
         }
+        if (command.has("every_ms")) {
+            request = request.every(time("every_ms"));
+        }
         if (command.has("schedule")) {
             request = request.schedule(Schedule.parse(text("schedule"), ZoneId.of(text("zone"))));
         }

@@ -65,6 +65,8 @@ def lock_request[Request](client: Client[Request], command: Command, **options: 
 
 def once_options(command: Command) -> dict[str, Any]:
     options = {"schedule": command.get("schedule"), "tz": command.get("zone")}
+    if "every_ms" in command:
+        options["every"] = command["every_ms"] / 1000
     return {**options, "input": command["input"]} if "input" in command else options
 
 

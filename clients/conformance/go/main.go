@@ -22,6 +22,7 @@ type command struct {
 	ID, Target                               uint64
 	Op, URL, Lock, Mode, Key, Schedule, Zone string
 	TTLMs                                    time.Duration  `json:"ttl_ms"`
+	EveryMs                                  time.Duration  `json:"every_ms"`
 	TimeoutMs                                *time.Duration `json:"timeout_ms"`
 	Wait, Resolve, Fail, Absorb              bool
 	Input, Value                             json.RawMessage
@@ -155,6 +156,9 @@ func (c *command) once() error {
 	var options []lockkeeper.JobOption
 	if c.Input != nil {
 		options = append(options, lockkeeper.Input(c.Input))
+	}
+	if c.EveryMs != 0 {
+		options = append(options, lockkeeper.Every(c.EveryMs*time.Millisecond))
 	}
 	if c.Schedule != "" {
 		options = append(options, lockkeeper.Schedule(c.Schedule, c.Zone))

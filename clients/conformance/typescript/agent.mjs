@@ -103,6 +103,7 @@ const operations = {
     const value = await clients.get(command.target).once(command.key, {
       signal: call.signal,
       ...("input" in command && { input: command.input }),
+      ...(command.every_ms && { everyMs: command.every_ms }),
       ...(command.schedule && { schedule: { cron: command.schedule, timeZone: command.zone } }),
       ...(command.resolve && { onInterrupted }),
     }, (attempt) => ask("work", attempt));

@@ -46,6 +46,12 @@ impl Record {
         if let Some(leader_time) = store.leader_time {
             call.check_clock(leader_time)?;
         }
+
+        // A due time means nothing under another interval or a schedule.
+        if let Some(newest) = self.newest_mut().filter(|newest| run.changes_timing_of(newest)) {
+            newest.asked = newest.requested_at(store.rules);
+        }
+
         match call.kind {
             Some(RunKind::SetSchedule { .. }) => self.set_schedule(run, call, store.rules),
             Some(RunKind::CatchUp(..)) => self.catch_up(run, token, call, store),
@@ -99,7 +105,7 @@ impl Record {
             self.archive_latest(store.rules);
         }
         let interrupted = match is_due {
-            true => self.begin_run(run, token),
+            true => self.begin_run(run.following(self.newest(), store.rules), token),
             false => self.repeat_run(run, token, begin.again == Again::Settled),
         };
         Ok(Decision::changed(Begun::Now { interrupted }))
@@ -166,11 +172,15 @@ impl Record {
     /// Returns whether the run that a call belongs to has completed. Unlike [`Self::is_replay`],
     /// this covers recurring jobs, whose record the call would also update.
     #[must_use]
-    pub fn has_completed(&self, call: &Call<'_>, now: Stamp) -> bool {
+    pub fn has_completed(&self, call: &Call<'_>, now: Stamp, rules: Rules) -> bool {
         let run = Run::new(call, &Holder { token: Token(0), host: "", pid: 0, at: now });
+        let would_move = |newest: &Run| {
+            run.changes_timing_of(newest) && newest.requested_at(rules) != newest.asked
+        };
         self.open.is_empty()
             && call.check_clock(now).is_ok()
-            && self.is_due(&run, call, Rules::LATEST) == Ok(false)
+            && !self.newest().is_some_and(would_move)
+            && self.is_due(&run, call, rules) == Ok(false)
             && self.newest().is_some_and(|run| !run.conflicts_with_input(call.begin.input))
     }
 
@@ -184,9 +194,14 @@ impl Record {
                 None => self.calendar().is_some(),
                 Some(last) => rules >= Rules::Lasting && self.open.is_empty() && last.every_ms > 0,
             };
-            return match is_recurring && run.every_ms == 0 {
+            let is_other = match run.every_ms {
+                0 => is_recurring,
+                // The run would remove the schedule, and hide the times that it has missed.
+                _ => rules >= Rules::Steady && self.calendar().is_some(),
+            };
+            return match is_other {
                 true => Err(Error::OtherSchedule),
-                false => clock.is_due(self.newest()),
+                false => clock.is_due(self.newest(), rules),
             };
         };
         let is_due = calendar.is_due(check, self.newest(), clock)?;
@@ -220,10 +235,7 @@ impl Record {
     /// Gives the newest run the schedule of a call that started no run, if the call replaces the
     /// schedule or the run has none. Returns whether the record changed.
     pub(crate) fn adopt_schedule(&mut self, call: Run, check: ScheduleCheck, rules: Rules) -> bool {
-        let open = self.open.last_mut().map(|open| &mut open.run);
-        let Some(newest) = open.or_else(|| self.done.as_mut().map(|done| &mut done.run)) else {
-            return false;
-        };
+        let Some(newest) = self.newest_mut() else { return false };
         let is_adopted = call.calendar.is_some()
             && newest.calendar != call.calendar
             && (check == ScheduleCheck::Replace || newest.calendar.is_none());
@@ -322,6 +334,11 @@ impl Run {
             calendar: self.calendar.or_else(|| earlier.calendar.clone()),
             ..self
         }
+    }
+
+    /// Returns whether this run is recurring, but does not continue the interval of `earlier`.
+    fn changes_timing_of(&self, earlier: &Self) -> bool {
+        self.every_ms > 0 && !earlier.shares_interval_with(self)
     }
 
     /// Returns whether `input` conflicts with the run's input. An empty input never conflicts.

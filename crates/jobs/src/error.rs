@@ -22,7 +22,7 @@ pub enum Error {
     },
     /// The key was used with another input.
     OtherInput,
-    /// The key has another schedule, or it is recurring and the call is not.
+    /// The key has a schedule that the call does not have, or it is recurring and the call is not.
     OtherSchedule,
     /// The key has a run for a later scheduled time.
     Superseded,

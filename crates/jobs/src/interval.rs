@@ -1,8 +1,9 @@
 //! Scheduling of periodic run-once jobs.
 //!
-//! A run is due if the time between its request and the previous run's request is at least 90% of
-//! the interval. The 10% tolerance allows for scheduler jitter and for the 23-hour day at a
-//! daylight saving change.
+//! A run is due one interval after the time that the previous run counts for. It may be requested
+//! up to 10% of the interval earlier, which allows for scheduler jitter and for the 23-hour day at a
+//! daylight saving change. From [`Rules::Steady`], an early run counts for its due time, so that
+//! frequent calls cannot shorten the interval. Any other run counts for the time of its request.
 //!
 //! Request times come from the client's wall clock, because that clock triggers the job. A request
 //! is rejected if the client's clock differs from the leader's by more than 10% of the interval.
@@ -10,7 +11,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{INTERVAL_MS_MAX, INTERVAL_MS_MIN};
-use crate::{Error, Limit, RestoreGap, Run, Stamp};
+use crate::{Error, Limit, RestoreGap, Rules, Run, Stamp};
 
 /// Returns how far a request time or a clock may deviate, for a job with this interval.
 #[must_use]
@@ -22,6 +23,39 @@ pub const fn tolerance_ms(every_ms: u64) -> u64 {
 #[must_use]
 pub const fn spacing_ms(every_ms: u64) -> u64 {
     every_ms - tolerance_ms(every_ms)
+}
+
+/// Returns when a run of an interval was requested, given the time that it counts for and the start
+/// of its latest attempt. The record does not store the request time of an early run.
+#[must_use]
+pub fn requested_ms(counted_ms: u64, begun_ms: u64, every_ms: u64) -> u64 {
+    begun_ms.clamp(counted_ms.saturating_sub(tolerance_ms(every_ms)), counted_ms)
+}
+
+impl Run {
+    /// Returns when the run was requested, which is before the time that an early run counts for.
+    pub(crate) fn requested_at(&self, rules: Rules) -> Stamp {
+        if rules < Rules::Steady || self.calendar.is_some() {
+            return self.asked;
+        }
+        Stamp(requested_ms(self.asked.0, self.begun.0, self.every_ms))
+    }
+
+    /// Returns whether `next` has the interval of this run, and neither has a schedule.
+    pub(crate) fn shares_interval_with(&self, next: &Self) -> bool {
+        self.calendar.is_none() && next.calendar.is_none() && self.every_ms == next.every_ms
+    }
+
+    /// Makes a new run that is early count for its due time, one interval after `previous`.
+    pub(crate) fn following(self, previous: Option<&Self>, rules: Rules) -> Self {
+        match previous {
+            Some(previous) if rules >= Rules::Steady && previous.shares_interval_with(&self) => {
+                let due = Stamp(previous.asked.0.saturating_add(self.every_ms));
+                Self { asked: self.asked.max(due), ..self }
+            }
+            _ => self,
+        }
+    }
 }
 
 /// The request time and interval of a run-once job.
@@ -66,14 +100,14 @@ impl Schedule {
     /// # Errors
     ///
     /// Returns [`Error::ClocksDiffer`] if the newest run's request time is too far in the future.
-    pub(crate) fn is_due(&self, newest: Option<&Run>) -> Result<bool, Error> {
+    pub(crate) fn is_due(&self, newest: Option<&Run>, rules: Rules) -> Result<bool, Error> {
         let Some(newest) = newest else { return Ok(true) };
         if self.every_ms == 0 {
             return Ok(false);
         }
-        if newest.asked.0 > self.now.0.saturating_add(tolerance_ms(self.every_ms)) {
-            let (own, other) = (self.now, newest.asked);
-            return Err(Error::ClocksDiffer { own, other, is_leaders: false });
+        let other = newest.requested_at(rules);
+        if other.0 > self.now.0.saturating_add(tolerance_ms(self.every_ms)) {
+            return Err(Error::ClocksDiffer { own: self.now, other, is_leaders: false });
         }
         Ok(self.request_time().0 >= self.due_after(newest.asked))
     }

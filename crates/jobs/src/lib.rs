@@ -50,7 +50,7 @@ pub use calendar::{
 pub use error::{Error, Limit};
 pub use history::{Details, PastRun, RunOutcome};
 pub use ids::{Stamp, Token};
-pub use interval::{Schedule, spacing_ms, tolerance_ms};
+pub use interval::{Schedule, requested_ms, spacing_ms, tolerance_ms};
 pub use record::{DoneRun, Failure, OpenRun, Record, Run, StoredOutput};
 pub use request::{Again, Begin, Begun, Call, End, Holder, Output};
 pub use store::{RestoreGap, Rules, Store};

@@ -36,7 +36,8 @@ pub struct Record {
 /// The fields common to completed and unfinished runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
-    /// The time when the run was requested, on the requesting client's clock.
+    /// The time that the run counts for, on the requesting client's clock: its scheduled time, the
+    /// due time of an interval if it was early, or else the time of its request.
     pub asked: Stamp,
     /// The interval in milliseconds, or 0 for a one-time job.
     pub every_ms: u64,
@@ -112,6 +113,12 @@ impl Record {
     pub(crate) fn newest(&self) -> Option<&Run> {
         let open = self.open.last().map(|open| &open.run);
         open.or_else(|| self.done.as_ref().map(|done| &done.run))
+    }
+
+    /// Like [`Self::newest`], for changing the run.
+    pub(crate) fn newest_mut(&mut self) -> Option<&mut Run> {
+        let open = self.open.last_mut().map(|open| &mut open.run);
+        open.or_else(|| self.done.as_mut().map(|done| &mut done.run))
     }
 
     /// Iterates over the stored runs, starting with the completed run.

@@ -20,11 +20,13 @@ pub enum Rules {
     /// Only a one-time key with an explicit retention expires. Failed and missed times stay in a
     /// backlog, and a failed run has a duration. A one-time call cannot replay a recurring job.
     Lasting,
+    /// An early run of an interval counts for its due time. An interval cannot replace a schedule.
+    Steady,
 }
 
 impl Rules {
     /// The rules of an external backend, and of an upgraded cluster.
-    pub const LATEST: Self = Self::Lasting;
+    pub const LATEST: Self = Self::Steady;
 }
 
 /// The store's rules, and its knowledge beyond the key's record.

@@ -27,7 +27,7 @@ pub struct View {
     pub name: Arc<str>,
     /// The status of the latest run.
     pub status: Status,
-    /// The time when the latest run was requested, on the requesting client's clock.
+    /// The [time that the latest run counts for](Run::asked).
     pub asked: Stamp,
     /// The start time of the latest attempt.
     pub begun: Stamp,

@@ -33,8 +33,8 @@ pub(crate) struct Once {
     #[arg(long, requires = "schedule", conflicts_with_all = ["every", "force"])]
     pub(crate) change_schedule: bool,
 
-    /// Minimum interval between runs. The next run is due when 90% of the interval has passed since
-    /// the previous run was requested. For a job at fixed times, use --schedule
+    /// Interval between runs. A run may be early by 10% of it, and then counts for its due time.
+    /// For a job at fixed times, use --schedule
     #[arg(long, value_name = "DUR", value_parser = duration)]
     #[arg(conflicts_with_all = ["schedule", "tz", "dialect", "start_delay", "at"])]
     #[arg(conflicts_with = "self_repairing")]

@@ -22,10 +22,6 @@ fn once(program: &Path, url: &str, key: &str, options: &[&str], script: &str) ->
     once.env("TZ", "UTC").output().unwrap()
 }
 
-fn share_a_key_on(service: &dyn Service) {
-    share_a_key(&service.url("holder", &service.servers().ports));
-}
-
 fn check_retry_keeps_its_scheduled_time(url: &str, schedule: &str) {
     let script = "echo $LOCKKEEPER_SCHEDULED_AT; false";
     let call = |options: &[&str]| once(LOCKKEEPER.as_ref(), url, "suite/retry", options, script);
@@ -42,9 +38,18 @@ fn check_retry_keeps_its_scheduled_time(url: &str, schedule: &str) {
     assert_eq!((retry().status.code(), run("check --all").status.code()), (Some(65), Some(0)));
 }
 
+fn check_interval_is_refused(program: &Path, url: &str, schedule: &str) {
+    let options = ["--schedule", schedule];
+    assert!(once(LOCKKEEPER.as_ref(), url, "suite/kept", &options, "true").status.success());
+    let refused = once(program, url, "suite/kept", &["--every", "1d"], "true");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("LK-OTHER-SCHEDULE"), "{refused:?}");
+}
+
+/// On a backend, each client applies the rules of its own release.
 fn share_a_key(url: &str) {
     let schedule = schedule();
     check_retry_keeps_its_scheduled_time(url, &schedule);
+    check_interval_is_refused(LOCKKEEPER.as_ref(), url, &schedule);
     let old = (released(), ["--every", "1d"]);
     let new = (LOCKKEEPER.into(), ["--schedule", &schedule]);
     for (key, first, second) in [("suite/a", &old, &new), ("suite/b", &new, &old)] {
@@ -65,13 +70,17 @@ fn share_a_key(url: &str) {
 }
 
 #[test]
-fn released_interval_client_shares_a_scheduled_key_on_lockkeeper() {
-    share_a_key_on(&crate::native::Lockkeeper::start());
+fn released_interval_client_cannot_remove_a_schedule_on_lockkeeper() {
+    let service = crate::native::Lockkeeper::start();
+    let url = service.url("holder", &service.servers().ports);
+    check_retry_keeps_its_scheduled_time(&url, &schedule());
+    check_interval_is_refused(&released(), &url, &schedule());
 }
 
 #[test]
 fn released_interval_client_shares_a_scheduled_key_on_etcd() {
-    share_a_key_on(&crate::etcd::Etcd::start());
+    let service = crate::etcd::Etcd::start();
+    share_a_key(&service.url("holder", &service.servers().ports));
 }
 
 #[test]

@@ -75,3 +75,16 @@ fn failed_run_is_repaired_with_another_command() {
         }
     }
 }
+
+#[test]
+fn interval_cannot_replace_a_schedule_until_the_record_is_forgotten() {
+    let home = Home::new();
+    once(&home, &format!("job {} -- true", LIFETIMES[2])).assert(0, &[]);
+    once(&home, "job --every 1d -- touch ran")
+        .assert(65, &["--schedule", "once forget", "[LK-OTHER-SCHEDULE]"]);
+    assert!(!home.path("ran").exists());
+
+    once(&home, "forget job --yes").assert(0, &[]);
+    once(&home, "job --every 1d -- touch ran").assert(0, &[]);
+    assert!(home.path("ran").exists());
+}

@@ -76,10 +76,15 @@ impl FeatureLevel {
     pub const LASTING_RECORDS: Self = Self(4);
     /// The level from which one command can end a job, its lock and its session.
     pub const RELEASE_AND_CLOSE: Self = Self(4);
+    /// The level from which an early run of an interval counts for its due time, and a call with an
+    /// interval cannot remove a schedule.
+    pub const STEADY_JOBS: Self = Self(5);
+    /// The level from which the smallest total among a semaphore's holders and the request applies.
+    pub const SMALLEST_TOTAL: Self = Self(5);
     /// The lowest level at which this program serves clients. Release 0.5.0 supports it.
     pub const MINIMUM: Self = Self(4);
     /// The highest level that this program supports.
-    pub const SUPPORTED: Self = Self(4);
+    pub const SUPPORTED: Self = Self(5);
 
     /// Returns the level as a number.
     #[must_use]
@@ -158,6 +163,7 @@ mod tests {
             (2, true, 6),
             (3, true, 7),
             (4, true, 8),
+            (5, true, 8),
         ] {
             let mut state = raised(FeatureLevel(level));
             state.uploads.were_used = has_had_parts;

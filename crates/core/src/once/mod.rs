@@ -46,6 +46,7 @@ impl StateMachine {
     #[must_use]
     pub fn job_rules(&self) -> Rules {
         match self.feature_level {
+            level if level >= FeatureLevel::STEADY_JOBS => Rules::Steady,
             level if level >= FeatureLevel::LASTING_RECORDS => Rules::Lasting,
             level if level >= FeatureLevel::JOB_REPAIRS => Rules::Repairs,
             level if level >= FeatureLevel::SCHEDULE_TRACKING => Rules::Tracking,

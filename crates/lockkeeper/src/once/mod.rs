@@ -115,10 +115,11 @@ impl OnceRequest {
         self
     }
 
-    /// Sets a minimum interval between runs. A new run starts only if at least 90% of `interval`
-    /// has passed since the previous run was requested. A call that comes sooner returns the result
-    /// of the latest run. If that run is still in progress, the call waits for it. For a job that
-    /// runs at fixed times, use `schedule` instead.
+    /// Sets the interval between runs. A run may be early by 10% of `interval`, and then counts for
+    /// its due time. A call that comes sooner returns the result of the latest run. If that run is
+    /// still in progress, the call waits for it. For a job that runs at fixed times, use `schedule`
+    /// instead. On a key that has a schedule, the request fails with
+    /// [`RefusedCode::OtherSchedule`].
     ///
     /// The interval can range from 1 s to 400 days. If the caller's clock differs from the leader's
     /// by more than 10% of the interval, the request fails with [`RefusedCode::ClocksDiffer`].

@@ -200,12 +200,12 @@ fn times_to_store(
     let mut handled_ms = if is_due { times.previous_stamp_ms } else { times.at_stamp_ms };
     if let Some(run) = record.filter(|record| record.state != OnceState::Registered) {
         // A run with an interval also counts for a time that follows it closely.
-        let around = times_around(schedule, run.asked_stamp_ms)?;
+        let requested_ms = run.requested_stamp_ms();
+        let around = times_around(schedule, requested_ms)?;
         let every_ms = run.every.filter(|_| stored.is_none()).map_or(0, millis);
         let early_ms = tolerance_ms(every_ms.min(around.next_stamp_ms - around.at_stamp_ms));
-        let covers_next = run.asked_stamp_ms + early_ms >= around.next_stamp_ms;
-        handled_ms =
-            handled_ms.max(if covers_next { around.next_stamp_ms } else { run.asked_stamp_ms });
+        let covers_next = requested_ms + early_ms >= around.next_stamp_ms;
+        handled_ms = handled_ms.max(if covers_next { around.next_stamp_ms } else { requested_ms });
     }
     Ok((times_around(schedule, handled_ms)?, ScheduleCheck::Replace))
 }

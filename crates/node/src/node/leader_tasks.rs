@@ -43,7 +43,7 @@ pub(super) async fn run(node: Arc<Node>) {
 }
 
 /// Proposes the cluster ID if the cluster has none. In a new cluster, which has a provisional ID,
-/// the same entry raises the revision and sets the minimum feature level. If the proposal is
+/// the same entry raises the revision and sets the first feature level. If the proposal is
 /// rejected, [`run`] calls this again after [`RETRY`].
 async fn assign_cluster_id(node: &Arc<Node>, term: u64) {
     if node.consensus.replica.lock().state.cluster().is_some() {
@@ -56,7 +56,10 @@ async fn assign_cluster_id(node: &Arc<Node>, term: u64) {
     let cluster = cluster_id::final_id(provisional, random.next_u64(), random.next_u64());
     let mut commands = vec![Command::FoundCluster { cluster }];
     if provisional.is_some() {
-        let to = *node.context.config.feature_levels.start();
+        // Other members may run the previous release.
+        let levels = &node.context.config.feature_levels;
+        let is_alone = node.consensus.members().0.nodes().count() == 1;
+        let to = *if is_alone { levels.end() } else { levels.start() };
         commands.extend([tokens::raise_command(node), Command::RaiseFeatureLevel { to }]);
     }
     let refusing = Arc::clone(node);

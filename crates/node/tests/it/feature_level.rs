@@ -58,7 +58,9 @@ fn assert_held_back(cluster: &Cluster, by: &LevelProxy) {
 
 #[test]
 fn new_cluster_reaches_the_highest_supported_feature_level() {
-    await_raised(&Cluster::single());
+    let single = Cluster::single();
+    eventually("a level", || !all_at(&single, FeatureLevel::BASE));
+    assert!(all_at(&single, FeatureLevel::SUPPORTED));
     await_raised(&Cluster::bootstrap(3));
 }
 

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 pub use input::digest;
 pub use lockkeeper_jobs::limits::FOREVER_MS;
-pub use lockkeeper_jobs::{EARLY_MS_MAX, earliest_ms, late_ms_max, spacing_ms, tolerance_ms};
+pub use lockkeeper_jobs::{
+    EARLY_MS_MAX, earliest_ms, late_ms_max, requested_ms, spacing_ms, tolerance_ms,
+};
 pub use output::{check_len, output_of};
 
 /// Converts a duration to milliseconds, saturating at `u64::MAX`.

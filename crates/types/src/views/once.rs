@@ -15,7 +15,7 @@ pub struct Once {
     /// The state of the latest run.
     pub state: OnceState,
     /// When the latest run was requested, on the requesting client's clock, in milliseconds since
-    /// the Unix epoch.
+    /// the Unix epoch. A scheduled run, or an early run of an interval, has its due time instead.
     pub asked_stamp_ms: u64,
     /// When the latest attempt started, on the leader's clock.
     pub begun_stamp_ms: u64,
@@ -62,6 +62,13 @@ impl Once {
     #[must_use]
     pub const fn is_recurring(&self) -> bool {
         self.every.is_some() || self.schedule.is_some()
+    }
+
+    /// Like [`Self::asked_stamp_ms`], but returns the start of an early run of an interval.
+    #[must_use]
+    pub fn requested_stamp_ms(&self) -> u64 {
+        let every_ms = self.every.map_or(0, crate::once::millis);
+        crate::once::requested_ms(self.asked_stamp_ms, self.begun_stamp_ms, every_ms)
     }
 }
 

@@ -80,7 +80,7 @@ async fn mark_current(
     };
     // This changes nothing, but fails early if the store or the permissions reject the last step.
     client.admin().acknowledge_times(name, UNIX_EPOCH).await?;
-    if job.state == OnceState::Interrupted && job.asked_stamp_ms <= until_ms {
+    if job.state == OnceState::Interrupted && job.requested_stamp_ms() <= until_ms {
         mark(Repair::of_token(token(job))).await?;
     }
     let health = listing::get(global, client, name).await?.0;

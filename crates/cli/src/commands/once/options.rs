@@ -259,6 +259,12 @@ impl OnceOptions {
         if self.changes_schedule {
             // Only an interrupted run prevents the change.
             failure.advise(check_advice(name))
+        } else if self.every.is_some() && self.repair.is_none() {
+            failure.advise(format!(
+                "The command did not run. The job has a schedule, so replace --every with its \
+                 --schedule. To return to an interval, first run `{}`.",
+                line(&["once", "forget", name])
+            ))
         } else if self.schedule.is_none() && self.repair.is_none() {
             failure.advise(
                 "The command did not run. The job is recurring, so add its --schedule or --every. \

@@ -100,7 +100,7 @@ fn print(
     output::line(Printable(&line))?;
     let latest = schedule.time_of(SystemTime::now())?;
     let run = before.filter(|record| record.state != OnceState::Registered && !is_same);
-    if run.is_some_and(|run| text::system_time(run.asked_stamp_ms) < latest)
+    if run.is_some_and(|run| text::system_time(run.requested_stamp_ms()) < latest)
         && times.first() != Some(&latest)
     {
         let latest = text::scheduled_time(latest, schedule.zone());

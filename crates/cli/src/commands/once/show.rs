@@ -104,7 +104,10 @@ fn print_record(health: &JobHealth) -> Result<(), Failure> {
             let label = if times.next_stamp_ms <= now_ms() { "due since" } else { "next" };
             row(label, scheduled_time(times.next_stamp_ms, Some(times)));
         }
-        None => row("asked for", format!("{} (client clock)", local_time(key.asked_stamp_ms))),
+        None => {
+            let label = if key.every.is_some() { "counts for" } else { "asked for" };
+            row(label, format!("{} (client clock)", local_time(key.asked_stamp_ms)));
+        }
     }
     let process = if key.pid == 0 { String::new() } else { format!(", process {}", key.pid) };
     let host = if key.host.is_empty() { "?".to_owned() } else { Printable(&key.host).to_string() };

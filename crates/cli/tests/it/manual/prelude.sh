@@ -46,7 +46,7 @@ serve() {
   echo 'url = "lockkeeper://127.0.0.1"' > client.toml
   export LOCKKEEPER_CLIENT_CONFIG=$PWD/client.toml
   eventually lockkeeper health
-  eventually prints 'feature level [1-9]' lockkeeper cluster status
+  eventually prints 'feature level [1-9]$' lockkeeper cluster status
 }
 
 # start_joining ID...: starts servers that wait to be added. Server 2 has the peer port 3380.

@@ -174,7 +174,9 @@ pub(crate) async fn scheduled_job_runs_once_across_languages() {
             replay(client, job(format!("{minute} {hour} * * *")), &json!(index)).await;
             replay(client, job(format!("{minute} {hour} * * sun-sat")), &json!(index)).await;
             let other = job(format!("{minute} {} * * *", (hour + 23) % 24));
-            client.then("once", other).expect_error("LK-OTHER-SCHEDULE").await;
+            for other in [other, json!({ "key": key, "every_ms": 3_600_000 })] {
+                client.then("once", other).expect_error("LK-OTHER-SCHEDULE").await;
+            }
         }
 
         // This schedule is next due in two hours. Its refusal leaves the key free for another one.

@@ -158,6 +158,9 @@ impl Agent {
         if let Some(keep_ms) = command["keep_ms"].as_u64() {
             request = request.keep(Duration::from_millis(keep_ms));
         }
+        if let Some(every_ms) = command["every_ms"].as_u64() {
+            request = request.every(Duration::from_millis(every_ms));
+        }
         if let Some(expression) = command["schedule"].as_str() {
             request = request.schedule(Schedule::in_zone(expression, text(command, "zone"))?);
         }

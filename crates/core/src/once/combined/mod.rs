@@ -4,7 +4,7 @@
 //! does not know whether it has started an attempt. While its session lives, it retries or undoes
 //! the request. After the session has ended, it recognizes the attempt by its [`Origin`].
 
-use lockkeeper_jobs::{Call, Rules};
+use lockkeeper_jobs::Call;
 use serde::{Deserialize, Serialize};
 
 use super::{Begin, Begun, End, RunKind};
@@ -42,8 +42,9 @@ impl StateMachine {
         (begin, kind): (&Begin<'_>, Option<&RunKind>),
         now: Stamp,
     ) -> bool {
-        let call = Call::new(*begin, kind, Rules::LATEST).ok();
-        self.once.get(name).zip(call).is_some_and(|(record, call)| record.has_completed(&call, now))
+        let rules = self.job_rules();
+        let Ok(call) = Call::new(*begin, kind, rules) else { return false };
+        self.once.get(name).is_some_and(|record| record.has_completed(&call, now, rules))
     }
 
     /// Returns the origin of the key's latest attempt that ended without an outcome, while that

@@ -71,25 +71,34 @@ fn different_schedule_is_rejected_unless_it_replaces_the_stored_one() {
 }
 
 #[test]
-fn interval_and_schedule_share_a_key_without_a_repeat() {
+fn schedule_replaces_an_interval_but_not_the_reverse() {
     let (nightly, mut stores) = (utc("0 3 * * *"), Stores::new());
     let every =
         |day, hour| Call { every_ms: DAY_MS, started_ms: time(day, hour), ..Call::default() };
     assert_eq!([stores.call(every(0, 3)), stores.call(call(&nightly, 0, 3))], [Ran, Replayed]);
-    assert_eq!([stores.call(call(&nightly, 1, 3)), stores.call(every(1, 3))], [Ran, Replayed]);
-    assert_eq!([stores.call(every(2, 3)), stores.call(call(&nightly, 2, 3))], [Ran, Replayed]);
-    assert_eq!([stores.call(every(3, 15)), stores.call(call(&nightly, 4, 3))], [Ran, Ran]);
+    assert_eq!(stores.call(call(&nightly, 1, 3)), Ran);
+
+    for day in [1, 4] {
+        assert_eq!(stores.call(every(day, 6)), Rejected(Code::OtherSchedule));
+    }
+    assert!(stores.is_overdue(time(4, 6)));
+}
+
+#[test]
+fn interval_that_is_called_often_does_not_drift() {
+    let mut stores = Stores::new();
+    let every = |hour| Call { every_ms: DAY_MS, started_ms: time(0, hour), ..Call::default() };
+    let runs: Vec<_> = (0..120).filter(|hour| stores.call(every(*hour)) == Ran).collect();
+    assert_eq!(runs, [0, 22, 46, 70, 94, 118]);
 }
 
 #[test]
 fn interval_run_shortly_before_a_scheduled_time_counts_for_it() {
     let (nightly, mut stores) = (utc("0 3 * * *"), Stores::new());
-    for day in 0..3 {
-        let other_zone = Call { every_ms: DAY_MS, started_ms: time(day, 2), ..Call::default() };
-        assert_eq!(stores.call(other_zone), Ran);
-        assert_eq!([3, 4].map(|hour| stores.call(call(&nightly, day, hour))), [Replayed; 2]);
-    }
-    assert_eq!(stores.call(call(&nightly, 3, 3)), Ran);
+    let other_zone = Call { every_ms: DAY_MS, started_ms: time(0, 2), ..Call::default() };
+    assert_eq!(stores.call(other_zone), Ran);
+    assert_eq!([3, 4].map(|hour| stores.call(call(&nightly, 0, hour))), [Replayed; 2]);
+    assert_eq!(stores.call(call(&nightly, 1, 3)), Ran);
 }
 
 #[test]
