@@ -150,7 +150,8 @@ pub(crate) struct Sem {
     /// Semaphore name, such as gpu/pool
     pub(crate) name: String,
 
-    /// Total number of permits. If clients disagree, the most recent value applies
+    /// Total number of permits. If clients disagree, the smallest value among this call and
+    /// the holders applies
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) permits: u32,
 

@@ -1,15 +1,15 @@
 //! Commands that acquire, release, cancel and revoke locks, and the granting of locks to waiters.
 
 use super::pending_grants::GRANTS_MAX;
-use super::{Hold, Lock, Ticket, Waiter};
+use super::{Hold, Lock, Ticket, TotalRule, Waiter};
 use crate::model::{ApplyContext, Outcome};
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
 use crate::sessions::{Handle, QueueEntry};
 use crate::{
-    Event, HOLDS_PER_LOCK_MAX, Limit, LockName, LossReason, Mode, Number, PERMITS_MAX,
-    PURPOSE_BYTES_MAX, Refusal, Reply, SessionId, StateMachine, Token, WAITERS_PER_LOCK_MAX,
-    check_lock_name,
+    Event, FeatureLevel, HOLDS_PER_LOCK_MAX, Limit, LockName, LossReason, Mode, Number,
+    PERMITS_MAX, PURPOSE_BYTES_MAX, Refusal, Reply, SessionId, StateMachine, Token,
+    WAITERS_PER_LOCK_MAX, check_lock_name,
 };
 
 /// The arguments of an acquire request, with its session and request number.
@@ -23,6 +23,14 @@ pub(crate) struct Acquire<'a> {
 }
 
 impl StateMachine {
+    /// Returns the rule for the totals of semaphores at the cluster's feature level.
+    pub(crate) fn total_rule(&self) -> TotalRule {
+        match self.feature_level >= FeatureLevel::SMALLEST_TOTAL {
+            true => TotalRule::Smallest,
+            false => TotalRule::Latest(None),
+        }
+    }
+
     pub(crate) fn acquire(
         &mut self,
         args: &Acquire<'_>,
@@ -50,13 +58,17 @@ impl StateMachine {
         if !current.is_same_kind(args.mode) || !may_differ {
             return Err(Refusal::ModeConflict { current });
         }
+        let rule = self.total_rule();
         let last = lock.last_mode().filter(|_| lock.waiter_count() < WAITERS_PER_LOCK_MAX);
-        if args.wait && last.is_some_and(|last| !last.has_same_total(args.mode)) {
+        if rule != TotalRule::Smallest
+            && args.wait
+            && last.is_some_and(|last| !last.has_same_total(args.mode))
+        {
             let name = name.clone();
             return Ok(self.resize(args, name, context));
         }
         // A new request queues even if the lock would admit it: requests are served in order.
-        if lock.waiter_count() == 0 && lock.admits(args.mode) && !self.is_silent() {
+        if lock.waiter_count() == 0 && lock.admits_under(args.mode, rule) && !self.is_silent() {
             if lock.hold_count() >= HOLDS_PER_LOCK_MAX {
                 return Err(Refusal::limit(Limit::HoldsPerLock));
             }
@@ -73,15 +85,15 @@ impl StateMachine {
         Ok(self.queue(args, name, context))
     }
 
-    /// Handles an acquire request that changes a semaphore's total number of permits. Clients that
-    /// are already waiting are served first, using the new total.
+    /// Handles an acquire request that changes a semaphore's total number of permits under
+    /// [`TotalRule::Latest`]. Clients that are already waiting are served first, using the new total.
     fn resize(
         &mut self,
         args: &Acquire<'_>,
         name: LockName,
         context: &mut ApplyContext<'_>,
     ) -> Reply {
-        self.grant_waiters_with(&name, Some(args.mode), context);
+        self.grant_waiters_with(&name, TotalRule::Latest(Some(args.mode)), context);
         let fits = |lock: &Lock| {
             lock.waiter_count() == 0
                 && lock.hold_count() < HOLDS_PER_LOCK_MAX
@@ -279,25 +291,19 @@ impl StateMachine {
     ///
     /// Every log entry that removes a hold or a waiter must also call this function.
     pub(crate) fn grant_waiters(&mut self, name: &str, context: &mut ApplyContext<'_>) {
-        self.grant_waiters_with(name, None, context);
+        self.grant_waiters_with(name, self.total_rule(), context);
     }
 
-    /// Like [`Self::grant_waiters`], but takes the semaphore's total number of permits from
-    /// `newest`, which is the mode of an incoming request.
-    fn grant_waiters_with(
-        &mut self,
-        name: &str,
-        newest: Option<Mode>,
-        context: &mut ApplyContext<'_>,
-    ) {
+    /// Like [`Self::grant_waiters`], with the given rule for a semaphore's total.
+    fn grant_waiters_with(&mut self, name: &str, rule: TotalRule, context: &mut ApplyContext<'_>) {
         let reads_new_entries = self.reads_new_entries();
         let Some(lock) = self.locks.get_mut(name) else { return };
         while self.restore_grace.is_none() {
-            if reads_new_entries && context.granted >= GRANTS_MAX && lock.admits_head() {
+            if reads_new_entries && context.granted >= GRANTS_MAX && lock.admits_head(rule) {
                 self.pending_grants.insert(name.into());
                 return;
             }
-            let Some(waiter) = lock.admit_head(newest) else { break };
+            let Some(waiter) = lock.admit_head(rule) else { break };
             context.granted += 1;
             let token = context.next_token(&mut self.revision);
             let Waiter { session, number, mode, since, purpose } = waiter;

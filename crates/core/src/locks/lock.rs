@@ -6,10 +6,9 @@
 //! # Guarantees
 //!
 //! - **Mutual exclusion.** An exclusive hold is the only hold, and shared holds coexist only with
-//!   other shared holds. A semaphore grants no more than its total number of permits. As an
-//!   exception, a waiter that needs more than the total is served once no permits are held. The
-//!   latest request sets the total, so a service can change the total during a rolling deployment.
-//!   Existing holders keep their permits if the total shrinks.
+//!   other shared holds. A semaphore grants no more than its total number of permits. Requests
+//!   may disagree on the total, as during a rolling deployment, and a [`TotalRule`] decides which
+//!   one applies. Existing holders always keep their permits.
 //! - **FIFO order.** All modes share one queue, and [`Lock::admit_head`] considers only its head. A
 //!   waiting writer blocks later readers, and a request for many permits blocks later requests for
 //!   fewer.
@@ -25,11 +24,22 @@
 //! [`WAITERS_PER_LOCK_MAX`](crate::WAITERS_PER_LOCK_MAX) entries needs no scan.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::iter;
 
 #[cfg(feature = "mutations")]
 use crate::mutation::{Mutation, mutated};
 use crate::{HOLDS_PER_LOCK_MAX, Mode, Number, Revision, SessionId, Stamp, Token};
+
+/// Which total applies if the requests for a semaphore disagree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TotalRule {
+    /// The smallest total among the holders and the request that is to be granted.
+    Smallest,
+    /// The total of the latest request, below feature level 5. That is the given request, which has
+    /// not been queued yet, or else the last waiter.
+    Latest(Option<Mode>),
+}
 
 /// The state of one lock: its current holds and its waiters. The default value is a free lock with
 /// an empty queue.
@@ -63,7 +73,22 @@ impl Lock {
         first.or_else(|| self.head().map(|(_, waiter)| waiter.mode))
     }
 
-    /// Returns whether `mode` is compatible with the current holds, ignoring the queue.
+    /// Returns whether a request may be granted under `rule`, ignoring the queue.
+    pub(crate) fn admits_under(&self, mode: Mode, rule: TotalRule) -> bool {
+        let wanted = self.permits_taken() + u64::from(mode.permits());
+        let fits = |total: u32| wanted <= u64::from(total);
+        self.admits(mode) && (rule != TotalRule::Smallest || self.smallest_total().is_none_or(fits))
+    }
+
+    /// Returns the smallest total among the holds of a semaphore.
+    fn smallest_total(&self) -> Option<u32> {
+        let first = self.first.as_ref()?.mode.total()?;
+        let later = self.overflow.as_ref().and_then(|overflow| overflow.totals.first_key_value());
+        Some(later.map_or(first, |(total, _)| first.min(*total)))
+    }
+
+    /// Returns whether `mode` is compatible with the current holds under its own total, which every
+    /// [`TotalRule`] requires.
     pub(crate) fn admits(&self, mode: Mode) -> bool {
         let Some(first) = &self.first else { return true };
         match (first.mode, mode) {
@@ -87,6 +112,9 @@ impl Lock {
         }
         let overflow = self.overflow.get_or_insert_default();
         overflow.permits_taken += u64::from(hold.mode.permits());
+        if let Some(total) = hold.mode.total() {
+            *overflow.totals.entry(total).or_default() += 1;
+        }
         overflow.holds.insert(hold.token, hold);
     }
 
@@ -123,18 +151,25 @@ impl Lock {
     }
 
     /// Removes and returns the first waiter if the lock can be granted to it now. The caller must
-    /// then add a hold for that waiter with [`Lock::enter`]. `newest` is the mode of an incoming
-    /// request that has not been queued yet.
-    pub(crate) fn admit_head(&mut self, newest: Option<Mode>) -> Option<Waiter> {
+    /// then add a hold for that waiter with [`Lock::enter`].
+    pub(crate) fn admit_head(&mut self, rule: TotalRule) -> Option<Waiter> {
         let (ticket, waiter) = self.head()?;
         #[cfg(feature = "mutations")]
         let (ticket, waiter) = match self.waiters().nth(1) {
             Some(second) if mutated(Mutation::SkipWaiter) => second,
             _ => (ticket, waiter),
         };
-        let mode = self.with_latest_total(waiter.mode, newest);
-        let can_grant = self.hold_count() < HOLDS_PER_LOCK_MAX && self.admits(mode);
-        if can_grant { self.unqueue(ticket).map(|waiter| Waiter { mode, ..waiter }) } else { None }
+        let mode = self.grantable_mode(waiter, rule)?;
+        self.unqueue(ticket).map(|waiter| Waiter { mode, ..waiter })
+    }
+
+    /// Returns the mode of the waiter's hold, if the lock can be granted to it now.
+    fn grantable_mode(&self, waiter: &Waiter, rule: TotalRule) -> Option<Mode> {
+        let mode = match rule {
+            TotalRule::Smallest => waiter.mode,
+            TotalRule::Latest(newest) => self.with_latest_total(waiter.mode, newest),
+        };
+        (self.hold_count() < HOLDS_PER_LOCK_MAX && self.admits_under(mode, rule)).then_some(mode)
     }
 
     /// Returns the mode of the last waiter in the queue.
@@ -156,10 +191,8 @@ impl Lock {
     }
 
     /// Returns whether the lock can be granted to the first waiter now.
-    pub(crate) fn admits_head(&self) -> bool {
-        let can_grant = self.hold_count() < HOLDS_PER_LOCK_MAX;
-        let admits = |waiter: &Waiter| self.admits(self.with_latest_total(waiter.mode, None));
-        self.head().is_some_and(|(_, waiter)| can_grant && admits(waiter))
+    pub(crate) fn admits_head(&self, rule: TotalRule) -> bool {
+        self.head().is_some_and(|(_, waiter)| self.grantable_mode(waiter, rule).is_some())
     }
 
     /// Returns the queue position of `ticket`, starting at 1.
@@ -238,6 +271,8 @@ struct Overflow {
     holds: BTreeMap<Token, Hold>,
     /// The total number of permits used by `holds`.
     permits_taken: u64,
+    /// How many of `holds` have each total number of permits.
+    totals: BTreeMap<u32, usize>,
     /// The waiters, in ticket order.
     queue: BTreeMap<Ticket, Waiter>,
     /// The waiter that has [`EXACT_POSITIONS_MAX`] others ahead of it.
@@ -252,6 +287,14 @@ impl Overflow {
             None => self.holds.pop_first().map(|(_, hold)| hold),
         }?;
         self.permits_taken -= u64::from(hold.mode.permits());
+        if let Some(total) = hold.mode.total()
+            && let Entry::Occupied(mut count) = self.totals.entry(total)
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
         Some(hold)
     }
 }
@@ -385,6 +428,14 @@ impl Mode {
         match (self, other) {
             (Self::Permits { of, .. }, Self::Permits { of: others, .. }) => of == others,
             _ => true,
+        }
+    }
+
+    /// Returns the total number of permits of a semaphore mode.
+    fn total(self) -> Option<u32> {
+        match self {
+            Self::Exclusive | Self::Shared => None,
+            Self::Permits { of, .. } => Some(of),
         }
     }
 

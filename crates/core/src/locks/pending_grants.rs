@@ -7,6 +7,7 @@
 
 use std::ops::Bound;
 
+use super::TotalRule;
 use crate::model::ApplyContext;
 use crate::{LockName, Revision, Stamp, StateMachine};
 
@@ -48,6 +49,20 @@ impl StateMachine {
                 self.grant_waiters(&name, context);
             }
         }
+    }
+
+    /// Marks the semaphores as pending whose first waiter was blocked only by a former rule.
+    pub(crate) fn defer_grants_blocked_by(&mut self, former: TotalRule) {
+        let rule = self.total_rule();
+        if rule == former {
+            return;
+        }
+
+        let unblocked = self
+            .locks
+            .iter()
+            .filter(|(_, lock)| lock.admits_head(rule) && !lock.admits_head(former));
+        self.pending_grants.extend(unblocked.map(|(name, _)| name.clone()));
     }
 
     /// Makes the grants that earlier commands deferred, until the per-command limit is reached.

@@ -133,7 +133,9 @@ impl StateMachine {
                 Ok(Reply::Done)
             }
             Command::RaiseFeatureLevel { to } => {
+                let before = self.total_rule();
                 self.raise_feature_level(to);
+                self.defer_grants_blocked_by(before);
                 Ok(Reply::Done)
             }
             Command::SetAccess { ref by, ref ops, if_version } => {

@@ -111,7 +111,7 @@ impl StateMachine {
             let is_known = queued.is_some_and(|queued| queued.ticket == ticket);
             ensure(is_known, "a waiter is missing from its session")?;
         }
-        let can_grant = lock.admits_head();
+        let can_grant = lock.admits_head(self.total_rule());
         let may_wait = self.is_silent() || self.pending_grants.contains(name);
         ensure(may_wait || !can_grant, "the first waiter is eligible but was not granted")
     }

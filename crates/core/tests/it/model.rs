@@ -535,6 +535,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0..100_u64).prop_map(Step::Raise),
         1 => (0..100_u64).prop_map(Step::NoteSilence),
         2 => Just(Step::RaiseLevel(FeatureLevel::REVOKED_WAITERS)),
+        2 => Just(Step::RaiseLevel(FeatureLevel::SMALLEST_TOTAL)),
         1 => Just(Step::RenewSilence),
         1 => Just(Step::EndSilence),
         1 => Just(Step::Freeze),

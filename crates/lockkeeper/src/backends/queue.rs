@@ -11,6 +11,7 @@ pub(super) fn is_granted(entries: &[QueueEntry], at: usize) -> bool {
 /// Returns the indices of the holders and the indices of the waiters, in linear time.
 pub(super) fn holders_and_waiters(entries: &[QueueEntry]) -> (Vec<usize>, Vec<usize>) {
     let (mut are_all_shared, mut taken) = (true, Some(0));
+    let mut smallest_total = u32::MAX;
     (0..entries.len()).partition(|at| {
         let mode = entries[*at].mode;
         are_all_shared &= mode == Mode::Shared;
@@ -19,7 +20,10 @@ pub(super) fn holders_and_waiters(entries: &[QueueEntry]) -> (Vec<usize>, Vec<us
         match mode {
             Mode::Exclusive => *at == 0,
             Mode::Shared => are_all_shared,
-            Mode::Permits { of, .. } => taken.is_some_and(|taken| taken <= u64::from(of)),
+            Mode::Permits { of, .. } => {
+                smallest_total = smallest_total.min(of);
+                taken.is_some_and(|taken| taken <= u64::from(smallest_total))
+            }
         }
     })
 }
@@ -51,18 +55,24 @@ pub(super) fn blockers(entries: &[QueueEntry], at: usize) -> Blockers {
         Mode::Exclusive => at.checked_sub(1),
         Mode::Shared => before.iter().rposition(|entry| entry.mode != Mode::Shared),
         Mode::Permits { take, of } => {
-            // With another total, this entry could be granted while its predecessor waits.
+            let taken: Vec<u64> = before.iter().filter_map(permits).collect();
+            let taken_before: u64 = taken.iter().sum();
+
+            // The predecessor must still be waiting. A client of 0.5.0 applies only its own total,
+            // and the entries that were read decide only about this entry's total.
             if let [.., QueueEntry { mode: Mode::Permits { of: total, .. }, .. }] = before
                 && *total == of
-                && !is_granted(entries, at - 1)
+                && (taken.len() < at || taken_before > u64::from(of))
             {
                 return Blockers { indices: vec![at - 1], needed: 1, includes_grant: true };
             }
-            let taken: Vec<u64> = before.iter().filter_map(permits).collect();
-            let wanted = taken.iter().sum::<u64>() + u64::from(take);
+
+            let wanted = taken_before + u64::from(take);
             let largest = taken.iter().copied().max().unwrap_or(1).max(1);
             let releases = wanted.saturating_sub(of.into()).div_ceil(largest);
             let needed = at - taken.len() + usize::try_from(releases).unwrap_or(0);
+            // Any removal may lift a smaller total of another entry.
+            let needed = needed.max(1);
             return Blockers { indices: (0..at).collect(), needed, includes_grant: false };
         }
     };
@@ -122,6 +132,14 @@ mod tests {
         check(&[of(3), of(4), larger], &[Ok(()), Err(&[0]), Err(&[0, 1])]);
         check(&[of(3), of(2), X], &[Ok(()), Ok(()), Err(&[1])]);
         check(&[X, of(1), S], &[Ok(()), Err(&[0]), Err(&[1])]);
+    }
+
+    #[test]
+    fn smallest_total_among_the_holders_and_the_request_applies() {
+        let [small, large] = [2, 20].map(|of| Mode::Permits { take: 1, of });
+        check(&[small, large, large], &[Ok(()), Ok(()), Err(&[0, 1])]);
+        check(&[large, large, small, large], &[Ok(()), Ok(()), Err(&[0, 1]), Err(&[0, 1, 2])]);
+        check(&[small, small, large, large], &[Ok(()), Ok(()), Err(&[0, 1]), Err(&[0, 1, 2])]);
     }
 
     #[test]

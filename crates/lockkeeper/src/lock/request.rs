@@ -78,8 +78,8 @@ impl LockRequest {
 
     /// Requests `take` permits from a semaphore that has `of` permits in total.
     ///
-    /// The most recent request determines the total, which then also applies to requests that are
-    /// already queued. You can therefore change the total during a rolling deployment.
+    /// The smallest total among the holders and this request applies. You can therefore change the
+    /// total during a rolling deployment.
     pub const fn permits(mut self, take: u32, of: u32) -> Self {
         self.mode = Mode::Permits { take, of };
         self

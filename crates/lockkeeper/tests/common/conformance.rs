@@ -138,9 +138,34 @@ async fn check_shared_locks_and_permits([one, other]: &[Client; 2]) {
         );
         drop((permits.unwrap(), third));
         check_semaphore_queue(one, other).await;
+        check_smallest_total_applies(one, other).await;
     } else {
         assert!(is_unsupported(&permits.unwrap_err(), capabilities.engine));
     }
+}
+
+/// A larger total takes effect once the holders of the smaller one have released their permits.
+async fn check_smallest_total_applies(one: &Client, other: &Client) {
+    let request = |client: &Client, of| client.lock("suite/totals").permits(1, of);
+    let small = soon("a permit", request(one, 2).acquire()).await.unwrap();
+    let mut holders = vec![soon("a second permit", request(other, 20).acquire()).await.unwrap()];
+    assert!(soon("a rejection", request(other, 20).try_acquire()).await.is_err());
+
+    let mut waiters = Vec::new();
+    for client in [one, other, one] {
+        let (queued, mut is_queued) = tokio::sync::mpsc::unbounded_channel();
+        let waiter = request(client, 20).on_wait(move |_| _ = queued.send(()));
+        waiters.push(tokio::spawn(waiter.acquire()));
+        soon("the waiter is queued", is_queued.recv()).await.unwrap();
+    }
+    let view = one.admin().lock("suite/totals", 0).await.unwrap().unwrap();
+    assert_eq!((view.holder_count, view.waiter_count), (2, 3));
+
+    small.release().await.unwrap();
+    for waiter in waiters {
+        holders.push(soon("three grants after one release", waiter).await.unwrap().unwrap());
+    }
+    assert!(soon("a rejection", request(one, 2).try_acquire()).await.is_err());
 }
 
 /// A released permit reaches the waiters in order, whichever holder releases it.

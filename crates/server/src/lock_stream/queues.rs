@@ -253,7 +253,8 @@ impl Queues {
         let Some((name, mut lock)) = self.lock(kind, lock) else { return };
         let place = (lock.id, order, key);
         let (step, entry) = if let Some(entry) = self.holders.remove(&place) {
-            lock.holders.remove(entry.mode);
+            let others = of_lock(&self.holders, lock.id).map(|(_, other)| other.mode);
+            lock.holders.remove(entry.mode, others);
             let has_ended = state.ended_session().is_some_and(|(id, _)| id == entry.session);
             (if has_ended { Step::Lost } else { Step::Released }, entry)
         } else if let Some(entry) = self.waiters.remove(&place) {

@@ -16,6 +16,8 @@ pub(crate) struct Holders {
     shared: usize,
     permit_holders: usize,
     permits: u64,
+    /// The smallest and the largest total among the holders of a semaphore.
+    totals: Option<(u32, u32)>,
 }
 
 impl Holders {
@@ -27,7 +29,8 @@ impl Holders {
             Mode::Shared => self.shared == self.count,
             // Only the clients of a Curator semaphore know its number of permits.
             Mode::Permits { take, of } => {
-                let fits = of == 0 || self.permits + u64::from(take) <= of.into();
+                let total = self.totals.map_or(of, |(smallest, _)| smallest.min(of));
+                let fits = total == 0 || self.permits + u64::from(take) <= total.into();
                 self.permit_holders == self.count && fits
             }
         }
@@ -36,13 +39,22 @@ impl Holders {
     pub(crate) fn add(&mut self, mode: Mode) {
         self.count += 1;
         self.shared += usize::from(mode == Mode::Shared);
-        if let Mode::Permits { take, .. } = mode {
+        if let Mode::Permits { take, of } = mode {
             self.permit_holders += 1;
             self.permits += u64::from(take);
+            let (smallest, largest) = self.totals.unwrap_or((of, of));
+            self.totals = Some((smallest.min(of), largest.max(of)));
         }
     }
 
-    pub(crate) fn remove(&mut self, mode: Mode) {
+    /// Removes a holder. The modes of the `others` are read only if the totals differ.
+    pub(crate) fn remove(&mut self, mode: Mode, others: impl Iterator<Item = Mode>) {
+        if self.count == 1 || self.totals.is_some_and(|(smallest, largest)| smallest != largest) {
+            *self = Self::default();
+            others.for_each(|mode| self.add(mode));
+            return;
+        }
+
         self.count -= 1;
         self.shared -= usize::from(mode == Mode::Shared);
         if let Mode::Permits { take, .. } = mode {

@@ -34,7 +34,8 @@ pub(crate) async fn modes_and_errors() {
         assert!(hold.deadline().await.is_some(), "{hold:?} was released with the outer hold");
         hold.release().expect("ok").await;
 
-        for (first, second, third) in [("s", "s", "x"), ("2/3", "1/3", "3/3")] {
+        let modes = [("s", "s", "x"), ("2/3", "1/3", "3/3"), ("1/20", "1/2", "2/20")];
+        for (first, second, third) in modes {
             let (first, _) = subject.acquire(&client, json!({ "mode": first })).await;
             let (second, _) = subject.acquire(&client, json!({ "mode": second })).await;
             let mut third = request(json!({ "mode": third }));

@@ -187,7 +187,7 @@ impl Model {
         match command {
             Command::PassTime { passed_ms } => self.once.pass_time(*passed_ms),
             Command::TrustOnce => self.once.trust(),
-            Command::RaiseFeatureLevel { to } => self.once.level = *to,
+            Command::RaiseFeatureLevel { to } => self.once.level = self.once.level.max(*to),
             Command::ResolveOnce { name, if_token, resolution } => {
                 let (held, holders) =
                     (Held { key: (*name).to_owned(), token: if_token.0 }, self.holders(name));
@@ -407,7 +407,7 @@ impl Model {
             return Reply::Refused(Refusal::ModeConflict { current });
         }
         let last = self.waiters.iter().rfind(|waiter| waiter.lock == lock).map(|w| w.mode);
-        if wait && last.is_some_and(|last| total(last) != total(mode)) {
+        if wait && !self.uses_smallest_total() && last.is_some_and(|it| total(it) != total(mode)) {
             self.grant_waiters_with(lock, total(mode));
         }
         let waited = self.waiters.iter().find(|waiter| waiter.lock == lock).map(|w| w.mode);
@@ -443,7 +443,9 @@ impl Model {
                     Mode::Permits { take, .. } => take,
                     Mode::Exclusive | Mode::Shared => of,
                 };
-                holds.iter().map(taken).sum::<u32>() + take <= of
+                let totals = holds.iter().filter_map(|hold| total(hold.mode));
+                let limit = totals.filter(|_| self.uses_smallest_total()).fold(of, u32::min);
+                holds.iter().map(taken).sum::<u32>() + take <= limit
             }
         }
     }
@@ -488,6 +490,10 @@ impl Model {
         self.revision >= 1_577_836_800_000 << 10
     }
 
+    fn uses_smallest_total(&self) -> bool {
+        self.once.level >= FeatureLevel::SMALLEST_TOTAL
+    }
+
     fn grant_waiters(&mut self, lock: &str) {
         self.grant_waiters_with(lock, None);
     }
@@ -502,7 +508,7 @@ impl Model {
             let last = self.waiters.iter().rfind(|waiter| waiter.lock == lock);
             let size = newest.or_else(|| total(last.expect("the queue is not empty").mode));
             let mode = match self.waiters[at].mode {
-                Mode::Permits { take, .. } => {
+                Mode::Permits { take, .. } if !self.uses_smallest_total() => {
                     Mode::Permits { take, of: size.expect("permits").max(take) }
                 }
                 other => other,

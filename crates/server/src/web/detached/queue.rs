@@ -225,7 +225,7 @@ pub(super) fn progress(
         (None, None) => return Err(Failure::lost()),
     };
     let has_mode = match (mode, wanted.mode) {
-        // A later request can change the total.
+        // Below feature level 5, a later request can change the total.
         (Mode::Permits { take, .. }, Mode::Permits { take: wanted, .. }) => take == wanted,
         (mode, wanted) => mode == wanted,
     };
