@@ -19,12 +19,12 @@ fn run_with_cron_tz(home: &Home, value: &str, arguments: &[&str]) -> Finished {
 fn conflicting_cron_tz_warns_at_a_scheduled_time_and_fails_otherwise() {
     let home = Home::new();
     for (value, conflicts) in [("Asia/Tokyo", true), ("Berlin", true), ("Etc/UTC", false)] {
-        // cronie would start the job 15 hours late in Tokyo.
+        // A scheduler in another zone would start the job hours late.
         for (hours, option, is_on_time) in [
             (0, "-q", true),
             (0, "--force", true),
             (1, "--start-delay=2h", true),
-            (15, "-q", false),
+            (9, "-q", false),
             (9, "--tz=UTC", false),
         ] {
             let ((schedule, at), key) = (daily(hours), format!("{value}/{hours}{option}"));
