@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor
 
@@ -10,7 +11,7 @@ import anyio
 import lockkeeper
 import pytest
 from lockkeeper import aio
-from support import LIMIT, Server, forever, in_event_loop, never
+from support import LIMIT, Server, forever, in_event_loop, never, until
 
 STOPPED = r"told to stop.*once retry.*once mark-completed.*attempt\.done.*LK-ONCE-INTERRUPTED"
 
@@ -52,6 +53,65 @@ def test_blocking_work_that_returns_after_a_stop_is_interrupted(
     with expecting_stop(is_stopped):
         assert client.once(name, cancel=stop).run(work) == "sent"
     assert outcome(client, name) == ("interrupted" if is_stopped else "sent")
+
+
+def listen_for_revocation(attempt: lockkeeper.Attempt) -> None:
+    stop = threading.Event()
+    attempt.add_listener(lambda event: event == lockkeeper.Event.REVOKED and stop.set())
+    assert stop.wait(LIMIT)
+
+
+WATCHES: dict[str, Callable[[lockkeeper.Attempt], object]] = {
+    "property": lambda it: until(lambda: it.revoked),
+    "wait": lambda it: it.wait_revoked(LIMIT),
+    "events": lambda it: lockkeeper.Event.REVOKED in it.events(),
+    "listener": listen_for_revocation,
+}
+
+
+@pytest.mark.parametrize("watch", [*WATCHES, "no revocation"])
+def test_revocation_stops_a_job_while_its_client_closes(
+    server: Server,
+    client: lockkeeper.Client,
+    other: lockkeeper.Client,
+    name: str,
+    pool: Executor,
+    watch: str,
+) -> None:
+    def work(attempt: lockkeeper.Attempt) -> str:
+        pool.submit(client.close)
+        until(lambda: attempt._hold.closing)
+        if watch in WATCHES:
+            pool.submit(server.revoke, attempt)
+            WATCHES[watch](attempt)
+        return "sent"
+
+    with expecting_stop(watch in WATCHES):
+        client.once(name).run(work)
+    assert outcome(other, name) == ("interrupted" if watch in WATCHES else "sent")
+
+
+@pytest.mark.parametrize("watch", ["wait", "events"])
+@in_event_loop
+async def test_revocation_stops_a_coroutine_while_its_client_closes(
+    server: Server,
+    client: lockkeeper.Client,
+    other: lockkeeper.Client,
+    name: str,
+    pool: Executor,
+    watch: str,
+) -> None:
+    @lockkeeper.once(name, client=client)
+    async def job() -> None:
+        attempt = lockkeeper.current_attempt()
+        pool.submit(client.close)
+        until(lambda: attempt._hold.closing)
+        pool.submit(server.revoke, attempt)
+        await (attempt.wait_revoked() if watch == "wait" else anext(attempt.events()))
+
+    with expecting_stop(True):
+        await job()
+    assert outcome(other, name) == "interrupted"
 
 
 def test_work_does_not_start_after_a_stop(client: lockkeeper.Client, name: str) -> None:

@@ -167,6 +167,8 @@ class BaseLockAll:
 class BaseLease:
     def __init__(self, hold: Hold) -> None:
         self._hold = hold
+        # The events that the application has learned of. Listeners must not keep the lease alive.
+        self._reported: set[str | None] = set()
 
     @property
     def name(self) -> str:
@@ -195,7 +197,9 @@ class BaseLease:
     @property
     def revoked(self) -> bool:
         """Whether an operator has revoked the lock."""
-        return self._hold.revoked
+        if is_revoked := self._hold.revoked:
+            self._reported.add("revoked")
+        return is_revoked
 
     @property
     def remaining(self) -> float:
@@ -224,6 +228,7 @@ class Owner:
 
     def __init__(self, hold: Hold) -> None:
         self._hold = hold
+        self._reported: set[str | None] = set()
         self._use = Use(hold, is_job=isinstance(self, BaseAttempt))
 
     def _mark_entered(self, advice: str) -> None:
@@ -348,7 +353,9 @@ class BaseAttempt(Owner, BaseLease):
     def _check_not_stopped(self, *, was_cancelled: bool) -> None:
         """Raises if the work that has just returned was told to stop, and so may be unfinished."""
         # While the client closes, reading the state would count as the work having seen a loss.
-        if not was_cancelled and (self._hold.closing or not self.revoked):
+        # A revocation that the work has not seen cannot have stopped it.
+        was_revoked = "revoked" in self._reported or (not self._hold.closing and self.revoked)
+        if not was_cancelled and not was_revoked:
             return
 
         # A loss and a hold limit also cancel the work, and have their own errors.

@@ -39,22 +39,27 @@ class Lease(BaseLease):
 
     def wait_revoked(self, timeout: Duration | None = None) -> bool:
         """Waits until the lock is revoked, lost or released. Returns False on timeout."""
-        return wait(self._hold.next_event(None, True), timeout=timeout) is not None
+        event = wait(self._hold.next_event(None, True), timeout=timeout)
+        self._reported.add(event)
+        return event is not None
 
     def events(self) -> Iterator[Event]:
         """Yields the lock's events until it is lost or released."""
-        return _events(self._hold, wait)
+        return _events(self._hold, self._reported, wait)
 
     def add_listener(self, callback: Callable[[Event], object]) -> None:
         """Calls `callback` with each event, on a new daemon thread. Exceptions are logged."""
         check_callback("callback", callback, allow_async=False)
-        name, args = "lockkeeper-listener", (self._hold, callback, background_wait())
-        threading.Thread(target=_notify, args=args, name=name, daemon=True).start()
+        args = (self.name, _events(self._hold, self._reported, background_wait()), callback)
+        threading.Thread(target=_notify, args=args, name="lockkeeper-listener", daemon=True).start()
 
 
-def _events(hold: _native.Hold, wait: Callable[[_native.Call], Any]) -> Iterator[Event]:
+def _events(
+    hold: _native.Hold, reported: set[str | None], wait: Callable[[_native.Call], Any]
+) -> Iterator[Event]:
     suspended = revoked = False
     while (event := wait(hold.next_event(suspended, not revoked))) != "released":
+        reported.add(event)
         yield Event(event)
         if event == "lost":
             return
@@ -64,14 +69,12 @@ def _events(hold: _native.Hold, wait: Callable[[_native.Call], Any]) -> Iterator
             suspended = not suspended
 
 
-def _notify(
-    hold: _native.Hold, callback: Callable[[Event], object], wait: Callable[[_native.Call], Any]
-) -> None:
-    for event in _events(hold, wait):
+def _notify(name: str, events: Iterator[Event], callback: Callable[[Event], object]) -> None:
+    for event in events:
         try:
             check_finished("callback", callback(event))
         except Exception:
-            logger.exception("a listener of %s failed", hold.name)
+            logger.exception("a listener of %s failed", name)
 
 
 class Lock(Lease, BaseLock):

@@ -42,21 +42,22 @@ class Lease(BaseLease):
 
     async def wait_revoked(self) -> None:
         """Waits until the lock is revoked, lost or released."""
-        await wait(self._hold.next_event(None, True))
+        self._reported.add(await wait(self._hold.next_event(None, True)))
 
     def events(self) -> AsyncIterator[Event]:
         """Yields the lock's events until it is lost or released."""
-        return _events(self._hold)
+        return _events(self._hold, self._reported)
 
     def add_listener(self, callback: Callable[[Event], object]) -> asyncio.Task[None]:
         """Calls `callback` with each event, in a new task. Exceptions are logged."""
         check_callback("callback", callback, allow_async=True)
-        return asyncio.create_task(_notify(self._hold, callback))
+        return asyncio.create_task(_notify(self.name, self.events(), callback))
 
 
-async def _events(hold: _native.Hold) -> AsyncIterator[Event]:
+async def _events(hold: _native.Hold, reported: set[str | None]) -> AsyncIterator[Event]:
     suspended = revoked = False
     while (event := await wait(hold.next_event(suspended, not revoked))) != "released":
+        reported.add(event)
         yield Event(event)
         if event == "lost":
             return
@@ -66,12 +67,14 @@ async def _events(hold: _native.Hold) -> AsyncIterator[Event]:
             suspended = not suspended
 
 
-async def _notify(hold: _native.Hold, callback: Callable[[Event], object]) -> None:
-    async for event in _events(hold):
+async def _notify(
+    name: str, events: AsyncIterator[Event], callback: Callable[[Event], object]
+) -> None:
+    async for event in events:
         try:
             await resolved(callback(event))
         except Exception:
-            logger.exception("a listener of %s failed", hold.name)
+            logger.exception("a listener of %s failed", name)
 
 
 class Lock(Lease, BaseLock):
