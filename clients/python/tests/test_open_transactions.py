@@ -1,4 +1,4 @@
-"""A plain job does not complete while a SQLAlchemy transaction in which it wrote is open."""
+"""A job does not complete while a SQLAlchemy transaction in which it wrote is open."""
 
 import asyncio
 import contextlib
@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import lockkeeper
+import lockkeeper.sqlalchemy as locks
 import pytest
 import sqlalchemy as sa
 from flask import Flask
@@ -58,7 +59,10 @@ def expecting(completes: bool, client: lockkeeper.Client, key: str) -> Iterator[
     refusal = pytest.raises(lockkeeper.TransactionWarning, match=r"commit\(\).*sqlalchemy\.once")
     with contextlib.nullcontext() if completes else refusal:
         yield
+    check_record(completes, client, key)
 
+
+def check_record(completes: bool, client: lockkeeper.Client, key: str) -> None:
     begun = client.once(key, timeout=LIMIT).begin()
     if not isinstance(begun, lockkeeper.Done):
         begun.undone()
@@ -216,6 +220,17 @@ def test_postgres_reports_whether_a_textual_select_wrote(
 
 
 @on_postgres
+def test_select_that_writes_in_its_with_clause_is_a_write(
+    app: Flask, client: lockkeeper.Client, name: str
+) -> None:
+    for inner in (sa.select(Order.id), sa.delete(Order).returning(Order.id)):
+        query = sa.select(inner.cte())
+        with expecting(inner.is_select, client, key := f"{name}/{inner.is_select}"):
+            run_job("decorator", client, key, lambda query=query: db.session.execute(query).all())
+        db.session.remove()
+
+
+@on_postgres
 @pytest.mark.parametrize("has_begun", [False, True])
 def test_session_argument_is_observed_in_another_thread(
     app: Flask, client: lockkeeper.Client, name: str, pool: Executor, has_begun: bool
@@ -238,6 +253,55 @@ def test_commit_in_a_test_fixture_completes_the_job(
         session = orm.Session(connection, join_transaction_mode="create_savepoint")
         with expecting(True, client, name):
             run_job("decorator", client, name, lambda: [it(session) for it in (add, commit, read)])
+
+
+@on_postgres
+def test_commit_inside_the_transaction_of_a_connection_names_the_remedies(
+    app: Flask, client: lockkeeper.Client, name: str
+) -> None:
+    with db.engine.connect() as connection, connection.begin():
+        session = orm.Session(connection)
+        with pytest.raises(lockkeeper.TransactionWarning, match=r"Engine.*create_savepoint"):
+            run_job("decorator", client, name, lambda: [it(session) for it in (add, commit)])
+
+
+# What a job does in a second session, and whether it leaves a write open.
+SECOND_SESSION: dict[str, tuple[list[Step], bool]] = {
+    "read": ([read, text("SELECT 1")], False),
+    "commit": ([change, commit, read], False),
+    "change": ([change], True),
+    "flush": ([change, flush], True),
+    "text-write": ([text("UPDATE orders SET cents = 5 WHERE id = 1")], True),
+}
+
+
+@on_postgres
+@pytest.mark.parametrize("first_commit", ["second session", "caller", "work"])
+def test_transactional_job_does_not_complete_before_its_second_session(
+    app: Flask, client: lockkeeper.Client, name: str, first_commit: str
+) -> None:
+    @locks.once(lambda _session, key, _steps: key, client=client, fence=False)
+    def job(session: orm.Session, key: str, steps: list[Step]) -> None:
+        session.get(Order, 2).cents += 1
+        session.flush()
+        for step in steps:
+            step(db.session)
+        if first_commit == "work":
+            session.commit()
+
+    for title, (steps, is_open) in SECOND_SESSION.items():
+        key, completes = f"{name}/{title}", not is_open or first_commit == "second session"
+        refusal = pytest.raises(lockkeeper.TransactionWarning, match="second session")
+        with contextlib.nullcontext() if completes else refusal, orm.Session(db.engine) as session:
+            job(session, key, steps)
+            if first_commit == "second session":
+                db.session.commit()
+            elif not is_open:
+                # The caller's later writes are not those of the job.
+                change(db.session)
+            session.commit()
+        db.session.remove()
+        check_record(completes, client, key)
 
 
 @on_postgres

@@ -99,9 +99,23 @@ def stands_for_session(value: object) -> bool:
     )
 
 
-def uncommitted_session_error(call: str) -> TransactionWarning:
+def uncommitted_session_error(call: str, *, has_joined: bool) -> TransactionWarning:
     advice = f"commit() before the work returns, or {_session_advice(call)}"
+    if has_joined:
+        advice = (
+            "a session that is bound to the Engine, because a session does not commit a "
+            "transaction that its Connection has begun. In a test fixture, set "
+            'join_transaction_mode="create_savepoint"'
+        )
     return _error("returned before its session had committed", advice)
+
+
+def second_session_error(key: str) -> TransactionWarning:
+    return TransactionWarning(
+        f"the job {key} wrote through a second session or connection that has not committed, so a "
+        "completed job could be rolled back. Write through the job's own session, or commit the "
+        "other one first"
+    )
 
 
 def uncommitted_django_error() -> TransactionWarning:

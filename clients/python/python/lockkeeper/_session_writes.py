@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import functools
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
@@ -69,6 +69,8 @@ class SessionWrites:
         # The changes that the caller had left in each session, which are not writes of the work.
         self._inherited: dict[Any, Changes] = {}
         self._is_flushing_inherited = False
+        # Whether a session has ended inside a transaction that its connection had begun.
+        self._has_joined = False
 
     def start(self) -> None:
         if not _listen():
@@ -94,11 +96,26 @@ class SessionWrites:
 
     def check(self, call: str) -> None:
         """Raises if a transaction in which the work wrote is open. `call` is the API to suggest."""
-        if self.is_running and (self._has_unflushed_changes() or self._has_uncommitted_writes()):
-            raise uncommitted_session_error(call)
+        if self.is_running and (self._has_unobserved_transaction() or self.open_transactions()):
+            raise uncommitted_session_error(call, has_joined=self._has_joined)
+
+    def open_transactions(self, session: Any = None, connections: Container[Any] = ()) -> list[Any]:
+        """Returns the transactions with writes of the work, except in the given places."""
+        unflushed = [
+            it.get_transaction()
+            for it, task in self._sessions.copy().items()
+            if it is not session and not self._is_background(task)
+            if not _changes_of(it).keys() <= self._inherited.get(it, {}).keys()
+        ]
+        flushed = [
+            transaction
+            for transaction, write in self._open_writes().items()
+            if write.connection not in connections and write.is_uncommitted()
+        ]
+        return [*unflushed, *flushed]
 
     async def check_async(self, call: str) -> None:
-        if any(it.connection.dialect.is_async for it in self._open_writes()):
+        if any(it.connection.dialect.is_async for it in self._open_writes().values()):
             await sys.modules["sqlalchemy.util"].greenlet_spawn(self.check, call)
         else:
             self.check(call)
@@ -127,6 +144,8 @@ class SessionWrites:
                 self._writes = {
                     k: it for k, it in self._writes.items() if it.connection is not bind
                 }
+        elif any(it.connection is session.bind for it in self._open_writes().values()):
+            self._has_joined = True
 
     def on_write(self, connection: Any, transaction: Any, *, is_certain: bool) -> None:
         if self._is_flushing_inherited:
@@ -153,24 +172,14 @@ class SessionWrites:
         """The work's child tasks have ended before it is checked."""
         return task is not None and task is not self._task and not task.done()
 
-    def _has_unflushed_changes(self) -> bool:
-        return any(
-            not _changes_of(session).keys() <= self._inherited.get(session, {}).keys()
-            for session, task in self._sessions.copy().items()
-            if not self._is_background(task)
-        )
-
-    def _has_uncommitted_writes(self) -> bool:
-        # A thread without the context has begun such a transaction, so its statements are unknown.
+    def _has_unobserved_transaction(self) -> bool:
+        """A thread without the context has begun it, so its statements are unknown."""
         arguments = sessions_in(self._arguments, creates=False)
-        if any(it.in_transaction() and it not in self._sessions for it in arguments):
-            return True
+        return any(it.in_transaction() and it not in self._sessions for it in arguments)
 
-        return any(it.is_uncommitted() for it in self._open_writes())
-
-    def _open_writes(self) -> list[_Write]:
+    def _open_writes(self) -> dict[Any, _Write]:
         writes = self._writes.copy().items()
-        return [it for key, it in writes if key.is_active and not self._is_background(it.task)]
+        return {key: it for key, it in writes if key.is_active and not self._is_background(it.task)}
 
 
 @contextlib.contextmanager
@@ -255,13 +264,18 @@ def _listen_to_engines() -> None:
             return
 
         # `text().columns()` and `from_statement` wrap the statement that runs.
-        statement = getattr(getattr(arguments[3], "compiled", None), "statement", None)
+        compiled = getattr(arguments[3], "compiled", None)
+        statement = getattr(compiled, "statement", None)
         while (inner := getattr(statement, "element", None)) is not None:
             statement = inner
-        if getattr(statement, "is_select", False) or isinstance(statement, savepoints):
+
+        # A `select()` can write in its WITH clause.
+        parts = [statement, *(it.element for it in getattr(compiled, "ctes", None) or ())]
+        is_certain = any(getattr(it, "is_dml", False) for it in parts)
+        is_read = getattr(statement, "is_select", False) or isinstance(statement, savepoints)
+        if is_read and not is_certain:
             return
 
-        is_certain = getattr(statement, "is_dml", False)
         for observer in (it for it in observers if it.is_running):
             observer.on_write(connection, transaction, is_certain=is_certain)
 

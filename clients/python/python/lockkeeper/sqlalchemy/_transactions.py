@@ -19,7 +19,9 @@ from sqlalchemy.util import await_only
 from .._base import BaseClient, Owner
 from .._errors import LockkeeperError
 from .._native import Call
+from .._open_transactions import second_session_error
 from .._scope import DEFAULT_TIMEOUT, Fate, Job, Scope, mysql_fence_error, snapshot_error
+from .._session_writes import SessionWrites
 from .._types import Done
 from ..aio._wait import wait
 from ._fence import store_token
@@ -55,6 +57,8 @@ class SessionScope(Scope):
         self._places: dict[Job, SessionTransaction] = {}
         # The fates of the parts of each job's data whose transactions have ended.
         self._fates: WeakKeyDictionary[Job, set[Fate]] = WeakKeyDictionary()
+        # The transactions of other sessions and connections that each job's work has left open.
+        self._foreign: WeakKeyDictionary[Job, list[Any]] = WeakKeyDictionary()
         self._committed: SessionTransaction | None = None
         self._watched: set[Connection] = set()
         for name in ("after_begin", "before_commit", "after_commit", "after_transaction_end"):
@@ -141,7 +145,8 @@ class SessionScope(Scope):
         self._places[job] = savepoint = session.begin_nested()
         try:
             self.enter([job.run], using, fence, is_new=True)
-            yield
+            with self._observing(job):
+                yield
             if job.is_reverted:
                 raise InvalidRequestError(
                     "the work of a job returned, but its transaction was rolled back; put a "
@@ -149,9 +154,11 @@ class SessionScope(Scope):
                 )
             if self._places.get(job) is savepoint:
                 savepoint.commit()
-            elif session.in_transaction():
+            else:
+                self._check_foreign_writes(job)
                 # The job has committed a part of its data, so the rest must not roll back later.
-                session.commit()
+                if session.in_transaction():
+                    session.commit()
         except BaseException:
             if self._places.get(job) is savepoint:
                 savepoint.rollback()
@@ -160,6 +167,21 @@ class SessionScope(Scope):
             raise
 
     resolving = running
+
+    @contextmanager
+    def _observing(self, job: Job) -> Iterator[None]:
+        writes = SessionWrites()
+        writes.start()
+        try:
+            yield
+            self._foreign[job] = writes.open_transactions(self.session, self._watched)
+        finally:
+            writes.stop()
+
+    def _check_foreign_writes(self, job: Job) -> None:
+        """Keeps a job from completing before another transaction in which it wrote has ended."""
+        if any(it is not None and it.is_active for it in self._foreign.get(job, ())):
+            raise second_session_error(job.run._hold.name)
 
     def _check_usable(self) -> None:
         """Raises an error if PostgreSQL would turn the commit into a rollback."""
@@ -189,6 +211,10 @@ class SessionScope(Scope):
     def _before_commit(self, session: Session) -> None:
         if not self.locks and not self.jobs:
             return
+        if not session.in_nested_transaction():
+            for job in self._places:
+                self._check_foreign_writes(job)
+
         session.flush()
         if not self._is_fenced:
             for connection in self._watched:
