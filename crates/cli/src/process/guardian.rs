@@ -297,9 +297,15 @@ impl Guardian<'_> {
             let was_running = self.is_running();
             self.processes.reap();
             if was_running && !self.is_running() && self.stop.is_none() {
-                self.collect_last_signals(signals).await;
+                self.collect_last_signals(signals, true).await;
             }
-            if self.is_over() {
+            let mut is_over = self.is_over();
+            if is_over && !was_running && !self.was_cancelled {
+                // A signal may have ended the last worker.
+                self.collect_last_signals(signals, false).await;
+                is_over = self.is_over();
+            }
+            if is_over {
                 return;
             }
             match self.stop {
@@ -341,15 +347,15 @@ impl Guardian<'_> {
         self.processes.leader_status().is_none()
     }
 
-    /// Handles the signals that preceded the command's exit. A signal that reaches the command
-    /// directly can end it before the supervisor has reported that signal.
-    async fn collect_last_signals(&mut self, signals: &mut Signals) {
+    /// Handles the signals that preceded the exit of the command or of its last worker. A signal
+    /// that reaches a process directly can end it before the supervisor has reported that signal.
+    async fn collect_last_signals(&mut self, signals: &mut Signals, was_running: bool) {
         for signal in signals.take().await {
             self.reporter.send(&Report::Signal(signal.as_raw()));
         }
         let limit = FLUSH_TIMEOUT.min(self.guard.remaining().saturating_sub(self.job.grace));
         for control in self.receiver.flush(limit).await {
-            self.handle_signal(control, true);
+            self.handle_signal(control, was_running);
         }
     }
 

@@ -1,8 +1,9 @@
 //! What becomes of the workers and daemons that a command leaves running.
 
+use std::os::unix::process::CommandExt;
 use std::thread;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::home::{Home, LOCKKEEPER, Running, is_alive, kill, wait_for, wait_until_dead};
 
@@ -152,5 +153,20 @@ fn log_pipe_receives_the_last_output_and_does_not_keep_the_lock() {
 
         assert_eq!(home.read("log"), "the end\n");
         assert!(is_alive(home.wait_for_number("pid")));
+    }
+}
+
+#[test]
+fn job_whose_last_worker_dies_of_a_group_signal_is_interrupted() {
+    for option in ["", "--wait-for all"] {
+        let home = Home::new();
+        let line = format!("exec {LOCKKEEPER} once x --keep 1d {option} --local -- sh -c \"$0\"");
+        let mut shell = home.shell();
+        let mut holder =
+            home.spawn_command(shell.args(["-c", &line, "sleep 100 &"]).process_group(0));
+        wait_for_output(&holder, "waiting for process");
+
+        kill_process_group(Pid::from_raw(holder.pid()).unwrap(), Signal::TERM).unwrap();
+        holder.assert(65, &["[LK-ONCE-INTERRUPTED]"]);
     }
 }
