@@ -71,6 +71,22 @@ pub(crate) fn effective_user(process: Pid) -> ProcResult<u32> {
     Ok(open(process)?.status()?.euid)
 }
 
+/// Returns `None` if the parent is outside this PID namespace.
+pub(crate) fn parent(process: Pid) -> ProcResult<Option<Pid>> {
+    Ok(Pid::from_raw(open(process)?.stat()?.ppid))
+}
+
+/// Returns how many bytes a process and its reaped descendants have written.
+pub(crate) fn bytes_written(process: Pid) -> ProcResult<u64> {
+    Ok(open(process)?.io()?.wchar)
+}
+
+/// Iterates over all visible processes.
+pub(crate) fn all() -> impl Iterator<Item = Pid> {
+    let processes = procfs::process::all_processes().into_iter().flatten().flatten();
+    processes.filter_map(|process| Pid::from_raw(process.pid))
+}
+
 /// Returns the children of each thread of a process.
 pub(crate) fn children(process: Pid) -> ProcResult<impl Iterator<Item = ProcResult<Vec<u32>>>> {
     Ok(open(process)?.tasks()?.map(|task| task?.children()))

@@ -24,6 +24,8 @@ pub(crate) mod recorder;
 pub(crate) mod relay;
 pub(crate) mod signals;
 #[cfg(linux)]
+mod stdout_sharing;
+#[cfg(linux)]
 pub(crate) mod supervisor;
 #[cfg(linux)]
 pub(crate) mod witness;

@@ -139,3 +139,35 @@ fn completion_is_recorded_while_the_reader_of_the_output_is_stalled() {
     assert_eq!(std::io::read_to_string(&mut reader).unwrap(), expected);
     first.assert(0, &[]);
 }
+
+#[test]
+fn job_never_stores_what_others_write_to_the_same_file() {
+    let job = |key: &str, steps: &str| {
+        let options = "--keep 1d --input job --local -q";
+        format!("{LOCKKEEPER} once {key} {options} -- sh -c 'echo {key}; {steps}'")
+    };
+    let wait_for_file = |name: &str| format!("until [ -e {name} ]; do sleep 0.02; done");
+    let has_started = wait_for_file("started");
+    let first = job("a", &format!("touch started; {}", wait_for_file("go")));
+
+    for (script, stored) in [
+        (format!("echo header; {}; echo footer", job("a", "true")), &["a"][..]),
+        (format!("{first} & {has_started}; echo note; touch go; wait"), &[]),
+        (format!("{first} & {has_started}; {}; touch go; wait", job("b", "true")), &["b"]),
+        (format!("({has_started}; echo note; touch go) & {first}; wait"), &["a"]),
+    ] {
+        let home = Home::new();
+        // The first call starts the embedded server.
+        once(&home, "other", "", "true").assert(0, &[]);
+        Finished::run(home.shell().args(["-c", &format!("exec > out; {script}")])).assert(0, &[]);
+
+        for key in
+            ["a", "b"].into_iter().filter(|key| home.read("out").lines().any(|it| it == *key))
+        {
+            let replay = once(&home, key, "", "false");
+            let expected = if stored.contains(&key) { format!("{key}\n") } else { String::new() };
+            assert_eq!(replay.stdout, expected, "{script}");
+            assert_eq!(replay.code == Some(0), stored.contains(&key), "{script}: {replay:?}");
+        }
+    }
+}
