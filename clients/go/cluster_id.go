@@ -15,32 +15,54 @@ const (
 
 	responseClusterField = 24
 	clusterIDField       = 1
+	clusterMembersField  = 5
 )
 
-// queryClusterID returns a server's cluster ID, or "" if it reports none. It uses the native
-// protocol, because the HTTP route waits for the leader and for every silent member.
-func queryClusterID(ctx context.Context, address string) string {
+// clusterStatus is a server's response to a survey. It is the zero value if the server is silent.
+type clusterStatus struct {
+	hasResponded bool
+	// id is empty if the server reports no cluster.
+	id      string
+	members int
+}
+
+// queryCluster uses the native protocol, because the HTTP route waits for the leader and for every
+// silent member.
+func queryCluster(ctx context.Context, address string) clusterStatus {
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
 	if err != nil {
-		return ""
+		return clusterStatus{}
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
 	if _, err := io.WriteString(conn, nativeHandshake+statusRequest); err != nil {
-		return ""
+		return clusterStatus{}
 	}
 	head := make([]byte, len(nativeHandshake)+4)
 	_, err = io.ReadFull(conn, head)
 	if err != nil || string(head[:len(head)-4]) != nativeHandshake {
-		return ""
+		return clusterStatus{}
 	}
 	size := min(binary.BigEndian.Uint32(head[len(head)-4:]), maxResponseBytes)
 	message, _ := io.ReadAll(io.LimitReader(conn, int64(size)))
-	return string(bytesField(bytesField(message, responseClusterField), clusterIDField))
+	cluster := bytesField(message, responseClusterField)
+	return clusterStatus{
+		hasResponded: true,
+		id:           string(bytesField(cluster, clusterIDField)),
+		members:      len(bytesFields(cluster, clusterMembersField)),
+	}
 }
 
 // bytesField returns a length-delimited field of a protobuf message, or nil.
 func bytesField(message []byte, field uint64) []byte {
+	if values := bytesFields(message, field); len(values) > 0 {
+		return values[0]
+	}
+	return nil
+}
+
+// bytesFields returns all values of a length-delimited field of a protobuf message.
+func bytesFields(message []byte, field uint64) (values [][]byte) {
 	const fixed64, delimited, fixed32 = 1, 2, 5
 	varint := func() uint64 {
 		value, size := binary.Uvarint(message)
@@ -66,9 +88,9 @@ func bytesField(message []byte, field uint64) []byte {
 		if size > uint64(len(message)) {
 			break
 		} else if tag == field<<3|delimited {
-			return message[:size]
+			values = append(values, message[:size])
 		}
 		message = message[size:]
 	}
-	return nil
+	return values
 }

@@ -3,6 +3,7 @@ package lockkeeper
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"slices"
@@ -31,6 +32,8 @@ type clusterCheck struct {
 	mu     sync.Mutex
 	latest verdict
 	detour atomic.Pointer[detour]
+	// refusal is the error of the latest survey, if that survey refused a single server.
+	refusal atomic.Pointer[Error]
 }
 
 // detour is an address of the client's cluster, which is recorded once a request has reached
@@ -48,6 +51,11 @@ type verdict struct {
 
 // check turns a response from the wrong cluster into a failure.
 func (c *clusterCheck) check(body []byte, r *response) {
+	// The refusal of the only server that responds explains an outage better than a silent address.
+	if refusal := c.refusal.Load(); refusal != nil && errors.Is(r.err, ErrUnreachable) {
+		r.err = errorf(ErrUnreachable, "%s", refusal.Message)
+	}
+
 	s, reported := r.from, cmp.Or(r.Cluster, clusterOf(r.Handle))
 	isOpened := reported != "" && r.err == nil
 	isForeign := r.status == 400 && strings.Contains(r.Error.Message, "belongs to another cluster")
@@ -74,6 +82,8 @@ func (c *clusterCheck) check(body []byte, r *response) {
 		r.failed = true
 		r.err = errorf(ErrUnreachable, "%s belongs to a different cluster, which could grant the "+
 			"same locks; check `lockkeeper cluster status`", s.address)
+	} else if errors.Is(r.err, ErrUnreachable) {
+		r.failed = true
 	}
 }
 
@@ -90,6 +100,11 @@ func (c *clusterCheck) survey(t target, known, reported string) verdict {
 	if c.latest.known != known || time.Since(c.latest.at) > surveyInterval {
 		c.latest = choose(t.addresses, known)
 		c.latest.known, c.latest.at = known, time.Now()
+		refusal, _ := c.latest.err.(*Error)
+		if !errors.Is(c.latest.err, ErrUnreachable) {
+			refusal = nil
+		}
+		c.refusal.Store(refusal)
 	}
 	v := c.latest
 	if reported != "" && v.err == nil {
@@ -120,6 +135,10 @@ func clusterOf(handle string) string {
 // that responds. A known cluster is kept if any server still reports it. Otherwise the choice is
 // that of a new client, so that the client follows a restore, except that one address among several
 // silent ones is not enough.
+//
+// A new client refuses a single-server cluster while most addresses are silent, because they may
+// hide the real cluster. A URL with one host is exempt, because all of that host's addresses can
+// belong to one server.
 func choose(hosts []string, known string) (v verdict) {
 	addresses := resolve(hosts)
 	if len(addresses) < 2 {
@@ -127,21 +146,31 @@ func choose(hosts []string, known string) (v verdict) {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), surveyTimeout)
 	defer cancel()
-	votes := make(chan [2]string, len(addresses))
-	for _, address := range addresses {
-		go func() { votes <- [2]string{queryClusterID(ctx, address), address} }()
+	type vote struct {
+		clusterStatus
+		address string
 	}
+	votes := make(chan vote, len(addresses))
+	for _, address := range addresses {
+		go func() { votes <- vote{queryCluster(ctx, address), address} }()
+	}
+
 	clusters, largest := map[string][]string{}, ""
+	silent, hasSingleServer := 0, false
 	hasMajority := func() bool { return 2*len(clusters[largest]) > len(addresses) }
 	for range addresses {
 		vote := <-votes
-		id, address := vote[0], vote[1]
+		id, address := vote.id, vote.address
+		if !vote.hasResponded {
+			silent++
+		}
 		if id == "" {
 			continue
 		} else if shortID(id) == known {
 			return verdict{chosen: known, address: address}
 		}
 		clusters[id] = append(clusters[id], address)
+		hasSingleServer = hasSingleServer || vote.members == 1
 		if len(clusters[id]) > len(clusters[largest]) {
 			largest = id
 		}
@@ -149,8 +178,14 @@ func choose(hosts []string, known string) (v verdict) {
 			break
 		}
 	}
+
+	mayBeStray := known == "" && len(hosts) > 1 && hasSingleServer && 2*silent > len(addresses)
 	switch servers := clusters[largest]; {
 	case len(clusters) == 0:
+	case len(clusters) == 1 && mayBeStray:
+		v.err = errorf(ErrUnreachable, "%s is a single-server cluster, and most addresses in the URL "+
+			"are silent, so another cluster could grant the same locks; start the other servers, or "+
+			"list only this one in the URL if it is the whole cluster", servers[0])
 	case hasMajority(), len(clusters) == 1 && (known == "" || len(servers) > 1):
 		v.chosen, v.address = shortID(largest), servers[0]
 	case known != "":

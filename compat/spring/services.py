@@ -51,7 +51,7 @@ class Services(contextlib.ExitStack):
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory()))
         self.directory.chmod(0o755)
         self.database_port, *self.ports = free_ports(10)
-        self.hosts = ",".join(f"127.0.0.1:{port}" for port in self.ports[:3])
+        self._use_servers(3)
         self.scheme = "lockkeeper"
         self.processes: dict[str, Process] = {}
         self.links: dict[str, threading.Event] = {}
@@ -114,7 +114,13 @@ class Services(contextlib.ExitStack):
         command = [*self.sql_client, *options]
         return subprocess.check_output(command, input=statements, text=True, timeout=60).strip()
 
+    def _use_servers(self, count: int) -> None:
+        """Sets the servers in the URLs. Clients refuse a single server in a URL of three."""
+        self.client_ports = self.ports[:count]
+        self.hosts = ",".join(f"127.0.0.1:{port}" for port in self.client_ports)
+
     def start_cluster(self, size: int = 3, data: str = "data", **options: Any) -> list[Process]:
+        self._use_servers(size)
         members = ",".join(f"{at + 1}=127.0.0.1:{self.ports[at + 3]}" for at in range(size))
         servers = []
         for at in range(size):
@@ -145,7 +151,7 @@ class Services(contextlib.ExitStack):
         link = self.links[name] = threading.Event()
         link.set()
         self.callback(link.set)
-        relays = ",".join(f"127.0.0.1:{self._relay(port, link)}" for port in self.ports[:3])
+        relays = ",".join(f"127.0.0.1:{self._relay(port, link)}" for port in self.client_ports)
         query = "?discover=false" if self.scheme == "lockkeeper" else ""
         urls = [f"--lockkeeper.url={self.scheme}://{relays}{query}"]
         urls += [f"--spring.datasource.url={self.jdbc_url}"]

@@ -83,6 +83,20 @@ func TestNewClientUsesTheMajorityAndRefusesATie(t *testing.T) {
 	}
 }
 
+func TestNewClientRefusesASingleServerWhileMostAddressesAreSilent(t *testing.T) {
+	server, rival := start(t, longTTL)
+	lock(t, rival, "held")
+	second, third := startRelay(t, ""), startRelay(t, "")
+	url := server.URL + "," + second.address + "," + third.address
+
+	_, err := connect(t, url, lk.ConnectTimeout(2*time.Second)).TryLock(ctx, "free")
+	is(t, err, lk.ErrUnreachable)
+	equal(t, strings.Contains(err.Error(), "single-server cluster"), true)
+
+	second.redirect(server.URL)
+	is(t, errOf(connect(t, url).TryLock(ctx, "held")), lk.ErrBusy)
+}
+
 func TestRunningClientKeepsItsClusterUntilTheURLLeadsOnlyToAnother(t *testing.T) {
 	own, rival := start(t, longTTL)
 	lock(t, rival, "held")

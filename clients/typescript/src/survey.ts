@@ -6,7 +6,7 @@
 import dns from "node:dns/promises";
 import { isIP } from "node:net";
 import { now } from "./clock";
-import { queryClusterId } from "./cluster-id";
+import { queryCluster } from "./cluster-id";
 import { ConfigError, type LockkeeperError, UnavailableError } from "./errors";
 import type { Body } from "./responses";
 import type { Endpoint, Target } from "./target";
@@ -24,6 +24,8 @@ interface Verdict {
   chosen?: string;
   server?: Endpoint;
   conflict?: string;
+  /** Why the only cluster that responds cannot be used yet. */
+  refusal?: string;
 }
 
 const clusterOf = (handle: unknown) =>
@@ -37,6 +39,8 @@ export class ClusterCheck {
   #latest: { known?: string; verdict: Promise<Verdict>; endedAt: number } | undefined;
   /** A server of the client's cluster. A host name alone might lead to another every time. */
   #detour: { url: string; server: Endpoint } | undefined;
+  /** Why the latest survey refused a single server, if it did. */
+  refusal: string | undefined;
 
   /** Returns the servers to fail over between. */
   endpoints({ endpoints }: Target): Endpoint[] {
@@ -51,6 +55,8 @@ export class ClusterCheck {
       const reported = clusterOf(body.cluster ?? body.handle);
       if (reported === this.#own) return undefined;
       const verdict = await this.#survey(target, this.#own);
+      this.refusal = verdict.refusal;
+      if (verdict.refusal) return new UnavailableError("LK-UNREACHABLE", verdict.refusal);
       if (verdict.conflict) return new ConfigError(verdict.conflict);
       this.#own = verdict.chosen ?? reported;
       return this.#own === reported ? undefined : this.#reject(target, from, verdict);
@@ -86,6 +92,10 @@ export class ClusterCheck {
  * that responds. A known cluster is kept if any server still reports it. Otherwise the choice is
  * that of a new client, so that the client follows a restore, except that one address among several
  * silent ones is not enough.
+ *
+ * A new client refuses a single-server cluster while most addresses are silent, because they may
+ * hide the real cluster. A URL with one host is exempt, because all of that host's addresses can
+ * belong to one server.
  */
 async function choose(endpoints: Endpoint[], known?: string): Promise<Verdict> {
   const resolved = (await Promise.all(endpoints.map(resolve))).flat();
@@ -94,18 +104,29 @@ async function choose(endpoints: Endpoint[], known?: string): Promise<Verdict> {
   const clusters = new Map<string, Endpoint[]>();
   const isKnown = (id: string) => id.slice(-SHORT_ID_LENGTH) === known;
   const isMajority = (servers: Endpoint[]) => 2 * servers.length > all.length;
-  const probes = all.map((server) => ({ server, ...queryClusterId(server) }));
+  let [silent, hasSingleServer] = [all.length, false];
+  const probes = all.map((server) => ({ server, ...queryCluster(server) }));
   await join(new Promise<unknown>((end) => {
     void Promise.all(probes.map(async ({ server, result }) => {
-      const id = await result;
-      if (!id) return;
+      const status = await result;
+      if (status) silent -= 1;
+      if (!status?.id) return;
+      const { id, members } = status;
+      hasSingleServer ||= members === 1;
       const servers = [...clusters.get(id) ?? [], server];
       clusters.set(id, servers);
       if (known === undefined ? isMajority(servers) : isKnown(id)) end(id);
     })).then(end);
   }), SURVEY_TIMEOUT_MS);
   probes.forEach(({ cancel }) => cancel());
+
   const votes = [...clusters];
+  const mayBeStray = !known && endpoints.length > 1 && hasSingleServer && 2 * silent > all.length;
+  if (votes.length === 1 && mayBeStray) {
+    return { refusal: `${labels(votes[0]![1])} is a single-server cluster, and most addresses in `
+      + "the URL are silent, so another cluster could grant the same locks; start the other "
+      + "servers, or list only this one in the URL if it is the whole cluster" };
+  }
   const isUnopposed = (servers: Endpoint[]) => votes.length === 1 && (!known || servers.length > 1);
   const winner = votes.find(([id]) => isKnown(id))
     ?? votes.find(([, servers]) => isMajority(servers) || isUnopposed(servers));

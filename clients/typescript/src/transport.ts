@@ -133,6 +133,7 @@ export class Transport {
       const fitsNone = target.endpoints.every((it) => this.#misconfigured.has(it.label));
       if (fitsNone) return new ConfigError(message);
     }
-    return new UnavailableError("LK-UNREACHABLE", message);
+    // The refusal of the only server that responds explains an outage better than a silent address.
+    return new UnavailableError("LK-UNREACHABLE", this.failover.cluster.refusal ?? message);
   }
 }

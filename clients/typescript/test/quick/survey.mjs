@@ -34,11 +34,11 @@ async function startRelay(t, server) {
 }
 
 /** `a` to `c` belong to the holder's cluster, and `F` to another. `s` is silent, and `d` dead. */
-async function connectTo(t, letters) {
+async function connectTo(t, letters, options) {
   const servers = { a: own, b: own, c: own, F: foreign };
   const relays = await Promise.all([...letters].map((letter) => startRelay(t, servers[letter])));
   relays[letters.indexOf("d")]?.close();
-  const client = connect(joinUrls(...relays.map(({ url }) => url)));
+  const client = connect(joinUrls(...relays.map(({ url }) => url)), options);
   t.after(() => client.close());
   return { client, relays };
 }
@@ -63,6 +63,13 @@ describe("a client without TLS", { concurrency: true }, () => {
       await assert.rejects(client.tryAcquire("held"), error);
     });
   }
+
+  it("refuses a single server while most addresses are silent", async (t) => {
+    const { client, relays } = await connectTo(t, "Fss", { connectTimeoutMs: 3_000 });
+    relays.slice(1).forEach((relay) => relay.close());
+    const error = { code: "LK-UNREACHABLE", message: /single-server cluster/ };
+    await assert.rejects(client.tryAcquire("held"), error);
+  });
 
   it("keeps its cluster until the URL leads only to another", async (t) => {
     const { client, relays } = await connectTo(t, "abc");

@@ -54,6 +54,34 @@ fn commands_use_the_majority_and_refuse_a_tie() {
 }
 
 #[test]
+fn new_client_refuses_a_single_server_while_most_addresses_are_silent() {
+    let (mut servers, runtime) = (Cluster::grown_to(LOCKKEEPER, 1), Runtime::new().unwrap());
+    servers.assert_lock_works();
+    let try_lock = |servers: &Cluster, ids: &[u64]| {
+        servers.run_at(&servers.url_of(ids), &["try", "x", "--", "true"])
+    };
+    let connect = |ids: &[u64]| {
+        let builder = Client::builder().url(servers.url_of(ids));
+        runtime.block_on(builder.connect_timeout(Duration::from_secs(2)).connect())
+    };
+
+    for ids in [[1, 2, 3], [3, 2, 1]] {
+        let refused = connect(&ids).map(drop).unwrap_err();
+        assert!(matches!(refused, Error::Unreachable { .. }), "{refused:?}");
+        assert!(refused.to_string().contains("single-server cluster"), "{refused}");
+    }
+    try_lock(&servers, &[1, 2]).assert(0, &[]);
+
+    // A server that waits to be added is not silent, so the cluster can grow through its full URL.
+    servers.start(2, &["--join"]);
+    let add = ["cluster", "add", &servers.member(2)];
+    servers.run_at(&servers.url_of(&[1, 2, 3]), &add).assert(0, &[]);
+
+    // A URL may list many addresses that a larger cluster does not use.
+    try_lock(&servers, &[1, 3, 4, 5, 6]).assert(0, &[]);
+}
+
+#[test]
 fn running_client_keeps_its_cluster_until_the_url_leads_only_to_another() {
     let (own, foreign, runtime) = (ready_cluster(), ready_cluster(), Runtime::new().unwrap());
     let proxy = |at: u64, to: &Cluster| {

@@ -49,7 +49,7 @@ pub(super) async fn connect(
         if servers.is_own(&reached) {
             return Ok(reached);
         }
-        let survey = survey(settings, &reached.server, reached.cluster(), until);
+        let survey = survey(settings, Vote::of(&reached), until);
         survey.await?.inspect(|it| servers.use_cluster(it))
     };
     if chosen.as_deref() == reached.cluster() {
@@ -90,6 +90,24 @@ fn require_joined(settings: &Settings, reached: &Reached) -> Result<(), ConnectE
     Err(ConnectErrors::reject(&settings.servers, &reached.server, &why))
 }
 
+/// A server's response to a survey.
+struct Vote {
+    server: Server,
+    cluster: Option<String>,
+    /// Whether the server is the only member of its cluster.
+    is_alone: bool,
+}
+
+impl Vote {
+    fn of(reached: &Reached) -> Self {
+        Self {
+            server: reached.server.clone(),
+            cluster: reached.cluster().map(str::to_owned),
+            is_alone: reached.status.as_ref().is_some_and(|status| status.members.len() == 1),
+        }
+    }
+}
+
 /// Queries the other servers concurrently, and returns the cluster to use, or `None` if no server
 /// reports one.
 ///
@@ -97,12 +115,16 @@ fn require_joined(settings: &Settings, reached: &Reached) -> Result<(), ConnectE
 /// only one that responds. A client that has a cluster keeps it if any server, even a discovered
 /// one, still reports it. Otherwise it chooses like a new client, so that it follows a restore,
 /// except that one address among several silent ones is not enough.
+///
+/// A new client without TLS refuses a single-server cluster while most addresses are silent,
+/// because they may hide the real cluster. A URL with one host is exempt, because all of that
+/// host's addresses can belong to one server.
 async fn survey(
     settings: &Settings,
-    first: &Server,
-    first_cluster: Option<&str>,
+    first_vote: Vote,
     until: Instant,
 ) -> Result<Option<String>, ConnectErrors> {
+    let first = &first_vote.server.clone();
     let known = settings.servers.cluster();
     let (url, discovered) = discovery::endpoints(settings);
     let endpoints = [&url[..], discovered.as_ref().map_or(&[][..], |it| &it.endpoints)].concat();
@@ -113,21 +135,24 @@ async fn survey(
     let probe = |server| -> Racer<'_, _> {
         Box::pin(async move {
             let reached = connect_and_handshake(settings, server, until, &Notify::new()).await;
-            let reached = reached.ok()?;
-            Some((reached.cluster()?.to_owned(), reached.server))
+            reached.ok().as_ref().map(Vote::of)
         })
     };
     let mut probes: Vec<_> = others.into_iter().map(probe).collect();
     let mut clusters = BTreeMap::<String, Vec<Server>>::new();
-    let mut response = first_cluster.map(|cluster| (cluster.to_owned(), first.clone()));
-    let mut majority = None;
+    let mut response = Some(first_vote);
+    let (mut majority, mut silent, mut has_single_server) = (None, count, false);
     loop {
         match response {
-            Some((cluster, _)) if known.as_ref() == Some(&cluster) => return Ok(known),
-            Some((cluster, server)) if url.contains(&server.endpoint) => {
-                let servers = clusters.entry(cluster.clone()).or_default();
-                servers.push(server);
-                majority = majority.or_else(|| (2 * servers.len() > count).then_some(cluster));
+            Some(vote) if known.is_some() && vote.cluster == known => return Ok(known),
+            Some(vote) if url.contains(&vote.server.endpoint) => {
+                silent -= 1;
+                if let Some(cluster) = vote.cluster {
+                    has_single_server |= vote.is_alone;
+                    let servers = clusters.entry(cluster.clone()).or_default();
+                    servers.push(vote.server);
+                    majority = majority.or_else(|| (2 * servers.len() > count).then_some(cluster));
+                }
             }
             _ => {}
         }
@@ -137,9 +162,19 @@ async fn survey(
         let Ok(next) = timeout_at(until, first_of(&mut probes)).await else { break };
         response = next;
     }
+
+    let is_checked =
+        known.is_none() && url.len() > 1 && settings.target.now().credentials.is_none();
+    let may_be_stray = is_checked && has_single_server && 2 * silent > count;
     match clusters.first_key_value() {
         None => Ok(None),
         Some(_) if majority.is_some() => Ok(majority),
+        Some((_, servers)) if clusters.len() == 1 && may_be_stray => {
+            let why = "the server is a single-server cluster, and most addresses in the URL are \
+                       silent, so another cluster could grant the same locks; start the other \
+                       servers, or list only this one in the URL if it is the whole cluster";
+            Err(ConnectErrors::reject(&settings.servers, &servers[0], why))
+        }
         Some((only, servers)) if clusters.len() == 1 && (known.is_none() || servers.len() > 1) => {
             Ok(Some(only.clone()))
         }

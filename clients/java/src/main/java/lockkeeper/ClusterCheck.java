@@ -26,8 +26,21 @@ final class ClusterCheck {
     private static final long PROBE_TIMEOUT = TimeUnit.SECONDS.toNanos(2);
     private static final long DNS_TIMEOUT = TimeUnit.SECONDS.toNanos(3);
 
-    /** A server and its cluster ID, which is null if the server did not report one. */
-    private record Vote(Server server, String cluster) { }
+    /**
+     * A server's response. {@code cluster} is null if the server is silent or reports no cluster.
+     * {@code isAlone} is whether it is the only member of its cluster.
+     */
+    private record Vote(Server server, boolean isSilent, String cluster, boolean isAlone) {
+        static Vote of(Connection connection) {
+            Response.Cluster status = connection.cluster();
+            return new Vote(connection.server(), false, status == null ? null : status.id(),
+                status != null && status.members() == 1);
+        }
+
+        static Vote silent(Server server) {
+            return new Vote(server, true, null, false);
+        }
+    }
 
     private ClusterCheck() { }
 
@@ -60,8 +73,7 @@ final class ClusterCheck {
         if (servers.count() > 1 && status == null && !connection.isStatusDenied()) {
             return "the server has not joined a cluster yet";
         }
-        boolean hasTls = target.token() != null || target.tls() != null;
-        if (servers.count() < 2 || hasTls && (status == null || status.voters() != 1)) {
+        if (servers.count() < 2 || hasTls(target) && (status == null || status.voters() != 1)) {
             servers.useCluster(reported);
             return null;
         }
@@ -71,8 +83,10 @@ final class ClusterCheck {
         String chosen;
         servers.surveying.lockInterruptibly();
         try {
-            chosen = survey(servers, target, new Vote(connection.server(), reported));
+            chosen = survey(servers, target, Vote.of(connection));
             servers.useCluster(chosen);
+        } catch (IOException refusal) {
+            return refusal.getMessage();
         } finally {
             servers.surveying.unlock();
         }
@@ -86,6 +100,10 @@ final class ClusterCheck {
         return why;
     }
 
+    private static boolean hasTls(Target target) {
+        return target.token() != null || target.tls() != null;
+    }
+
     /**
      * Queries the other servers concurrently, and returns the cluster to use, or null if no server
      * reports one.
@@ -94,9 +112,13 @@ final class ClusterCheck {
      * the only one that responds. A client that has a cluster keeps it if any server, even a
      * discovered one, still reports it. Otherwise it chooses like a new client, so that it follows
      * a restore, except that one address among several silent ones is not enough.
+     *
+     * @throws IOException if a new client without TLS finds only a single-server cluster while most
+     *     addresses are silent, because they may hide the real cluster. A URL with one host is
+     *     exempt, because all of that host's addresses can belong to one server.
      */
     private static String survey(Servers servers, Target target, Vote first)
-            throws InterruptedException {
+            throws InterruptedException, IOException {
         String known = servers.cluster();
         if (known != null && known.equals(first.cluster)) {
             return known;
@@ -108,13 +130,19 @@ final class ClusterCheck {
         BlockingQueue<Vote> votes = new ArrayBlockingQueue<>(all.size());
         votes.add(first);
         all.stream().skip(1).forEach(server ->
-            Background.executeInternal(() -> votes.add(new Vote(server, probe(target, server)))));
+            Background.executeInternal(() -> votes.add(probe(target, server))));
         long end = System.nanoTime() + PROBE_TIMEOUT;
         Map<String, List<Server>> clusters = new TreeMap<>();
         String majority = null;
+        long silent = count;
+        Server alone = null;
         for (int left = all.size(); left > 0 && (known != null || majority == null); left--) {
             Vote vote = votes.poll(end - System.nanoTime(), TimeUnit.NANOSECONDS);
-            if (vote == null || vote.cluster == null) {
+            if (vote == null || vote.isSilent) {
+                continue;
+            }
+            silent -= isInUrl.test(vote.server) ? 1 : 0;
+            if (vote.cluster == null) {
                 continue;
             }
             if (vote.cluster.equals(known)) {
@@ -123,7 +151,15 @@ final class ClusterCheck {
             if (isInUrl.test(vote.server)) {
                 clusters.computeIfAbsent(vote.cluster, id -> new ArrayList<>()).add(vote.server);
                 majority = 2L * clusters.get(vote.cluster).size() > count ? vote.cluster : majority;
+                alone = vote.isAlone ? vote.server : alone;
             }
+        }
+
+        boolean isChecked = known == null && target.endpoints().size() > 1 && !hasTls(target);
+        if (isChecked && clusters.size() == 1 && alone != null && 2 * silent > count) {
+            throw new IOException(alone + " is a single-server cluster, and most addresses in the "
+                + "URL are silent, so another cluster could grant the same locks; start the other "
+                + "servers, or list only this one in the URL if it is the whole cluster");
         }
         return majority != null ? majority : withoutMajority(clusters, known);
     }
@@ -180,17 +216,17 @@ final class ClusterCheck {
         }
     }
 
-    private static String probe(Target target, Server server) {
+    private static Vote probe(Target target, Server server) {
         if (server.address() == null) {
-            return null;
+            return Vote.silent(server);
         }
         try {
             Connection connection = new Connection(server);
             connection.open(target, PROBE_TIMEOUT);
             connection.close();
-            return connection.cluster() == null ? null : connection.cluster().id();
+            return Vote.of(connection);
         } catch (IOException | ConfigException unreachable) {
-            return null;
+            return Vote.silent(server);
         }
     }
 }

@@ -66,7 +66,8 @@ interface Response {
     }
 
     /** {@code backend} is empty unless the server is a gateway. */
-    record Cluster(String id, int voters, boolean isReady, String backend) implements Response { }
+    record Cluster(String id, int members, int voters, boolean isReady, String backend)
+            implements Response { }
 
     /** {@code result} is null if it has expired. {@code expression} is empty without a schedule. */
     record Once(long askedMs, byte[] result, String expression, String zone, long scheduledMs,

@@ -93,11 +93,14 @@ final class Responses {
     }
 
     private static Response cluster(ProtoMessage body) throws ProtoMessage.Malformed {
+        int members = 0;
         int voters = 0;
         for (ProtoMessage member : body.messages(5)) {
+            members++;
             voters += member.flag(3) ? 1 : 0;
         }
-        return new Response.Cluster(body.string(1), voters, body.flag(18), body.string(25));
+        return new Response.Cluster(body.string(1), members, voters, body.flag(18),
+            body.string(25));
     }
 
     private static Response.ServerList serverList(ProtoMessage parent, int field)

@@ -6,6 +6,7 @@ import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.net.InetAddress;
 import java.net.ServerSocket;
+import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.stream.Collectors;
@@ -36,6 +37,20 @@ class SurveyTest extends ServerFixture {
             for (String servers : List.of("Fa", "aF", "Fad", "sFa", "Fabd")) {
                 assertTrue(assertThrows(ConfigException.class, builder(servers, addresses)::connect)
                     .getMessage().contains("different clusters"), servers);
+            }
+        }
+    }
+
+    @Test
+    void aNewClientRefusesASingleServerWhileMostAddressesAreSilent() throws Exception {
+        other.lock(name).acquire();
+        Map<Character, String> addresses = Map.of('a', server.address(),
+            'd', "127.0.0.2:" + server.port(), 'e', "127.0.0.3:" + server.port());
+        for (String servers : List.of("ade", "dea")) {
+            try (var client = builder(servers, addresses).connectTimeout(Duration.ofSeconds(2))
+                    .connectLazy()) {
+                assertTrue(assertThrows(UnavailableException.class, client.lock(name)::tryAcquire)
+                    .getMessage().contains("single-server cluster"), servers);
             }
         }
     }
