@@ -2,14 +2,10 @@ package lockkeeper
 
 import (
 	"cmp"
-	"encoding"
-	"encoding/json"
-	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
 	"net/url"
 	"reflect"
-	"slices"
 	"unicode/utf8"
 )
 
@@ -18,17 +14,6 @@ import (
 
 const maxDepth = 1000
 
-var (
-	encoders = []reflect.Type{
-		reflect.TypeFor[json.Marshaler](), reflect.TypeFor[jsonv2.MarshalerTo](),
-		reflect.TypeFor[encoding.TextMarshaler](), reflect.TypeFor[encoding.TextAppender](),
-	}
-	decoders = []reflect.Type{
-		reflect.TypeFor[json.Unmarshaler](), reflect.TypeFor[jsonv2.UnmarshalerFrom](),
-		reflect.TypeFor[encoding.TextUnmarshaler](),
-	}
-)
-
 // typeUse is a type at one position. Only an addressable value has the methods of its pointer.
 type typeUse struct {
 	reflect.Type
@@ -36,14 +21,11 @@ type typeUse struct {
 }
 
 func (u typeUse) encodesItself() bool {
-	if u.isAddressable && slices.ContainsFunc(encoders, reflect.PointerTo(u.Type).Implements) {
-		return true
-	}
-	return slices.ContainsFunc(encoders, u.Implements)
+	return u.preferred(encoders) >= 0
 }
 
 func (u typeUse) decodesItself() bool {
-	return slices.ContainsFunc(decoders, reflect.PointerTo(u.Type).Implements)
+	return typeUse{u.Type, true}.preferred(decoders) >= 0
 }
 
 // typeCheck finds dropped fields without a value. It cannot see the contents of an interface.
@@ -65,10 +47,16 @@ func checkInputType(t reflect.Type) error {
 }
 
 func (c typeCheck) visit(u typeUse) error {
-	if u.Type == nil || c.seen[u] || u.encodesItself() && (!c.isResult || u.decodesItself()) {
+	if u.Type == nil || c.seen[u] {
 		return nil
 	}
 	c.seen[u] = true
+
+	if u.Kind() != reflect.Pointer && u.encodesItself() {
+		if err := c.visitMethods(u, 0); err != nil || !c.isResult || u.decodesItself() {
+			return err
+		}
+	}
 
 	switch u.Kind() {
 	case reflect.Pointer, reflect.Slice:
@@ -76,9 +64,30 @@ func (c typeCheck) visit(u typeUse) error {
 	case reflect.Array:
 		return c.visit(typeUse{u.Elem(), u.isAddressable})
 	case reflect.Map:
-		return c.visit(typeUse{u.Elem(), false})
+		return cmp.Or(c.visit(typeUse{u.Key(), false}), c.visit(typeUse{u.Elem(), false}))
 	case reflect.Struct:
 		return c.visitFields(u)
+	}
+	return nil
+}
+
+// visitMethods accepts a type's own encoder and decoder. Inherited ones cover only their field.
+func (c typeCheck) visitMethods(u typeUse, depth int) error {
+	in := u.inherited(false)
+	if in == nil && c.isResult {
+		in = u.inherited(true)
+	}
+	if in == nil {
+		return nil
+	}
+
+	if omitted := in.omitted(); len(omitted) > 0 {
+		return in.errDropped(omitted[0])
+	}
+
+	// The limit ends the search in a struct that embeds a pointer to itself.
+	if source := withoutPointer(in.source.Type); depth < maxDepth {
+		return c.visitMethods(typeUse{source, true}, depth+1)
 	}
 	return nil
 }
@@ -109,8 +118,12 @@ func (c typeCheck) visitFields(owner typeUse) error {
 func checkLossless(v reflect.Value, depth int) (err error) {
 	if depth++; depth > maxDepth {
 		return errors.New("the value is nested too deeply")
-	} else if !v.IsValid() || (typeUse{v.Type(), v.CanAddr()}).encodesItself() {
+	} else if !v.IsValid() {
 		return nil
+	}
+
+	if use := (typeUse{v.Type(), v.CanAddr()}); v.Kind() != reflect.Interface && use.encodesItself() {
+		return typeCheck{seen: map[typeUse]bool{}}.visit(use)
 	}
 
 	switch v.Kind() {
