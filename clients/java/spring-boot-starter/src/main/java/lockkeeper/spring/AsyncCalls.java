@@ -2,9 +2,11 @@ package lockkeeper.spring;
 
 import java.lang.ref.WeakReference;
 import java.lang.reflect.Method;
+import java.time.Duration;
 import java.util.List;
 import java.util.Set;
 import java.util.concurrent.CancellationException;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Future;
 import java.util.concurrent.RejectedExecutionException;
@@ -14,12 +16,17 @@ import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.BooleanSupplier;
 import lockkeeper.spring.support.Frame;
 import org.aopalliance.intercept.MethodInvocation;
+import org.apache.commons.logging.Log;
+import org.apache.commons.logging.LogFactory;
 import org.springframework.util.ClassUtils;
 
 /** The {@code @Async} calls of one run. Its monitor guards the start and the end of each call. */
 final class AsyncCalls {
     /** A future that completes or is cancelled sends no signal, nor does a discarded task. */
     private static final long POLL_MS = 100;
+    /** An executor does not reveal whether a call is queued or lost, so a long wait is logged. */
+    private static final Duration SLOW_START = Duration.ofMinutes(1);
+    private static final Log LOG = LogFactory.getLog(RunOnce.class);
 
     private final Instance instance;
     private final Frame frame;
@@ -30,6 +37,9 @@ final class AsyncCalls {
     private volatile boolean isStopping;
     private volatile boolean wereStopped;
     private long count;
+    /** When a call was last submitted or running, by {@link System#nanoTime}. */
+    private long progressAt;
+    private boolean hasWarned;
 
     /** Call this on the run's thread. */
     AsyncCalls(Instance instance, Frame frame) {
@@ -42,6 +52,7 @@ final class AsyncCalls {
         Call call = new Call(invocation);
         pending.add(call);
         count++;
+        progressAt = System.nanoTime();
         return call;
     }
 
@@ -65,6 +76,7 @@ final class AsyncCalls {
                     if (pending.isEmpty()) {
                         return count;
                     }
+                    warnIfStalled();
                 }
 
                 isInterrupted |= Thread.interrupted();
@@ -102,6 +114,18 @@ final class AsyncCalls {
         }
     }
 
+    private void warnIfStalled() {
+        if (pending.stream().anyMatch(it -> it.thread != null || it.result != null)) {
+            progressAt = System.nanoTime();
+        } else if (!hasWarned && System.nanoTime() - progressAt > SLOW_START.toNanos()) {
+            hasWarned = true;
+            LOG.warn("The run of " + frame.run().key() + " is waiting for its @Async call of "
+                + pending.iterator().next().name() + ", which has not started. Its executor is "
+                + "busy or has discarded it. Give the executor more threads than it has runs, and "
+                + "make it reject calls with an exception");
+        }
+    }
+
     private synchronized void stop() {
         isStopping = true;
         for (Call call : pending) {
@@ -128,8 +152,10 @@ final class AsyncCalls {
         private final Method method;
         /** Only the executor's task keeps the invocation reachable. */
         private final WeakReference<MethodInvocation> task;
-        /** The future that the caller received, or null. */
-        private volatile Future<?> promise;
+        /** The future that the caller received, or null. A plain future is also the task. */
+        private volatile WeakReference<Future<?>> promise = new WeakReference<>(null);
+        /** Keeps the future until the first poll, which must see an earlier cancellation. */
+        private volatile Future<?> retained;
         /** The future that the method returned, or null. */
         private Future<?> result;
         /** The thread while the method runs, and otherwise null. */
@@ -142,8 +168,10 @@ final class AsyncCalls {
 
         Object submit(MethodInvocation invocation) throws Throwable {
             try {
-                promise = (Future<?>) pool.submit(invocation);
-                return promise;
+                Future<?> future = (Future<?>) pool.submit(invocation);
+                retained = future;
+                promise = new WeakReference<>(future);
+                return future;
             } catch (Throwable rejection) {
                 end();
                 throw rejection;
@@ -182,6 +210,7 @@ final class AsyncCalls {
         private void finish(Object value, boolean isInterrupted) {
             synchronized (AsyncCalls.this) {
                 thread = null;
+                progressAt = System.nanoTime();
                 // A caller that cancels its own call has decided to do without it.
                 if (isInterrupted && !isCancelled()) {
                     wereStopped = true;
@@ -205,16 +234,23 @@ final class AsyncCalls {
             if (isStopping || isCancelled() && instance.isClosing()) {
                 wereStopped = true;
                 end();
-            } else if (isCancelled() || result != null && result.isDone()) {
+            } else if (isCancelled() || (result != null ? result.isDone() : isSettled())) {
                 end();
             } else if (result == null && task.refersTo(null)) {
                 fail("did not run", new RejectedExecutionException("its executor discarded it"));
                 end();
+            } else if (result == null && !(retained instanceof CompletableFuture)) {
+                retained = null;
             }
         }
 
         private boolean isCancelled() {
-            return promise != null && promise.isCancelled();
+            return promise.get() instanceof Future<?> future && future.isCancelled();
+        }
+
+        /** An executor can reject a call by failing its future, which the method has received. */
+        private boolean isSettled() {
+            return promise.get() instanceof Future<?> future && future.isDone();
         }
 
         private void fail(String what, Throwable cause) {

@@ -6,6 +6,7 @@ import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
@@ -13,6 +14,7 @@ import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 import java.util.concurrent.FutureTask;
+import java.util.concurrent.RejectedExecutionException;
 import java.util.concurrent.ThreadPoolExecutor;
 import lockkeeper.OnceInterruptedException;
 import lockkeeper.OnceRecord;
@@ -100,6 +102,28 @@ class AsyncTest extends Applications {
         }
     }
 
+    /** Is full, and is no thread pool. It rejects a call through its future where it can. */
+    static class Rejecting {
+        @Bean
+        AsyncTaskExecutor taskExecutor() {
+            return new AsyncTaskExecutor() {
+                /** Keeps the garbage collector from ending the wait. */
+                private final List<Object> rejected = new ArrayList<>();
+
+                @Override
+                public void execute(Runnable task) {
+                    throw new RejectedExecutionException("full");
+                }
+
+                @Override
+                public <T> CompletableFuture<T> submitCompletable(Callable<T> task) {
+                    rejected.add(task);
+                    return CompletableFuture.failedFuture(new RejectedExecutionException("full"));
+                }
+            };
+        }
+    }
+
     @ParameterizedTest
     @ValueSource(strings = {"void", "future", "nested", "pending future"})
     void aRunHoldsItsLockUntilItsCallsHaveEnded(String form) throws Exception {
@@ -182,18 +206,32 @@ class AsyncTest extends Applications {
         assertEquals(OnceRecord.State.FAILED, outcome());
     }
 
-    @Test
-    void aDiscardedCallFailsTheRun() throws Exception {
+    @ParameterizedTest
+    @ValueSource(strings = {"void", "future", "completable future"})
+    void aDiscardedCallFailsTheRun(String form) throws Exception {
         startWith(Discarding.class);
         send(gate::get);
-        Future<?> run = run(() -> send(() -> null));
+        Future<?> run = run(() -> call(form) == null);
 
         awaitWaitingRun();
-        System.gc();
+        await(() -> {
+            System.gc();
+            return run.isDone();
+        });
 
         assertTrue(failureOf(run).getMessage().contains("did not run"));
         gate.complete(null);
         assertEquals(OnceRecord.State.FAILED, outcome());
+    }
+
+    @ParameterizedTest
+    @ValueSource(strings = {"void", "future", "completable future"})
+    void aRunDoesNotWaitForARejectedCall(String form) throws Exception {
+        startWith(Rejecting.class);
+        run(() -> form.equals("completable future") ? failureOf(call(form))
+            : assertThrows(RejectedExecutionException.class, () -> call(form))).get();
+
+        assertEquals(OnceRecord.State.COMPLETED, outcome());
     }
 
     @Test
@@ -265,6 +303,14 @@ class AsyncTest extends Applications {
     private Object send(Callable<?> body) throws Exception {
         mailer.send(body);
         return null;
+    }
+
+    private Future<?> call(String form) throws Exception {
+        return switch (form) {
+            case "void" -> (Future<?>) send(() -> null);
+            case "future" -> mailer.query(() -> null);
+            default -> mailer.relay(CompletableFuture.completedFuture(null));
+        };
     }
 
     private void awaitWaitingRun() throws Exception {
