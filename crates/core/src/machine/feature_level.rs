@@ -163,7 +163,7 @@ mod tests {
             (2, true, 6),
             (3, true, 7),
             (4, true, 8),
-            (5, true, 8),
+            (5, true, 9),
         ] {
             let mut state = raised(FeatureLevel(level));
             state.uploads.were_used = has_had_parts;

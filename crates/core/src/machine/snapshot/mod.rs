@@ -39,6 +39,7 @@
 //!   2. A key that has only a registered schedule has its `OnceTracking` record first.
 //! - Version 7 adds `Retired`, `Rewinds` and `TrustedGap`. It is written from feature level 3.
 //! - Version 8 adds `OnceRepairs`. It is written from feature level 4.
+//! - Version 9 has the same records. It is written from feature level 5.
 //!
 //! The reader treats its input as untrusted. Records are limited to 4 MiB, memory grows only with
 //! the records read, inconsistencies are errors, and the result must pass [`StateMachine::check`].
@@ -183,6 +184,7 @@ impl StateMachine {
             && self.keys.is_unused()
             && self.key_users.is_unused();
         match (self.uploads.were_used, is_old) {
+            _ if self.feature_level >= FeatureLevel::STEADY_JOBS => 9,
             _ if self.feature_level >= FeatureLevel::LASTING_RECORDS => 8,
             _ if self.feature_level >= FeatureLevel::SUCCESSION => 7,
             _ if self.feature_level >= FeatureLevel::ONCE_CAPACITY => 6,
@@ -528,7 +530,7 @@ fn invalid(what: impl Into<String>) -> io::Error {
 
 const MAGIC: &[u8; 8] = b"LKSTATE\n";
 
-const VERSION: u8 = 8;
+const VERSION: u8 = 9;
 
 /// The index of [`Record::Once`].
 const ONCE_VARIANT: u32 = 16;
@@ -684,11 +686,11 @@ mod tests {
     #[test]
     fn unknown_version_and_wrong_magic_are_reported() {
         let mut bytes = snapshot_bytes(&StateMachine::default());
-        bytes[MAGIC.len()] = 9;
+        bytes[MAGIC.len()] = 10;
         let error = StateMachine::read_snapshot(&mut &bytes[..]).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "unsupported snapshot version 9; this release supports versions up to 8"
+            "unsupported snapshot version 10; this release supports versions up to 9"
         );
         let error = StateMachine::read_snapshot(&mut &b"<!doctype html>"[..]).unwrap_err();
         assert_eq!(error.to_string(), "the data is not a Lockkeeper state snapshot");

@@ -315,7 +315,7 @@ impl Reader {
                 "the znode tree is missing or does not match the snapshot version".to_owned()
             );
         }
-        // Versions 5 to 8 belong to levels 1 to 4.
+        // Versions 5 to 9 belong to levels 1 to 5.
         if u32::from(self.version.saturating_sub(4)) != self.state.feature_level.get() {
             return Err("the feature level doesn't match the snapshot version".to_owned());
         }
